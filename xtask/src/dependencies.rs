@@ -57,7 +57,7 @@ const TLS: &str = "all TLS must use rustls with the ring provider";
 
 /// The most crates that a program compiles for `larder` with its default features, including Larder's own. Each one
 /// lengthens a new user's first build, so put a new dependency behind a feature instead of raising this limit.
-const DEFAULT_BUILD_CRATES_MAX: usize = 88;
+const DEFAULT_BUILD_CRATES_MAX: usize = 80;
 
 /// The crates that users build directly. Their default builds include every other published crate.
 const PRODUCTS: [&str; 2] = ["larder", "larder-server"];

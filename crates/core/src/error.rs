@@ -57,10 +57,17 @@ pub enum ErrorKind {
     TimedOut,
     /// A write was sent and its outcome is unknown.
     Indeterminate,
+    /// The request has no token, or an unknown one.
+    Unauthenticated,
+    /// The token does not permit the request.
+    Forbidden,
 }
 
 impl ErrorKind {
-    /// Every kind, for tables and tests.
+    /// The kinds with which a listener refuses a request before the cache sees it.
+    pub const OF_ACCESS: [Self; 2] = [Self::Unauthenticated, Self::Forbidden];
+
+    /// Every kind that the cache returns, for tables and tests. See also [`OF_ACCESS`](Self::OF_ACCESS).
     pub const ALL: [Self; 13] = [
         Self::Invalid,
         Self::UnknownGroup,
@@ -94,6 +101,8 @@ impl ErrorKind {
             Self::Draining => "draining",
             Self::TimedOut => "timed-out",
             Self::Indeterminate => "indeterminate",
+            Self::Unauthenticated => "unauthenticated",
+            Self::Forbidden => "forbidden",
         }
     }
 
@@ -107,7 +116,7 @@ impl ErrorKind {
     /// ```
     #[must_use]
     pub fn from_slug(slug: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.slug() == slug)
+        Self::ALL.into_iter().chain(Self::OF_ACCESS).find(|kind| kind.slug() == slug)
     }
 }
 

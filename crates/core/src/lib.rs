@@ -21,6 +21,7 @@
 mod authority;
 pub mod behind;
 pub mod changes;
+mod checksum;
 pub mod claim;
 pub mod clock;
 mod compat;

@@ -171,6 +171,8 @@ pub use larder_core::{
 pub use larder_origin as origin;
 pub use larder_peer as peer;
 pub use larder_peer::grpc::PeerEndpoint;
+#[cfg(feature = "tls")]
+pub use larder_peer::security::{Permission, Token};
 #[cfg(feature = "tower")]
 pub use layer::{CacheBody, CacheLayer, CacheService};
 pub use loader::{LoaderFn, loader_fn};

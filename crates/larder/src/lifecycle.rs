@@ -3,8 +3,13 @@
 
 use std::time::Duration;
 
-use larder_core::{Error, MemberState, Membership};
-use tokio::time::{Instant, timeout, timeout_at};
+use larder_core::{Error, MemberState, Membership, NodeIdentity};
+use larder_peer::{grpc::GrpcTransport, security::Security};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+/// How often a starting node asks again a member that does not know its host. A DNS answer or an operator's new list
+/// takes seconds to arrive.
+const ACCEPTANCE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The minimum time allowed for leaving the cluster and for closing the journal, even if the drain timeout has passed.
 /// Both normally take milliseconds, while skipping them costs peers seconds.
@@ -59,6 +64,30 @@ pub async fn join<T>(
         tracing::warn!("timed out notifying peers that this node will not join");
     }
     joined
+}
+
+/// Warns if peers would refuse this node's certificate, and waits while a member does not know its host yet.
+pub async fn wait_until_accepted(security: &Security, identity: &NodeIdentity, membership: &dyn Membership) {
+    let (transport, members) = (GrpcTransport::with_security(security.clone()), membership.members());
+    let mut reported = None;
+    loop {
+        let members = members.borrow().clone();
+        #[cfg(feature = "tls")]
+        if let Some(me) = members.position(identity.name()).filter(|_| reported.is_none()) {
+            for defect in security.defects(&members[me].address) {
+                tracing::warn!("other nodes will refuse this node: {defect}");
+            }
+        }
+        let Some(member) = transport.find_unaware_member(identity, &members).await else { return };
+        if reported.replace(member.name.clone()).as_ref() != Some(&member.name) {
+            tracing::warn!(
+                member = %member.name,
+                "waiting to start, because a member does not take this node's certificate for a node's: add this node \
+                 to that member's list, or set node_names on all nodes"
+            );
+        }
+        sleep(ACCEPTANCE_INTERVAL).await;
+    }
 }
 
 /// Announces this node's state and logs a failure. Waits for as long as the registry is unreachable.

@@ -19,7 +19,10 @@ use larder_core::{
     lock::{Acquire, ClusterLocks},
     stats::Protocol,
 };
-use larder_peer::grpc::{GrpcTransport, PeerEndpoint};
+use larder_peer::{
+    grpc::{GrpcTransport, PeerEndpoint},
+    security::Security,
+};
 use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
 use self::{
@@ -37,6 +40,8 @@ mod discovery;
 mod gossip;
 mod joining;
 mod reachability;
+#[cfg(feature = "tls")]
+mod security;
 mod settings;
 mod shutdown;
 
@@ -72,6 +77,7 @@ pub struct Node {
     /// The membership's latest list, which the view follows.
     members: watch::Receiver<Members>,
     endpoint: OwnedEndpoint,
+    security: Security,
     /// Whether the program has to mount the endpoint.
     is_mounted: bool,
     /// Set by [`ready`](Self::ready), after which the node does not wait for a first group.
@@ -144,11 +150,17 @@ impl Node {
     /// Returns the service that peers call, to mount in your own tonic, axum or hyper server instead of
     /// [listening](NodeBuilder::listen). Give that server's address to [`NodeBuilder::advertise`].
     ///
-    /// The service has no authentication, so only peers should be able to reach it. Keep the server running until
-    /// [`shutdown`](Self::shutdown) has returned.
+    /// The service answers every caller, so your server must admit only nodes: [`security`](Self::security) can check
+    /// their certificates. Keep the server running until [`shutdown`](Self::shutdown) has returned.
     #[must_use]
     pub fn peer_service(&self) -> PeerEndpoint {
         self.endpoint.0.clone()
+    }
+
+    /// Returns the node's certificates and tokens, to replace the tokens or to check callers in a server of your own.
+    #[must_use]
+    pub fn security(&self) -> &Security {
+        &self.security
     }
 
     /// Returns a flag that becomes `true` when the node starts to shut down, for a readiness check of your own.
@@ -181,6 +193,10 @@ pub struct NodeBuilder {
     journal: Option<Arc<dyn Records>>,
     locks: Option<Arc<dyn LockService>>,
     is_first_start: bool,
+    #[cfg(feature = "tls")]
+    security_settings: larder_peer::security::SecuritySettings,
+    /// Loaded from the settings when the node starts.
+    security: Security,
 }
 
 impl Default for NodeBuilder {
@@ -200,6 +216,9 @@ impl Default for NodeBuilder {
             journal: None,
             locks: None,
             is_first_start: false,
+            #[cfg(feature = "tls")]
+            security_settings: Default::default(),
+            security: Security::default(),
         }
     }
 }
@@ -317,9 +336,13 @@ impl NodeBuilder {
     /// - [`ErrorKind::TimedOut`] if the cluster does not accept the node within the [timeout](Self::join_timeout).
     pub async fn start(mut self) -> Result<Node, Error> {
         let rng = fastrand::Rng::with_seed(self.seed.unwrap_or_else(random_seed));
-        let ClusterSettings { discovery, listen, advertise, gossip_key, .. } = &self.settings;
+        #[cfg(feature = "tls")]
+        {
+            self.security = self.load_security()?;
+        }
+        let ClusterSettings { discovery, listen, advertise, gossip_keys, .. } = &self.settings;
         let source = match discovery {
-            _ if listen.is_some() || advertise.is_some() || gossip_key.is_some() => None,
+            _ if listen.is_some() || advertise.is_some() || gossip_keys.is_some() => None,
             None => {
                 self.is_first_start = true;
                 let alone = Static::new([Member::new(self.name_or_default(), "")])?;
@@ -343,7 +366,8 @@ impl NodeBuilder {
         let name = self.name_or_default();
         let Self { http, ring, transport, clock, incarnation, seed, locks, is_first_start, journal, settings, .. } =
             self;
-        let membership = source.membership.clone();
+        let (membership, security) = (source.membership.clone(), self.security);
+        security.follow(membership.members());
         // A program that brings a transport also brings the server for it, which this node knows nothing about.
         let is_wired_by_hand = settings.discovery.is_some() && transport.is_none();
         let config = NodeConfig {
@@ -353,7 +377,7 @@ impl NodeBuilder {
             incarnation: incarnation.unwrap_or_else(|| rng.u32(1..)),
             seed: rng.u64(..),
             clock: clock.clone(),
-            transport: transport.unwrap_or_else(|| Arc::new(GrpcTransport::new())),
+            transport: transport.unwrap_or_else(|| Arc::new(GrpcTransport::with_security(security.clone()))),
         };
         let core = larder_core::Node::new(config, membership.members().borrow().clone())?;
         core.identity().name_cluster(self.cluster);
@@ -382,8 +406,14 @@ impl NodeBuilder {
             tasks.spawn(crate::clock_reservation::renew_reservation(core.clone(), journal));
         }
         tasks.spawn(sweep(core.clone()));
+        #[cfg(feature = "tls")]
+        if security.has_tls() {
+            let watching = security.clone().watch_files();
+            tasks.spawn(async { match watching.await {} });
+        }
 
-        let endpoint = PeerEndpoint::new(core.service(Protocol::Grpc), core.identity().clone());
+        let endpoint =
+            PeerEndpoint::with_security(core.service(Protocol::Grpc), core.identity().clone(), security.clone());
         let (members, registration, gossip_address) =
             (membership.members(), source.registration, source.gossip_address);
         let (mut startup_tasks, mut listener, mut member_tasks) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
@@ -405,8 +435,9 @@ impl NodeBuilder {
             startup_tasks.spawn(DeferredAnnouncement { core, source, mounted, has_opened_groups }.run());
         }
         if let Some(setup) = setup {
-            startup_tasks
-                .spawn(ReachabilityCheck { core: core.clone(), endpoint: endpoint.clone(), registration, setup }.run());
+            let (core, endpoint) = (core.clone(), endpoint.clone());
+            let transport = GrpcTransport::with_security(security.clone());
+            startup_tasks.spawn(ReachabilityCheck { core, endpoint, transport, registration, setup }.run());
         }
         member_tasks.spawn(core.clone().keep_records());
         member_tasks.spawn(core.clone().follow(membership));
@@ -433,6 +464,7 @@ impl NodeBuilder {
             running,
             members,
             endpoint: OwnedEndpoint(endpoint),
+            security,
             is_mounted,
             has_opened_groups,
             join_timeout: settings.join_timeout,

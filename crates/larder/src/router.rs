@@ -3,14 +3,16 @@
 //! axum only decides which requests are ours. The shared handlers then match the raw path again, so that a key is
 //! decoded exactly once and never normalised.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
 use axum::{
     Router,
-    extract::{Request, State},
+    extract::{ConnectInfo, Request, State},
     routing::any,
 };
+use http::{Extensions, request::Parts};
 use larder_core::ErrorKind;
+use larder_peer::security::RemoteEnd;
 use tokio::sync::watch;
 
 use crate::{
@@ -41,8 +43,8 @@ impl Node {
     /// Returns a router that serves `/metrics`, `/healthz`, `/readyz` and the client API under `/v1`, as the daemon
     /// does. It serves all of the node's groups, including those opened later, and has no fallback.
     ///
-    /// **The API has no authentication: every client that reaches it can read and write every group.** Serve it on a
-    /// private address, or add a layer that checks requests.
+    /// **Without a token, every client that reaches the router can read and write every group.** Give the node tokens
+    /// with `NodeBuilder::token` (feature `tls`), or serve the router on a private address. TLS is up to your server.
     ///
     /// ```
     /// use axum::{Router, routing::get};
@@ -53,10 +55,10 @@ impl Node {
     /// # Ok(()) }
     /// ```
     pub fn router(&self) -> Router {
-        let api = NodeApi::new(self.core().clone(), self.locks().clone(), self.draining());
+        let api = NodeApi::new(self.core().clone(), self.locks().clone(), self.draining(), self.security().clone());
         let draining = self.draining();
         let monitoring = any(async move |State(api): State<Arc<NodeApi>>, request: Request| {
-            answer_monitoring(&api, &draining, &request).unwrap_or_else(Response::from)
+            answer_monitoring(&api, &draining, &request.into_parts().0).await.unwrap_or_else(Response::from)
         });
         let mut router = Router::new();
         for endpoint in [route::HEALTH, route::READY, route::METRICS] {
@@ -73,15 +75,25 @@ impl Node {
     }
 }
 
-fn answer_monitoring(api: &NodeApi, draining: &watch::Receiver<bool>, request: &Request) -> Result<Response, Problem> {
-    let route = route::match_monitoring_route(request.method(), request.uri().path())?;
+async fn answer_monitoring(
+    api: &NodeApi,
+    draining: &watch::Receiver<bool>,
+    request: &Parts,
+) -> Result<Response, Problem> {
+    let route = route::match_monitoring_route(&request.method, request.uri.path())?;
     // The router can outlive its node, which then no longer follows the cluster.
     if route == MonitoringRoute::Ready && draining.has_changed().is_err() {
         return Err(Problem::new(ErrorKind::Draining, "The node has stopped: keep it alive while its router serves."));
     }
-    api.answer_monitoring(route, request.headers())
+    api.answer_monitoring(route, &request.headers, &remote_end(&request.extensions)).await
 }
 
 async fn answer_client(State(api): State<Arc<NodeApi>>, request: Request) -> Response {
-    api.answer_client(request).await
+    let remote = remote_end(request.extensions());
+    api.answer_client(request, &remote).await
+}
+
+/// Returns the client's address for the log of refusals, if the program's server provides it.
+fn remote_end(extensions: &Extensions) -> RemoteEnd {
+    extensions.get::<ConnectInfo<SocketAddr>>().map(|info| RemoteEnd::at(info.0)).unwrap_or_default()
 }

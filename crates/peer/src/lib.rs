@@ -2,7 +2,8 @@
 //!
 //! [`grpc`] batches requests and responses on a long-lived stream and is by far the faster transport. [`http`]
 //! implements the golang/groupcache protocol, so it also works with Go nodes. This crate only moves messages. The core
-//! crate decides what to send and how to respond. [`accept`] is the accept loop that all listeners share.
+//! crate decides what to send and how to respond. [`accept`] is the accept loop that all listeners share, and
+//! [`security`] decides who may use them.
 
 #![forbid(unsafe_code)]
 // Printing panics on a closed pipe or a full disk, which would take down part of the node. Use `tracing` instead.
@@ -12,3 +13,4 @@ pub mod accept;
 mod compat;
 pub mod grpc;
 pub mod http;
+pub mod security;

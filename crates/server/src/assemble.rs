@@ -15,17 +15,17 @@ use larder::{
     cluster::{
         Consul, ConsulConfig, ConsulScope, Etcd, EtcdConfig, Static, TlsFiles,
         dns::{Dns, DnsConfig},
-        gossip::{Gossip, GossipConfig, best_address},
+        gossip::{Gossip, GossipConfig, GossipKeys, best_address},
         locks::{ConsulLocks, EtcdLocks, RedisConfig as LocksConfig, RedisLocks},
     },
-    core::{LockService, Locks, changes::ChangeFeed},
-    lifecycle::{DrainBudget, join},
+    core::{LockService, Locks, NodeIdentity, changes::ChangeFeed},
+    lifecycle::{DrainBudget, join, wait_until_accepted},
     origin::{
         behind::Behind,
         journal::{self, Journal, JournalConfig},
         storage::DiskStorage,
     },
-    peer::{grpc::GrpcTransport, http::HttpTransport},
+    peer::{grpc::GrpcTransport, http::HttpTransport, security::Security},
 };
 use tokio::{
     net::{TcpListener, UdpSocket, lookup_host},
@@ -35,7 +35,7 @@ use tokio::{
 
 use crate::{
     commands::Failure,
-    config::{self, ClusterConfig, Config, DATA_DIR, Discovery, LockBackend, Transport, WriteMode},
+    config::{self, ClusterConfig, Config, DATA_DIR, DaemonConfig, Discovery, LockBackend, Transport, WriteMode},
     http::{Api, ApiConfig, HttpLimits},
     lock_note::{ExpiryRecordingLocks, LockExpiryFile},
     reload::Reload,
@@ -165,8 +165,23 @@ pub async fn assemble_unless(
     read: impl Fn() -> Result<Config, Failure> + Send + Sync + 'static,
     stop: impl Future<Output = ()>,
 ) -> Result<Option<Daemon>, Failure> {
+    assemble_daemon(&config.clone().into(), listeners, is_first_start, move || read().map(Into::into), stop).await
+}
+
+/// Like [`assemble_unless`], for a configuration that may have certificates and tokens.
+///
+/// # Errors
+///
+/// As for [`assemble`], or if the certificate files are unusable.
+pub async fn assemble_daemon(
+    config: &DaemonConfig,
+    listeners: Listeners,
+    is_first_start: bool,
+    read: impl Fn() -> Result<DaemonConfig, Failure> + Send + Sync + 'static,
+    stop: impl Future<Output = ()>,
+) -> Result<Option<Daemon>, Failure> {
     let daemon = assemble_parts(config, listeners, is_first_start, |loader| loader, stop).await?;
-    Ok(daemon.map(|daemon| Daemon { reload: daemon.reload.reading(read), ..daemon }))
+    Ok(daemon.map(|daemon| Daemon { reload: daemon.reload.reading_all(read), ..daemon }))
 }
 
 /// Like [`assemble`], but wraps each origin's loader with `wrap_loader`. The configuration cannot be reloaded.
@@ -180,19 +195,22 @@ pub async fn assemble_around(
     is_first_start: bool,
     wrap_loader: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
 ) -> Result<Daemon, Failure> {
-    let daemon = assemble_parts(config, listeners, is_first_start, wrap_loader, pending()).await?;
+    let daemon = assemble_parts(&config.clone().into(), listeners, is_first_start, wrap_loader, pending()).await?;
     daemon.ok_or_else(|| Failure::failed("startup was cancelled"))
 }
 
 async fn assemble_parts(
-    config: &Config,
+    whole: &DaemonConfig,
     mut listeners: Listeners,
     is_first_start: bool,
     wrap_loader: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
     stop: impl Future<Output = ()>,
 ) -> Result<Option<Daemon>, Failure> {
     let to_failure = |error: larder::Error| Failure::failed(error.to_string());
-    let mut stop = pin!(stop);
+    let (config, mut stop) = (whole.config(), pin!(stop));
+    let security = Security::new(whole.security_settings());
+    let security = security.map_err(|error| Failure::failed(format!("security: {error}")))?;
+    let gossip_keys = GossipKeys::new(config.gossip_keys()).map_err(to_failure)?;
     let addresses = listeners.addresses().map_err(|error| Failure::failed(format!("no address: {error}")))?;
     let http = config.node.advertised(addresses.clients);
     let address = addresses.peers.map_or_else(|| http.clone(), |peers| config.node.advertised(peers));
@@ -218,7 +236,7 @@ async fn assemble_parts(
         let (journal, origins) = (open_journal(config).await?, open_origins(config, wrap_loader).await?);
         let expiry_file = open_lock_expiry_file(config, &name)?.map(Arc::new);
         let service = lock_service(&config.cluster, seed).map_err(to_failure)?;
-        let (membership, list) = membership(config, me, &mut listeners, rng.u64(..)).await?;
+        let (membership, list) = membership(config, me, &mut listeners, &gossip_keys, rng.u64(..)).await?;
         Ok::<_, Failure>((journal, origins, expiry_file, service, membership, list))
     };
     let (journal, origins, expiry_file, service, membership, list) = tokio::select! {
@@ -226,11 +244,12 @@ async fn assemble_parts(
         () = &mut stop => return Ok(None),
     };
 
+    security.follow(membership.members());
     let mut builder = larder::Node::builder().name(name.clone()).http(http).ring(config.cluster.ring);
     builder = builder.cluster(config.cluster.name.as_str());
     builder = match config.node.transport {
-        Transport::Grpc => builder.transport(GrpcTransport::new()),
-        Transport::Http => builder.transport(HttpTransport::new()),
+        Transport::Grpc => builder.transport(GrpcTransport::with_security(security.clone())),
+        Transport::Http => builder.transport(HttpTransport::with_security(security.clone())),
     };
     if let Some(journal) = &journal {
         builder = builder.clock_journal(journal.clone());
@@ -249,6 +268,12 @@ async fn assemble_parts(
         builder = builder.first_start();
     }
     let start = async {
+        if security.has_tls() && config.cluster.discovery != Discovery::None {
+            let identity = NodeIdentity::new(name.clone(), incarnation, Arc::new(SystemClock));
+            identity.name_cluster(config.cluster.name.as_str().into());
+            membership.look().await;
+            wait_until_accepted(&security, &identity, &*membership).await;
+        }
         let node = builder.start().await?;
         node.core().limit_handoffs(config.node.handoff);
         let feeds = open_groups(config, &node, origins)?;
@@ -269,9 +294,11 @@ async fn assemble_parts(
         .map_or_else(|| node.locks().clone(), |expiry_file| locks_with_expiry_file(&node, expiry_file.clone()));
     let max_ages: HashMap<_, _> =
         config.groups.iter().map(|(name, group)| (name.clone(), group.downstream_max_age)).collect();
-    let api = Api::new(ApiConfig { node: node.core().clone(), locks: locks.clone(), max_ages, draining: draining_rx });
+    let api = ApiConfig { node: node.core().clone(), locks: locks.clone(), max_ages, draining: draining_rx };
+    let api = Api::with_security(api, security);
     let limits = HttpLimits { drain_time_max: config.node.drain_timeout, ..HttpLimits::default() };
-    let reload = Reload::new(config.clone(), list, api.clone());
+    let gossip_keys = (config.cluster.discovery == Discovery::Gossip).then_some(gossip_keys);
+    let reload = Reload::of_daemon(whole.clone(), list, gossip_keys, api.clone());
     let is_registered = match config.cluster.discovery {
         Discovery::Gossip | Discovery::Etcd | Discovery::Consul => true,
         Discovery::None | Discovery::Static | Discovery::Dns => false,
@@ -351,6 +378,7 @@ async fn membership(
     config: &Config,
     me: Member,
     listeners: &mut Listeners,
+    gossip_keys: &GossipKeys,
     seed: u64,
 ) -> Result<(Arc<dyn Membership>, Option<Static>), Failure> {
     let to_failure = |error: larder::Error| Failure::failed(error.to_string());
@@ -372,14 +400,11 @@ async fn membership(
         Discovery::Gossip => {
             let socket = listeners.gossip.take().ok_or_else(|| Failure::failed("there is no socket for gossip"))?;
             let bound = socket.local_addr().map_err(|error| Failure::failed(format!("no address: {error}")))?;
-            let (seeds, key) = (cluster.seeds.clone(), cluster.gossip_key.as_ref().map(config::GossipKey::reveal));
+            let seeds = cluster.seeds.clone();
             let advertise = resolve_advertised(&node.advertised(bound), bound).await?;
-            let gossip = GossipConfig { advertise, seeds, key, seed, ..GossipConfig::new(me, Arc::new(SystemClock)) };
-            let started = match config.data_dir().or_else(|| node.data_dir.clone()) {
-                Some(dir) => Gossip::start_with_memory(gossip, socket, dir).await,
-                None => Gossip::start_on_own_thread(gossip, socket).await,
-            };
-            Arc::new(started.map_err(to_failure)?)
+            let gossip = GossipConfig { advertise, seeds, seed, ..GossipConfig::new(me, Arc::new(SystemClock)) };
+            let dir = config.data_dir().or_else(|| node.data_dir.clone());
+            Arc::new(Gossip::start_with_keys(gossip, socket, gossip_keys.clone(), dir).await.map_err(to_failure)?)
         }
         Discovery::Etcd => Arc::new(Etcd::new(etcd_config(cluster), me, SystemClock, seed).map_err(to_failure)?),
         Discovery::Consul => {
@@ -490,6 +515,12 @@ impl Daemon {
         self.addresses
     }
 
+    /// Returns whether the daemon's listeners serve TLS.
+    #[must_use]
+    pub fn has_tls(&self) -> bool {
+        self.api.security().has_tls()
+    }
+
     /// Returns a handle for reloading the configuration while the daemon runs.
     #[must_use]
     pub fn reload(&self) -> Reload {
@@ -500,6 +531,6 @@ impl Daemon {
 /// Creates a static member for the HTTP transport, where peers and clients use the same address.
 fn http_member(config: &config::MemberConfig) -> Member {
     let address = config.address.as_str();
-    let http = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
+    let http = address.split_once("://").map_or(address, |(_, rest)| rest).trim_end_matches('/');
     Member { http: http.into(), ..Member::new(config.name.as_str(), address) }
 }

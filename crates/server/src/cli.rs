@@ -4,18 +4,21 @@
 
 use std::{env, ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
 
-use clap::{Arg, ArgGroup, Args, CommandFactory, FromArgMatches, Parser, Subcommand, builder::TypedValueParser};
+use clap::{ArgGroup, Args, FromArgMatches, Parser, Subcommand, builder::TypedValueParser};
 use larder_bench::{CALLERS_MAX, Distribution};
 use larder_core::{
     Key,
     lock::{LOCK_TTL_MIN, LockName, LockRequest},
 };
 
+use self::additions::{AddedOptions, CERT, command_line};
 use crate::{
-    commands::{self, NodeUrl},
-    config::{self, Config, DurationError, Override, ValidationErrors},
+    commands::{self, NodeUrl, cert::CertCommand},
+    config::{self, Config, DaemonConfig, DurationError, Override, ValidationErrors},
     logging::LogFormat,
 };
+
+mod additions;
 
 /// A distributed read-through cache: one load of a key serves every caller on every node.
 #[derive(Parser, Debug)]
@@ -64,25 +67,20 @@ pub enum Command {
     DeadLetters(DeadLettersCommand),
 }
 
-/// The ID and long name of the ttl option of `larder set`.
-const SET_TTL: &str = "ttl";
-
-/// Returns the whole command line: [`Cli`], plus the options that its structs cannot hold. Programs construct those
-/// structs, so a new field would break them.
-fn command_line() -> clap::Command {
-    let ttl = Arg::new(SET_TTL)
-        .long(SET_TTL)
-        .value_name("TIME")
-        .value_parser(positive_duration)
-        .help("How long the value stays cached, such as 500ms or 10m. Defaults to the group's ttl");
-    Cli::command().mut_subcommands(|command| if command.get_name() == "set" { command.arg(&ttl) } else { command })
-}
-
 /// Parses the process's arguments and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
     let matches = command_line().get_matches();
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command_line()).exit());
+    let exit = |error: clap::Error| -> ! { error.format(&mut command_line()).exit() };
+    if let Some(matches) = matches.subcommand_matches(CERT) {
+        let command = CertCommand::from_arg_matches(matches).unwrap_or_else(|error| exit(error));
+        return commands::cert::run(&command).map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS);
+    }
+    let (mut cli, added) =
+        (Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit(error)), AddedOptions::of(&matches));
+    if let Err(failure) = added.add_credentials(&mut cli.command) {
+        return failure.report();
+    }
     let result = match cli.command {
         Command::Serve(args) => match commands::serve::run(&args) {
             Ok(()) => return ExitCode::SUCCESS,
@@ -91,10 +89,7 @@ pub fn main() -> ExitCode {
         Command::Demo(args) => commands::demo::run(&args),
         Command::Check(args) => commands::check::run(&args),
         Command::Get(args) => commands::get::run(&args),
-        Command::Set(args) => {
-            let ttl = matches.subcommand().and_then(|(_, set)| set.get_one(SET_TTL).copied());
-            commands::set::run_with_ttl(args, ttl)
-        }
+        Command::Set(args) => commands::set::run_with_ttl(args, added.ttl()),
         Command::Rm(args) => commands::rm::run(&args),
         Command::Invalidate(args) => commands::invalidate::run(&args),
         Command::Owner(args) => commands::owner::run(&args),
@@ -103,7 +98,9 @@ pub fn main() -> ExitCode {
             Err(failure) => Err(failure),
         },
         Command::Status(args) => commands::status::run(&args),
-        Command::Bench(args) => commands::bench::run(&args),
+        Command::Bench(args) => {
+            added.node_security().and_then(|settings| commands::bench::run_as_node(&args, settings))
+        }
         Command::Journal(JournalCommand::List(args)) => commands::journal::list(&args),
         Command::Journal(JournalCommand::Check(args)) => commands::journal::check(&args),
         Command::Takeover(args) => commands::takeover::run(&args),
@@ -173,6 +170,15 @@ impl ServeArgs {
     ///
     /// Returns every error found in the file and the flags.
     pub fn load(&self) -> Result<Config, ValidationErrors> {
+        self.load_all()?.into_config()
+    }
+
+    /// Like [`load`](Self::load), for a configuration that may have certificates and tokens.
+    ///
+    /// # Errors
+    ///
+    /// Returns every error found in the file and the flags.
+    pub fn load_all(&self) -> Result<DaemonConfig, ValidationErrors> {
         let flags = [
             ("--listen", "node.listen", &self.listen),
             ("--peer", "node.peer", &self.peer),
@@ -185,7 +191,7 @@ impl ServeArgs {
         let join = join.map(|(key, value)| Override::new("--join", key, value));
         let overrides: Vec<Override> =
             self.origin.iter().cloned().chain(flags).chain(join).chain(self.set.iter().cloned()).collect();
-        Config::load(self.config.as_deref(), &overrides)
+        DaemonConfig::load(self.config.as_deref(), &overrides)
     }
 }
 
@@ -219,7 +225,7 @@ pub struct CheckArgs {
 
 /// The environment variable that selects the node to connect to.
 const NODE_ENV: &str = "LARDER_NODE";
-const NODE_DEFAULT: &str = "http://127.0.0.1:5273";
+const NODE_DEFAULT: &str = "127.0.0.1:5273";
 
 /// Selects the node to connect to.
 #[derive(Args, Clone, Debug)]
@@ -355,7 +361,7 @@ pub enum DeadLettersCommand {
 #[derive(Args, Clone, Debug)]
 pub struct AdminArgs {
     /// The admin address of the node to connect to (node.admin).
-    #[arg(long = "admin", value_name = "URL", env = "LARDER_ADMIN", default_value = "http://127.0.0.1:5276")]
+    #[arg(long = "admin", value_name = "URL", env = "LARDER_ADMIN", default_value = "127.0.0.1:5276")]
     pub url: NodeUrl,
 }
 
@@ -392,7 +398,7 @@ pub struct DeadLetterArgs {
 /// Arguments of `larder bench`.
 #[derive(Args, Debug)]
 pub struct BenchArgs {
-    /// The client address of the node to benchmark [env: LARDER_NODE=] [default: http://127.0.0.1:5273].
+    /// The client address of the node to benchmark [env: LARDER_NODE=] [default: 127.0.0.1:5273].
     #[arg(long, value_name = "URL", conflicts_with = "peer")]
     pub node: Option<NodeUrl>,
     /// Benchmarks the gRPC peer protocol at this address (node.peer). Keys owned by other members are requested from
@@ -475,7 +481,7 @@ fn lock_time(
     checked.map(|_| time).map_err(|error| error.message().to_owned())
 }
 
-fn positive_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
     match duration(text)? {
         Duration::ZERO => Err("expected a duration such as 500ms or 10s".to_owned()),
         duration => Ok(duration),
@@ -490,7 +496,7 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a path and expands a leading `~/`, which shells do not expand in `--config=~/larder.toml`.
-fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
+pub(crate) fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
     clap::builder::PathBufValueParser::new()
         .try_map(|path| config::expand_home(path.into_os_string()).map(PathBuf::from))
 }

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use larder::cluster::Static;
+use larder::cluster::{Static, gossip::GossipKeys};
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::{
     assemble::static_members,
     commands::Failure,
-    config::{Config, Difference},
+    config::{Config, DaemonConfig, Difference},
     http::Api,
 };
 
@@ -22,7 +22,7 @@ const MEMBER_LIST_DEPENDENCIES: [&str; 5] =
     ["cluster.discovery", "cluster.ring", "node.name", "node.peer", "node.transport"];
 
 /// Reads the configuration from the same sources as at startup.
-type ReadConfigFn = dyn Fn() -> Result<Config, Failure> + Send + Sync;
+type ReadConfigFn = dyn Fn() -> Result<DaemonConfig, Failure> + Send + Sync;
 
 /// The result of reloading the configuration.
 ///
@@ -64,9 +64,11 @@ pub struct Reload {
 
 /// The active configuration and the components that a reload updates.
 struct ReloadTarget {
-    config: Config,
+    config: DaemonConfig,
     /// The member list, if discovery is static.
     list: Option<Static>,
+    /// The keys, if discovery is gossip.
+    gossip_keys: Option<GossipKeys>,
     api: Api,
 }
 
@@ -75,14 +77,27 @@ impl Reload {
     /// a source is set with [`reading`](Self::reading).
     #[must_use]
     pub fn new(config: Config, list: Option<Static>, api: Api) -> Self {
+        Self::of_daemon(config.into(), list, None, api)
+    }
+
+    pub(crate) fn of_daemon(
+        config: DaemonConfig,
+        list: Option<Static>,
+        gossip_keys: Option<GossipKeys>,
+        api: Api,
+    ) -> Self {
         let unchanged = config.clone();
-        let running = ReloadTarget { config, list, api };
+        let running = ReloadTarget { config, list, gossip_keys, api };
         Self { read: Arc::new(move || Ok(unchanged.clone())), running: Arc::new(Mutex::new(running)) }
     }
 
     /// Sets the function that reads the new configuration.
     #[must_use]
     pub fn reading(self, read: impl Fn() -> Result<Config, Failure> + Send + Sync + 'static) -> Self {
+        self.reading_all(move || read().map(DaemonConfig::from))
+    }
+
+    pub(crate) fn reading_all(self, read: impl Fn() -> Result<DaemonConfig, Failure> + Send + Sync + 'static) -> Self {
         Self { read: Arc::new(read), ..self }
     }
 
@@ -99,22 +114,46 @@ impl Reload {
 }
 
 impl ReloadTarget {
-    fn apply(&mut self, new: &Config) -> Result<Reloaded, Failure> {
-        let mut config = self.config.clone();
-        let mut differences = config.take_live(new);
+    fn apply(&mut self, new: &DaemonConfig) -> Result<Reloaded, Failure> {
+        let to_failure = |error: larder::Error| Failure::failed(error.to_string());
+        let mut daemon = self.config.clone();
+        let mut differences = daemon.take_live(new);
+        let (DaemonConfig { config, access, .. }, old) = (&mut daemon, &self.config);
+        let mut defer = |key: &str| differences.iter_mut().filter(|it| it.key == key).for_each(|it| it.live = false);
+        // The new file may be safe only together with keys that need a restart, so a reload never opens the node.
+        // Nor may it demand tokens of peers that have no certificate to show instead.
+        let locks_out_peers = access.cert.is_none() && new.access.cert.is_some() && old.access.tokens.is_empty();
+        if access.tokens.is_empty() || locks_out_peers {
+            access.tokens.clone_from(&old.access.tokens);
+            defer("security.tokens");
+        }
+        if config.exposes_gossip() || self.gossip_keys.is_none() {
+            config.cluster.gossip_key.clone_from(&old.config.cluster.gossip_key);
+            defer("cluster.gossip_key");
+        }
         if differences.iter().any(|it| MEMBER_LIST_DEPENDENCIES.contains(&it.key.as_str())) || self.list.is_none() {
-            config.cluster.members.clone_from(&self.config.cluster.members);
+            config.cluster.members.clone_from(&old.config.cluster.members);
             differences.iter_mut().filter(|it| it.key == "cluster.members").for_each(|it| it.live = false);
         }
         if let Some(list) = &self.list {
-            list.set(static_members(&config)).map_err(|error| Failure::failed(error.to_string()))?;
+            list.set(static_members(config)).map_err(to_failure)?;
+        }
+        if let Some(keys) = &self.gossip_keys {
+            keys.replace(config.gossip_keys()).map_err(to_failure)?;
+        }
+        if *access != old.access {
+            self.api.security().replace_tokens(access.tokens(), access.open_metrics).map_err(to_failure)?;
+        }
+        // The node reads the files by itself within a second, and logs why if it can't use them.
+        if let Err(error) = self.api.security().reload_files() {
+            tracing::debug!(%error, "the certificate files were not reloaded");
         }
         self.api.limit_handoffs(config.node.handoff);
         for (name, group) in &config.groups {
             let result = self.api.set_group(name, group.settings(), group.downstream_max_age);
             result.map_err(|error| Failure::failed(format!("groups.{name}: {error}")))?;
         }
-        self.config = config;
+        self.config = daemon;
         let (changed, needs_restart): (Vec<Difference>, Vec<Difference>) =
             differences.into_iter().partition(|difference| difference.live);
         let keys = |differences: Vec<Difference>| differences.into_iter().map(|difference| difference.key).collect();

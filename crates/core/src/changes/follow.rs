@@ -137,7 +137,7 @@ impl FeedFollower {
     }
 
     async fn try_lock(&self, role: &str, wait: Duration) -> Result<Option<LockGuard>, Error> {
-        let name = format!("larder-changes/{}/{role}", self.group.name());
+        let name = format!("{}{}/{role}", crate::lock::CHANGES_LOCK_PREFIX, self.group.name());
         self.locks.lock(name).ttl(ROLE_TTL).wait(wait).try_acquire().await
     }
 

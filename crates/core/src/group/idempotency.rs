@@ -7,10 +7,9 @@ use std::{
     time::Duration,
 };
 
-use crc::{CRC_64_XZ, Crc, Table};
 use parking_lot::Mutex;
 
-use crate::{Change, Key, Moment, Version, peer::WriteOp};
+use crate::{Change, Key, Moment, Version, checksum::CRC_64, peer::WriteOp};
 
 /// How long an outcome is stored. Long enough to cover manual and automatic retries.
 const OUTCOME_TTL: Duration = Duration::from_secs(600);
@@ -50,12 +49,7 @@ impl WriteFingerprint {
     }
 
     fn checksum(op: &[u8], value: &[u8]) -> Self {
-        // Values can be large, so use the table that processes 16 bytes per step.
-        static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_XZ);
-        let mut digest = CRC.digest();
-        digest.update(op);
-        digest.update(value);
-        Self(digest.finalize())
+        Self(CRC_64.extend(CRC_64.checksum(op), value))
     }
 
     /// Returns the wire representation.

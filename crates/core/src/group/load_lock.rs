@@ -223,10 +223,9 @@ impl Group {
 /// Returns the name of a key's load lock. A name that is too long is truncated and ends in a checksum. The leading zero
 /// byte separates it from ordinary user locks.
 fn lock_name(group: &str, key: &Key) -> Vec<u8> {
-    const CRC: crc::Crc<u64> = crc::Crc::<u64>::new(&crc::CRC_64_XZ);
-    let mut name = [b"\0load\0", group.as_bytes(), b"\0", key.as_bytes()].concat();
+    let mut name = [crate::lock::LOAD_LOCK_PREFIX, group.as_bytes(), b"\0", key.as_bytes()].concat();
     if name.len() > LOCK_NAME_LEN_MAX {
-        let checksum = CRC.checksum(&name).to_be_bytes();
+        let checksum = crate::checksum::CRC_64.checksum(&name).to_be_bytes();
         name.truncate(LOCK_NAME_LEN_MAX - checksum.len());
         name.extend(checksum);
     }

@@ -357,6 +357,18 @@ fn invalid(message: String) -> Error {
     Error::new(ErrorKind::Invalid, message)
 }
 
+/// The start of the name of a lock around a load.
+pub(crate) const LOAD_LOCK_PREFIX: &[u8] = b"\0load\0";
+
+/// The start of the name of a lock that elects the follower of an origin's changes.
+pub(crate) const CHANGES_LOCK_PREFIX: &str = "larder-changes/";
+
+/// Returns whether `name` is one that nodes use for their own locks.
+#[must_use]
+pub fn is_reserved_name(name: &[u8]) -> bool {
+    name.starts_with(LOAD_LOCK_PREFIX) || name.starts_with(CHANGES_LOCK_PREFIX.as_bytes())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,6 +6,8 @@
 //! The ring spreads keys unevenly: the busiest node gets about 1.15 times its share with three nodes, and 1.7 times
 //! with a hundred. Clusters without Go nodes should use [`SlotTable`](super::SlotTable).
 
+use crate::checksum::crc_32;
+
 /// Number of ring points per peer (groupcache's `defaultReplicas`).
 pub const RING_POINTS: u16 = 50;
 
@@ -41,7 +43,7 @@ impl GroupcacheRing {
     pub fn new(urls: &[&str]) -> Self {
         let peer_points = |(peer, url): (usize, &&str)| {
             let url = url.to_string();
-            (0..RING_POINTS).map(move |i| RingPoint { hash: crc32fast::hash(format!("{i}{url}").as_bytes()), peer })
+            (0..RING_POINTS).map(move |i| RingPoint { hash: crc_32(format!("{i}{url}").as_bytes()), peer })
         };
         let mut points: Vec<RingPoint> = urls.iter().enumerate().flat_map(peer_points).collect();
         points.sort_by_key(|point| (point.hash, std::cmp::Reverse(point.peer)));
@@ -65,7 +67,7 @@ impl GroupcacheRing {
 
     /// Walks once around the ring from the key's hash, yielding each point's peer.
     fn peers_from(&self, key: &[u8]) -> impl Iterator<Item = usize> {
-        let hash = crc32fast::hash(key);
+        let hash = crc_32(key);
         let first = self.points.partition_point(|point| point.hash < hash);
         let (before, after) = self.points.split_at(first);
         after.iter().chain(before).map(|point| point.peer)
@@ -93,7 +95,7 @@ mod tests {
 
     #[test]
     fn owners_match_the_go_implementation() {
-        assert_eq!(crc32fast::hash(b"0http://10.0.0.1:8080"), 0x7c95_9a77);
+        assert_eq!(crc_32(b"0http://10.0.0.1:8080"), 0x7c95_9a77);
         let ring = GroupcacheRing::new(&URLS);
         for (key, owner) in GOLDEN {
             assert_eq!(ring.owner(key.as_bytes()), Some(owner), "{key:?}");
@@ -126,7 +128,7 @@ mod tests {
     fn colliding_point_belongs_to_the_peer_added_last() {
         let colliding = ["http://10.0.32.9:8080", "http://10.0.60.20:8080"];
         let key = b"1http://10.0.32.9:8080";
-        assert_eq!(crc32fast::hash(key), crc32fast::hash(b"38http://10.0.60.20:8080"));
+        assert_eq!(crc_32(key), crc_32(b"38http://10.0.60.20:8080"));
         for urls in [colliding, [colliding[1], colliding[0]]] {
             let ring = GroupcacheRing::new(&urls);
             assert_eq!(ring.owner(key), Some(1));

@@ -8,9 +8,8 @@
 //! needs a new name. The code uses only integer arithmetic and published algorithms, because floating point can vary
 //! between platforms and library hashes between releases.
 
-use crc::{CRC_64_XZ, Crc, Table};
-
 use super::Slot;
+use crate::checksum::CRC_64;
 
 /// The cost of assigning a slot to a member. Lower is better.
 pub(super) type Cost = u64;
@@ -37,9 +36,8 @@ pub(super) struct MemberScorer {
 impl MemberScorer {
     /// `weight_min` is the smallest weight of any member. Both weights must be nonzero.
     pub(super) fn new(name: &str, weight: u32, weight_min: u32) -> Self {
-        const NAMES: Crc<u64, Table<1>> = Crc::<u64, Table<1>>::new(&CRC_64_XZ);
         // A CRC is linear, so similar names have correlated checksums. Mixing removes the correlation.
-        let seed = mix(NAMES.checksum(name.as_bytes()));
+        let seed = mix(CRC_64.checksum(name.as_bytes()));
         let ratio = (u128::from(weight_min) << 64) / u128::from(weight);
         Self { seed, inverse_weight: u64::try_from(ratio).unwrap_or(u64::MAX) }
     }

@@ -1,5 +1,7 @@
 //! [`Tag`] and [`Tags`]: labels for invalidating related entries together.
 
+use crate::checksum::crc_32;
+
 /// Number of distinct tag hashes. A store keeps one invalidation timestamp for each, 32 KiB in total.
 pub const TAG_COUNT: u16 = 4_096;
 
@@ -24,7 +26,7 @@ impl Tag {
     /// Hashes a tag name using the low bits of its CRC-32 (IEEE). The result is the same on every node.
     #[must_use]
     pub fn of(name: &[u8]) -> Self {
-        Self((crc32fast::hash(name) % u32::from(TAG_COUNT)) as u16)
+        Self((crc_32(name) % u32::from(TAG_COUNT)) as u16)
     }
 
     /// Returns the tag with this number, or `None` if it is out of range.

@@ -8,11 +8,14 @@ use larder_core::{
     peer::{Condition, WriteOp},
     stats::{GetOutcome, Protocol},
 };
-use larder_peer::http::{groupcache, headers};
+use larder_peer::{
+    http::{groupcache, headers},
+    security::{Caller, Permission, RemoteEnd, Security},
+};
 use tokio::{sync::watch, task::spawn_blocking, time::Instant};
 
 use super::{
-    Response,
+    Response, access,
     body::{Body, RequestBody, UploadLimiter},
     conditions::{self, Precondition},
     content, exposition,
@@ -38,14 +41,15 @@ pub struct NodeApi {
     uploads: UploadLimiter,
     peers: Arc<dyn PeerService>,
     locks: LockApi,
+    security: Security,
 }
 
 impl NodeApi {
     /// Creates an API that serves all groups of `node`, including those opened later.
-    pub fn new(node: Node, locks: Locks, draining: watch::Receiver<bool>) -> Self {
+    pub fn new(node: Node, locks: Locks, draining: watch::Receiver<bool>, security: Security) -> Self {
         let peers = node.service(Protocol::Http);
         let locks = LockApi { locks, draining: draining.clone() };
-        Self { node, draining, groups: ServedGroups::All, uploads: UploadLimiter::default(), peers, locks }
+        Self { node, draining, groups: ServedGroups::All, uploads: UploadLimiter::default(), peers, locks, security }
     }
 
     /// Restricts the API to the groups that are open now. `max_ages` says how long clients may cache their values.
@@ -57,6 +61,11 @@ impl NodeApi {
     /// Returns the node that is served.
     pub fn node(&self) -> &Node {
         &self.node
+    }
+
+    /// Returns the certificates and tokens that requests are checked against.
+    pub fn security(&self) -> &Security {
+        &self.security
     }
 
     /// Updates the settings and the `max_age` of a group that [`with_open_groups`](Self::with_open_groups) listed.
@@ -90,14 +99,22 @@ impl NodeApi {
     }
 
     /// Handles a request for `/healthz`, `/readyz` or `/metrics`.
-    pub fn answer_monitoring(&self, route: MonitoringRoute, request: &HeaderMap) -> Result<Response, Problem> {
+    pub async fn answer_monitoring(
+        &self,
+        route: MonitoringRoute,
+        request: &HeaderMap,
+        remote: &RemoteEnd,
+    ) -> Result<Response, Problem> {
         match route {
             MonitoringRoute::Health => Ok(text("ok\n".into(), "text/plain; charset=utf-8")),
             MonitoringRoute::Ready => self.check_ready().map(|()| text("ready\n".into(), "text/plain; charset=utf-8")),
             MonitoringRoute::Metrics => {
+                if !self.security.has_open_metrics() {
+                    self.security.authenticate(remote, request).await?.require(Permission::Metrics)?;
+                }
+                let (groups, security) = (self.groups.list(&self.node), self.security.stats());
                 let format = exposition::negotiate(request);
-                let sources =
-                    MetricSources { node: &self.node, groups: self.groups.list(&self.node), locks: &self.locks.locks };
+                let sources = MetricSources { node: &self.node, groups, locks: &self.locks.locks, security };
                 let mut response = text(sources.text(format), exposition::media_type(format));
                 response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept"));
                 Ok(response)
@@ -106,12 +123,12 @@ impl NodeApi {
     }
 
     /// Handles a request from a client, or from a peer that uses the HTTP transport.
-    pub async fn answer_client(&self, request: Request<impl RequestBody>) -> Response {
+    pub async fn answer_client(&self, request: Request<impl RequestBody>, remote: &RemoteEnd) -> Response {
         let (parts, mut body) = request.into_parts();
         let answer = match route::match_client_route(&parts.method, &parts.uri) {
-            Ok(ClientRoute::Get(target)) => self.get(target, &parts).await,
+            Ok(ClientRoute::Get(target)) => self.get(target, &parts, remote).await,
             // Boxed so that the other routes do not enlarge the future of every get.
-            Ok(route) => Box::pin(self.dispatch(route, &parts, &mut body)).await,
+            Ok(route) => Box::pin(self.dispatch(route, &parts, &mut body, remote)).await,
             Err(problem) => Err(problem),
         };
         let error_kind = answer.as_ref().err().map(Problem::kind);
@@ -127,18 +144,21 @@ impl NodeApi {
         route: ClientRoute<'_>,
         parts: &Parts,
         body: &mut impl RequestBody,
+        remote: &RemoteEnd,
     ) -> Result<Response, Problem> {
-        let Self { node, groups, .. } = self;
+        let node = &self.node;
+        let caller = access::identify(&self.security, remote, route, parts).await?;
+        access::authorize(&caller, route, parts)?;
         if route.has_body() {
             content::check(parts)?;
         }
         match route {
-            ClientRoute::Get(target) => self.get(target, parts).await,
+            ClientRoute::Get(target) => self.get(target, parts, remote).await,
             ClientRoute::Put(target) => self.put(target, &parts.headers, body).await,
             ClientRoute::Delete(target) => self.delete(target, &parts.headers).await,
             ClientRoute::GetMany(group) => self.get_many(group, &parts.headers, body).await,
             ClientRoute::Invalidate(group) => self.invalidate(group, &parts.headers, body).await,
-            ClientRoute::Groups => Ok(json(&node_info::groups(&groups.list(node)))),
+            ClientRoute::Groups => Ok(json(&node_info::groups(&self.groups_covered_by(&caller)))),
             ClientRoute::Cluster => Ok(json(&node_info::cluster(node).await)),
             ClientRoute::Owner(target) => {
                 let (group, _) = self.group(target.group)?;
@@ -150,7 +170,7 @@ impl NodeApi {
                 let target = target.map_err(|error| Problem::new(ErrorKind::Overloaded, error.to_string()))?;
                 Ok(json(&node_info::owner(node, &target)))
             }
-            ClientRoute::Locks => Ok(json(&self.locks.list(node))),
+            ClientRoute::Locks => Ok(json(&self.locks.list(node, &caller))),
             ClientRoute::AcquireLock(name) => self.locks.acquire(&self.uploads, name, parts, body).await,
             ClientRoute::RenewLock(name) => self.locks.renew(&self.uploads, name, parts, body).await,
             ClientRoute::ReleaseLock(name, query) => self.locks.release(name, query, parts).await,
@@ -163,6 +183,10 @@ impl NodeApi {
         }
     }
 
+    fn groups_covered_by(&self, caller: &Caller) -> Vec<Group> {
+        self.groups.list(&self.node).into_iter().filter(|group| caller.covers(group.name().as_bytes())).collect()
+    }
+
     /// Returns the group that a path segment names, and how long clients may cache its values.
     fn group(&self, part: &str) -> Result<(Cow<'_, Group>, Duration), Problem> {
         let name = route::decode(part)?;
@@ -170,8 +194,10 @@ impl NodeApi {
         found.ok_or_else(|| unknown_group(&name))
     }
 
-    async fn get(&self, target: KeyPath<'_>, parts: &Parts) -> Result<Response, Problem> {
+    async fn get(&self, target: KeyPath<'_>, parts: &Parts, remote: &RemoteEnd) -> Result<Response, Problem> {
         let request = &parts.headers;
+        let caller = self.security.authenticate(remote, request).await?;
+        access::authorize(&caller, ClientRoute::Get(target), parts)?;
         let (group, max_age) = self.group(target.group)?;
         let key = route::decode(target.key)?;
         let timeout = headers::timeout(request)?;

@@ -20,7 +20,7 @@ use super::{
     problem::{Problem, ProblemKind},
 };
 
-const FILL: HeaderName = HeaderName::from_static("larder-fill");
+pub(super) const FILL: HeaderName = HeaderName::from_static("larder-fill");
 
 /// The ticket that a write carries.
 #[derive(Clone, Copy)]

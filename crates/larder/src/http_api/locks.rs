@@ -12,6 +12,7 @@ use larder_core::{
     lock::{DEFAULT_TTL, DEFAULT_WAIT, HeldLock, LockName, LockRequest, LockToken},
 };
 use larder_peer::http::headers;
+use larder_peer::security::Caller;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use tokio::{
@@ -128,12 +129,13 @@ impl LockApi {
     }
 
     /// Builds the response to `GET /v1/locks`.
-    pub(super) fn list(&self, node: &Node) -> Value {
+    pub(super) fn list(&self, node: &Node, caller: &Caller) -> Value {
         // Start with the locks that this node manages, which include waiter counts. Then add any others acquired
         // through this node.
         let mut held = node.kept_locks();
         let managed: HashSet<(LockName, u64)> = held.iter().map(|lock| (lock.name.clone(), lock.fence)).collect();
         held.extend(self.locks.held().into_iter().filter(|lock| !managed.contains(&(lock.name.clone(), lock.fence))));
+        held.retain(|lock| caller.covers_lock(lock.name.as_bytes()));
         held.sort_by(|one, other| (&one.name, one.fence).cmp(&(&other.name, other.fence)));
         let shown: Vec<Value> = held.iter().take(HELD_SHOWN_MAX).map(lock_json).collect();
         json!({ "locks": shown, "more": held.len() - shown.len() })

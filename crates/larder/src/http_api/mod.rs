@@ -1,10 +1,11 @@
 //! The handlers of the HTTP API, which the daemon and an embedded node's router share.
 //!
-//! `route.rs` selects the endpoint, and [`NodeApi`] handles the request. `get_response.rs` builds responses to gets,
+//! `route.rs` selects the endpoint, `access.rs` checks the caller, and [`NodeApi`] handles the request. `get_response.rs` builds responses to gets,
 //! and `problem.rs` builds error responses. Listening and connection limits are left to the server.
 //!
 //! This module is public only for `larder-server`. Programs use `Node::router` or `larder_server::http`.
 
+mod access;
 mod api;
 mod body;
 mod client_eof;

@@ -98,6 +98,8 @@ impl ProblemKind {
             }
             Self::Error(kind) => match kind {
                 E::Invalid => (StatusCode::BAD_REQUEST, "The key, the group, a header or the body is malformed."),
+                E::Unauthenticated => (StatusCode::UNAUTHORIZED, "The request has no token, or an unknown one."),
+                E::Forbidden => (StatusCode::FORBIDDEN, "The token may not do this, or not in this group."),
                 E::UnknownGroup => (StatusCode::NOT_FOUND, "There is no such group."),
                 E::ReadOnly => (StatusCode::METHOD_NOT_ALLOWED, "The group has an origin and is read-only."),
                 E::VersionMismatch => {
@@ -218,7 +220,7 @@ impl Serialize for HelpLink {
 
 /// Returns every kind that has a help page.
 pub(crate) fn all_kinds() -> impl Iterator<Item = ProblemKind> {
-    ErrorKind::ALL.into_iter().map(ProblemKind::from).chain(ProblemKind::OF_HTTP)
+    ErrorKind::ALL.into_iter().chain(ErrorKind::OF_ACCESS).map(ProblemKind::from).chain(ProblemKind::OF_HTTP)
 }
 
 /// Returns the help page for a problem `type`.
@@ -251,6 +253,9 @@ impl Problem {
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, PROBLEM_JSON);
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        if status == StatusCode::UNAUTHORIZED {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
         if status == StatusCode::UNSUPPORTED_MEDIA_TYPE {
             // RFC 9110, section 12.5.3.
             headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));

@@ -5,11 +5,13 @@
 
 mod families;
 mod process;
+mod security;
 mod writer;
 
 use std::fmt;
 
 use larder_core::{Group, Locks};
+use larder_peer::security::SecurityStats;
 pub(crate) use writer::MetricsFormat;
 use writer::{MetricType, SampleWriter};
 
@@ -28,7 +30,8 @@ impl Node {
     /// ```
     #[must_use]
     pub fn metrics_text(&self) -> String {
-        MetricSources { node: self.core(), groups: self.core().groups(), locks: self.locks() }.text(MetricsFormat::Text)
+        let (groups, security) = (self.core().groups(), self.security().stats());
+        MetricSources { node: self.core(), groups, locks: self.locks(), security }.text(MetricsFormat::Text)
     }
 }
 
@@ -44,7 +47,7 @@ pub(crate) struct MetricFamily {
 
 /// Returns all node and process metrics.
 pub(crate) fn families() -> impl Iterator<Item = &'static MetricFamily> {
-    families::FAMILIES.iter().chain(process::FAMILIES)
+    families::FAMILIES.iter().chain(security::FAMILIES).chain(process::FAMILIES)
 }
 
 /// The node components that metrics are read from.
@@ -52,6 +55,7 @@ pub(crate) struct MetricSources<'a> {
     pub(crate) node: &'a larder_core::Node,
     pub(crate) groups: Vec<Group>,
     pub(crate) locks: &'a Locks,
+    pub(crate) security: SecurityStats,
 }
 
 impl MetricSources<'_> {

@@ -79,6 +79,11 @@ impl<'a> SampleWriter<'a> {
         self.sample("", None, values, value)
     }
 
+    /// Writes a gauge that may be negative.
+    pub(super) fn signed(&mut self, value: i64) -> fmt::Result {
+        self.sample("", None, &[], value)
+    }
+
     /// Writes a counter measured in seconds.
     pub(super) fn seconds(&mut self, seconds: f64) -> fmt::Result {
         self.sample("_total", None, &[], Float(seconds))

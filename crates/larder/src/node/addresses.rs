@@ -95,7 +95,7 @@ impl PeerAddress {
     pub(super) async fn check(
         listen: Option<SocketSource<TcpListener>>,
         advertise: Option<String>,
-        is_insecure: bool,
+        may_leave_loopback: bool,
         is_published: bool,
     ) -> Result<Self, Error> {
         let parse = |text: String| {
@@ -118,10 +118,10 @@ impl PeerAddress {
             };
         };
         let address = source.resolve("listen", TcpListener::local_addr).await?;
-        if !is_loopback(address.ip()) && !is_insecure {
+        if !is_loopback(address.ip()) && !may_leave_loopback {
             return Err(invalid(format!(
-                "{address} is beyond loopback, where anyone who reaches it can read and change the cache: call \
-                 .insecure() if the network is trusted"
+                "{address} is beyond loopback, where anyone who reaches it can read and change the cache: enable the \
+                 feature tls and call .tls(cert, key, ca), or call .insecure() if the network is trusted"
             )));
         }
         if is_published && address.ip().is_unspecified() && advertised.is_none() {

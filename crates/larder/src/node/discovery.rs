@@ -82,6 +82,7 @@ pub(super) struct Candidate {
     pub(super) name: Option<Arc<str>>,
     pub(super) incarnation: u32,
     pub(super) http: Arc<str>,
+    pub(super) has_tls: bool,
     #[cfg_attr(
         not(any(feature = "gossip", feature = "etcd", feature = "consul")),
         expect(dead_code, reason = "only these features need a clock and a seed")
@@ -99,20 +100,21 @@ pub(super) struct Discovered {
 
 /// Checks `settings`, binds the sockets and starts the membership. Binds nothing unless the settings are valid.
 pub(super) async fn discover(settings: ClusterSettings, candidate: Candidate) -> Result<Discovered, Error> {
-    let ClusterSettings { discovery, listen, advertise, is_insecure, gossip_key, .. } = settings;
+    let ClusterSettings { discovery, listen, advertise, is_insecure, gossip_keys, .. } = settings;
     let Some(discovery) = discovery else {
         return Err(invalid(
             "this node has no way to find its peers: call .gossip(...), .members(...), .etcd(...), .consul(...) or \
              .dns(...)",
         ));
     };
-    if gossip_key.is_some() && !discovery.is_gossip() {
+    if gossip_keys.is_some() && !discovery.is_gossip() {
         return Err(invalid(".gossip_key(...) has no effect without .gossip(bind, seeds): remove it, or call both"));
     }
-    let Candidate { name, incarnation, http, .. } = &candidate;
+    let Candidate { name, incarnation, http, has_tls, .. } = &candidate;
     discovery.check_name(name.as_deref())?;
     let address =
-        PeerAddress::check(listen, advertise, is_insecure, discovery.publishes_address(name.is_some())).await?;
+        PeerAddress::check(listen, advertise, is_insecure || *has_tls, discovery.publishes_address(name.is_some()))
+            .await?;
     let bind = async |address: PeerAddress| {
         let bound = address.bind().await?;
         let name = name.clone().unwrap_or_else(|| bound.published.as_str().into());
@@ -128,7 +130,7 @@ pub(super) async fn discover(settings: ClusterSettings, candidate: Candidate) ->
         }
         #[cfg(feature = "gossip")]
         Discovery::Gossip { socket, seeds } => {
-            let gossip = CheckedGossip::check(socket, seeds, gossip_key, &address).await?;
+            let gossip = CheckedGossip::check(socket, seeds, gossip_keys, is_insecure, &address).await?;
             let ((bound, me), (clock, seed)) = (bind(address).await?, candidate.clock_and_seed.clone());
             let (gossip, local) = gossip.start(me.clone(), clock, seed).await?;
             let (closed, gossip) = (gossip.thread_ended().boxed().shared(), Arc::new(gossip));

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use larder_cluster::gossip::{Gossip, GossipConfig, KEY_LEN, best_address};
+use larder_cluster::gossip::{Gossip, GossipConfig, GossipKeys, KEY_LEN, best_address};
 use larder_core::{Clock, Error, Member};
 use tokio::net::{UdpSocket, lookup_host};
 
@@ -18,19 +18,23 @@ pub(super) struct CheckedGossip {
     bind: SocketAddr,
     advertise: SocketAddr,
     seeds: Vec<String>,
-    key: Option<[u8; KEY_LEN]>,
+    keys: GossipKeys,
 }
 
 impl CheckedGossip {
     pub(super) async fn check(
         socket: SocketSource<UdpSocket>,
         seeds: Vec<String>,
-        key: Option<Vec<u8>>,
+        keys: Option<Vec<Vec<u8>>>,
+        is_insecure: bool,
         peer_address: &PeerAddress,
     ) -> Result<Self, Error> {
-        let key = key.as_deref().map(parse_key).transpose()?;
+        // A cluster that had no key may keep accepting none while it changes over.
+        let may_be_open = is_insecure && keys.is_some();
+        let parse = |key: &Vec<u8>| (key != b"none").then(|| parse_key(key)).transpose();
+        let keys = keys.map_or(Ok(vec![None]), |keys| keys.iter().map(parse).collect::<Result<Vec<_>, _>>())?;
         let bind = socket.resolve("gossip", UdpSocket::local_addr).await?;
-        if !is_loopback(bind.ip()) && key.is_none() {
+        if !is_loopback(bind.ip()) && keys.contains(&None) && !may_be_open {
             return Err(invalid(format!(
                 "the gossip address {bind} is beyond loopback, where anyone who reaches it can join: call \
                  .gossip_key(key) with {KEY_LEN} secret bytes that all nodes share"
@@ -64,7 +68,7 @@ impl CheckedGossip {
                 )));
             }
         }
-        Ok(Self { socket, bind, advertise, seeds, key })
+        Ok(Self { socket, bind, advertise, seeds, keys: GossipKeys::new(keys)? })
     }
 
     /// Binds the socket and starts gossiping on a thread. Also returns the socket's address.
@@ -74,7 +78,7 @@ impl CheckedGossip {
         clock: Arc<dyn Clock>,
         seed: u64,
     ) -> Result<(Gossip, SocketAddr), Error> {
-        let Self { socket, bind, advertise, seeds, key } = self;
+        let Self { socket, bind, advertise, seeds, keys } = self;
         let socket = match socket {
             SocketSource::Bound(socket) => socket,
             SocketSource::Address(_) => {
@@ -82,8 +86,8 @@ impl CheckedGossip {
             }
         };
         let local = socket.local_addr().map_err(|error| no_address(&error))?;
-        let config = GossipConfig { advertise, seeds, key, seed, ..GossipConfig::new(me, clock) };
-        Ok((Gossip::start_on_own_thread(config, socket).await?, local))
+        let config = GossipConfig { advertise, seeds, seed, ..GossipConfig::new(me, clock) };
+        Ok((Gossip::start_with_keys(config, socket, keys, None).await?, local))
     }
 }
 

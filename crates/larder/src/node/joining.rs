@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use larder_core::{Error, ErrorKind, GroupsExpected, MemberState, Members};
+use larder_core::{Error, ErrorKind, GroupsExpected, MemberState, Members, NodeIdentity};
 use larder_peer::grpc::PeerEndpoint;
 use tokio::{
     sync::watch,
@@ -22,7 +22,7 @@ use super::{
     settings::ClusterSettings,
     shutdown::LEAVE_TIME_MAX,
 };
-use crate::lifecycle::{announce, join};
+use crate::lifecycle::{announce, join, wait_until_accepted};
 
 /// How long a node stays a joining member for lack of a group. Once it is listed as serving, peers' requests wait as
 /// long for further groups. Previous owners retry their pushes for the same time.
@@ -59,13 +59,22 @@ impl NodeBuilder {
         let settings = std::mem::replace(&mut self.settings, timeouts);
         let incarnation = self.incarnation.unwrap_or_else(|| rng.u32(1..));
         let clock_and_seed = (self.clock.clone(), rng.u64(..));
-        let candidate = Candidate { name: self.name.clone(), incarnation, http: self.http.clone(), clock_and_seed };
+        let candidate = Candidate {
+            name: self.name.clone(),
+            incarnation,
+            http: self.http.clone(),
+            has_tls: self.security.has_tls(),
+            clock_and_seed,
+        };
         let Discovered { name, source, listener, listen_address } = discover(settings, candidate).await?;
         let membership = source.membership.clone();
         source.leave_on_drop.arm(membership.clone());
         // Returns the node, and whether it has been announced as serving.
         let start = async {
             membership.look().await;
+            let identity = NodeIdentity::new(name.clone(), incarnation, self.clock.clone());
+            identity.name_cluster(self.cluster.clone());
+            wait_until_accepted(&self.security, &identity, &*membership).await;
             let members = membership.members().borrow().clone();
             // A membership that the program has created announces an incarnation of its own.
             let listed = members.position(&name).map(|index| members[index].incarnation);
@@ -113,8 +122,8 @@ impl NodeBuilder {
             Ok(None) => Error::new(
                 ErrorKind::TimedOut,
                 format!(
-                    "the cluster did not accept this node within {join_timeout:?}: check the address of the registry, \
-                     or raise .join_timeout(...)"
+                    "the cluster did not accept this node within {join_timeout:?}: check the address of the registry \
+                     and the log, or raise .join_timeout(...)"
                 ),
             ),
             Err(error) => error,

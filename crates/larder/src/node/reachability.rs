@@ -26,6 +26,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct ReachabilityCheck {
     pub(super) core: Node,
     pub(super) endpoint: PeerEndpoint,
+    pub(super) transport: GrpcTransport,
     pub(super) registration: Registration,
     pub(super) setup: PeerSetup,
 }
@@ -77,7 +78,7 @@ impl ReachabilityCheck {
     }
 
     async fn check(&self) -> Reachability {
-        let Self { core, endpoint, registration, setup } = self;
+        let Self { core, endpoint, transport, registration, setup } = self;
         let view = core.view();
         let me = view.members().position(core.name()).map(|index| &view.members()[index]);
         let has_peers = view.peers().next().is_some();
@@ -106,13 +107,13 @@ impl ReachabilityCheck {
         };
         let address = &me.address;
         if !endpoint.was_called()
-            && let Err(error) = GrpcTransport::check_address(core.identity(), me).await
+            && let Err(error) = transport.check_member(core.identity(), me).await
         {
             let advice = match setup {
                 PeerSetup::Listener => "check that this address leads to the one in .listen(...), and .advertise(...)",
                 PeerSetup::Mounted => {
-                    "mount node.peer_service() in the server at this address, which must accept HTTP/2 without TLS, or \
-                     correct .advertise(...)"
+                    "mount node.peer_service() in the server at this address, which must accept HTTP/2, with TLS \
+                     only if the node has .tls(...), or correct .advertise(...)"
                 }
                 PeerSetup::Manual => {
                     "call .listen(address), or mount node.peer_service() in the server at this address"

@@ -30,7 +30,7 @@ pub(super) struct ClusterSettings {
     pub(super) listen: Option<SocketSource<TcpListener>>,
     pub(super) advertise: Option<String>,
     pub(super) is_insecure: bool,
-    pub(super) gossip_key: Option<Vec<u8>>,
+    pub(super) gossip_keys: Option<Vec<Vec<u8>>>,
     pub(super) join_timeout: Duration,
     pub(super) drain_timeout: Duration,
 }
@@ -42,7 +42,7 @@ impl Default for ClusterSettings {
             listen: None,
             advertise: None,
             is_insecure: false,
-            gossip_key: None,
+            gossip_keys: None,
             join_timeout: JOIN_TIMEOUT_DEFAULT,
             drain_timeout: DRAIN_TIMEOUT_DEFAULT,
         }
@@ -59,7 +59,7 @@ impl NodeBuilder {
     /// Serves peers at `address`, a `host:port`. With port 0 the system picks one, which
     /// [`Node::listen_address`](super::Node::listen_address) returns.
     ///
-    /// An address beyond loopback needs [`insecure`](Self::insecure).
+    /// An address beyond loopback needs `tls` (feature `tls`) or [`insecure`](Self::insecure).
     pub fn listen(mut self, address: impl Display) -> Self {
         self.settings.listen = Some(SocketSource::Address(address.to_string()));
         self
@@ -82,6 +82,9 @@ impl NodeBuilder {
 
     /// Allows [listening](Self::listen) beyond loopback. Traffic between nodes is neither encrypted nor authenticated,
     /// so anyone who can reach the port can read and change every group.
+    ///
+    /// Together with `tls`, the node accepts both TLS and plain connections, its calls try TLS first, and tokens are
+    /// optional. This lets a running cluster change over node by node.
     pub fn insecure(mut self) -> Self {
         self.settings.is_insecure = true;
         self
@@ -112,8 +115,15 @@ impl NodeBuilder {
     /// Sets the secret that encrypts and authenticates gossip: 32 bytes, either raw or in base64 as the daemon takes
     /// them. All nodes need the same key.
     #[cfg(feature = "gossip")]
-    pub fn gossip_key(mut self, key: impl AsRef<[u8]>) -> Self {
-        self.settings.gossip_key = Some(key.as_ref().to_vec());
+    pub fn gossip_key(self, key: impl AsRef<[u8]>) -> Self {
+        self.gossip_keys([key])
+    }
+
+    /// Like [`gossip_key`](Self::gossip_key), for changing the key of a running cluster: the first key encrypts, and
+    /// all are accepted. `"none"` stands for gossip without a key.
+    #[cfg(feature = "gossip")]
+    pub fn gossip_keys(mut self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
+        self.settings.gossip_keys = Some(keys.into_iter().map(|key| key.as_ref().to_vec()).collect());
         self
     }
 

@@ -27,6 +27,7 @@ use super::{
     limits::LONG_MESSAGE_LEN,
     status,
 };
+use crate::security::{Caller, Permission};
 
 /// The media type used if neither the origin nor the writer set one.
 const DEFAULT_CONTENT_TYPE: &str = "application/octet-stream";
@@ -36,8 +37,8 @@ pub(super) struct CacheService(pub(super) Node);
 #[tonic::async_trait]
 impl Cache for CacheService {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let (call, GetRequest { group, key, known_version }) = split_request(request)?;
-        let group = self.group(&group)?;
+        let (call, caller, GetRequest { group, key, known_version }) = split_request(request)?;
+        let group = self.group(&group, &caller, Permission::Read)?;
         let start = Instant::now();
         let answer = group.get(&key, call.time_left()).await;
         group.stats().get_durations.of(GetOutcome::of(&answer)).observe(start.elapsed());
@@ -54,8 +55,9 @@ impl Cache for CacheService {
     }
 
     async fn get_many(&self, request: Request<GetManyRequest>) -> Result<Response<GetManyResponse>, Status> {
-        let (call, GetManyRequest { group, keys }) = split_request(request)?;
-        let answers = self.group(&group)?.get_many(&keys, call.time_left()).await.map_err(status::from_error)?;
+        let (call, caller, GetManyRequest { group, keys }) = split_request(request)?;
+        let group = self.group(&group, &caller, Permission::Read)?;
+        let answers = group.get_many(&keys, call.time_left()).await.map_err(status::from_error)?;
         let mut bytes_left = GET_MANY_VALUES_LEN_MAX;
         let answers = answers.into_iter().map(|answer| key_answer(answer, &mut bytes_left, self.0.clock())).collect();
         let answer = GetManyResponse { answers };
@@ -67,9 +69,9 @@ impl Cache for CacheService {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let (call, request) = split_request(request)?;
+        let (call, caller, request) = split_request(request)?;
         let PutRequest { group, key, value, content_type, ttl_ms, condition, tags, idempotency_key } = request;
-        let group = self.group(&group)?;
+        let group = self.group(&group, &caller, Permission::Write)?;
         // With an origin, a TTL of 0 writes the value without caching it. Without an origin, the value would be lost.
         if ttl_ms == Some(0) && !group.has_origin() {
             return Err(invalid(
@@ -84,16 +86,16 @@ impl Cache for CacheService {
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
-        let (call, DeleteRequest { group, key, condition, idempotency_key }) = split_request(request)?;
-        let group = self.group(&group)?;
+        let (call, caller, DeleteRequest { group, key, condition, idempotency_key }) = split_request(request)?;
+        let group = self.group(&group, &caller, Permission::Write)?;
         let options = write_options(&call, condition, idempotency_key)?;
         group.write(&key, WriteOp::Delete, options).await.map_err(status::from_error)?;
         Ok(Response::new(DeleteResponse {}))
     }
 
     async fn invalidate(&self, request: Request<InvalidateRequest>) -> Result<Response<InvalidateResponse>, Status> {
-        let (call, InvalidateRequest { group, keys, tags, all }) = split_request(request)?;
-        let group = self.group(&group)?;
+        let (call, caller, InvalidateRequest { group, keys, tags, all }) = split_request(request)?;
+        let group = self.group(&group, &caller, Permission::Write)?;
         if keys.is_empty() && tags.is_empty() && !all {
             return Err(invalid("nothing to invalidate: give keys or tags, or set all"));
         }
@@ -110,21 +112,22 @@ impl Cache for CacheService {
 }
 
 impl CacheService {
-    /// Looks up a group. A malformed name fails as `bad-request` rather than `unknown-group`.
-    fn group(&self, name: &str) -> Result<Group, Status> {
+    /// Looks up a group for a caller that needs `permission` in it. A malformed name fails as `bad-request` rather than
+    /// `unknown-group`.
+    fn group(&self, name: &str, caller: &Caller, permission: Permission) -> Result<Group, Status> {
+        caller.require_in(permission, name.as_bytes()).map_err(status::from_error)?;
         let unknown = |unknown| check_group_name(name).err().unwrap_or(unknown);
         self.0.group(name).map_err(|error| status::from_error(unknown(error)))
     }
 }
 
-/// Splits a request into its call state and its message.
-pub(super) fn split_request<M>(mut request: Request<M>) -> Result<(Arc<ClientCall>, M), Status> {
-    // The listener attaches the call state to every request.
-    let call = request
-        .extensions_mut()
-        .remove::<Arc<ClientCall>>()
-        .ok_or_else(|| Status::internal("the call state is missing"))?;
-    Ok((call, request.into_inner()))
+/// Splits a request into its call state, its sender and its message.
+pub(super) fn split_request<M>(mut request: Request<M>) -> Result<(Arc<ClientCall>, Caller, M), Status> {
+    // The listener attaches both to every request.
+    let extensions = request.extensions_mut();
+    let attached = extensions.remove::<Arc<ClientCall>>().zip(extensions.remove::<Caller>());
+    let (call, caller) = attached.ok_or_else(|| Status::internal("the call state is missing"))?;
+    Ok((call, caller, request.into_inner()))
 }
 
 /// Converts a get result to its API message. If the key was not found, returns the cache status as the error.

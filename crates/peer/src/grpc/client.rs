@@ -8,13 +8,13 @@ use std::{
     },
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use http::{
     Uri,
     uri::{Authority, Scheme},
 };
 use larder_core::{
-    Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
+    Error, ErrorKind, Member, Members, NodeIdentity, PeerClient, Transport, Version,
     claim::{SlotReply, SlotRequest},
     peer::{PeerError, PeerWrite, Requester},
     stats::Sizes,
@@ -26,12 +26,13 @@ use tokio::{
 
 use super::{
     control,
-    dial::handshake,
+    dial::{DialError, handshake},
     frame_builder,
     lane::Lane,
     limits::{CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
     pending::RequestKind,
 };
+use crate::security::{Security, host_of};
 
 /// Creates gRPC links to other nodes. Each [`Member::address`] must have the form `host:port`.
 ///
@@ -58,6 +59,7 @@ use super::{
 #[derive(Default, Debug)]
 pub struct GrpcTransport {
     identity: OnceLock<Arc<NodeIdentity>>,
+    security: Security,
 }
 
 impl GrpcTransport {
@@ -65,6 +67,12 @@ impl GrpcTransport {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Like [`new`](Self::new), but calls use TLS if `security` has a certificate.
+    #[must_use]
+    pub fn with_security(security: Security) -> Self {
+        Self { identity: OnceLock::new(), security }
     }
 
     /// Connects to `member` as the node `identity`, exchanges handshakes and disconnects. A node can call itself, to
@@ -75,10 +83,46 @@ impl GrpcTransport {
     /// [`ErrorKind::Invalid`] if the address is malformed. [`ErrorKind::OwnerUnreachable`], with the reason, if nothing
     /// answers in time or another node does.
     pub async fn check_address(identity: &NodeIdentity, member: &Member) -> Result<(), Error> {
+        Self::new().check_member(identity, member).await
+    }
+
+    /// Like [`check_address`](Self::check_address), with this transport's certificate.
+    ///
+    /// # Errors
+    ///
+    /// Also [`ErrorKind::Forbidden`] if the member does not take the certificate for a node's.
+    pub async fn check_member(&self, identity: &NodeIdentity, member: &Member) -> Result<(), Error> {
         let uri = parse_address(&member.address)?;
-        let shaken = timeout(CONNECT_TIMEOUT, handshake(member, &uri, identity)).await;
-        let shaken = shaken.unwrap_or_else(|_| Err(format!("there was no answer within {CONNECT_TIMEOUT:?}")));
-        shaken.map_err(|reason| Error::new(ErrorKind::OwnerUnreachable, reason))
+        let shaken = timeout(CONNECT_TIMEOUT, handshake(member, &uri, identity, &self.security)).await;
+        let shaken = shaken.unwrap_or_else(|_| Err(format!("there was no answer within {CONNECT_TIMEOUT:?}").into()));
+        shaken.map_err(|DialError { reason, is_forbidden }| {
+            Error::new(if is_forbidden { ErrorKind::Forbidden } else { ErrorKind::OwnerUnreachable }, reason)
+        })
+    }
+
+    /// Returns a member that refuses the starting node `identity` because its own list lacks that node's host.
+    ///
+    /// The node must not start while there is one. It would take the member for unreachable and serve keys that the
+    /// member still serves (C4).
+    pub async fn find_unaware_member(&self, identity: &NodeIdentity, members: &Members) -> Option<Member> {
+        let me = &members[members.position(identity.name())?];
+        if !self.security.is_known_by_host(&me.address) {
+            return None;
+        }
+        // A member on the same host knows that host as its own.
+        let others = members.iter().filter(|member| host_of(&member.address) != host_of(&me.address));
+        let mut checks: FuturesUnordered<_> = others.map(|member| self.if_forbidden_by(identity, member)).collect();
+        while let Some(refusing) = checks.next().await {
+            if refusing.is_some() {
+                return refusing;
+            }
+        }
+        None
+    }
+
+    async fn if_forbidden_by(&self, identity: &NodeIdentity, member: &Member) -> Option<Member> {
+        let error = self.check_member(identity, member).await.err()?;
+        (error.kind() == ErrorKind::Forbidden).then(|| member.clone())
     }
 }
 
@@ -97,13 +141,15 @@ impl Transport for GrpcTransport {
     }
 
     fn greet(&self, member: &Member) -> BoxFuture<'static, ()> {
-        let (identity, member) = (self.identity.get().cloned(), member.clone());
+        let (identity, member, security) = (self.identity.get().cloned(), member.clone(), self.security.clone());
         Box::pin(async move {
             let (Some(identity), Ok(uri)) = (identity, parse_address(&member.address)) else { return };
             let address = &member.address;
-            match timeout(CONNECT_TIMEOUT, handshake(&member, &uri, &identity)).await {
+            match timeout(CONNECT_TIMEOUT, handshake(&member, &uri, &identity, &security)).await {
                 Ok(Ok(())) => {}
-                Ok(Err(reason)) => tracing::debug!(%address, reason, "the handshake with a member failed"),
+                Ok(Err(DialError { reason, .. })) => {
+                    tracing::debug!(%address, reason, "the handshake with a member failed")
+                }
                 Err(_) => tracing::debug!(%address, "the handshake with a member timed out"),
             }
         })
@@ -118,7 +164,16 @@ impl Transport for GrpcTransport {
         };
         let uri = parse_address(&member.address)?;
         let batch_sizes = Arc::default();
-        let lane = |number| Lane::new(member.clone(), uri.clone(), identity.clone(), Arc::clone(&batch_sizes), number);
+        let lane = |number| {
+            Lane::new(
+                member.clone(),
+                uri.clone(),
+                identity.clone(),
+                self.security.clone(),
+                Arc::clone(&batch_sizes),
+                number,
+            )
+        };
         Ok(Arc::new(GrpcLink { lanes: std::array::from_fn(lane), active_lanes: AtomicUsize::new(1), batch_sizes }))
     }
 }

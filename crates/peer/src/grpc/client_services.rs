@@ -9,31 +9,30 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use http::{Request, Response};
+use http::{Request, Response, Uri};
 use hyper::body::Incoming;
 use larder_core::{Error, ErrorKind, Locks, Node};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tonic::{Status, body::Body, server::NamedService};
-use tonic_health::pb::{FILE_DESCRIPTOR_SET as HEALTH_DESCRIPTORS, health_server::HealthServer};
 use tower_service::Service;
 
 use super::{
     api::{cache_server::CacheServer, lock_server::LockServer},
     cache_service::CacheService,
     call::{ChunkedResponseBody, ClientCall, LimitedRequestBody, MessageBudget, MessageLimit},
-    health::{HealthService, ReadinessCheck},
+    health::{HealthServer, HealthService, ReadinessCheck},
     limits,
     lock_service::GrpcLockService,
+    reflection::{self, ReflectionService, ServerReflectionServer},
     status,
     streams::StreamTracker,
 };
-
-/// Descriptors of all files in `proto/`, including comments, for server reflection.
-const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
+use crate::security::Caller;
 
 const PUT: &str = "/larder.v1.Cache/Put";
 const GET_MANY: &str = "/larder.v1.Cache/GetMany";
 const INVALIDATE: &str = "/larder.v1.Cache/Invalidate";
+const CHECK: &str = "/grpc.health.v1.Health/Check";
 const WATCH: &str = "/grpc.health.v1.Health/Watch";
 
 /// A type-erased gRPC service.
@@ -65,19 +64,9 @@ impl ClientServices {
         let lock = LockServer::new(GrpcLockService { locks, shutting_down: shutting_down.clone() })
             .max_decoding_message_size(usize::MAX);
         let health = HealthServer::new(HealthService { is_ready, shutting_down });
-        let reflection = || {
-            tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(DESCRIPTORS)
-                .register_encoded_file_descriptor_set(HEALTH_DESCRIPTORS)
-        };
-        let len_max = limits::MESSAGE_LEN_MAX;
-        let mut services = vec![box_service(cache), box_service(lock), box_service(health)];
-        // Building fails only if the descriptors are invalid, which the tests would catch.
-        services
-            .extend(reflection().build_v1().ok().map(|server| box_service(server.max_decoding_message_size(len_max))));
-        services.extend(
-            reflection().build_v1alpha().ok().map(|server| box_service(server.max_decoding_message_size(len_max))),
-        );
+        let reflection =
+            ServerReflectionServer::new(ReflectionService).max_decoding_message_size(limits::MESSAGE_LEN_MAX);
+        let services = vec![box_service(cache), box_service(lock), box_service(health), box_service(reflection)];
         let connections = Arc::new(Semaphore::new(limits::CLIENT_CONNECTIONS_MAX));
         let value_len_max = move || node.groups().iter().map(|group| group.config().value_len_max).max().unwrap_or(0);
         Self {
@@ -94,13 +83,22 @@ impl ClientServices {
         Some(ConnectionPermit { budget: MessageBudget::for_connection(self.message_budget.clone()), _permit: permit })
     }
 
-    /// Dispatches a call to its service.
+    /// Returns whether `path` needs no token.
+    pub(super) fn is_public(path: &str) -> bool {
+        matches!(path, CHECK | WATCH)
+    }
+
+    /// Dispatches a call to its service. `caller` is `None` for a [public](Self::is_public) path.
     pub(super) async fn handle(
         &self,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
+        caller: Option<Caller>,
         permit: &ConnectionPermit,
         streams: &Arc<StreamTracker>,
     ) -> Response<Body> {
+        if request.uri().path() == reflection::ALPHA_PATH {
+            *request.uri_mut() = Uri::from_static(reflection::PATH);
+        }
         let path = request.uri().path();
         let service = path.strip_prefix('/').and_then(|path| path.split_once('/')).map(|(service, _)| service);
         let Some((_, handler)) = self.services.iter().find(|(name, _)| Some(*name) == service) else {
@@ -118,6 +116,9 @@ impl ClientServices {
         };
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(call.clone());
+        if let Some(caller) = caller {
+            parts.extensions.insert(caller);
+        }
         let body = LimitedRequestBody::new(body, len_max, call.clone());
         handler(Request::from_parts(parts, body)).await.map(|body| Body::new(ChunkedResponseBody::new(body, call)))
     }

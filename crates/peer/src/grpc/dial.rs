@@ -13,8 +13,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use larder_core::{Member, NodeIdentity};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::{net::TcpStream, task::JoinSet};
-use tonic::{Streaming, body::Body, client::Grpc};
+use tokio::task::JoinSet;
+use tonic::{Code, Streaming, body::Body, client::Grpc};
 use tower_service::Service;
 
 use super::{
@@ -22,6 +22,20 @@ use super::{
     convert, limits,
     serve::EXCHANGE_PATH,
 };
+use crate::security::{HttpVersion, Security};
+
+/// Why a connection to a peer could not be opened.
+pub(super) struct DialError {
+    pub(super) reason: String,
+    /// Whether the peer trusts this node's certificate, but does not take it for a node's.
+    pub(super) is_forbidden: bool,
+}
+
+impl From<String> for DialError {
+    fn from(reason: String) -> Self {
+        Self { reason, is_forbidden: false }
+    }
+}
 
 /// A connection with an open exchange. Dropping it closes the connection immediately.
 pub(super) struct PeerConnection {
@@ -49,11 +63,16 @@ impl PeerConnection {
 /// # Errors
 ///
 /// Returns the reason why the connection or the handshake failed.
-pub(super) async fn handshake(member: &Member, uri: &Uri, identity: &NodeIdentity) -> Result<(), String> {
+pub(super) async fn handshake(
+    member: &Member,
+    uri: &Uri,
+    identity: &NodeIdentity,
+    security: &Security,
+) -> Result<(), DialError> {
     // Keep the request stream open until the peer has replied.
     let hello = convert::hello_frame(identity).encode_to_vec().into();
     let hello = stream::once(ready(hello)).chain(stream::pending());
-    dial(&member.address, uri, hello).await?.receive_hello(identity, member).await
+    Ok(dial(&member.address, uri, security, hello).await?.receive_hello(identity, member).await?)
 }
 
 /// Connects to `address` and opens an exchange that sends the encoded frames from `outgoing`.
@@ -61,12 +80,17 @@ pub(super) async fn handshake(member: &Member, uri: &Uri, identity: &NodeIdentit
 /// # Errors
 ///
 /// Returns the reason why the exchange could not be opened.
-pub(super) async fn dial<S>(address: &str, uri: &Uri, outgoing: S) -> Result<PeerConnection, String>
+pub(super) async fn dial<S>(
+    address: &str,
+    uri: &Uri,
+    security: &Security,
+    outgoing: S,
+) -> Result<PeerConnection, DialError>
 where
     S: stream::Stream<Item = Bytes> + Send + 'static,
 {
-    let stream = TcpStream::connect(address).await.map_err(|error| format!("connecting failed: {error}"))?;
-    stream.set_nodelay(true).map_err(|error| format!("connecting failed: {error}"))?;
+    let stream =
+        security.connect(address, HttpVersion::Two).await.map_err(|error| format!("connecting failed: {error}"))?;
     let tasks = ConnectionTasks::default();
     let (sender, connection) = http2::Builder::new(ConnectionExecutor(tasks.0.clone()))
         .timer(TokioTimer::new())
@@ -82,7 +106,10 @@ where
     client.ready().await.map_err(|error| format!("the HTTP/2 handshake failed: {error}"))?;
     let (outgoing, path) = (tonic::Request::new(outgoing), PathAndQuery::from_static(EXCHANGE_PATH));
     let response = client.streaming(outgoing, path, RawCodec).await;
-    let response = response.map_err(|status| format!("the peer refused: {}", status.message()))?;
+    let response = response.map_err(|status| DialError {
+        reason: format!("the peer refused: {}", status.message()),
+        is_forbidden: status.code() == Code::PermissionDenied,
+    })?;
     Ok(PeerConnection { frames: response.into_inner(), _tasks: tasks })
 }
 

@@ -31,7 +31,7 @@ fn with_tables(page: &str) -> String {
 }
 
 fn write_errors_table(text: &mut String) {
-    let kinds = ErrorKind::ALL.into_iter().map(|kind| (status::code(kind), kind.slug()));
+    let kinds = ErrorKind::ALL.into_iter().chain(ErrorKind::OF_ACCESS).map(|kind| (status::code(kind), kind.slug()));
     let mut kinds: Vec<(Code, &str)> = kinds.chain(status::CLIENT_ONLY_ERRORS).collect();
     kinds.sort_by_key(|(code, _)| *code as i32);
     write_table(text, ["code", "kind"], kinds.into_iter().map(|(code, kind)| [format_code(code), format!("`{kind}`")]));

@@ -25,12 +25,12 @@ use super::{
     serve::{Callers, EXCHANGE_PATH, ExchangeAcceptor, ListenerContext, serve_listener},
     streams::StreamTracker,
 };
-use crate::accept::Accept;
+use crate::{accept::Accept, security::Security};
 
 /// The gRPC service that a node's peers call. Cheap to clone.
 ///
 /// It is a tower service and a hyper service, so it fits into tonic's server, an axum router or a hyper connection.
-/// The server must accept HTTP/2 without TLS. Each peer keeps a few streams open for as long as it runs, so the server
+/// The server must accept HTTP/2, with TLS only if the peers have certificates, and it decides who may call. Each peer keeps a few streams open for as long as it runs, so the server
 /// must not limit the duration or the size of a request's body.
 ///
 /// ```no_run
@@ -64,8 +64,15 @@ impl PeerEndpoint {
     /// Creates an endpoint that answers peers with `service`.
     #[must_use]
     pub fn new(service: Arc<dyn PeerService>, identity: Arc<NodeIdentity>) -> Self {
+        Self::with_security(service, identity, Security::default())
+    }
+
+    /// Like [`new`](Self::new), but [`serve`](Self::serve) admits only the nodes that `security` accepts.
+    #[must_use]
+    pub fn with_security(service: Arc<dyn PeerService>, identity: Arc<NodeIdentity>, security: Security) -> Self {
         let ((is_closed, shutting_down), callers) = (watch::channel(false), watch::Sender::default());
-        let context = ListenerContext { service, identity, clients: None, shutting_down, callers: callers.clone() };
+        let context =
+            ListenerContext { service, identity, clients: None, shutting_down, callers: callers.clone(), security };
         Self(Arc::new(EndpointState {
             context: Mutex::new(Some(context)),
             listeners: Mutex::default(),

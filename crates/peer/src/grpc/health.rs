@@ -8,11 +8,17 @@ use futures_util::{
 };
 use tokio::{sync::watch, time::sleep};
 use tonic::{Request, Response, Status};
-use tonic_health::pb::{
+
+pub(super) use self::generated::health_server::HealthServer;
+use self::generated::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health,
 };
-
 use super::limits;
+
+#[allow(clippy::allow_attributes, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
+mod generated {
+    include!("generated/grpc.health.v1.rs");
+}
 
 /// A callback that returns whether the node is ready to serve.
 pub(super) type ReadinessCheck = Arc<dyn Fn() -> bool + Send + Sync>;

@@ -43,6 +43,7 @@ use super::{
     proto::{Answer, Chunk, Frame},
     wire::ResponseFrame,
 };
+use crate::security::Security;
 
 /// The number of requests encoded before the table lock is offered to other threads.
 const SEND_BATCH_LEN: usize = 64;
@@ -56,6 +57,7 @@ pub(super) struct Lane {
     member: Member,
     uri: Uri,
     identity: Arc<NodeIdentity>,
+    security: Security,
     /// A histogram of requests per frame, shared by all lanes of the link.
     batch_sizes: Arc<Sizes>,
     table: Mutex<LaneTable>,
@@ -117,6 +119,7 @@ impl Lane {
         member: Member,
         uri: Uri,
         identity: Arc<NodeIdentity>,
+        security: Security,
         batch_sizes: Arc<Sizes>,
         number: usize,
     ) -> Arc<Self> {
@@ -126,6 +129,7 @@ impl Lane {
             member,
             uri,
             identity,
+            security,
             batch_sizes,
             table: Mutex::new(LaneTable {
                 pending: PendingRequests::default(),

@@ -28,7 +28,8 @@ pub(super) struct GrpcLockService {
 #[tonic::async_trait]
 impl Lock for GrpcLockService {
     async fn acquire(&self, request: Request<AcquireRequest>) -> Result<Response<AcquireResponse>, Status> {
-        let (call, AcquireRequest { name, ttl_ms, wait_ms }) = split_request(request)?;
+        let (call, caller, AcquireRequest { name, ttl_ms, wait_ms }) = split_request(request)?;
+        caller.require_lock(name.as_ref()).map_err(status::from_error)?;
         let (ttl, wait) =
             (ttl_ms.map_or(DEFAULT_TTL, Duration::from_millis), wait_ms.map_or(DEFAULT_WAIT, Duration::from_millis));
         let request =
@@ -49,7 +50,8 @@ impl Lock for GrpcLockService {
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
-        let (call, RenewRequest { name, token }) = split_request(request)?;
+        let (call, caller, RenewRequest { name, token }) = split_request(request)?;
+        caller.require_lock(name.as_ref()).map_err(status::from_error)?;
         let (name, token) = (LockName::new(name).map_err(status::from_error)?, parse_token(token)?);
         let renewed = with_timeout(call.time_left(), self.locks.service().renew(&name, &token))
             .await
@@ -59,7 +61,8 @@ impl Lock for GrpcLockService {
     }
 
     async fn release(&self, request: Request<ReleaseRequest>) -> Result<Response<ReleaseResponse>, Status> {
-        let (call, ReleaseRequest { name, token }) = split_request(request)?;
+        let (call, caller, ReleaseRequest { name, token }) = split_request(request)?;
+        caller.require_lock(name.as_ref()).map_err(status::from_error)?;
         let (name, token) = (LockName::new(name).map_err(status::from_error)?, parse_token(token)?);
         match with_timeout(call.time_left(), self.locks.service().release(&name, &token))
             .await

@@ -26,6 +26,7 @@ mod dial;
 #[cfg(test)]
 mod doc_tables;
 mod endpoint;
+mod error_details;
 mod exchange;
 mod frame_builder;
 mod get_batch;
@@ -36,6 +37,7 @@ pub mod limits;
 mod lock_service;
 mod partial_writes;
 mod pending;
+mod reflection;
 mod request_table;
 mod response_budget;
 mod response_buffer;
@@ -46,7 +48,7 @@ mod wire;
 
 pub use client::GrpcTransport;
 pub use endpoint::PeerEndpoint;
-pub use serve::{serve, serve_node};
+pub use serve::{serve, serve_node, serve_node_with_security};
 
 /// Generated messages and service of the peer protocol.
 #[allow(

@@ -26,10 +26,13 @@ use super::{
     codec::{RawDecoder, RawFrame},
     convert,
     exchange::Exchange,
-    limits,
+    limits, status,
     streams::{CloseMode, StreamGuard, StreamTracker},
 };
-use crate::accept::{Accept, DrainSignal, accept_until};
+use crate::{
+    accept::{Accept, DrainSignal, accept_until},
+    security::{Port, RemoteEnd, Security},
+};
 
 /// The gRPC path of the peer exchange.
 pub(super) const EXCHANGE_PATH: &str = "/larder.peer.v1.Peer/Exchange";
@@ -58,8 +61,8 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) {
     let (end, shutting_down) = watch::channel(false);
-    let context =
-        ListenerContext { service, identity, clients: None, shutting_down, callers: watch::Sender::default() };
+    let (callers, security) = (watch::Sender::default(), Security::default());
+    let context = ListenerContext { service, identity, clients: None, shutting_down, callers, security };
     serve_listener(listener, context, || end.send_modify(|has_ended| *has_ended = true), shutdown).await;
 }
 
@@ -89,11 +92,24 @@ pub async fn serve_node(
     is_ready: impl Fn() -> bool + Send + Sync + 'static,
     shutdown: impl Future<Output = ()>,
 ) {
+    serve_node_with_security(listener, node, locks, Security::default(), is_ready, shutdown).await;
+}
+
+/// Like [`serve_node`], but peers need a certificate and clients a token, as far as `security` has these. Health checks
+/// need neither.
+pub async fn serve_node_with_security(
+    listener: TcpListener,
+    node: Node,
+    locks: Locks,
+    security: Security,
+    is_ready: impl Fn() -> bool + Send + Sync + 'static,
+    shutdown: impl Future<Output = ()>,
+) {
     let (end, shutting_down) = watch::channel(false);
     let (service, identity) = (node.service(Protocol::Grpc), node.identity().clone());
     let clients = ClientServices::new(node, locks, Arc::new(is_ready), shutting_down.clone());
     let (clients, callers) = (Some(Arc::new(clients)), watch::Sender::default());
-    let context = ListenerContext { service, identity, clients, shutting_down, callers };
+    let context = ListenerContext { service, identity, clients, shutting_down, callers, security };
     serve_listener(listener, context, || end.send_modify(|has_ended| *has_ended = true), shutdown).await;
 }
 
@@ -106,6 +122,7 @@ pub(super) struct ListenerContext {
     /// Becomes `true` when the node starts to shut down.
     pub(super) shutting_down: watch::Receiver<bool>,
     pub(super) callers: watch::Sender<Callers>,
+    pub(super) security: Security,
 }
 
 /// The nodes that have completed a handshake so far, ordered by how much that says about the node's address.
@@ -132,9 +149,15 @@ pub(super) async fn serve_listener(
     connections.drain().await;
 }
 
-async fn serve_connection(stream: TcpStream, context: ListenerContext, draining: DrainSignal) {
+async fn serve_connection(stream: TcpStream, context: ListenerContext, mut draining: DrainSignal) {
+    let accepted = tokio::select! {
+        biased;
+        accepted = context.security.accept(stream, Port::Grpc) => accepted,
+        () = &mut draining => None,
+    };
+    let Some((stream, remote)) = accepted else { return };
     let streams = StreamTracker::new();
-    let connection = ConnectionRouter::new(context, streams.clone());
+    let connection = ConnectionRouter::new(context, remote, streams.clone());
     let mut http = http2::Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
         .initial_stream_window_size(limits::STREAM_WINDOW)
@@ -165,6 +188,8 @@ async fn serve_connection(stream: TcpStream, context: ListenerContext, draining:
 /// Routes the requests of one connection.
 #[derive(Clone)]
 struct ConnectionRouter {
+    security: Security,
+    remote: RemoteEnd,
     exchanges: Arc<ExchangeAcceptor>,
     clients: Option<Arc<ClientServices>>,
     streams: Arc<StreamTracker>,
@@ -173,22 +198,34 @@ struct ConnectionRouter {
 }
 
 impl ConnectionRouter {
-    fn new(context: ListenerContext, streams: Arc<StreamTracker>) -> Self {
-        let clients = context.clients.clone();
+    fn new(context: ListenerContext, remote: RemoteEnd, streams: Arc<StreamTracker>) -> Self {
+        let (clients, security) = (context.clients.clone(), context.security.clone());
         let exchanges = Arc::new(ExchangeAcceptor::new(context));
-        Self { exchanges, clients, streams, permit: Arc::default() }
+        Self { security, remote, exchanges, clients, streams, permit: Arc::default() }
     }
 
     async fn handle(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
         if request.uri().path() == EXCHANGE_PATH {
-            return Ok(self.exchanges.handle(request, self.streams.open_exchange()).await);
+            // A refused exchange ends like any other, which closes the connection.
+            let stream = self.streams.open_exchange();
+            return Ok(match self.security.require_node(&self.remote).await {
+                Ok(()) => self.exchanges.handle(request, stream).await,
+                Err(error) => status::from_error(error).into_http(),
+            });
         }
         let Some(clients) = &self.clients else { return Ok(unimplemented()) };
+        let caller = match ClientServices::is_public(request.uri().path()) {
+            true => None,
+            false => match self.security.authenticate(&self.remote, request.headers()).await {
+                Ok(caller) => Some(caller),
+                Err(error) => return Ok(status::from_error(error).into_http()),
+            },
+        };
         let Some(permit) = self.permit.get_or_init(|| clients.admit()) else {
             self.streams.request_close();
             return Ok(too_many_connections());
         };
-        Ok(clients.handle(request, permit, &self.streams).await)
+        Ok(clients.handle(request, caller, permit, &self.streams).await)
     }
 }
 

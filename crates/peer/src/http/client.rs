@@ -13,12 +13,11 @@ use http::{
     uri::{Authority, PathAndQuery, Scheme},
 };
 use http_body_util::Full;
-use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use larder_core::{
     Error, ErrorKind, Member, PeerClient, Transport, Value, Version,
     peer::{Condition, PeerError, PeerResponse, PeerWrite, Requester, SendDecision, WriteOp},
 };
-use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
@@ -27,6 +26,7 @@ use super::{
     message, path,
     pool::{BufferedResponse, Connect, ConnectionPool},
 };
+use crate::security::{HttpVersion, Security, Socket};
 
 /// Maximum size of an error body, in bytes. A larger body is discarded, and the error is reported without its text.
 const ERROR_LEN_MAX: usize = 16 * 1024;
@@ -49,6 +49,8 @@ const ERROR_LEN_MAX: usize = 16 * 1024;
 #[derive(Clone, Debug)]
 pub struct HttpTransport<C = HttpConnector> {
     connector: C,
+    /// Whether a member's URL may start with `https://`.
+    has_tls: bool,
 }
 
 impl HttpTransport {
@@ -57,7 +59,29 @@ impl HttpTransport {
     pub fn new() -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
-        Self { connector }
+        Self::with_connector(connector)
+    }
+}
+
+impl HttpTransport<SecureConnector> {
+    /// Creates a transport whose calls use TLS if `security` has a certificate, whatever the scheme of a member's URL.
+    #[must_use]
+    pub fn with_security(security: Security) -> Self {
+        Self { has_tls: security.has_tls(), connector: SecureConnector(security) }
+    }
+}
+
+/// Opens the connections of [`HttpTransport::with_security`].
+#[derive(Clone, Debug)]
+pub struct SecureConnector(Security);
+
+impl Connect for SecureConnector {
+    type Stream = TokioIo<Socket>;
+
+    async fn connect(&self, uri: Uri) -> Result<Self::Stream, Box<dyn std::error::Error + Send + Sync>> {
+        let port = uri.port_u16().unwrap_or(if uri.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 });
+        let address = format!("{}:{port}", uri.host().unwrap_or_default());
+        Ok(TokioIo::new(self.0.connect(&address, HttpVersion::One).await?))
     }
 }
 
@@ -70,7 +94,7 @@ impl Default for HttpTransport {
 impl<C: Connect> HttpTransport<C> {
     /// Creates a transport that opens its connections with `connector`.
     pub fn with_connector(connector: C) -> Self {
-        Self { connector }
+        Self { connector, has_tls: false }
     }
 }
 
@@ -80,7 +104,7 @@ impl<C: Connect> Transport for HttpTransport<C> {
     }
 
     fn link(&self, member: &Member) -> Result<Arc<dyn PeerClient>, Error> {
-        let PeerAddress { node, host, base } = PeerAddress::parse(&member.address)?;
+        let PeerAddress { node, host, base } = PeerAddress::parse(&member.address, self.has_tls)?;
         Ok(Arc::new(HttpLink {
             pool: ConnectionPool::new(self.connector.clone(), node),
             liveness: LivenessMonitor::default(),
@@ -108,14 +132,15 @@ struct PeerAddress {
 
 impl PeerAddress {
     /// Parses an address without normalizing it, because Go nodes also append paths to the URL verbatim.
-    fn parse(address: &str) -> Result<Self, Error> {
+    fn parse(address: &str, has_tls: bool) -> Result<Self, Error> {
         let invalid_address = || {
             let message = format!("{address:?} is not a valid node address: use host:port or http://host:port");
             Error::new(ErrorKind::Invalid, message)
         };
-        let (rest, is_url) = match address.strip_prefix("http://") {
-            Some(rest) => (rest, true),
-            None => (address, false),
+        let (scheme, rest, is_url) = match address.split_once("://") {
+            Some(("http", rest)) => (Scheme::HTTP, rest, true),
+            Some(("https", rest)) if has_tls => (Scheme::HTTPS, rest, true),
+            _ => (Scheme::HTTP, address, false),
         };
         let (authority, base) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let authority = Authority::try_from(authority).map_err(|_| invalid_address())?;
@@ -130,7 +155,7 @@ impl PeerAddress {
         let host = HeaderValue::from_str(authority.as_str()).map_err(|_| invalid_address())?;
         PathAndQuery::try_from(format!("{base}/")).map_err(|_| invalid_address())?;
         let node = Uri::builder()
-            .scheme(Scheme::HTTP)
+            .scheme(scheme)
             .authority(authority)
             .path_and_query("/")
             .build()
@@ -297,13 +322,11 @@ fn parse_get_response(
     })
 }
 
-/// The fields of an RFC 9457 problem document that the client uses.
-#[derive(Deserialize)]
-struct Problem {
-    #[serde(rename = "type")]
-    slug: String,
-    title: Option<String>,
-    detail: Option<String>,
+/// Returns the `type` of an RFC 9457 problem document, and its `detail` or else its `title`.
+fn parse_problem(body: &[u8]) -> Option<(String, Option<String>)> {
+    let problem: serde_json::Value = serde_json::from_slice(body).ok()?;
+    let field = |name| problem[name].as_str().map(str::to_owned);
+    Some((field("type")?, field("detail").or_else(|| field("title"))))
 }
 
 /// Converts the client API's response to a forwarded write.
@@ -311,8 +334,7 @@ fn parse_write_response(BufferedResponse { head, body }: BufferedResponse) -> Re
     if head.status.is_success() {
         return Ok(head.headers.get(header::ETAG).and_then(headers::parse_etag));
     }
-    let problem: Option<Problem> = body.and_then(|body| serde_json::from_slice(&body).ok());
-    let Some(Problem { slug, title, detail }) = problem else {
+    let Some((slug, message)) = body.and_then(|body| parse_problem(&body)) else {
         // These statuses prove that nothing was written.
         let known = match head.status {
             // The peer has no client API, for example because it is a Go node.
@@ -330,12 +352,16 @@ fn parse_write_response(BufferedResponse { head, body }: BufferedResponse) -> Re
     };
     // Prefer the header. The problem type may be less specific, for compatibility with older nodes.
     let exact = header_str(&head.headers, &headers::ERROR).and_then(ErrorKind::from_slug);
-    Err(to_peer_error(&head, exact.or_else(|| ErrorKind::from_slug(&slug)), detail.or(title)))
+    Err(to_peer_error(&head, exact.or_else(|| ErrorKind::from_slug(&slug)), message))
 }
 
 /// Converts an error response. A response without a known error kind comes from an intermediary, so the peer counts as
 /// unreachable.
 fn to_peer_error(head: &Parts, kind: Option<ErrorKind>, message: Option<String>) -> PeerError {
+    // The refusal concerns this node, not its client, and it proves that the peer did nothing.
+    if matches!(head.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+        return PeerError::not_sent("the peer does not accept this node: check its certificate and the member lists");
+    }
     let Some(kind) = kind else {
         return PeerError::interrupted(format!("unexpected status {}, possibly from a proxy", head.status));
     };

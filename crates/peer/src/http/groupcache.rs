@@ -66,16 +66,29 @@ pub async fn serve(
     }
 }
 
+/// Returns the group that [`serve`] would read from, or nothing if `raw_path` is malformed.
+#[must_use]
+pub fn group_of(raw_path: &str) -> Vec<u8> {
+    let path = path::decode(raw_path).unwrap_or_default();
+    split_path(&path).map(|(group, _)| group.to_vec()).unwrap_or_default()
+}
+
+/// Splits a decoded path into the group and the key.
+fn split_path(path: &[u8]) -> Option<(&[u8], &[u8])> {
+    let rest = path.strip_prefix(PREFIX.as_bytes())?;
+    let slash = rest.iter().position(|&byte| byte == b'/')?;
+    Some((&rest[..slash], &rest[slash + 1..]))
+}
+
 fn parse_request(raw_path: &str, request: &HeaderMap) -> Result<ReceivedGet, Error> {
     let invalid = |message: &str| Error::new(ErrorKind::Invalid, message);
     let path = path::decode(raw_path).ok_or_else(|| invalid("bad request: a % without two hexadecimal digits"))?;
-    let rest = path.strip_prefix(PREFIX.as_bytes()).unwrap_or_default();
-    let slash = rest.iter().position(|&byte| byte == b'/').ok_or_else(|| invalid("bad request"))?;
-    let group = str::from_utf8(&rest[..slash]).map_err(|_| invalid("bad request: the group is not UTF-8"))?;
+    let (group, key) = split_path(&path).ok_or_else(|| invalid("bad request"))?;
+    let group = str::from_utf8(group).map_err(|_| invalid("bad request: the group is not UTF-8"))?;
     Ok(ReceivedGet {
         asker: None,
         group: group.into(),
-        key: Key::copy_from(&rest[slash + 1..])?,
+        key: Key::copy_from(key)?,
         asked_as: headers::parse_role(request).ok_or_else(|| invalid("the Larder-Asked-As header is unknown"))?,
         deadline: Instant::now() + headers::timeout(request)?,
     })

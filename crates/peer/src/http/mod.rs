@@ -19,4 +19,4 @@ mod message;
 pub mod path;
 mod pool;
 
-pub use client::HttpTransport;
+pub use client::{HttpTransport, SecureConnector};

@@ -11,7 +11,7 @@ use larder::{
     Membership,
     core::MemberState,
     lifecycle::{LAST_STEP_TIME_MIN, announce, hand_over, leave},
-    peer::grpc,
+    peer::{grpc, security::Port},
 };
 use tokio::{
     sync::watch,
@@ -50,6 +50,9 @@ impl Daemon {
             let locks = node.locks().clone();
             feed_tasks.spawn(async move { match group.follow_changes(changes, locks).await {} });
         }
+        let (security, mut watcher) = (api.security().clone(), JoinSet::new());
+        watcher.spawn(security.clone().watch_files());
+        let client_port = if listeners.peers.is_none() { Port::HttpWithNodes } else { Port::Http };
         let drain_start = OnceLock::new();
         // The drain deadline, less the time reserved for later steps.
         let until = |reserved: Duration| *drain_start.get_or_init(Instant::now) + budget.total.saturating_sub(reserved);
@@ -59,9 +62,11 @@ impl Daemon {
         let (closing, ending) = (watch::Sender::new(None), watch::Sender::new(None));
         let operations = Operations { draining: draining.clone(), reload, journal: journal.clone() };
         // The admin listener closes last, so that operators can see the node draining.
-        let admin = http::serve_until(
+        let admin = api.admin(operations);
+        let admin = http::serve_secured(
             listeners.admin,
-            api.admin(operations),
+            (security.clone(), Port::Http),
+            move |remote| admin.at(remote),
             limits.clone(),
             wait_for_deadline(ending.subscribe()),
         );
@@ -75,11 +80,12 @@ impl Daemon {
         let peers = async {
             let Some(listener) = listeners.peers else { return };
             let readiness = api.clone();
+            let (core, is_ready) = (node.core().clone(), move || readiness.is_ready());
             let stop = async {
                 let _until = closes.await;
             };
             tokio::select! {
-                () = grpc::serve_node(listener, node.core().clone(), locks, move || readiness.is_ready(), stop) => {}
+                () = grpc::serve_node_with_security(listener, core, locks, security.clone(), is_ready, stop) => {}
                 // Peers with requests still pending at the deadline fall back to the stand-in.
                 () = async { sleep_until(ends.await).await } => {}
             }
@@ -103,8 +109,11 @@ impl Daemon {
                 closing.send_replace(Some(until));
                 until
             };
+            let api = api.clone();
+            let handler_at = move |remote| api.clients_at(remote);
             // Boxed to keep the enclosing future small.
-            Box::pin(http::serve_until(listeners.clients, api.clients(), limits, stop)).await
+            Box::pin(http::serve_secured(listeners.clients, (security.clone(), client_port), handler_at, limits, stop))
+                .await
         };
         let served = async {
             // An announcement blocks while the registry is unreachable, so cancel it when serving ends.

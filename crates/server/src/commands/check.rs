@@ -5,11 +5,13 @@ use std::{
     io::{self, Write},
 };
 
+use larder::peer::security::Security;
+
 use super::{Failure, print};
 use crate::{
     assemble::missing_resource,
     cli::CheckArgs,
-    config::{Config, Discovery, LockBackend},
+    config::{Config, DaemonConfig, Discovery, LockBackend},
     memory, reachability,
 };
 
@@ -21,12 +23,17 @@ use crate::{
 /// Fails if the file is invalid or cannot be read.
 pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     let path = args.config.as_path();
-    let config = Config::load(Some(path), &args.set).map_err(|errors| Failure::invalid_config(Some(path), &errors))?;
-    reachability::check(&config)?;
+    let whole = DaemonConfig::load(Some(path), &args.set);
+    let whole = whole.map_err(|errors| Failure::invalid_config(Some(path), &errors))?;
+    let config = whole.config();
+    reachability::check(config)?;
     let groups: Vec<&str> = config.groups.keys().map(String::as_str).collect();
     let (path, groups) = (path.display(), groups.join(", "));
     print(format!("{path} is right; its groups: {groups}\n").as_bytes())?;
-    for warning in startup_warnings(&config).into_iter().chain(memory::capacity_warning(&config)) {
+    let certificates = Security::new(whole.security_settings()).err();
+    let certificates = certificates.map(|error| format!("serve would not start: security: {error}"));
+    let warnings = startup_warnings(config).into_iter().chain(certificates).chain(memory::capacity_warning(config));
+    for warning in warnings.chain(whole.security_warnings()) {
         // Drop the warning if stderr is closed.
         let _ = writeln!(io::stderr(), "larder: warning: on this machine, {warning}");
     }

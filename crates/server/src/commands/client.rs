@@ -5,9 +5,10 @@
 use std::{fmt, str::FromStr, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
     rt::TokioExecutor,
@@ -16,7 +17,7 @@ use larder_core::{Key, lock::LockName};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 
-use super::{Exit, Failure};
+use super::{Credentials, Exit, Failure};
 use crate::config::is_valid_authority;
 
 /// Long enough to survive a lost packet, but short enough for interactive use.
@@ -31,7 +32,7 @@ const JSON_BYTES_MAX: usize = 16 << 20;
 /// The bytes to percent-encode in a path: all except the "unreserved" characters of RFC 3986.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// A node's HTTP address: `http://HOST:PORT` or `HOST:PORT`.
+/// A node's HTTP address: `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`.
 ///
 /// # Examples
 ///
@@ -42,22 +43,60 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b
 /// assert!("ftp://web1".parse::<NodeUrl>().is_err());
 /// # Ok::<(), String>(())
 /// ```
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NodeUrl(String);
+#[derive(Clone, Debug)]
+pub struct NodeUrl {
+    url: String,
+    has_written_scheme: bool,
+    credentials: Credentials,
+}
+
+impl NodeUrl {
+    /// Sets what requests to this address carry and trust. With an authority, an address without a scheme uses TLS.
+    pub(crate) fn set_credentials(&mut self, credentials: Credentials) -> Result<(), String> {
+        if credentials.ca.is_some() && !self.has_written_scheme {
+            self.url = self.url.replacen("http://", "https://", 1);
+        }
+        self.credentials = credentials;
+        // Report a bad file or token before the command has begun.
+        self.connector().and(self.credentials.authorization()).map(drop)
+    }
+
+    fn has_tls(&self) -> bool {
+        self.url.starts_with("https://")
+    }
+
+    fn connector(&self) -> Result<HttpsConnector<HttpConnector>, String> {
+        let mut tcp = HttpConnector::new();
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        tcp.set_nodelay(true);
+        tcp.enforce_http(false);
+        let tls = self.credentials.tls(self.has_tls())?;
+        Ok(HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().wrap_connector(tcp))
+    }
+}
+
+impl PartialEq for NodeUrl {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.url, &self.credentials) == (&other.url, &other.credentials)
+    }
+}
+
+impl Eq for NodeUrl {}
 
 impl FromStr for NodeUrl {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let url = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
+        let has_written_scheme = text.contains("://");
+        let url = if has_written_scheme { text.to_owned() } else { format!("http://{text}") };
         let url = url.trim_end_matches('/');
         match url.parse::<Uri>() {
             Ok(uri)
-                if uri.scheme_str() == Some("http")
+                if matches!(uri.scheme_str(), Some("http" | "https"))
                     && uri.query().is_none()
                     && uri.authority().is_some_and(is_valid_authority) =>
             {
-                Ok(Self(url.to_owned()))
+                Ok(Self { url: url.to_owned(), has_written_scheme, credentials: Credentials::default() })
             }
             _ => Err(format!("expected a node's address such as http://127.0.0.1:5273, but found {text:?}")),
         }
@@ -66,7 +105,7 @@ impl FromStr for NodeUrl {
 
 impl fmt::Display for NodeUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.url)
     }
 }
 
@@ -114,7 +153,8 @@ fn encode(bytes: &[u8]) -> String {
 
 /// An HTTP client for one node. Reuses connections.
 pub(super) struct NodeClient {
-    http: Client<HttpConnector, Full<Bytes>>,
+    /// Holds the reason if TLS could not be set up.
+    http: Result<Client<HttpsConnector<HttpConnector>, Full<Bytes>>, String>,
     node: NodeUrl,
     /// The command-line flag that selects the node, for error messages.
     flag: &'static str,
@@ -123,11 +163,8 @@ pub(super) struct NodeClient {
 
 impl NodeClient {
     pub(super) fn new(node: NodeUrl) -> Self {
-        let mut connector = HttpConnector::new();
-        connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        connector.set_nodelay(true);
         Self {
-            http: Client::builder(TokioExecutor::new()).build(connector),
+            http: node.connector().map(|connector| Client::builder(TokioExecutor::new()).build(connector)),
             node,
             flag: "--node",
             headers: HeaderMap::new(),
@@ -158,7 +195,14 @@ impl NodeClient {
             .body(Full::new(body))
             .map_err(|error| Failure::usage(format!("can't build a request for {node}: {error}")))?;
         request.headers_mut().clone_from(&self.headers);
-        self.http.request(request).await.map_err(|error| self.unreachable(&root_cause(&error)))
+        if let Some(authorization) = node.credentials.authorization().map_err(Failure::usage)? {
+            request.headers_mut().insert(header::AUTHORIZATION, authorization);
+        }
+        let http = self.http.as_ref().map_err(Failure::usage)?;
+        http.request(request).await.map_err(|error| match find_tls_error(&error) {
+            Some(error) => Failure::new(Exit::Unreachable, format!("could not reach {node}: {}", tls_advice(error))),
+            None => self.unreachable(&root_cause(&error)),
+        })
     }
 
     /// Sends a request and waits for the response headers, with a timeout.
@@ -242,6 +286,27 @@ fn root_cause(error: &dyn std::error::Error) -> String {
     error.to_string()
 }
 
+fn find_tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
+    // The `source` of an I/O error skips the error that it wraps.
+    let wrapped = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+    error.downcast_ref().or_else(|| find_tls_error(wrapped.map(|wrapped| wrapped as _).or_else(|| error.source())?))
+}
+
+fn tls_advice(error: &rustls::Error) -> String {
+    use rustls::{CertificateError as Certificate, Error as Tls};
+    let advice = match error {
+        Tls::InvalidCertificate(Certificate::Expired | Certificate::ExpiredContext { .. }) => {
+            "renew the node's certificate"
+        }
+        Tls::InvalidCertificate(Certificate::NotValidForName | Certificate::NotValidForNameContext { .. }) => {
+            "use one of those hosts, or issue the node a certificate with this one"
+        }
+        Tls::InvalidMessage(_) => return "it does not speak TLS; use http://".to_owned(),
+        _ => "name the authority of the node's certificate with --ca",
+    };
+    format!("{error}; {advice}")
+}
+
 /// Parses an error response. Returns `None` if it is not in Larder's format.
 pub(super) async fn read_problem(response: Response<Incoming>) -> Option<ErrorResponse> {
     serde_json::from_slice(&read_body(response).await.ok()?).ok()
@@ -262,6 +327,7 @@ async fn response_failure(response: Response<Incoming>, flag: &str) -> Failure {
     };
     let refusal = Some((status, problem.r#type.clone()));
     let message = match problem.r#type.as_str() {
+        "unauthenticated" => "the node needs one of its tokens; give it in LARDER_TOKEN or with --token".to_owned(),
         "unknown-path" => wrong_port_advice(flag),
         "unknown-dead-letter" => "`larder dead-letters list` shows the letters of this node".to_owned(),
         _ => problem.into_message(),

@@ -14,8 +14,10 @@ use crate::{
 
 mod attempt;
 pub mod bench;
+pub(crate) mod cert;
 pub mod check;
 mod client;
+mod credentials;
 pub mod dead_letters;
 pub mod demo;
 pub mod get;
@@ -30,6 +32,7 @@ pub mod status;
 pub mod takeover;
 
 pub use client::NodeUrl;
+pub(crate) use credentials::Credentials;
 
 /// The exit code of a failed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

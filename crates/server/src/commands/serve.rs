@@ -10,9 +10,9 @@ use tokio::{
 
 use super::Failure;
 use crate::{
-    assemble::{Addresses, Listeners, assemble_unless},
+    assemble::{Addresses, Listeners, assemble_daemon},
     cli::ServeArgs,
-    config::Config,
+    config::DaemonConfig,
     logging, memory,
     output::Output,
     reachability,
@@ -28,11 +28,12 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 ///
 /// Fails if the configuration is invalid or the node cannot start.
 pub fn run(args: &ServeArgs) -> Result<(), Failure> {
-    let config = load_config(args)?;
+    let whole = load_config(args)?;
+    let config = whole.config();
     logging::start(&args.log.level, args.log.format)?;
-    reachability::check(&config)?;
-    if let Some(shortage) = memory::capacity_warning(&config) {
-        tracing::warn!("{shortage}");
+    reachability::check(config)?;
+    for warning in memory::capacity_warning(config).into_iter().chain(whole.security_warnings()) {
+        tracing::warn!("{warning}");
     }
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if config.node.workers > 0 {
@@ -40,16 +41,16 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     }
     let runtime = runtime.enable_all().build();
     let runtime = runtime.map_err(|error| Failure::failed(format!("threads can't be started: {error}")))?;
-    let served = runtime.block_on(serve(&config, args.clone()));
+    let served = runtime.block_on(serve(&whole, args.clone()));
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     served
 }
 
-fn load_config(args: &ServeArgs) -> Result<Config, Failure> {
-    args.load().map_err(|errors| Failure::invalid_config(args.config.as_deref(), &errors))
+fn load_config(args: &ServeArgs) -> Result<DaemonConfig, Failure> {
+    args.load_all().map_err(|errors| Failure::invalid_config(args.config.as_deref(), &errors))
 }
 
-async fn serve(config: &Config, args: ServeArgs) -> Result<(), Failure> {
+async fn serve(config: &DaemonConfig, args: ServeArgs) -> Result<(), Failure> {
     let signal_error = |error: io::Error| Failure::failed(format!("can't install signal handlers: {error}"));
     let signals = ShutdownSignals::listen().map_err(signal_error)?;
     let hangup = signal(SignalKind::hangup()).map_err(signal_error)?;
@@ -60,14 +61,15 @@ async fn serve(config: &Config, args: ServeArgs) -> Result<(), Failure> {
         // The sender is only dropped with the runtime.
         drop(stopped.wait_for(|stopped| *stopped).await);
     };
-    let listeners = Listeners::bind(config).await?;
+    let listeners = Listeners::bind(config.config()).await?;
     let (is_first_start, read) = (args.first_start, move || load_config(&args));
-    let assembled = assemble_unless(config, listeners, is_first_start, read, wait_for_stop(stopped.clone())).await?;
+    let assembled = assemble_daemon(config, listeners, is_first_start, read, wait_for_stop(stopped.clone())).await?;
     let Some(daemon) = assembled else {
         tracing::info!("stopped before it served");
         return Ok(());
     };
-    print_addresses(daemon.node().core().name(), daemon.addresses());
+    let scheme = if daemon.has_tls() { "https" } else { "http" };
+    print_addresses(daemon.node().core().name(), scheme, daemon.addresses());
     tokio::spawn(reload_on_hangup(hangup, daemon.reload()));
     let cut_off = daemon.run(wait_for_stop(stopped)).await;
     if cut_off > 0 {
@@ -78,15 +80,15 @@ async fn serve(config: &Config, args: ServeArgs) -> Result<(), Failure> {
 }
 
 /// Prints the listening addresses to stdout, one per line, so that scripts can discover ports chosen by the system.
-fn print_addresses(name: &str, Addresses { clients, peers, gossip, admin }: Addresses) {
-    let mut text = format!("larder: node {name} is serving\n  clients  http://{clients}\n");
+fn print_addresses(name: &str, scheme: &str, Addresses { clients, peers, gossip, admin }: Addresses) {
+    let mut text = format!("larder: node {name} is serving\n  clients  {scheme}://{clients}\n");
     if let Some(peers) = peers {
         text += &format!("  peers    {peers}\n");
     }
     if let Some(gossip) = gossip {
         text += &format!("  gossip   {gossip}\n");
     }
-    text += &format!("  admin    http://{admin}\n");
+    text += &format!("  admin    {scheme}://{admin}\n");
     // Do not block if stdout is not being read.
     Output::stdout().write_lines(text.as_bytes());
     tracing::info!(node = name, %clients, %admin, "serving");

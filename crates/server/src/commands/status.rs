@@ -14,7 +14,14 @@ use crate::cli::StatusArgs;
 pub fn run(args: &StatusArgs) -> Result<(), Failure> {
     let (cluster, groups, locks) = run_single_threaded(async {
         let node = &args.node.url;
-        tokio::try_join!(get_json(node, "/v1/cluster"), get_json(node, "/v1/groups"), get_json(node, "/v1/locks"))
+        let locks = async {
+            match get_json(node, "/v1/locks").await {
+                // A token that may not use locks still gets the rest.
+                Err(Failure { refusal: Some((http::StatusCode::FORBIDDEN, _)), .. }) => Ok(Value::Null),
+                locks => locks,
+            }
+        };
+        tokio::try_join!(get_json(node, "/v1/cluster"), get_json(node, "/v1/groups"), locks)
     })
     .map_err(|failure| Attempt::read("the status").explain(failure))?;
     if args.json {

@@ -90,7 +90,7 @@ impl fmt::Display for Value {
 /// assert_eq!(config.groups["users"].ttl.unwrap().as_secs(), 300);
 /// # Ok::<(), String>(())
 /// ```
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Override {
     pub(super) flag: &'static str,
     pub(super) key: String,
@@ -101,6 +101,13 @@ impl Override {
     /// Sets the dotted path `key` to `value`, which may be TOML or plain text. Errors are attributed to `flag`.
     pub fn new(flag: &'static str, key: impl Into<String>, value: impl Into<String>) -> Self {
         Self { flag, key: key.into(), value: value.into() }
+    }
+}
+
+/// Leaves out the value, which may be a secret.
+impl fmt::Debug for Override {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Override").field("flag", &self.flag).field("key", &self.key).finish_non_exhaustive()
     }
 }
 

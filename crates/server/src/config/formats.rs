@@ -3,10 +3,14 @@
 use std::fmt;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use larder::cluster::{dns::DnsName, gossip::KEY_LEN};
+use larder::cluster::{
+    dns::DnsName,
+    gossip::{KEY_LEN, KEYS_MAX},
+};
 
 use super::{
     document::Value,
+    indirect,
     kind::{Describe, Scalar, Text, ValueError},
 };
 
@@ -153,7 +157,7 @@ impl Scalar for MemberEntry {
     }
 }
 
-/// The shared secret for gossip. Redacted in `Debug` output.
+/// The shared secret for gossip, or several while one replaces another. Redacted in `Debug` output.
 ///
 /// # Examples
 ///
@@ -168,13 +172,18 @@ impl Scalar for MemberEntry {
 /// # Ok::<(), larder_server::config::ValidationErrors>(())
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct GossipKey([u8; KEY_LEN]);
+pub struct GossipKey(Vec<Option<[u8; KEY_LEN]>>);
 
 impl GossipKey {
-    /// Returns the raw key bytes.
+    /// Returns the raw bytes of the first key.
     #[must_use]
     pub fn reveal(&self) -> [u8; KEY_LEN] {
-        self.0
+        // The parser accepts no list without a key.
+        self.0.iter().flatten().next().copied().unwrap_or_default()
+    }
+
+    pub(super) fn all(&self) -> Vec<Option<[u8; KEY_LEN]>> {
+        self.0.clone()
     }
 }
 
@@ -184,12 +193,12 @@ impl fmt::Debug for GossipKey {
     }
 }
 
-/// Parses a [`GossipKey`] from base64.
+/// Parses a [`GossipKey`] from base64. Several keys are an array, or text that separates them by commas or lines.
 pub(super) struct GossipKeyText;
 
 impl Describe for GossipKeyText {
     fn expected(&self) -> String {
-        format!("{KEY_LEN} bytes in base64")
+        format!("{KEY_LEN} bytes in base64, or a list of up to {KEYS_MAX} such keys")
     }
 }
 
@@ -199,9 +208,23 @@ impl Scalar for GossipKeyText {
     fn parse(&self, value: &Value) -> Result<GossipKey, ValueError> {
         // Do not quote an invalid key, since it may differ from the real one by a single character.
         let invalid = || ValueError::Custom(format!("expected {}", self.expected()));
-        let Value::Text(text) = value else { return Err(invalid()) };
-        let bytes = BASE64_STANDARD.decode(text.trim()).map_err(|_| invalid())?;
-        bytes.try_into().map(GossipKey).map_err(|_| invalid())
+        let values = match value {
+            Value::Array(elements) => elements.iter().map(|element| &element.value).collect(),
+            value => vec![value],
+        };
+        let mut keys = Vec::new();
+        for value in values {
+            let fetched = indirect::resolve(value).map_err(ValueError::Custom)?;
+            let (Value::Text(text) | Value::Fetched { text, .. }) = fetched.as_ref().unwrap_or(value) else {
+                return Err(invalid());
+            };
+            for word in text.split([',', '\n']).map(str::trim).filter(|word| !word.is_empty()) {
+                let decode = || BASE64_STANDARD.decode(word).ok()?.try_into().ok();
+                keys.push(if word == "none" { None } else { Some(decode().ok_or_else(invalid)?) });
+            }
+        }
+        let is_valid = keys.len() <= KEYS_MAX && keys.iter().any(Option::is_some);
+        is_valid.then_some(GossipKey(keys)).ok_or_else(invalid)
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
-use larder::cluster::{ETCD_ENDPOINTS_MAX, LEASE_TTL_MAX, LEASE_TTL_MIN, dns::DnsName};
+use larder::cluster::{ETCD_ENDPOINTS_MAX, LEASE_TTL_MAX, LEASE_TTL_MIN, dns::DnsName, gossip::KEY_LEN};
 use larder_core::{
     GROUPS_MAX, Ring,
     group::{Consistency, HOT_LEASE_MAX, LoadLock},
@@ -14,12 +14,10 @@ use larder_core::{
 };
 
 use super::{
+    access::SecurityTable,
     difference::Differences,
     formats::{self, DnsNameText, GossipKey, GossipKeyText, MemberConfig, MemberEntry},
-    kind::{
-        Boolean, Choice, DurationRange, Fraction, IntegerRange, Keyword, List, ListenAddress, NameMap, Nested,
-        SizeRange,
-    },
+    kind::{Choice, DurationRange, Fraction, IntegerRange, Keyword, List, ListenAddress, NameMap, Nested, SizeRange},
     origin::{OriginConfig, OriginTable, RedisUrl, Secret, SecretText},
     path::FilePath,
     section::{Default, Key, Optional, Presence, Reader, Section, section},
@@ -32,7 +30,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// 365.25 days, which is how `"1y"` is parsed.
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
-const PEM_FILE: FilePath = FilePath { expected: "the path of a PEM file" };
+pub(super) const PEM_FILE: FilePath = FilePath { expected: "the path of a PEM file" };
 
 /// A duration that can be disabled with `"0s"`.
 const fn up_to(max: Duration) -> DurationRange {
@@ -52,7 +50,7 @@ section! {
         /// Cluster membership, key placement and locks.
         cluster: ClusterConfig = Nested::<ClusterConfig>::new(), Default("{}");
         /// Access to the listeners.
-        security: SecurityConfig = Nested::<SecurityConfig>::new(), Default("{}");
+        security: SecurityConfig = SecurityTable, Default("{}");
         /// The groups by name. If none is configured, the node creates a group `default` with default settings.
         groups: BTreeMap<String, GroupConfig> = NameMap {
             suffix: ".NAME",
@@ -184,8 +182,9 @@ section! {
         /// this node. A host name may have several addresses and is resolved on each use.
         seeds: Vec<String> = List { element: formats::SEED, len_max: SEEDS_MAX }, Default("[]");
         /// The shared secret that encrypts and authenticates gossip: 32 bytes in base64. Generate one with `head -c 32
-        /// /dev/urandom | base64`.
-        gossip_key: Option<GossipKey> = GossipKeyText, Optional("anyone who can reach `gossip` can read it and join; allowed only on loopback or with `security.insecure`");
+        /// /dev/urandom | base64`. To change it in a running cluster, list several: the first encrypts, all are accepted,
+        /// and `"none"` stands for no key.
+        gossip_key: Option<GossipKey> = GossipKeyText, Optional("anyone who can reach `gossip` can read it and join; allowed only on loopback or with `security.insecure`"), live;
         /// The etcd endpoint URLs. The node uses one at a time and fails over to the next.
         etcd: Vec<String> = List { element: formats::ETCD, len_max: ETCD_ENDPOINTS_MAX }, Default(r#"["http://127.0.0.1:2379"]"#);
         /// The prefix of this cluster's keys in etcd, which separates it from other clusters.
@@ -247,13 +246,12 @@ section! {
     }
 }
 
-section! {
-    /// Access to the listeners.
-    pub struct SecurityConfig {
-        /// Allows listening on non-loopback addresses without TLS and tokens. Anyone who can connect can then read,
-        /// write and stop the node.
-        insecure: bool = Boolean, Default("false");
-    }
+/// The part of `[security]` that needs no files or secrets. [`DaemonConfig`](super::DaemonConfig) holds the rest.
+#[derive(Clone, PartialEq, Debug)]
+pub struct SecurityConfig {
+    /// Allows listening on non-loopback addresses without TLS and tokens. Anyone who can connect can then read, write
+    /// and stop the node.
+    pub insecure: bool,
 }
 
 section! {
@@ -320,6 +318,18 @@ section! {
 pub(crate) const DATA_DIR: &str = "larder-data";
 
 impl Config {
+    /// Returns whether anyone beyond loopback could join by gossip although `security.insecure` is not set.
+    pub(crate) fn exposes_gossip(&self) -> bool {
+        let is_reachable =
+            self.cluster.discovery == Discovery::Gossip && !self.cluster.gossip.ip().to_canonical().is_loopback();
+        is_reachable && self.gossip_keys().contains(&None) && !self.security.insecure
+    }
+
+    /// Returns the keys of gossip, of which the first encrypts. `None` stands for no key.
+    pub(crate) fn gossip_keys(&self) -> Vec<Option<[u8; KEY_LEN]>> {
+        self.cluster.gossip_key.as_ref().map_or_else(|| vec![None], GossipKey::all)
+    }
+
     /// Returns the journal's directory, or `None` if this configuration uses no journal.
     #[must_use]
     pub fn data_dir(&self) -> Option<PathBuf> {

@@ -1,11 +1,13 @@
 //! Parses a TOML file and command-line flags into typed structs, and reports every error with its key and line.
 //!
-//! `keys.rs` and `origin.rs` define all keys. The parser, the defaults and `docs/configuration.md` are derived from
+//! `keys.rs`, `access.rs` and `origin.rs` define all keys. The parser, the defaults and `docs/configuration.md` are derived from
 //! them. `kind.rs` validates individual values, and `rules.rs` checks constraints between keys. Acting on the settings
 //! is left to the `assemble` module.
 
 use std::{fs, io::Read, path::Path};
 
+mod access;
+mod daemon;
 mod difference;
 mod document;
 mod error;
@@ -23,14 +25,14 @@ mod settings;
 mod units;
 
 use difference::Differences;
-use document::{Document, Entry, LineIndex, Value};
+use document::LineIndex;
 use larder::http_api::{
     encoding::{self, DecodeError},
     typography,
 };
-use origin::DEFAULT_GROUP;
-use section::{Reader, Section};
+use section::Section;
 
+pub use daemon::DaemonConfig;
 pub use difference::Difference;
 pub use document::Override;
 pub use error::{ERRORS_MAX, Location, ValidationError, ValidationErrors};
@@ -58,7 +60,7 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Returns all errors, ordered by line.
+    /// Returns all errors, ordered by line. Certificates and tokens are errors too: they need a [`DaemonConfig`].
     ///
     /// # Examples
     ///
@@ -70,15 +72,14 @@ impl Config {
     /// # Ok::<(), larder_server::config::ValidationErrors>(())
     /// ```
     pub fn load(path: Option<&Path>, overrides: &[Override]) -> Result<Self, ValidationErrors> {
-        let text = path.map_or(Ok(String::new()), read_file)?;
-        Self::parse(&text, overrides)
+        DaemonConfig::load(path, overrides)?.into_config()
     }
 
     /// Parses a configuration from `text` and applies `overrides`.
     ///
     /// # Errors
     ///
-    /// Returns all errors, ordered by line.
+    /// Returns all errors, ordered by line. Certificates and tokens are errors too: they need a [`DaemonConfig`].
     ///
     /// # Examples
     ///
@@ -91,21 +92,7 @@ impl Config {
     /// # Ok::<(), larder_server::config::ValidationErrors>(())
     /// ```
     pub fn parse(text: &str, overrides: &[Override]) -> Result<Self, ValidationErrors> {
-        let mut errors = ValidationErrors::default();
-        let mut document = Document::parse(text, &mut errors);
-        for flag in overrides {
-            document.set(flag, &mut errors);
-        }
-        document.add_group_if_none(DEFAULT_GROUP);
-        let config = read(&document.root, &mut errors);
-        if let Some(config) = &config
-            && !errors.has_syntax_errors()
-        {
-            let violations = rules::check(config, &document, &errors);
-            errors.append(violations);
-        }
-        errors.sort();
-        config.filter(|_| errors.is_empty()).ok_or(errors)
+        DaemonConfig::parse(text, overrides)?.into_config()
     }
 
     /// Copies the reloadable settings from `new`. Returns all keys that differ, including those that need a restart.
@@ -128,11 +115,6 @@ impl Config {
         Section::take_live(self, new, &mut Differences::new(&mut differences));
         differences
     }
-}
-
-fn read(root: &Entry, errors: &mut ValidationErrors) -> Option<Config> {
-    let Value::Table(table) = &root.value else { return None };
-    Reader::section("", root.location, table, errors)
 }
 
 fn read_file(path: &Path) -> Result<String, ValidationErrors> {

@@ -32,6 +32,10 @@ impl Scalar for FilePath {
         if text.is_empty() || text.contains('\0') {
             return Err(ValueError::Unexpected);
         }
+        // A later error would quote the "path", and with it a private key.
+        if text.contains("-----BEGIN") {
+            return Err(ValueError::Custom(format!("expected {}, but found a file's contents", self.expected)));
+        }
         expand_home(text.into()).map(PathBuf::from).map_err(ValueError::Custom)
     }
 }

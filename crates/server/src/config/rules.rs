@@ -14,6 +14,8 @@ use larder_core::{
 };
 
 use super::{
+    DaemonConfig,
+    access::AccessConfig,
     document::{Document, Value},
     error::ValidationErrors,
     formats,
@@ -21,9 +23,12 @@ use super::{
     origin::OriginConfig,
 };
 
+mod security;
+
 /// Checks a configuration against the rules and collects the violations.
 struct RuleChecker<'a> {
     config: &'a Config,
+    access: &'a AccessConfig,
     document: &'a Document,
     /// Errors found while parsing individual keys.
     parse_errors: &'a ValidationErrors,
@@ -31,9 +36,11 @@ struct RuleChecker<'a> {
 }
 
 /// Returns all rule violations among the keys that parsed successfully.
-pub(super) fn check(config: &Config, document: &Document, parse_errors: &ValidationErrors) -> ValidationErrors {
-    let mut rules = RuleChecker { config, document, parse_errors, violations: ValidationErrors::default() };
+pub(super) fn check(daemon: &DaemonConfig, document: &Document, parse_errors: &ValidationErrors) -> ValidationErrors {
+    let DaemonConfig { config, access, .. } = daemon;
+    let mut rules = RuleChecker { config, access, document, parse_errors, violations: ValidationErrors::default() };
     rules.check_listeners();
+    rules.check_security();
     rules.check_members();
     rules.check_transport();
     rules.check_dns();
@@ -66,14 +73,8 @@ impl RuleChecker<'_> {
         let node = &self.config.node;
         let listeners = [("node.listen", node.listen), ("node.peer", node.peer), ("node.admin", node.admin)];
         for (index, (key, address)) in listeners.iter().enumerate() {
-            if !self.all_parsed(&[key, "security.insecure"]) {
+            if !self.all_parsed(&[key]) {
                 continue;
-            }
-            if !is_loopback(address) && !self.config.security.insecure {
-                self.report(
-                    key,
-                    format!("{address} is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant"),
-                );
             }
             let same = listeners[..index].iter().find(|(_, other)| other == address && address.port() != 0);
             if let Some((other, _)) = same {
@@ -231,7 +232,7 @@ impl RuleChecker<'_> {
     }
 
     fn check_gossip(&mut self) {
-        let Config { node, cluster, security, .. } = self.config;
+        let Config { node, cluster, .. } = self.config;
         if !self.all_parsed(&[
             "cluster.discovery",
             "cluster.gossip",
@@ -248,10 +249,11 @@ impl RuleChecker<'_> {
             return;
         }
         let address = cluster.gossip;
-        if !is_loopback(&address) && cluster.gossip_key.is_none() && !security.insecure {
+        if self.config.exposes_gossip() {
+            let without = if cluster.gossip_key.is_some() { " without \"none\"" } else { "" };
             self.report(
                 "cluster.gossip",
-                format!("{address} is beyond loopback, where anyone may reach it: set cluster.gossip_key, or security.insecure = true if that is meant"),
+                format!("{address} is beyond loopback, where anyone may reach it: set cluster.gossip_key{without}, or security.insecure = true if that is meant"),
             );
         }
         if address.ip().is_unspecified() && node.advertise.is_none() {

@@ -196,14 +196,14 @@ fn table_label(path: &str) -> String {
 macro_rules! section {
     (
         $(#[doc = $about:literal])+
-        pub struct $section:ident {
+        $vis:vis struct $section:ident {
             $($(#[doc = $meaning:literal])+ $key:ident: $type:ty = $kind:expr, $presence:expr $(, $live:ident)?;)*
         }
     ) => {
         $(#[doc = $about])+
         #[derive(Clone, PartialEq, Debug)]
-        pub struct $section {
-            $($(#[doc = $meaning])+ pub $key: $type,)*
+        $vis struct $section {
+            $($(#[doc = $meaning])+ $vis $key: $type,)*
         }
 
         impl Section for $section {

@@ -6,7 +6,9 @@ use http::{StatusCode, request::Parts};
 use larder::{
     http_api::{NodeApi, help_page, json, unread_body},
     origin::journal::Journal,
+    peer::security::{Permission, RemoteEnd},
 };
+use larder_core::ErrorKind;
 use serde_json::json;
 use tokio::{sync::watch, task::spawn_blocking};
 
@@ -45,6 +47,7 @@ pub struct Operations {
 pub struct Admin {
     pub(super) api: Arc<NodeApi>,
     pub(super) operations: Arc<Operations>,
+    pub(super) remote: RemoteEnd,
 }
 
 impl Handler for Admin {
@@ -61,7 +64,31 @@ impl Handler for Admin {
 }
 
 impl Admin {
+    /// Returns the handler for one connection.
+    pub(crate) fn at(&self, remote: RemoteEnd) -> Self {
+        Self { remote, ..self.clone() }
+    }
+
+    async fn authorize(&self, route: AdminRoute<'_>, parts: &Parts) -> Result<(), Problem> {
+        // Metrics check their own permission.
+        if matches!(route, AdminRoute::Monitoring(_) | AdminRoute::Problem(_)) {
+            return Ok(());
+        }
+        let caller = self.api.security().authenticate(&self.remote, &parts.headers).await?;
+        // Any web page can make a browser POST to loopback, but it can't add a token or remove this header.
+        let site = parts.headers.get("sec-fetch-site");
+        if caller.is_unrestricted() && site.is_some_and(|site| site == "cross-site" || site == "same-site") {
+            return Err(Problem::new(ErrorKind::Forbidden, "Another site's page sent this request: send it yourself."));
+        }
+        Ok(match route {
+            AdminRoute::Drain | AdminRoute::Reload | AdminRoute::Takeover => caller.require(Permission::Admin),
+            // Dead letters hold the values of all groups.
+            _ => caller.require_everywhere(Permission::Admin),
+        }?)
+    }
+
     async fn dispatch(&self, route: AdminRoute<'_>, parts: &Parts) -> Result<Response, Problem> {
+        self.authorize(route, parts).await?;
         let letters = DeadLetterApi { node: self.api.node(), journal: self.operations.journal.as_ref() };
         match route {
             AdminRoute::Takeover => {
@@ -73,7 +100,7 @@ impl Admin {
             AdminRoute::DeadLetter(id) => letters.show(id).await,
             AdminRoute::DropDeadLetter(id) => letters.drop(id).await,
             AdminRoute::RetryDeadLetter(id) => letters.retry(id).await,
-            AdminRoute::Monitoring(route) => self.api.answer_monitoring(route, &parts.headers),
+            AdminRoute::Monitoring(route) => self.api.answer_monitoring(route, &parts.headers, &self.remote).await,
             AdminRoute::Problem(slug) => help_page(slug),
             AdminRoute::Drain => {
                 self.operations.draining.send_replace(true);

@@ -2,7 +2,10 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use larder::http_api::NodeApi;
+use larder::{
+    http_api::NodeApi,
+    peer::security::{RemoteEnd, Security},
+};
 use larder_core::{GroupConfig, Locks, Node};
 use tokio::sync::watch;
 
@@ -43,14 +46,27 @@ impl Api {
     /// Creates the API for the node's currently open groups.
     #[must_use]
     pub fn new(config: ApiConfig) -> Self {
+        Self::with_security(config, Security::default())
+    }
+
+    pub(crate) fn with_security(config: ApiConfig, security: Security) -> Self {
         let ApiConfig { node, locks, max_ages, draining } = config;
-        Self(Arc::new(NodeApi::new(node, locks, draining).with_open_groups(&max_ages)))
+        Self(Arc::new(NodeApi::new(node, locks, draining, security).with_open_groups(&max_ages)))
     }
 
     /// Returns the handler for clients and for peers that use the HTTP transport.
     #[must_use]
     pub fn clients(&self) -> Clients {
-        Clients(self.0.clone())
+        self.clients_at(RemoteEnd::default())
+    }
+
+    /// Returns the handler for one connection.
+    pub(crate) fn clients_at(&self, remote: RemoteEnd) -> Clients {
+        Clients { api: self.0.clone(), remote }
+    }
+
+    pub(crate) fn security(&self) -> &Security {
+        self.0.security()
     }
 
     /// Returns whether the node is ready to serve, as reported by `/readyz`.
@@ -62,7 +78,7 @@ impl Api {
     /// Returns the handler for the admin listener.
     #[must_use]
     pub fn admin(&self, operations: Operations) -> Admin {
-        Admin { api: self.0.clone(), operations: Arc::new(operations) }
+        Admin { api: self.0.clone(), operations: Arc::new(operations), remote: RemoteEnd::default() }
     }
 
     /// Limits the size of each handoff. See [`Node::limit_handoffs`].
@@ -82,10 +98,13 @@ impl Api {
 
 /// Handles requests to the client listener.
 #[derive(Clone)]
-pub struct Clients(Arc<NodeApi>);
+pub struct Clients {
+    api: Arc<NodeApi>,
+    remote: RemoteEnd,
+}
 
 impl Handler for Clients {
     fn answer(&self, request: Request) -> impl Future<Output = Response> + Send {
-        self.0.answer_client(request)
+        self.api.answer_client(request, &self.remote)
     }
 }

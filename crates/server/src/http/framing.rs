@@ -45,7 +45,12 @@ pub(super) fn scan_headers(bytes: &[u8], scanned: usize) -> HeaderScan {
             _ => return HeaderScan::Rejected("a line ends without a carriage return"),
         }
     }
-    HeaderScan::Partial { scanned: line }
+    // A TLS handshake record. Its sender would otherwise wait for the timeout before it tries plain HTTP.
+    if bytes.starts_with(b"\x16\x03") {
+        HeaderScan::Rejected("this port has no TLS")
+    } else {
+        HeaderScan::Partial { scanned: line }
+    }
 }
 
 /// Validates a complete header section, including its final empty line.

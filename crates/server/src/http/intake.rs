@@ -281,6 +281,16 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
         false
     }
 
+    /// Fails a flush that has been blocked for too long. TLS buffers output, so a client that stops reading blocks there.
+    #[inline]
+    fn limit_wait(&mut self, cx: &mut Context<'_>, flushed: Poll<io::Result<()>>) -> Poll<io::Result<()>> {
+        if flushed.is_pending() && self.has_timed_out(cx) {
+            Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+        } else {
+            flushed
+        }
+    }
+
     /// Restarts the timeout after a successful write, or fails a write that has been blocked for too long.
     fn track_write<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         match written {
@@ -365,10 +375,14 @@ impl<Io: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedSocket<'_, Io> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().io).poll_flush(cx)
+        let this = self.get_mut();
+        let flushed = Pin::new(&mut this.io).poll_flush(cx);
+        this.limit_wait(cx, flushed)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().io).poll_shutdown(cx)
+        let this = self.get_mut();
+        let closed = Pin::new(&mut this.io).poll_shutdown(cx);
+        this.limit_wait(cx, closed)
     }
 }

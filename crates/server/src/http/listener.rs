@@ -11,16 +11,20 @@ use hyper::{body::Body as _, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use larder::{
     http_api::ClientEof,
-    peer::accept::{Accept, DrainSignal, accept_until},
+    peer::{
+        accept::{Accept, DrainSignal, accept_until},
+        security::{Port, RemoteEnd, Security},
+    },
 };
 use larder_core::ErrorKind;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
+    net::TcpListener,
     time::Instant,
 };
 
 use super::{
-    Problem, Request, Response,
+    Problem, Request, Response, http2,
     intake::{BusyGuard, ConnectionProgress, GuardedSocket},
 };
 
@@ -58,6 +62,12 @@ pub struct HttpLimits {
     pub idle_time_max: Duration,
     /// How long in-flight requests may take to finish during shutdown.
     pub drain_time_max: Duration,
+}
+
+impl HttpLimits {
+    fn accepted_max(&self) -> usize {
+        self.connections_max.saturating_add(OVERFLOW_CONNECTIONS_MAX)
+    }
 }
 
 impl Default for HttpLimits {
@@ -100,25 +110,40 @@ pub async fn serve<A: Accept>(
     limits: HttpLimits,
     shutdown: impl Future<Output = ()>,
 ) -> usize {
-    let drain_time_max = limits.drain_time_max;
-    let shutdown = async {
-        shutdown.await;
-        Instant::now() + drain_time_max
-    };
-    serve_until(listener, handler, limits, shutdown).await
+    let (connections, ()) = accept_until(listener, limits.accepted_max(), shutdown, |accepted| {
+        let is_full = accepted.already_open >= limits.connections_max;
+        serve_connection(accepted.io, handler.clone(), limits.clone(), is_full, accepted.draining)
+    })
+    .await;
+    connections.drain_until(Instant::now() + limits.drain_time_max).await
 }
 
-/// Like [`serve`], but `shutdown` returns the drain deadline, which overrides the one in `limits`.
-pub(crate) async fn serve_until<A: Accept>(
-    listener: A,
-    handler: impl Handler,
+/// Like [`serve`], but each connection passes through `security` and gets a handler of its own. `shutdown` returns the
+/// drain deadline, which overrides the one in `limits`.
+pub(crate) async fn serve_secured<H: Handler>(
+    listener: TcpListener,
+    (security, port): (Security, Port),
+    handler_at: impl Fn(RemoteEnd) -> H + Clone + Send + 'static,
     limits: HttpLimits,
     shutdown: impl Future<Output = Instant>,
 ) -> usize {
-    let accepted_max = limits.connections_max.saturating_add(OVERFLOW_CONNECTIONS_MAX);
-    let (connections, deadline) = accept_until(listener, accepted_max, shutdown, |accepted| {
-        let is_full = accepted.already_open >= limits.connections_max;
-        serve_connection(accepted.io, handler.clone(), limits.clone(), is_full, accepted.draining)
+    let (connections, deadline) = accept_until(listener, limits.accepted_max(), shutdown, |accepted| {
+        let (is_full, mut draining) = (accepted.already_open >= limits.connections_max, accepted.draining);
+        let (stream, security, handler_at, limits) =
+            (accepted.io, security.clone(), handler_at.clone(), limits.clone());
+        async move {
+            let secured = tokio::select! {
+                biased;
+                secured = security.accept(stream, port) => secured,
+                () = &mut draining => None,
+            };
+            let Some((socket, remote)) = secured else { return };
+            let handler = handler_at(remote);
+            match socket.is_http2() {
+                true => Box::pin(http2::serve_connection(socket, handler, limits, is_full, draining)).await,
+                false => serve_connection(socket, handler, limits, is_full, draining).await,
+            }
+        }
     })
     .await;
     connections.drain_until(deadline).await
@@ -177,7 +202,7 @@ async fn serve_connection(
     intake.close(outcome.is_err()).await;
 }
 
-fn overloaded_response() -> Response {
+pub(super) fn overloaded_response() -> Response {
     Problem::new(ErrorKind::Overloaded, "This node has reached its connection limit: use another node, or try again.")
         .into()
 }

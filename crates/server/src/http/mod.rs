@@ -1,7 +1,7 @@
 //! The HTTP server for clients, peers and operators.
 //!
 //! [`serve`] accepts a connection, `intake.rs` buffers and validates each request's headers, hyper parses them, and
-//! [`Clients`] or [`Admin`] handles the request. The handlers that an embedded node also serves are in the library's
+//! [`Clients`] or [`Admin`] handles the request. With TLS, a client may choose `http2.rs` instead. The handlers that an embedded node also serves are in the library's
 //! `http_api` module.
 //!
 //! No web framework is used: there are only a dozen paths, keys must not be normalised, and a hit should cost little
@@ -12,6 +12,7 @@ mod admin_route;
 mod api;
 mod dead_letters;
 mod framing;
+mod http2;
 mod intake;
 mod listener;
 mod reference;
@@ -21,7 +22,7 @@ pub use api::{Api, ApiConfig, Clients};
 #[doc(inline)]
 pub use larder::http_api::{Body, Problem, ProblemKind};
 pub use larder::peer::accept::Accept;
-pub(crate) use listener::serve_until;
+pub(crate) use listener::serve_secured;
 pub use listener::{Handler, HttpLimits, serve};
 pub use reference::reference;
 

@@ -120,7 +120,8 @@ fn append_paths_table(text: &mut String, rows: &[&Endpoint]) {
 }
 
 fn append_errors_table(text: &mut String) {
-    let mut kinds: Vec<ProblemKind> = ErrorKind::ALL.into_iter().map(ProblemKind::from).collect();
+    let mut kinds: Vec<ProblemKind> =
+        ErrorKind::ALL.into_iter().chain(ErrorKind::OF_ACCESS).map(ProblemKind::from).collect();
     kinds.extend(ProblemKind::OF_HTTP);
     kinds.sort_by_key(|kind| kind.status_and_title().0);
     let rows = kinds.into_iter().map(|kind| {

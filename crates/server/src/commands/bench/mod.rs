@@ -11,6 +11,7 @@ use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use larder::peer::security::{Security, SecuritySettings};
 use larder_bench::{Load, Outcome, Pace, Plan, Report};
 use larder_core::{ErrorKind, Key};
 use tokio::time::{Instant, interval};
@@ -48,9 +49,15 @@ trait Target: Send + Sync + 'static {
 ///
 /// Fails if the node or group does not exist, the keys cannot be written, or any get fails.
 pub fn run(args: &BenchArgs) -> Result<(), Failure> {
+    run_as_node(args, SecuritySettings::default())
+}
+
+/// Like [`run`], with the certificate that `--peer` shows.
+pub(crate) fn run_as_node(args: &BenchArgs, settings: SecuritySettings) -> Result<(), Failure> {
+    let security = Security::new(settings).map_err(|error| Failure::usage(error.to_string()))?;
     run_multi_threaded(async {
         match &args.peer {
-            Some(address) => bench(PeerTarget::new(address, &args.group)?, args).await,
+            Some(address) => bench(PeerTarget::new(address, &args.group, security)?, args).await,
             None => {
                 let node = args.node().map_err(|error| Failure::usage(format!("LARDER_NODE: {error}")))?;
                 bench(HttpTarget::new(node, &args.group), args).await

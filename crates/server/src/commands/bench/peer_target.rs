@@ -6,7 +6,10 @@
 use std::{process, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use larder::{SystemClock, peer::grpc::GrpcTransport};
+use larder::{
+    SystemClock,
+    peer::{grpc::GrpcTransport, security::Security},
+};
 use larder_bench::Outcome;
 use larder_core::{
     ErrorKind, Key, Member, Members, NodeIdentity, PeerClient, Transport,
@@ -80,9 +83,9 @@ impl PeerTarget {
     /// # Errors
     ///
     /// Fails if `address` is invalid.
-    pub(super) fn new(address: &str, group: &str) -> Result<Self, Failure> {
+    pub(super) fn new(address: &str, group: &str, security: Security) -> Result<Self, Failure> {
         let usage_error = |error: larder_core::Error| Failure::usage(format!("--peer: {error}"));
-        let transport = GrpcTransport::new();
+        let transport = GrpcTransport::with_security(security);
         transport.set_identity(Arc::new(NodeIdentity::new("larder bench", process::id(), Arc::new(SystemClock))));
         let members = Members::new([Member::new(address, address)]).map_err(usage_error)?;
         let owners = RoutingTable::new(members, &transport, None).map_err(usage_error)?;
@@ -152,7 +155,8 @@ impl PeerTarget {
         let client = NodeClient::new(url);
         let Ok(Ok(cluster)) = timeout(HTTP_TIMEOUT, client.get_json("/v1/cluster")).await else {
             return Failure::failed(format!(
-                "{address} does not speak the peer protocol ({reason}): name a node's node.peer with --peer"
+                "{address} does not speak the peer protocol ({reason}): name a node's node.peer with --peer, and if it \
+                 uses TLS, a node's certificate with --cert"
             ));
         };
         let members = cluster["members"].as_array().into_iter().flatten();

@@ -1,0 +1,67 @@
+//! Decides which permission each client route needs. docs/security.md lists the result.
+
+use http::request::Parts;
+use larder_core::Error;
+use larder_peer::{
+    http::{groupcache, headers},
+    security::{Caller, Permission, RemoteEnd, Security},
+};
+
+use super::{
+    fill,
+    problem::Problem,
+    route::{self, ClientRoute},
+};
+
+/// Identifies the sender of a request. A node needs no token for the two requests of the HTTP transport.
+pub(super) async fn identify(
+    security: &Security,
+    remote: &RemoteEnd,
+    route: ClientRoute<'_>,
+    parts: &Parts,
+) -> Result<Caller, Error> {
+    let is_write = matches!(route, ClientRoute::Put(_) | ClientRoute::Delete(_));
+    let is_forwarded = is_write && parts.headers.contains_key(headers::PASSED_ON);
+    // A help page is the same for everybody.
+    if matches!(route, ClientRoute::Problem(_))
+        || (is_forwarded || route == ClientRoute::Peer) && security.is_node(remote)
+    {
+        return Ok(Caller::unrestricted());
+    }
+    let caller = security.authenticate(remote, &parts.headers).await?;
+    // A forwarded write skips the routing to the owner, so no token permits it.
+    if is_forwarded {
+        security.require_node(remote).await?;
+    }
+    Ok(caller)
+}
+
+/// Checks that `caller` may send this request.
+#[inline]
+pub(super) fn authorize(caller: &Caller, route: ClientRoute<'_>, parts: &Parts) -> Result<(), Problem> {
+    if caller.is_unrestricted() { Ok(()) } else { authorize_token(caller, route, parts) }
+}
+
+fn authorize_token(caller: &Caller, route: ClientRoute<'_>, parts: &Parts) -> Result<(), Problem> {
+    let require = |permission, group| Ok::<_, Problem>(caller.require_in(permission, &route::decode(group)?)?);
+    match route {
+        ClientRoute::Get(target) => {
+            // A ticket makes other callers wait for its holder's write.
+            if parts.headers.contains_key(fill::FILL) {
+                require(Permission::Write, target.group)?;
+            }
+            require(Permission::Read, target.group)
+        }
+        ClientRoute::Owner(target) => require(Permission::Read, target.group),
+        ClientRoute::GetMany(group) => require(Permission::Read, group),
+        ClientRoute::Peer => Ok(caller.require_in(Permission::Read, &groupcache::group_of(parts.uri.path()))?),
+        ClientRoute::Put(target) | ClientRoute::Delete(target) => require(Permission::Write, target.group),
+        ClientRoute::Invalidate(group) => require(Permission::Write, group),
+        ClientRoute::Locks => Ok(caller.require(Permission::Lock)?),
+        ClientRoute::AcquireLock(name) | ClientRoute::RenewLock(name) | ClientRoute::ReleaseLock(name, _) => {
+            Ok(caller.require_lock(&route::decode(name)?)?)
+        }
+        // Any token will do. The list of groups shows only those that the token covers.
+        ClientRoute::Groups | ClientRoute::Cluster | ClientRoute::Problem(_) => Ok(()),
+    }
+}

@@ -1,0 +1,291 @@
+//! Loads a node's certificate, key and authority, and reloads them when their files change.
+//!
+//! The files are compared by their contents, which works however a tool replaces them: in place, by renaming, or by
+//! switching a symbolic link as Kubernetes does. A reload affects only new connections.
+
+use std::{
+    convert::Infallible,
+    fmt::Display,
+    fs::File,
+    io::Read,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use larder_core::Error;
+use parking_lot::Mutex;
+use rustls::{
+    CipherSuite, ClientConfig, RootCertStore, ServerConfig,
+    client::Resumption,
+    pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject},
+    server::{NoServerSessionStorage, WebPkiClientVerifier},
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+
+use super::{
+    invalid,
+    names::{NodeNames, PeerVerifier},
+    validity::Validity,
+};
+use crate::security::{HttpVersion, Port};
+
+/// How often the files are read. A change takes effect once two readings agree, so a half-written file never does.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The largest file. A system's whole trust store has a quarter of this size.
+const FILE_LEN_MAX: u64 = 1 << 20;
+
+/// Warnings start in the last fifth of a certificate's life, because tools that renew it do so before its last third.
+const WARNING_LIFE_DIVISOR: i64 = 5;
+
+/// Warnings start at most this long before a certificate expires.
+const WARNING_SECONDS_MAX: i64 = 30 * 86_400;
+
+/// How often a warning about expiry is repeated.
+const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// The paths of a node's PEM files.
+///
+/// ```
+/// let files = larder_peer::security::CertificateFiles::new("a.pem", "a-key.pem", "ca.pem");
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CertificateFiles {
+    cert: PathBuf,
+    key: PathBuf,
+    ca: PathBuf,
+}
+
+impl CertificateFiles {
+    /// `cert` holds the node's certificate followed by its chain, `key` its private key, and `ca` the authorities that
+    /// sign nodes.
+    pub fn new(cert: impl Into<PathBuf>, key: impl Into<PathBuf>, ca: impl Into<PathBuf>) -> Self {
+        Self { cert: cert.into(), key: key.into(), ca: ca.into() }
+    }
+
+    fn read(&self) -> Result<FileContents, String> {
+        Ok([read_file(&self.cert)?, read_file(&self.key)?, read_file(&self.ca)?])
+    }
+}
+
+/// The contents of the certificate, the key and the authority.
+type FileContents = [Vec<u8>; 3];
+
+fn read_file(path: &Path) -> Result<Vec<u8>, String> {
+    // The message would quote the key.
+    if path.to_string_lossy().contains("-----BEGIN") {
+        return Err("expected the path of a PEM file, but found its contents".to_owned());
+    }
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes));
+    match read.map_err(|error| format!("{} can't be read: {error}", path.display()))? as u64 {
+        ..=FILE_LEN_MAX => Ok(without_byte_order_mark(bytes)),
+        _ => Err(format!("{} is longer than {FILE_LEN_MAX} bytes: name a PEM file", path.display())),
+    }
+}
+
+fn without_byte_order_mark(bytes: Vec<u8>) -> Vec<u8> {
+    bytes.strip_prefix("\u{feff}".as_bytes()).map(<[u8]>::to_vec).unwrap_or(bytes)
+}
+
+/// A node's current TLS configuration.
+pub(super) struct Certificates {
+    files: CertificateFiles,
+    names: Arc<NodeNames>,
+    current: ArcSwap<LoadedCertificates>,
+    /// Held from reading the files until they are in use, so that an older reading can't replace a newer one.
+    reloading: Mutex<()>,
+}
+
+impl Certificates {
+    pub(super) fn load(files: CertificateFiles, names: Arc<NodeNames>) -> Result<Self, Error> {
+        let loaded = files.read().and_then(|contents| LoadedCertificates::parse(&files, contents, &names));
+        Ok(Self { current: ArcSwap::from_pointee(loaded.map_err(invalid)?), files, names, reloading: Mutex::new(()) })
+    }
+
+    pub(super) fn current(&self) -> Arc<LoadedCertificates> {
+        self.current.load_full()
+    }
+
+    pub(super) fn reload(&self) -> Result<(), Error> {
+        let _reloading = self.reloading.lock();
+        self.files.read().and_then(|contents| self.install(contents)).map_err(invalid)
+    }
+
+    fn install(&self, contents: FileContents) -> Result<(), String> {
+        let old = self.current();
+        if contents == old.contents {
+            return Ok(());
+        }
+        let new = LoadedCertificates::parse(&self.files, contents, &self.names)?;
+        // The authority may be about to change too. Until then, a certificate that works is the better one.
+        if let Some(defect) = new.defect.as_ref().filter(|_| old.defect.is_none() && old.seconds_left() > 0) {
+            return Err(defect.clone());
+        }
+        tracing::info!(expires_in_seconds = new.seconds_left(), "the certificate files were reloaded");
+        self.current.store(Arc::new(new));
+        Ok(())
+    }
+
+    pub(super) async fn watch(self: Arc<Self>) -> Infallible {
+        let (mut previous, mut last_error, mut warned) = (None, None, None);
+        loop {
+            self.current().warn_of_expiry(&self.files.cert, &mut warned);
+            sleep(POLL_INTERVAL).await;
+            let (this, earlier) = (self.clone(), previous.take());
+            let poll = spawn_blocking(move || {
+                let _reloading = this.reloading.lock();
+                let read = this.files.read();
+                let is_stable = earlier.as_ref() == Some(&read);
+                (is_stable.then(|| read.clone().and_then(|contents| this.install(contents))), read)
+            });
+            // This fails only while the runtime shuts down.
+            let Ok((installed, read)) = poll.await else { continue };
+            previous = Some(read);
+            let Some(error) = installed.map(Result::err) else { continue };
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+                tracing::error!("the changed certificate files are not used, and the previous ones stay: {error}");
+            }
+            last_error = error;
+        }
+    }
+}
+
+/// One consistent set of files, ready for handshakes.
+pub(super) struct LoadedCertificates {
+    contents: FileContents,
+    /// For [`Port::Grpc`], [`Port::Http`] and [`Port::HttpWithNodes`].
+    servers: [Arc<ServerConfig>; 3],
+    /// For HTTP/1.1 and HTTP/2.
+    clients: [Arc<ClientConfig>; 2],
+    pub(super) leaf: CertificateDer<'static>,
+    /// The validity of the certificate that expires first, among the chain and its authority, in Unix seconds.
+    period: (i64, i64),
+    /// Why a node with the same authority would refuse this certificate.
+    pub(super) defect: Option<String>,
+}
+
+impl LoadedCertificates {
+    fn parse(files: &CertificateFiles, contents: FileContents, names: &Arc<NodeNames>) -> Result<Self, String> {
+        let (cert_path, key_path, ca_path) = (files.cert.display(), files.key.display(), files.ca.display());
+        let (chain, authorities) = (parse_pem(&files.cert, &contents[0])?, parse_pem(&files.ca, &contents[2])?);
+        // The parser's error may quote a line of the key.
+        let key = PrivateKeyDer::from_pem_slice(&contents[1]).map_err(|_| {
+            format!("{key_path} has no PEM private key: name the key of {cert_path}, without a password")
+        })?;
+        let mut roots = RootCertStore::empty();
+        for authority in &authorities {
+            roots.add(authority.clone()).map_err(|error| format!("{ca_path} has an invalid certificate: {error}"))?;
+        }
+        let period =
+            first_to_expire(&chain, &authorities).ok_or_else(|| format!("{cert_path} is not a certificate"))?;
+        if Validity::parse(&chain[0]).is_some_and(|leaf| leaf.not_after < unix_now()) {
+            return Err(format!(
+                "the certificate {cert_path} has expired: renew it, for example with `larder cert node`"
+            ));
+        }
+
+        let mut provider = rustls::crypto::ring::default_provider();
+        // Of the ciphers that every client has, this is the fastest.
+        provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        let (provider, roots) = (Arc::new(provider), Arc::new(roots));
+        let own = CertifiedKey::from_der(chain.clone(), key, &provider)
+            .map_err(|error| format!("the key {key_path} does not fit the certificate {cert_path} ({error})"))?;
+        let own = Arc::new(SingleCertAndKey::from(own));
+        let unusable = |error: &dyn Display| format!("TLS can't be set up with {ca_path}: {error}");
+        // Clients have tokens instead of certificates.
+        let callers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+        let callers = callers.allow_unauthenticated().build().map_err(|error| unusable(&error))?;
+        let algorithms = provider.signature_verification_algorithms;
+        let peers = Arc::new(PeerVerifier { roots, names: names.clone(), algorithms });
+
+        let (leaf, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
+        let verified = callers.verify_client_cert(leaf, intermediates, now);
+        let defect = verified.and_then(|_| peers.verify_chain(leaf, intermediates, now)).err().map(|error| {
+            format!("{ca_path} does not accept {cert_path} for both server and client authentication ({error})")
+        });
+
+        // Sessions are not resumed, because a resumed session skips the check of a certificate that may have expired.
+        let server = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
+        let server = server.map_err(|error| unusable(&error))?;
+        let server = |verifier, protocols: &[&str]| {
+            let mut config = server.clone().with_client_cert_verifier(verifier).with_cert_resolver(own.clone());
+            (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+            config.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+            Arc::new(config)
+        };
+        let http = ["h2", "http/1.1", "http/1.0"];
+        let servers = [
+            server(callers.clone(), &["h2"]),
+            server(WebPkiClientVerifier::no_client_auth(), &http),
+            server(callers, &http),
+        ];
+        let client = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let client = client.map_err(|error| unusable(&error))?.dangerous().with_custom_certificate_verifier(peers);
+        let clients = ["http/1.1", "h2"].map(|protocol| {
+            let mut config = client.clone().with_client_cert_resolver(own.clone());
+            (config.resumption, config.alpn_protocols) = (Resumption::disabled(), vec![protocol.into()]);
+            Arc::new(config)
+        });
+        Ok(Self { contents, servers, clients, leaf: leaf.clone(), period, defect })
+    }
+
+    pub(super) fn server(&self, port: Port) -> Arc<ServerConfig> {
+        self.servers[port as usize].clone()
+    }
+
+    pub(super) fn client(&self, version: HttpVersion) -> Arc<ClientConfig> {
+        self.clients[version as usize].clone()
+    }
+
+    pub(super) fn seconds_left(&self) -> i64 {
+        self.period.1 - unix_now()
+    }
+
+    /// Logs a warning or an error if one is due. `warned` holds the time of the last, and whether it was an error.
+    fn warn_of_expiry(&self, path: &Path, warned: &mut Option<(Instant, bool)>) {
+        let ((start, end), seconds_left) = (self.period, self.seconds_left());
+        if seconds_left > ((end - start) / WARNING_LIFE_DIVISOR).min(WARNING_SECONDS_MAX) {
+            *warned = None;
+            return;
+        }
+        let (has_expired, path) = (seconds_left < 0, path.display());
+        if warned.is_some_and(|(at, had_expired)| had_expired == has_expired && at.elapsed() < WARNING_INTERVAL) {
+            return;
+        }
+        *warned = Some((Instant::now(), has_expired));
+        if has_expired {
+            tracing::error!("the certificate {path} or its authority has expired, so new connections fail: renew it");
+        } else {
+            tracing::warn!(seconds_left, "the certificate {path} or its authority expires soon: renew it");
+        }
+    }
+}
+
+/// Returns the certificates in a PEM file. Fails if there are none.
+fn parse_pem(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    // The parser's error is left out, because the file may also hold the key.
+    let parsed = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok().filter(|all| !all.is_empty());
+    parsed.ok_or_else(|| format!("{} has no complete certificate: name a file in PEM format", path.display()))
+}
+
+/// Returns the period that ends first, among the certificates of `chain` and the authority that signed the last.
+fn first_to_expire(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> Option<(i64, i64)> {
+    let chain: Vec<Validity<'_>> = chain.iter().map(|der| Validity::parse(der)).collect::<Option<_>>()?;
+    let issuer = chain.last()?.issuer;
+    // An authority that was renewed under the same name may be listed twice.
+    let authorities = authorities.iter().filter_map(|der| Validity::parse(der));
+    let authority = authorities.filter(|it| it.subject == issuer).max_by_key(|it| it.not_after);
+    chain.iter().chain(&authority).min_by_key(|it| it.not_after).map(|it| (it.not_before, it.not_after))
+}
+
+/// Reads the system's clock, by which rustls checks certificates too.
+fn unix_now() -> i64 {
+    i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,70 @@
+//! Stands in for the `guard` module without the feature `tls`. Its types have no values, so no method can be called.
+
+use std::{io, time::Duration};
+
+use http::HeaderMap;
+use larder_core::{Error, Members};
+use tokio::{net::TcpStream, sync::watch};
+
+use super::{HttpVersion, Permission, Port, RemoteEnd, SecurityStats, Socket};
+
+pub(super) enum Guard {}
+
+impl Guard {
+    pub(super) fn has_tls(&self) -> bool {
+        match *self {}
+    }
+
+    pub(super) fn has_open_metrics(&self) -> bool {
+        match *self {}
+    }
+
+    pub(super) fn follow(&self, _: watch::Receiver<Members>) {
+        match *self {}
+    }
+
+    pub(super) async fn accept(&self, _: TcpStream, _: RemoteEnd, _: Port) -> Option<(Socket, RemoteEnd)> {
+        match *self {}
+    }
+
+    pub(super) async fn connect(&self, _: &str, _: HttpVersion) -> io::Result<Socket> {
+        match *self {}
+    }
+
+    pub(super) fn authenticate(&self, _: &RemoteEnd, _: &HeaderMap) -> Result<Option<TokenHolder>, (Error, Duration)> {
+        match *self {}
+    }
+
+    pub(super) fn is_node(&self, _: &RemoteEnd) -> bool {
+        match *self {}
+    }
+
+    pub(super) async fn require_node(&self, _: &RemoteEnd) -> Result<(), Error> {
+        match *self {}
+    }
+
+    pub(super) fn is_known_by_host(&self, _: &str) -> bool {
+        match *self {}
+    }
+
+    pub(super) fn stats(&self) -> SecurityStats {
+        match *self {}
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum TokenHolder {}
+
+impl TokenHolder {
+    pub(super) fn may(&self, _: Permission) -> bool {
+        match *self {}
+    }
+
+    pub(super) fn covers(&self, _: Option<&[u8]>) -> bool {
+        match *self {}
+    }
+
+    pub(super) fn refuse(&self, _: &str) -> Error {
+        match *self {}
+    }
+}

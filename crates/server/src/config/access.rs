@@ -1,0 +1,231 @@
+//! The keys of `[security]`, and the parser for its tokens.
+
+use std::path::PathBuf;
+
+use data_encoding::HEXLOWER_PERMISSIVE;
+use larder::peer::security::{
+    CertificateFiles, NODE_NAMES_MAX, Permission, TOKENS_MAX, Token, is_group_pattern, is_node_name,
+};
+use larder_core::GROUPS_MAX;
+
+use super::{
+    difference::Differences,
+    document::{Entry, Value},
+    error::ValidationErrors,
+    indirect,
+    keys::{PEM_FILE, SecurityConfig},
+    kind::{Boolean, Choice, Describe, Keyword, List, Nested, Scalar, SubTable, Text, ValueError, ValueKind},
+    origin::Secret,
+    section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
+};
+
+/// A token shorter than this draws a warning. Sixteen random characters hold about 96 bits.
+pub(super) const TOKEN_LEN_ADVISED: usize = 16;
+
+const NODE_NAME: Text =
+    Text { expected: r#"a host name such as "*.larder.svc", or an IP address"#, is_valid: is_node_name };
+
+const TOKEN_NAME: Text =
+    Text { expected: r#"a name of up to 64 letters, digits, ".", "_" and "-""#, is_valid: Token::is_valid_name };
+
+const GROUP_PATTERN: Text =
+    Text { expected: r#"a group's name, or the start of one followed by "*""#, is_valid: is_group_pattern };
+
+const PERMISSION: Choice<Permission> = Choice(&[
+    Keyword("read", Permission::Read),
+    Keyword("write", Permission::Write),
+    Keyword("lock", Permission::Lock),
+    Keyword("metrics", Permission::Metrics),
+    Keyword("admin", Permission::Admin),
+]);
+
+/// The most entries of `may`. There are five permissions, and repeating one does no harm.
+const PERMISSIONS_MAX: usize = 16;
+
+section! {
+    /// Certificates and tokens. A listener beyond loopback needs both, or `insecure`. See [security.md](security.md).
+    pub(crate) struct AccessConfig {
+        /// This node's certificate, followed by its chain. All TCP listeners and all calls to other nodes then use TLS.
+        /// The node reloads the three files when they change.
+        cert: Option<PathBuf> = PEM_FILE, Optional("no TLS");
+        /// The private key of `cert`.
+        key: Option<PathBuf> = PEM_FILE, Optional("no TLS");
+        /// The authorities that sign nodes' certificates; several while one replaces another.
+        ca: Option<PathBuf> = PEM_FILE, Optional("no TLS");
+        /// The names that make a certificate a node's; `*` matches one label. If empty, a certificate must bear the
+        /// host of a member's address.
+        node_names: Vec<String> = List { element: NODE_NAME, len_max: NODE_NAMES_MAX }, Default("[]");
+        /// Whether `/metrics` needs no token.
+        open_metrics: bool = Boolean, Default("false"), live;
+        /// Allows listening beyond loopback without TLS and tokens, so that anyone who can connect can read, write and
+        /// stop the node. Beside `cert`, it is for a cluster that changes over: TLS and plain connections are both
+        /// accepted, tokens are optional, and calls try TLS first.
+        insecure: bool = Boolean, Default("false");
+        /// The clients' tokens.
+        tokens: Vec<ConfiguredToken> = TokenList, Default("[]"), live;
+    }
+}
+
+impl AccessConfig {
+    /// Returns the settings without certificates and tokens.
+    pub(super) fn open(insecure: bool) -> Self {
+        let (node_names, tokens) = (Vec::new(), Vec::new());
+        Self { cert: None, key: None, ca: None, node_names, open_metrics: false, insecure, tokens }
+    }
+
+    pub(crate) fn files(&self) -> Option<CertificateFiles> {
+        Some(CertificateFiles::new(self.cert.as_ref()?, self.key.as_ref()?, self.ca.as_ref()?))
+    }
+
+    pub(crate) fn tokens(&self) -> Vec<Token> {
+        self.tokens.iter().map(|configured| configured.token.clone()).collect()
+    }
+}
+
+/// Checks all of `[security]`, and returns the part that [`Config`](super::Config) holds.
+pub(super) struct SecurityTable;
+
+impl Describe for SecurityTable {
+    fn expected(&self) -> String {
+        Nested::<AccessConfig>::new().expected()
+    }
+
+    fn tables(&self) -> Vec<SubTable> {
+        Nested::<AccessConfig>::new().tables()
+    }
+}
+
+impl ValueKind for SecurityTable {
+    type Output = SecurityConfig;
+
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<SecurityConfig> {
+        Nested::<AccessConfig>::new()
+            .read(path, entry, errors)
+            .map(|access| SecurityConfig { insecure: access.insecure })
+    }
+
+    fn take_live(&self, old: &mut SecurityConfig, new: &SecurityConfig, differences: &mut Differences<'_>) {
+        differences.at("insecure", false).compare_and_apply(old, new);
+    }
+}
+
+section! {
+    /// One token. Without any, whoever reaches a listener may do everything. A reload adds, changes and removes tokens,
+    /// but removing the last one needs a restart.
+    pub(crate) struct TokenConfig {
+        /// Stands for the token in logs and metrics.
+        name: String = TOKEN_NAME, Required;
+        /// The secret that clients send, best given as `"env:NAME"` or `"file:PATH"`. The node keeps only its hash.
+        token: Option<Secret> = TokenText, Optional("`sha256` is required");
+        /// The SHA-256 of the secret, instead of `token`.
+        sha256: Option<[u8; 32]> = Sha256Text, Optional("`token` is required");
+        /// What the token permits. No permission implies another.
+        may: Vec<Permission> = List { element: PERMISSION, len_max: PERMISSIONS_MAX }, Required;
+        /// The groups that the token may read and write.
+        groups: Option<Vec<String>> = List { element: GROUP_PATTERN, len_max: GROUPS_MAX }, Optional("all groups");
+    }
+}
+
+/// A token whose secret has been replaced by its hash.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct ConfiguredToken {
+    token: Token,
+    /// The token's name, if its secret is shorter than [`TOKEN_LEN_ADVISED`].
+    pub(super) short_name: Option<String>,
+}
+
+/// Parses `[[security.tokens]]`. It never quotes a value of the wrong shape, which is likely to be a secret.
+struct TokenList;
+
+impl Describe for TokenList {
+    fn expected(&self) -> String {
+        "tables, each under the heading [[security.tokens]] with name, token and may".to_owned()
+    }
+
+    fn tables(&self) -> Vec<SubTable> {
+        Nested::<TokenConfig>::new().tables()
+    }
+}
+
+impl ValueKind for TokenList {
+    type Output = Vec<ConfiguredToken>;
+
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output> {
+        let mut report = |message: String| errors.add(entry.location, path, message);
+        let mut entry = entry.clone();
+        let (location, fetched) = (entry.location, indirect::resolve(&entry.value).map_err(&mut report).ok()?);
+        if let Value::Plain(text) | Value::Fetched { text, .. } = fetched.as_ref().unwrap_or(&entry.value) {
+            entry.value = Value::parse_toml(text).unwrap_or(Value::Other("text"));
+            entry.set_location(location);
+        }
+        let elements = match &entry.value {
+            Value::Array(elements) if elements.iter().all(|it| matches!(it.value, Value::Table(_))) => elements,
+            _ => {
+                errors.add(location, path, format!("expected {}", self.expected()));
+                return None;
+            }
+        };
+        let configs = List { element: Nested::<TokenConfig>::new(), len_max: TOKENS_MAX }.read(path, &entry, errors)?;
+        let mut tokens = Vec::new();
+        for (index, (config, element)) in configs.into_iter().zip(elements).enumerate() {
+            let path = format!("{path}[{index}]");
+            match config.hash() {
+                Some(token) => tokens.push(token),
+                None if errors.affects(&path) => {}
+                None => errors.add(element.location, path, "expected either token or sha256"),
+            }
+        }
+        let checked = Token::check_all(&tokens.iter().map(|it| it.token.clone()).collect::<Vec<_>>());
+        checked.map(|()| tokens).map_err(|error| errors.add(location, path, error.message())).ok()
+    }
+}
+
+impl TokenConfig {
+    /// Returns `None` unless exactly one of `token` and `sha256` is set.
+    fn hash(self) -> Option<ConfiguredToken> {
+        let Self { name, token, sha256, may, groups } = self;
+        let short_name = token.as_ref().filter(|it| it.reveal().len() < TOKEN_LEN_ADVISED).map(|_| name.clone());
+        let token = match (token, sha256) {
+            (Some(secret), None) => Token::new(name, secret.reveal()).may(may),
+            (None, Some(sha256)) => Token::from_sha256(name, sha256).may(may),
+            _ => return None,
+        };
+        Some(ConfiguredToken { token: groups.into_iter().fold(token, Token::groups), short_name })
+    }
+}
+
+struct TokenText;
+
+impl Describe for TokenText {
+    fn expected(&self) -> String {
+        "text of visible ASCII characters, without spaces".to_owned()
+    }
+}
+
+impl Scalar for TokenText {
+    type Value = Secret;
+
+    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
+        let text = if let Value::Text(text) = value { text.trim_ascii() } else { "" };
+        let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
+        is_valid.then(|| Secret::new(text)).ok_or_else(|| ValueError::Custom(format!("expected {}", self.expected())))
+    }
+}
+
+struct Sha256Text;
+
+impl Describe for Sha256Text {
+    fn expected(&self) -> String {
+        "64 hexadecimal digits, as from `printf %s TOKEN | sha256sum`".to_owned()
+    }
+}
+
+impl Scalar for Sha256Text {
+    type Value = [u8; 32];
+
+    fn parse(&self, value: &Value) -> Result<[u8; 32], ValueError> {
+        let text = if let Value::Text(text) = value { text.trim_ascii() } else { "" };
+        let digest = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
+        digest.ok_or_else(|| ValueError::Custom(format!("expected {}", self.expected())))
+    }
+}

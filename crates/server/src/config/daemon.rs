@@ -1,0 +1,197 @@
+//! [`DaemonConfig`]: everything that a configuration file says.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+use larder::peer::security::SecuritySettings;
+
+use super::{
+    Config, Difference, Discovery, Override, ValidationErrors,
+    access::{AccessConfig, TOKEN_LEN_ADVISED},
+    difference::Differences,
+    document::{Document, Entry, Value},
+    error::Location,
+    expand_home,
+    kind::{Nested, ValueKind},
+    origin::DEFAULT_GROUP,
+    read_file, rules,
+    section::{Reader, Section},
+};
+
+/// The keys whose value is the path of a private key.
+const KEY_FILES: [&str; 5] = ["key", "etcd_key", "consul_key", "redis_key", "key_file"];
+
+/// The keys whose value is a secret.
+const SECRETS: [&str; 5] = ["token", "gossip_key", "etcd_password", "consul_token", "sentinel_password"];
+
+/// A [`Config`] together with the certificates and tokens of `[security]`.
+///
+/// They are not fields of `Config`, because programs construct that struct and a new field would break them.
+///
+/// ```
+/// use larder_server::config::DaemonConfig;
+///
+/// let text = "[[security.tokens]]\nname = 'web'\ntoken = 'a-long-random-secret'\nmay = ['read']";
+/// let daemon = DaemonConfig::parse(text, &[])?;
+/// assert_eq!(daemon.security_settings().tokens.len(), 1);
+/// assert_eq!(daemon.config().node.listen.port(), 5273);
+/// # Ok::<(), larder_server::config::ValidationErrors>(())
+/// ```
+#[derive(Clone, PartialEq, Debug)]
+pub struct DaemonConfig {
+    pub(crate) config: Config,
+    pub(crate) access: AccessConfig,
+    /// The files that hold a secret, each with the key that names the file or stands in it.
+    secret_files: Vec<(String, PathBuf)>,
+}
+
+impl From<Config> for DaemonConfig {
+    fn from(config: Config) -> Self {
+        Self { access: AccessConfig::open(config.security.insecure), config, secret_files: Vec::new() }
+    }
+}
+
+impl DaemonConfig {
+    /// Reads the file at `path`, if given, and applies `overrides`.
+    ///
+    /// # Errors
+    ///
+    /// Returns all errors, ordered by line.
+    pub fn load(path: Option<&Path>, overrides: &[Override]) -> Result<Self, ValidationErrors> {
+        Self::parse_from(path, &path.map_or(Ok(String::new()), read_file)?, overrides)
+    }
+
+    /// Parses a configuration from `text` and applies `overrides`.
+    ///
+    /// # Errors
+    ///
+    /// Returns all errors, ordered by line.
+    pub fn parse(text: &str, overrides: &[Override]) -> Result<Self, ValidationErrors> {
+        Self::parse_from(None, text, overrides)
+    }
+
+    fn parse_from(path: Option<&Path>, text: &str, overrides: &[Override]) -> Result<Self, ValidationErrors> {
+        let mut errors = ValidationErrors::default();
+        let mut document = Document::parse(text, &mut errors);
+        for flag in overrides {
+            document.set(flag, &mut errors);
+        }
+        document.add_group_if_none(DEFAULT_GROUP);
+        let mut daemon = read(&document, &mut errors);
+        if let Some(daemon) = &mut daemon
+            && !errors.has_syntax_errors()
+        {
+            let violations = rules::check(daemon, &document, &errors);
+            errors.append(violations);
+            find_secret_files("", &document.root, path, &mut daemon.secret_files);
+        }
+        errors.sort();
+        daemon.filter(|_| errors.is_empty()).ok_or(errors)
+    }
+
+    /// Returns everything but the certificates and tokens.
+    #[must_use]
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Returns the certificates and tokens.
+    #[must_use]
+    pub fn security_settings(&self) -> SecuritySettings {
+        let (access, mut settings) = (&self.access, SecuritySettings::default());
+        (settings.files, settings.tokens) = (access.files(), access.tokens());
+        settings.node_names.clone_from(&access.node_names);
+        (settings.has_open_metrics, settings.is_insecure) = (access.open_metrics, access.insecure);
+        settings.is_standalone = self.config.cluster.discovery == Discovery::None;
+        settings
+    }
+
+    /// Returns the [`Config`]. Fails instead of dropping certificates or tokens, which would leave the node open.
+    pub(crate) fn into_config(self) -> Result<Config, ValidationErrors> {
+        if self.access.cert.is_none() && self.access.tokens.is_empty() {
+            return Ok(self.config);
+        }
+        let message = "a Config can't hold certificates and tokens: parse a DaemonConfig instead";
+        Err(ValidationErrors::single(Location::Unwritten, message))
+    }
+
+    /// Like [`Config::take_live`].
+    pub(crate) fn take_live(&mut self, new: &Self) -> Vec<Difference> {
+        let mut differences = self.config.take_live(&new.config);
+        // The config has already reported this key.
+        let new = AccessConfig { insecure: self.access.insecure, ..new.access.clone() };
+        self.access.take_live(&new, &mut Differences::new(&mut differences).at("security", false));
+        differences
+    }
+
+    /// Returns what protects the node less than its operator may think. Looks at the modes of files.
+    pub(crate) fn security_warnings(&self) -> Vec<String> {
+        let Self { config, access, secret_files } = self;
+        let is_public = |path: &Path| fs::metadata(path).is_ok_and(|file| file.permissions().mode() & 0o004 != 0);
+        let public = secret_files.iter().filter(|(_, path)| is_public(path)).map(|(key, path)| {
+            format!("{key}: every user of this machine may read {0}: run chmod o-r {0}", path.display())
+        });
+        let short = access.tokens.iter().filter_map(|token| token.short_name.as_ref()).map(|name| {
+            format!(
+                "the token {name:?} has fewer than {TOKEN_LEN_ADVISED} characters: make one with `larder cert token`"
+            )
+        });
+        let (has_tls, has_peers) = (access.cert.is_some(), config.cluster.discovery != Discovery::None);
+        let gap = if has_tls && access.insecure {
+            Some("security.insecure lets everybody in without TLS or a token: remove it once all have changed over")
+        } else if !has_tls && has_peers && !access.tokens.is_empty() {
+            Some("tokens don't protect the calls between nodes on node.peer: set security.cert, key and ca")
+        } else {
+            None
+        };
+        public.chain(short).chain(gap.map(str::to_owned)).collect()
+    }
+}
+
+fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConfig> {
+    let Value::Table(table) = &document.root.value else { return None };
+    let config: Config = Reader::section("", document.root.location, table, errors)?;
+    let Some(security) = table.get("security") else { return Some(config.into()) };
+    // Reading the config has reported this table's errors. A file that it refers to may have changed since, and a
+    // token that is lost in that way must fail the whole configuration.
+    let mut again = ValidationErrors::default();
+    let access = Nested::<AccessConfig>::new().read("security", security, &mut again);
+    if errors.is_empty() {
+        errors.append(again);
+    }
+    let open = DaemonConfig::from(config);
+    Some(DaemonConfig { access: access.unwrap_or(open.access), ..open })
+}
+
+/// Collects the files with secrets that `entry`, the value of `key`, names. `source` is the configuration file.
+fn find_secret_files(key: &str, entry: &Entry, source: Option<&Path>, found: &mut Vec<(String, PathBuf)>) {
+    let name = key.rsplit('.').next().unwrap_or(key);
+    let path = match &entry.value {
+        Value::Table(table) => {
+            for (name, entry) in table {
+                find_secret_files(format!("{key}.{name}").trim_start_matches('.'), entry, source, found);
+            }
+            None
+        }
+        Value::Array(elements) => {
+            elements.iter().for_each(|element| find_secret_files(key, element, source, found));
+            None
+        }
+        Value::Text(text) | Value::Plain(text) if !text.is_empty() && !text.starts_with("env:") => {
+            let to_path = |text: &str| expand_home(text.into()).ok().map(PathBuf::from);
+            match text.strip_prefix("file:") {
+                None if KEY_FILES.contains(&name) => to_path(text),
+                _ if !SECRETS.contains(&name) => None,
+                Some(path) => to_path(path),
+                None => source.filter(|_| matches!(entry.location, Location::Line(_))).map(Path::to_owned),
+            }
+        }
+        _ => None,
+    };
+    if let Some(path) = path.filter(|path| found.iter().all(|(_, known)| known != path)) {
+        found.push((key.to_owned(), path));
+    }
+}
