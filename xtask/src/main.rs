@@ -54,6 +54,7 @@ cargo xtask COMMAND
   features check the library with each of its features alone
   api      [--update]: compare the public API with the baseline in xtask/api; --update records compatible changes
   bench    group: an in-process hit vs. the bare store; http: a hit over HTTP vs. a bare handler;
+           handshakes: hits while 2,000 clients connect with TLS;
            gossip: overhead and propagation time; view: owner tables of many members
            writes: puts vs. gets, copies of hot keys, tags of many entries
            behind: write-behind puts, and the flush rate to the origin
@@ -106,6 +107,7 @@ fn main() -> ExitCode {
         ["bench", "locks"] => Steps::new().step("bench", bench_locks).finish(),
         ["bench", "gossip"] => Steps::new().step("bench", || bench("larder-cluster", "gossip")).finish(),
         ["bench", "view"] => Steps::new().step("bench", || bench("larder-core", "view")).finish(),
+        ["bench", "handshakes"] => Steps::new().step("bench", || bench("larder-server", "handshakes")).finish(),
         ["bench", "http"] => {
             Steps::new().step("bench", || needs::WRK.require().and_then(|()| bench("larder-server", "http"))).finish()
         }

@@ -121,7 +121,7 @@ const CURL: Prerequisite = Prerequisite {
     probe: "curl --version",
     debian_packages: &["curl"],
     older_release: None,
-    used_by: "the test that runs the guide",
+    used_by: "the tests that run the guide and real clients",
 };
 
 const PYTHON: Prerequisite = Prerequisite {
@@ -130,6 +130,14 @@ const PYTHON: Prerequisite = Prerequisite {
     debian_packages: &["python3"],
     older_release: None,
     used_by: "the test that runs the guide",
+};
+
+const PYTHON_CLIENTS: Prerequisite = Prerequisite {
+    name: "python-clients",
+    probe: "/usr/bin/python3 -c 'import grpc, requests'",
+    debian_packages: &["python3-grpcio", "python3-requests"],
+    older_release: None,
+    used_by: "the tests of TLS and tokens with Python's clients",
 };
 
 /// Permission to mount file systems. Root usually has it, but not in every container.
@@ -155,6 +163,7 @@ const PRIVILEGES: [&str; 2] = [MOUNT.name, LOOP.name];
 /// The prerequisites of the tests and of the benchmarks' smoke runs.
 const PREREQUISITES: &[Prerequisite] = &[
     GO, ETCD, CONSUL, POSTGRES, PGBOUNCER, REDIS, RCLONE, VALGRIND, MEMCACHED, WRK, PROMTOOL, MOUNT, LOOP, CURL, PYTHON,
+    PYTHON_CLIENTS,
 ];
 
 const COMPARED_GO: Prerequisite = Prerequisite { used_by: "the comparison with golang/groupcache", ..GO };

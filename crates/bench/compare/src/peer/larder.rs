@@ -1,7 +1,7 @@
 //! Benchmarks the Larder library end to end. In a view of two members, the server node owns and has preloaded every
 //! key, and the client node requests them.
 
-use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
@@ -11,8 +11,9 @@ use larder::{
     core::stats::Protocol,
     loader_fn,
     peer::{
-        grpc::{self, GrpcTransport},
+        grpc::{GrpcTransport, PeerEndpoint},
         http::{HttpTransport, groupcache},
+        security::Security,
     },
 };
 use larder_bench::Keys;
@@ -22,6 +23,7 @@ use tokio::net::TcpListener;
 use super::{
     keys::{self, Dataset},
     sides::{ExitResult, Target, run_server_control},
+    tls,
     turn::LocalGets,
 };
 
@@ -41,10 +43,11 @@ pub(crate) fn default_lease() -> Duration {
     GroupConfig::default().hot_lease
 }
 
-pub(crate) async fn serve(protocol: Protocol, hot_lease: Duration, dataset: Dataset) -> ExitResult {
+pub(crate) async fn serve(protocol: Protocol, has_tls: bool, hot_lease: Duration, dataset: Dataset) -> ExitResult {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
-    let node = start("serving", &address, protocol).await?;
+    let security = if has_tls { tls::create(&address)? } else { Security::default() };
+    let node = start("serving", &address, protocol, security.clone()).await?;
     let loader = loader_fn(move |key: Key| async move {
         Ok::<_, Infallible>(keys::index(key.as_bytes()).map(|index| keys::value(index, dataset.value_len)))
     });
@@ -57,7 +60,9 @@ pub(crate) async fn serve(protocol: Protocol, hot_lease: Duration, dataset: Data
     tokio::spawn(async move {
         match protocol {
             Protocol::Grpc => {
-                grpc::serve(listener, core.service(protocol), core.identity().clone(), pending()).await;
+                PeerEndpoint::with_security(core.service(protocol), core.identity().clone(), security)
+                    .serve(listener)
+                    .await;
             }
             Protocol::Http => serve_http(listener, core).await,
         }
@@ -66,8 +71,8 @@ pub(crate) async fn serve(protocol: Protocol, hot_lease: Duration, dataset: Data
 }
 
 /// Starts the client node and opens its group.
-async fn start_client(protocol: Protocol, address: &str) -> Result<(Node, Group), Error> {
-    let node = start("asking", address, protocol).await?;
+async fn start_client(protocol: Protocol, security: Security, address: &str) -> Result<(Node, Group), Error> {
+    let node = start("asking", address, protocol, security).await?;
     let no_loads = loader_fn(|_: Key| async { Err::<Option<Vec<u8>>, _>("the client node must not load") });
     let group = node.group(GROUP, no_loads).open()?;
     Ok((node, group))
@@ -81,7 +86,7 @@ fn local_gets(group: &Group) -> LocalGets {
 
 /// Runs a client whose callers each get `keys_len` keys per request.
 pub(crate) async fn run_batch_client(keys_len: usize, target: &Target) -> ExitResult {
-    let (_node, group) = start_client(Protocol::Grpc, &target.address).await?;
+    let (_node, group) = start_client(Protocol::Grpc, Security::default(), &target.address).await?;
     let (shared_group, value_len) = (group.clone(), target.dataset.value_len);
     let others = Arc::new(Mutex::new(Keys::new(target.distribution, target.dataset.keys, BATCH_SEED)));
     let get = move |index| {
@@ -99,8 +104,8 @@ pub(crate) async fn run_batch_client(keys_len: usize, target: &Target) -> ExitRe
     target.run_batched_trials(keys_len as u64, || local_gets(&group), get).await
 }
 
-pub(crate) async fn run_client(protocol: Protocol, target: &Target) -> ExitResult {
-    let (_node, group) = start_client(protocol, &target.address).await?;
+pub(crate) async fn run_client(protocol: Protocol, security: Security, target: &Target) -> ExitResult {
+    let (_node, group) = start_client(protocol, security, &target.address).await?;
     let (shared_group, value_len) = (group.clone(), target.dataset.value_len);
     let get = move |index| {
         let group = shared_group.clone();
@@ -112,11 +117,11 @@ pub(crate) async fn run_client(protocol: Protocol, target: &Target) -> ExitResul
     target.run_trials(|| local_gets(&group), get).await
 }
 
-async fn start(name: &str, serving: &str, protocol: Protocol) -> Result<Node, Error> {
+async fn start(name: &str, serving: &str, protocol: Protocol, security: Security) -> Result<Node, Error> {
     let client = Member { weight: 0, ..Member::new("asking", UNUSED_ADDRESS) };
     let node = Node::builder().name(name).membership(Static::new([Member::new("serving", serving), client])?);
     match protocol {
-        Protocol::Grpc => node.transport(GrpcTransport::new()),
+        Protocol::Grpc => node.transport(GrpcTransport::with_security(security)),
         Protocol::Http => node.transport(HttpTransport::new()),
     }
     .start()

@@ -9,6 +9,7 @@ mod larder;
 mod petroniuss;
 mod sides;
 mod system;
+mod tls;
 mod turn;
 mod unary;
 mod wire;

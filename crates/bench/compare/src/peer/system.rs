@@ -2,6 +2,7 @@
 
 use std::{error::Error, time::Duration};
 
+use ::larder::peer::security::Security;
 use larder_bench::Distribution;
 use larder_core::stats::Protocol;
 
@@ -10,6 +11,7 @@ use super::{
     keys::Dataset,
     larder, petroniuss,
     sides::{ExitResult, Target, on_one_thread},
+    tls,
     turn::{ClientStats, LocalGets, READY, Trial},
     unary,
     wire::{self, WireProtocol},
@@ -28,6 +30,8 @@ enum SystemKind {
     Larder(Protocol),
     /// Over gRPC, without copies of hot keys.
     LarderWithoutCopies,
+    /// Over gRPC with mutual TLS, and otherwise with default settings.
+    LarderTls,
     /// Over gRPC, with this many keys per request.
     LarderMany(usize),
     Unary,
@@ -37,9 +41,10 @@ enum SystemKind {
     Wire(WireProtocol, usize),
 }
 
-const SYSTEMS: [(&str, SystemKind); 11] = [
+const SYSTEMS: [(&str, SystemKind); 12] = [
     ("larder grpc", SystemKind::Larder(Protocol::Grpc)),
     ("larder grpc hot_lease 0s", SystemKind::LarderWithoutCopies),
+    ("larder grpc tls", SystemKind::LarderTls),
     ("larder grpc get_many 64", SystemKind::LarderMany(64)),
     ("larder http", SystemKind::Larder(Protocol::Http)),
     ("unary grpc", SystemKind::Unary),
@@ -70,7 +75,8 @@ impl SystemKind {
     /// Returns the external program that the system requires, by its name in [`needs`].
     fn required_program(self) -> Option<&'static str> {
         match self {
-            Self::Larder(_) | Self::LarderWithoutCopies | Self::LarderMany(_) | Self::Unary | Self::Petroniuss => None,
+            Self::Larder(_) | Self::LarderWithoutCopies | Self::LarderTls | Self::LarderMany(_) => None,
+            Self::Unary | Self::Petroniuss => None,
             Self::Go => Some("go"),
             Self::Wire(WireProtocol::Redis, _) => Some("redis"),
             Self::Wire(WireProtocol::Memcached, _) => Some("memcached"),
@@ -104,8 +110,11 @@ pub(crate) fn run_side(options: &SideArgs) -> ExitResult {
     let Some(address) = &options.ask else { return serve(kind, stock) };
     let target = Target { address: address.as_str().into(), dataset: stock, distribution };
     match kind {
-        SystemKind::Larder(protocol) => on_one_thread(larder::run_client(protocol, &target)),
-        SystemKind::LarderWithoutCopies => on_one_thread(larder::run_client(Protocol::Grpc, &target)),
+        SystemKind::Larder(protocol) => on_one_thread(larder::run_client(protocol, Security::default(), &target)),
+        SystemKind::LarderTls => on_one_thread(larder::run_client(Protocol::Grpc, tls::take(address)?, &target)),
+        SystemKind::LarderWithoutCopies => {
+            on_one_thread(larder::run_client(Protocol::Grpc, Security::default(), &target))
+        }
         SystemKind::LarderMany(keys_len) => on_one_thread(larder::run_batch_client(keys_len, &target)),
         SystemKind::Unary => on_one_thread(unary::run_client(&target)),
         SystemKind::Petroniuss => on_one_thread(petroniuss::run_client(&target)),
@@ -117,9 +126,10 @@ pub(crate) fn run_side(options: &SideArgs) -> ExitResult {
 fn serve(kind: SystemKind, stock: Dataset) -> ExitResult {
     let lease = larder::default_lease();
     match kind {
-        SystemKind::Larder(protocol) => on_one_thread(larder::serve(protocol, lease, stock)),
-        SystemKind::LarderWithoutCopies => on_one_thread(larder::serve(Protocol::Grpc, Duration::ZERO, stock)),
-        SystemKind::LarderMany(_) => on_one_thread(larder::serve(Protocol::Grpc, lease, stock)),
+        SystemKind::Larder(protocol) => on_one_thread(larder::serve(protocol, false, lease, stock)),
+        SystemKind::LarderTls => on_one_thread(larder::serve(Protocol::Grpc, true, lease, stock)),
+        SystemKind::LarderWithoutCopies => on_one_thread(larder::serve(Protocol::Grpc, false, Duration::ZERO, stock)),
+        SystemKind::LarderMany(_) => on_one_thread(larder::serve(Protocol::Grpc, false, lease, stock)),
         SystemKind::Unary => on_one_thread(unary::serve(stock)),
         SystemKind::Petroniuss => on_one_thread(petroniuss::serve(stock)),
         SystemKind::Wire(wire, _) => wire::serve(wire, stock),

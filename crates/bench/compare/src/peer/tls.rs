@@ -1,0 +1,34 @@
+//! Gives the two processes of the TLS lane a certificate, by way of a temporary directory.
+
+use std::{env, error::Error, fs, path::PathBuf};
+
+use larder::peer::security::{CertificateFiles, Security, SecuritySettings};
+
+const NODE_NAME: &str = "larder";
+
+/// Creates a certificate that is its own authority, for the server at `address`.
+pub(super) fn create(address: &str) -> Result<Security, Box<dyn Error>> {
+    let (dir, created) = (directory(address), rcgen::generate_simple_self_signed([NODE_NAME.to_owned()])?);
+    fs::create_dir_all(&dir)?;
+    fs::write(dir.join("cert.pem"), created.cert.pem())?;
+    fs::write(dir.join("key.pem"), created.signing_key.serialize_pem())?;
+    load(address)
+}
+
+/// Loads the certificate of the server at `address`, and removes its files.
+pub(super) fn take(address: &str) -> Result<Security, Box<dyn Error>> {
+    let security = load(address)?;
+    fs::remove_dir_all(directory(address))?;
+    Ok(security)
+}
+
+fn load(address: &str) -> Result<Security, Box<dyn Error>> {
+    let (dir, mut settings) = (directory(address), SecuritySettings::default());
+    settings.files = Some(CertificateFiles::new(dir.join("cert.pem"), dir.join("key.pem"), dir.join("cert.pem")));
+    settings.node_names = vec![NODE_NAME.to_owned()];
+    Ok(Security::new(settings)?)
+}
+
+fn directory(address: &str) -> PathBuf {
+    env::temp_dir().join(format!("larder-compare-{}", address.replace(':', "-")))
+}
