@@ -162,7 +162,21 @@ const PRIVILEGES: [&str; 2] = [MOUNT.name, LOOP.name];
 
 /// The prerequisites of the tests and of the benchmarks' smoke runs.
 const PREREQUISITES: &[Prerequisite] = &[
-    GO, ETCD, CONSUL, POSTGRES, PGBOUNCER, REDIS, RCLONE, VALGRIND, MEMCACHED, WRK, PROMTOOL, MOUNT, LOOP, CURL, PYTHON,
+    GO,
+    ETCD,
+    CONSUL,
+    POSTGRES,
+    PGBOUNCER,
+    REDIS,
+    RCLONE,
+    VALGRIND,
+    MEMCACHED,
+    WRK,
+    PROMTOOL,
+    MOUNT,
+    LOOP,
+    CURL,
+    PYTHON,
     PYTHON_CLIENTS,
 ];
 

@@ -125,7 +125,10 @@ impl Daemon {
     }
 
     fn request(&self, method: &str, rest: &str) -> String {
-        format!("{method} /v1/groups/default/keys/k HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {}\r\n{rest}", self.token)
+        format!(
+            "{method} /v1/groups/default/keys/k HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {}\r\n{rest}",
+            self.token
+        )
     }
 
     fn connect(&self) -> StreamOwned<ClientConnection, TcpStream> {

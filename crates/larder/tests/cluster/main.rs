@@ -2,6 +2,8 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
+mod authority;
+mod closed;
 mod examples;
 mod forming;
 mod late_groups;

@@ -84,3 +84,21 @@ async fn node_that_was_shut_down_or_dropped_is_not_ready() {
         assert_eq!(server.send("GET /healthz").await.status, 200);
     }
 }
+
+#[tokio::test]
+async fn tokens_guard_everything_but_the_health_checks() {
+    let reader = larder::Token::new("reader", "secret").may([larder::Permission::Read]);
+    let node = Node::builder().token(reader).start().await.unwrap();
+    node.plain_group("pages").open().unwrap().put("k", "v").await.unwrap();
+    let server = Server::start(node.router()).await;
+    for (head, without, with) in [
+        ("GET /v1/groups/pages/keys/k", 401, 200),
+        ("DELETE /v1/groups/pages/keys/k", 401, 403),
+        ("GET /metrics", 401, 403),
+        ("GET /healthz", 200, 200),
+        ("GET /problems/forbidden", 200, 200),
+    ] {
+        let authorized = server.send(&format!("{head}\nauthorization: Bearer secret")).await;
+        assert_eq!((server.send(head).await.status, authorized.status), (without, with), "{head}");
+    }
+}

@@ -30,8 +30,14 @@ impl GoNode {
     /// Starts a node that loads each key from `origin` followed by the escaped key. It serves no requests until
     /// [`join`](Self::join) is called.
     pub(crate) fn start(origin: &str) -> Self {
+        Self::start_with(origin, &[])
+    }
+
+    /// Like [`start`](Self::start), with further flags of `node.go`.
+    pub(crate) fn start_with(origin: &str, flags: &[&str]) -> Self {
         let mut child = Command::new(program())
             .args(["-origin", origin])
+            .args(flags)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -96,27 +102,31 @@ pub(crate) async fn fetch(url: &str) -> (StatusCode, Bytes) {
 /// Builds `node.go` once per test run and returns the path of the binary.
 fn program() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
-    PROGRAM.get_or_init(|| {
-        let directory = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        let program = directory.join(format!("groupcache-node-{}", env!("CARGO_CRATE_NAME")));
-        // Build to a temporary name, because other processes may be building or running the binary.
-        let built = program.with_extension(std::process::id().to_string());
-        let build = Command::new("go")
-            .args(["build", "-o"])
-            .arg(&built)
-            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../peer/tests/groupcache/node.go"))
-            .env("GO111MODULE", "off")
-            .env("GOPATH", GOPATH)
-            .env("GOCACHE", directory.join("go-build"))
-            .output();
-        let hint = "install Debian's golang-go and golang-github-golang-groupcache-dev, or set LARDER_WITHOUT=go";
-        match build {
-            Ok(output) if output.status.success() => {
-                fs::rename(&built, &program).expect("both are in one folder");
-                program
-            }
-            Ok(output) => panic!("node.go does not build: {hint}\n{}", String::from_utf8_lossy(&output.stderr)),
-            Err(error) => panic!("go does not run: {hint}: {error}"),
+    PROGRAM.get_or_init(|| build(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../peer/tests/groupcache/node.go"))))
+}
+
+/// Builds a Go program from one file and returns the path of the binary.
+pub(crate) fn build(source: &Path) -> PathBuf {
+    let name = source.file_stem().expect("a file").display();
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let program = directory.join(format!("go-{name}-{}", env!("CARGO_CRATE_NAME")));
+    // Build to a temporary name, because other processes may be building or running the binary.
+    let built = program.with_extension(std::process::id().to_string());
+    let build = Command::new("go")
+        .args(["build", "-o"])
+        .arg(&built)
+        .arg(source)
+        .env("GO111MODULE", "off")
+        .env("GOPATH", GOPATH)
+        .env("GOCACHE", directory.join("go-build"))
+        .output();
+    let hint = "install Debian's golang-go and golang-github-golang-groupcache-dev, or set LARDER_WITHOUT=go";
+    match build {
+        Ok(output) if output.status.success() => {
+            fs::rename(&built, &program).expect("both are in one folder");
+            program
         }
-    })
+        Ok(output) => panic!("{name}.go does not build: {hint}\n{}", String::from_utf8_lossy(&output.stderr)),
+        Err(error) => panic!("go does not run: {hint}: {error}"),
+    }
 }

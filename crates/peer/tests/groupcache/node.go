@@ -11,6 +11,8 @@ package main
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"flag"
 	"fmt"
 	"io"
@@ -29,6 +31,8 @@ func main() {
 	listen := flag.String("listen", "127.0.0.1:0", "address to listen on")
 	origin := flag.String("origin", "", "URL of the origin; the escaped key is appended")
 	name := flag.String("group", "g", "name of the group")
+	tlsDir := flag.String("tls", "", "directory with go.pem, go-key.pem and ca.pem, to serve and call with TLS")
+	token := flag.String("token", "", "token to send to peers, with -tls")
 	flag.Parse()
 
 	listener, err := net.Listen("tcp", *listen)
@@ -36,6 +40,12 @@ func main() {
 		log.Fatal(err)
 	}
 	self := "http://" + listener.Addr().String()
+	var peerTransport http.RoundTripper = http.DefaultTransport
+	if *tlsDir != "" {
+		config := loadTLS(*tlsDir)
+		self, listener = "https://"+listener.Addr().String(), tls.NewListener(listener, config)
+		peerTransport = bearer{*token, &http.Transport{TLSClientConfig: &tls.Config{RootCAs: config.RootCAs}}}
+	}
 	fmt.Println(self)
 
 	stdin := bufio.NewReader(os.Stdin)
@@ -44,6 +54,7 @@ func main() {
 		log.Fatal("no peers on stdin: ", err)
 	}
 	pool := groupcache.NewHTTPPoolOpts(self, nil)
+	pool.Transport = func(context.Context) http.RoundTripper { return peerTransport }
 	// With Go's default of two idle connections per host, most gets under load would open a new connection.
 	http.DefaultTransport.(*http.Transport).MaxIdleConnsPerHost = 64
 	pool.Set(strings.Fields(peers)...)
@@ -81,6 +92,32 @@ func main() {
 			http.NotFound(w, r)
 		}
 	})))
+}
+
+func loadTLS(dir string) *tls.Config {
+	pair, err := tls.LoadX509KeyPair(dir+"/go.pem", dir+"/go-key.pem")
+	if err != nil {
+		log.Fatal(err)
+	}
+	authority, err := os.ReadFile(dir + "/ca.pem")
+	if err != nil {
+		log.Fatal(err)
+	}
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(authority)
+	return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots}
+}
+
+// bearer adds a token to each request.
+type bearer struct {
+	token string
+	next  http.RoundTripper
+}
+
+func (b bearer) RoundTrip(request *http.Request) (*http.Response, error) {
+	request = request.Clone(request.Context())
+	request.Header.Set("Authorization", "Bearer "+b.token)
+	return b.next.RoundTrip(request)
 }
 
 // owner returns the URL of the key's owner. It asks the pool, because a separate ring might differ, and uses reflection

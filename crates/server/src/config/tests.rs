@@ -5,6 +5,7 @@ mod encodings;
 mod errors;
 mod flags;
 mod secrets;
+mod security;
 
 use std::time::Duration;
 

@@ -22,10 +22,14 @@ pub(crate) struct ReservedPort(TcpSocket);
 
 impl ReservedPort {
     pub(crate) fn reserve() -> Self {
+        Self::reserve_at([127, 0, 0, 1])
+    }
+
+    pub(crate) fn reserve_at(ip: [u8; 4]) -> Self {
         let socket = TcpSocket::new_v4().unwrap();
         // The daemon sets `SO_REUSEADDR` too, which lets both sockets bind.
         socket.set_reuseaddr(true).unwrap();
-        socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+        socket.bind(SocketAddr::from((ip, 0))).unwrap();
         Self(socket)
     }
 

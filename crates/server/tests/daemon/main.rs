@@ -62,6 +62,7 @@ mod reads;
 mod redis;
 mod registries;
 mod reload;
+mod security;
 mod sink;
 mod traffic;
 mod upgrade;

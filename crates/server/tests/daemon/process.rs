@@ -35,6 +35,7 @@ pub(crate) fn larder() -> Command {
 
 fn command_for(binary: &Path) -> Command {
     let mut command = Command::new(binary);
+    command.env_remove("LARDER_CA").env_remove("LARDER_TOKEN");
     command.env_remove("LARDER_NODE").env_remove("LARDER_ADMIN").env_remove("LARDER_LOG").stdin(Stdio::null());
     command
 }
@@ -86,7 +87,7 @@ impl Daemon {
         daemon
     }
 
-    async fn start_unready_with_flags(config: &str, flags: &[&str]) -> Self {
+    pub(crate) async fn start_unready_with_flags(config: &str, flags: &[&str]) -> Self {
         let (dir, path) = write_config(config);
         Self::start_in(dir, &[&["--config", &path], flags].concat()).await
     }
@@ -161,7 +162,7 @@ impl Daemon {
     }
 
     /// Waits until the daemon prints its listener addresses, and stores them.
-    async fn wait_for_addresses(&mut self) {
+    pub(crate) async fn wait_for_addresses(&mut self) {
         let stdout = self.child.stdout.take().unwrap();
         (self.client_address, self.peer_address, self.gossip_address, self.admin_address) =
             within(START_TIME_MAX, "startup", read_addresses(stdout)).await;
@@ -283,7 +284,7 @@ async fn read_addresses(stdout: ChildStdout) -> (SocketAddr, Option<SocketAddr>,
     loop {
         let line = lines.next_line().await.unwrap().expect("the daemon exited during startup");
         let Some((listener, address)) = line.trim().split_once(' ') else { continue };
-        let address = address.trim().trim_start_matches("http://").parse();
+        let address = address.trim().trim_start_matches("http://").trim_start_matches("https://").parse();
         match listener {
             "clients" => clients = address.ok(),
             "peers" => peers = address.ok(),

@@ -1,0 +1,140 @@
+//! TLS and tokens: who gets what, who counts as a node, and how a running cluster changes over.
+
+#[path = "../../../../larder/tests/cluster/authority.rs"]
+mod authority;
+mod certificates;
+mod commands;
+mod nodes;
+mod real_clients;
+mod rollout;
+mod tokens;
+
+use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http::{Method, Request};
+use http_body_util::Full;
+use rustls::{
+    ClientConfig, RootCertStore,
+    pki_types::{CertificateDer, pem::PemObject},
+};
+use tokio::{net::TcpStream, time::sleep};
+use tokio_rustls::TlsConnector;
+
+use self::authority::{Authority, YEAR};
+use crate::{
+    client::{Connection, HttpResponse, RequestError, get, request, within},
+    process::{Daemon, POLL_INTERVAL},
+};
+
+/// Far longer than anything here takes on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+const LOCALHOST: &str = "127.0.0.1";
+
+const FREE_PORTS: &str = "listen = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
+
+/// Returns the secret of the token `name`.
+fn secret(name: &str) -> String {
+    format!("the-secret-of-{name}-0123456789")
+}
+
+/// Returns the table of a token. `rest` holds `may` and `groups`.
+fn token(name: &str, rest: &str) -> String {
+    format!("[[security.tokens]]\nname = '{name}'\ntoken = '{}'\n{rest}\n", secret(name))
+}
+
+/// Returns a `[security]` table with the files of node `name`, the lines `extra`, and a token `all`.
+fn security(authority: &Authority, name: &str, extra: &str) -> String {
+    let (dir, all) = (authority.dir().display(), token("all", "may = ['read', 'write', 'lock', 'metrics', 'admin']"));
+    format!("[security]\ncert = '{dir}/{name}.pem'\nkey = '{dir}/{name}-key.pem'\nca = '{dir}/ca.pem'\n{extra}\n{all}")
+}
+
+async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    within(PATIENCE, what, async {
+        while !condition().await {
+            sleep(POLL_INTERVAL).await;
+        }
+    })
+    .await;
+}
+
+async fn wait_for_log(node: &Daemon, text: &str) {
+    wait_until(text, async || node.stderr().contains(text)).await;
+}
+
+/// Adds the token `name` to a request.
+fn as_token(name: &str, mut request: Request<Full<Bytes>>) -> Request<Full<Bytes>> {
+    request.headers_mut().insert("authorization", format!("Bearer {}", secret(name)).parse().unwrap());
+    request
+}
+
+/// An HTTP/1.1 client, with TLS or without. Its methods send the token `all`.
+#[derive(Clone)]
+struct Client(Option<TlsConnector>);
+
+impl Client {
+    const PLAIN: Self = Self(None);
+
+    fn trusting(authorities: &[&Path]) -> Self {
+        let mut roots = RootCertStore::empty();
+        authorities.iter().for_each(|path| roots.add(CertificateDer::from_pem_file(path).unwrap()).unwrap());
+        Self(Some(Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()).into()))
+    }
+
+    async fn connect(&self, address: SocketAddr) -> Result<Connection, RequestError> {
+        let Some(tls) = &self.0 else { return Connection::open(address).await };
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        Connection::over(tls.connect(address.ip().into(), stream).await?).await
+    }
+
+    async fn try_send(&self, address: SocketAddr, request: Request<Full<Bytes>>) -> Result<HttpResponse, RequestError> {
+        self.connect(address).await?.send(as_token("all", request)).await
+    }
+
+    async fn send(&self, address: SocketAddr, request: Request<Full<Bytes>>) -> HttpResponse {
+        self.try_send(address, request).await.unwrap()
+    }
+
+    /// Starts a daemon and waits until it is ready.
+    async fn start(&self, config: &str) -> Daemon {
+        let node = Daemon::start_unready_with_flags(config, &["--first-start"]).await;
+        self.wait_until_ready(&node).await;
+        node
+    }
+
+    async fn wait_until_ready(&self, node: &Daemon) {
+        wait_until("becoming ready", async || self.send(node.admin_address, get("/readyz")).await.status == 200).await;
+    }
+
+    /// Replaces the node's configuration and returns the report of the reload.
+    async fn reload(&self, node: &Daemon, config: &str) -> serde_json::Value {
+        node.rewrite_config(config);
+        let response = self.send(node.admin_address, request(Method::POST, "/v1/reload", &[], "")).await;
+        assert_eq!(response.status, 200, "{response:?}");
+        response.json()
+    }
+
+    async fn metric(&self, node: &Daemon, sample: &str) -> i64 {
+        sample_value(&self.send(node.admin_address, get("/metrics")).await, sample)
+    }
+}
+
+/// Returns the value of the sample with this name and labels.
+fn sample_value(metrics: &HttpResponse, sample: &str) -> i64 {
+    let value = metrics.text().lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' '));
+    value.unwrap_or_else(|| panic!("{sample} is missing: {}", metrics.text())).parse().unwrap()
+}
+
+fn failures(reason: &str) -> String {
+    format!("larder_auth_failures_total{{reason=\"{reason}\"}}")
+}
+
+/// Returns an authority that has issued a certificate `a` for loopback, and a client that trusts it.
+fn authority_and_client() -> (Authority, Client) {
+    let authority = Authority::new();
+    authority.issue("a", &[LOCALHOST], YEAR);
+    let client = Client::trusting(&[&authority.ca()]);
+    (authority, client)
+}

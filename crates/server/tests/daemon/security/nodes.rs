@@ -1,0 +1,128 @@
+//! Who counts as a node, over each transport and beside Go peers.
+
+use larder_core::testing::needs::needs;
+
+use super::*;
+use crate::{
+    client::{get_key, origin_value, put_key},
+    cluster::ReservedPort,
+    go::GoNode,
+    origin::Origin,
+};
+
+const KEYS: usize = 40;
+
+/// Returns the configuration of a static member whose peers call it at `address`.
+pub(super) fn member(name: &str, address: SocketAddr, transport: &str, members: &[(&str, String)]) -> String {
+    let (used, unused) = if transport == "grpc" { ("peer", "listen") } else { ("listen", "peer") };
+    let (ip, members) = (address.ip(), members.iter().map(|(name, address)| format!("{name}={address}")));
+    format!(
+        "[node]\nname = '{name}'\ntransport = '{transport}'\n{used} = '{address}'\n{unused} = '{ip}:0'\nadmin = '{ip}:0'\n\
+         [cluster]\ndiscovery = 'static'\nmembers = {:?}\n",
+        members.collect::<Vec<_>>()
+    )
+}
+
+/// Starts the nodes `a` and `b`, whose certificates `authority` has issued.
+pub(super) async fn start_pair(authority: &Authority, transport: &str, groups: &str) -> [Daemon; 2] {
+    let (ports, client) = ([ReservedPort::reserve(), ReservedPort::reserve()], Client::trusting(&[&authority.ca()]));
+    let members = [("a", ports[0].address().to_string()), ("b", ports[1].address().to_string())];
+    let start = async |name, port: &ReservedPort| {
+        client
+            .start(&(member(name, port.address(), transport, &members) + groups + &security(authority, name, "")))
+            .await
+    };
+    tokio::join!(start("a", &ports[0]), start("b", &ports[1])).into()
+}
+
+async fn put_all(client: &Client, node: &Daemon) {
+    for key in (0..KEYS).map(|key| key.to_string()) {
+        let response = client.send(node.client_address, put_key(&key, key.clone())).await;
+        assert_eq!(response.status, 204, "{response:?}");
+    }
+}
+
+async fn get_all(client: &Client, node: &Daemon) {
+    for key in (0..KEYS).map(|key| key.to_string()) {
+        assert_eq!(client.send(node.client_address, get_key(&key)).await.text(), key);
+    }
+}
+
+#[tokio::test]
+async fn nodes_read_and_write_through_each_other_over_each_transport() {
+    let (authority, client) = authority_and_client();
+    authority.issue("b", &[LOCALHOST], YEAR);
+    for transport in ["grpc", "http"] {
+        let [a, b] = start_pair(&authority, transport, "[groups.g]\n").await;
+        put_all(&client, &a).await;
+        get_all(&client, &b).await;
+        assert!(client.metric(&b, "larder_cache_items{group=\"g\",tier=\"main\"}").await > 0);
+        assert!(!a.stderr().contains("refused:"), "{}", a.stderr());
+        let plain = Client::PLAIN.send(a.client_address, get_key("0")).await;
+        assert!(plain.status == 400 && plain.text().contains("https://"), "{plain:?}");
+    }
+}
+
+#[tokio::test]
+async fn listed_member_whose_certificate_lacks_its_host_is_neither_called_nor_served() {
+    let (authority, client) = authority_and_client();
+    authority.issue("b", &["web.company.test"], YEAR);
+    let ports = [ReservedPort::reserve(), ReservedPort::reserve()];
+    let members = [("a", ports[0].address().to_string()), ("b", ports[1].address().to_string())];
+    let config = |name, port: &ReservedPort| {
+        member(name, port.address(), "grpc", &members) + "[groups.g]\n" + &security(&authority, name, "")
+    };
+    let a = client.start(&config("a", &ports[0])).await;
+    let b = Daemon::start_unready(&config("b", &ports[1])).await;
+    wait_for_log(&b, "other nodes will refuse this node: this node's certificate for web.company.test").await;
+    wait_for_log(&a, "the certificate for web.company.test does not bear a member's host").await;
+    wait_until("a call to b", async || {
+        for key in 0..10 {
+            client.send(a.client_address, get_key(key.to_string())).await;
+        }
+        a.stderr().contains("the peer's certificate for web.company.test does not bear \"127.0.0.1\"")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn added_node_waits_until_the_others_list_its_host_and_loses_no_write() {
+    let (authority, client) = authority_and_client();
+    authority.issue("b", &["127.0.0.2"], YEAR);
+    let ports = [ReservedPort::reserve(), ReservedPort::reserve_at([127, 0, 0, 2])];
+    let members = [("a", ports[0].address().to_string()), ("b", ports[1].address().to_string())];
+    let config = |name, port: &ReservedPort, members| {
+        member(name, port.address(), "grpc", members) + "[groups.g]\n" + &security(&authority, name, "")
+    };
+    let a = client.start(&config("a", &ports[0], &members[..1])).await;
+    put_all(&client, &a).await;
+    let mut b = Daemon::start_without_waiting(&config("b", &ports[1], &members));
+    wait_for_log(&b, "waiting to start").await;
+    client.reload(&a, &config("a", &ports[0], &members)).await;
+    b.wait_for_addresses().await;
+    client.wait_until_ready(&b).await;
+    get_all(&client, &b).await;
+}
+
+#[tokio::test]
+async fn go_peer_with_a_token_shares_its_loads_over_tls() {
+    if !needs("go") {
+        return;
+    }
+    let ((authority, client), origin, port) = (authority_and_client(), Origin::start().await, ReservedPort::reserve());
+    authority.issue("go", &[LOCALHOST], YEAR);
+    let mut go =
+        GoNode::start_with(&origin.url(), &["-tls", authority.dir().to_str().unwrap(), "-token", &secret("go")]);
+    let members = [("a", format!("https://{}", port.address())), ("go", go.url.clone())];
+    go.join(&[&members[0].1, &members[1].1]);
+    let config = member("a", port.address(), "http", &members) + "ring = 'groupcache'\n" + &origin.group("");
+    let a = client.start(&(config + &security(&authority, "a", "") + &token("go", "may = ['read']"))).await;
+    let go_address = go.url.trim_start_matches("https://").parse().unwrap();
+    for key in (0..KEYS).map(|key| format!("user{key}")) {
+        assert_eq!(client.send(a.client_address, get_key(&key)).await.text(), origin_value(&key));
+        assert_eq!(client.send(go_address, get(&format!("/get?key={key}"))).await.text(), origin_value(&key));
+        assert_eq!(origin.loads(&key), 1, "{key}");
+    }
+    let from_go = client.metric(&a, "larder_token_requests_total{token=\"go\"}").await;
+    assert!((1..KEYS as i64).contains(&from_go), "each node should own some keys: {from_go}");
+}
