@@ -37,6 +37,7 @@ mod locks;
 mod member_changes;
 mod records;
 mod startup;
+mod stopping;
 
 use groups::{GroupRegistry, NodeResources};
 pub(crate) use known_members::REPORT_TTL;
@@ -136,6 +137,7 @@ struct NodeInner {
     view_changes: Counter,
     groups: RwLock<GroupRegistry>,
     late_groups: LateGroups,
+    stop_flags: stopping::StopFlags,
     /// Weak, because groups and lock services hold the node. The application's handles hold the strong references.
     resources: Weak<NodeResources>,
     /// The lock service used for load locks.
@@ -215,6 +217,7 @@ impl Node {
             view_changes: Counter::default(),
             groups: RwLock::default(),
             late_groups: LateGroups::default(),
+            stop_flags: stopping::StopFlags::default(),
             load_locks: Arc::downgrade(&resources.load_locks),
             resources: Arc::downgrade(&resources),
             last_greeting: tokio::sync::Mutex::default(),

@@ -66,24 +66,35 @@ pub async fn join<T>(
     joined
 }
 
-/// Warns if peers would refuse this node's certificate, and waits while a member does not know its host yet.
-pub async fn wait_until_accepted(security: &Security, identity: &NodeIdentity, membership: &dyn Membership) {
-    let (transport, members) = (GrpcTransport::with_security(security.clone()), membership.members());
-    let mut reported = None;
+/// Waits while a member does not take this node's certificate for a node's, because its list lacks the node's host.
+/// Otherwise this node would consider that member unreachable, and serve keys that the member still serves (C4).
+///
+/// `address` is the node's own, unless the member list has another.
+///
+/// # Errors
+///
+/// Fails if no peer would ever accept the certificate.
+pub async fn wait_until_accepted(
+    security: &Security,
+    (identity, address): (&NodeIdentity, &str),
+    membership: &dyn Membership,
+) -> Result<(), Error> {
+    let (transport, lists) = (GrpcTransport::with_security(security.clone()), membership.members());
+    let members = lists.borrow().clone();
+    let address = members.position(identity.name()).map_or(address, |me| &members[me].address);
+    security.check_own_certificate(address)?;
+    let mut unaware = Vec::new();
     loop {
-        let members = members.borrow().clone();
-        #[cfg(feature = "tls")]
-        if let Some(me) = members.position(identity.name()).filter(|_| reported.is_none()) {
-            for defect in security.defects(&members[me].address) {
-                tracing::warn!("other nodes will refuse this node: {defect}");
-            }
+        let (members, was_refused) = (lists.borrow().clone(), !unaware.is_empty());
+        unaware = transport.find_unaware_members((identity, address), &members, &unaware).await;
+        if unaware.is_empty() {
+            return Ok(());
         }
-        let Some(member) = transport.find_unaware_member(identity, &members).await else { return };
-        if reported.replace(member.name.clone()).as_ref() != Some(&member.name) {
+        if !was_refused {
             tracing::warn!(
-                member = %member.name,
-                "waiting to start, because a member does not take this node's certificate for a node's: add this node \
-                 to that member's list, or set node_names on all nodes"
+                members = ?unaware,
+                "waiting to start, because these members do not take this node's certificate for a node's: add this \
+                 node to their lists, or set node_names on all nodes"
             );
         }
         sleep(ACCEPTANCE_INTERVAL).await;

@@ -30,7 +30,7 @@ use self::{
     joining::{DeferredAnnouncement, expect_groups},
     reachability::{PeerSetup, ReachabilityCheck},
     settings::ClusterSettings,
-    shutdown::Supervisor,
+    shutdown::{StopOnDrop, Supervisor},
 };
 use crate::{GroupBuilder, SystemClock, lifecycle::DrainBudget};
 
@@ -52,6 +52,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 const SWEEP_ENTRIES_MAX: usize = 4096;
 
 /// A cluster member or a standalone cache. Nodes in the same process share no state.
+///
+/// Keep a cluster's node alive while its groups are in use: afterwards they fail with [`ErrorKind::Draining`].
 ///
 /// Dropping a node stops its background tasks and closes its listener, which its peers take for a crash. Call
 /// [`shutdown`](Self::shutdown) first to hand its entries over. A node that has announced itself through the program's
@@ -77,6 +79,7 @@ pub struct Node {
     /// The membership's latest list, which the view follows.
     members: watch::Receiver<Members>,
     endpoint: OwnedEndpoint,
+    _stop_on_drop: Option<StopOnDrop>,
     security: Security,
     /// Whether the program has to mount the endpoint.
     is_mounted: bool,
@@ -367,7 +370,7 @@ impl NodeBuilder {
         let Self { http, ring, transport, clock, incarnation, seed, locks, is_first_start, journal, settings, .. } =
             self;
         let (membership, security) = (source.membership.clone(), self.security);
-        security.follow(membership.members());
+        security.follow(&membership);
         // A program that brings a transport also brings the server for it, which this node knows nothing about.
         let is_wired_by_hand = settings.discovery.is_some() && transport.is_none();
         let config = NodeConfig {
@@ -417,7 +420,10 @@ impl NodeBuilder {
         let (members, registration, gossip_address) =
             (membership.members(), source.registration, source.gossip_address);
         let (mut startup_tasks, mut listener, mut member_tasks) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
-        if !matches!(served_by, ServedBy::Nobody) {
+        // A node that is alone or wired by hand leaves its groups usable.
+        let stop_on_drop = || (!matches!(served_by, ServedBy::Nobody)).then(|| StopOnDrop(core.clone()));
+        let (node_stops, supervisor_stops) = (stop_on_drop(), stop_on_drop());
+        if node_stops.is_some() {
             startup_tasks.spawn(expect_groups(core.expect_groups(), core.name().to_string(), members.clone()));
         }
         let (setup, is_deferred) = match served_by {
@@ -454,6 +460,7 @@ impl NodeBuilder {
             startup_tasks,
             listener,
             member_tasks,
+            stop_on_drop: supervisor_stops,
         };
         let ((draining, draining_rx), (running_tx, running)) = (watch::channel(false), watch::channel(()));
         tasks.spawn(supervisor.run(draining_rx, running_tx));
@@ -464,6 +471,7 @@ impl NodeBuilder {
             running,
             members,
             endpoint: OwnedEndpoint(endpoint),
+            _stop_on_drop: node_stops,
             security,
             is_mounted,
             has_opened_groups,

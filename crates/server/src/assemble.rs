@@ -226,7 +226,7 @@ async fn assemble_parts(
         http: http.clone().into(),
         weight: config.node.weight,
         zone: config.node.zone.as_str().into(),
-        ..Member::new(name.clone(), address)
+        ..Member::new(name.clone(), address.as_str())
     };
 
     // Do everything that can fail before announcing this node, because peers wait for an announced node. The journal is
@@ -244,12 +244,13 @@ async fn assemble_parts(
         () = &mut stop => return Ok(None),
     };
 
-    security.follow(membership.members());
+    security.follow(&membership);
     let mut builder = larder::Node::builder().name(name.clone()).http(http).ring(config.cluster.ring);
     builder = builder.cluster(config.cluster.name.as_str());
     builder = match config.node.transport {
         Transport::Grpc => builder.transport(GrpcTransport::with_security(security.clone())),
-        Transport::Http => builder.transport(HttpTransport::with_security(security.clone())),
+        Transport::Http if security.has_tls() => builder.transport(HttpTransport::with_security(security.clone())),
+        Transport::Http => builder.transport(HttpTransport::new()),
     };
     if let Some(journal) = &journal {
         builder = builder.clock_journal(journal.clone());
@@ -272,7 +273,7 @@ async fn assemble_parts(
             let identity = NodeIdentity::new(name.clone(), incarnation, Arc::new(SystemClock));
             identity.name_cluster(config.cluster.name.as_str().into());
             membership.look().await;
-            wait_until_accepted(&security, &identity, &*membership).await;
+            wait_until_accepted(&security, (&identity, &address), &*membership).await?;
         }
         let node = builder.start().await?;
         node.core().limit_handoffs(config.node.handoff);

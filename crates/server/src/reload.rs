@@ -12,7 +12,7 @@ use serde::Serialize;
 use crate::{
     assemble::static_members,
     commands::Failure,
-    config::{Config, DaemonConfig, Difference},
+    config::{Config, DaemonConfig, Difference, Discovery, Transport},
     http::Api,
 };
 
@@ -119,15 +119,19 @@ impl ReloadTarget {
         let mut daemon = self.config.clone();
         let mut differences = daemon.take_live(new);
         let (DaemonConfig { config, access, .. }, old) = (&mut daemon, &self.config);
+        let moves_gossip = differences.iter().any(|it| it.key == "cluster.discovery" || it.key == "cluster.gossip");
         let mut defer = |key: &str| differences.iter_mut().filter(|it| it.key == key).for_each(|it| it.live = false);
-        // The new file may be safe only together with keys that need a restart, so a reload never opens the node.
-        // Nor may it demand tokens of peers that have no certificate to show instead.
-        let locks_out_peers = access.cert.is_none() && new.access.cert.is_some() && old.access.tokens.is_empty();
-        if access.tokens.is_empty() || locks_out_peers {
+        // The new file may be safe only together with keys that need a restart, so a reload never opens the node. Nor
+        // may it demand tokens of peers that have no certificate to show instead, or of clients that lack TLS so far.
+        let has_http_peers = config.node.transport == Transport::Http && config.cluster.discovery != Discovery::None;
+        let is_early = has_http_peers || new.access.cert.is_some() && old.access.tokens.is_empty();
+        if access.tokens.is_empty() || access.cert.is_none() && is_early {
             access.tokens.clone_from(&old.access.tokens);
             defer("security.tokens");
         }
-        if config.exposes_gossip() || self.gossip_keys.is_none() {
+        // Peers that have not been reloaded yet would not understand a key that was not on the list.
+        let is_staged = config.gossip_keys().first().is_some_and(|first| old.config.gossip_keys().contains(first));
+        if !is_staged || moves_gossip || config.exposes_gossip() || self.gossip_keys.is_none() {
             config.cluster.gossip_key.clone_from(&old.config.cluster.gossip_key);
             defer("cluster.gossip_key");
         }
@@ -152,6 +156,9 @@ impl ReloadTarget {
         for (name, group) in &config.groups {
             let result = self.api.set_group(name, group.settings(), group.downstream_max_age);
             result.map_err(|error| Failure::failed(format!("groups.{name}: {error}")))?;
+        }
+        if daemon.access != self.config.access {
+            new.security_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         }
         self.config = daemon;
         let (changed, needs_restart): (Vec<Difference>, Vec<Difference>) =

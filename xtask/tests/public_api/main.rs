@@ -40,6 +40,7 @@ const EXEMPT: &[(&str, &[&str])] = &[
             "help_page",
             "json",
             "no_content",
+            "refuse_other_sites",
             "route",
             "typography",
             "unread_body",

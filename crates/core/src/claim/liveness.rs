@@ -7,7 +7,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -66,12 +66,19 @@ pub(crate) struct PeerContact {
     validity: AtomicU64,
     /// How many times the confirmation has expired.
     doubt_count: AtomicU64,
+    /// Whether the node has stopped, after which nothing confirms it.
+    has_ended: AtomicBool,
 }
 
 impl PeerContact {
     pub(crate) fn new() -> Self {
         let validity = AtomicU64::new(nanos(CONFIRMATION_TTL_MAX));
-        Self { last: AtomicU64::new(Moment::NEVER.as_nanos()), validity, doubt_count: AtomicU64::new(0) }
+        Self {
+            last: AtomicU64::new(Moment::NEVER.as_nanos()),
+            validity,
+            doubt_count: AtomicU64::new(0),
+            has_ended: AtomicBool::new(false),
+        }
     }
 
     fn last(&self) -> Moment {
@@ -120,7 +127,23 @@ impl PeerContact {
     }
 
     fn set(&self, to: Moment) {
-        self.last.store(to.as_nanos(), Ordering::Relaxed);
+        self.last.store(to.as_nanos(), Ordering::SeqCst);
+        // Check afterwards: a concurrent `end` is either seen here or overwrites the value.
+        if self.has_ended() {
+            self.last.store(0, Ordering::SeqCst);
+        }
+    }
+
+    /// Lets the confirmation expire for good.
+    pub(crate) fn end(&self) {
+        self.has_ended.store(true, Ordering::SeqCst);
+        self.validity.store(0, Ordering::SeqCst);
+        self.last.store(0, Ordering::SeqCst);
+    }
+
+    #[inline]
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::SeqCst)
     }
 
     /// Records whether the new view has any peers.
@@ -160,9 +183,9 @@ struct ReconcileReport {
 
 impl Node {
     /// Waits until a peer has confirmed this node's view, or none can be reached. A node that may have been paused must
-    /// do this before serving as an owner (A1).
+    /// do this before serving as an owner (A1). A stopped node returns at once, unconfirmed.
     pub(crate) async fn confirm_membership(&self) {
-        let is_confirmed = || self.contact().is_confirmed(|| self.clock().now());
+        let is_confirmed = || self.contact().is_confirmed(|| self.clock().now()) || self.contact().has_ended();
         while !is_confirmed() {
             let check_lock = self.liveness_lock().clone().lock_owned().await;
             if is_confirmed() {
@@ -189,7 +212,7 @@ impl Node {
         let is_paused = || stood_still() > 2 * self.contact().validity();
         let (mut was_paused, mut query_all, mut until) = (false, false, Instant::now() + CHECK_TIMEOUT);
         let disagreement_deadline = Instant::now() + REMOVAL_WAIT;
-        while !self.contact().is_confirmed(now) {
+        while !self.contact().is_confirmed(now) && !self.contact().has_ended() {
             if !was_paused && is_paused() {
                 tracing::info!(stood_still = ?stood_still(), "this node was paused: reconciling with its peers");
                 (was_paused, query_all, until) = (true, true, Instant::now() + AFTER_PAUSE_TIMEOUT);

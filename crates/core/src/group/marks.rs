@@ -106,6 +106,7 @@ impl Group {
     }
 
     async fn invalidate_marks(&self, marks: &[Mark], timeout: Duration) -> Result<(), Error> {
+        self.0.node.check_running()?;
         let (deadline, mut quorum) = (Instant::now() + timeout.min(TIMEOUT_MAX), MarkQuorum::Any);
         loop {
             match self.try_invalidate_marks(mem::replace(&mut quorum, MarkQuorum::All), marks, deadline).await {

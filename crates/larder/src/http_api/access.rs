@@ -1,7 +1,7 @@
 //! Decides which permission each client route needs. docs/security.md lists the result.
 
-use http::request::Parts;
-use larder_core::Error;
+use http::{Method, header, request::Parts};
+use larder_core::{Error, ErrorKind};
 use larder_peer::{
     http::{groupcache, headers},
     security::{Caller, Permission, RemoteEnd, Security},
@@ -31,9 +31,31 @@ pub(super) async fn identify(
     let caller = security.authenticate(remote, &parts.headers).await?;
     // A forwarded write skips the routing to the owner, so no token permits it.
     if is_forwarded {
+        caller.require_no_token()?;
         security.require_node(remote).await?;
     }
+    if parts.method == Method::POST {
+        refuse_other_sites(&caller, parts)?;
+    }
     Ok(caller)
+}
+
+/// Refuses a request without a token that another site's page has made a browser send.
+///
+/// Any page can POST to loopback, but it can't remove `Sec-Fetch-Site`. To add a token or a JSON media type, it needs
+/// the consent of a CORS preflight, which only a proxy in front of the node can give.
+pub fn refuse_other_sites(caller: &Caller, parts: &Parts) -> Result<(), Error> {
+    let is_foreign =
+        parts.headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site" || site == "same-site");
+    let is_json =
+        parts.headers.get(header::CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/json"));
+    if is_foreign && !is_json && caller.is_unrestricted() {
+        return Err(Error::new(
+            ErrorKind::Forbidden,
+            "another site's page sent this request: send it as application/json",
+        ));
+    }
+    Ok(())
 }
 
 /// Checks that `caller` may send this request.

@@ -27,6 +27,7 @@ pub mod typography;
 pub mod unread_body;
 mod write;
 
+pub use access::refuse_other_sites;
 pub use api::{NodeApi, no_content};
 pub use body::{Body, RequestBody, SHORT_LEN_MAX, UPLOAD_LEN_MAX};
 pub use client_eof::ClientEof;

@@ -96,6 +96,8 @@ pub(super) struct Discovered {
     pub(super) source: MemberSource,
     pub(super) listener: Option<TcpListener>,
     pub(super) listen_address: Option<SocketAddr>,
+    /// The address that the node tells its peers.
+    pub(super) address: String,
 }
 
 /// Checks `settings`, binds the sockets and starts the membership. Binds nothing unless the settings are valid.
@@ -157,7 +159,13 @@ pub(super) async fn discover(settings: ClusterSettings, candidate: Candidate) ->
             ((bound, me), MemberSource::new(Arc::new(dns), Registration::External))
         }
     };
-    Ok(Discovered { name: me.name, source, listener: bound.listener, listen_address: bound.local })
+    Ok(Discovered {
+        name: me.name,
+        source,
+        listener: bound.listener,
+        listen_address: bound.local,
+        address: bound.published,
+    })
 }
 
 impl Discovery {

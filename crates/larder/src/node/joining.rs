@@ -22,7 +22,7 @@ use super::{
     settings::ClusterSettings,
     shutdown::LEAVE_TIME_MAX,
 };
-use crate::lifecycle::{announce, join, wait_until_accepted};
+use crate::lifecycle::{join, wait_until_accepted};
 
 /// How long a node stays a joining member for lack of a group. Once it is listed as serving, peers' requests wait as
 /// long for further groups. Previous owners retry their pushes for the same time.
@@ -41,6 +41,9 @@ const HURRIED_AGREEMENT_TIME_MAX: Duration = Duration::from_secs(1);
 /// The most time between two checks that counts towards these limits, and the timeout of a check's pings. A longer gap
 /// means that the machine is busy, as it often is when programs start, and that the members could not talk meanwhile.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(100);
+
+/// How often a failed announcement is repeated. Each failure is logged, so this is far longer than a round trip.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How often a starting node checks its progress. Most steps take a round trip.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -66,7 +69,7 @@ impl NodeBuilder {
             has_tls: self.security.has_tls(),
             clock_and_seed,
         };
-        let Discovered { name, source, listener, listen_address } = discover(settings, candidate).await?;
+        let Discovered { name, source, listener, listen_address, address } = discover(settings, candidate).await?;
         let membership = source.membership.clone();
         source.leave_on_drop.arm(membership.clone());
         // Returns the node, and whether it has been announced as serving.
@@ -74,7 +77,7 @@ impl NodeBuilder {
             membership.look().await;
             let identity = NodeIdentity::new(name.clone(), incarnation, self.clock.clone());
             identity.name_cluster(self.cluster.clone());
-            wait_until_accepted(&self.security, &identity, &*membership).await;
+            wait_until_accepted(&self.security, (&identity, &address), &*membership).await?;
             let members = membership.members().borrow().clone();
             // A membership that the program has created announces an incarnation of its own.
             let listed = members.position(&name).map(|index| members[index].incarnation);
@@ -247,7 +250,14 @@ impl DeferredAnnouncement {
             }
             sleep(POLL_INTERVAL).await;
         }
-        announce(&*source.membership, MemberState::Serving).await;
+        while let Err(error) = source.membership.announce(MemberState::Serving).await {
+            tracing::error!(%error, "failed to announce this node as serving");
+            // Another node has the name, and will keep it.
+            if error.is_invalid() {
+                return;
+            }
+            sleep(ANNOUNCE_INTERVAL).await;
+        }
         source.membership.look().await;
     }
 }

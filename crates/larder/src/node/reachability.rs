@@ -12,6 +12,9 @@ use super::discovery::Registration;
 /// new member within a second.
 const GRACE: Duration = Duration::from_secs(3);
 
+/// How long a listed node waits for a call. Its peers probe a member that was down only every few seconds.
+const LISTED_GRACE: Duration = Duration::from_secs(7);
+
 /// How often a node checks itself at first. A mounted service announces the node once it has been called, so this
 /// delays the start.
 const FIRST_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -57,7 +60,7 @@ impl ReachabilityCheck {
             sleep(GRACE).await;
         }
         loop {
-            match self.check().await {
+            match self.check(started.elapsed()).await {
                 Reachability::Proven if logged.is_some() => return tracing::info!("this node can now be reached"),
                 Reachability::Proven => return,
                 Reachability::Untested => warn_at = Instant::now() + GRACE,
@@ -77,7 +80,7 @@ impl ReachabilityCheck {
         }
     }
 
-    async fn check(&self) -> Reachability {
+    async fn check(&self, age: Duration) -> Reachability {
         let Self { core, endpoint, transport, registration, setup } = self;
         let view = core.view();
         let me = view.members().position(core.name()).map(|index| &view.members()[index]);
@@ -121,10 +124,12 @@ impl ReachabilityCheck {
             };
             return Reachability::Doubtful(format!("peers can't call this node at {address} ({error}): {advice}"));
         }
-        // Peers call a node that joins their list, but not one that was on it all along.
-        if *registration == Registration::External || *setup == PeerSetup::Manual {
+        // Peers call a node that joins their list at once. A listed peer may be down, or slow to notice a restart.
+        let expects_call = *registration != Registration::External
+            || age >= LISTED_GRACE && me.takes_keys() && core.probe_peers(Instant::now() + CHECK_INTERVAL).await;
+        if *setup == PeerSetup::Manual {
             Reachability::Proven
-        } else if has_peers && me.state != MemberState::Joining {
+        } else if has_peers && me.state != MemberState::Joining && expects_call {
             Reachability::Doubtful(format!(
                 "no peer has called this node, although it reaches itself at {address}: check that other machines can \
                  connect there, or call .advertise(host)"

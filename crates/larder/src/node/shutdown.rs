@@ -77,6 +77,15 @@ impl Drop for LeaveOnDrop {
     }
 }
 
+/// Stops a cluster's node from acting as an owner once nothing keeps its view current.
+pub(super) struct StopOnDrop(pub(super) larder_core::Node);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.stop_serving();
+    }
+}
+
 /// Owns the parts of a node that a shutdown stops. Dropping it aborts them.
 pub(super) struct Supervisor {
     pub(super) core: larder_core::Node,
@@ -90,6 +99,7 @@ pub(super) struct Supervisor {
     pub(super) listener: JoinSet<()>,
     /// The tasks that keep the node in the cluster. They end after it has left.
     pub(super) member_tasks: JoinSet<()>,
+    pub(super) stop_on_drop: Option<StopOnDrop>,
 }
 
 impl Supervisor {
@@ -98,9 +108,21 @@ impl Supervisor {
         if draining.wait_for(|is_draining| *is_draining).await.is_err() {
             return;
         }
-        let Self { core, source, endpoint, journal, budget, mut startup_tasks, mut listener, mut member_tasks } = self;
+        let Self {
+            core,
+            source,
+            endpoint,
+            journal,
+            budget,
+            mut startup_tasks,
+            mut listener,
+            mut member_tasks,
+            stop_on_drop,
+        } = self;
         let end = Instant::now() + budget.total;
         let last_step_until = |until: Instant| until.max(Instant::now() + LAST_STEP_TIME_MIN);
+        // The write state of groups that are not open yet must last until it has moved on with its slots (C2).
+        let late_groups = core.expect_groups();
         startup_tasks.shutdown().await;
         let keeps_slots = Notify::new();
         let announced = async {
@@ -124,6 +146,10 @@ impl Supervisor {
                 biased;
                 () = hand_over(&core, budget.hand_over, end) => {}
                 () = keeps_slots.notified() => {}
+            }
+            drop(late_groups);
+            if stop_on_drop.is_some() {
+                core.stop_issuing_tickets();
             }
             endpoint.close();
             let answered = async { tokio::join!(listener.join_next(), endpoint.wait_until_idle()) };
@@ -149,6 +175,7 @@ impl Supervisor {
                 );
             }
         }
+        drop(stop_on_drop);
         member_tasks.shutdown().await;
         let closed = source.closed.clone();
         drop(source);

@@ -165,3 +165,48 @@ async fn rolling_restart_under_load_fails_no_request_and_loses_no_value() {
     let ((), (a, b)) = in_time(Box::pin(async { tokio::join!(client, restarts) })).await;
     tokio::join!(get_all(&a.1), get_all(&b.1));
 }
+
+#[tokio::test]
+async fn groups_of_a_stopped_node_no_longer_act_as_owners() {
+    for is_dropped in [true, false] {
+        let node = gossiping("a", None).start().await.unwrap();
+        let (plain, loaded) = (node.plain_group("plain").open().unwrap(), CountingOrigin::default().open(&node));
+        plain.put("k", "v").await.unwrap();
+        if is_dropped {
+            drop(node);
+        } else {
+            in_time(node.shutdown()).await;
+        }
+        let errors = [plain.get("k").await.err(), loaded.get("k").await.err(), plain.put("k", "w").await.err()];
+        for error in errors.into_iter().chain([plain.invalidate_all().await.err()]).map(Option::unwrap) {
+            assert!(!is_dropped || error.message().contains("keep it alive"), "{error}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn waiter_for_a_ticket_does_not_hold_up_the_owners_shutdown() {
+    let (log, (at_a, a_address), (at_b, b_address)) =
+        (larder::cluster::testing::LogCapture::start(), bind().await, bind().await);
+    let members = [format!("a={a_address}"), format!("b={b_address}")];
+    let start = |name, listener| Node::builder().name(name).listen_on(listener).members(&members).start();
+    let (a, b) = tokio::try_join!(start("a", at_a), start("b", at_b)).unwrap();
+    let open = |node: &Node| node.typed_group::<String, u8>("drafts").hard_timeout(TEST_TIMEOUT).open().unwrap();
+    let (drafts, _opened) = (open(&a), open(&b));
+    let owned = b.core().group("drafts").unwrap();
+    wait_until_formed(&[&a, &b]).await;
+    let key = keys().find(|key| a.core().place("drafts", key.as_bytes()).owner.as_deref() == Some("b")).unwrap();
+    let _ticket = owned.get_or_ticket(&key, TEST_TIMEOUT, TEST_TIMEOUT).await.unwrap();
+    let asked = || owned.stats().server_requests.of(larder::core::stats::Protocol::Grpc).sum() > 0;
+    let stop = async {
+        wait_until(asked).await;
+        // The request for a ticket follows the get at once, so it arrives before the second of these.
+        for _ in 0..2 {
+            drafts.get(key.clone()).await.unwrap();
+        }
+        b.shutdown().await;
+    };
+    let waiter = drafts.get_with(key.clone(), async || Ok::<_, Infallible>(Some(7)));
+    assert_eq!(in_time(async { tokio::join!(waiter, stop) }).await.0.unwrap(), Some(7));
+    assert_eq!((log.count("not all requests of peers"), log.count("get_with does not cache what it loads")), (0, 1));
+}

@@ -6,6 +6,7 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -33,6 +34,10 @@ use super::{
     pending::RequestKind,
 };
 use crate::security::{Security, host_of};
+
+/// How long a starting node waits for a member to accept or refuse it. A refusal takes 600 ms, because the member waits
+/// for its list to change. A member that is starting too answers nothing, so this delays a cluster's first start.
+const ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates gRPC links to other nodes. Each [`Member::address`] must have the form `host:port`.
 ///
@@ -100,29 +105,32 @@ impl GrpcTransport {
         })
     }
 
-    /// Returns a member that refuses the starting node `identity` because its own list lacks that node's host.
-    ///
-    /// The node must not start while there is one. It would take the member for unreachable and serve keys that the
-    /// member still serves (C4).
-    pub async fn find_unaware_member(&self, identity: &NodeIdentity, members: &Members) -> Option<Member> {
-        let me = &members[members.position(identity.name())?];
-        if !self.security.is_known_by_host(&me.address) {
-            return None;
-        }
+    /// Returns the members that refuse the node `identity` at `address` because their lists lack its host. A member in
+    /// `earlier` has refused before, and counts as refusing until it accepts.
+    pub async fn find_unaware_members(
+        &self,
+        (identity, address): (&NodeIdentity, &str),
+        members: &Members,
+        earlier: &[Arc<str>],
+    ) -> Vec<Arc<str>> {
+        let check = |member| async move {
+            let Member { name, address, .. }: &Member = member;
+            let uri = parse_address(address).ok()?;
+            let is_refused = match timeout(ACCEPTANCE_TIMEOUT, handshake(member, &uri, identity, &self.security)).await
+            {
+                Ok(Ok(())) => false,
+                Ok(Err(DialError { is_forbidden: true, .. })) => true,
+                Ok(Err(_)) | Err(_) => earlier.contains(name),
+            };
+            is_refused.then(|| name.clone())
+        };
         // A member on the same host knows that host as its own.
-        let others = members.iter().filter(|member| host_of(&member.address) != host_of(&me.address));
-        let mut checks: FuturesUnordered<_> = others.map(|member| self.if_forbidden_by(identity, member)).collect();
-        while let Some(refusing) = checks.next().await {
-            if refusing.is_some() {
-                return refusing;
-            }
-        }
-        None
-    }
-
-    async fn if_forbidden_by(&self, identity: &NodeIdentity, member: &Member) -> Option<Member> {
-        let error = self.check_member(identity, member).await.err()?;
-        (error.kind() == ErrorKind::Forbidden).then(|| member.clone())
+        let may_refuse = |member: &&Member| host_of(&member.address) != host_of(address);
+        let checks: Vec<_> = match self.security.is_known_by_host(address) {
+            true => members.iter().filter(may_refuse).map(check).collect(),
+            false => Vec::new(),
+        };
+        checks.into_iter().collect::<FuturesUnordered<_>>().filter_map(ready).collect().await
     }
 }
 

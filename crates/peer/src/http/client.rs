@@ -26,7 +26,7 @@ use super::{
     message, path,
     pool::{BufferedResponse, Connect, ConnectionPool},
 };
-use crate::security::{HttpVersion, Security, Socket};
+use crate::security::{HttpVersion, NEEDS_TLS, Security, Socket};
 
 /// Maximum size of an error body, in bytes. A larger body is discarded, and the error is reported without its text.
 const ERROR_LEN_MAX: usize = 16 * 1024;
@@ -361,6 +361,9 @@ fn to_peer_error(head: &Parts, kind: Option<ErrorKind>, message: Option<String>)
     // The refusal concerns this node, not its client, and it proves that the peer did nothing.
     if matches!(head.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
         return PeerError::not_sent("the peer does not accept this node: check its certificate and the member lists");
+    }
+    if header_str(&head.headers, &headers::ERROR) == Some(NEEDS_TLS) {
+        return PeerError::not_sent("the peer accepts only TLS: give this node a certificate");
     }
     let Some(kind) = kind else {
         return PeerError::interrupted(format!("unexpected status {}, possibly from a proxy", head.status));

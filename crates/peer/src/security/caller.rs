@@ -137,6 +137,11 @@ impl Caller {
         self.require_that(self.covers_lock(name), "may not use the cluster's own locks")
     }
 
+    /// Refuses a caller with a token, for a request that only nodes may send.
+    pub fn require_no_token(&self) -> Result<(), Error> {
+        self.0.as_ref().map_or(Ok(()), |holder| Err(holder.refuse("does not make its holder a node")))
+    }
+
     #[inline]
     fn require_that(&self, is_permitted: bool, otherwise: &str) -> Result<(), Error> {
         match &self.0 {

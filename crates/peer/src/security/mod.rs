@@ -9,8 +9,8 @@
 use std::{fmt, io, sync::Arc};
 
 use http::HeaderMap;
-use larder_core::{Error, Members};
-use tokio::{net::TcpStream, sync::watch};
+use larder_core::{Error, Membership};
+use tokio::net::TcpStream;
 
 mod caller;
 #[cfg_attr(feature = "tls", path = "guard/mod.rs")]
@@ -25,6 +25,9 @@ pub use guard::{
     CertificateFiles, NODE_NAMES_MAX, SecuritySettings, TOKENS_MAX, Token, is_group_pattern, is_node_name,
 };
 pub use socket::Socket;
+
+/// The `Larder-Error` of the response to plain HTTP on a port that uses TLS.
+pub(crate) const NEEDS_TLS: &str = "needs-tls";
 
 /// The certificates and tokens of one node. Cheap to clone. The default has neither and permits everything.
 ///
@@ -79,8 +82,8 @@ impl Security {
         self.0.as_ref().is_some_and(|guard| guard.has_tls())
     }
 
-    /// Sets the member list, whose hosts identify nodes' certificates. Only the first call has an effect.
-    pub fn follow(&self, members: watch::Receiver<Members>) {
+    /// Sets the source of the members, whose hosts identify nodes' certificates. Only the first call has an effect.
+    pub fn follow(&self, members: &Arc<dyn Membership>) {
         if let Some(guard) = &self.0 {
             guard.follow(members);
         }
@@ -151,9 +154,18 @@ impl Security {
 
     /// Returns whether peers accept this node only once their member lists contain `address`, which is the case if
     /// its certificate identifies it by that host.
-    #[must_use]
-    pub fn is_known_by_host(&self, address: &str) -> bool {
+    pub(crate) fn is_known_by_host(&self, address: &str) -> bool {
         self.0.as_ref().is_some_and(|guard| guard.is_known_by_host(address))
+    }
+
+    /// Checks that other nodes would accept this node's certificate, given its `address` as a member. Later files must
+    /// pass the same check.
+    ///
+    /// # Errors
+    ///
+    /// [`Invalid`](larder_core::ErrorKind::Invalid), with the reason. While changing over, that is only logged.
+    pub fn check_own_certificate(&self, address: &str) -> Result<(), Error> {
+        self.0.as_ref().map_or(Ok(()), |guard| guard.check_own_certificate(address))
     }
 
     /// Returns the current metrics.

@@ -1,10 +1,10 @@
 //! Stands in for the `guard` module without the feature `tls`. Its types have no values, so no method can be called.
 
-use std::{io, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use http::HeaderMap;
-use larder_core::{Error, Members};
-use tokio::{net::TcpStream, sync::watch};
+use larder_core::{Error, Membership};
+use tokio::net::TcpStream;
 
 use super::{HttpVersion, Permission, Port, RemoteEnd, SecurityStats, Socket};
 
@@ -19,7 +19,7 @@ impl Guard {
         match *self {}
     }
 
-    pub(super) fn follow(&self, _: watch::Receiver<Members>) {
+    pub(super) fn follow(&self, _: &Arc<dyn Membership>) {
         match *self {}
     }
 
@@ -44,6 +44,10 @@ impl Guard {
     }
 
     pub(super) fn is_known_by_host(&self, _: &str) -> bool {
+        match *self {}
+    }
+
+    pub(super) fn check_own_certificate(&self, _: &str) -> Result<(), Error> {
         match *self {}
     }
 

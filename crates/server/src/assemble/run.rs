@@ -105,6 +105,7 @@ impl Daemon {
                     behind.flush_all(budget.flush / 2).await;
                 }
                 hand_over(node.core(), budget.hand_over, Instant::now()).await;
+                node.core().stop_issuing_tickets();
                 let until = until(budget.leave + budget.flush / 2);
                 closing.send_replace(Some(until));
                 until

@@ -153,7 +153,7 @@ fn issue(dir: &Path, name: &str, hosts: &[String], life: Duration) -> Result<Str
     settings.files = Some(CertificateFiles::new(new_cert.path(), new_key.path(), &ca_path));
     settings.node_names = hosts.to_vec();
     let security = Security::new(settings).map_err(|error| foreign(error.message()))?;
-    if !security.defects("").is_empty() {
+    if security.check_own_certificate("").is_err() {
         return Err(foreign("the key is not that of the certificate, or other software has named it"));
     }
     let left = security.stats().expiry_seconds.and_then(|left| u64::try_from(left).ok());

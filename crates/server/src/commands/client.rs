@@ -2,7 +2,7 @@
 //!
 //! It uses hyper because reqwest normalizes URLs, which would turn a key like `..` or `%2e%2e` into a different path.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{fmt, net::IpAddr, str::FromStr, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
@@ -13,7 +13,7 @@ use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
     rt::TokioExecutor,
 };
-use larder_core::{Key, lock::LockName};
+use larder_core::{ErrorKind, Key, lock::LockName};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 
@@ -51,9 +51,14 @@ pub struct NodeUrl {
 }
 
 impl NodeUrl {
-    /// Sets what requests to this address carry and trust. With an authority, an address without a scheme uses TLS.
+    /// Sets what requests to this address carry and trust. An address without a scheme then uses TLS if there is an
+    /// authority, or if a token would leave the machine.
     pub(crate) fn set_credentials(&mut self, credentials: Credentials) -> Result<(), String> {
-        if credentials.ca.is_some() && !self.has_written_scheme {
+        let is_local = |host: &str| {
+            host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        };
+        let is_local = self.url.parse::<Uri>().is_ok_and(|uri| uri.host().is_some_and(is_local));
+        if !self.has_written_scheme && (credentials.ca.is_some() || credentials.token.is_some() && !is_local) {
             self.url = self.url.replacen("http://", "https://", 1);
         }
         self.credentials = credentials;
@@ -121,6 +126,10 @@ pub(super) struct ErrorResponse {
 impl ErrorResponse {
     /// Returns the error text, adjusted to follow a colon in a longer message.
     pub(super) fn into_message(self) -> String {
+        if self.r#type == ErrorKind::Unauthenticated.slug() {
+            return "the token is missing or unknown; give one of the node's in LARDER_TOKEN or with --token"
+                .to_owned();
+        }
         let mut text = if self.detail.is_empty() { self.title } else { self.detail };
         // Lowercase only these words, since others may be names such as Redis or If-Match.
         if ["A ", "No ", "The ", "There ", "This ", "Too "].iter().any(|word| text.starts_with(word)) {
@@ -327,7 +336,6 @@ async fn response_failure(response: Response<Incoming>, flag: &str) -> Failure {
     };
     let refusal = Some((status, problem.r#type.clone()));
     let message = match problem.r#type.as_str() {
-        "unauthenticated" => "the node needs one of its tokens; give it in LARDER_TOKEN or with --token".to_owned(),
         "unknown-path" => wrong_port_advice(flag),
         "unknown-dead-letter" => "`larder dead-letters list` shows the letters of this node".to_owned(),
         _ => problem.into_message(),

@@ -82,7 +82,8 @@ impl AccessConfig {
     }
 }
 
-/// Checks all of `[security]`, and returns the part that [`Config`](super::Config) holds.
+/// Stands for `[security]` among the keys of [`Config`](super::Config). `daemon.rs` reads the table and fills in the
+/// result, so that a secret from a pipe is read only once.
 pub(super) struct SecurityTable;
 
 impl Describe for SecurityTable {
@@ -98,10 +99,8 @@ impl Describe for SecurityTable {
 impl ValueKind for SecurityTable {
     type Output = SecurityConfig;
 
-    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<SecurityConfig> {
-        Nested::<AccessConfig>::new()
-            .read(path, entry, errors)
-            .map(|access| SecurityConfig { insecure: access.insecure })
+    fn read(&self, _: &str, _: &Entry, _: &mut ValidationErrors) -> Option<SecurityConfig> {
+        Some(SecurityConfig { insecure: false })
     }
 
     fn take_live(&self, old: &mut SecurityConfig, new: &SecurityConfig, differences: &mut Differences<'_>) {

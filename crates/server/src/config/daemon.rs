@@ -25,7 +25,7 @@ use super::{
 const KEY_FILES: [&str; 5] = ["key", "etcd_key", "consul_key", "redis_key", "key_file"];
 
 /// The keys whose value is a secret.
-const SECRETS: [&str; 5] = ["token", "gossip_key", "etcd_password", "consul_token", "sentinel_password"];
+const SECRETS: [&str; 6] = ["token", "tokens", "gossip_key", "etcd_password", "consul_token", "sentinel_password"];
 
 /// A [`Config`] together with the certificates and tokens of `[security]`.
 ///
@@ -153,17 +153,11 @@ impl DaemonConfig {
 
 fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConfig> {
     let Value::Table(table) = &document.root.value else { return None };
-    let config: Config = Reader::section("", document.root.location, table, errors)?;
-    let Some(security) = table.get("security") else { return Some(config.into()) };
-    // Reading the config has reported this table's errors. A file that it refers to may have changed since, and a
-    // token that is lost in that way must fail the whole configuration.
-    let mut again = ValidationErrors::default();
-    let access = Nested::<AccessConfig>::new().read("security", security, &mut again);
-    if errors.is_empty() {
-        errors.append(again);
-    }
-    let open = DaemonConfig::from(config);
-    Some(DaemonConfig { access: access.unwrap_or(open.access), ..open })
+    let access = table.get("security").and_then(|entry| Nested::<AccessConfig>::new().read("security", entry, errors));
+    let mut config: Config = Reader::section("", document.root.location, table, errors)?;
+    let access = access.unwrap_or_else(|| AccessConfig::open(false));
+    config.security.insecure = access.insecure;
+    Some(DaemonConfig { config, access, secret_files: Vec::new() })
 }
 
 /// Collects the files with secrets that `entry`, the value of `key`, names. `source` is the configuration file.

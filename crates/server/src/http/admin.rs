@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use http::{StatusCode, request::Parts};
+use http::{Method, StatusCode, request::Parts};
 use larder::{
-    http_api::{NodeApi, help_page, json, unread_body},
+    http_api::{NodeApi, help_page, json, refuse_other_sites, unread_body},
     origin::journal::Journal,
     peer::security::{Permission, RemoteEnd},
 };
-use larder_core::ErrorKind;
 use serde_json::json;
 use tokio::{sync::watch, task::spawn_blocking};
 
@@ -75,10 +74,8 @@ impl Admin {
             return Ok(());
         }
         let caller = self.api.security().authenticate(&self.remote, &parts.headers).await?;
-        // Any web page can make a browser POST to loopback, but it can't add a token or remove this header.
-        let site = parts.headers.get("sec-fetch-site");
-        if caller.is_unrestricted() && site.is_some_and(|site| site == "cross-site" || site == "same-site") {
-            return Err(Problem::new(ErrorKind::Forbidden, "Another site's page sent this request: send it yourself."));
+        if parts.method == Method::POST {
+            refuse_other_sites(&caller, parts)?;
         }
         Ok(match route {
             AdminRoute::Drain | AdminRoute::Reload | AdminRoute::Takeover => caller.require(Permission::Admin),

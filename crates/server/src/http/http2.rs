@@ -2,7 +2,15 @@
 //!
 //! HTTP/2 frames its own messages, so the checks of `framing.rs` don't apply. The timeouts mirror those of `intake.rs`.
 
-use std::{convert::Infallible, pin::pin, time::Duration};
+use std::{
+    convert::Infallible,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use http::{Method, header};
 use hyper::{body::Body as _, server::conn::http2, service::service_fn};
@@ -13,7 +21,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Body, Handler, HttpLimits, Request, Response, listener::overloaded_response};
+use super::{Body, Handler, HttpLimits, Request, Response, counted::CountedSocket, listener::overloaded_response};
 
 /// The most concurrent requests of a connection. RFC 9113 recommends at least 100.
 const STREAMS_MAX: u32 = 256;
@@ -27,6 +35,14 @@ const CONNECTION_WINDOW: u32 = 16 * STREAM_WINDOW;
 /// How long a connection beyond the limit stays open, so that its first requests can be answered with 503.
 const OVERFLOW_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// How long a draining connection may make no progress. A pooled client that does not read while it is idle never
+/// acknowledges the end, and would otherwise use up the whole drain timeout.
+const DRAIN_STALL_MAX: Duration = Duration::from_secs(1);
+
+/// What a closing connection must write within its time limit to count as making progress. This is more than the
+/// replies to a client's pings add up to, at any honest rate.
+const PROGRESS_LEN_MIN: usize = 4 * 1024;
+
 pub(super) async fn serve_connection(
     socket: Socket,
     handler: impl Handler,
@@ -36,6 +52,7 @@ pub(super) async fn serve_connection(
 ) {
     // The number of requests that are being handled.
     let (active, mut activity) = watch::channel(0_usize);
+    let written = Arc::new(AtomicUsize::new(0));
     let service = service_fn(|request: Request| {
         let (handler, request_guard) = (handler.clone(), ActiveRequest::begin(active.clone()));
         async move {
@@ -52,21 +69,30 @@ pub(super) async fn serve_connection(
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_header_list_size(u32::try_from(limits.head_len_max).unwrap_or(u32::MAX))
-            .serve_connection(TokioIo::new(socket), service)
+            .serve_connection(TokioIo::new(CountedSocket { socket, written: written.clone() }), service)
     );
     let (first, idle) =
         if is_full { (OVERFLOW_TIME_MAX, OVERFLOW_TIME_MAX) } else { (limits.head_time_max, limits.idle_time_max) };
     let last_time_max = tokio::select! {
         outcome = connection.as_mut() => return log_failure(outcome),
         waited = wait_until_idle(&mut activity, first, idle) => waited,
-        () = draining => idle,
+        () = draining => DRAIN_STALL_MAX,
         () = sleep(OVERFLOW_TIME_MAX), if is_full => OVERFLOW_TIME_MAX,
     };
     // Responses may still be on their way to a slow client.
     connection.as_mut().graceful_shutdown();
+    let stalled = async {
+        loop {
+            let before = written.load(Ordering::Relaxed);
+            wait_until_idle(&mut activity, last_time_max, last_time_max).await;
+            if written.load(Ordering::Relaxed).wrapping_sub(before) < PROGRESS_LEN_MIN {
+                return;
+            }
+        }
+    };
     tokio::select! {
         outcome = connection => log_failure(outcome),
-        _ = wait_until_idle(&mut activity, last_time_max, last_time_max) => {}
+        () = stalled => {}
     }
 }
 

@@ -10,6 +10,7 @@
 mod admin;
 mod admin_route;
 mod api;
+mod counted;
 mod dead_letters;
 mod framing;
 mod http2;

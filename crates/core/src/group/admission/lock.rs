@@ -17,6 +17,7 @@ const CLAIM_WAIT_MIN: Duration = Duration::from_millis(500);
 impl Node {
     /// Waits until this node is active for a lock's slot. Fails if another node serves it, or if the claim is late.
     pub(crate) async fn admit_lock_call(&self, slot: Slot, name: &LockName, deadline: Instant) -> Result<(), Error> {
+        self.check_running()?;
         let active = self.wait_until_active(slot, name.as_bytes());
         match timeout_at(deadline.max(Instant::now() + CLAIM_WAIT_MIN), active).await {
             Ok(true) => Ok(()),

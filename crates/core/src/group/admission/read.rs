@@ -164,6 +164,7 @@ impl Group {
         let (node, slot, key) = (&self.0.node, load.slot, load.key.as_bytes());
         let deadline = load.leader.deadline().unwrap_or_else(Instant::now);
         if conditions.role == LoadRole::Owner {
+            node.check_running().map_err(|error| self.fail_flight(error))?;
             if self.is_strong() {
                 self.wait_for_proof(slot, key, deadline).await.map_err(|error| self.fail_flight(error))?;
             }
@@ -323,6 +324,7 @@ impl Group {
             && self.is_proven(load.slot)
             && self.has_no_record(&load.key, load.slot)
             && !needs_lock
+            && self.0.node.check_running().is_ok()
             && load.leader.cleared().now_or_never().is_some();
         if !is_ready {
             return BatchAdmission::LoadSeparately(load);

@@ -13,6 +13,7 @@ impl Group {
     /// Waits until this node could accept a write of `key`, so that the holder's time is not spent waiting for that.
     pub(in crate::group) async fn admit_ticket(&self, key: &Key, slot: Slot, deadline: Instant) -> Result<(), Error> {
         let node = &self.0.node;
+        node.check_issues_tickets()?;
         if timeout_at(deadline, node.wait_until_active(slot, key.as_bytes())).await != Ok(true) {
             return Err(not_ticket_owner_error());
         }
@@ -25,6 +26,7 @@ impl Group {
 
     /// The final check of a ticket. Its holder learns that the key is missing, so this counts as a read.
     pub(in crate::group) fn confirm_ticket(&self, key: &Key, slot: Slot) -> Result<(), Error> {
+        self.0.node.check_issues_tickets()?;
         if !self.0.node.is_active_now(slot, key.as_bytes()) {
             return Err(not_ticket_owner_error());
         }

@@ -87,6 +87,7 @@ impl Group {
     /// Waits until this node may write a key. Fails without effect if another node serves it or time runs out.
     pub(in crate::group) async fn admit_write(&self, write: &PeerWrite, slot: Slot) -> Result<AdmittedWrite, Error> {
         let node = &self.0.node;
+        node.check_running()?;
         match timeout_at(write.deadline, node.wait_until_active(slot, write.key.as_bytes())).await {
             Ok(true) => {}
             Ok(false) => return Err(not_owner_error()),

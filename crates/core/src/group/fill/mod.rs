@@ -44,6 +44,9 @@ use crate::{
 /// another until they time out.
 const TICKET_PASSES_MAX: u32 = 3;
 
+/// How often a group warns that it can't cache what its callers load.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The result of [`Group::get_or_ticket`].
 #[derive(Debug)]
 pub enum Fill {
@@ -62,6 +65,8 @@ pub(super) struct Fills {
     requests: Flights<Result<Option<TicketOffer>, Error>>,
     /// Loads that this node's callers share when they can't get a ticket.
     local_loads: Flights<Option<Value>>,
+    /// When the group last warned of uncached loads.
+    warned_at: Mutex<Option<Instant>>,
 }
 
 /// A ticket for the callers that shared a request. Only one takes it (F1). If none does, it is dropped, which frees the
@@ -119,18 +124,35 @@ impl Group {
             Ok(Some(Fill::Found(answer))) => return Ok(answer),
             Ok(Some(Fill::Ticket(ticket))) => ticket,
             Err(error) if !is_owner_unavailable(&error) || self.is_strong() => return Err(error),
-            Ok(None) | Err(_) => {
+            missed => {
+                if let Err(error) = missed {
+                    self.count_failure(&error);
+                    self.warn_of_uncached_loads(&error);
+                }
                 let value = Box::pin(self.load_without_ticket(Key::copy_from(key.as_ref())?, request, load)).await?;
                 return Ok(Answer { value, ..self.not_found_answer() });
             }
         };
+        let began = Instant::now();
         let value = load().await.map_err(|error| self.fill_load_error(error))?;
+        if began.elapsed() >= fill_time {
+            self.warn_of_uncached_loads(&"a load took longer than the group's hard_timeout: raise it");
+        }
         if let Err(error) = Box::pin(ticket.complete(value.clone(), None)).await {
             // The caller has its value, so only later callers are affected: they load it again.
             self.count_failure(&error);
-            tracing::debug!(group = %self.name(), %error, "failed to cache a value that a caller loaded");
+            self.warn_of_uncached_loads(&error);
         }
         Ok(Answer { value, ..self.not_found_answer() })
+    }
+
+    /// Logs why `get_with` does not cache. Its callers get their values, so nothing else would tell.
+    fn warn_of_uncached_loads(&self, reason: &dyn std::fmt::Display) {
+        let Some(mut warned_at) = self.0.fills.as_ref().map(|fills| fills.warned_at.lock()) else { return };
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!(group = %self.name(), "get_with does not cache what it loads: {reason}");
+        }
     }
 
     /// Gives up the ticket with this [ID](FillTicket::into_id), so that the next waiter loads at once. Does nothing if
@@ -191,7 +213,8 @@ impl Group {
             match waiter.wait().await {
                 Ok(Ok(Some(offer))) => match offer.lock().take_if(|ticket| ticket.fill_time() == fill_time) {
                     Some(ticket) => return Ok(Some(Fill::Ticket(ticket))),
-                    None => passes = passes.saturating_add(1),
+                    // The holder may report "not found" before this caller's next request arrives.
+                    None => (passes, has_waited) = (passes.saturating_add(1), true),
                 },
                 Ok(Ok(None)) => has_waited = true,
                 Ok(Err(error)) if is_owner_changing(&error) && reroutes < ROUTE_TRIES_MAX => {

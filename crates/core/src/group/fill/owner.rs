@@ -141,6 +141,11 @@ impl Group {
         }
     }
 
+    /// Closes all tickets, because the node stops.
+    pub(crate) fn close_all_tickets(&self) {
+        self.close_tickets(|_| true);
+    }
+
     fn store_filled(
         &self,
         key: &Key,

@@ -9,7 +9,7 @@ use std::{
     fs::File,
     io::Read,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -99,6 +99,8 @@ pub(super) struct Certificates {
     files: CertificateFiles,
     names: Arc<NodeNames>,
     current: ArcSwap<LoadedCertificates>,
+    /// The host of the node's address as a member, if it has peers.
+    own_host: OnceLock<String>,
     /// Held from reading the files until they are in use, so that an older reading can't replace a newer one.
     reloading: Mutex<()>,
 }
@@ -106,7 +108,22 @@ pub(super) struct Certificates {
 impl Certificates {
     pub(super) fn load(files: CertificateFiles, names: Arc<NodeNames>) -> Result<Self, Error> {
         let loaded = files.read().and_then(|contents| LoadedCertificates::parse(&files, contents, &names));
-        Ok(Self { current: ArcSwap::from_pointee(loaded.map_err(invalid)?), files, names, reloading: Mutex::new(()) })
+        let current = ArcSwap::from_pointee(loaded.map_err(invalid)?);
+        Ok(Self { current, files, names, own_host: OnceLock::new(), reloading: Mutex::new(()) })
+    }
+
+    /// Records the node's host, and returns why other nodes would refuse the current certificate.
+    pub(super) fn adopt_host(&self, host: &str) -> Option<String> {
+        self.own_host.get_or_init(|| host.to_owned());
+        self.find_defect(&self.current())
+    }
+
+    fn find_defect(&self, loaded: &LoadedCertificates) -> Option<String> {
+        loaded.defect.clone().or_else(|| {
+            let host = self.own_host.get().filter(|host| !self.names.is_node(&loaded.leaf, [host.as_str()]))?;
+            let mismatch = self.names.explain_mismatch(&loaded.leaf, &format!("{host:?}"));
+            Some(format!("the certificate {} {mismatch}", self.files.cert.display()))
+        })
     }
 
     pub(super) fn current(&self) -> Arc<LoadedCertificates> {
@@ -125,8 +142,10 @@ impl Certificates {
         }
         let new = LoadedCertificates::parse(&self.files, contents, &self.names)?;
         // The authority may be about to change too. Until then, a certificate that works is the better one.
-        if let Some(defect) = new.defect.as_ref().filter(|_| old.defect.is_none() && old.seconds_left() > 0) {
-            return Err(defect.clone());
+        if let Some(defect) =
+            self.find_defect(&new).filter(|_| self.find_defect(&old).is_none() && old.seconds_left() > 0)
+        {
+            return Err(defect);
         }
         tracing::info!(expires_in_seconds = new.seconds_left(), "the certificate files were reloaded");
         self.current.store(Arc::new(new));
@@ -168,7 +187,7 @@ pub(super) struct LoadedCertificates {
     /// The validity of the certificate that expires first, among the chain and its authority, in Unix seconds.
     period: (i64, i64),
     /// Why a node with the same authority would refuse this certificate.
-    pub(super) defect: Option<String>,
+    defect: Option<String>,
 }
 
 impl LoadedCertificates {

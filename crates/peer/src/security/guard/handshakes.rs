@@ -20,7 +20,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::security::{Port, Socket};
+use crate::security::{NEEDS_TLS, Port, Socket};
 
 /// How long a client may take to send its first byte, and then to finish the handshake. It equals the time for a
 /// request's headers.
@@ -67,7 +67,7 @@ pub(super) async fn wait_for_greeting(stream: &TcpStream) -> Option<Greeting> {
 pub(super) async fn advise_https(mut stream: TcpStream) {
     let response = format!(
         "HTTP/1.1 400 Bad Request\r\ncontent-type: application/problem+json\r\ncontent-length: {}\r\n\
-         connection: close\r\n\r\n{HTTPS_ADVICE}",
+         larder-error: {NEEDS_TLS}\r\nconnection: close\r\n\r\n{HTTPS_ADVICE}",
         HTTPS_ADVICE.len()
     );
     let advise = async {

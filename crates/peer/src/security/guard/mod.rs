@@ -7,14 +7,19 @@
 use std::{
     convert::Infallible,
     io,
-    sync::{Arc, OnceLock, atomic::Ordering},
+    sync::{Arc, OnceLock, Weak, atomic::Ordering},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
 use http::HeaderMap;
-use larder_core::{Error, ErrorKind, Members, stats::Counter};
-use tokio::{net::TcpStream, sync::watch, time::timeout};
+use larder_core::{Error, ErrorKind, Members, Membership, stats::Counter};
+use parking_lot::Mutex;
+use tokio::{
+    net::TcpStream,
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 use super::{HttpVersion, Port, RemoteEnd, Security, SecurityStats, Socket, connect_tcp, host_of};
 
@@ -39,8 +44,8 @@ pub use tokens::{TOKENS_MAX, Token, is_group_pattern};
 /// 250 ms, and the caller gives up after a second.
 const MEMBER_WAIT: Duration = Duration::from_millis(600);
 
-/// How long a call tries TLS while the cluster is changing over. A node without TLS usually closes the connection at
-/// once, but an HTTP server may wait for more input. Half of the time that a call has to connect.
+/// How long a call of the HTTP transport tries TLS while the cluster is changing over: a third of its time to connect.
+/// A server without TLS usually closes the connection at once, but an HTTP/1.1 server may wait for more input.
 const TLS_ATTEMPT_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The settings of a [`Security`].
@@ -90,7 +95,8 @@ impl Security {
             names,
             members: OnceLock::new(),
             tokens: ArcSwap::from_pointee(tokens),
-            threads: HandshakeThreads::default(),
+            looked_at: Mutex::default(),
+            threads: Default::default(),
             refusals,
             insecure: InsecureCounts::default(),
         }))))
@@ -129,17 +135,6 @@ impl Security {
         }
     }
 
-    /// Returns the reasons why other nodes would refuse this node's certificate. `address` is its address as a member.
-    #[must_use]
-    pub fn defects(&self, address: &str) -> Vec<String> {
-        let (Some(guard), Some(certificates)) = (&self.0, self.certificates()) else { return Vec::new() };
-        let (current, host) = (certificates.current(), host_of(address));
-        let unnamed = (!guard.names.is_node(&current.leaf, [host])).then(|| {
-            format!("this node's certificate {}", guard.names.explain_mismatch(&current.leaf, &format!("{host:?}")))
-        });
-        current.defect.iter().cloned().chain(unnamed).collect()
-    }
-
     fn certificates(&self) -> Option<&Arc<Certificates>> {
         self.0.as_ref()?.certificates.as_ref()
     }
@@ -148,11 +143,15 @@ impl Security {
 pub(super) struct Guard {
     certificates: Option<Arc<Certificates>>,
     names: Arc<NodeNames>,
-    members: OnceLock<watch::Receiver<Members>>,
+    /// The membership is weak, because it ends with the node and this value may not.
+    members: OnceLock<(watch::Receiver<Members>, Weak<dyn Membership>)>,
+    /// When an unknown host last made the node refresh its member list.
+    looked_at: Mutex<Option<Instant>>,
     tokens: ArcSwap<TokenTable>,
     is_changing_over: bool,
     is_standalone: bool,
-    threads: HandshakeThreads,
+    /// One set for the ports that nodes call, so that a crowd of HTTP clients does not make peers time out.
+    threads: [HandshakeThreads; 2],
     refusals: Arc<RefusalLog>,
     insecure: InsecureCounts,
 }
@@ -179,8 +178,8 @@ impl Guard {
         self.tokens.load().has_open_metrics
     }
 
-    pub(super) fn follow(&self, members: watch::Receiver<Members>) {
-        self.members.get_or_init(|| members);
+    pub(super) fn follow(&self, membership: &Arc<dyn Membership>) {
+        self.members.get_or_init(|| (membership.members(), Arc::downgrade(membership)));
     }
 
     pub(super) async fn accept(&self, stream: TcpStream, remote: RemoteEnd, port: Port) -> Option<(Socket, RemoteEnd)> {
@@ -200,7 +199,10 @@ impl Guard {
                 return None;
             }
         }
-        match self.threads.accept(certificates.current().server(port), stream, port).await {
+        match self.threads[usize::from(port == Port::Http)]
+            .accept(certificates.current().server(port), stream, port)
+            .await
+        {
             Ok((socket, Some(certificate))) => Some((socket, remote.with_verified_certificate(certificate))),
             Ok((socket, None)) => Some((socket, remote)),
             Err(error) => {
@@ -215,7 +217,7 @@ impl Guard {
         let Some(certificates) = &self.certificates else { return Ok(Socket::plain(stream)) };
         let peer = stream.peer_addr().ok();
         let handshake = handshakes::connect(certificates.current().client(version), host_of(address), stream);
-        let shaken = match self.is_changing_over {
+        let shaken = match self.is_changing_over && version == HttpVersion::One {
             true => timeout(TLS_ATTEMPT_TIME_MAX, handshake).await.unwrap_or_else(|elapsed| Err(elapsed.into())),
             false => handshake.await,
         };
@@ -274,7 +276,7 @@ impl Guard {
         if certificate.is_node.load(Ordering::Relaxed) {
             return true;
         }
-        let members = self.members.get().map(|members| members.borrow().clone()).unwrap_or_default();
+        let members = self.members.get().map(|(members, _)| members.borrow().clone()).unwrap_or_default();
         let is_node = self.names.is_node(&certificate.der, members.iter().map(|member| host_of(&member.address)));
         certificate.is_node.fetch_or(is_node, Ordering::Relaxed) | is_node
     }
@@ -303,7 +305,11 @@ impl Guard {
 
     /// Returns `false` if the member list will not change any more.
     async fn wait_until_listed(&self, remote: &RemoteEnd) -> bool {
-        let Some(mut members) = self.members.get().cloned() else { return false };
+        let Some((mut members, membership)) = self.members.get().cloned() else { return false };
+        // The caller may have seen a newer list (W1). Anyone with a certificate can cause this, so it is limited.
+        if let Some(membership) = membership.upgrade().filter(|_| self.may_look()) {
+            membership.look().await;
+        }
         loop {
             members.mark_unchanged();
             if self.is_node(remote) {
@@ -315,9 +321,30 @@ impl Guard {
         }
     }
 
+    fn may_look(&self) -> bool {
+        let mut looked_at = self.looked_at.lock();
+        let is_due = looked_at.is_none_or(|at| at.elapsed() >= MEMBER_WAIT);
+        if is_due {
+            *looked_at = Some(Instant::now());
+        }
+        is_due
+    }
+
     pub(super) fn is_known_by_host(&self, address: &str) -> bool {
         let bears_host = |it: &Arc<Certificates>| self.names.is_node(&it.current().leaf, [host_of(address)]);
         self.names.uses_hosts() && self.certificates.as_ref().is_some_and(bears_host)
+    }
+
+    pub(super) fn check_own_certificate(&self, address: &str) -> Result<(), Error> {
+        let Some(defect) = self.certificates.as_ref().and_then(|it| it.adopt_host(host_of(address))) else {
+            return Ok(());
+        };
+        let message = format!("other nodes would refuse this node: {defect}");
+        if !self.is_changing_over {
+            return Err(invalid(message));
+        }
+        tracing::warn!("without insecure, {message}");
+        Ok(())
     }
 
     pub(super) fn stats(&self) -> SecurityStats {

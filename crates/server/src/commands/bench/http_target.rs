@@ -54,7 +54,12 @@ impl Target for HttpTarget {
     }
 
     /// Lists the groups instead of reading a key, so that the check does not warm the cache.
-    async fn check(&self, _first: Key) -> Result<(), Failure> {
+    async fn check(&self, first: Key) -> Result<(), Failure> {
+        // The list omits the groups that the token does not cover. This request needs the same permission as a get.
+        let owner = self.client.get_json(&client::owner_path(&self.group, &first)).await;
+        if let Err(failure @ Failure { refusal: Some((StatusCode::FORBIDDEN, _)), .. }) = owner {
+            return Err(Attempt::read(key_name(&self.group, &first)).explain(failure));
+        }
         let groups =
             self.client.get_json("/v1/groups").await.map_err(|failure| Attempt::read("the groups").explain(failure))?;
         let names: Vec<&str> = groups["groups"].as_array().into_iter().flatten().filter_map(name).collect();

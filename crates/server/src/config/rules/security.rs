@@ -45,7 +45,7 @@ impl RuleChecker<'_> {
         let host = node.advertise.clone().or(bound.map(|it| it.ip().to_string())).unwrap_or_else(|| "HOST".into());
         let mut text = ", or run this and add the output to the configuration:".to_owned();
         if !has_tls {
-            text += &format!("\n    larder cert ca\n    larder cert node {name} --host {host}");
+            text += &format!("\n    larder cert ca\n    larder cert node {name} --host {host},127.0.0.1");
         }
         if self.access.tokens.is_empty() {
             text += "\n    larder cert token web --may read,write,lock";

@@ -73,8 +73,12 @@ async fn listed_member_whose_certificate_lacks_its_host_is_neither_called_nor_se
         member(name, port.address(), "grpc", &members) + "[groups.g]\n" + &security(&authority, name, "")
     };
     let a = client.start(&config("a", &ports[0])).await;
-    let b = Daemon::start_unready(&config("b", &ports[1])).await;
-    wait_for_log(&b, "other nodes will refuse this node: this node's certificate for web.company.test").await;
+    let b = Daemon::start_without_waiting(&config("b", &ports[1]));
+    assert_eq!(b.exit_code().await, Some(1));
+    assert!(b.stderr().contains("b.pem for web.company.test does not bear \"127.0.0.1\""), "{}", b.stderr());
+    // By its own rules, this one is a node.
+    let names = "[security]\nnode_names = ['web.company.test', '127.0.0.1']";
+    let _b = Daemon::start_unready(&config("b", &ports[1]).replace("[security]", names)).await;
     wait_for_log(&a, "the certificate for web.company.test does not bear a member's host").await;
     wait_until("a call to b", async || {
         for key in 0..10 {

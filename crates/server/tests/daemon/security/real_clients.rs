@@ -67,7 +67,7 @@ fn expected((request, needs, success): (&str, Needs, &'static str), certificate:
         _ if matches!(certificate, "foreign" | "expired") && !request.starts_with("admin") => REFUSED,
         Needs::Nothing => success,
         Needs::Node | Needs::NodeOrToken(_) if certificate == "node" => success,
-        Needs::Node if certificate == "stranger" && (is_grpc || is_known) => forbidden,
+        Needs::Node if is_grpc && certificate == "stranger" || !is_grpc && is_known => forbidden,
         Needs::Node => unauthenticated,
         _ if !is_known => unauthenticated,
         Needs::AnyToken => success,

@@ -139,6 +139,12 @@ async fn plain_cluster_moves_to_tls_and_to_new_keys_without_a_failed_request() {
         }
         fleet.restart_all((Some(""), &[OLD_KEY]), &tls).await;
 
+        {
+            let RunningNode { name, daemon, seeds, .. } = &fleet.nodes.read().await[0];
+            let report = tls.reload(daemon, &fleet.config(name, seeds, (Some(""), &[NEW_KEY]))).await;
+            assert_eq!(report["needs_restart"][0], "cluster.gossip_key", "the peers don't know this key yet");
+        }
+
         // Each reload also reads the certificate files, so each step is complete before the next.
         let (old_pem, new_pem) = (fs::read(old.ca()).unwrap(), fs::read(new.ca()).unwrap());
         fs::write(old.ca(), [&old_pem[..], &new_pem].concat()).unwrap();

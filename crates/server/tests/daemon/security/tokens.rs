@@ -84,9 +84,14 @@ async fn unknown_tokens_are_answered_ever_more_slowly() {
 }
 
 #[tokio::test]
-async fn page_of_another_site_cannot_drain_a_node_without_tokens() {
+async fn page_of_another_site_cannot_change_a_node_without_tokens() {
     let node = Daemon::start_default().await;
     let drain = request(Method::POST, "/v1/drain", &[("sec-fetch-site", "cross-site")], "");
     assert_eq!(send_request(node.admin_address, drain).await.unwrap().status, 403);
+    let invalidate = async |media_type| {
+        let headers = [("sec-fetch-site", "cross-site"), ("content-type", media_type)];
+        node.send(request(Method::POST, "/v1/groups/default/invalidate", &headers, r#"{"all":true}"#)).await.status
+    };
+    assert_eq!((invalidate("text/plain").await, invalidate("application/json").await), (403, 204));
     assert_eq!(node.readiness_status().await, 200);
 }
