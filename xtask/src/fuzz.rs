@@ -30,7 +30,7 @@ pub(crate) fn peer(arguments: &[&str]) -> TaskResult {
 pub(crate) fn parsers(arguments: &[&str]) -> TaskResult {
     let (seconds, seed) = parse_seconds_and_seed(arguments)?;
     let mut command = cargo(["test", "--locked", "--all-features", "--no-fail-fast", "--lib", "--test", "fuzz"]);
-    for package in ["larder-cluster", "larder-origin", "larder-peer"] {
+    for package in ["larder", "larder-cluster", "larder-origin", "larder-peer"] {
         command.args(["--package", package]);
     }
     command.arg("::fuzz_").env("LARDER_FUZZ_SECONDS", seconds.unwrap_or(DEFAULT_SECONDS_PER_PARSER).to_string());

@@ -80,14 +80,15 @@
 //! Run `cargo run 1`, `cargo run 2` and `cargo run 3` in three terminals. Only the first loads the five users. Stop any
 //! node with Ctrl-C and start it again: still nothing is loaded, because values move with their keys.
 //!
-//! Nodes on several machines also need [`advertise`](NodeBuilder::advertise), [`insecure`](NodeBuilder::insecure) and
-//! `gossip_key`. If one is missing, `start` fails and names it.
+//! Nodes on several machines also need [`advertise`](NodeBuilder::advertise), `gossip_key`, and `tls` or
+//! [`insecure`](NodeBuilder::insecure). If one is missing, `start` fails and names it.
 //!
 //! # Further reading
 //!
 //! | To | Use | Feature |
 //! |---|---|---|
 //! | find members in another way | [`members`](NodeBuilder::members), `dns`, `etcd` or `consul` on the [builder](NodeBuilder) | of that name |
+//! | encrypt the calls between nodes, and require tokens | `tls` and `token` on the builder | `tls` |
 //! | serve peers on your own port | [`Node::peer_service`] | |
 //! | write to the origin through the cache | [`write_through`](GroupOfBuilder::write_through) | |
 //! | choose an encoding, or skip decoding | [`Encoding`], [`keep_decoded`](GroupOfBuilder::keep_decoded) | `postcard` |
@@ -132,7 +133,7 @@ mod manual {
     mod readme {}
     #[doc = include_str!("../../../docs/guide.md")]
     mod guide {}
-    #[cfg(feature = "gossip")]
+    #[cfg(all(feature = "gossip", feature = "tls"))]
     #[doc = include_str!("../../../docs/embedding.md")]
     mod embedding {}
     #[doc = include_str!("../../../docs/typed.md")]

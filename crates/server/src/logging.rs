@@ -10,7 +10,8 @@ use std::{
 };
 
 use clap::ValueEnum;
-use tracing_subscriber::{EnvFilter, filter::LevelFilter, fmt};
+use tracing::field::Field;
+use tracing_subscriber::{EnvFilter, field::MakeExt, filter::LevelFilter, fmt, fmt::format};
 
 use crate::{commands::Failure, output::Output};
 
@@ -40,7 +41,7 @@ pub fn start(level: &str, format: LogFormat) -> Result<(), Failure> {
     let stderr = Arc::new(Output::stderr());
     let logs = fmt().with_env_filter(filter).with_writer(stderr.clone()).with_ansi(io::stderr().is_terminal());
     match format {
-        LogFormat::Human => logs.try_init(),
+        LogFormat::Human => logs.fmt_fields(format::debug_fn(write_field).delimited(" ")).try_init(),
         LogFormat::Json => logs.json().flatten_event(true).try_init(),
     }
     .map_err(|error| Failure::failed(format!("logs can't be written: {error}")))?;
@@ -51,6 +52,17 @@ pub fn start(level: &str, format: LogFormat) -> Result<(), Failure> {
         );
     }
     Ok(())
+}
+
+/// Writes a field with its control characters escaped, so that text from outside can neither forge a line nor send
+/// commands to a terminal.
+fn write_field(out: &mut format::Writer<'_>, field: &Field, value: &dyn std::fmt::Debug) -> std::fmt::Result {
+    if field.name() != "message" {
+        write!(out, "{field}=")?;
+    }
+    let mut write =
+        |ch: char| if ch.is_control() { write!(out, "{}", ch.escape_default()) } else { out.write_char(ch) };
+    format!("{value:?}").chars().try_for_each(&mut write)
 }
 
 /// Returns the filter directives for a `--log` value, and the word that stands in place of its level, if there is one.
@@ -92,6 +104,16 @@ fn install_panic_hook(stderr: Arc<Output>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn foreign_text_cannot_forge_a_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let logs = fmt().with_writer(Arc::new(file.reopen().unwrap())).with_ansi(false);
+        let logs = logs.fmt_fields(format::debug_fn(write_field).delimited(" ")).finish();
+        tracing::subscriber::with_default(logs, || tracing::warn!(key = %"a\nERROR b", "c{}", '\x1b'));
+        let text = std::fs::read_to_string(file.path()).unwrap();
+        assert!(text.ends_with("c\\u{1b} key=a\\nERROR b\n"), "{text}");
+    }
 
     #[test]
     fn only_an_explicit_filter_silences_the_log() {

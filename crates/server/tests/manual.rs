@@ -69,7 +69,10 @@ fn configuration_examples_pass_larder_check() {
     let dir = tempfile::tempdir().unwrap();
     let mut check = Command::new(LARDER);
     check.args(["check", "--config", "larder.toml"]).current_dir(&dir).env("POD_IP", "10.0.0.1");
-    check.envs(["LARDER_GOSSIP_KEY", "LARDER_ETCD_PASSWORD", "LARDER_CONSUL_TOKEN"].map(|name| (name, secret)));
+    check.envs(
+        ["LARDER_GOSSIP_KEY", "LARDER_ETCD_PASSWORD", "LARDER_CONSUL_TOKEN", "LARDER_WEB_TOKEN"]
+            .map(|name| (name, secret)),
+    );
 
     let mut checked = 0;
     let files = fs::read_dir(DOCS).unwrap().map(|entry| entry.unwrap().path());

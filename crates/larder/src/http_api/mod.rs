@@ -14,6 +14,8 @@ mod content;
 pub mod encoding;
 mod exposition;
 mod fill;
+#[cfg(test)]
+mod fuzz;
 mod get_many;
 mod get_response;
 mod invalidate;

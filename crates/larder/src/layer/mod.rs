@@ -7,6 +7,8 @@ mod body;
 mod directives;
 mod entry;
 mod exchange;
+#[cfg(test)]
+mod fuzz;
 mod lookup;
 mod rules;
 

@@ -31,6 +31,9 @@ use crate::security::{HttpVersion, NEEDS_TLS, Security, Socket};
 /// Maximum size of an error body, in bytes. A larger body is discarded, and the error is reported without its text.
 const ERROR_LEN_MAX: usize = 16 * 1024;
 
+/// Maximum length of the path in a member's URL. With the longest key, a request's path stays far below the limit of a URI.
+const BASE_LEN_MAX: usize = 4 * 1024;
+
 /// Creates HTTP/1.1 links to other nodes, using the golang/groupcache protocol for reads.
 ///
 /// A [`Member::address`] is either `host:port` or a URL as used by Go nodes, such as `http://10.0.0.1:8080`.
@@ -149,6 +152,7 @@ impl PeerAddress {
             || authority.host().is_empty()
             || authority.as_str().contains('@')
             || base.contains(['?', '#'])
+            || base.len() > BASE_LEN_MAX
         {
             return Err(invalid_address());
         }

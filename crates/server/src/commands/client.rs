@@ -13,7 +13,7 @@ use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
     rt::TokioExecutor,
 };
-use larder_core::{ErrorKind, Key, lock::LockName};
+use larder_core::{ErrorKind, Excerpt, Key, lock::LockName};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 
@@ -135,7 +135,7 @@ impl ErrorResponse {
         if ["A ", "No ", "The ", "There ", "This ", "Too "].iter().any(|word| text.starts_with(word)) {
             text[..1].make_ascii_lowercase();
         }
-        text.trim_end_matches('.').to_owned()
+        Excerpt(text.trim_end_matches('.')).to_string()
     }
 }
 

@@ -80,7 +80,7 @@ fn path(id: u64) -> String {
 
 /// Formats a dead letter as one line.
 fn format_letter(letter: &Value) -> String {
-    let text = |name: &str| letter[name].as_str().unwrap_or("-");
+    let text = |name: &str| larder_core::Excerpt(letter[name].as_str().unwrap_or("-"));
     let at = |name: &str| letter[name].as_u64().map_or_else(|| "-".to_owned(), format_timestamp);
     let change = match letter["len"].as_u64() {
         Some(len) => format!("put of {len} bytes"),

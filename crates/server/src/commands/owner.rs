@@ -37,7 +37,7 @@ pub fn run(args: &OwnerArgs) -> Result<(), Failure> {
     }
     let placement: OwnerResponse = serde_json::from_value(response)
         .map_err(|error| Failure::failed(format!("can't parse the node's response: {error}")))?;
-    let or_dash = |field: Option<String>| field.unwrap_or_else(|| "-".to_owned());
+    let or_dash = |field: Option<String>| larder_core::Excerpt(field.as_deref().unwrap_or("-")).to_string();
     let slot = or_dash(placement.slot.map(|slot| slot.to_string()));
     let (owner, stand_in) = (or_dash(placement.owner), or_dash(placement.stand_in));
     print(format!("owner     {owner}\nstand-in  {stand_in}\nslot      {slot}\n").as_bytes())

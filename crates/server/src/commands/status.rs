@@ -1,6 +1,7 @@
 //! `larder status`: the cluster, its groups and the locks that are held, as one node sees them.
 
 use comfy_table::{CellAlignment, Table, presets};
+use larder_core::Excerpt;
 use serde_json::{Value, json};
 
 use super::{Failure, attempt::Attempt, client::get_json, print, run_single_threaded};
@@ -31,7 +32,7 @@ pub fn run(args: &StatusArgs) -> Result<(), Failure> {
     let settled = if view["settled"] == true { "settled" } else { "changing" };
     let heading = format!("asked {}, view {} ({settled})", text(&cluster["self"]), text(&view["digest"]));
     let failure = match &cluster["journal_failure"] {
-        Value::String(failure) => format!("the journal has failed: {failure}\n"),
+        Value::String(failure) => format!("the journal has failed: {}\n", Excerpt(failure)),
         _ => String::new(),
     };
     let mut output = format!("{heading}\n{failure}\n{}\n\n{}\n", members_table(&cluster), counters_table(&groups));
@@ -112,7 +113,7 @@ fn text(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::String(text) if text.is_empty() => "-".to_owned(),
-        Value::String(text) => text.clone(),
+        Value::String(text) => Excerpt(text).to_string(),
         other => other.to_string(),
     }
 }

@@ -43,7 +43,7 @@ const PERMISSION: Choice<Permission> = Choice(&[
 const PERMISSIONS_MAX: usize = 16;
 
 section! {
-    /// Certificates and tokens. A listener beyond loopback needs both, or `insecure`. See [security.md](security.md).
+    /// Certificates and tokens. A listener beyond loopback needs both, or `insecure`. See [tls.md](tls.md).
     pub(crate) struct AccessConfig {
         /// This node's certificate, followed by its chain. All TCP listeners and all calls to other nodes then use TLS.
         /// The node reloads the three files when they change.
@@ -109,7 +109,7 @@ impl ValueKind for SecurityTable {
 }
 
 section! {
-    /// One token. Without any, whoever reaches a listener may do everything. A reload adds, changes and removes tokens,
+    /// One token. Without any, every caller may do everything. A reload adds, changes and removes tokens,
     /// but removing the last one needs a restart.
     pub(crate) struct TokenConfig {
         /// Stands for the token in logs and metrics.

@@ -33,7 +33,7 @@ impl Scalar for FilePath {
             return Err(ValueError::Unexpected);
         }
         // A later error would quote the "path", and with it a private key.
-        if text.contains("-----BEGIN") {
+        if text.contains("-----BEGIN") || text.contains("PRIVATE KEY-----") {
             return Err(ValueError::Custom(format!("expected {}, but found a file's contents", self.expected)));
         }
         expand_home(text.into()).map(PathBuf::from).map_err(ValueError::Custom)

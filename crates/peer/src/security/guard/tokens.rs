@@ -222,7 +222,7 @@ impl fmt::Debug for TokenHolder {
 #[cfg(test)]
 mod tests {
     use http::HeaderValue;
-    use proptest::prelude::*;
+    use larder_core::testing::fuzz::cases;
 
     use super::*;
 
@@ -257,19 +257,21 @@ mod tests {
         }
     }
 
-    proptest! {
-        #[test]
-        fn only_the_exact_secret_identifies_a_token(header in "(?i:bearer)?[ \t]{0,2}(one|two|ONE|on|[!-~]{0,8}) ?") {
-            let table = table(vec![Token::new("1", "one"), Token::new("2", "two")]).unwrap();
-            let headers = HeaderMap::from_iter([(AUTHORIZATION, HeaderValue::from_str(&header).unwrap())]);
+    #[test]
+    fn fuzz_authorization() {
+        let table = table(vec![Token::new("1", "one"), Token::new("2", "two")]).unwrap();
+        for case in cases(&["Bearer one", "bearer  two ", "Basic one", "Bearer ONE", "Bearer "], 5_000) {
+            let Ok(value) = HeaderValue::from_bytes(&case.bytes) else { continue };
+            let headers = HeaderMap::from_iter([(AUTHORIZATION, value)]);
             let found = presented(&headers).and_then(|secret| table.find(secret, None));
-            let secret = header.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-            let expected = match secret.map(|(_, secret)| secret.trim()) {
+            let text = String::from_utf8_lossy(&case.bytes);
+            let secret = text.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+            let expected = match secret.map(|(_, secret)| secret.trim_ascii()) {
                 Some("one") => Some("1"),
                 Some("two") => Some("2"),
                 _ => None,
             };
-            prop_assert_eq!(found.as_ref().map(|holder| &*holder.known.token.name), expected);
+            assert_eq!(found.as_ref().map(|holder| &*holder.known.token.name), expected);
         }
     }
 }
