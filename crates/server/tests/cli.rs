@@ -351,7 +351,10 @@ fn serve_names_the_flag_that_is_wrong() {
         &output,
         2,
         "larder: --join: cluster.seeds[1]: expected a host and a port such as \"10.0.0.1:5275\", but found \"x\"
-larder: --listen: node.listen: 0.0.0.0:0 is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant
+larder: --listen: node.listen: 0.0.0.0:0 is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant, or run this and add the output to the configuration:
+larder:     larder cert ca
+larder:     larder cert node node --host HOST,127.0.0.1
+larder:     larder cert token web --may read,write,lock
 ",
     );
 }

@@ -110,7 +110,7 @@ impl Caller {
     pub fn require(&self, permission: Permission) -> Result<(), Error> {
         match &self.0 {
             Some(holder) if !holder.may(permission) => {
-                Err(holder.refuse(&format!("lacks the permission {:?}", permission.as_str())))
+                Err(holder.refuse(&format!("lacks the permission {:?}: add it to may", permission.as_str())))
             }
             _ => Ok(()),
         }
@@ -121,25 +121,25 @@ impl Caller {
     pub fn require_in(&self, permission: Permission, group: &[u8]) -> Result<(), Error> {
         self.require(permission)?;
         // The name is the client's text, so it stays out of the log.
-        self.require_that(self.covers(group), "does not apply to this group")
+        self.require_that(self.covers(group), "does not apply to this group: add it to groups")
     }
 
     /// Requires a permission in every group.
     pub fn require_everywhere(&self, permission: Permission) -> Result<(), Error> {
         self.require(permission)?;
         let covers_all = self.0.as_ref().is_none_or(|holder| holder.covers(None));
-        self.require_that(covers_all, "is limited to some groups, but this request concerns all")
+        self.require_that(covers_all, "is limited to some groups, but this request concerns all: use another")
     }
 
     /// Requires the permission to use the lock `name`.
     pub fn require_lock(&self, name: &[u8]) -> Result<(), Error> {
         self.require(Permission::Lock)?;
-        self.require_that(self.covers_lock(name), "may not use the cluster's own locks")
+        self.require_that(self.covers_lock(name), "may not use the cluster's own locks: choose another name")
     }
 
     /// Refuses a caller with a token, for a request that only nodes may send.
     pub fn require_no_token(&self) -> Result<(), Error> {
-        self.0.as_ref().map_or(Ok(()), |holder| Err(holder.refuse("does not make its holder a node")))
+        self.0.as_ref().map_or(Ok(()), |holder| Err(holder.refuse("does not make its holder a node: remove Larder-Passed-On")))
     }
 
     #[inline]

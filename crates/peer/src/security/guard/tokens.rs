@@ -207,7 +207,7 @@ impl TokenHolder {
     /// Records a refusal. `why` completes a sentence about the token.
     #[cold]
     pub(in crate::security) fn refuse(&self, why: &str) -> Error {
-        let message = format!("the token {:?} {why}: use another token, or extend this one", self.known.token.name);
+        let message = format!("the token {:?} {why}", self.known.token.name);
         self.known.refusals.record(RefusalReason::Forbidden, self.address, &message);
         Error::new(ErrorKind::Forbidden, message)
     }

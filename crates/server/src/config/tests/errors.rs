@@ -238,11 +238,11 @@ fn every_error_is_reported_with_its_key_and_line() {
         // Conflicting keys.
         (
             "[node]\nlisten = '0.0.0.0:5273'",
-            "line 2: node.listen: 0.0.0.0:5273 is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant",
+            "line 2: node.listen: 0.0.0.0:5273 is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant, or run this and add the output to the configuration:\n    larder cert ca\n    larder cert node node --host HOST,127.0.0.1\n    larder cert token web --may read,write,lock",
         ),
         (
             "[node]\nadmin = '[::]:1'\n[security]\ninsecure = false",
-            "line 2: node.admin: [::]:1 is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant",
+            "line 2: node.admin: [::]:1 is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant, or run this and add the output to the configuration:\n    larder cert ca\n    larder cert node node --host HOST,127.0.0.1\n    larder cert token web --may read,write,lock",
         ),
         (
             "[node]\n\nadmin = '127.0.0.1:5273'",

@@ -133,7 +133,9 @@ impl Table {
             wrong.map(|((line, expected), result)| format!("{line}: {result}, not {expected}")).collect();
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
         let log = self.node.stderr();
-        for reason in ["handshake", "expired", "not_a_node", "no_token", "unknown_token", "forbidden"] {
+        // Over HTTP, a caller that is no node fails for its token first.
+        let of_nodes = self.node.peer_address.map(|_| "not_a_node");
+        for reason in ["handshake", "expired", "no_token", "unknown_token", "forbidden"].into_iter().chain(of_nodes) {
             assert!(self.client.metric(&self.node, &failures(reason)).await > 0, "{reason} is not counted");
             assert!(log.contains(&format!("reason=\"{reason}\"")), "{reason} is not logged");
         }
