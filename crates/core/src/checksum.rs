@@ -22,15 +22,21 @@ pub(crate) struct ReflectedCrc {
 impl ReflectedCrc {
     const fn new(polynomial: u64, all_bits: u64) -> Self {
         let mut tables = [[0; 256]; 8];
-        let mut byte = 0;
-        while byte < 256 {
-            let (mut crc, mut bit) = (byte as u64, 0);
-            while bit < 64 {
-                crc = (crc >> 1) ^ (polynomial * (crc & 1));
-                tables[bit / 8][byte] = crc;
-                bit += 1;
-            }
-            byte += 1;
+        let mut index = 0;
+        while index < 8 * 256 {
+            let (zeros, byte) = (index / 256, index % 256);
+            tables[zeros][byte] = if zeros == 0 {
+                let (mut crc, mut bit) = (byte as u64, 0);
+                while bit < 8 {
+                    crc = (crc >> 1) ^ (polynomial * (crc & 1));
+                    bit += 1;
+                }
+                crc
+            } else {
+                let shorter = tables[zeros - 1][byte];
+                (shorter >> 8) ^ tables[0][shorter as u8 as usize]
+            };
+            index += 1;
         }
         Self { tables, all_bits }
     }

@@ -269,7 +269,12 @@ async fn assemble_parts(
         builder = builder.first_start();
     }
     let start = async {
-        if security.has_tls() && config.cluster.discovery != Discovery::None {
+        let has_tls_peers = security.has_tls() && config.cluster.discovery != Discovery::None;
+        if has_tls_peers && config.node.transport == Transport::Http {
+            // This transport has no claims, so there is nothing to wait for.
+            let listed = config.cluster.members.iter().find(|member| *member.name == *name);
+            security.check_own_certificate(listed.map_or(&address, |me| &me.address))?;
+        } else if has_tls_peers {
             let identity = NodeIdentity::new(name.clone(), incarnation, Arc::new(SystemClock));
             identity.name_cluster(config.cluster.name.as_str().into());
             membership.look().await;

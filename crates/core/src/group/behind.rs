@@ -48,7 +48,7 @@ impl Group {
     /// Acquires a permit for one origin request, from the same limit as loads. Dropping the returned value releases it.
     ///
     /// If this node was paused, it also checks here whether a peer has taken over its keys (A1). So choose the writes
-    /// to flush only after acquiring the permit.
+    /// to flush only after acquiring the permit. A node that has stopped never gets one.
     pub fn origin_turn(&self) -> BoxFuture<'static, Box<dyn Any + Send>> {
         let permit = self.0.origin.as_ref().map(super::Origin::acquire_flush_permit);
         let node = self.0.node.clone();
@@ -58,6 +58,11 @@ impl Group {
                 None => Box::new(()),
             };
             node.confirm_membership().await;
+            if node.check_running().is_err() {
+                // A peer may have taken over the key and flushed a newer write. The journal keeps the record.
+                drop(permit);
+                return std::future::pending().await;
+            }
             permit
         })
     }

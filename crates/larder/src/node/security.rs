@@ -1,6 +1,6 @@
 //! The builder calls for TLS and tokens.
 
-use std::path::PathBuf;
+use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
 use larder_core::Error;
 use larder_peer::security::{CertificateFiles, Security, SecuritySettings, Token};
@@ -28,6 +28,10 @@ impl NodeBuilder {
     /// # Ok(()) }
     /// ```
     pub fn tls(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>, ca: impl Into<PathBuf>) -> Self {
+        let key = key.into();
+        if fs::metadata(&key).is_ok_and(|file| file.permissions().mode() & 0o004 != 0) {
+            tracing::warn!("every user of this machine may read {0}: run chmod o-r {0}", key.display());
+        }
         self.security_settings.files = Some(CertificateFiles::new(cert, key, ca));
         self
     }
@@ -71,6 +75,9 @@ impl NodeBuilder {
         }
         if settings.files.is_some() && self.transport.is_some() {
             return Err(invalid(".tls(...) can't protect the calls of .transport(...): remove that call"));
+        }
+        if settings.files.is_none() && !settings.tokens.is_empty() && self.settings.listen.is_some() {
+            tracing::warn!("tokens don't protect the calls between nodes: also call .tls(cert, key, ca)");
         }
         settings.is_insecure = self.settings.is_insecure;
         Security::new(settings)

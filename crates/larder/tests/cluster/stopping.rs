@@ -184,6 +184,22 @@ async fn groups_of_a_stopped_node_no_longer_act_as_owners() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn dropped_node_starts_no_flush_and_delivers_no_load() {
+    let (listener, address) = bind().await;
+    let builder = Node::builder().name("a").listen_on(listener).members([format!("a={address}")]);
+    let node = builder.start().await.unwrap();
+    let (origin, turn) = (CountingOrigin::default(), async |group: &Group| group.core().origin_turn().await);
+    let group = origin.open(&node);
+    drop(turn(&group).await);
+    let (loaded, ()) = tokio::join!(group.get("k"), async {
+        wait_until(|| origin.loads() == 1).await;
+        drop(node);
+    });
+    assert_eq!(loaded.unwrap_err().kind(), ErrorKind::Draining);
+    assert!(timeout(TEST_TIMEOUT, turn(&group)).await.is_err());
+}
+
 #[tokio::test]
 async fn waiter_for_a_ticket_does_not_hold_up_the_owners_shutdown() {
     let (log, (at_a, a_address), (at_b, b_address)) =

@@ -36,6 +36,7 @@ pub(super) struct CacheService(pub(super) Node);
 
 #[tonic::async_trait]
 impl Cache for CacheService {
+    #[inline]
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let (call, caller, GetRequest { group, key, known_version }) = split_request(request)?;
         let group = self.group(&group, &caller, Permission::Read)?;
@@ -54,6 +55,7 @@ impl Cache for CacheService {
         Ok(Response::new(GetResponse { value: Some(value), unchanged }))
     }
 
+    #[inline]
     async fn get_many(&self, request: Request<GetManyRequest>) -> Result<Response<GetManyResponse>, Status> {
         let (call, caller, GetManyRequest { group, keys }) = split_request(request)?;
         let group = self.group(&group, &caller, Permission::Read)?;
@@ -68,6 +70,7 @@ impl Cache for CacheService {
         Ok(Response::new(answer))
     }
 
+    #[inline]
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let (call, caller, request) = split_request(request)?;
         let PutRequest { group, key, value, content_type, ttl_ms, condition, tags, idempotency_key } = request;
@@ -85,6 +88,7 @@ impl Cache for CacheService {
         Ok(Response::new(PutResponse { version: format_version(version) }))
     }
 
+    #[inline]
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
         let (call, caller, DeleteRequest { group, key, condition, idempotency_key }) = split_request(request)?;
         let group = self.group(&group, &caller, Permission::Write)?;
@@ -93,6 +97,7 @@ impl Cache for CacheService {
         Ok(Response::new(DeleteResponse {}))
     }
 
+    #[inline]
     async fn invalidate(&self, request: Request<InvalidateRequest>) -> Result<Response<InvalidateResponse>, Status> {
         let (call, caller, InvalidateRequest { group, keys, tags, all }) = split_request(request)?;
         let group = self.group(&group, &caller, Permission::Write)?;

@@ -27,7 +27,7 @@ use tokio::{
 
 use super::{
     control,
-    dial::{DialError, handshake},
+    dial::{DialCause, DialError, handshake},
     frame_builder,
     lane::Lane,
     limits::{CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
@@ -100,13 +100,16 @@ impl GrpcTransport {
         let uri = parse_address(&member.address)?;
         let shaken = timeout(CONNECT_TIMEOUT, handshake(member, &uri, identity, &self.security)).await;
         let shaken = shaken.unwrap_or_else(|_| Err(format!("there was no answer within {CONNECT_TIMEOUT:?}").into()));
-        shaken.map_err(|DialError { reason, is_forbidden }| {
-            Error::new(if is_forbidden { ErrorKind::Forbidden } else { ErrorKind::OwnerUnreachable }, reason)
+        shaken.map_err(|DialError { reason, cause }| {
+            Error::new(
+                if cause == DialCause::Forbidden { ErrorKind::Forbidden } else { ErrorKind::OwnerUnreachable },
+                reason,
+            )
         })
     }
 
     /// Returns the members that refuse the node `identity` at `address` because their lists lack its host. A member in
-    /// `earlier` has refused before, and counts as refusing until it accepts.
+    /// `earlier` has refused before, and counts as refusing until it accepts or is known to be down.
     pub async fn find_unaware_members(
         &self,
         (identity, address): (&NodeIdentity, &str),
@@ -118,8 +121,8 @@ impl GrpcTransport {
             let uri = parse_address(address).ok()?;
             let is_refused = match timeout(ACCEPTANCE_TIMEOUT, handshake(member, &uri, identity, &self.security)).await
             {
-                Ok(Ok(())) => false,
-                Ok(Err(DialError { is_forbidden: true, .. })) => true,
+                Ok(Ok(()) | Err(DialError { cause: DialCause::Down, .. })) => false,
+                Ok(Err(DialError { cause: DialCause::Forbidden, .. })) => true,
                 Ok(Err(_)) | Err(_) => earlier.contains(name),
             };
             is_refused.then(|| name.clone())

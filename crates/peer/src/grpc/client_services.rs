@@ -53,6 +53,9 @@ pub(super) struct ConnectionPermit {
 }
 
 impl ClientServices {
+    /// This and the services' methods are inline, so that only a program that serves clients compiles them. That saves
+    /// every other program seconds of its first build.
+    #[inline]
     pub(super) fn new(
         node: Node,
         locks: Locks,

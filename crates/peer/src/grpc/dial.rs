@@ -27,13 +27,21 @@ use crate::security::{HttpVersion, Security};
 /// Why a connection to a peer could not be opened.
 pub(super) struct DialError {
     pub(super) reason: String,
-    /// Whether the peer trusts this node's certificate, but does not take it for a node's.
-    pub(super) is_forbidden: bool,
+    pub(super) cause: DialCause,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DialCause {
+    /// Nothing listens at the address.
+    Down,
+    /// The peer trusts this node's certificate, but does not take it for a node's.
+    Forbidden,
+    Other,
 }
 
 impl From<String> for DialError {
     fn from(reason: String) -> Self {
-        Self { reason, is_forbidden: false }
+        Self { reason, cause: DialCause::Other }
     }
 }
 
@@ -89,8 +97,10 @@ pub(super) async fn dial<S>(
 where
     S: stream::Stream<Item = Bytes> + Send + 'static,
 {
-    let stream =
-        security.connect(address, HttpVersion::Two).await.map_err(|error| format!("connecting failed: {error}"))?;
+    let stream = security.connect(address, HttpVersion::Two).await.map_err(|error| DialError {
+        reason: format!("connecting failed: {error}"),
+        cause: if error.kind() == std::io::ErrorKind::ConnectionRefused { DialCause::Down } else { DialCause::Other },
+    })?;
     let tasks = ConnectionTasks::default();
     let (sender, connection) = http2::Builder::new(ConnectionExecutor(tasks.0.clone()))
         .timer(TokioTimer::new())
@@ -108,7 +118,7 @@ where
     let response = client.streaming(outgoing, path, RawCodec).await;
     let response = response.map_err(|status| DialError {
         reason: format!("the peer refused: {}", status.message()),
-        is_forbidden: status.code() == Code::PermissionDenied,
+        cause: if status.code() == Code::PermissionDenied { DialCause::Forbidden } else { DialCause::Other },
     })?;
     Ok(PeerConnection { frames: response.into_inner(), _tasks: tasks })
 }

@@ -73,6 +73,7 @@ fn response(status: ServingStatus) -> HealthCheckResponse {
 
 #[tonic::async_trait]
 impl Health for HealthService {
+    #[inline]
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
         if !SERVICES.contains(&request.get_ref().service.as_str()) {
             return Err(Status::not_found("there is no such service: list them by reflection"));
@@ -89,6 +90,7 @@ impl Health for HealthService {
 
     /// The protocol keeps the stream open for an unknown service in case it is registered later, although that never
     /// happens here.
+    #[inline]
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let is_known = SERVICES.contains(&request.get_ref().service.as_str());
         let watcher = HealthWatcher {

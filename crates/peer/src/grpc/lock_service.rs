@@ -27,6 +27,7 @@ pub(super) struct GrpcLockService {
 
 #[tonic::async_trait]
 impl Lock for GrpcLockService {
+    #[inline]
     async fn acquire(&self, request: Request<AcquireRequest>) -> Result<Response<AcquireResponse>, Status> {
         let (call, caller, AcquireRequest { name, ttl_ms, wait_ms }) = split_request(request)?;
         caller.require_lock(name.as_ref()).map_err(status::from_error)?;
@@ -49,6 +50,7 @@ impl Lock for GrpcLockService {
         Ok(Response::new(AcquireResponse { token, fence, ttl_ms }))
     }
 
+    #[inline]
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
         let (call, caller, RenewRequest { name, token }) = split_request(request)?;
         caller.require_lock(name.as_ref()).map_err(status::from_error)?;
@@ -60,6 +62,7 @@ impl Lock for GrpcLockService {
         Ok(Response::new(RenewResponse { ttl_ms: millis(hold.ttl) }))
     }
 
+    #[inline]
     async fn release(&self, request: Request<ReleaseRequest>) -> Result<Response<ReleaseResponse>, Status> {
         let (call, caller, ReleaseRequest { name, token }) = split_request(request)?;
         caller.require_lock(name.as_ref()).map_err(status::from_error)?;

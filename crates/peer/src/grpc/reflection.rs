@@ -80,6 +80,7 @@ pub(super) struct ReflectionService;
 impl ServerReflection for ReflectionService {
     type ServerReflectionInfoStream = BoxStream<'static, Result<ServerReflectionResponse, Status>>;
 
+    #[inline]
     async fn server_reflection_info(
         &self,
         requests: Request<Streaming<ServerReflectionRequest>>,

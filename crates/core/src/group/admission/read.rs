@@ -383,6 +383,12 @@ impl Group {
     /// all of that owner's unflushed writes (S1). One check covers all waiters, since they joined earlier.
     fn verify_authority(&self, slot: Slot, conditions: &LoadConditions, result: FlightResult) -> FlightResult {
         let coverage = conditions.coverage.as_ref();
+        // No view change detaches the flight of a stopped node, so callers may have joined after a peer's write.
+        if conditions.role == LoadRole::Owner
+            && let Err(error) = self.0.node.check_running()
+        {
+            return self.fail_flight(error);
+        }
         match result {
             FlightResult::Fetched(_) if conditions.role == LoadRole::Owner && !self.is_proven(slot) => {
                 self.fail_flight(no_authority_error())
