@@ -11,6 +11,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 /// takes seconds to arrive.
 const ACCEPTANCE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How often a node repeats why it has not started.
+const WAITING_WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The minimum time allowed for leaving the cluster and for closing the journal, even if the drain timeout has passed.
 /// Both normally take milliseconds, while skipping them costs peers seconds.
 pub const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
@@ -66,8 +69,8 @@ pub async fn join<T>(
     joined
 }
 
-/// Waits while a member does not take this node's certificate for a node's, because its list lacks the node's host.
-/// Otherwise this node would consider that member unreachable, and serve keys that the member still serves (C4).
+/// Waits while a member's list lacks this node's host, or while no member agrees with it about certificates. Otherwise
+/// this node would consider those members unreachable, and serve keys that they still serve (C4).
 ///
 /// `address` is the node's own, unless the member list has another.
 ///
@@ -83,19 +86,14 @@ pub async fn wait_until_accepted(
     let members = lists.borrow().clone();
     let address = members.position(identity.name()).map_or(address, |me| &members[me].address);
     security.check_own_certificate(address)?;
-    let mut unaware = Vec::new();
+    let (mut refusing, mut warned_at) = (Vec::new(), None::<Instant>);
     loop {
-        let (members, was_refused) = (lists.borrow().clone(), !unaware.is_empty());
-        unaware = transport.find_unaware_members((identity, address), &members, &unaware).await;
-        if unaware.is_empty() {
-            return Ok(());
-        }
-        if !was_refused {
-            tracing::warn!(
-                members = ?unaware,
-                "waiting to start, because these members do not take this node's certificate for a node's: add this \
-                 node to their lists, or set node_names on all nodes"
-            );
+        let members = lists.borrow().clone();
+        refusing = transport.find_refusing_members((identity, address), &members, &refusing).await;
+        let Some((member, reason)) = refusing.first() else { return Ok(()) };
+        if warned_at.is_none_or(|at| at.elapsed() >= WAITING_WARNING_INTERVAL) {
+            warned_at = Some(Instant::now());
+            tracing::warn!(%member, members = refusing.len(), "waiting to start until the members accept this node: {reason}");
         }
         sleep(ACCEPTANCE_INTERVAL).await;
     }

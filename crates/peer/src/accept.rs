@@ -46,6 +46,14 @@ impl Accept for TcpListener {
     type Io = TcpStream;
 
     async fn accept(&mut self) -> io::Result<Self::Io> {
+        Accept::accept(&mut &*self).await
+    }
+}
+
+impl Accept for &TcpListener {
+    type Io = TcpStream;
+
+    async fn accept(&mut self) -> io::Result<Self::Io> {
         let (stream, _) = TcpListener::accept(self).await?;
         // Responses are written in one piece, so Nagle's algorithm would only add delay. This call fails only if the
         // client has already disconnected.

@@ -43,6 +43,7 @@ use crate::{
 
 mod origins;
 mod run;
+mod waiting;
 
 pub(crate) use origins::missing_resource;
 pub use origins::{Origin, origin};
@@ -278,7 +279,10 @@ async fn assemble_parts(
             let identity = NodeIdentity::new(name.clone(), incarnation, Arc::new(SystemClock));
             identity.name_cluster(config.cluster.name.as_str().into());
             membership.look().await;
-            wait_until_accepted(&security, (&identity, &address), &*membership).await?;
+            tokio::select! {
+                accepted = wait_until_accepted(&security, (&identity, &address), &*membership) => accepted?,
+                never = Box::pin(waiting::answer_while_waiting(&listeners, &security)) => match never {},
+            }
         }
         let node = builder.start().await?;
         node.core().limit_handoffs(config.node.handoff);

@@ -116,6 +116,7 @@ impl Reload {
 impl ReloadTarget {
     fn apply(&mut self, new: &DaemonConfig) -> Result<Reloaded, Failure> {
         let to_failure = |error: larder::Error| Failure::failed(error.to_string());
+        self.api.security().reload_files().map_err(|error| Failure::failed(format!("security: {error}")))?;
         let mut daemon = self.config.clone();
         let mut differences = daemon.take_live(new);
         let (DaemonConfig { config, access, .. }, old) = (&mut daemon, &self.config);
@@ -147,10 +148,6 @@ impl ReloadTarget {
         }
         if *access != old.access {
             self.api.security().replace_tokens(access.tokens(), access.open_metrics).map_err(to_failure)?;
-        }
-        // The node reads the files by itself within a second, and logs why if it can't use them.
-        if let Err(error) = self.api.security().reload_files() {
-            tracing::debug!(%error, "the certificate files were not reloaded");
         }
         self.api.limit_handoffs(config.node.handoff);
         for (name, group) in &config.groups {

@@ -31,9 +31,9 @@ pub const SHORT_LEN_MAX: usize = LONG_MESSAGE_LEN;
 const UPLOAD_UNIT_LEN: usize = 1 << 10;
 
 /// A request body, from hyper or from a web framework.
-pub trait RequestBody: HttpBody<Data = Bytes, Error: Send> + Send + Unpin {}
+pub trait RequestBody: HttpBody<Data = Bytes, Error: Send> + Send + Unpin + 'static {}
 
-impl<B: HttpBody<Data = Bytes, Error: Send> + Send + Unpin> RequestBody for B {}
+impl<B: HttpBody<Data = Bytes, Error: Send> + Send + Unpin + 'static> RequestBody for B {}
 
 /// A response body.
 #[derive(Debug)]

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use http::{header, request::Parts};
+use http::{Version, header, request::Parts};
 use http_body_util::BodyExt;
 use larder_core::ErrorKind;
 use tokio::time::timeout;
@@ -17,6 +17,10 @@ const LEN_MAX: u64 = 64 << 10;
 
 /// How long to wait for the body: a few round trips, since this delays the response.
 const TIME_MAX: Duration = Duration::from_millis(250);
+
+/// How long the body of an HTTP/2 request is still accepted after the response. Dropping it resets the stream, and curl
+/// then reports that instead of the response.
+const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Reads and discards the rest of a body if it is small and arrives promptly. `error_kind` is the request's error, if
 /// any.
@@ -33,8 +37,10 @@ async fn read_rest(parts: &Parts, mut body: impl RequestBody, error_kind: Option
     let is_in_transit = !parts.headers.contains_key(header::EXPECT);
     // Do not wait again for a body that has already timed out.
     let is_late = error_kind == Some(ErrorKind::TimedOut.into());
-    if is_short && is_in_transit && !is_late {
-        let read = async { while let Some(Ok(_)) = body.frame().await {} };
+    let read = async move { while let Some(Ok(_)) = body.frame().await {} };
+    if parts.version == Version::HTTP_2 && !is_short {
+        tokio::spawn(timeout(LINGER_TIME_MAX, read));
+    } else if is_short && is_in_transit && !is_late {
         // On timeout, the listener sees the incomplete body and closes the connection.
         let _ = timeout(TIME_MAX, read).await;
     }

@@ -108,32 +108,43 @@ impl GrpcTransport {
         })
     }
 
-    /// Returns the members that refuse the node `identity` at `address` because their lists lack its host. A member in
-    /// `earlier` has refused before, and counts as refusing until it accepts or is known to be down.
-    pub async fn find_unaware_members(
+    /// Returns the members that the starting node `identity` at `address` must wait for, each with the reason.
+    ///
+    /// These are the members whose lists lack the node's host. If no member accepts the node, they are also those with
+    /// which it disagrees about certificates. A member in `earlier` counts until it accepts or is known to be down.
+    pub async fn find_refusing_members(
         &self,
         (identity, address): (&NodeIdentity, &str),
         members: &Members,
-        earlier: &[Arc<str>],
-    ) -> Vec<Arc<str>> {
-        let check = |member| async move {
-            let Member { name, address, .. }: &Member = member;
-            let uri = parse_address(address).ok()?;
-            let is_refused = match timeout(ACCEPTANCE_TIMEOUT, handshake(member, &uri, identity, &self.security)).await
-            {
-                Ok(Ok(()) | Err(DialError { cause: DialCause::Down, .. })) => false,
-                Ok(Err(DialError { cause: DialCause::Forbidden, .. })) => true,
-                Ok(Err(_)) | Err(_) => earlier.contains(name),
-            };
-            is_refused.then(|| name.clone())
+        earlier: &[(Arc<str>, String)],
+    ) -> Vec<(Arc<str>, String)> {
+        let is_known_by_host = self.security.is_known_by_host(address);
+        // While changing over, only a member on another host may lack this node's.
+        let may_refuse = |member: &&Member| {
+            self.security.insists_on_tls() || is_known_by_host && host_of(&member.address) != host_of(address)
         };
-        // A member on the same host knows that host as its own.
-        let may_refuse = |member: &&Member| host_of(&member.address) != host_of(address);
-        let checks: Vec<_> = match self.security.is_known_by_host(address) {
-            true => members.iter().filter(may_refuse).map(check).collect(),
-            false => Vec::new(),
-        };
-        checks.into_iter().collect::<FuturesUnordered<_>>().filter_map(ready).collect().await
+        let mut checks = FuturesUnordered::new();
+        for member in members.iter().filter(|member| member.name != *identity.name()).filter(may_refuse) {
+            let Ok(uri) = parse_address(&member.address) else { continue };
+            checks.push(async move {
+                (&member.name, timeout(ACCEPTANCE_TIMEOUT, handshake(member, &uri, identity, &self.security)).await)
+            });
+        }
+        let (mut unaware, mut foreign, mut is_accepted) = (Vec::new(), Vec::new(), false);
+        while let Some((name, shaken)) = checks.next().await {
+            match shaken.map(|shaken| shaken.map_err(|DialError { reason, cause }| (cause, reason))) {
+                Ok(Ok(())) => is_accepted = true,
+                Ok(Err((DialCause::Down, _))) => {}
+                Ok(Err((DialCause::Forbidden, reason))) if is_known_by_host => unaware.push((name.clone(), reason)),
+                Ok(Err((DialCause::Forbidden | DialCause::Untrusted, reason))) => foreign.push((name.clone(), reason)),
+                Ok(Err((DialCause::Other, _))) | Err(_) => {
+                    unaware.extend(earlier.iter().find(|(refuser, _)| refuser == name).cloned());
+                }
+            }
+        }
+        // A single misconfigured member must not keep the others from starting.
+        unaware.extend(foreign.into_iter().filter(|_| !is_accepted));
+        unaware
     }
 }
 
@@ -159,7 +170,7 @@ impl Transport for GrpcTransport {
             match timeout(CONNECT_TIMEOUT, handshake(&member, &uri, &identity, &security)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(DialError { reason, .. })) => {
-                    tracing::debug!(%address, reason, "the handshake with a member failed")
+                    tracing::debug!(%address, reason, "the handshake with a member failed");
                 }
                 Err(_) => tracing::debug!(%address, "the handshake with a member timed out"),
             }

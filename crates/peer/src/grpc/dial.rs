@@ -1,6 +1,7 @@
 //! Opens connections to peers.
 
 use std::{
+    io,
     sync::Arc,
     task::{Context, Poll},
 };
@@ -36,6 +37,8 @@ pub(super) enum DialCause {
     Down,
     /// The peer trusts this node's certificate, but does not take it for a node's.
     Forbidden,
+    /// This node does not accept the peer's certificate.
+    Untrusted,
     Other,
 }
 
@@ -99,7 +102,11 @@ where
 {
     let stream = security.connect(address, HttpVersion::Two).await.map_err(|error| DialError {
         reason: format!("connecting failed: {error}"),
-        cause: if error.kind() == std::io::ErrorKind::ConnectionRefused { DialCause::Down } else { DialCause::Other },
+        cause: match (error.kind(), error.raw_os_error()) {
+            (io::ErrorKind::ConnectionRefused, _) => DialCause::Down,
+            (io::ErrorKind::PermissionDenied, None) => DialCause::Untrusted,
+            _ => DialCause::Other,
+        },
     })?;
     let tasks = ConnectionTasks::default();
     let (sender, connection) = http2::Builder::new(ConnectionExecutor(tasks.0.clone()))

@@ -89,6 +89,11 @@ impl Security {
         }
     }
 
+    /// Returns whether the node's calls use TLS and never fall back to plain connections.
+    pub(crate) fn insists_on_tls(&self) -> bool {
+        self.0.as_ref().is_some_and(|guard| guard.insists_on_tls())
+    }
+
     /// Performs the TLS handshake of a new connection, if there is one. Returns `None` if the connection is refused,
     /// which is counted and logged.
     pub async fn accept(&self, stream: TcpStream, port: Port) -> Option<(Socket, RemoteEnd)> {
@@ -100,7 +105,7 @@ impl Security {
         }
     }
 
-    /// Connects to the node at `address`, a `host:port`.
+    /// Connects to the node at `address`, a `host:port`. An unacceptable certificate is `PermissionDenied`.
     pub(crate) async fn connect(&self, address: &str, version: HttpVersion) -> io::Result<Socket> {
         match &self.0 {
             Some(guard) => Box::pin(guard.connect(address, version)).await,

@@ -15,6 +15,10 @@ impl Guard {
         match *self {}
     }
 
+    pub(super) fn insists_on_tls(&self) -> bool {
+        match *self {}
+    }
+
     pub(super) fn has_open_metrics(&self) -> bool {
         match *self {}
     }

@@ -240,6 +240,9 @@ fn node_file_name(text: &str) -> Result<String, &'static str> {
 }
 
 fn host(text: &str) -> Result<String, &'static str> {
+    if text.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_unspecified()) {
+        return Err("nobody connects to this address: name the ones at which the node is reached");
+    }
     is_node_name(text).then(|| text.to_owned()).ok_or("expected a host name or an IP address, without a port")
 }
 

@@ -30,7 +30,7 @@ pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     let groups: Vec<&str> = config.groups.keys().map(String::as_str).collect();
     let (path, groups) = (path.display(), groups.join(", "));
     print(format!("{path} is right; its groups: {groups}\n").as_bytes())?;
-    let certificates = Security::new(whole.security_settings()).err();
+    let certificates = check_certificates(&whole).err();
     let certificates = certificates.map(|error| format!("serve would not start: security: {error}"));
     let warnings = startup_warnings(config).into_iter().chain(certificates).chain(memory::capacity_warning(config));
     for warning in warnings.chain(whole.security_warnings()) {
@@ -38,6 +38,17 @@ pub fn run(args: &CheckArgs) -> Result<(), Failure> {
         let _ = writeln!(io::stderr(), "larder: warning: on this machine, {warning}");
     }
     Ok(())
+}
+
+/// Loads the certificate files, and checks them as a node with peers does at its start.
+fn check_certificates(whole: &DaemonConfig) -> Result<(), larder::Error> {
+    let (Config { node, cluster, security, .. }, loaded) = (whole.config(), Security::new(whole.security_settings())?);
+    if cluster.discovery == Discovery::None || security.insecure {
+        return Ok(());
+    }
+    let name = node.name(node.peer.port());
+    let listed = cluster.members.iter().find(|member| cluster.discovery == Discovery::Static && member.name == name);
+    loaded.check_own_certificate(&listed.map_or_else(|| node.advertised(node.peer), |me| me.address.clone()))
 }
 
 /// Returns a warning for each missing file or directory that would prevent startup.

@@ -19,7 +19,7 @@ use larder::{
 use larder_core::ErrorKind;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpListener,
+    net::TcpStream,
     time::Instant,
 };
 
@@ -121,7 +121,7 @@ pub async fn serve<A: Accept>(
 /// Like [`serve`], but each connection passes through `security` and gets a handler of its own. `shutdown` returns the
 /// drain deadline, which overrides the one in `limits`.
 pub(crate) async fn serve_secured<H: Handler>(
-    listener: TcpListener,
+    listener: impl Accept<Io = TcpStream>,
     (security, port): (Security, Port),
     handler_at: impl Fn(RemoteEnd) -> H + Clone + Send + 'static,
     limits: HttpLimits,

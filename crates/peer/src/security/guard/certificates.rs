@@ -17,7 +17,7 @@ use arc_swap::ArcSwap;
 use larder_core::Error;
 use parking_lot::Mutex;
 use rustls::{
-    CipherSuite, ClientConfig, RootCertStore, ServerConfig,
+    CertificateError, CipherSuite, ClientConfig, RootCertStore, ServerConfig,
     client::Resumption,
     pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject},
     server::{NoServerSessionStorage, WebPkiClientVerifier},
@@ -214,8 +214,15 @@ impl LoadedCertificates {
         // Of the ciphers that every client has, this is the fastest.
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
         let (provider, roots) = (Arc::new(provider), Arc::new(roots));
-        let own = CertifiedKey::from_der(chain.clone(), key, &provider)
-            .map_err(|error| format!("the key {key_path} does not fit the certificate {cert_path} ({error})"))?;
+        let own = CertifiedKey::from_der(chain.clone(), key, &provider).map_err(|error| match error {
+            rustls::Error::InconsistentKeys(_) => {
+                format!("the key {key_path} does not fit the first certificate in {cert_path}")
+            }
+            rustls::Error::InvalidCertificate(error) => format!("the certificate {cert_path} {}", explain(&error)),
+            _ => format!(
+                "the key {key_path} is not supported: use RSA with 2,048 to 4,096 bits, P-256, P-384 or Ed25519"
+            ),
+        })?;
         let own = Arc::new(SingleCertAndKey::from(own));
         let unusable = |error: &dyn Display| format!("TLS can't be set up with {ca_path}: {error}");
         // Clients have tokens instead of certificates.
@@ -227,7 +234,9 @@ impl LoadedCertificates {
         let (leaf, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
         let verified = callers.verify_client_cert(leaf, intermediates, now);
         let defect = verified.and_then(|_| peers.verify_chain(leaf, intermediates, now)).err().map(|error| {
-            format!("{ca_path} does not accept {cert_path} for both server and client authentication ({error})")
+            let why =
+                if let rustls::Error::InvalidCertificate(error) = &error { explain(error) } else { error.to_string() };
+            format!("by the authority {ca_path}, the certificate {cert_path} {why}")
         });
 
         // Sessions are not resumed, because a resumed session skips the check of a certificate that may have expired.
@@ -285,6 +294,24 @@ impl LoadedCertificates {
             tracing::warn!(seconds_left, "the certificate {path} or its authority expires soon: renew it");
         }
     }
+}
+
+/// Completes a sentence about the node's own certificate.
+fn explain(error: &CertificateError) -> String {
+    use CertificateError as E;
+    let webpki_error = if let E::Other(other) = error { other.0.downcast_ref() } else { None };
+    let why = match (error, webpki_error) {
+        (E::UnknownIssuer | E::BadSignature, _) => {
+            "has an unknown signer: check ca, and append any intermediates to cert"
+        }
+        (E::InvalidPurpose | E::InvalidPurposeContext { .. }, _) => "must allow both server and client authentication",
+        (E::NotValidYet | E::NotValidYetContext { .. }, _) => "is not valid yet: check the clock",
+        (E::UnsupportedSignatureAlgorithmContext { .. }, _) => "has an unsupported signature, such as one with SHA-1",
+        (_, Some(webpki::Error::CaUsedAsEndEntity)) => "is an authority: use it to sign one for the node",
+        (_, Some(webpki::Error::UnsupportedCertVersion)) => "has no extensions: issue it with subjectAltName",
+        _ => return format!("is not acceptable: {error}"),
+    };
+    why.to_owned()
 }
 
 /// Returns the certificates in a PEM file. Fails if there are none.

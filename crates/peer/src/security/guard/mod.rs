@@ -170,6 +170,10 @@ impl Guard {
         self.certificates.is_some()
     }
 
+    pub(super) fn insists_on_tls(&self) -> bool {
+        self.has_tls() && !self.is_changing_over
+    }
+
     fn has_tokens(&self) -> bool {
         !self.tokens.load().is_empty()
     }
@@ -227,7 +231,9 @@ impl Guard {
             self.refusals.record_handshake(peer, &error);
         }
         if !self.is_changing_over {
-            return Err(io::Error::new(error.kind(), handshakes::describe(&error)));
+            let kind =
+                if handshakes::is_about_certificate(&error) { io::ErrorKind::PermissionDenied } else { error.kind() };
+            return Err(io::Error::new(kind, handshakes::describe(&error)));
         }
         self.insecure.plain_calls.add(1);
         connect_tcp(address).await.map(Socket::plain)
@@ -282,8 +288,8 @@ impl Guard {
     }
 
     pub(super) async fn require_node(&self, remote: &RemoteEnd) -> Result<(), Error> {
-        let is_open = !self.has_tls() && !(self.is_standalone && self.has_tokens());
-        if is_open || self.is_node(remote) {
+        let needs_proof = self.has_tls() || self.is_standalone && self.has_tokens();
+        if !needs_proof || self.is_node(remote) {
             return Ok(());
         }
         if self.is_changing_over {

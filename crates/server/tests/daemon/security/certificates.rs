@@ -30,6 +30,8 @@ async fn files_replaced_under_load_fail_no_request_and_close_no_connection() {
         // A key without its certificate, as a tool leaves it between two writes.
         fs::copy(authority.dir().join("b-key.pem"), authority.dir().join("a-key.pem")).unwrap();
         wait_for_log(&nodes[0], "the previous ones stay: the key").await;
+        let reload = client.send(nodes[0].admin_address, request(Method::POST, "/v1/reload", &[], "")).await;
+        assert_eq!(reload.problem(), (400, "bad-configuration".into()));
         authority.issue("b", &["web.company.test"], YEAR);
         wait_for_log(&nodes[1], "b.pem for web.company.test does not bear").await;
         for (name, node) in ["a", "b"].into_iter().zip(&nodes) {

@@ -32,7 +32,7 @@ pub(super) async fn start_pair(authority: &Authority, transport: &str, groups: &
             .start(&(member(name, port.address(), transport, &members) + groups + &security(authority, name, "")))
             .await
     };
-    tokio::join!(start("a", &ports[0]), start("b", &ports[1])).into()
+    tokio::join!(Box::pin(start("a", &ports[0])), Box::pin(start("b", &ports[1]))).into()
 }
 
 async fn put_all(client: &Client, node: &Daemon) {
@@ -76,9 +76,9 @@ async fn listed_member_whose_certificate_lacks_its_host_is_neither_called_nor_se
     let b = Daemon::start_without_waiting(&config("b", &ports[1]));
     assert_eq!(b.exit_code().await, Some(1));
     assert!(b.stderr().contains("b.pem for web.company.test does not bear \"127.0.0.1\""), "{}", b.stderr());
-    // By its own rules, this one is a node.
-    let names = "[security]\nnode_names = ['web.company.test', '127.0.0.1']";
-    let _b = Daemon::start_unready(&config("b", &ports[1]).replace("[security]", names)).await;
+    // By its own rules, this one is a node. It does not wait for the member that refuses it, since it is changing over.
+    let rules = "[security]\nnode_names = ['web.company.test', '127.0.0.1']\ninsecure = true";
+    let _b = Daemon::start_unready(&config("b", &ports[1]).replace("[security]", rules)).await;
     wait_for_log(&a, "the certificate for web.company.test does not bear a member's host").await;
     wait_until("a call to b", async || {
         for key in 0..10 {
@@ -100,12 +100,33 @@ async fn added_node_waits_until_the_others_list_its_host_and_loses_no_write() {
     };
     let a = client.start(&config("a", &ports[0], &members[..1])).await;
     put_all(&client, &a).await;
-    let mut b = Daemon::start_without_waiting(&config("b", &ports[1], &members));
+    let admin = ReservedPort::reserve_at([127, 0, 0, 2]);
+    let with_admin = format!("admin = '{}'", admin.address());
+    let mut b =
+        Daemon::start_without_waiting(&config("b", &ports[1], &members).replace("admin = '127.0.0.2:0'", &with_admin));
     wait_for_log(&b, "waiting to start").await;
+    for (path, status) in [("/healthz", 200), ("/readyz", 503)] {
+        assert_eq!(client.send(admin.address(), get(path)).await.status, status);
+    }
     client.reload(&a, &config("a", &ports[0], &members)).await;
     b.wait_for_addresses().await;
     client.wait_until_ready(&b).await;
     get_all(&client, &b).await;
+}
+
+#[tokio::test]
+async fn node_with_another_authority_takes_no_keys() {
+    let ((authority, client), (other, _)) = (authority_and_client(), authority_and_client());
+    let config = |name, seeds: &[SocketAddr], authority| {
+        let listeners = "listen = '127.0.0.1:0'\npeer = '127.0.0.1:0'";
+        crate::gossip::gossip_config(name, listeners, "127.0.0.1:0", seeds, "[groups.g]\n")
+            + &security(authority, "a", "")
+    };
+    let a = client.start(&config("a", &[], &authority)).await;
+    let b = Daemon::start_without_waiting(&config("b", &[a.gossip_address.unwrap()], &other));
+    wait_for_log(&b, "waiting to start").await;
+    assert!(b.stderr().contains("not signed by this node's authority"), "{}", b.stderr());
+    put_all(&client, &a).await;
 }
 
 #[tokio::test]

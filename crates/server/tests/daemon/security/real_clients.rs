@@ -186,6 +186,19 @@ async fn curl_gets_what_the_table_says_over_http_2() {
 }
 
 #[tokio::test]
+async fn curl_sees_the_refusal_of_a_large_upload_over_http_2() {
+    if !needs("curl") {
+        return;
+    }
+    let Table { authority, node, .. } = Table::new("grpc", &[]).await;
+    std::fs::write(authority.dir().join("value"), vec![0; 4 << 20]).unwrap();
+    let mut curl = tokio::process::Command::new("curl");
+    curl.args("-q -s --noproxy * --cacert ca.pem -o /dev/null -w %{http_version}:%{http_code} -T value".split(' '));
+    curl.arg(format!("https://{}/v1/groups/g/keys/k", node.client_address)).current_dir(authority.dir());
+    assert_eq!(curl.output().await.unwrap().stdout, b"2:401");
+}
+
+#[tokio::test]
 async fn python_requests_gets_what_the_table_says() {
     if needs("python-clients") {
         Table::new("http", &HTTP_REQUESTS).await.check_program(python("requests")).await;
