@@ -3,7 +3,7 @@
 //! [`grpc`] batches requests and responses on a long-lived stream and is by far the faster transport. [`http`]
 //! implements the golang/groupcache protocol, so it also works with Go nodes. This crate only moves messages. The core
 //! crate decides what to send and how to respond. [`accept`] is the accept loop that all listeners share, and
-//! [`security`] decides who may use them.
+//! [`security`] authenticates their callers.
 
 #![forbid(unsafe_code)]
 // Printing panics on a closed pipe or a full disk, which would take down part of the node. Use `tracing` instead.

@@ -31,8 +31,8 @@ pub(super) type SenderId = [u8; 16];
 
 /// A shared handle to a node's gossip keys. The first key encrypts, and every key decrypts.
 ///
-/// `None` stands for the well-known key of a cluster without a key. While it is in the list, anyone who can reach the
-/// socket can forge gossip.
+/// `None` stands for the well-known key of a cluster without a key. While it is in the list, any host that can reach
+/// the socket can forge gossip.
 ///
 /// To change the key without losing a member, finish each of these steps on all nodes before the next:
 ///

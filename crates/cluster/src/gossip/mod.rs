@@ -113,7 +113,7 @@ pub struct GossipConfig {
     /// The gossip addresses (`host:port`) of some cluster members, which may include this node. Host names are resolved
     /// on every use.
     pub seeds: Vec<String>,
-    /// The cluster's shared secret. Without it, anyone who can reach the socket can read and forge gossip. For
+    /// The cluster's shared secret. Without it, any host that can reach the socket can read and forge gossip. For
     /// several keys, or keys that change, use [`Gossip::start_with_keys`].
     pub key: Option<[u8; KEY_LEN]>,
     /// Provides the timestamps of datagrams and this node's start time.

@@ -22,7 +22,7 @@ pub(super) async fn identify(
 ) -> Result<Caller, Error> {
     let is_write = matches!(route, ClientRoute::Put(_) | ClientRoute::Delete(_));
     let is_forwarded = is_write && parts.headers.contains_key(headers::PASSED_ON);
-    // A help page is the same for everybody.
+    // A help page is the same for every client.
     if matches!(route, ClientRoute::Problem(_))
         || (is_forwarded || route == ClientRoute::Peer) && security.is_node(remote)
     {

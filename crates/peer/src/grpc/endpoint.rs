@@ -30,8 +30,9 @@ use crate::{accept::Accept, security::Security};
 /// The gRPC service that a node's peers call. Cheap to clone.
 ///
 /// It is a tower service and a hyper service, so it fits into tonic's server, an axum router or a hyper connection.
-/// The server must accept HTTP/2, with TLS only if the peers have certificates, and it decides who may call. Each peer keeps a few streams open for as long as it runs, so the server
-/// must not limit the duration or the size of a request's body.
+/// The server must accept HTTP/2, with TLS only if the peers have certificates, and it must authenticate its callers
+/// itself. Each peer keeps a few streams open for as long as it runs, so the server must not limit the duration or the
+/// size of a request's body.
 ///
 /// ```no_run
 /// # async fn run(node: larder_core::Node) -> std::io::Result<()> {

@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection, and what the sender of a request may do.
+//! [`RemoteEnd`] identifies the other end of a connection, and [`Caller`] holds the permissions of a request.
 
 use std::{
     net::SocketAddr,

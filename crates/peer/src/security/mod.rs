@@ -1,10 +1,10 @@
-//! [`Security`] decides who may connect to a node and what each caller may do.
+//! [`Security`] authenticates the nodes and clients that call a node, and checks their permissions.
 //!
 //! A node proves itself with a certificate, and a client with a bearer token. Every listener passes its connections
 //! through [`Security::accept`] and its requests through [`Security::authenticate`], and every call to a peer connects
 //! through the same value. docs/security.md has the rules from the operator's side.
 //!
-//! TLS and tokens need the feature `tls`. Without it there is only the default, which lets everybody in.
+//! TLS and tokens need the feature `tls`. Without it there is only the default, which admits every caller.
 
 use std::{fmt, io, sync::Arc};
 

@@ -8,9 +8,12 @@ use tokio::net::TcpStream;
 
 use super::{HttpVersion, Permission, Port, RemoteEnd, SecurityStats, Socket};
 
-pub(super) enum Guard {}
+pub(super) use NoGuard as Guard;
+pub(super) use NoTokenHolder as TokenHolder;
 
-impl Guard {
+pub(super) enum NoGuard {}
+
+impl NoGuard {
     pub(super) fn has_tls(&self) -> bool {
         match *self {}
     }
@@ -61,9 +64,9 @@ impl Guard {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum TokenHolder {}
+pub(super) enum NoTokenHolder {}
 
-impl TokenHolder {
+impl NoTokenHolder {
     pub(super) fn may(&self, _: Permission) -> bool {
         match *self {}
     }

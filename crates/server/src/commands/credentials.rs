@@ -29,7 +29,7 @@ impl Credentials {
     }
 
     /// Returns a TLS configuration that trusts the authority, or else the system's. For a plain connection it trusts
-    /// nobody, and no file is read.
+    /// no authority, and no file is read.
     pub(super) fn tls(&self, is_needed: bool) -> Result<ClientConfig, String> {
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;

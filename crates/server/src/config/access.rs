@@ -57,7 +57,7 @@ section! {
         node_names: Vec<String> = List { element: NODE_NAME, len_max: NODE_NAMES_MAX }, Default("[]");
         /// Whether `/metrics` needs no token.
         open_metrics: bool = Boolean, Default("false"), live;
-        /// Allows listening beyond loopback without TLS and tokens, so that anyone who can connect can read, write and
+        /// Allows listening beyond loopback without TLS and tokens, so that any client can read, write and
         /// stop the node. Beside `cert`, it is for a cluster that changes over: TLS and plain connections are both
         /// accepted, tokens are optional, and calls try TLS first.
         insecure: bool = Boolean, Default("false");

@@ -249,7 +249,7 @@ section! {
 /// The part of `[security]` that needs no files or secrets. [`DaemonConfig`](super::DaemonConfig) holds the rest.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SecurityConfig {
-    /// Allows listening on non-loopback addresses without TLS and tokens. Anyone who can connect can then read, write
+    /// Allows listening on non-loopback addresses without TLS and tokens. Any client can then read, write
     /// and stop the node.
     pub insecure: bool,
 }
@@ -318,7 +318,7 @@ section! {
 pub(crate) const DATA_DIR: &str = "larder-data";
 
 impl Config {
-    /// Returns whether anyone beyond loopback could join by gossip although `security.insecure` is not set.
+    /// Returns whether a host beyond loopback could join by gossip although `security.insecure` is not set.
     pub(crate) fn exposes_gossip(&self) -> bool {
         let is_reachable =
             self.cluster.discovery == Discovery::Gossip && !self.cluster.gossip.ip().to_canonical().is_loopback();

@@ -95,7 +95,7 @@ impl Security {
             names,
             members: OnceLock::new(),
             tokens: ArcSwap::from_pointee(tokens),
-            looked_at: Mutex::default(),
+            refreshed_at: Mutex::default(),
             threads: Default::default(),
             refusals,
             insecure: InsecureCounts::default(),
@@ -107,7 +107,7 @@ impl Security {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if a token is malformed, or this value was not made by [`new`](Self::new). Also if it
-    /// has tokens and `tokens` is empty, which would let everybody in.
+    /// has tokens and `tokens` is empty, which would admit every client.
     pub fn replace_tokens(&self, tokens: Vec<Token>, has_open_metrics: bool) -> Result<(), Error> {
         let guard = self.0.as_ref().ok_or_else(|| invalid("the node was started without tokens: restart it"))?;
         let old = guard.tokens.load();
@@ -146,7 +146,7 @@ pub(super) struct Guard {
     /// The membership is weak, because it ends with the node and this value may not.
     members: OnceLock<(watch::Receiver<Members>, Weak<dyn Membership>)>,
     /// When an unknown host last made the node refresh its member list.
-    looked_at: Mutex<Option<Instant>>,
+    refreshed_at: Mutex<Option<Instant>>,
     tokens: ArcSwap<TokenTable>,
     is_changing_over: bool,
     is_standalone: bool,
@@ -221,11 +221,11 @@ impl Guard {
         let Some(certificates) = &self.certificates else { return Ok(Socket::plain(stream)) };
         let peer = stream.peer_addr().ok();
         let handshake = handshakes::connect(certificates.current().client(version), host_of(address), stream);
-        let shaken = match self.is_changing_over && version == HttpVersion::One {
+        let connected = match self.is_changing_over && version == HttpVersion::One {
             true => timeout(TLS_ATTEMPT_TIME_MAX, handshake).await.unwrap_or_else(|elapsed| Err(elapsed.into())),
             false => handshake.await,
         };
-        let Err(error) = shaken else { return shaken };
+        let Err(error) = connected else { return connected };
         // A peer that has no TLS yet is expected while changing over, but one with a bad certificate is not.
         if handshakes::is_about_certificate(&error) || !self.is_changing_over {
             self.refusals.record_handshake(peer, &error);
@@ -312,8 +312,9 @@ impl Guard {
     /// Returns `false` if the member list will not change any more.
     async fn wait_until_listed(&self, remote: &RemoteEnd) -> bool {
         let Some((mut members, membership)) = self.members.get().cloned() else { return false };
-        // The caller may have seen a newer list (W1). Anyone with a certificate can cause this, so it is limited.
-        if let Some(membership) = membership.upgrade().filter(|_| self.may_look()) {
+        // The caller may have seen a newer list (W1). Any client with a certificate can cause a refresh, so their
+        // rate is limited.
+        if let Some(membership) = membership.upgrade().filter(|_| self.may_refresh_members()) {
             membership.look().await;
         }
         loop {
@@ -327,11 +328,11 @@ impl Guard {
         }
     }
 
-    fn may_look(&self) -> bool {
-        let mut looked_at = self.looked_at.lock();
-        let is_due = looked_at.is_none_or(|at| at.elapsed() >= MEMBER_WAIT);
+    fn may_refresh_members(&self) -> bool {
+        let mut refreshed_at = self.refreshed_at.lock();
+        let is_due = refreshed_at.is_none_or(|at| at.elapsed() >= MEMBER_WAIT);
         if is_due {
-            *looked_at = Some(Instant::now());
+            *refreshed_at = Some(Instant::now());
         }
         is_due
     }

@@ -20,7 +20,7 @@ use webpki::EndEntityCert;
 
 use super::invalid;
 
-/// The most node names. It equals the most members, for operators who list each one.
+/// The maximum number of node names. It equals the member limit, so an operator can list every member.
 pub const NODE_NAMES_MAX: usize = larder_core::membership::MEMBERS_MAX;
 
 /// The most names of a certificate that an error quotes.

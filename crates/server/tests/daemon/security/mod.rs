@@ -1,4 +1,4 @@
-//! TLS and tokens: who gets what, who counts as a node, and how a running cluster changes over.
+//! TLS and tokens: what each client gets, which callers count as nodes, and how a running cluster changes over.
 
 #[path = "../../../../larder/tests/cluster/authority.rs"]
 mod authority;

@@ -1,4 +1,4 @@
-//! Who counts as a node, over each transport and beside Go peers.
+//! Which callers count as nodes, over each transport and beside Go peers.
 
 use larder_core::testing::needs::needs;
 

@@ -1,4 +1,4 @@
-//! The table of who gets what, as curl, Python and Go see it: each request with each certificate and each token.
+//! The responses that curl, Python and Go get to each request with each certificate and each token.
 
 use std::{
     path::Path,
@@ -23,7 +23,7 @@ const NONE: &str = "-";
 /// What a client reports when the connection fails.
 const REFUSED: &str = "refused";
 
-/// Who may send a request.
+/// The callers that may send a request.
 #[derive(Clone, Copy)]
 enum Needs {
     Nothing,
@@ -33,7 +33,7 @@ enum Needs {
     Node,
 }
 
-/// The listener, method, path and `Larder-Passed-On` header of each HTTP request, who may send it, and its status then.
+/// The listener, method, path and `Larder-Passed-On` header of each request, its permitted callers and their status.
 const HTTP_REQUESTS: [(&str, Needs, &str); 9] = [
     ("listen GET /v1/groups/g/keys/k -", Needs::Token("read"), "200"),
     ("listen PUT /v1/groups/g/keys/other -", Needs::Token("write"), "204"),

@@ -47,7 +47,7 @@ async fn limited_token_reaches_no_other_group_by_any_route() {
     let locks = send("limited", node.client_address, "GET /v1/locks", &[]).await.json();
     assert_eq!(locks["locks"].as_array().unwrap().iter().map(|it| &it["name"]).collect::<Vec<_>>(), ["job"]);
 
-    // Without a certificate nothing proves a node, so a standalone node takes nobody for one.
+    // Without a certificate nothing proves a node, so a standalone node accepts no caller as one.
     let peer = node.peer_address.unwrap().to_string();
     let bench = crate::process::larder().args(["bench", "--group", "private", "--peer", &peer]).output().unwrap();
     assert!(String::from_utf8_lossy(&bench.stderr).contains("only nodes may send this request"), "{bench:?}");
