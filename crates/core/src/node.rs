@@ -3,7 +3,7 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, OnceLock, Weak},
+    sync::{Arc, OnceLock, Weak, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -137,7 +137,7 @@ struct NodeInner {
     view_changes: Counter,
     groups: RwLock<GroupRegistry>,
     late_groups: LateGroups,
-    stop_flags: stopping::StopFlags,
+    issues_no_tickets: AtomicBool,
     /// Weak, because groups and lock services hold the node. The application's handles hold the strong references.
     resources: Weak<NodeResources>,
     /// The lock service used for load locks.
@@ -217,7 +217,7 @@ impl Node {
             view_changes: Counter::default(),
             groups: RwLock::default(),
             late_groups: LateGroups::default(),
-            stop_flags: stopping::StopFlags::default(),
+            issues_no_tickets: AtomicBool::new(false),
             load_locks: Arc::downgrade(&resources.load_locks),
             resources: Arc::downgrade(&resources),
             last_greeting: tokio::sync::Mutex::default(),

@@ -1,20 +1,15 @@
 //! What a node refuses once it stops. Its groups may outlive it, because programs hold them.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use super::Node;
 use crate::{Error, ErrorKind};
-
-#[derive(Default)]
-pub(super) struct StopFlags {
-    issues_no_tickets: AtomicBool,
-}
 
 impl Node {
     /// Closes all fill tickets and issues no more. Call this before the node stops reading its peers' requests: a
     /// holder's put could no longer arrive, so the waiters would hold up the shutdown until the ticket expires.
     pub fn stop_issuing_tickets(&self) {
-        self.0.stop_flags.issues_no_tickets.store(true, Ordering::SeqCst);
+        self.0.issues_no_tickets.store(true, Ordering::SeqCst);
         self.groups().iter().for_each(crate::Group::close_all_tickets);
     }
 
@@ -32,7 +27,7 @@ impl Node {
     }
 
     pub(crate) fn check_issues_tickets(&self) -> Result<(), Error> {
-        match self.0.stop_flags.issues_no_tickets.load(Ordering::SeqCst) {
+        match self.0.issues_no_tickets.load(Ordering::SeqCst) {
             true => self.check_running().and(Err(Error::new(ErrorKind::Draining, "the key's owner is shutting down"))),
             false => Ok(()),
         }
