@@ -209,6 +209,10 @@ impl Guard {
         {
             Ok((socket, Some(certificate))) => Some((socket, remote.with_verified_certificate(certificate))),
             Ok((socket, None)) => Some((socket, remote)),
+            Err(error) if handshakes::is_abandoned(&error) => {
+                tracing::debug!(%error, "a client left during its handshake");
+                None
+            }
             Err(error) => {
                 self.refusals.record_handshake(remote.address, &error);
                 None
@@ -374,4 +378,39 @@ impl Guard {
 
 fn invalid(message: impl Into<Box<str>>) -> Error {
     Error::new(ErrorKind::Invalid, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{io::AsyncWriteExt, net::TcpListener};
+
+    use super::*;
+
+    /// A starting node abandons its probe of a member that is starting too.
+    #[tokio::test]
+    async fn abandoned_handshake_is_no_refusal_but_a_malformed_one_is() {
+        let (dir, issued) = (tempfile::tempdir().unwrap(), rcgen::generate_simple_self_signed(["a".into()]).unwrap());
+        let (cert, key) = (dir.path().join("a.pem"), dir.path().join("a-key.pem"));
+        std::fs::write(&cert, issued.cert.pem()).unwrap();
+        std::fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
+        let files = Some(CertificateFiles::new(&cert, key, &cert));
+        let security = Security::new(SecuritySettings { files, ..SecuritySettings::default() }).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for (sent, refusals) in [(&b"\x16\x03\x01"[..], 0), (b"\x16\x03\x01\x00\x04\x01\0\0\0", 1)] {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            client.write_all(sent).await.unwrap();
+            client.shutdown().await.unwrap();
+            assert!(security.accept(listener.accept().await.unwrap().0, Port::Grpc).await.is_none());
+            assert_eq!(security.stats().failures.iter().map(|(_, count)| count).sum::<u64>(), refusals);
+        }
+    }
+
+    #[tokio::test]
+    async fn last_token_cannot_be_removed() {
+        let tokens = vec![Token::new("web", "secret")];
+        let security = Security::new(SecuritySettings { tokens, ..SecuritySettings::default() }).unwrap();
+        assert_eq!(security.replace_tokens(Vec::new(), false).unwrap_err().kind(), ErrorKind::Invalid);
+        let refusal = security.authenticate(&RemoteEnd::default(), &HeaderMap::new()).await.unwrap_err();
+        assert_eq!(refusal.kind(), ErrorKind::Unauthenticated);
+    }
 }
