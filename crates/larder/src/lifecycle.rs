@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use larder_core::{Error, MemberState, Membership, NodeIdentity};
-use larder_peer::{grpc::GrpcTransport, security::Security};
+use larder_peer::{
+    grpc::{GrpcTransport, MemberRefusal},
+    security::Security,
+};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// How often a starting node asks again a member that does not know its host. A DNS answer or an operator's new list
@@ -90,7 +93,7 @@ pub async fn wait_until_accepted(
     loop {
         let members = lists.borrow().clone();
         refusing = transport.find_refusing_members((identity, address), &members, &refusing).await;
-        let Some((member, reason)) = refusing.first() else { return Ok(()) };
+        let Some(MemberRefusal { member, reason, .. }) = refusing.first() else { return Ok(()) };
         if warned_at.is_none_or(|at| at.elapsed() >= WAITING_WARNING_INTERVAL) {
             warned_at = Some(Instant::now());
             tracing::warn!(%member, members = refusing.len(), "waiting to start until the members accept this node: {reason}");

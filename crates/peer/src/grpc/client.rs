@@ -98,9 +98,9 @@ impl GrpcTransport {
     /// Also [`ErrorKind::Forbidden`] if the member does not take the certificate for a node's.
     pub async fn check_member(&self, identity: &NodeIdentity, member: &Member) -> Result<(), Error> {
         let uri = parse_address(&member.address)?;
-        let shaken = timeout(CONNECT_TIMEOUT, handshake(member, &uri, identity, &self.security)).await;
-        let shaken = shaken.unwrap_or_else(|_| Err(format!("there was no answer within {CONNECT_TIMEOUT:?}").into()));
-        shaken.map_err(|DialError { reason, cause }| {
+        let outcome = timeout(CONNECT_TIMEOUT, handshake(member, &uri, identity, &self.security)).await;
+        let outcome = outcome.unwrap_or_else(|_| Err(format!("there was no answer within {CONNECT_TIMEOUT:?}").into()));
+        outcome.map_err(|DialError { reason, cause }| {
             Error::new(
                 if cause == DialCause::Forbidden { ErrorKind::Forbidden } else { ErrorKind::OwnerUnreachable },
                 reason,
@@ -116,8 +116,8 @@ impl GrpcTransport {
         &self,
         (identity, address): (&NodeIdentity, &str),
         members: &Members,
-        earlier: &[(Arc<str>, String)],
-    ) -> Vec<(Arc<str>, String)> {
+        earlier: &[MemberRefusal],
+    ) -> Vec<MemberRefusal> {
         let is_known_by_host = self.security.is_known_by_host(address);
         // While changing over, only a member on another host may lack this node's.
         let may_refuse = |member: &&Member| {
@@ -130,22 +130,35 @@ impl GrpcTransport {
                 (&member.name, timeout(ACCEPTANCE_TIMEOUT, handshake(member, &uri, identity, &self.security)).await)
             });
         }
-        let (mut unaware, mut foreign, mut is_accepted) = (Vec::new(), Vec::new(), false);
-        while let Some((name, shaken)) = checks.next().await {
-            match shaken.map(|shaken| shaken.map_err(|DialError { reason, cause }| (cause, reason))) {
+        let (mut refusals, mut is_accepted) = (Vec::new(), false);
+        while let Some((name, outcome)) = checks.next().await {
+            match outcome {
                 Ok(Ok(())) => is_accepted = true,
-                Ok(Err((DialCause::Down, _))) => {}
-                Ok(Err((DialCause::Forbidden, reason))) if is_known_by_host => unaware.push((name.clone(), reason)),
-                Ok(Err((DialCause::Forbidden | DialCause::Untrusted, reason))) => foreign.push((name.clone(), reason)),
-                Ok(Err((DialCause::Other, _))) | Err(_) => {
-                    unaware.extend(earlier.iter().find(|(refuser, _)| refuser == name).cloned());
+                Ok(Err(DialError { cause: DialCause::Down, .. })) => {}
+                Ok(Err(DialError { cause: cause @ (DialCause::Forbidden | DialCause::Untrusted), reason })) => {
+                    let lacks_host = cause == DialCause::Forbidden && is_known_by_host;
+                    refusals.push(MemberRefusal { member: name.clone(), reason, lacks_host });
+                }
+                Ok(Err(DialError { cause: DialCause::Other, .. })) | Err(_) => {
+                    refusals.extend(earlier.iter().find(|refusal| refusal.member == *name).cloned());
                 }
             }
         }
-        // A single misconfigured member must not keep the others from starting.
-        unaware.extend(foreign.into_iter().filter(|_| !is_accepted));
-        unaware
+        // Once a member accepts this node, the members that disagree about certificates are the misconfigured ones.
+        refusals.retain(|refusal| refusal.lacks_host || !is_accepted);
+        refusals
     }
+}
+
+/// A member that a starting node must wait for. [`GrpcTransport::find_refusing_members`] returns these.
+#[derive(Clone, Debug)]
+pub struct MemberRefusal {
+    /// The member's name.
+    pub member: Arc<str>,
+    /// The error of the handshake, for the log.
+    pub reason: String,
+    /// Whether the member's list lacks the node's host. Otherwise the two disagree about certificates.
+    lacks_host: bool,
 }
 
 impl Transport for GrpcTransport {

@@ -46,7 +46,7 @@ pub mod status;
 mod streams;
 mod wire;
 
-pub use client::GrpcTransport;
+pub use client::{GrpcTransport, MemberRefusal};
 pub use endpoint::PeerEndpoint;
 pub use serve::{serve, serve_node, serve_node_with_security};
 

@@ -130,6 +130,23 @@ async fn node_with_another_authority_takes_no_keys() {
 }
 
 #[tokio::test]
+async fn silent_member_with_another_authority_does_not_block_a_node_that_others_accept() {
+    let ((authority, _), (other, foreign_client)) = (authority_and_client(), authority_and_client());
+    let ports = [(); 3].map(|()| ReservedPort::reserve());
+    let members: Vec<_> =
+        ["a", "b", "c"].into_iter().zip(ports.iter().map(|port| port.address().to_string())).collect();
+    let config = |index: usize, authority| {
+        member(members[index].0, ports[index].address(), "grpc", &members) + &security(authority, "a", "")
+    };
+    let c = foreign_client.start(&config(2, &other)).await;
+    let a = Daemon::start_without_waiting(&config(0, &authority));
+    wait_for_log(&a, "waiting to start").await;
+    c.signal(rustix::process::Signal::STOP);
+    let _b = Daemon::start_without_waiting(&config(1, &authority));
+    wait_for_log(&a, "serving node=").await;
+}
+
+#[tokio::test]
 async fn go_peer_with_a_token_shares_its_loads_over_tls() {
     if !needs("go") {
         return;
