@@ -225,4 +225,6 @@ async fn waiter_for_a_ticket_does_not_hold_up_the_owners_shutdown() {
     let waiter = drafts.get_with(key.clone(), async || Ok::<_, Infallible>(Some(7)));
     assert_eq!(in_time(async { tokio::join!(waiter, stop) }).await.0.unwrap(), Some(7));
     assert_eq!((log.count("not all requests of peers"), log.count("get_with does not cache what it loads")), (0, 1));
+    // Without an answer the waiter would go on too, but only once the owner has cut its connection.
+    assert_eq!(log.count("the key's owner is shutting down"), 1);
 }
