@@ -162,9 +162,14 @@ impl Server {
     pub(crate) fn signal_all(&self, signal: Signal) {
         let server = self.child.as_ref().expect("the server is running").id();
         let workers = fs::read_to_string(format!("/proc/{server}/task/{server}/children")).unwrap();
-        for id in workers.split_whitespace().map(|id| id.parse().unwrap()).chain([server.cast_signed()]) {
-            kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
+        for id in workers.split_whitespace() {
+            match kill_process(Pid::from_raw(id.parse().unwrap()).unwrap(), signal) {
+                // A worker exits with its connection, which may have closed since the list was read.
+                Ok(()) | Err(rustix::io::Errno::SRCH) => {}
+                Err(error) => panic!("worker {id} can't be signalled: {error}"),
+            }
         }
+        kill_process(Pid::from_raw(server.cast_signed()).unwrap(), signal).unwrap();
     }
 
     /// Opens a blocking superuser connection.
