@@ -314,7 +314,8 @@ async fn peer_flag_with_a_non_peer_address_explains_the_error() {
     let output = bench(&["--peer", &other]).await;
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    let (start, end) = ("does not speak the peer protocol (", "): name a node's node.peer with --peer\n");
+    let start = "does not speak the peer protocol (";
+    let end = "): name a node's node.peer with --peer, and if it uses TLS, a node's certificate with --cert\n";
     assert!(stderr.starts_with(&format!("larder: {other} {start}")) && stderr.ends_with(end), "{stderr}");
 }
 

@@ -339,11 +339,11 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[cluster]\ndiscovery = 'gossip'\ngossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8'",
-            "line 3: cluster.gossip_key: expected 32 bytes in base64",
+            "line 3: cluster.gossip_key: expected 32 bytes in base64, or a list of up to 4 such keys",
         ),
         (
             "[cluster]\ndiscovery = 'gossip'\ngossip_key = 'AAECAw=='",
-            "line 3: cluster.gossip_key: expected 32 bytes in base64",
+            "line 3: cluster.gossip_key: expected 32 bytes in base64, or a list of up to 4 such keys",
         ),
         // Errors from the origins' own validation.
         (
