@@ -72,10 +72,11 @@ pub async fn join<T>(
     joined
 }
 
-/// Waits while a member's list lacks this node's host, or while no member agrees with it about certificates. Otherwise
-/// this node would consider those members unreachable, and serve keys that they still serve (C4).
+/// Waits while a member's list lacks this node's host, or while the members disagree with it about certificates.
+/// Otherwise this node would consider those members unreachable, and serve keys that they still serve (C4).
 ///
-/// `address` is the node's own, unless the member list has another.
+/// `address` is the node's own, unless the member list has another. Run [`GrpcTransport::answer_while_waiting`]
+/// meanwhile.
 ///
 /// # Errors
 ///

@@ -9,6 +9,7 @@ use std::{
 };
 
 use larder_core::{Error, ErrorKind, GroupsExpected, MemberState, Members, NodeIdentity};
+use larder_peer::grpc::GrpcTransport;
 use larder_peer::grpc::PeerEndpoint;
 use tokio::{
     sync::watch,
@@ -77,7 +78,12 @@ impl NodeBuilder {
             membership.look().await;
             let identity = NodeIdentity::new(name.clone(), incarnation, self.clock.clone());
             identity.name_cluster(self.cluster.clone());
-            wait_until_accepted(&self.security, (&identity, &address), &*membership).await?;
+            let transport = GrpcTransport::with_security(self.security.clone());
+            tokio::select! {
+                biased;
+                accepted = wait_until_accepted(&self.security, (&identity, &address), &*membership) => accepted?,
+                never = transport.answer_while_waiting(listener.as_ref()) => match never {},
+            }
             let members = membership.members().borrow().clone();
             // A membership that the program has created announces an incarnation of its own.
             let listed = members.position(&name).map(|index| members[index].incarnation);

@@ -6,16 +6,15 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
 };
 
-use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures_util::future::BoxFuture;
 use http::{
     Uri,
     uri::{Authority, Scheme},
 };
 use larder_core::{
-    Error, ErrorKind, Member, Members, NodeIdentity, PeerClient, Transport, Version,
+    Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
     claim::{SlotReply, SlotRequest},
     peer::{PeerError, PeerWrite, Requester},
     stats::Sizes,
@@ -33,11 +32,7 @@ use super::{
     limits::{CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
     pending::RequestKind,
 };
-use crate::security::{Security, host_of};
-
-/// How long a starting node waits for a member to accept or refuse it. A refusal takes 600 ms, because the member waits
-/// for its list to change. A member that is starting too answers nothing, so this delays a cluster's first start.
-const ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::security::Security;
 
 /// Creates gRPC links to other nodes. Each [`Member::address`] must have the form `host:port`.
 ///
@@ -64,7 +59,7 @@ const ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Default, Debug)]
 pub struct GrpcTransport {
     identity: OnceLock<Arc<NodeIdentity>>,
-    security: Security,
+    pub(super) security: Security,
 }
 
 impl GrpcTransport {
@@ -107,58 +102,6 @@ impl GrpcTransport {
             )
         })
     }
-
-    /// Returns the members that the starting node `identity` at `address` must wait for, each with the reason.
-    ///
-    /// These are the members whose lists lack the node's host. If no member accepts the node, they are also those with
-    /// which it disagrees about certificates. A member in `earlier` counts until it accepts or is known to be down.
-    pub async fn find_refusing_members(
-        &self,
-        (identity, address): (&NodeIdentity, &str),
-        members: &Members,
-        earlier: &[MemberRefusal],
-    ) -> Vec<MemberRefusal> {
-        let is_known_by_host = self.security.is_known_by_host(address);
-        // While changing over, only a member on another host may lack this node's.
-        let may_refuse = |member: &&Member| {
-            self.security.insists_on_tls() || is_known_by_host && host_of(&member.address) != host_of(address)
-        };
-        let mut checks = FuturesUnordered::new();
-        for member in members.iter().filter(|member| member.name != *identity.name()).filter(may_refuse) {
-            let Ok(uri) = parse_address(&member.address) else { continue };
-            checks.push(async move {
-                (&member.name, timeout(ACCEPTANCE_TIMEOUT, handshake(member, &uri, identity, &self.security)).await)
-            });
-        }
-        let (mut refusals, mut is_accepted) = (Vec::new(), false);
-        while let Some((name, outcome)) = checks.next().await {
-            match outcome {
-                Ok(Ok(())) => is_accepted = true,
-                Ok(Err(DialError { cause: DialCause::Down, .. })) => {}
-                Ok(Err(DialError { cause: cause @ (DialCause::Forbidden | DialCause::Untrusted), reason })) => {
-                    let lacks_host = cause == DialCause::Forbidden && is_known_by_host;
-                    refusals.push(MemberRefusal { member: name.clone(), reason, lacks_host });
-                }
-                Ok(Err(DialError { cause: DialCause::Other, .. })) | Err(_) => {
-                    refusals.extend(earlier.iter().find(|refusal| refusal.member == *name).cloned());
-                }
-            }
-        }
-        // Once a member accepts this node, the members that disagree about certificates are the misconfigured ones.
-        refusals.retain(|refusal| refusal.lacks_host || !is_accepted);
-        refusals
-    }
-}
-
-/// A member that a starting node must wait for. [`GrpcTransport::find_refusing_members`] returns these.
-#[derive(Clone, Debug)]
-pub struct MemberRefusal {
-    /// The member's name.
-    pub member: Arc<str>,
-    /// The error of the handshake, for the log.
-    pub reason: String,
-    /// Whether the member's list lacks the node's host. Otherwise the two disagree about certificates.
-    lacks_host: bool,
 }
 
 impl Transport for GrpcTransport {
@@ -213,7 +156,7 @@ impl Transport for GrpcTransport {
     }
 }
 
-fn parse_address(address: &str) -> Result<Uri, Error> {
+pub(super) fn parse_address(address: &str) -> Result<Uri, Error> {
     let invalid_address = || {
         let message = format!("{address:?} is not a valid node address: use host:port");
         Error::new(ErrorKind::Invalid, message)

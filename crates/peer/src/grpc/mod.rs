@@ -14,6 +14,7 @@
 //!
 //! Request semantics, failover and backing off from failed peers belong to the core crate.
 
+mod acceptance;
 mod cache_service;
 mod call;
 mod chunks;
@@ -46,7 +47,8 @@ pub mod status;
 mod streams;
 mod wire;
 
-pub use client::{GrpcTransport, MemberRefusal};
+pub use acceptance::MemberRefusal;
+pub use client::GrpcTransport;
 pub use endpoint::PeerEndpoint;
 pub use serve::{serve, serve_node, serve_node_with_security};
 

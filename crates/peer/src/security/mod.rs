@@ -61,6 +61,15 @@ pub(crate) enum HttpVersion {
     Two,
 }
 
+/// Whether this node and a peer trust each other's certificates.
+#[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "there are no certificates"))]
+pub(crate) enum Trust {
+    Mutual,
+    /// One side refuses, for this reason.
+    Lacking(String),
+    Unknown,
+}
+
 /// A snapshot of a node's security metrics.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
@@ -110,6 +119,15 @@ impl Security {
         match &self.0 {
             Some(guard) => Box::pin(guard.connect(address, version)).await,
             None => connect_tcp(address).await.map(Socket::plain),
+        }
+    }
+
+    /// Makes a connection to `address` only to learn whether its handshake succeeds on both sides. The caller must
+    /// limit the time.
+    pub(crate) async fn probe(&self, address: &str) -> Trust {
+        match &self.0 {
+            Some(guard) if guard.insists_on_tls() => Box::pin(guard.probe(address)).await,
+            _ => Trust::Unknown,
         }
     }
 

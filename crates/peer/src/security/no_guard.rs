@@ -6,7 +6,7 @@ use http::HeaderMap;
 use larder_core::{Error, Membership};
 use tokio::net::TcpStream;
 
-use super::{HttpVersion, Permission, Port, RemoteEnd, SecurityStats, Socket};
+use super::{HttpVersion, Permission, Port, RemoteEnd, SecurityStats, Socket, Trust};
 
 pub(super) use NoGuard as Guard;
 pub(super) use NoTokenHolder as TokenHolder;
@@ -35,6 +35,10 @@ impl NoGuard {
     }
 
     pub(super) async fn connect(&self, _: &str, _: HttpVersion) -> io::Result<Socket> {
+        match *self {}
+    }
+
+    pub(super) async fn probe(&self, _: &str) -> Trust {
         match *self {}
     }
 

@@ -151,6 +151,11 @@ pub(super) fn is_about_certificate(error: &io::Error) -> bool {
     matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_)))
 }
 
+/// Returns whether the other side has refused the handshake.
+pub(super) fn is_alert(error: &io::Error) -> bool {
+    matches!(tls_error(error), Some(rustls::Error::AlertReceived(_)))
+}
+
 /// Returns whether either side's certificate has expired.
 pub(super) fn is_about_expiry(error: &io::Error) -> bool {
     use CertificateError::{Expired, ExpiredContext};
@@ -173,7 +178,7 @@ pub(super) fn describe(error: &io::Error) -> String {
             "the other side's certificate is not signed by this node's authority: check ca".into()
         }
         Some(InvalidCertificate(CertificateError::Other(reason))) => reason.to_string(),
-        Some(AlertReceived(AlertDescription::UnknownCA)) => {
+        Some(AlertReceived(AlertDescription::UnknownCA | AlertDescription::DecryptError)) => {
             "the other side does not trust this node's authority: give it the file in ca".into()
         }
         Some(InvalidMessage(_)) => format!("the other side does not speak TLS ({error}): give it a certificate"),

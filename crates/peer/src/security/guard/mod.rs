@@ -16,12 +16,13 @@ use http::HeaderMap;
 use larder_core::{Error, ErrorKind, Members, Membership, stats::Counter};
 use parking_lot::Mutex;
 use tokio::{
+    io::AsyncReadExt,
     net::TcpStream,
     sync::watch,
     time::{Instant, timeout},
 };
 
-use super::{HttpVersion, Port, RemoteEnd, Security, SecurityStats, Socket, connect_tcp, host_of};
+use super::{HttpVersion, Port, RemoteEnd, Security, SecurityStats, Socket, Trust, connect_tcp, host_of};
 
 mod certificates;
 mod handshakes;
@@ -241,6 +242,17 @@ impl Guard {
         }
         self.insecure.plain_calls.add(1);
         connect_tcp(address).await.map(Socket::plain)
+    }
+
+    pub(super) async fn probe(&self, address: &str) -> Trust {
+        // In TLS 1.3 a client finishes its handshake first, and reads the server's verdict afterwards. Nothing is sent
+        // meanwhile, because a server that closes with unread input resets the connection, which can drop its alert.
+        let verdict = async { self.connect(address, HttpVersion::Two).await?.read(&mut [0]).await };
+        match verdict.await {
+            Ok(_) => Trust::Mutual,
+            Err(error) if handshakes::is_alert(&error) => Trust::Lacking(handshakes::describe(&error)),
+            Err(_) => Trust::Unknown,
+        }
     }
 
     /// Returns `None` if the caller may do everything. The error comes with the time to wait before sending it.

@@ -23,6 +23,12 @@ pub(super) fn member(name: &str, address: SocketAddr, transport: &str, members: 
     )
 }
 
+/// Returns the configuration of one of the static members `a`, `b` and `c` at `ports`, with `authority`'s certificate.
+fn listed_member(index: usize, ports: &[ReservedPort], authority: &Authority) -> String {
+    let members: Vec<_> = ["a", "b", "c"].into_iter().zip(ports.iter().map(|it| it.address().to_string())).collect();
+    member(members[index].0, ports[index].address(), "grpc", &members) + &security(authority, "a", "")
+}
+
 /// Starts the nodes `a` and `b`, whose certificates `authority` has issued.
 pub(super) async fn start_pair(authority: &Authority, transport: &str, groups: &str) -> [Daemon; 2] {
     let (ports, client) = ([ReservedPort::reserve(), ReservedPort::reserve()], Client::trusting(&[&authority.ca()]));
@@ -130,14 +136,37 @@ async fn node_with_another_authority_takes_no_keys() {
 }
 
 #[tokio::test]
+async fn node_waits_for_members_that_it_trusts_but_that_do_not_trust_it() {
+    let ((authority, client), (other, _)) = (authority_and_client(), authority_and_client());
+    let both = [authority.ca(), other.ca()].map(|path| std::fs::read(path).unwrap()).concat();
+    std::fs::write(other.ca(), &both).unwrap();
+    let ports = [(); 2].map(|()| ReservedPort::reserve());
+    let a = client.start(&listed_member(0, &ports, &authority)).await;
+    let b = Daemon::start_without_waiting(&listed_member(1, &ports, &other));
+    wait_for_log(&b, "accept this node: the other side does not trust this node's authority").await;
+    std::fs::write(authority.ca(), both).unwrap();
+    wait_for_log(&b, "serving node=").await;
+    drop(a);
+}
+
+#[tokio::test]
+async fn waiting_nodes_start_once_they_outnumber_a_running_member_with_another_authority() {
+    let ((authority, _), (other, foreign_client)) = (authority_and_client(), authority_and_client());
+    let ports = [(); 3].map(|()| ReservedPort::reserve());
+    let _c = foreign_client.start(&listed_member(2, &ports, &other)).await;
+    let a = Daemon::start_without_waiting(&listed_member(0, &ports, &authority));
+    wait_for_log(&a, "waiting to start").await;
+    let b = Daemon::start_without_waiting(&listed_member(1, &ports, &authority));
+    for node in [&a, &b] {
+        wait_for_log(node, "serving node=").await;
+    }
+}
+
+#[tokio::test]
 async fn silent_member_with_another_authority_does_not_block_a_node_that_others_accept() {
     let ((authority, _), (other, foreign_client)) = (authority_and_client(), authority_and_client());
     let ports = [(); 3].map(|()| ReservedPort::reserve());
-    let members: Vec<_> =
-        ["a", "b", "c"].into_iter().zip(ports.iter().map(|port| port.address().to_string())).collect();
-    let config = |index: usize, authority| {
-        member(members[index].0, ports[index].address(), "grpc", &members) + &security(authority, "a", "")
-    };
+    let config = |index, authority| listed_member(index, &ports, authority);
     let c = foreign_client.start(&config(2, &other)).await;
     let a = Daemon::start_without_waiting(&config(0, &authority));
     wait_for_log(&a, "waiting to start").await;
