@@ -296,11 +296,8 @@ impl Node {
         if !forgotten.is_empty() {
             let node = self.clone();
             tokio::spawn(async move {
-                node.drop_slots_except(
-                    forgotten.clone(),
-                    PurgeExemptions { intact: unclaimed, ..PurgeExemptions::default() },
-                )
-                .await;
+                let kept = PurgeExemptions { intact: unclaimed, keeps_stand_in_copies: true, ..Default::default() };
+                node.drop_slots_except(forgotten.clone(), kept).await;
                 node.ownership().mark_purged(&forgotten);
             });
         }
@@ -385,7 +382,8 @@ impl Node {
             let is_reading =
                 |slot: &Slot| self.ownership().phase(*slot) == SlotPhase::ReadOnly && !superseded.contains(*slot);
             let reads = to_purge.iter().filter(is_reading).collect();
-            self.drop_slots_except(to_purge.clone(), PurgeExemptions { proven: reads, intact }).await;
+            let kept = PurgeExemptions { proven: reads, intact, keeps_stand_in_copies: false };
+            self.drop_slots_except(to_purge.clone(), kept).await;
             self.ownership().mark_purged(&to_purge);
             self.ownership().publish_phases(&activated);
             let (node, from) = (self.clone(), from.clone());

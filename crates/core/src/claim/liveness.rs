@@ -380,7 +380,8 @@ impl Node {
         if !slots.is_empty() {
             tracing::info!(from = %Excerpt(&from), slots = slots.len(), "claiming slots that another node also served");
             let dirty = slots.union(&outcome.renewed);
-            self.drop_slots_except(dirty.clone(), PurgeExemptions { proven, intact: others }).await;
+            let kept = PurgeExemptions { proven, intact: others, keeps_stand_in_copies: false };
+            self.drop_slots_except(dirty.clone(), kept).await;
             self.ownership().mark_purged(&dirty);
             self.ownership().publish_phases(&outcome.renewed);
         }

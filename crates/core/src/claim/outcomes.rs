@@ -34,6 +34,8 @@ pub(crate) struct PurgeExemptions {
     pub(crate) proven: SlotSet,
     /// Groups without an origin keep these slots, since no other node has their data.
     pub(crate) intact: SlotSet,
+    /// Whether all groups keep what this node loaded as a stand-in. Only valid for slots that it does not gain.
+    pub(crate) keeps_stand_in_copies: bool,
 }
 
 /// The effects of learning that a peer also served some of this node's slots.

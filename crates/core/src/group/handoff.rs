@@ -94,7 +94,10 @@ impl Group {
         if !self.has_origin() {
             dropped = dropped.difference(&kept.intact);
         }
-        self.drop_slots(&dropped);
+        if !dropped.is_empty() {
+            let is_kept = |tier| kept.keeps_stand_in_copies && tier == Tier::StandIn;
+            self.0.store.drop_where(|slot, tier| dropped.contains(slot) && !is_kept(tier));
+        }
     }
 
     /// Drops the entries that other nodes own. Used when no handoff takes place.

@@ -421,7 +421,12 @@ impl MemoryStore {
     ///
     /// Works in bounded steps and releases the lock between them, so entries inserted concurrently may survive.
     pub fn drop_slots(&self, to_remove: impl Fn(Slot) -> bool) -> usize {
-        self.remove_matching(|entry| to_remove(entry.slot()).then_some(EvictionReason::Moved))
+        self.drop_where(|slot, _| to_remove(slot))
+    }
+
+    /// Like [`drop_slots`](Self::drop_slots), with a predicate that also sees each entry's tier.
+    pub(crate) fn drop_where(&self, to_remove: impl Fn(Slot, Tier) -> bool) -> usize {
+        self.remove_matching(|entry| to_remove(entry.slot(), entry.tier()).then_some(EvictionReason::Moved))
     }
 
     /// Removes all entries, in bounded steps like [`drop_slots`](Self::drop_slots).

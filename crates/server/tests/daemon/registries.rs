@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 use crate::{
     client::{GROUP, get, get_key, put_key, within},
-    gossip::{CONVERGENCE_TIMEOUT, get_all_keys, keys, wait_for_members, wait_for_members_within},
+    gossip::{CONVERGENCE_TIMEOUT, get_all_keys, keys, wait_for_members, wait_for_members_within, wait_until_settled},
     load::{BackgroundGets, GetReport},
     origin::Origin,
     process::Daemon,
@@ -152,6 +152,7 @@ async fn start_three_nodes(cluster: &str, origin: &Origin) -> [Daemon; 3] {
     let nodes = [join("a", cluster, origin).await, join("b", cluster, origin).await, join("c", cluster, origin).await];
     let all = nodes.each_ref();
     wait_for_members(&all, &["a", "b", "c"]).await;
+    wait_until_settled(&all).await;
     assert_eq!(get_all_keys(&all).await, 0);
     nodes
 }
