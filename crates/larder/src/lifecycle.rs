@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use larder_core::{Error, MemberState, Membership, NodeIdentity};
+use larder_core::{Error, ErrorKind, MemberState, Membership, NodeIdentity, behind::Records};
 use larder_peer::{
     grpc::{GrpcTransport, MemberRefusal},
     security::Security,
@@ -13,6 +13,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 /// How often a starting node asks again a member that does not know its host. A DNS answer or an operator's new list
 /// takes seconds to arrive.
 const ACCEPTANCE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a node waits while it disagrees with the members about certificates. It then leaves, because every
+/// invalidation and recovery waits for each listed member. This is enough for the other nodes of a cluster to start,
+/// and less than the default join timeout, whose error could not name the reason.
+const DISAGREEMENT_TIME_MAX: Duration = Duration::from_secs(25);
 
 /// How often a node repeats why it has not started.
 const WAITING_WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -80,7 +85,7 @@ pub async fn join<T>(
 ///
 /// # Errors
 ///
-/// Fails if no peer would ever accept the certificate.
+/// Fails if no peer would ever accept the certificate, or if a disagreement about certificates lasts for 25 seconds.
 pub async fn wait_until_accepted(
     security: &Security,
     (identity, address): (&NodeIdentity, &str),
@@ -90,7 +95,7 @@ pub async fn wait_until_accepted(
     let members = lists.borrow().clone();
     let address = members.position(identity.name()).map_or(address, |me| &members[me].address);
     security.check_own_certificate(address)?;
-    let (mut refusing, mut warned_at) = (Vec::new(), None::<Instant>);
+    let (mut refusing, mut warned_at, mut disagreeing_since) = (Vec::new(), None::<Instant>, None);
     loop {
         let members = lists.borrow().clone();
         refusing = transport.find_refusing_members((identity, address), &members, &refusing).await;
@@ -98,6 +103,16 @@ pub async fn wait_until_accepted(
         if warned_at.is_none_or(|at| at.elapsed() >= WAITING_WARNING_INTERVAL) {
             warned_at = Some(Instant::now());
             tracing::warn!(%member, members = refusing.len(), "waiting to start until the members accept this node: {reason}");
+        }
+        match refusing.iter().find(|refusal| refusal.is_about_certificates()) {
+            Some(MemberRefusal { member, reason, .. })
+                if disagreeing_since.get_or_insert_with(Instant::now).elapsed() >= DISAGREEMENT_TIME_MAX =>
+            {
+                let message = format!("this node and member {member:?} disagree about certificates: {reason}");
+                return Err(Error::new(ErrorKind::Forbidden, message));
+            }
+            Some(_) => {}
+            None => disagreeing_since = None,
         }
         sleep(ACCEPTANCE_INTERVAL).await;
     }
@@ -124,6 +139,26 @@ pub async fn hand_over(node: &larder_core::Node, within: Duration, flushed_by: I
     }
 }
 
+/// Flushes for at most `within` and then starts no more flushes, if a peer may take this node's slots over. Returns
+/// whether that is so.
+///
+/// Call this before the peer port closes. From then on the node hears no claim, so a flush could overwrite what a
+/// slot's new owner has flushed. That owner recovers the remaining records from their replicas (B4).
+pub async fn end_flushing_before_takeover(
+    node: &larder_core::Node,
+    membership: &dyn Membership,
+    records: &dyn Records,
+    within: Duration,
+) -> bool {
+    let has_successor = node.view().members().iter().any(|member| member.takes_keys() && member.name != *node.name());
+    if membership.is_fixed() || !has_successor {
+        return false;
+    }
+    records.drain(Instant::now() + within).await;
+    records.drain(Instant::now()).await;
+    true
+}
+
 /// Removes this node from the member list, and gives up at `until`.
 pub async fn leave(membership: &dyn Membership, until: Instant) {
     if timeout_at(until, membership.leave()).await.is_err() {
@@ -139,7 +174,7 @@ mod tests {
     };
 
     use futures_util::future::BoxFuture;
-    use larder_core::{ErrorKind, Members};
+    use larder_core::Members;
     use tokio::sync::watch;
 
     use super::*;

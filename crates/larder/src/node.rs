@@ -420,7 +420,7 @@ impl NodeBuilder {
         let (members, registration, gossip_address) =
             (membership.members(), source.registration, source.gossip_address);
         let (mut startup_tasks, mut listener, mut member_tasks) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
-        // A node that is alone or wired by hand leaves its groups usable.
+        // A node that is alone or wired by hand leaves its groups usable when it is dropped.
         let stop_on_drop = || (!matches!(served_by, ServedBy::Nobody)).then(|| StopOnDrop(core.clone()));
         let (node_stops, supervisor_stops) = (stop_on_drop(), stop_on_drop());
         if node_stops.is_some() {
@@ -461,6 +461,7 @@ impl NodeBuilder {
             listener,
             member_tasks,
             stop_on_drop: supervisor_stops,
+            has_discovery: settings.discovery.is_some(),
         };
         let ((draining, draining_rx), (running_tx, running)) = (watch::channel(false), watch::channel(()));
         tasks.spawn(supervisor.run(draining_rx, running_tx));

@@ -20,7 +20,7 @@ use super::{
     discovery::{MemberSource, Registration},
     joining::is_listed_as_serving,
 };
-use crate::lifecycle::{DrainBudget, LAST_STEP_TIME_MIN, announce, hand_over, leave};
+use crate::lifecycle::{DrainBudget, LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, leave};
 
 /// How long a failed start or a dropped node may take to leave the cluster, and then to close its socket. Both take
 /// milliseconds.
@@ -100,6 +100,8 @@ pub(super) struct Supervisor {
     /// The tasks that keep the node in the cluster. They end after it has left.
     pub(super) member_tasks: JoinSet<()>,
     pub(super) stop_on_drop: Option<StopOnDrop>,
+    /// Whether the node was given a way to find members. If not, its groups stay usable after the shutdown.
+    pub(super) has_discovery: bool,
 }
 
 impl Supervisor {
@@ -118,7 +120,9 @@ impl Supervisor {
             mut listener,
             mut member_tasks,
             stop_on_drop,
+            has_discovery,
         } = self;
+        let stop_on_drop = stop_on_drop.or_else(|| has_discovery.then(|| StopOnDrop(core.clone())));
         let end = Instant::now() + budget.total;
         let last_step_until = |until: Instant| until.max(Instant::now() + LAST_STEP_TIME_MIN);
         // The write state of groups that are not open yet must last until it has moved on with its slots (C2).
@@ -137,6 +141,7 @@ impl Supervisor {
             }
             pending::<()>().await;
         };
+        let mut has_ended_flushing = false;
         let drained = async {
             if let Some(journal) = &journal {
                 // Flushing continues without the write delay until the end.
@@ -148,6 +153,10 @@ impl Supervisor {
                 () = keeps_slots.notified() => {}
             }
             drop(late_groups);
+            if let Some(journal) = &journal {
+                let (membership, within) = (&*source.membership, budget.flush / 2);
+                has_ended_flushing = end_flushing_before_takeover(&core, membership, &**journal, within).await;
+            }
             if stop_on_drop.is_some() {
                 core.stop_issuing_tickets();
             }
@@ -167,7 +176,7 @@ impl Supervisor {
         leave(&*source.membership, last_step_until(end - budget.flush / 2)).await;
         source.leave_on_drop.disarm();
         if let Some(journal) = &journal {
-            let unflushed = journal.drain(end).await;
+            let unflushed = journal.drain(if has_ended_flushing { Instant::now() } else { end }).await;
             if unflushed > 0 {
                 tracing::warn!(
                     keys = unflushed,

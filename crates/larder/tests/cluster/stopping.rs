@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use larder::{
     ErrorKind, Member, Members, Membership, SystemClock,
     cluster::Static,
-    core::MemberState,
+    core::{MemberState, placement::Slot},
     origin::{behind::Behind, journal::JournalConfig},
     store_fn,
 };
@@ -76,6 +76,8 @@ struct UnchangingList {
     leaves: AtomicUsize,
     /// Whether the announcement as serving never completes.
     hangs: bool,
+    /// Leaving waits for this lock.
+    exit: tokio::sync::Mutex<()>,
 }
 
 impl Membership for UnchangingList {
@@ -89,7 +91,7 @@ impl Membership for UnchangingList {
 
     fn leave(&self) -> BoxFuture<'_, ()> {
         self.leaves.fetch_add(1, Ordering::Relaxed);
-        Box::pin(async {})
+        Box::pin(async { drop(self.exit.lock().await) })
     }
 }
 
@@ -97,7 +99,7 @@ impl Membership for UnchangingList {
 async fn listed_nodes(hangs: bool) -> ([NodeBuilder; 2], Arc<UnchangingList>) {
     let ((a, at_a), (b, at_b)) = (bind().await, bind().await);
     let list = Static::new([Member::new("a", at_a.to_string()), Member::new("b", at_b.to_string())]).unwrap();
-    let list = Arc::new(UnchangingList { list, leaves: AtomicUsize::new(0), hangs });
+    let list = Arc::new(UnchangingList { list, leaves: AtomicUsize::new(0), hangs, exit: Default::default() });
     let builder = |name, listener| Node::builder().name(name).listen_on(listener).membership(list.clone());
     ([builder("a", a), builder("b", b)], list)
 }
@@ -119,6 +121,46 @@ async fn node_leaves_the_programs_list_once_and_does_not_wait_for_a_handover_tha
     drop((a, b));
     wait_until(|| Arc::strong_count(&list) == 1).await;
     assert_eq!(list.leaves.load(Ordering::Relaxed), 2, "the node that was only dropped should leave too");
+}
+
+/// Once it is off the list, the other node could take its slots over and flush newer writes.
+#[tokio::test]
+async fn node_starts_no_flush_after_it_has_closed_its_port() {
+    let (([a, b], list), flushed) = (listed_nodes(false).await, Arc::new(AtomicUsize::new(0)));
+    let start = async |builder: NodeBuilder| {
+        let (dir, flushed) = (tempfile::tempdir().unwrap(), flushed.clone());
+        let behind = Behind::open(dir.path(), JournalConfig::default(), SystemClock).await.unwrap();
+        let node = builder.journal(behind).drain_timeout(10 * TEST_TIMEOUT).start().await.unwrap();
+        let store = store_fn(move |_| {
+            flushed.fetch_add(1, Ordering::Relaxed);
+            async { Ok(()) }
+        });
+        let loader = loader_fn(async |_| Ok::<Option<String>, Infallible>(None));
+        let group = node.group("rows", loader).write_behind(store, 10 * TEST_TIMEOUT).open().unwrap();
+        (node, group, dir)
+    };
+    let ((a, rows, _a_dir), _b) = tokio::join!(Box::pin(start(a)), Box::pin(start(b)));
+    let owned_by_a = |key: &String| a.view().is_mine(Slot::of("rows", key.as_bytes()), key.as_bytes());
+    let key = (0..).map(|key| format!("k{key}")).find(owned_by_a).unwrap();
+    rows.put(&key, "early").await.unwrap();
+    let exit = list.exit.lock().await;
+    let write_while_leaving = async {
+        wait_until(|| list.leaves.load(Ordering::Relaxed) == 1).await;
+        rows.put(&key, "late").await.unwrap();
+        drop(exit);
+    };
+    in_time(async { tokio::join!(a.shutdown(), Box::pin(write_while_leaving)) }).await;
+    assert_eq!(flushed.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
+async fn node_that_is_wired_by_hand_stops_owning_keys_with_its_shutdown() {
+    let list = Arc::new(Static::new([Member::new("a", "")]).unwrap());
+    let node = Node::builder().name("a").membership(list).start().await.unwrap();
+    let plain = node.plain_group("plain").open().unwrap();
+    plain.put("k", "v").await.unwrap();
+    in_time(node.shutdown()).await;
+    assert_eq!(plain.get("k").await.unwrap_err().kind(), ErrorKind::Draining);
 }
 
 /// Each node opens its group a while after it has started.

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     accept::accept_until,
-    security::{Port, Security, Trust, host_of},
+    security::{Port, Security, Trust},
 };
 
 /// How long a starting node waits for a member to accept or refuse it. A refusal takes 600 ms, because the member waits
@@ -35,6 +35,8 @@ const QUEUE_TIME: Duration = Duration::from_millis(250);
 /// The most handshakes that a waiting node answers at once. Each ends within a round trip or two.
 const HANDSHAKES_MAX: usize = 256;
 
+const PLAIN_MEMBER: &str = "the member has no TLS: set insecure beside the certificate until every member has one";
+
 /// A member that a starting node must wait for. [`GrpcTransport::find_refusing_members`] returns these.
 #[derive(Clone, Debug)]
 pub struct MemberRefusal {
@@ -42,8 +44,15 @@ pub struct MemberRefusal {
     pub member: Arc<str>,
     /// The error of the handshake, for the log.
     pub reason: String,
-    /// Whether the member's list lacks the node's host. Otherwise the two disagree about certificates.
     lacks_host: bool,
+}
+
+impl MemberRefusal {
+    /// Returns whether the two disagree about certificates. Otherwise the member's list lacks the node's host.
+    #[must_use]
+    pub fn is_about_certificates(&self) -> bool {
+        !self.lacks_host
+    }
 }
 
 /// What a member makes of a starting node.
@@ -71,13 +80,12 @@ impl GrpcTransport {
         members: &Members,
         earlier: &[MemberRefusal],
     ) -> Vec<MemberRefusal> {
+        if !self.security.has_tls() {
+            return Vec::new();
+        }
         let is_known_by_host = self.security.is_known_by_host(address);
-        // While changing over, only a member on another host may lack this node's.
-        let may_refuse = |member: &&Member| {
-            self.security.insists_on_tls() || is_known_by_host && host_of(&member.address) != host_of(address)
-        };
         let mut checks = FuturesUnordered::new();
-        for member in members.iter().filter(|member| member.name != *identity.name()).filter(may_refuse) {
+        for member in members.iter().filter(|member| member.name != *identity.name()) {
             let Ok(uri) = parse_address(&member.address) else { continue };
             checks.push(async move {
                 let reception = timeout(ACCEPTANCE_TIMEOUT, ask(member, &uri, identity, &self.security)).await;
@@ -108,9 +116,17 @@ impl GrpcTransport {
 
     /// Completes the TLS handshake of each connection on `listener` and closes it. Run this while the node waits for
     /// [refusing members](Self::find_refusing_members), so that other starting nodes learn whether it trusts them.
+    /// It also reloads the certificate files when they change, since that may end the wait.
     pub async fn answer_while_waiting(&self, listener: Option<&TcpListener>) -> Infallible {
-        let Some(listener) = listener else { return pending().await };
         sleep(QUEUE_TIME).await;
+        tokio::select! {
+            never = self.answer_handshakes(listener) => never,
+            never = watch_files(&self.security) => never,
+        }
+    }
+
+    async fn answer_handshakes(&self, listener: Option<&TcpListener>) -> Infallible {
+        let Some(listener) = listener else { return pending().await };
         let answering = accept_until(listener, HANDSHAKES_MAX, pending::<Infallible>(), |accepted| {
             let security = self.security.clone();
             async move {
@@ -124,6 +140,14 @@ impl GrpcTransport {
     }
 }
 
+#[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "there are no files"))]
+async fn watch_files(security: &Security) -> Infallible {
+    #[cfg(feature = "tls")]
+    return security.clone().watch_files().await;
+    #[cfg(not(feature = "tls"))]
+    pending().await
+}
+
 async fn ask(member: &Member, uri: &Uri, identity: &NodeIdentity, security: &Security) -> Reception {
     let Err(DialError { reason, cause }) = handshake(member, uri, identity, security).await else {
         return Reception::Accepted;
@@ -135,6 +159,12 @@ async fn ask(member: &Member, uri: &Uri, identity: &NodeIdentity, security: &Sec
         DialCause::Other => match security.probe(&member.address).await {
             Trust::Mutual => Reception::Waiting,
             Trust::Lacking(reason) => Reception::Untrusted(reason),
+            Trust::Unknown if security.insists_on_tls() => {
+                match handshake(member, uri, identity, &Security::default()).await {
+                    Ok(()) => Reception::Untrusted(PLAIN_MEMBER.to_owned()),
+                    Err(_) => Reception::Unknown,
+                }
+            }
             Trust::Unknown => Reception::Unknown,
         },
     }

@@ -126,8 +126,8 @@ impl Security {
     /// limit the time.
     pub(crate) async fn probe(&self, address: &str) -> Trust {
         match &self.0 {
-            Some(guard) if guard.insists_on_tls() => Box::pin(guard.probe(address)).await,
-            _ => Trust::Unknown,
+            Some(guard) => Box::pin(guard.probe(address)).await,
+            None => Trust::Unknown,
         }
     }
 

@@ -3,14 +3,17 @@
 use std::{
     convert::Infallible,
     future::{Future, pending},
-    sync::OnceLock,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use larder::{
     Membership,
-    core::MemberState,
-    lifecycle::{LAST_STEP_TIME_MIN, announce, hand_over, leave},
+    core::{MemberState, behind::Records},
+    lifecycle::{LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, leave},
     peer::{grpc, security::Port},
 };
 use tokio::{
@@ -53,7 +56,7 @@ impl Daemon {
         let (security, mut watcher) = (api.security().clone(), JoinSet::new());
         watcher.spawn(security.clone().watch_files());
         let client_port = if listeners.peers.is_none() { Port::HttpWithNodes } else { Port::Http };
-        let drain_start = OnceLock::new();
+        let (drain_start, has_ended_flushing) = (OnceLock::new(), AtomicBool::new(false));
         // The drain deadline, less the time reserved for later steps.
         let until = |reserved: Duration| *drain_start.get_or_init(Instant::now) + budget.total.saturating_sub(reserved);
         let last_step_until = |reserved: Duration| until(reserved).max(Instant::now() + LAST_STEP_TIME_MIN);
@@ -105,6 +108,11 @@ impl Daemon {
                     behind.flush_all(budget.flush / 2).await;
                 }
                 hand_over(node.core(), budget.hand_over, Instant::now()).await;
+                if let Some(behind) = &behind
+                    && end_flushing_before_takeover(node.core(), &*membership, behind, budget.flush / 2).await
+                {
+                    has_ended_flushing.store(true, Ordering::Relaxed);
+                }
                 node.core().stop_issuing_tickets();
                 let until = until(budget.leave + budget.flush / 2);
                 closing.send_replace(Some(until));
@@ -132,7 +140,10 @@ impl Daemon {
         if let Some(behind) = behind {
             // Flush the writes accepted during the drain. The wait is bounded, since unflushed records are safe in the
             // journal.
-            let unflushed = behind.flush_all(budget.flush / 4).await;
+            let unflushed = match has_ended_flushing.into_inner() {
+                true => behind.drain(Instant::now()).await,
+                false => behind.flush_all(budget.flush / 4).await,
+            };
             if unflushed > 0 {
                 tracing::warn!(
                     keys = unflushed,

@@ -245,12 +245,18 @@ impl Guard {
     }
 
     pub(super) async fn probe(&self, address: &str) -> Trust {
+        let Some(certificates) = &self.certificates else { return Trust::Unknown };
         // In TLS 1.3 a client finishes its handshake first, and reads the server's verdict afterwards. Nothing is sent
         // meanwhile, because a server that closes with unread input resets the connection, which can drop its alert.
-        let verdict = async { self.connect(address, HttpVersion::Two).await?.read(&mut [0]).await };
+        let verdict = async {
+            let config = certificates.current().client(HttpVersion::Two);
+            handshakes::connect(config, host_of(address), connect_tcp(address).await?).await?.read(&mut [0]).await
+        };
         match verdict.await {
             Ok(_) => Trust::Mutual,
-            Err(error) if handshakes::is_alert(&error) => Trust::Lacking(handshakes::describe(&error)),
+            Err(error) if handshakes::is_alert(&error) || handshakes::is_about_certificate(&error) => {
+                Trust::Lacking(handshakes::describe(&error))
+            }
             Err(_) => Trust::Unknown,
         }
     }

@@ -82,9 +82,11 @@ async fn listed_member_whose_certificate_lacks_its_host_is_neither_called_nor_se
     let b = Daemon::start_without_waiting(&config("b", &ports[1]));
     assert_eq!(b.exit_code().await, Some(1));
     assert!(b.stderr().contains("b.pem for web.company.test does not bear \"127.0.0.1\""), "{}", b.stderr());
-    // By its own rules, this one is a node. It does not wait for the member that refuses it, since it is changing over.
+    // By its own rules, this one is a node. It starts alone, because it would wait for the member that refuses it.
     let rules = "[security]\nnode_names = ['web.company.test', '127.0.0.1']\ninsecure = true";
-    let _b = Daemon::start_unready(&config("b", &ports[1]).replace("[security]", rules)).await;
+    let listed = config("b", &ports[1]).replace("[security]", rules);
+    let b = Daemon::start_unready(&listed.replace(&format!("\"a={}\", ", ports[0].address()), "")).await;
+    Client::PLAIN.reload(&b, &listed).await;
     wait_for_log(&a, "the certificate for web.company.test does not bear a member's host").await;
     wait_until("a call to b", async || {
         for key in 0..10 {
@@ -121,7 +123,7 @@ async fn added_node_waits_until_the_others_list_its_host_and_loses_no_write() {
 }
 
 #[tokio::test]
-async fn node_with_another_authority_takes_no_keys() {
+async fn node_with_another_authority_takes_no_keys_and_leaves() {
     let ((authority, client), (other, _)) = (authority_and_client(), authority_and_client());
     let config = |name, seeds: &[SocketAddr], authority| {
         let listeners = "listen = '127.0.0.1:0'\npeer = '127.0.0.1:0'";
@@ -133,6 +135,32 @@ async fn node_with_another_authority_takes_no_keys() {
     wait_for_log(&b, "waiting to start").await;
     assert!(b.stderr().contains("not signed by this node's authority"), "{}", b.stderr());
     put_all(&client, &a).await;
+    assert_eq!(within(PATIENCE, "giving up", b.exit_code()).await, Some(1));
+    assert!(b.stderr().contains("member \"a\" disagree about certificates"), "{}", b.stderr());
+    let invalidate = request(Method::POST, "/v1/groups/g/invalidate", &[], r#"{"tags":["t"]}"#);
+    assert_eq!(client.send(a.client_address, invalidate).await.status, 204);
+}
+
+#[tokio::test]
+async fn node_that_insists_on_tls_waits_for_a_plain_member() {
+    let ((authority, _), ports) = (authority_and_client(), [(); 2].map(|()| ReservedPort::reserve()));
+    let _a = Daemon::start(listed_member(0, &ports, &authority).split("[security]").next().unwrap()).await;
+    let b = Daemon::start_without_waiting(&listed_member(1, &ports, &authority));
+    wait_for_log(&b, "accept this node: the member has no TLS: set insecure").await;
+}
+
+#[tokio::test]
+async fn node_that_changes_over_waits_for_a_strict_member_until_its_own_files_are_corrected() {
+    let ((authority, client), (other, _)) = (authority_and_client(), authority_and_client());
+    let ports = [(); 2].map(|()| ReservedPort::reserve());
+    let _a = client.start(&listed_member(0, &ports, &authority)).await;
+    let config = listed_member(1, &ports, &other).replace("[security]", "[security]\ninsecure = true");
+    let b = Daemon::start_without_waiting(&config);
+    wait_for_log(&b, "accept this node: the other side's certificate is not signed").await;
+    for file in ["ca.pem", "a.pem", "a-key.pem"] {
+        std::fs::copy(authority.dir().join(file), other.dir().join(file)).unwrap();
+    }
+    wait_for_log(&b, "serving node=").await;
 }
 
 #[tokio::test]
