@@ -12,6 +12,9 @@ use crate::{Error, Key};
 impl Group {
     /// Spawns the loads of several flights, in the largest batches that the loader accepts.
     pub(super) fn spawn_loads(&self, mut batch: Vec<PendingLoad>) {
+        for pending in &batch {
+            self.count_owner_miss(&pending.key);
+        }
         let len_max = self.0.origin.as_ref().map_or(1, |origin| origin.batch_len_max().max(1));
         while !batch.is_empty() {
             let rest = batch.split_off(batch.len().min(len_max));

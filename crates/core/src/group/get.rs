@@ -26,7 +26,11 @@ impl Group {
     #[inline]
     #[must_use]
     pub fn get_now(&self, key: &[u8]) -> Option<Answer> {
-        Some(self.count_answer(self.lookup_local(key)?))
+        let answer = self.lookup_local(key);
+        if let Some(answer) = &answer {
+            self.count_answer(key, answer);
+        }
+        answer
     }
 
     /// Gets the value of `key` from the local store, the key's owner or the origin. `timeout` is capped at
@@ -54,16 +58,17 @@ impl Group {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let mut joined = match self.join_flight(key, deadline) {
             Ok(GetProgress::InFlight(joined)) => joined,
-            Ok(GetProgress::Done(answer)) => return self.count_get_result(answer),
-            Err(error) => return self.count_get_result(Err(error)),
+            Ok(GetProgress::Done(answer)) => return self.count_get_result(key, answer),
+            Err(error) => return self.count_get_result(key, Err(error)),
         };
         if !self.0.settings.has_soft_timeout()
             && let Some(answer) = self.wait_for_success(&mut joined).await
         {
+            self.count_answer(key, &answer);
             return Ok(answer);
         }
         // Boxed so that the slow path's timers do not enlarge every caller's future.
-        self.count_get_result(Box::pin(self.fetch_with_reroute(key, Some(joined), deadline)).await)
+        self.count_get_result(key, Box::pin(self.fetch_with_reroute(key, Some(joined), deadline)).await)
     }
 
     /// Joins or starts the key's flight to the origin or the owner. Returns the answer directly if there is nothing to
@@ -72,10 +77,13 @@ impl Group {
         let key = Key::copy_from(key)?;
         let slot = Slot::of(self.name(), key.as_bytes());
         match self.locate_owner(slot, key.as_bytes()) {
-            KeyRoute::Local => match self.authoritative_answer(&key, slot) {
-                Some(answer) => Ok(GetProgress::Done(Ok(answer))),
-                None => self.join_load(&key, slot, LoadRole::Owner, deadline).map(GetProgress::InFlight),
-            },
+            KeyRoute::Local => {
+                self.count_gets_as_owner(1);
+                match self.authoritative_answer(&key, slot) {
+                    Some(answer) => Ok(GetProgress::Done(Ok(answer))),
+                    None => self.join_load(&key, slot, LoadRole::Owner, deadline).map(GetProgress::InFlight),
+                }
+            }
             KeyRoute::Remote(_) => self.join_remote_get(&key, slot, deadline).map(GetProgress::InFlight),
             KeyRoute::NoOwner => Err(no_owner_error()),
         }
@@ -139,7 +147,7 @@ impl Group {
                     Err(error) => Err(error),
                 },
             };
-            answers.push(self.count_get_result(answer));
+            answers.push(self.count_get_result(key, answer));
         }
         Ok(answers)
     }
@@ -157,6 +165,7 @@ impl Group {
             let slot = Slot::of(self.name(), key.as_bytes());
             let joined = match self.locate_owner(slot, key.as_bytes()) {
                 KeyRoute::Local => {
+                    self.count_gets_as_owner(1);
                     if let Some(answer) = self.authoritative_answer(&key, slot) {
                         return Ok(GetProgress::Done(Ok(answer)));
                     }
@@ -211,26 +220,29 @@ impl Group {
         None
     }
 
-    #[inline]
-    pub(super) fn count_answer(&self, answer: Answer) -> Answer {
+    #[inline(always)]
+    pub(super) fn count_answer(&self, key: &[u8], answer: &Answer) {
         let stats = &self.0.stats;
-        match answer.outcome {
-            Outcome::Hit(tier) => stats.hits(tier).add(1),
-            Outcome::Stale { .. } => stats.stale_hits.add(1),
-            Outcome::Miss { .. } => stats.misses.add(1),
-        }
-        answer
+        let count = match answer.outcome {
+            Outcome::Hit(tier) => stats.hits(tier).increment(),
+            Outcome::Stale { .. } => stats.stale_hits.increment(),
+            Outcome::Miss { .. } => stats.misses.increment(),
+        };
+        self.sample_get(key, count);
+    }
+
+    /// Counts a get that ended without an answer.
+    pub(super) fn count_miss(&self, key: &[u8]) {
+        self.sample_get(key, self.0.stats.misses.increment());
     }
 
     #[inline]
-    fn count_get_result(&self, answer: Result<Answer, Error>) -> Result<Answer, Error> {
-        match answer {
-            Ok(answer) => Ok(self.count_answer(answer)),
-            Err(error) => {
-                self.0.stats.misses.add(1);
-                Err(error)
-            }
+    fn count_get_result(&self, key: &[u8], answer: Result<Answer, Error>) -> Result<Answer, Error> {
+        match &answer {
+            Ok(answer) => self.count_answer(key, answer),
+            Err(_) => self.count_miss(key),
         }
+        answer
     }
 
     /// Returns a stale value that may be served instead of an error or a long wait.

@@ -78,6 +78,9 @@ impl Group {
     ) -> Result<JoinedFlight, Error> {
         let (leader, joined) = split_join_outcome(self.0.loads.join(key, deadline))?;
         if let Some(leader) = leader {
+            if role == LoadRole::Owner {
+                self.count_owner_miss(key);
+            }
             let pending = PendingLoad::new(leader, key.clone(), slot);
             tokio::spawn(self.clone().load(pending, role, None));
         }

@@ -54,7 +54,8 @@
 //!
 //! `marks.rs` invalidates tags and whole groups. `origin*.rs`, `circuit_breaker.rs` and `load_lock.rs` protect the
 //! origin from overload. `demand.rs` and `leases.rs` choose and track hot copies. `fill/` lets callers
-//! load the keys of a group without an origin. `events.rs` reports loads and removals to subscribers.
+//! load the keys of a group without an origin. `events.rs` reports loads and removals to subscribers. `hot_keys.rs`
+//! and `curve.rs` tell operators which keys are popular and what more memory would gain.
 
 mod admission;
 mod answer;
@@ -62,6 +63,7 @@ mod batch_load;
 mod behind;
 mod circuit_breaker;
 mod config;
+mod curve;
 mod demand;
 mod events;
 #[cfg(all(test, feature = "testing"))]
@@ -71,6 +73,7 @@ mod fill;
 mod get;
 mod handoff;
 mod handoff_relay;
+mod hot_keys;
 mod idempotency;
 mod inherited;
 mod jitter;
@@ -99,9 +102,11 @@ use std::{sync::Arc, time::Duration};
 pub(crate) use self::marks::{MarkQuorum, marks_for_tags};
 pub use answer::{Answer, Outcome};
 pub use config::{Consistency, GroupConfig, HOT_LEASE_MAX};
+pub use curve::{CurvePoint, MissRatioCurve};
 pub use events::{EVENTS_MAX, Event, GroupEvents};
 pub use fill::{FILL_TIME_MAX, Fill, FillTicket, TicketCall, TicketOp, check_fill_time};
 pub(crate) use handoff::HandoffItem;
+pub use hot_keys::{HOT_KEYS_MAX, HotKey};
 pub use load_lock::LoadLock;
 pub(crate) use load_lock::note as load_lock_note;
 pub use marks::MARKS_AT_ONCE_MAX;
@@ -110,9 +115,10 @@ pub(crate) use write::GroupWriteMode;
 pub use write::{INVALIDATE_MANY_MAX, WriteOptions};
 
 use self::{
-    answer::FetchedValue, demand::HotKeySketch, events::EventSource, fill::Fills, idempotency::IdempotencyCache,
-    inherited::InheritedGuards, jitter::Jitter, leases::LeaseTable, load_lock::LoadLocks, marks::MarkState,
-    origin::Origin, settings::LiveConfig, tombstones::Tombstones, uncacheable::UncacheableKeys,
+    answer::FetchedValue, curve::CurveCounters, demand::HotKeySketch, events::EventSource, fill::Fills,
+    hot_keys::HotKeyTracker, idempotency::IdempotencyCache, inherited::InheritedGuards, jitter::Jitter,
+    leases::LeaseTable, load_lock::LoadLocks, marks::MarkState, origin::Origin, settings::LiveConfig,
+    tombstones::Tombstones, uncacheable::UncacheableKeys,
 };
 use crate::{
     Error, ErrorKind, Key, Loader, Moment, Node,
@@ -165,6 +171,8 @@ struct GroupInner {
     is_cache_aside: bool,
     events: EventSource,
     stats: GroupStats,
+    hot_keys: HotKeyTracker,
+    curve: CurveCounters,
     tombstones: Tombstones,
     /// Tracks how often peers request each key, to decide which keys get hot copies.
     demand: HotKeySketch,
@@ -212,7 +220,8 @@ impl Group {
             policy: config.policy,
             shards: None,
             hash_seed: node.with_rng(|rng| rng.u64(..)),
-        });
+        })
+        .simulating();
         let seed = node.with_rng(|rng| rng.u64(..));
         let origin = loader.map(|loader| Origin::new(loader, write_store, &config, node.view().members().len(), seed));
         let load_locks = LoadLocks::new(node.load_locks());
@@ -230,6 +239,8 @@ impl Group {
             loads: Flights::new(),
             remote_gets: Flights::new(),
             stats: GroupStats::default(),
+            hot_keys: HotKeyTracker::default(),
+            curve: CurveCounters::default(),
             tombstones: Tombstones::default(),
             demand: HotKeySketch::default(),
             leases: LeaseTable::default(),
@@ -329,6 +340,8 @@ impl Group {
         if let Some(fills) = &self.0.fills {
             fills.tickets.sweep(now);
         }
+        self.0.hot_keys.maintain(now);
+        self.update_curve(now);
         self.0.store.sweep(now, entries_max)
     }
 

@@ -17,8 +17,13 @@ impl Group {
         let now = self.now();
         let cached = self.0.store.peek(key.as_bytes(), now);
         let cached = cached.filter(|hit| hit.meta().tier == Tier::Main && now < hit.meta().fresh_until);
-        self.is_store_authoritative(slot)
-            .then(|| cached.map_or_else(|| self.not_found_answer(), |hit| Answer::from_store(hit, now)))
+        if !self.is_store_authoritative(slot) {
+            return None;
+        }
+        if cached.is_none() {
+            self.count_owner_miss(key);
+        }
+        Some(cached.map_or_else(|| self.not_found_answer(), |hit| Answer::from_store(hit, now)))
     }
 
     /// Returns the "not found" answer of a group without an origin.

@@ -27,6 +27,7 @@ impl Group {
     #[must_use]
     pub fn serve_all(&self, requests: Vec<ReceivedGet>, protocol: Protocol) -> Vec<ServeResult> {
         self.0.stats.server_requests.of(protocol).add(requests.len() as u64);
+        self.count_gets_as_owner(requests.len());
         let keys: Vec<&[u8]> = requests.iter().map(|request| request.key.as_bytes()).collect();
         let (now, wall_ms) = (self.now(), self.0.node.clock().wall_ms());
         let mut found = Vec::with_capacity(keys.len());

@@ -9,9 +9,8 @@ use crate::{
 };
 
 impl Group {
-    /// The fast path: waits for a flight and, if it succeeds, counts the get and returns the answer. Otherwise counts
-    /// nothing and returns `None`, and [`wait_for_flight`](Self::wait_for_flight) then gets the same result without
-    /// waiting.
+    /// The fast path: waits for a flight and, if it succeeds, returns the answer. Otherwise returns `None`, and
+    /// [`wait_for_flight`](Self::wait_for_flight) then gets the same result without waiting.
     #[inline]
     pub(super) fn wait_for_success(&self, joined: &mut JoinedFlight) -> impl Future<Output = Option<Answer>> {
         let collapsed = joined.collapsed;
@@ -20,7 +19,7 @@ impl Group {
             if collapsed {
                 self.0.stats.loads_deduped.add(1);
             }
-            Some(self.count_answer(Answer::from_flight(fetched.clone(), collapsed, || self.now())))
+            Some(Answer::from_flight(fetched.clone(), collapsed, || self.now()))
         })
     }
 

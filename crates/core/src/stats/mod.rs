@@ -22,6 +22,12 @@ impl Counter {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
 
+    /// Adds one, and returns the previous total.
+    #[inline]
+    pub(crate) fn increment(&self) -> u64 {
+        self.0.fetch_add(1, Ordering::Relaxed)
+    }
+
     /// Returns the current total.
     #[must_use]
     pub fn sum(&self) -> u64 {
@@ -282,6 +288,7 @@ pub struct GroupStats {
 
 impl GroupStats {
     /// Returns the hit counter for `tier`.
+    #[inline]
     pub(crate) fn hits(&self, tier: Tier) -> &Striped {
         match tier {
             Tier::Main => &self.hits_main,

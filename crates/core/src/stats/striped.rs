@@ -28,14 +28,17 @@ thread_local! {
     static STRIPE: Cell<usize> = const { Cell::new(usize::MAX) };
 }
 
+#[inline(always)]
 fn thread_stripe() -> usize {
+    let stripe = STRIPE.get();
+    if stripe < STRIPE_COUNT { stripe } else { assign_stripe() % STRIPE_COUNT }
+}
+
+#[cold]
+fn assign_stripe() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
-    STRIPE.with(|stripe| {
-        if stripe.get() == usize::MAX {
-            stripe.set(NEXT.fetch_add(1, Ordering::Relaxed) % STRIPE_COUNT);
-        }
-        stripe.get()
-    })
+    STRIPE.set(NEXT.fetch_add(1, Ordering::Relaxed) % STRIPE_COUNT);
+    STRIPE.get()
 }
 
 impl Striped {
@@ -43,6 +46,12 @@ impl Striped {
     #[inline]
     pub fn add(&self, count: u64) {
         self.0[thread_stripe()].0.fetch_add(count, Ordering::Relaxed);
+    }
+
+    /// Adds one, and returns a count that rises by one with each call on this thread's stripe.
+    #[inline(always)]
+    pub(crate) fn increment(&self) -> u64 {
+        self.0[thread_stripe()].0.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Returns the total across all stripes.

@@ -14,7 +14,7 @@ const BATCH_LEN: usize = 16;
 enum BatchLookup {
     Miss,
     Hit(Entry),
-    /// The key needs an individual lookup, because its entry must be removed or reads need the lock.
+    /// The key needs an individual lookup, because it must be removed or simulated, or reads need the lock.
     Deferred,
 }
 
@@ -54,6 +54,7 @@ impl MemoryStore {
             *found = match self.shard(hash).pin(&guard).find(hash.locator(), key) {
                 None => BatchLookup::Miss,
                 Some(entry) if self.removal_reason(&entry, now).is_some() => BatchLookup::Deferred,
+                Some(_) if self.simulation.samples(hash) => BatchLookup::Deferred,
                 Some(entry) => BatchLookup::Hit(entry.clone_and_count_read()),
             };
         }

@@ -348,6 +348,11 @@ impl Entry {
     }
 
     #[inline]
+    pub(super) fn fresh_until(&self) -> Moment {
+        Moment::from_nanos(self.header().fresh_until)
+    }
+
+    #[inline]
     pub(super) fn keep_until(&self) -> Moment {
         let header = self.header();
         let explicit = if header.has(HAS_KEEP_UNTIL) { self.optional_field(HAS_KEEP_UNTIL) } else { None };
@@ -374,7 +379,7 @@ impl Entry {
             tier: self.tier(),
             version: self.version(),
             load_start: self.load_start(),
-            fresh_until: Moment::from_nanos(self.header().fresh_until),
+            fresh_until: self.fresh_until(),
             keep_until: self.keep_until(),
         }
     }

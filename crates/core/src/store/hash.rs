@@ -22,7 +22,7 @@ impl KeyHasher {
 }
 
 /// A key's hash. The lower 32 bits select the shard, and the upper 32 are the [`Locator`].
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct KeyHash(u64);
 
 impl KeyHash {
@@ -30,6 +30,12 @@ impl KeyHash {
     #[inline]
     pub(super) const fn shard(self, count: usize) -> usize {
         self.0 as u32 as usize & (count - 1)
+    }
+
+    /// Selects a share of `threshold / 2^32` of the keys, by the bits above those that select the shard.
+    #[inline]
+    pub(super) const fn is_below(self, threshold: u32) -> bool {
+        (self.0 as u32) < threshold
     }
 
     #[inline]

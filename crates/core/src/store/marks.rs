@@ -64,6 +64,13 @@ impl StoreMarks {
             || entry.tags().is_some_and(|tags| self.is_invalidated_by_tag(tags, entry.load_start()))
     }
 
+    /// Like [`is_invalidated`](Self::is_invalidated), for a value that is no longer stored.
+    pub(super) fn covers(&self, tags: Option<&Tags>, load_start: HybridTime) -> bool {
+        let all = self.all.load(Ordering::Acquire);
+        (all != 0 && load_start.to_bits() <= all)
+            || tags.is_some_and(|tags| self.is_invalidated_by_tag(tags, load_start))
+    }
+
     fn is_invalidated_by_tag(&self, tags: &Tags, load_start: HybridTime) -> bool {
         let Some(marks) = self.tags.get() else { return false };
         tags.iter().any(|tag| {

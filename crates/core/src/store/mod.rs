@@ -51,6 +51,7 @@ mod prefetch;
 mod queue;
 mod readers;
 mod shard;
+mod simulation;
 mod stats;
 mod sync;
 mod table;
@@ -58,9 +59,12 @@ mod tag;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
 use budget::CapacityBudget;
@@ -75,6 +79,8 @@ use parking_lot::Mutex;
 use readers::Readers;
 pub use shard::TOUCHED_BOUND;
 use shard::{BULKY_ENTRY_BYTES, Garbage, LockedShard, RemovalListener, StoreShard, TOUCHED_MAX};
+use simulation::CapacitySimulation;
+pub(crate) use simulation::{CAPACITY_HALVES, REAL_CAPACITY_INDEX, SimulatedMisses};
 pub(crate) use stats::EvictionReason;
 pub use stats::{Evictions, StoreStats, TierStats};
 pub use tag::{TAG_COUNT, TAGS_MAX, Tag, Tags};
@@ -131,6 +137,7 @@ pub struct MemoryStore {
     hasher: KeyHasher,
     budget: CapacityBudget,
     marks: StoreMarks,
+    simulation: CapacitySimulation,
     /// True if the policy reorders entries on every read, so that readers must lock the shard.
     reads_need_lock: bool,
     sweep_position: Mutex<SweepPosition>,
@@ -174,10 +181,31 @@ impl MemoryStore {
             hasher,
             budget: CapacityBudget::new(capacity_bytes, count),
             marks: StoreMarks::default(),
+            simulation: CapacitySimulation::new(policy, capacity_bytes),
             reads_need_lock: policy == Policy::Lru,
             sweep_position: Mutex::default(),
             walked_max: AtomicUsize::new(0),
         }
+    }
+
+    /// Makes the store simulate other capacities. The caller must report misses with
+    /// [`simulate_miss`](Self::simulate_miss), because only it knows which keys belong here.
+    pub(crate) fn simulating(self) -> Self {
+        self.simulation.start();
+        self
+    }
+
+    /// Reports a miss to the simulation. `timing` returns the time, and for how long an expired value is served.
+    pub(crate) fn simulate_miss(&self, key: &[u8], timing: impl FnOnce() -> (Moment, Duration)) {
+        let hash = self.hasher.hash(key);
+        if self.simulation.samples(hash) {
+            let (now, stale_window) = timing();
+            self.simulation.record_miss(hash, now, stale_window, &self.marks);
+        }
+    }
+
+    pub(crate) fn take_simulated_misses(&self) -> SimulatedMisses {
+        self.simulation.take_misses()
     }
 
     #[inline]
@@ -224,6 +252,9 @@ impl MemoryStore {
             let entry = shard.pin(&guard).find(hash.locator(), key)?;
             let now = if entry.keep_until() == Moment::NEVER { Moment::default() } else { now() };
             if self.removal_reason(&entry, now).is_none() {
+                if self.simulation.samples(hash) {
+                    self.simulation.record_hit(hash, &entry, now);
+                }
                 return Some(Hit::new(entry.clone_and_count_read()));
             }
             now
@@ -240,6 +271,10 @@ impl MemoryStore {
             return None;
         }
         shard.record_access(hash.locator(), &entry);
+        drop(shard);
+        if self.simulation.samples(hash) {
+            self.simulation.record_hit(hash, &entry, now);
+        }
         Some(Hit::new(entry))
     }
 
@@ -342,6 +377,11 @@ impl MemoryStore {
         let entry = Entry::new(key, value, meta).map(|entry| (entry.cost(), entry));
         let entry = entry.filter(|&(cost, _)| cost <= self.budget.capacity());
         let cost = entry.as_ref().map_or(0, |&(cost, _)| cost);
+        if self.simulation.samples(hash)
+            && let Some((_, entry)) = &entry
+        {
+            self.simulation.record_insert(hash, entry);
+        }
         let mut shard = self.lock_for(hash);
         let too_large = |mut shard: LockedShard<'_>| {
             if on_too_large == OnTooLarge::RemoveOld {
@@ -380,6 +420,9 @@ impl MemoryStore {
     /// Removes and returns the key's entry.
     pub fn remove(&self, key: &[u8]) -> Option<Hit> {
         let hash = self.hasher.hash(key);
+        if self.simulation.samples(hash) {
+            self.simulation.record_removal(hash);
+        }
         let entry = self.lock_for(hash).remove(hash.locator(), key, Some(EvictionReason::Invalidated))?;
         Some(Hit::new(entry))
     }
@@ -426,11 +469,13 @@ impl MemoryStore {
 
     /// Like [`drop_slots`](Self::drop_slots), with a predicate that also sees each entry's tier.
     pub(crate) fn drop_where(&self, to_remove: impl Fn(Slot, Tier) -> bool) -> usize {
+        self.simulation.record_slot_removal(|slot| to_remove(slot, Tier::Main));
         self.remove_matching(|entry| to_remove(entry.slot(), entry.tier()).then_some(EvictionReason::Moved))
     }
 
     /// Removes all entries, in bounded steps like [`drop_slots`](Self::drop_slots).
     pub fn clear(&self) {
+        self.simulation.record_slot_removal(|_| true);
         self.remove_matching(|_| Some(EvictionReason::Invalidated));
     }
 
@@ -491,6 +536,7 @@ impl MemoryStore {
     /// sweep, but concurrent sweeps are serialized.
     pub fn sweep(&self, now: Moment, entries_max: usize) -> usize {
         let mut position = self.sweep_position.lock();
+        self.simulation.sweep(now, &self.marks);
         let mut total_removed = 0;
         let mut remaining = entries_max;
         // A sweep that starts mid-shard must visit that shard again to cover its first part.

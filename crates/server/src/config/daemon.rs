@@ -16,6 +16,7 @@ use super::{
     error::Location,
     expand_home,
     kind::{Nested, ValueKind},
+    observability::ObservabilityConfig,
     origin::DEFAULT_GROUP,
     read_file, rules,
     section::{Reader, Section},
@@ -27,7 +28,7 @@ const KEY_FILES: [&str; 5] = ["key", "etcd_key", "consul_key", "redis_key", "key
 /// The keys whose value is a secret.
 const SECRETS: [&str; 6] = ["token", "tokens", "gossip_key", "etcd_password", "consul_token", "sentinel_password"];
 
-/// A [`Config`] together with the certificates and tokens of `[security]`.
+/// A [`Config`] together with the certificates and tokens of `[security]`, and the table `[console]`.
 ///
 /// They are not fields of `Config`, because programs construct that struct and a new field would break them.
 ///
@@ -44,13 +45,15 @@ const SECRETS: [&str; 6] = ["token", "tokens", "gossip_key", "etcd_password", "c
 pub struct DaemonConfig {
     pub(crate) config: Config,
     pub(crate) access: AccessConfig,
+    pub(crate) observability: ObservabilityConfig,
     /// The files that hold a secret, each with the key that names the file or stands in it.
     secret_files: Vec<(String, PathBuf)>,
 }
 
 impl From<Config> for DaemonConfig {
     fn from(config: Config) -> Self {
-        Self { access: AccessConfig::open(config.security.insecure), config, secret_files: Vec::new() }
+        let access = AccessConfig::open(config.security.insecure);
+        Self { config, access, observability: ObservabilityConfig::default(), secret_files: Vec::new() }
     }
 }
 
@@ -111,25 +114,30 @@ impl DaemonConfig {
 
     /// Returns the [`Config`]. Fails instead of dropping certificates or tokens, which would leave the node open.
     pub(crate) fn into_config(self) -> Result<Config, ValidationErrors> {
-        if self.access.cert.is_none() && self.access.tokens.is_empty() {
+        let message = if self.access.cert.is_some() || !self.access.tokens.is_empty() {
+            "a Config can't hold certificates and tokens: parse a DaemonConfig instead"
+        } else if self.observability != ObservabilityConfig::default() {
+            "a Config can't hold [console]: parse a DaemonConfig instead"
+        } else {
             return Ok(self.config);
-        }
-        let message = "a Config can't hold certificates and tokens: parse a DaemonConfig instead";
+        };
         Err(ValidationErrors::single(Location::Unwritten, message))
     }
 
     /// Like [`Config::take_live`].
     pub(crate) fn take_live(&mut self, new: &Self) -> Vec<Difference> {
         let mut differences = self.config.take_live(&new.config);
+        let observability = &new.observability;
         // The config has already reported this key.
         let new = AccessConfig { insecure: self.access.insecure, ..new.access.clone() };
         self.access.take_live(&new, &mut Differences::new(&mut differences).at("security", false));
+        self.observability.take_live(observability, &mut Differences::new(&mut differences));
         differences
     }
 
     /// Returns what protects the node less than its operator may think. Looks at the modes of files.
     pub(crate) fn security_warnings(&self) -> Vec<String> {
-        let Self { config, access, secret_files } = self;
+        let Self { config, access, secret_files, .. } = self;
         let is_public = |path: &Path| fs::metadata(path).is_ok_and(|file| file.permissions().mode() & 0o004 != 0);
         let public = secret_files.iter().filter(|(_, path)| is_public(path)).map(|(key, path)| {
             format!("{key}: every user of this machine may read {0}: run chmod o-r {0}", path.display())
@@ -154,10 +162,10 @@ impl DaemonConfig {
 fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConfig> {
     let Value::Table(table) = &document.root.value else { return None };
     let access = table.get("security").and_then(|entry| Nested::<AccessConfig>::new().read("security", entry, errors));
-    let mut config: Config = Reader::section("", document.root.location, table, errors)?;
+    let (mut config, observability): (Config, _) = Reader::two_sections(document.root.location, table, errors)?;
     let access = access.unwrap_or_else(|| AccessConfig::open(false));
     config.security.insecure = access.insecure;
-    Some(DaemonConfig { config, access, secret_files: Vec::new() })
+    Some(DaemonConfig { config, access, observability, secret_files: Vec::new() })
 }
 
 /// Collects the files with secrets that `entry`, the value of `key`, names. `source` is the configuration file.

@@ -5,6 +5,7 @@ use super::document::Value;
 use super::{
     keys::Config,
     kind::SubTable,
+    observability::ObservabilityConfig,
     section::{DefaultColumn, Key, Section},
 };
 
@@ -58,6 +59,7 @@ pub(super) fn defaults() -> Vec<(String, &'static str, String)> {
 fn tables() -> Vec<ReferenceTable> {
     let mut tables = Vec::new();
     collect_tables("", Config::KEYS, &mut tables);
+    collect_tables("", ObservabilityConfig::KEYS, &mut tables);
     tables
 }
 

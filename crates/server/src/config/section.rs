@@ -12,6 +12,7 @@ use super::{
 };
 
 /// A key's metadata, used for error messages and the generated reference.
+#[derive(Clone, Copy)]
 pub(super) struct Key {
     pub(super) name: &'static str,
     /// The lines of the key's doc comment.
@@ -148,6 +149,17 @@ impl<'a> Reader<'a> {
         let mut reader = Self { path, location, table, errors };
         reader.reject_unknown_keys(S::KEYS);
         S::read(&mut reader)
+    }
+
+    /// Like [`section`](Self::section), for a table whose keys are divided between two sections.
+    pub(super) fn two_sections<A: Section, B: Section>(
+        location: Location,
+        table: &'a Table,
+        errors: &'a mut ValidationErrors,
+    ) -> Option<(A, B)> {
+        let mut reader = Self { path: "", location, table, errors };
+        reader.reject_unknown_keys(&[A::KEYS, B::KEYS].concat());
+        A::read(&mut reader).zip(B::read(&mut reader))
     }
 
     /// Reports every key in `table` as unknown.

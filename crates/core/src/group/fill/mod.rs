@@ -176,13 +176,11 @@ impl Group {
             Some(answer) => Ok(Some(Fill::Found(answer))),
             None => Box::pin(self.wait_for_fill(fills, &Key::copy_from(key)?, request)).await,
         };
-        match fill {
-            Ok(Some(Fill::Found(answer))) => Ok(Some(Fill::Found(self.count_answer(answer)))),
-            missed => {
-                self.0.stats.misses.add(1);
-                missed
-            }
+        match &fill {
+            Ok(Some(Fill::Found(answer))) => self.count_answer(key, answer),
+            _ => self.count_miss(key),
         }
+        fill
     }
 
     /// Alternates between getting the key and waiting at its owner, until there is a value or a ticket.

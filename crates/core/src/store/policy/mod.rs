@@ -2,7 +2,10 @@
 
 mod ghosts;
 mod lru;
+mod miniature;
 mod s3_fifo;
+
+pub(super) use miniature::Miniature;
 
 use super::{
     Policy,

@@ -46,10 +46,10 @@ const SMALL_WINDOW: usize = 70;
 const MAIN_WINDOW: usize = 100;
 
 /// Hits in the small queue after which an entry is promoted.
-const READS_TO_PROMOTE: u32 = 2;
+pub(super) const READS_TO_PROMOTE: u32 = 2;
 
 const READMISSIONS_SHIFT: u32 = QueuePosition::BITS;
-const READMISSIONS_MAX: u32 = 3;
+pub(super) const READMISSIONS_MAX: u32 = 3;
 const IN_MAIN_FLAG: u32 = 1 << (READMISSIONS_SHIFT + 2);
 
 pub(in crate::store) struct S3Fifo {
@@ -59,9 +59,43 @@ pub(in crate::store) struct S3Fifo {
     small_bytes: u64,
     main_bytes: u64,
     items: usize,
-    /// The small queue's target size, as a fraction of [`SHARE_SCALE`].
-    small_share: u64,
+    small_share: SmallShare,
     ghosts: GhostTable,
+}
+
+/// The small queue's target size, as a fraction of [`SHARE_SCALE`].
+pub(super) struct SmallShare(u64);
+
+impl Default for SmallShare {
+    fn default() -> Self {
+        Self(SMALL_INITIAL)
+    }
+}
+
+impl SmallShare {
+    #[inline]
+    pub(super) const fn target_bytes(&self, limit: u64) -> u64 {
+        // Multiply in two parts to avoid overflow for limits above 2^48.
+        (limit >> 16) * self.0 + (((limit & 0xffff) * self.0) >> 16)
+    }
+
+    /// Reacts to the return of a recently evicted key to a cache of `items` entries.
+    pub(super) fn adapt(&mut self, evicted_from: EvictedFrom, items: usize) {
+        let step = |percent: u64| (percent * SHARE_SCALE / 100 / items.max(1) as u64).max(1);
+        self.0 = match evicted_from {
+            EvictedFrom::Small => (self.0 + step(GROW_STEP_PERCENT)).min(SMALL_MAX),
+            EvictedFrom::Main => self.0.saturating_sub(step(SHRINK_STEP_PERCENT)).max(SMALL_MIN),
+        };
+    }
+}
+
+/// Returns for how many evictions a cache of `items` entries remembers a key.
+#[inline]
+pub(super) const fn ghost_window(evicted_from: EvictedFrom, items: usize) -> usize {
+    match evicted_from {
+        EvictedFrom::Small => items * SMALL_WINDOW / 100,
+        EvictedFrom::Main => items * MAIN_WINDOW / 100,
+    }
 }
 
 fn readmissions(entry: &Entry) -> u32 {
@@ -81,22 +115,9 @@ impl S3Fifo {
             small_bytes: 0,
             main_bytes: 0,
             items: 0,
-            small_share: SMALL_INITIAL,
+            small_share: SmallShare::default(),
             ghosts: GhostTable::default(),
         }
-    }
-
-    const fn small_queue_target_bytes(&self, limit: u64) -> u64 {
-        // Multiply in two parts to avoid overflow for limits above 2^48.
-        (limit >> 16) * self.small_share + (((limit & 0xffff) * self.small_share) >> 16)
-    }
-
-    fn adapt(&mut self, evicted_from: EvictedFrom) {
-        let step = |percent: u64| (percent * SHARE_SCALE / 100 / self.items.max(1) as u64).max(1);
-        self.small_share = match evicted_from {
-            EvictedFrom::Small => (self.small_share + step(GROW_STEP_PERCENT)).min(SMALL_MAX),
-            EvictedFrom::Main => self.small_share.saturating_sub(step(SHRINK_STEP_PERCENT)).max(SMALL_MIN),
-        };
     }
 
     fn push_small(&mut self, locator: Locator, entry: &Entry) {
@@ -137,20 +158,16 @@ impl EvictionPolicy for S3Fifo {
     fn admit(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, limit: u64, fits: bool) {
         self.items += 1;
         let items = self.items;
-        let window = |evicted_from| match evicted_from {
-            EvictedFrom::Small => items * SMALL_WINDOW / 100,
-            EvictedFrom::Main => items * MAIN_WINDOW / 100,
-        };
-        match self.ghosts.take(locator, window) {
+        match self.ghosts.take(locator, |evicted_from| ghost_window(evicted_from, items)) {
             Some(ghost) => {
-                self.adapt(ghost.evicted_from);
+                self.small_share.adapt(ghost.evicted_from, items);
                 entry.set_policy_bits((ghost.readmissions + 1).min(READMISSIONS_MAX) << READMISSIONS_SHIFT);
                 self.push_main(locator, entry, ghost.readmissions.min(HEAT_MAX));
             }
             None => self.push_small(locator, entry),
         }
         if fits
-            && self.small_bytes > self.small_queue_target_bytes(limit)
+            && self.small_bytes > self.small_share.target_bytes(limit)
             && let Some((locator, entry)) = self.oldest(false, index)
         {
             self.promote(locator, &entry, index, entry.heat().saturating_sub(READS_TO_PROMOTE));
@@ -187,7 +204,7 @@ impl EvictionPolicy for S3Fifo {
         touched: &mut usize,
     ) -> Option<(Locator, EntryRef<'a>)> {
         loop {
-            let main = self.small_bytes <= self.small_queue_target_bytes(limit);
+            let main = self.small_bytes <= self.small_share.target_bytes(limit);
             let (locator, entry) = self.oldest(main, index).or_else(|| self.oldest(!main, index))?;
             *touched += 1;
             let heat = entry.heat();

@@ -1,0 +1,208 @@
+//! [`Miniature`]: an eviction policy that runs on sizes instead of entries, to simulate a store of another capacity.
+//!
+//! It takes the same decisions as [`S3Fifo`](super::s3_fifo::S3Fifo) or [`Lru`](super::lru::Lru), whose queues are
+//! threaded through real entries. A test compares its hits with those of a real store.
+
+use std::collections::VecDeque;
+
+use super::{
+    CANDIDATES_MAX,
+    ghosts::{EvictedFrom, Ghost, GhostTable},
+    s3_fifo::{READMISSIONS_MAX, READS_TO_PROMOTE, SmallShare, ghost_window},
+};
+use crate::{
+    Moment,
+    store::{Policy, entry::HEAT_MAX, hash::Locator},
+};
+
+/// How many outdated items the queues may hold beyond one per resident, so that tiny queues are rarely compacted.
+const OUTDATED_SLACK: usize = 64;
+
+/// One simulated store. The caller numbers the keys densely.
+pub(in crate::store) struct Miniature {
+    policy: Policy,
+    limit: u64,
+    /// Indexed by the key's number.
+    residents: Vec<Option<Resident>>,
+    items: usize,
+    /// The small and the main queue, indexed by [`EvictedFrom`]. LRU uses only the main queue.
+    queues: [MiniatureQueue; 2],
+    next_ticket: u32,
+    small_share: SmallShare,
+    ghosts: GhostTable,
+}
+
+#[derive(Default)]
+struct MiniatureQueue {
+    /// Key numbers with their tickets, oldest first. An item is outdated unless its key's resident has that ticket.
+    items: VecDeque<(u32, u32)>,
+    bytes: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Resident {
+    fresh_until: Moment,
+    locator: Locator,
+    cost: u32,
+    ticket: u32,
+    heat: u8,
+    readmissions: u8,
+    queue: EvictedFrom,
+}
+
+impl Miniature {
+    pub(in crate::store) fn new(policy: Policy, limit: u64) -> Self {
+        Self {
+            policy,
+            limit,
+            residents: Vec::new(),
+            items: 0,
+            queues: Default::default(),
+            next_ticket: 0,
+            small_share: SmallShare::default(),
+            ghosts: GhostTable::default(),
+        }
+    }
+
+    pub(in crate::store) const fn items(&self) -> usize {
+        self.items
+    }
+
+    /// Changes the capacity. The next insert evicts any excess.
+    pub(in crate::store) const fn set_limit(&mut self, limit: u64) {
+        self.limit = limit;
+    }
+
+    /// Returns when the key's value becomes stale, or `None` if the key is not cached.
+    pub(in crate::store) fn fresh_until(&self, number: u32) -> Option<Moment> {
+        self.residents.get(number as usize)?.as_ref().map(|resident| resident.fresh_until)
+    }
+
+    /// Records a hit, and returns whether a further one would change nothing.
+    pub(in crate::store) fn read(&mut self, number: u32) -> bool {
+        let Some(Some(resident)) = self.residents.get_mut(number as usize) else { return false };
+        resident.heat = (resident.heat + 1).min(HEAT_MAX as u8);
+        let is_saturated = u32::from(resident.heat) == HEAT_MAX;
+        if self.policy == Policy::Lru
+            && let Some(resident) = self.remove_resident(number)
+        {
+            self.push(number, resident);
+        }
+        is_saturated
+    }
+
+    /// Inserts or replaces a key, and calls `evicted` with each key that makes room for it.
+    pub(in crate::store) fn insert(
+        &mut self,
+        number: u32,
+        locator: Locator,
+        (cost, fresh_until): (u32, Moment),
+        mut evicted: impl FnMut(u32),
+    ) {
+        if let Some(Some(resident)) = self.residents.get_mut(number as usize) {
+            let bytes = &mut self.queues[resident.queue as usize].bytes;
+            *bytes = *bytes + u64::from(cost) - u64::from(resident.cost);
+            (resident.cost, resident.fresh_until) = (cost, fresh_until);
+            self.read(number);
+            self.make_room(0, &mut evicted);
+            return;
+        }
+        if u64::from(cost) > self.limit {
+            return;
+        }
+        let fits = !self.make_room(cost.into(), &mut evicted);
+        let mut resident =
+            Resident { fresh_until, locator, cost, ticket: 0, heat: 0, readmissions: 0, queue: EvictedFrom::Main };
+        if self.policy == Policy::Lru {
+            return self.push(number, resident);
+        }
+        let items = self.items + 1;
+        match self.ghosts.take(locator, |queue| ghost_window(queue, items)) {
+            Some(ghost) => {
+                self.small_share.adapt(ghost.evicted_from, items);
+                resident.readmissions = (ghost.readmissions + 1).min(READMISSIONS_MAX) as u8;
+                resident.heat = ghost.readmissions.min(HEAT_MAX) as u8;
+            }
+            None => resident.queue = EvictedFrom::Small,
+        }
+        self.push(number, resident);
+        if fits
+            && self.is_small_queue_over_target()
+            && let Some((number, oldest)) = self.pop(EvictedFrom::Small)
+        {
+            let heat = oldest.heat.saturating_sub(READS_TO_PROMOTE as u8);
+            self.push(number, Resident { heat, queue: EvictedFrom::Main, ..oldest });
+        }
+    }
+
+    pub(in crate::store) fn remove(&mut self, number: u32) {
+        self.remove_resident(number);
+    }
+
+    /// Evicts until `bytes` more bytes fit, and returns whether that was necessary.
+    fn make_room(&mut self, bytes: u64, evicted: &mut impl FnMut(u32)) -> bool {
+        let mut touched = 0;
+        while self.queues[0].bytes + self.queues[1].bytes + bytes > self.limit {
+            let first = if self.is_small_queue_over_target() { EvictedFrom::Small } else { EvictedFrom::Main };
+            let Some((number, oldest)) = self.pop(first).or_else(|| self.pop(EvictedFrom::Small)) else { break };
+            touched += 1;
+            let may_stay = touched < CANDIDATES_MAX && self.policy != Policy::Lru;
+            match oldest.queue {
+                EvictedFrom::Small if may_stay && u32::from(oldest.heat) >= READS_TO_PROMOTE => {
+                    self.push(number, Resident { heat: 0, queue: EvictedFrom::Main, ..oldest });
+                }
+                EvictedFrom::Main if may_stay && oldest.heat > 0 => {
+                    self.push(number, Resident { heat: oldest.heat - 1, ..oldest });
+                }
+                evicted_from => {
+                    self.ghosts.resize_if_needed(self.items + 1);
+                    let ghost = Ghost { evicted_from, readmissions: oldest.readmissions.into() };
+                    self.ghosts.remember(oldest.locator, ghost);
+                    evicted(number);
+                }
+            }
+        }
+        touched > 0
+    }
+
+    fn is_small_queue_over_target(&self) -> bool {
+        self.queues[EvictedFrom::Small as usize].bytes > self.small_share.target_bytes(self.limit)
+    }
+
+    fn push(&mut self, number: u32, resident: Resident) {
+        let ticket = self.next_ticket;
+        self.next_ticket = ticket.wrapping_add(1);
+        if self.residents.len() <= number as usize {
+            self.residents.resize(number as usize + 1, None);
+        }
+        self.residents[number as usize] = Some(Resident { ticket, ..resident });
+        self.items += 1;
+        let queue = &mut self.queues[resident.queue as usize];
+        queue.bytes += u64::from(resident.cost);
+        queue.items.push_back((number, ticket));
+        if queue.items.len() > 2 * self.items + OUTDATED_SLACK {
+            queue.items.retain(|&item| is_current(&self.residents, item));
+        }
+    }
+
+    /// Removes and returns the oldest resident of `queue`.
+    fn pop(&mut self, queue: EvictedFrom) -> Option<(u32, Resident)> {
+        loop {
+            let item @ (number, _) = self.queues[queue as usize].items.pop_front()?;
+            if is_current(&self.residents, item) {
+                return Some((number, self.remove_resident(number)?));
+            }
+        }
+    }
+
+    fn remove_resident(&mut self, number: u32) -> Option<Resident> {
+        let resident = self.residents.get_mut(number as usize)?.take()?;
+        self.items -= 1;
+        self.queues[resident.queue as usize].bytes -= u64::from(resident.cost);
+        Some(resident)
+    }
+}
+
+fn is_current(residents: &[Option<Resident>], (number, ticket): (u32, u32)) -> bool {
+    residents[number as usize].is_some_and(|resident| resident.ticket == ticket)
+}
