@@ -65,7 +65,10 @@ pub use link::{Peer, PeerStats};
 pub use loader::{Found, LoadError, LoadRequest, Loaded, Loader};
 pub use lock::{LockGuard, LockService, Locks};
 pub use membership::{Member, MemberState, Members, Membership, Proof};
-pub use node::{GROUPS_MAX, GroupsExpected, KeyPlace, Node, NodeConfig, check_group_name};
+pub use node::{
+    GROUPS_MAX, GroupsExpected, KeyPlace, Node, NodeConfig, QUESTION_LEN_MAX, REPORT_LEN_MAX, Reporter,
+    check_group_name,
+};
 pub use peer::{PeerClient, PeerService, Transport};
 pub use reuse::Reuse;
 pub use standing::NodeIdentity;

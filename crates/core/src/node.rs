@@ -36,6 +36,7 @@ mod late_groups;
 mod locks;
 mod member_changes;
 mod records;
+mod reports;
 mod startup;
 mod stopping;
 
@@ -44,6 +45,7 @@ pub(crate) use known_members::REPORT_TTL;
 use known_members::{KnownMembers, ServingStatus};
 pub use late_groups::GroupsExpected;
 use late_groups::LateGroups;
+pub use reports::{QUESTION_LEN_MAX, REPORT_LEN_MAX, Reporter};
 
 /// The maximum number of groups on one node.
 pub const GROUPS_MAX: usize = 1024;
@@ -138,6 +140,7 @@ struct NodeInner {
     groups: RwLock<GroupRegistry>,
     late_groups: LateGroups,
     issues_no_tickets: AtomicBool,
+    reporter: Mutex<Option<Weak<dyn Reporter>>>,
     /// Weak, because groups and lock services hold the node. The application's handles hold the strong references.
     resources: Weak<NodeResources>,
     /// The lock service used for load locks.
@@ -218,6 +221,7 @@ impl Node {
             groups: RwLock::default(),
             late_groups: LateGroups::default(),
             issues_no_tickets: AtomicBool::new(false),
+            reporter: Mutex::default(),
             load_locks: Arc::downgrade(&resources.load_locks),
             resources: Arc::downgrade(&resources),
             last_greeting: tokio::sync::Mutex::default(),

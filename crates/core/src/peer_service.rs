@@ -141,6 +141,7 @@ impl PeerService for NodePeerService {
                 SlotCall::Copies { view, dropped } => {
                     SlotReply::Copies { slots: node.handle_coverage_poll(&from, view, &dropped) }
                 }
+                SlotCall::Report(question) => SlotReply::Report(node.handle_report_call(question).await?),
                 SlotCall::Records(call) => SlotReply::Records(node.handle_records_call(&from, call).await?),
             })
         })

@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
+
 use crate::{
     Key, Value, Version,
     behind::{RecordsCall, RecordsReply},
@@ -124,6 +126,8 @@ pub enum SlotCall {
     },
     /// An operation on a fill ticket, sent to the key's owner (F1).
     Ticket(TicketCall),
+    /// A question for the receiver's [`Reporter`](crate::Reporter).
+    Report(Bytes),
     /// An operation on write-behind records.
     Records(RecordsCall),
     /// Asks an owner which of its slots have all their write-behind records replicated on the sender. If the owner
@@ -253,6 +257,8 @@ pub enum SlotReply {
     /// The ID of the fill ticket that the requester now holds. `None` after an acquisition means that the key is cached
     /// or the wait is over, so the requester gets the key again.
     Ticket(Option<Version>),
+    /// The reply to [`SlotCall::Report`].
+    Report(Bytes),
     /// The result of an operation on write-behind records.
     Records(RecordsReply),
     /// The reply to [`SlotCall::Copies`].

@@ -76,6 +76,7 @@ mod handoff_relay;
 mod hot_keys;
 mod idempotency;
 mod inherited;
+mod inspect;
 mod jitter;
 mod leases;
 mod load;

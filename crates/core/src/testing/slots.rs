@@ -113,6 +113,7 @@ impl SlotCallRecorder {
                 SlotCall::Raise { .. } => SlotReply::Raised { known: HybridTime::default() },
                 SlotCall::Marks { .. } => SlotReply::Marks { marks: Vec::new() },
                 SlotCall::Ticket(_) => SlotReply::Ticket(None),
+                SlotCall::Report(_) => SlotReply::Report("{}".into()),
                 SlotCall::Records(_) => SlotReply::Records(RecordsReply::Done),
                 SlotCall::Copies { .. } => SlotReply::Copies { slots: SlotSet::default() },
                 SlotCall::Lock(LockCall::Acquire { .. }) => SlotReply::Lock(LockReply::Acquired(None)),
@@ -165,7 +166,7 @@ fn sample_token() -> LockToken {
 }
 
 /// Returns one slot call of each kind.
-fn sample_calls() -> [SlotCall; 18] {
+fn sample_calls() -> [SlotCall; 19] {
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
         SlotCall::Claim(claim(sample_slots())),
@@ -194,6 +195,7 @@ fn sample_calls() -> [SlotCall; 18] {
         SlotCall::Lock(LockCall::Release { name: sample_lock_name(), token: sample_token() }),
         ticket_call(TicketOp::Acquire { fill_time: ttl, wait }),
         ticket_call(TicketOp::Abandon(sample_version())),
+        SlotCall::Report("{}".into()),
     ]
 }
 
@@ -354,6 +356,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         release,
         acquire_ticket,
         abandon_ticket,
+        report,
     ] = sample_calls();
     let waiver = ClaimWaiver { until: sample_version(), last_active_term: Version::ZERO };
     let outcomes = vec![
@@ -441,6 +444,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&held, SlotReply::Held { slots: SlotSet::default(), in_transit: sample_slots() }),
         (&held, SlotReply::Held { slots: sample_slots(), in_transit: SlotSet::default() }),
         (&handed_over, SlotReply::Confirmed),
+        (&report, SlotReply::Report(vec![b' '; crate::REPORT_LEN_MAX].into())),
         (&acquire, SlotReply::Lock(LockReply::Acquired(None))),
         (&acquire, SlotReply::Lock(LockReply::Acquired(Some(granted)))),
         (&renew, SlotReply::Lock(LockReply::Renewed(None))),

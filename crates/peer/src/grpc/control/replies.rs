@@ -47,6 +47,7 @@ pub(super) fn encode(reply: SlotReply) -> Outcome {
         }
         SlotReply::Lock(LockReply::Released(was_held)) => Outcome::LockReleased(proto::LockReleased { was_held }),
         SlotReply::Ticket(id) => Outcome::Ticket(proto::Ticket { id: id.map(encode_version) }),
+        SlotReply::Report(json) => Outcome::Report(proto::Report { json }),
         SlotReply::Records(RecordsReply::Done) => Outcome::RecordsDone(proto::RecordsDone {}),
         SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon }) => {
             Outcome::RecordsTold(records::encode_page(&records, &marks, &missing, horizon))
@@ -91,6 +92,7 @@ pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Erro
             SlotReply::Lock(LockReply::Released(reply.was_held))
         }
         (SlotCall::Ticket(_), Outcome::Ticket(reply)) => SlotReply::Ticket(reply.id.map(parse_version)),
+        (SlotCall::Report(_), Outcome::Report(reply)) => SlotReply::Report(reply.json),
         (SlotCall::Records(_), Outcome::RecordsDone(_)) => SlotReply::Records(RecordsReply::Done),
         (SlotCall::Records(_), Outcome::RecordsTold(reply)) => {
             let (records, marks, missing, horizon) = records::parse_records(reply.records, &reply.group.into())?;

@@ -79,6 +79,7 @@ fn encode_op(call: &SlotCall) -> Op {
         SlotCall::Ticket(TicketCall { op: TicketOp::Abandon(id), .. }) => {
             Op::AbandonTicket(proto::AbandonTicket { id: Some(encode_version(*id)) })
         }
+        SlotCall::Report(json) => Op::AskReport(proto::Report { json: json.clone() }),
         SlotCall::Records(call) => encode_records_op(&call.op),
         SlotCall::Copies { view, dropped } => {
             Op::AskCopies(proto::AskCopies { view: *view, dropped: encode_optional_slots(dropped) })
@@ -120,6 +121,7 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest) -> Result
             last_active_term: parse_term(op.acted)?,
             slots: parse_slots(&op.slots)?,
         },
+        Op::AskReport(op) => SlotCall::Report(Bytes::copy_from_slice(&op.json)),
         Op::AskHeld(_) => SlotCall::Held,
         Op::HandedOver(op) => SlotCall::HandedOver { term: parse_term(op.term)?, slots: parse_slots(&op.slots)? },
         Op::Push(op) => {

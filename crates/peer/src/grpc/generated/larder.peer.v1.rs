@@ -75,7 +75,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 25, 26, 27, 32, 33"
+        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 25, 26, 27, 32, 33, 40"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -148,6 +148,8 @@ pub mod request {
         AcquireTicket(super::AcquireTicket),
         #[prost(message, tag = "33")]
         AbandonTicket(super::AbandonTicket),
+        #[prost(message, tag = "40")]
+        AskReport(super::Report),
     }
 }
 /// Requests the value of a key.
@@ -282,6 +284,13 @@ pub struct AbandonTicket {
     /// The ticket's ID. Required.
     #[prost(message, optional, tag = "1")]
     pub id: ::core::option::Option<Version>,
+}
+/// A question of the console, or the reply to it. A node without a console rejects the question as `bad-request`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Report {
+    /// A JSON document that only the consoles read. At most 16 KiB in a question, and 2 MiB in a reply.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub json: ::prost::bytes::Bytes,
 }
 /// Asks the receiver to stop serving slots so that the requester can take them over (C1, C2).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -611,7 +620,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -688,6 +697,9 @@ pub mod answer {
         /// Response to `AcquireTicket` and `AbandonTicket`.
         #[prost(message, tag = "25")]
         Ticket(super::Ticket),
+        /// Response to `ask_report`.
+        #[prost(message, tag = "26")]
+        Report(super::Report),
     }
 }
 /// The result of a successful get: a value, or "not found".
