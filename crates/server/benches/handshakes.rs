@@ -1,7 +1,8 @@
 //! Measures whether TLS handshakes delay hits: the p99 of hits while 2,000 clients connect at once, beside a control.
 //!
 //! Run `cargo xtask bench handshakes`. One connection sends hits on a schedule, and each counts from the time when it
-//! was due. The connecting clients run at the lowest priority, because real ones don't use the node's processors.
+//! was due. Real clients don't use the node's processors, so the connecting ones run at the lowest priority. On Linux,
+//! a second run gives them one core and the node another.
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
@@ -29,13 +30,31 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 const CLIENTS: Scaled<usize> = Scaled::new(2_000, 20);
-const ROUNDS: Scaled<usize> = Scaled::new(15, 1);
+const ROUNDS: Scaled<usize> = Scaled::new(11, 1);
 const HIT_INTERVAL: Duration = Duration::from_micros(500);
 const VALUE: &str = "the value";
 
 fn main() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    measure("sharing the node's cores", None);
+    if cfg!(target_os = "linux") {
+        let status = fs::read_to_string("/proc/self/status").unwrap();
+        let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap();
+        let cores: Vec<_> = allowed.trim().split([',', '-']).collect();
+        pin_thread(cores[cores.len() - 1]);
+        measure("on a core of their own", Some(cores[0]));
+    }
+}
+
+/// Confines this thread to `core`, and with it the threads and processes that it starts.
+fn pin_thread(core: &str) {
+    let thread = fs::read_link("/proc/thread-self").unwrap();
+    let pinned = Command::new("taskset").args(["-cp", core]).arg(thread.file_name().unwrap()).output().unwrap();
+    assert!(pinned.status.success(), "{pinned:?}");
+}
+
+fn measure(layout: &str, clients_core: Option<&str>) {
     let dir = tempfile::tempdir().unwrap();
     let daemon = Daemon::start(dir.path());
     let mut prober = daemon.connect();
@@ -47,7 +66,7 @@ fn main() {
     for _ in 0..ROUNDS.get() {
         let began = Instant::now();
         let (stormy, clients) = thread::scope(|scope| {
-            let storm = scope.spawn(|| daemon.connect_all(&get));
+            let storm = scope.spawn(|| daemon.connect_all(&get, clients_core));
             (hits_p99(&mut prober, &get, || storm.is_finished()), storm.join().unwrap())
         });
         let (length, began) = (began.elapsed(), Instant::now());
@@ -60,7 +79,11 @@ fn main() {
         alone.push(calm);
         storms.push(length.as_secs_f64() * 1e3);
     }
-    println!("{} clients connect at once; median of {} rounds (least to greatest)", CLIENTS.get(), ROUNDS.get());
+    println!(
+        "{} clients connect at once, {layout}; median of {} rounds (least to greatest)",
+        CLIENTS.get(),
+        ROUNDS.get()
+    );
     for (name, mut values) in [
         ("all have their value after, ms", storms),
         ("p99 of hits meanwhile, µs", beside),
@@ -138,7 +161,8 @@ impl Daemon {
     }
 
     /// Connects all clients at once, and has each get the value. Returns their connections.
-    fn connect_all(&self, get: &str) -> impl Send + use<> {
+    fn connect_all(&self, get: &str, core: Option<&str>) -> impl Send + use<> {
+        core.into_iter().for_each(pin_thread);
         nice(19).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let client = |_| {

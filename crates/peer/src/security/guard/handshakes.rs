@@ -4,8 +4,11 @@
 //! queue up in front of every request on the workers, so they run on threads of their own at a lower priority.
 
 use std::{
+    cell::Cell,
+    future::poll_fn,
     io,
     num::NonZero,
+    pin::Pin,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -16,7 +19,7 @@ use tokio::{
     net::TcpStream,
     runtime::{Builder, Handle, Runtime},
     task::JoinSet,
-    time::timeout,
+    time::{Instant, timeout},
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -35,6 +38,10 @@ const CORES_PER_THREAD: usize = 4;
 /// How much nicer the handshake threads are than the workers. On a saturated core they keep a quarter of the time.
 #[cfg(target_os = "linux")]
 const NICENESS: i32 = 5;
+
+/// After a yield, a handshake thread keeps the core for the time that it has waited, divided by this. That preserves
+/// its quarter of a saturated core, where a yield after every step would leave it next to nothing.
+const WAIT_PER_TURN: u32 = 3;
 
 /// The read buffer of a connection that may carry batches. rustls reads only 4 KiB at a time.
 const BATCH_BUFFER_LEN: usize = 32 * 1024;
@@ -97,7 +104,13 @@ impl HandshakeThreads {
         let stream = BufReader::with_capacity(if port == Port::Grpc { BATCH_BUFFER_LEN } else { 1 }, stream);
         // The socket stays registered with the workers' runtime, which wakes the task. Dropping the set aborts it.
         let mut task = JoinSet::new();
-        task.spawn_on(TlsAcceptor::from(config).accept(stream), &self.handle());
+        let mut handshake = TlsAcceptor::from(config).accept(stream);
+        let steps = poll_fn(move |cx| {
+            let step = Pin::new(&mut handshake).poll(cx);
+            yield_to_workers();
+            step
+        });
+        task.spawn_on(steps, &self.handle());
         let stream = timeout(HANDSHAKE_TIME_MAX, task.join_next()).await?.ok_or(io::ErrorKind::Interrupted)???;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).map(|leaf| leaf.to_vec());
         Ok((Socket::tls(stream), certificate))
@@ -121,6 +134,20 @@ impl Drop for HandshakeThreads {
         if let Some(runtime) = self.0.take().flatten() {
             runtime.shutdown_background();
         }
+    }
+}
+
+/// Lets a worker that is waiting for this core run. Whatever the priorities, the scheduler may leave the core with the
+/// running thread until its next tick, which takes as long as a hundred hits.
+fn yield_to_workers() {
+    thread_local! {
+        static NEXT_YIELD: Cell<Option<Instant>> = const { Cell::new(None) };
+    }
+    let yielded_at = Instant::now();
+    if NEXT_YIELD.get().is_none_or(|next| next <= yielded_at) {
+        std::thread::yield_now();
+        let resumed_at = Instant::now();
+        NEXT_YIELD.set(Some(resumed_at + (resumed_at - yielded_at) / WAIT_PER_TURN));
     }
 }
 
