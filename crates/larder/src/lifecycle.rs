@@ -1,9 +1,9 @@
 //! The steps of joining and leaving a cluster that [`Node`](crate::Node) shares with the daemon, which has listeners and
 //! a journal of its own to stop in between.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use larder_core::{Error, ErrorKind, MemberState, Membership, NodeIdentity, behind::Records};
+use larder_core::{Error, ErrorKind, Member, MemberState, Membership, NodeIdentity, behind::Records, placement::Slot};
 use larder_peer::{
     grpc::{GrpcTransport, MemberRefusal},
     security::Security,
@@ -150,13 +150,25 @@ pub async fn end_flushing_before_takeover(
     records: &dyn Records,
     within: Duration,
 ) -> bool {
-    let has_successor = node.view().members().iter().any(|member| member.takes_keys() && member.name != *node.name());
-    if membership.is_fixed() || !has_successor {
+    // A joining member holds replicas too, and may start to serve at any moment.
+    let is_successor =
+        |member: &Member| member.weight > 0 && member.state != MemberState::Draining && member.name != *node.name();
+    if membership.is_fixed() || !node.view().members().iter().any(is_successor) {
         return false;
     }
-    records.drain(Instant::now() + within).await;
-    records.drain(Instant::now()).await;
+    // The second half of the time is for the flushes that have started.
+    let start = Instant::now();
+    records.drain(start + within / 2).await;
+    warn_of_unflushed(records.drain(Instant::now()).await);
+    records.release(Arc::new(Slot::all().collect()), start + within).await;
     true
+}
+
+/// Logs that a stopping node has not flushed the writes to this many keys, unless there are none.
+pub fn warn_of_unflushed(keys: usize) {
+    if keys > 0 {
+        tracing::warn!(keys, "not all writes reached their origins in time: the journal keeps them");
+    }
 }
 
 /// Removes this node from the member list, and gives up at `until`.

@@ -20,7 +20,9 @@ use super::{
     discovery::{MemberSource, Registration},
     joining::is_listed_as_serving,
 };
-use crate::lifecycle::{DrainBudget, LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, leave};
+use crate::lifecycle::{
+    DrainBudget, LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, leave, warn_of_unflushed,
+};
 
 /// How long a failed start or a dropped node may take to leave the cluster, and then to close its socket. Both take
 /// milliseconds.
@@ -141,7 +143,8 @@ impl Supervisor {
             }
             pending::<()>().await;
         };
-        let mut has_ended_flushing = false;
+        // The time that is reserved for flushing after the node has left.
+        let mut last_flush = budget.flush / 2;
         let drained = async {
             if let Some(journal) = &journal {
                 // Flushing continues without the write delay until the end.
@@ -155,14 +158,16 @@ impl Supervisor {
             drop(late_groups);
             if let Some(journal) = &journal {
                 let (membership, within) = (&*source.membership, budget.flush / 2);
-                has_ended_flushing = end_flushing_before_takeover(&core, membership, &**journal, within).await;
+                if end_flushing_before_takeover(&core, membership, &**journal, within).await {
+                    last_flush = Duration::ZERO;
+                }
             }
             if stop_on_drop.is_some() {
                 core.stop_issuing_tickets();
             }
             endpoint.close();
             let answered = async { tokio::join!(listener.join_next(), endpoint.wait_until_idle()) };
-            if timeout_at(end - budget.leave - budget.flush / 2, answered).await.is_err() {
+            if timeout_at(end - budget.leave - last_flush, answered).await.is_err() {
                 tracing::warn!("not all requests of peers were answered in time");
             }
         };
@@ -173,16 +178,10 @@ impl Supervisor {
             () = drained => {}
         }
         listener.shutdown().await;
-        leave(&*source.membership, last_step_until(end - budget.flush / 2)).await;
+        leave(&*source.membership, last_step_until(end - last_flush)).await;
         source.leave_on_drop.disarm();
         if let Some(journal) = &journal {
-            let unflushed = journal.drain(if has_ended_flushing { Instant::now() } else { end }).await;
-            if unflushed > 0 {
-                tracing::warn!(
-                    keys = unflushed,
-                    "not all writes reached their origins in time: the journal keeps them"
-                );
-            }
+            warn_of_unflushed(journal.drain(if last_flush.is_zero() { Instant::now() } else { end }).await);
         }
         drop(stop_on_drop);
         member_tasks.shutdown().await;

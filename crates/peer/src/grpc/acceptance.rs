@@ -126,7 +126,8 @@ impl GrpcTransport {
     }
 
     async fn answer_handshakes(&self, listener: Option<&TcpListener>) -> Infallible {
-        let Some(listener) = listener else { return pending().await };
+        // A peer that changes over could not tell a closed plain connection from a strict member's refusal.
+        let Some(listener) = listener.filter(|_| self.security.insists_on_tls()) else { return pending().await };
         let answering = accept_until(listener, HANDSHAKES_MAX, pending::<Infallible>(), |accepted| {
             let security = self.security.clone();
             async move {
@@ -148,6 +149,14 @@ async fn watch_files(security: &Security) -> Infallible {
     pending().await
 }
 
+/// A member whose wait ends aborts its open handshakes. It serves the next connection.
+async fn probe_twice(security: &Security, address: &str) -> Trust {
+    match security.probe(address).await {
+        Trust::Unknown => security.probe(address).await,
+        known => known,
+    }
+}
+
 async fn ask(member: &Member, uri: &Uri, identity: &NodeIdentity, security: &Security) -> Reception {
     let Err(DialError { reason, cause }) = handshake(member, uri, identity, security).await else {
         return Reception::Accepted;
@@ -156,7 +165,7 @@ async fn ask(member: &Member, uri: &Uri, identity: &NodeIdentity, security: &Sec
         DialCause::Down => Reception::Down,
         DialCause::Forbidden => Reception::Forbidden(reason),
         DialCause::Untrusted => Reception::Untrusted(reason),
-        DialCause::Other => match security.probe(&member.address).await {
+        DialCause::Other => match probe_twice(security, &member.address).await {
             Trust::Mutual => Reception::Waiting,
             Trust::Lacking(reason) => Reception::Untrusted(reason),
             Trust::Unknown if security.insists_on_tls() => {

@@ -13,7 +13,7 @@ use std::{
 use larder::{
     Membership,
     core::{MemberState, behind::Records},
-    lifecycle::{LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, leave},
+    lifecycle::{LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, leave, warn_of_unflushed},
     peer::{grpc, security::Port},
 };
 use tokio::{
@@ -60,6 +60,8 @@ impl Daemon {
         // The drain deadline, less the time reserved for later steps.
         let until = |reserved: Duration| *drain_start.get_or_init(Instant::now) + budget.total.saturating_sub(reserved);
         let last_step_until = |reserved: Duration| until(reserved).max(Instant::now() + LAST_STEP_TIME_MIN);
+        // The time for the last flush, if there is one, and for closing the journal.
+        let journal_time = || budget.flush / if has_ended_flushing.load(Ordering::Relaxed) { 4 } else { 2 };
         // Each channel tells listeners to close and carries the deadline for their requests. `closing` is for clients
         // and peers, `ending` for the admin listener.
         let (closing, ending) = (watch::Sender::new(None), watch::Sender::new(None));
@@ -114,7 +116,7 @@ impl Daemon {
                     has_ended_flushing.store(true, Ordering::Relaxed);
                 }
                 node.core().stop_issuing_tickets();
-                let until = until(budget.leave + budget.flush / 2);
+                let until = until(budget.leave + journal_time());
                 closing.send_replace(Some(until));
                 until
             };
@@ -131,7 +133,7 @@ impl Daemon {
                 served = served => served,
                 never = states => match never {},
             };
-            let until = last_step_until(budget.flush / 2);
+            let until = last_step_until(journal_time());
             leave(&*membership, until).await;
             ending.send_replace(Some(until));
             cut_off
@@ -140,16 +142,11 @@ impl Daemon {
         if let Some(behind) = behind {
             // Flush the writes accepted during the drain. The wait is bounded, since unflushed records are safe in the
             // journal.
-            let unflushed = match has_ended_flushing.into_inner() {
+            let unflushed = match has_ended_flushing.load(Ordering::Relaxed) {
                 true => behind.drain(Instant::now()).await,
                 false => behind.flush_all(budget.flush / 4).await,
             };
-            if unflushed > 0 {
-                tracing::warn!(
-                    keys = unflushed,
-                    "not all writes reached their origins in time: the journal keeps them"
-                );
-            }
+            warn_of_unflushed(unflushed);
             let _in_time = timeout(budget.flush / 4, behind.close()).await;
         }
         if let Some(expiry_file) = expiry_file.filter(|_| node.core().kept_locks().is_empty()) {
