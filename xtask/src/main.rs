@@ -54,7 +54,7 @@ cargo xtask COMMAND
   features check the library with each of its features alone
   api      [--update]: compare the public API with the baseline in xtask/api; --update records compatible changes
   bench    group: an in-process hit vs. the bare store; http: a hit over HTTP vs. a bare handler;
-           handshakes: hits while 2,000 clients connect with TLS;
+           handshakes: hits while 2,000 clients connect with TLS; metrics: a scrape of 200 groups and 50 nodes;
            gossip: overhead and propagation time; view: owner tables of many members
            writes: puts vs. gets, copies of hot keys, tags of many entries
            behind: write-behind puts, and the flush rate to the origin
@@ -100,6 +100,7 @@ fn main() -> ExitCode {
         ["api"] => Steps::new().step("public API", api::check).finish(),
         ["api", "--update"] => Steps::new().step("public API", api::update).finish(),
         ["bench", "group"] => Steps::new().step("bench", || bench("larder", "group")).finish(),
+        ["bench", "metrics"] => Steps::new().step("bench", || bench("larder", "metrics")).finish(),
         ["bench", "writes"] => Steps::new().step("bench", || bench("larder", "writes")).finish(),
         ["bench", "behind"] => {
             Steps::new().step("bench", || needs::POSTGRES.require().and_then(|()| bench("larder", "behind"))).finish()

@@ -120,6 +120,7 @@ pub mod lifecycle;
 mod loader;
 mod metrics;
 mod node;
+mod readiness;
 #[cfg(feature = "axum")]
 mod router;
 mod store;

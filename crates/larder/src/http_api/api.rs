@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, collections::HashMap, sync::Arc, time::Duration};
 
-use http::{HeaderMap, HeaderValue, Request, StatusCode, header, request::Parts};
+use http::{HeaderMap, Request, StatusCode, header, request::Parts};
 use larder_core::{
     ErrorKind, Group, GroupConfig, Key, Locks, Node, PeerService, Value, Version,
     peer::{Condition, WriteOp},
@@ -18,7 +18,8 @@ use super::{
     Response, access,
     body::{Body, RequestBody, UploadLimiter},
     conditions::{self, Precondition},
-    content, exposition,
+    content,
+    exposition::Exporter,
     fill::{self, PresentedTicket},
     get_many::{self, GetManyRequest},
     get_response, invalidate,
@@ -31,7 +32,10 @@ use super::{
     text, unread_body,
     write::HttpWrite,
 };
-use crate::metrics::MetricSources;
+use crate::{
+    metrics::{COMMIT, MetricSources},
+    readiness,
+};
 
 /// A node's HTTP API, independent of the server that receives the requests.
 pub struct NodeApi {
@@ -42,6 +46,8 @@ pub struct NodeApi {
     peers: Arc<dyn PeerService>,
     locks: LockApi,
     security: Security,
+    exporter: Exporter,
+    commit: &'static str,
 }
 
 impl NodeApi {
@@ -49,7 +55,14 @@ impl NodeApi {
     pub fn new(node: Node, locks: Locks, draining: watch::Receiver<bool>, security: Security) -> Self {
         let peers = node.service(Protocol::Http);
         let locks = LockApi { locks, draining: draining.clone() };
-        Self { node, draining, groups: ServedGroups::All, uploads: UploadLimiter::default(), peers, locks, security }
+        let (groups, uploads, exporter) = (ServedGroups::All, UploadLimiter::default(), Exporter::default());
+        Self { node, draining, groups, uploads, peers, locks, security, exporter, commit: COMMIT }
+    }
+
+    /// Sets the commit that `larder_build_info` reports.
+    #[must_use]
+    pub fn with_commit(self, commit: &'static str) -> Self {
+        Self { commit, ..self }
     }
 
     /// Restricts the API to the groups that are open now. `max_ages` says how long clients may cache their values.
@@ -75,27 +88,7 @@ impl NodeApi {
 
     /// Checks that the node can serve requests, and returns the reason if it cannot.
     pub fn check_ready(&self) -> Result<(), Problem> {
-        if *self.draining.borrow() {
-            return Err(Problem::new(ErrorKind::Draining, "The node is leaving: send requests to another one."));
-        }
-        if !self.node.view().is_serving() {
-            let detail = "The node is not a serving member of the cluster: check that it is in the member list.";
-            return Err(Problem::new(ErrorKind::NoAuthority, detail));
-        }
-        if let Some(failure) = self.node.records_failure() {
-            return Err(failure.into());
-        }
-        if !self.node.is_settled() {
-            let detail =
-                "The node is claiming slots from their previous owners: this takes milliseconds if they respond.";
-            return Err(Problem::new(ErrorKind::NoAuthority, detail));
-        }
-        if !self.node.has_established_authority() {
-            let detail = "The node can't prove yet that it owns its keys, which strong consistency requires: if no previous owner \
-             is running, this takes as long as the registry's lease.";
-            return Err(Problem::new(ErrorKind::NoAuthority, detail));
-        }
-        Ok(())
+        Ok(readiness::check(&self.node, *self.draining.borrow())?)
     }
 
     /// Handles a request for `/healthz`, `/readyz` or `/metrics`.
@@ -112,12 +105,15 @@ impl NodeApi {
                 if !self.security.has_open_metrics() {
                     self.security.authenticate(remote, request).await?.require(Permission::Metrics)?;
                 }
-                let (groups, security) = (self.groups.list(&self.node), self.security.stats());
-                let format = exposition::negotiate(request);
-                let sources = MetricSources { node: &self.node, groups, locks: &self.locks.locks, security };
-                let mut response = text(sources.text(format), exposition::media_type(format));
-                response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept"));
-                Ok(response)
+                let sources = MetricSources {
+                    node: self.node.clone(),
+                    groups: self.groups.list(&self.node),
+                    locks: self.locks.locks.clone(),
+                    security: self.security.stats(),
+                    is_ready: self.check_ready().is_ok(),
+                    commit: self.commit,
+                };
+                self.exporter.respond(sources, request).await
             }
         }
     }

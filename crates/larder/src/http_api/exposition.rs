@@ -1,23 +1,100 @@
-//! Chooses between the two Prometheus exposition formats.
+//! Answers `/metrics` in the format and the compression that the scraper accepts.
 
-use http::{HeaderMap, header};
+use std::{
+    io::{self, Write},
+    sync::Arc,
+};
 
-use crate::metrics::MetricsFormat;
+use flate2::{Compression, write::GzEncoder};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use larder_core::ErrorKind;
+use tokio::{sync::Semaphore, task::spawn_blocking};
+
+use super::{Problem, Response};
+use crate::metrics::{MetricSources, MetricsFormat};
+
+/// How many scrapes are rendered at once: one for each of a redundant pair of Prometheus servers. Further scrapes wait,
+/// so that they cannot take every core. The listener's connection limit bounds their number.
+const SCRAPES_MAX: usize = 2;
 
 /// The quality value and specificity of a media range in `Accept`.
 type Preference = (f32, u8);
 
+/// Renders scrapes on blocking threads. With hundreds of groups one takes milliseconds, for which it would hold up the
+/// gets on a worker thread.
+pub(super) struct Exporter(Arc<Semaphore>);
+
+impl Default for Exporter {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(SCRAPES_MAX)))
+    }
+}
+
+impl Exporter {
+    pub(super) async fn respond(&self, sources: MetricSources, request: &HeaderMap) -> Result<Response, Problem> {
+        let (format, is_gzip) = (negotiate(request), accepts_gzip(request));
+        let permit = self.0.clone().acquire_owned().await.map_err(scrape_failed)?;
+        let body = spawn_blocking(move || {
+            // Held here, because the rendering continues if the scraper disconnects.
+            let _permit = permit;
+            let text = sources.text(format);
+            if is_gzip { gzip(&text) } else { Ok(text.into_bytes()) }
+        });
+        let mut response = Response::new(body.await.map_err(scrape_failed)?.map_err(scrape_failed)?.into());
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type(format)));
+        headers.insert(header::VARY, HeaderValue::from_static("accept, accept-encoding"));
+        if is_gzip {
+            headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        Ok(response)
+    }
+}
+
+fn scrape_failed(error: impl std::error::Error) -> Problem {
+    Problem::new(ErrorKind::Overloaded, format!("The metrics could not be rendered ({error}): scrape again."))
+}
+
+/// Compresses at the fastest level. The lines differ so little that it still saves nine tenths.
+fn gzip(text: &str) -> io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(text.as_bytes())?;
+    encoder.finish()
+}
+
+/// Returns whether `Accept-Encoding` allows gzip and does not prefer an unencoded body (RFC 9110, section 12.5.3).
+fn accepts_gzip(headers: &HeaderMap) -> bool {
+    let quality_of = |wanted: &str| {
+        elements(headers, header::ACCEPT_ENCODING).find_map(|coding| {
+            let mut parts = coding.split(';').map(str::trim);
+            parts.next()?.eq_ignore_ascii_case(wanted).then(|| quality(parts))
+        })
+    };
+    let gzip = ["gzip", "x-gzip", "*"].into_iter().find_map(quality_of).unwrap_or(0.0);
+    gzip > 0.0 && gzip >= quality_of("identity").unwrap_or(0.0)
+}
+
+/// Returns the comma-separated elements of all headers with this name.
+fn elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','))
+}
+
+/// Returns the quality value among an element's parameters: 1 if there is none, 0 if it is malformed.
+fn quality<'a>(mut parameters: impl Iterator<Item = &'a str>) -> f32 {
+    let quality = parameters.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
+    quality.map_or(1.0, |quality| quality.parse().unwrap_or(0.0))
+}
+
 /// Selects the format from `Accept` (RFC 9110, section 12.5.1). Defaults to OpenMetrics.
-pub(super) fn negotiate(headers: &HeaderMap) -> MetricsFormat {
-    let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    let ranges: Vec<&str> = accepted.flat_map(|value| value.split(',')).collect();
+fn negotiate(headers: &HeaderMap) -> MetricsFormat {
+    let ranges: Vec<&str> = elements(headers, header::ACCEPT).collect();
     let text = preference(&ranges, "text", "plain");
     // A quality of 0 means "not acceptable".
     let is_text = text.0 > 0.0 && text > preference(&ranges, "application", "openmetrics-text");
     if is_text { MetricsFormat::Text } else { MetricsFormat::OpenMetrics }
 }
 
-pub(super) const fn media_type(format: MetricsFormat) -> &'static str {
+const fn media_type(format: MetricsFormat) -> &'static str {
     match format {
         MetricsFormat::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
         MetricsFormat::Text => "text/plain; version=0.0.4; charset=utf-8",
@@ -38,8 +115,7 @@ fn preference(ranges: &[&str], main: &str, sub: &str) -> Preference {
             (it, range_sub) if it.eq_ignore_ascii_case(main) && range_sub.eq_ignore_ascii_case(sub) => 3,
             _ => continue,
         };
-        let quality = parts.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
-        let quality = quality.map_or(1.0, |quality| quality.parse().unwrap_or(0.0));
+        let quality = quality(parts);
         if specificity > best.1 || (specificity == best.1 && quality > best.0) {
             best = (quality, specificity);
         }
@@ -49,9 +125,21 @@ fn preference(ranges: &[&str], main: &str, sub: &str) -> Preference {
 
 #[cfg(test)]
 mod tests {
-    use http::HeaderValue;
-
     use super::*;
+
+    #[test]
+    fn compression_follows_the_accept_encoding_header() {
+        let accepts = |codings| {
+            accepts_gzip(&HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(codings))]))
+        };
+        assert!(!accepts_gzip(&HeaderMap::new()));
+        for codings in ["gzip", "GZip", "x-gzip", "*", "br, gzip ;q=0.1", "identity;q=0.5, gzip", "gzip, *;q=0"] {
+            assert!(accepts(codings), "{codings}");
+        }
+        for codings in ["", "identity", "br, zstd", "gzip;q=0", "*, gzip;q=0", "gzip;q=x", "gzip;q=0.5, identity"] {
+            assert!(!accepts(codings), "{codings}");
+        }
+    }
 
     #[test]
     fn format_follows_the_accept_header() {

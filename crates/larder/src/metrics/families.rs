@@ -4,19 +4,12 @@ use std::fmt;
 
 use super::{MetricFamily, MetricSources, MetricType};
 use larder_core::{
-    Group, MemberState,
-    behind::RecordStats,
+    Group, GroupConfig, MemberState,
     stats::{
         Direction, GetOutcome, LoadErrorKind, LoadLockResult, LockResult, OriginStats, Protocol, RequestResult, Source,
         WriteResult,
     },
     store::TierStats,
-};
-
-/// The commit of this build, taken from `LARDER_COMMIT` at compile time.
-const COMMIT: &str = match option_env!("LARDER_COMMIT") {
-    Some(commit) => commit,
-    None => "unknown",
 };
 
 /// The node's metrics.
@@ -188,15 +181,6 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         },
     },
     MetricFamily {
-        name: "larder_dead_letters",
-        kind: MetricType::Counter,
-        labels: &["group"],
-        help: "Acknowledged writes that the origin rejected permanently",
-        read: |sources, samples| {
-            sources.each_group(|name, group| samples.count(&[name], group.stats().dead_letters.sum()))
-        },
-    },
-    MetricFamily {
         name: "larder_view_changes",
         kind: MetricType::Counter,
         labels: &[],
@@ -243,11 +227,37 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         read: |sources, samples| sources.each_tier(|name, tier, stats| samples.gauge(&[name, tier], stats.bytes)),
     },
     MetricFamily {
+        name: "larder_cache_capacity_bytes",
+        kind: MetricType::Gauge,
+        labels: &["group"],
+        help: "The group's `capacity` on this node",
+        read: |sources, samples| {
+            sources.each_group(|name, group| samples.gauge(&[name], group.config().capacity_bytes))
+        },
+    },
+    MetricFamily {
         name: "larder_cache_items",
         kind: MetricType::Gauge,
         labels: &["group", "tier"],
         help: "Entries in the store",
         read: |sources, samples| sources.each_tier(|name, tier, stats| samples.gauge(&[name, tier], stats.items)),
+    },
+    MetricFamily {
+        name: "larder_ready",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "1 if `/readyz` returns 200, otherwise 0",
+        read: |sources, samples| samples.gauge(&[], sources.is_ready.into()),
+    },
+    MetricFamily {
+        name: "larder_view_digest",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "A hash of this node's member list, equal on nodes that agree",
+        read: |sources, samples| {
+            // A sample is a float, which cannot hold all 64 bits.
+            samples.gauge(&[], sources.node.view().digest() & u64::from(u32::MAX))
+        },
     },
     MetricFamily {
         name: "larder_members",
@@ -299,38 +309,36 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         },
     },
     MetricFamily {
-        name: "larder_write_behind_pending",
+        name: "larder_origin_concurrency",
         kind: MetricType::Gauge,
         labels: &["group"],
-        help: "Writes in this node's journal that it has yet to flush to the origin",
-        read: |sources, samples| sources.each_write_behind_group(|name, stats| samples.gauge(&[name], stats.pending)),
-    },
-    MetricFamily {
-        name: "larder_write_behind_oldest_seconds",
-        kind: MetricType::Gauge,
-        labels: &["group"],
-        help: "Age of the oldest unflushed write; 0 if there is none",
+        help: "The limit on this node's requests in flight to the origin",
         read: |sources, samples| {
-            let now_ms = sources.node.clock().wall_ms();
-            sources.each_write_behind_group(|name, stats| {
-                let age_ms = stats.oldest_ms.map_or(0, |oldest| now_ms.saturating_sub(oldest));
-                samples.gauge(&[name], age_ms / 1_000)
-            })
+            sources.each_origin_config(|name, config| samples.gauge(&[name], config.origin_concurrency as u64))
         },
     },
     MetricFamily {
-        name: "larder_write_behind_failed",
+        name: "larder_origin_budget",
         kind: MetricType::Gauge,
-        labels: &[],
-        help: "1 once the journal's disk has failed: the node rejects write-behind writes until it is restarted",
-        read: |sources, samples| samples.gauge(&[], sources.node.records_failure().is_some().into()),
+        labels: &["group"],
+        help: "The limit on the cluster's requests in flight to the origin; 0 if there is none",
+        read: |sources, samples| {
+            sources.each_origin_config(|name, config| samples.gauge(&[name], config.origin_budget as u64))
+        },
+    },
+    MetricFamily {
+        name: "larder_node_info",
+        kind: MetricType::Gauge,
+        labels: &["member"],
+        help: "Always 1; member is this node's name",
+        read: |sources, samples| samples.gauge(&[sources.node.name()], 1),
     },
     MetricFamily {
         name: "larder_build_info",
         kind: MetricType::Gauge,
         labels: &["version", "commit"],
         help: "Always 1",
-        read: |_, samples| samples.gauge(&[env!("CARGO_PKG_VERSION"), COMMIT], 1),
+        read: |sources, samples| samples.gauge(&[env!("CARGO_PKG_VERSION"), sources.commit], 1),
     },
     MetricFamily {
         name: "larder_get_duration_seconds",
@@ -387,13 +395,13 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
     },
 ];
 
-impl MetricSources<'_> {
-    fn each_group(&self, mut read: impl FnMut(&str, &Group) -> fmt::Result) -> fmt::Result {
+impl MetricSources {
+    pub(super) fn each_group(&self, mut read: impl FnMut(&str, &Group) -> fmt::Result) -> fmt::Result {
         self.groups.iter().try_for_each(|group| read(group.name(), group))
     }
 
-    fn each_write_behind_group(&self, mut read: impl FnMut(&str, &RecordStats) -> fmt::Result) -> fmt::Result {
-        self.each_group(|name, group| group.record_stats().map_or(Ok(()), |stats| read(name, &stats)))
+    fn each_origin_config(&self, mut read: impl FnMut(&str, &GroupConfig) -> fmt::Result) -> fmt::Result {
+        self.each_group(|name, group| if group.has_origin() { read(name, &group.config()) } else { Ok(()) })
     }
 
     fn each_tier(&self, mut read: impl FnMut(&str, &str, &TierStats) -> fmt::Result) -> fmt::Result {

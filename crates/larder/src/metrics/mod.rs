@@ -3,6 +3,7 @@
 //! This module counts nothing itself. It reads the core's counters on each scrape, so several nodes can share a
 //! process.
 
+mod behind;
 mod families;
 mod process;
 mod security;
@@ -15,7 +16,13 @@ use larder_peer::security::SecurityStats;
 pub(crate) use writer::MetricsFormat;
 use writer::{MetricType, SampleWriter};
 
-use crate::Node;
+use crate::{Node, readiness};
+
+/// The commit of this build, taken from `LARDER_COMMIT` at compile time. The daemon's build script also asks git.
+pub(crate) const COMMIT: &str = match option_env!("LARDER_COMMIT") {
+    Some(commit) => commit,
+    None => "unknown",
+};
 
 impl Node {
     /// Returns the metrics of the node, its groups and the process in Prometheus' text format 0.0.4. They are the same
@@ -30,35 +37,44 @@ impl Node {
     /// ```
     #[must_use]
     pub fn metrics_text(&self) -> String {
-        let (groups, security) = (self.core().groups(), self.security().stats());
-        MetricSources { node: self.core(), groups, locks: self.locks(), security }.text(MetricsFormat::Text)
+        let sources = MetricSources {
+            node: self.core().clone(),
+            groups: self.core().groups(),
+            locks: self.locks().clone(),
+            security: self.security().stats(),
+            is_ready: readiness::check(self.core(), *self.draining().borrow()).is_ok(),
+            commit: COMMIT,
+        };
+        sources.text(MetricsFormat::Text)
     }
 }
 
-/// The definition of a metric, used both for scraping and for the generated reference.
+/// The definition of a metric, used both for scraping and for checking `docs/metrics.md`.
 pub(crate) struct MetricFamily {
     /// The metric's name, without a counter's `_total` suffix.
     pub(crate) name: &'static str,
     pub(crate) kind: MetricType,
     pub(crate) labels: &'static [&'static str],
     pub(crate) help: &'static str,
-    read: fn(&MetricSources<'_>, &mut SampleWriter<'_>) -> fmt::Result,
+    read: fn(&MetricSources, &mut SampleWriter<'_>) -> fmt::Result,
 }
 
 /// Returns all node and process metrics.
 pub(crate) fn families() -> impl Iterator<Item = &'static MetricFamily> {
-    families::FAMILIES.iter().chain(security::FAMILIES).chain(process::FAMILIES)
+    families::FAMILIES.iter().chain(behind::FAMILIES).chain(security::FAMILIES).chain(process::FAMILIES)
 }
 
 /// The node components that metrics are read from.
-pub(crate) struct MetricSources<'a> {
-    pub(crate) node: &'a larder_core::Node,
+pub(crate) struct MetricSources {
+    pub(crate) node: larder_core::Node,
     pub(crate) groups: Vec<Group>,
-    pub(crate) locks: &'a Locks,
+    pub(crate) locks: Locks,
     pub(crate) security: SecurityStats,
+    pub(crate) is_ready: bool,
+    pub(crate) commit: &'static str,
 }
 
-impl MetricSources<'_> {
+impl MetricSources {
     /// Returns the current values of all metrics.
     pub(crate) fn text(&self, format: MetricsFormat) -> String {
         Scrape(self, format).to_string()
@@ -66,7 +82,7 @@ impl MetricSources<'_> {
 }
 
 /// Reads the metrics while it is displayed.
-struct Scrape<'a>(&'a MetricSources<'a>, MetricsFormat);
+struct Scrape<'a>(&'a MetricSources, MetricsFormat);
 
 impl fmt::Display for Scrape<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {

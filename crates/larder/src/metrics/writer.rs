@@ -1,11 +1,18 @@
 //! Writes metrics in the two Prometheus text formats. They differ in the names of counter families and in the `# EOF`
 //! marker.
 
-use std::fmt::{self, Display, Write};
+use std::{
+    fmt::{self, Display, Write},
+    sync::LazyLock,
+};
 
 use larder_core::stats::{BOUNDS_SECONDS, HistogramSnapshot, SIZE_BOUNDS, SizesSnapshot};
 
 use super::MetricFamily;
+
+/// The `le` labels of the buckets. They are formatted once, because most lines of a scrape are buckets.
+static DURATION_BOUND_LABELS: LazyLock<Vec<String>> = LazyLock::new(|| bound_labels(BOUNDS_SECONDS));
+static SIZE_BOUND_LABELS: LazyLock<Vec<String>> = LazyLock::new(|| bound_labels(SIZE_BOUNDS.map(|bound| bound as f64)));
 
 /// A wire format for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,6 +63,8 @@ impl MetricType {
 pub(super) struct SampleWriter<'a> {
     out: &'a mut dyn Write,
     family: &'a MetricFamily,
+    /// The labels of the current series, without braces. All lines of a histogram share them.
+    labels: String,
 }
 
 impl<'a> SampleWriter<'a> {
@@ -68,72 +77,77 @@ impl<'a> SampleWriter<'a> {
         let MetricFamily { name, kind, help, .. } = family;
         let suffix = if format == MetricsFormat::Text { kind.suffix() } else { "" };
         writeln!(out, "# HELP {name}{suffix} {help}\n# TYPE {name}{suffix} {}", kind.as_str())?;
-        Ok(Self { out, family })
+        Ok(Self { out, family, labels: String::new() })
     }
 
     pub(super) fn count(&mut self, values: &[&str], count: u64) -> fmt::Result {
-        self.sample("_total", None, values, count)
+        self.sample("_total", values, count)
     }
 
     pub(super) fn gauge(&mut self, values: &[&str], value: u64) -> fmt::Result {
-        self.sample("", None, values, value)
+        self.sample("", values, value)
     }
 
     /// Writes a gauge that may be negative.
     pub(super) fn signed(&mut self, value: i64) -> fmt::Result {
-        self.sample("", None, &[], value)
+        self.sample("", &[], value)
     }
 
     /// Writes a counter measured in seconds.
     pub(super) fn seconds(&mut self, seconds: f64) -> fmt::Result {
-        self.sample("_total", None, &[], Float(seconds))
+        self.sample("_total", &[], Float(seconds))
     }
 
     /// Writes a gauge that holds a Unix timestamp.
     pub(super) fn timestamp(&mut self, seconds: f64) -> fmt::Result {
-        self.sample("", None, &[], Float(seconds))
+        self.sample("", &[], Float(seconds))
     }
 
     pub(super) fn histogram(&mut self, values: &[&str], snapshot: &HistogramSnapshot) -> fmt::Result {
         let HistogramSnapshot { cumulative, count, sum_seconds } = snapshot;
-        self.buckets(values, BOUNDS_SECONDS.into_iter(), cumulative, *count, *sum_seconds)
+        self.buckets(values, &DURATION_BOUND_LABELS, cumulative, *count, *sum_seconds)
     }
 
     pub(super) fn sizes(&mut self, values: &[&str], snapshot: &SizesSnapshot) -> fmt::Result {
         let SizesSnapshot { cumulative, count, sum } = snapshot;
-        self.buckets(values, SIZE_BOUNDS.into_iter().map(|bound| bound as f64), cumulative, *count, *sum as f64)
+        self.buckets(values, &SIZE_BOUND_LABELS, cumulative, *count, *sum as f64)
     }
 
-    fn buckets(
-        &mut self,
-        values: &[&str],
-        bounds: impl Iterator<Item = f64>,
-        cumulative: &[u64],
-        count: u64,
-        sum: f64,
-    ) -> fmt::Result {
-        self.sample("_sum", None, values, Float(sum))?;
-        self.sample("_count", None, values, count)?;
-        let mut buckets = bounds.zip(cumulative).chain([(f64::INFINITY, &count)]);
-        buckets.try_for_each(|(bound, count)| self.sample("_bucket", Some(bound), values, count))
+    fn buckets(&mut self, values: &[&str], bounds: &[String], cumulative: &[u64], count: u64, sum: f64) -> fmt::Result {
+        self.set_labels(values)?;
+        self.line("_sum", "", Float(sum))?;
+        self.line("_count", "", count)?;
+        bounds.iter().zip(cumulative.iter().chain([&count])).try_for_each(|(le, count)| self.line("_bucket", le, count))
     }
 
-    /// Writes one line. `bound` is the upper bound of a histogram's bucket.
-    fn sample(&mut self, suffix: &str, bound: Option<f64>, values: &[&str], sample: impl Display) -> fmt::Result {
-        let Self { out, family } = self;
-        debug_assert_eq!(values.len(), family.labels.len());
-        write!(out, "{}{suffix}", family.name)?;
-        let mut separator = '{';
-        if let Some(bound) = bound {
-            write!(out, "{{le=\"{}\"", Float(bound))?;
-            separator = ',';
-        }
-        for (label, value) in family.labels.iter().zip(values) {
-            write!(out, "{separator}{label}=\"{}\"", LabelValue(value))?;
-            separator = ',';
-        }
-        writeln!(out, "{} {sample}", if separator == ',' { "}" } else { "" })
+    fn sample(&mut self, suffix: &str, values: &[&str], sample: impl Display) -> fmt::Result {
+        self.set_labels(values)?;
+        self.line(suffix, "", sample)
     }
+
+    fn set_labels(&mut self, values: &[&str]) -> fmt::Result {
+        debug_assert_eq!(values.len(), self.family.labels.len());
+        self.labels.clear();
+        self.family.labels.iter().zip(values).try_for_each(|(label, value)| {
+            let separator = if self.labels.is_empty() { "" } else { "," };
+            write!(self.labels, "{separator}{label}=\"{}\"", LabelValue(value))
+        })
+    }
+
+    /// Writes one line of the current series. `le` is empty except in a histogram's bucket.
+    fn line(&mut self, suffix: &str, le: &str, sample: impl Display) -> fmt::Result {
+        let Self { out, family: MetricFamily { name, .. }, labels } = self;
+        match (le, labels.as_str()) {
+            ("", "") => writeln!(out, "{name}{suffix} {sample}"),
+            ("", labels) | (labels, "") => writeln!(out, "{name}{suffix}{{{labels}}} {sample}"),
+            (le, labels) => writeln!(out, "{name}{suffix}{{{le},{labels}}} {sample}"),
+        }
+    }
+}
+
+/// Returns the `le` label of each bound and of the last, unbounded bucket.
+fn bound_labels(bounds: impl IntoIterator<Item = f64>) -> Vec<String> {
+    bounds.into_iter().chain([f64::INFINITY]).map(|bound| format!("le=\"{}\"", Float(bound))).collect()
 }
 
 /// Displays a non-negative number. Dashboards select buckets by this text, so `1.0` must not become `1`.
@@ -186,8 +200,8 @@ mod tests {
     #[test]
     fn histogram_has_a_sum_a_count_and_cumulative_buckets() {
         let (family, mut text) = (family(MetricType::Histogram, &["b"]), String::new());
-        let mut writer = SampleWriter { out: &mut text, family: &family };
-        writer.buckets(&["c"], [0.000_025, 1.0].into_iter(), &[1, 3], 4, 2.5e-7).unwrap();
+        let mut writer = SampleWriter { out: &mut text, family: &family, labels: String::new() };
+        writer.buckets(&["c"], &bound_labels([0.000_025, 1.0]), &[1, 3], 4, 2.5e-7).unwrap();
         let expected = [
             r#"a_sum{b="c"} 2.5e-7"#,
             r#"a_count{b="c"} 4"#,

@@ -51,7 +51,8 @@ impl Api {
 
     pub(crate) fn with_security(config: ApiConfig, security: Security) -> Self {
         let ApiConfig { node, locks, max_ages, draining } = config;
-        Self(Arc::new(NodeApi::new(node, locks, draining, security).with_open_groups(&max_ages)))
+        let api = NodeApi::new(node, locks, draining, security).with_commit(env!("LARDER_COMMIT"));
+        Self(Arc::new(api.with_open_groups(&max_ages)))
     }
 
     /// Returns the handler for clients and for peers that use the HTTP transport.

@@ -2,7 +2,7 @@
 //! in it, such as `<!-- errors -->`, is replaced by a table.
 
 use larder::http_api::{
-    SHORT_LEN_MAX, UPLOAD_LEN_MAX, describe_metrics,
+    SHORT_LEN_MAX, UPLOAD_LEN_MAX,
     route::{CLIENT_ENDPOINTS, Endpoint},
 };
 use larder_core::ErrorKind;
@@ -69,6 +69,7 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
         "GET, HEAD of `/metrics`",
         "`text/plain` for Prometheus' text format 0.0.4; the default is OpenMetrics 1.0.0.",
     ),
+    ("`Accept-Encoding`", "GET, HEAD of `/metrics`", "With `gzip`, the response is compressed."),
 ];
 
 /// The response headers sent with a value: name and description.
@@ -104,7 +105,6 @@ pub fn reference() -> String {
             }
             "<!-- errors -->" => append_errors_table(&mut text),
             "<!-- limits -->" => append_limits_table(&mut text),
-            "<!-- metrics -->" => append_table(&mut text, ["metric", "kind", "meaning"], describe_metrics()),
             prose => {
                 text += prose;
                 text.push('\n');

@@ -162,7 +162,7 @@ async fn metrics_format_follows_the_accept_header() {
     {
         let response = metrics(&admin, accept).await;
         assert_eq!(response.header("content-type"), "text/plain; version=0.0.4; charset=utf-8", "{accept}");
-        assert_eq!(response.header("vary"), "accept");
+        assert_eq!(response.header("vary"), "accept, accept-encoding");
         // In this format, the `TYPE` line also has the `_total` suffix.
         assert!(response.text().contains("# TYPE larder_gets_total counter\nlarder_gets_total{group=\"plain\"} 0\n"));
         assert!(response.text().contains("\n# TYPE larder_get_duration_seconds histogram\n"));
