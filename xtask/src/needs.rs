@@ -110,10 +110,10 @@ const MEMCACHED: Prerequisite = Prerequisite {
 
 const PROMTOOL: Prerequisite = Prerequisite {
     name: "promtool",
-    probe: "promtool --version",
+    probe: "promtool --version && prometheus --version",
     debian_packages: &["prometheus"],
     older_release: None,
-    used_by: "the test that lints the metrics",
+    used_by: "the tests of the metrics, the dashboard and the alerts",
 };
 
 const CURL: Prerequisite = Prerequisite {

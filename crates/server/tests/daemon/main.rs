@@ -46,6 +46,7 @@ mod locks;
 mod log_failures;
 mod members;
 mod memory;
+mod monitoring;
 mod moves;
 mod one_load;
 mod origin;

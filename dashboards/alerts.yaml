@@ -1,0 +1,122 @@
+# Prometheus rules for Larder. docs/runbook.md says what to do about each alert.
+#
+# The rules expect one job for each cluster, scraped at least every 30 s. Test them with
+# `promtool test rules alerts.test.yaml`.
+
+groups:
+  - name: larder.rules
+    rules:
+      - record: job_group:larder_gets:rate5m
+        expr: sum by (job, group) (rate(larder_gets_total[5m]))
+
+      - record: job_group:larder_origin_loads:rate5m
+        expr: sum by (job, group) (rate(larder_loads_total{source="origin"}[5m]))
+
+      # The share of gets that cost the origin no load, whichever node had the value.
+      - record: job_group:larder_hit_ratio:rate5m
+        expr: clamp_min(1 - job_group:larder_origin_loads:rate5m / (job_group:larder_gets:rate5m > 0), 0)
+
+      - record: job_group:larder_origin_error_ratio:rate2m
+        expr: |
+          sum by (job, group) (rate(larder_origin_requests_total{result!="ok"}[2m]))
+          / (sum by (job, group) (rate(larder_origin_requests_total[2m])) > 0)
+
+      - record: job_group:larder_get_duration_seconds:p99_rate5m
+        expr: histogram_quantile(0.99, sum by (job, group, le) (rate(larder_get_duration_seconds_bucket[5m]))) >= 0
+
+  - name: larder.alerts
+    rules:
+      # Each group is compared with its own past, weighted by traffic, because no one ratio suits all groups.
+      - alert: LarderHitRatioDropped
+        expr: |
+          job_group:larder_hit_ratio:rate5m
+            < 1 - sum_over_time(job_group:larder_origin_loads:rate5m[1h] offset 10m)
+                / sum_over_time(job_group:larder_gets:rate5m[1h] offset 10m) - 0.2
+          and job_group:larder_gets:rate5m > 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The hit ratio of {{ $labels.group }} has dropped to {{ $value | humanizePercentage }}."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderhitratiodropped
+
+      - alert: LarderOriginErrors
+        expr: job_group:larder_origin_error_ratio:rate2m > 0.05
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests to the origin of {{ $labels.group }} fail."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderoriginerrors
+
+      - alert: LarderOriginBudgetExhausted
+        expr: sum by (job, group) (rate(larder_load_errors_total{kind="overload"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Loads of {{ $labels.group }} are rejected, because too many wait for the origin."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderoriginbudgetexhausted
+
+      - alert: LarderWriteBehindLagging
+        expr: max by (job, group) (larder_write_behind_oldest_seconds) > 5 * 60
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A write to {{ $labels.group }} has waited {{ $value | humanizeDuration }} for the origin."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderwritebehindlagging
+
+      - alert: LarderDeadLetters
+        expr: larder_write_behind_dead_letters > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} holds writes to {{ $labels.group }} that it gave up on: {{ $value }}."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderdeadletters
+
+      - alert: LarderSplitViews
+        expr: count by (job) (count_values by (job) ("digest", larder_view_digest)) > 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The nodes of {{ $labels.job }} have {{ $value }} different member lists."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#lardersplitviews
+
+      - alert: LarderNodeUnreachable
+        expr: count by (job, member) (larder_member_reached == 0)
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} of its peers cannot reach the member {{ $labels.member }}."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#lardernodeunreachable
+
+      # A node that is down exports nothing, so only the job's name says that the target is Larder.
+      - alert: LarderNodeDown
+        expr: up{job=~"larder.*"} == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#lardernodedown
+
+      - alert: LarderNodeNotReady
+        expr: larder_ready == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} runs, but is not ready."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#lardernodenotready
+
+      - alert: LarderCertificateExpiring
+        expr: larder_certificate_expiry_seconds < 7 * 86400
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} has {{ $value | humanizeDuration }} left."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#lardercertificateexpiring

@@ -1,0 +1,7 @@
+apiVersion: 1
+
+providers:
+  - name: Larder
+    type: file
+    options:
+      path: /etc/dashboards
