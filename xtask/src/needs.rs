@@ -140,6 +140,14 @@ const PYTHON_CLIENTS: Prerequisite = Prerequisite {
     used_by: "the tests of TLS and tokens with Python's clients",
 };
 
+const CHROMIUM: Prerequisite = Prerequisite {
+    name: "chromium",
+    probe: "chromium --version",
+    debian_packages: &["chromium"],
+    older_release: None,
+    used_by: "the tests of the console in a real browser",
+};
+
 /// Permission to mount file systems. Root usually has it, but not in every container.
 const MOUNT: Prerequisite = Prerequisite {
     name: "mount",
@@ -178,6 +186,7 @@ const PREREQUISITES: &[Prerequisite] = &[
     CURL,
     PYTHON,
     PYTHON_CLIENTS,
+    CHROMIUM,
 ];
 
 const COMPARED_GO: Prerequisite = Prerequisite { used_by: "the comparison with golang/groupcache", ..GO };

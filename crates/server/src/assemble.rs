@@ -36,6 +36,7 @@ use tokio::{
 use crate::{
     commands::Failure,
     config::{self, ClusterConfig, Config, DATA_DIR, DaemonConfig, Discovery, LockBackend, Transport, WriteMode},
+    console::DaemonParts,
     http::{Api, ApiConfig, HttpLimits},
     lock_note::{ExpiryRecordingLocks, LockExpiryFile},
     reload::Reload,
@@ -126,6 +127,7 @@ pub struct Daemon {
     listeners: Listeners,
     api: Api,
     locks: Locks,
+    console: DaemonParts,
     expiry_file: Option<Arc<LockExpiryFile>>,
     limits: HttpLimits,
     draining: watch::Sender<bool>,
@@ -314,6 +316,8 @@ async fn assemble_parts(
         Discovery::None | Discovery::Static | Discovery::Dns => false,
     };
     let drain_budget = DrainBudget::new(config.node.drain_timeout, is_registered, behind.is_some());
+    let external_locks = (config.cluster.locks != LockBackend::Cluster).then(|| locks.clone());
+    let console = DaemonParts { external_locks, masks_keys: whole.observability.console.mask_keys };
     Ok(Some(Daemon {
         node,
         feeds,
@@ -322,6 +326,7 @@ async fn assemble_parts(
         listeners,
         api,
         locks,
+        console,
         expiry_file,
         limits,
         draining,

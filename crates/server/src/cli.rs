@@ -11,9 +11,9 @@ use larder_core::{
     lock::{LOCK_TTL_MIN, LockName, LockRequest},
 };
 
-use self::additions::{AddedOptions, CERT, command_line};
+use self::additions::{AddedOptions, CERT, TOP, command_line};
 use crate::{
-    commands::{self, NodeUrl, cert::CertCommand},
+    commands::{self, NodeUrl, cert::CertCommand, top::TopArgs},
     config::{self, Config, DaemonConfig, DurationError, Override, ValidationErrors},
     logging::LogFormat,
 };
@@ -76,6 +76,11 @@ pub fn main() -> ExitCode {
         let command = CertCommand::from_arg_matches(matches).unwrap_or_else(|error| exit(error));
         return commands::cert::run(&command).map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS);
     }
+    if let Some(matches) = matches.subcommand_matches(TOP) {
+        let mut args = TopArgs::from_arg_matches(matches).unwrap_or_else(|error| exit(error));
+        let result = AddedOptions::of(matches).attach_to(&mut args.admin.url).and_then(|()| commands::top::run(&args));
+        return result.map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS);
+    }
     let (mut cli, added) =
         (Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit(error)), AddedOptions::of(&matches));
     if let Err(failure) = added.add_credentials(&mut cli.command) {
@@ -86,7 +91,7 @@ pub fn main() -> ExitCode {
             Ok(()) => return ExitCode::SUCCESS,
             Err(failure) => return failure.report_nonblocking(),
         },
-        Command::Demo(args) => commands::demo::run(&args),
+        Command::Demo(args) => commands::demo::run_with(&args, added.demo_options()),
         Command::Check(args) => commands::check::run(&args),
         Command::Get(args) => commands::get::run(&args),
         Command::Set(args) => commands::set::run_with_ttl(args, added.ttl()),

@@ -4,6 +4,7 @@
 //! - [`config`]: parses the configuration and reports each error with its key and line.
 //! - [`cli`]: defines the command line.
 //! - [`commands`]: implements each command.
+//! - `console`: gathers the state of the whole cluster, and serves the page that shows it.
 //! - [`http`]: serves the client and admin HTTP APIs.
 //! - [`lock_note`]: lets a standalone node know after a restart whether locks may still be held.
 //! - [`logging`]: sets up logging.
@@ -20,6 +21,7 @@ pub mod cli;
 pub mod commands;
 mod compat;
 pub mod config;
+mod console;
 pub mod http;
 pub mod lock_note;
 pub mod logging;

@@ -39,6 +39,7 @@ impl Daemon {
             listeners,
             api,
             locks,
+            console,
             expiry_file,
             limits,
             draining,
@@ -68,6 +69,7 @@ impl Daemon {
         let operations = Operations { draining: draining.clone(), reload, journal: journal.clone() };
         // The admin listener closes last, so that operators can see the node draining.
         let admin = api.admin(operations);
+        watcher.spawn(admin.console().record(console));
         let admin = http::serve_secured(
             listeners.admin,
             (security.clone(), Port::Http),

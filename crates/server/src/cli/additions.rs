@@ -3,16 +3,17 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{Arg, ArgAction, ArgMatches, CommandFactory, Subcommand};
+use clap::{Arg, ArgAction, ArgMatches, Args, CommandFactory, Subcommand, parser::ValueSource};
 use larder::peer::security::{CertificateFiles, SecuritySettings};
 
 use super::{Cli, Command, DeadLettersCommand, path_parser, positive_duration};
 use crate::{
-    commands::{Credentials, Failure, cert::CertCommand},
+    commands::{Credentials, Failure, NodeUrl, cert::CertCommand, demo::DemoOptions, top::TopArgs},
     config::Secret,
 };
 
 pub(super) const CERT: &str = "cert";
+pub(super) const TOP: &str = "top";
 
 /// Returns the whole command line.
 pub(super) fn command_line() -> clap::Command {
@@ -32,8 +33,14 @@ pub(super) fn command_line() -> clap::Command {
         .about("Creates certificates and tokens for a small cluster")
         .subcommand_required(true)
         .arg_required_else_help(true);
-    let command = Cli::command().mut_subcommands(|command| match command.get_name() {
+    let top = TopArgs::augment_args(clap::Command::new(TOP))
+        .about("Shows the members, groups and hot keys of the whole cluster, live");
+    let open = Arg::new("open").long("open").action(ArgAction::SetTrue).help(
+        "Opens the console in a browser. Without --duration, a light load then runs until Ctrl-C, for up to an hour",
+    );
+    let command = Cli::command().subcommand(top).mut_subcommands(|command| match command.get_name() {
         "set" => command.arg(&ttl),
+        "demo" => command.arg(&open),
         "bench" => command.args(&as_node),
         _ => command,
     });
@@ -73,6 +80,12 @@ impl<'a> AddedOptions<'a> {
 
     pub(super) fn ttl(&self) -> Option<Duration> {
         self.get("ttl")
+    }
+
+    pub(super) fn demo_options(&self) -> DemoOptions {
+        let opens_console = self.get("open") == Some(true);
+        let is_steady = opens_console && self.0.value_source("duration") == Some(ValueSource::DefaultValue);
+        DemoOptions { opens_console, is_steady }
     }
 
     /// An empty variable counts as unset, as it does for most programs.
@@ -116,6 +129,10 @@ impl<'a> AddedOptions<'a> {
                 DeadLettersCommand::Show(args) | DeadLettersCommand::Retry(args) | DeadLettersCommand::Drop(args),
             ) => &mut args.admin.url,
         };
+        self.attach_to(url)
+    }
+
+    pub(super) fn attach_to(&self, url: &mut NodeUrl) -> Result<(), Failure> {
         url.set_credentials(self.credentials()?).map_err(Failure::usage)
     }
 }

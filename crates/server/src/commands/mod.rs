@@ -30,6 +30,7 @@ pub mod serve;
 pub mod set;
 pub mod status;
 pub mod takeover;
+pub(crate) mod top;
 
 pub use client::NodeUrl;
 pub(crate) use credentials::Credentials;

@@ -1,13 +1,14 @@
-//! The admin API: health, readiness, metrics, and operations such as drain and reload.
+//! The admin API: health, readiness, metrics, the console, and operations such as drain and reload.
 
 use std::sync::Arc;
 
-use http::{Method, StatusCode, request::Parts};
+use http::{Method, StatusCode, header, request::Parts};
 use larder::{
     http_api::{NodeApi, help_page, json, refuse_other_sites, unread_body},
     origin::journal::Journal,
-    peer::security::{Permission, RemoteEnd},
+    peer::security::{Caller, Permission, RemoteEnd},
 };
+use larder_core::ErrorKind;
 use serde_json::json;
 use tokio::{sync::watch, task::spawn_blocking};
 
@@ -17,7 +18,7 @@ use super::{
     dead_letters::DeadLetterApi,
     listener::Handler,
 };
-use crate::reload::Reload;
+use crate::{console::Console, reload::Reload};
 
 /// The handles through which the admin API controls the daemon.
 ///
@@ -44,9 +45,10 @@ pub struct Operations {
 /// Handles requests to the admin listener.
 #[derive(Clone)]
 pub struct Admin {
-    pub(super) api: Arc<NodeApi>,
-    pub(super) operations: Arc<Operations>,
-    pub(super) remote: RemoteEnd,
+    api: Arc<NodeApi>,
+    operations: Arc<Operations>,
+    console: Arc<Console>,
+    remote: RemoteEnd,
 }
 
 impl Handler for Admin {
@@ -63,29 +65,42 @@ impl Handler for Admin {
 }
 
 impl Admin {
+    pub(super) fn new(api: Arc<NodeApi>, operations: Operations) -> Self {
+        let console = Console::new(api.clone(), operations.journal.clone());
+        Self { api, operations: Arc::new(operations), console, remote: RemoteEnd::default() }
+    }
+
+    pub(crate) fn console(&self) -> &Arc<Console> {
+        &self.console
+    }
+
     /// Returns the handler for one connection.
     pub(crate) fn at(&self, remote: RemoteEnd) -> Self {
         Self { remote, ..self.clone() }
     }
 
-    async fn authorize(&self, route: AdminRoute<'_>, parts: &Parts) -> Result<(), Problem> {
+    async fn authorize(&self, route: AdminRoute<'_>, parts: &Parts) -> Result<Caller, Problem> {
         // Metrics check their own permission.
-        if matches!(route, AdminRoute::Monitoring(_) | AdminRoute::Problem(_)) {
-            return Ok(());
+        if matches!(route, AdminRoute::Monitoring(_) | AdminRoute::Problem(_) | AdminRoute::Page(_)) {
+            return Ok(Caller::unrestricted());
         }
         let caller = self.api.security().authenticate(&self.remote, &parts.headers).await?;
         if parts.method == Method::POST {
             refuse_other_sites(&caller, parts)?;
+            refuse_other_origins(&caller, parts)?;
         }
-        Ok(match route {
+        match route {
+            // The console shows only the groups that the token covers.
+            AdminRoute::Console(_) => caller.require(Permission::Admin),
             AdminRoute::Drain | AdminRoute::Reload | AdminRoute::Takeover => caller.require(Permission::Admin),
             // Dead letters hold the values of all groups.
             _ => caller.require_everywhere(Permission::Admin),
-        }?)
+        }?;
+        Ok(caller)
     }
 
     async fn dispatch(&self, route: AdminRoute<'_>, parts: &Parts) -> Result<Response, Problem> {
-        self.authorize(route, parts).await?;
+        let caller = self.authorize(route, parts).await?;
         let letters = DeadLetterApi { node: self.api.node(), journal: self.operations.journal.as_ref() };
         match route {
             AdminRoute::Takeover => {
@@ -95,8 +110,10 @@ impl Admin {
             }
             AdminRoute::DeadLetters => letters.list(parts.uri.query()).await,
             AdminRoute::DeadLetter(id) => letters.show(id).await,
-            AdminRoute::DropDeadLetter(id) => letters.drop(id).await,
-            AdminRoute::RetryDeadLetter(id) => letters.retry(id).await,
+            AdminRoute::DropDeadLetter(id) => self.settle_letter(id, false, parts).await,
+            AdminRoute::RetryDeadLetter(id) => self.settle_letter(id, true, parts).await,
+            AdminRoute::Page(file) => Ok(file.response()),
+            AdminRoute::Console(route) => Box::pin(self.console.answer(route, parts, caller)).await,
             AdminRoute::Monitoring(route) => self.api.answer_monitoring(route, &parts.headers, &self.remote).await,
             AdminRoute::Problem(slug) => help_page(slug),
             AdminRoute::Drain => {
@@ -115,4 +132,22 @@ impl Admin {
             }
         }
     }
+
+    async fn settle_letter(&self, id: u64, is_retry: bool, parts: &Parts) -> Result<Response, Problem> {
+        Box::pin(self.console.settle_letter(id, is_retry, parts.uri.query())).await?.into_response(id)
+    }
+}
+
+/// Extends [`refuse_other_sites`] to plain HTTP beyond loopback, where browsers send `Origin` but no `Sec-Fetch-Site`.
+/// Programs send neither.
+fn refuse_other_origins(caller: &Caller, parts: &Parts) -> Result<(), Problem> {
+    let text = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
+    let host = text(header::HOST).or_else(|| parts.uri.authority().map(http::uri::Authority::as_str));
+    let is_foreign = text(header::ORIGIN).is_some_and(|origin| origin.split_once("://").map(|(_, rest)| rest) != host);
+    let is_json = text(header::CONTENT_TYPE).is_some_and(|media_type| media_type.starts_with("application/json"));
+    if is_foreign && !is_json && !parts.headers.contains_key("sec-fetch-site") && caller.is_unrestricted() {
+        let detail = "Another site's page sent this request: send it as application/json.";
+        return Err(Problem::new(ErrorKind::Forbidden, detail));
+    }
+    Ok(())
 }

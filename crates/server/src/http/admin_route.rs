@@ -9,6 +9,40 @@ use larder::http_api::{
     },
 };
 
+use crate::console::{ConsoleRoute, PageFile};
+
+const PAGE: Endpoint = Endpoint {
+    path: "/",
+    methods: READ_METHODS,
+    description: "The console (`docs/console.md`): a page that shows the whole cluster. Its other files are under `/console/`.",
+};
+const OVERVIEW: Endpoint = Endpoint {
+    path: "/v1/overview",
+    methods: READ_METHODS,
+    description: "The members, groups, hot keys, locks and dead letters of the whole cluster, as `larder top` shows them. \
+            At most a second old.",
+};
+const EVENTS: Endpoint = Endpoint {
+    path: "/v1/overview/events",
+    methods: READ_METHODS,
+    description: "The same as server-sent events, one a second, with the history and the slots' owners. A response carries \
+            one event, and the client resumes with `Last-Event-ID`.",
+};
+const HOT_KEYS: Endpoint = Endpoint {
+    path: "/v1/hotkeys",
+    methods: READ_METHODS,
+    description: "The hottest keys of each group over the whole cluster: \
+            `{\"groups\":[{\"name\":…,\"keys\":[{\"key\":…,\"gets_per_second\":…}]}],\"is_masked\":false,\"missing\":[…]}`. Keys are \
+            escaped, and `missing` names the members that did not report. `?n=` sets the keys per group (default 20, at most 100), \
+            and `?group=` selects one group.",
+};
+const INSPECT: Endpoint = Endpoint {
+    path: "/v1/inspect",
+    methods: READ_METHODS,
+    description: "With `?group=GROUP&key=KEY`: the key's `slot`, `owner` and `stand_in`, and its `copies` on all members, each with \
+            `node`, `tier`, `version`, `age_ms`, `ttl_ms`, `is_stale` and `len`. Loads nothing and returns no value.",
+};
+
 const DRAIN: Endpoint = Endpoint {
     path: "/v1/drain",
     methods: "POST",
@@ -32,7 +66,8 @@ const DEAD_LETTERS: Endpoint = Endpoint {
 const DEAD_LETTER: Endpoint = Endpoint {
     path: "/v1/dead-letters/{id}",
     methods: "GET, HEAD, DELETE",
-    description: "One dead letter, with its `value` in Base64, or null for a delete. DELETE discards it permanently: 204.",
+    description: "One dead letter, with its `value` in Base64, or null for a delete. DELETE discards it permanently: 204. \
+            With `?node=NAME`, a DELETE or a retry applies to a dead letter of that member.",
 };
 const RETRY: Endpoint = Endpoint {
     path: "/v1/dead-letters/{id}/retry",
@@ -49,13 +84,29 @@ const TAKEOVER: Endpoint = Endpoint {
 };
 
 /// The endpoints of the admin listener.
-pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 9] =
-    [&HEALTH, &READY, &METRICS, &DRAIN, &RELOAD, &DEAD_LETTERS, &DEAD_LETTER, &RETRY, &TAKEOVER];
+pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 14] = [
+    &PAGE,
+    &HEALTH,
+    &READY,
+    &METRICS,
+    &OVERVIEW,
+    &EVENTS,
+    &HOT_KEYS,
+    &INSPECT,
+    &DRAIN,
+    &RELOAD,
+    &DEAD_LETTERS,
+    &DEAD_LETTER,
+    &RETRY,
+    &TAKEOVER,
+];
 
 /// A matched route on the admin listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum AdminRoute<'a> {
     Monitoring(MonitoringRoute),
+    Page(PageFile),
+    Console(ConsoleRoute),
     Drain,
     Reload,
     DeadLetters,
@@ -71,7 +122,15 @@ pub(super) fn match_admin_route<'a>(method: &Method, path: &'a str) -> Result<Ad
     if let Some(slug) = path.strip_prefix(PROBLEMS) {
         return require_get_or_head(method, &PROBLEM).map(|()| AdminRoute::Problem(slug));
     }
+    if let Some(file) = PageFile::at(path) {
+        return require_get_or_head(method, &PAGE).map(|()| AdminRoute::Page(file));
+    }
+    let console = |endpoint, route| require_get_or_head(method, endpoint).map(|()| AdminRoute::Console(route));
     match path {
+        "/v1/overview" => console(&OVERVIEW, ConsoleRoute::Overview),
+        "/v1/overview/events" => console(&EVENTS, ConsoleRoute::Events),
+        "/v1/hotkeys" => console(&HOT_KEYS, ConsoleRoute::HotKeys),
+        "/v1/inspect" => console(&INSPECT, ConsoleRoute::Inspect),
         "/v1/drain" => require_post(method, &DRAIN).map(|()| AdminRoute::Drain),
         "/v1/reload" => require_post(method, &RELOAD).map(|()| AdminRoute::Reload),
         "/v1/takeover" => require_post(method, &TAKEOVER).map(|()| AdminRoute::Takeover),

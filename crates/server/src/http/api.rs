@@ -79,7 +79,7 @@ impl Api {
     /// Returns the handler for the admin listener.
     #[must_use]
     pub fn admin(&self, operations: Operations) -> Admin {
-        Admin { api: self.0.clone(), operations: Arc::new(operations), remote: RemoteEnd::default() }
+        Admin::new(self.0.clone(), operations)
     }
 
     /// Limits the size of each handoff. See [`Node::limit_handoffs`].

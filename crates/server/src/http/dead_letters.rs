@@ -4,7 +4,6 @@
 //! key's current owner, and the dead letter is removed once that write is acknowledged.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use http::StatusCode;
 use larder::{
     Change,
     http_api::{json, no_content},
@@ -13,7 +12,8 @@ use larder::{
         journal::{DeadLetter, Journal, JournalError, PAGE_LEN_MAX},
     },
 };
-use larder_core::{Node, group::TIMEOUT_DEFAULT};
+use larder_core::{Error, Node, group::TIMEOUT_DEFAULT};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{Problem, ProblemKind, Response};
@@ -22,10 +22,10 @@ use super::{Problem, ProblemKind, Response};
 const PAGE_LEN: usize = 100;
 
 /// Handles requests under `/v1/dead-letters`.
-pub(super) struct DeadLetterApi<'a> {
-    pub(super) node: &'a Node,
+pub(crate) struct DeadLetterApi<'a> {
+    pub(crate) node: &'a Node,
     /// `None` if the node has no journal, and therefore no dead letters.
-    pub(super) journal: Option<&'a Journal>,
+    pub(crate) journal: Option<&'a Journal>,
 }
 
 impl DeadLetterApi<'_> {
@@ -33,7 +33,7 @@ impl DeadLetterApi<'_> {
     pub(super) async fn list(&self, query: Option<&str>) -> Result<Response, Problem> {
         let (after, len_max) = parse_page(query.unwrap_or_default())?;
         let letters = match self.journal {
-            Some(journal) => journal.dead_letters(after, len_max).await.map_err(larder_core::Error::from)?,
+            Some(journal) => journal.dead_letters(after, len_max).await.map_err(Error::from)?,
             None => Vec::new(),
         };
         // Large values can make a page short, so only an empty page marks the end.
@@ -44,7 +44,8 @@ impl DeadLetterApi<'_> {
 
     /// Handles `GET /v1/dead-letters/{id}`.
     pub(super) async fn show(&self, id: u64) -> Result<Response, Problem> {
-        let (letter, _) = self.find(id).await?;
+        let Some(journal) = self.journal else { return Err(not_found(id)) };
+        let letter = journal.dead_letter(id).await.map_err(Error::from)?.ok_or_else(|| not_found(id))?;
         let mut object = letter_json(&letter);
         object["value"] = match &letter.record.change {
             Change::Put(value) => STANDARD.encode(value).into(),
@@ -53,40 +54,53 @@ impl DeadLetterApi<'_> {
         Ok(json(&object))
     }
 
-    /// Handles `POST /v1/dead-letters/{id}/retry`.
-    pub(super) async fn retry(&self, id: u64) -> Result<Response, Problem> {
-        let Some(journal) = self.journal else { return Err(not_found(id)) };
-        match retry_dead_letter(journal, id, self.node, TIMEOUT_DEFAULT).await? {
-            Retried::Written(version) => Ok(no_content(version)),
-            Retried::Overtaken(version) => {
+    /// Retries or drops a dead letter.
+    pub(crate) async fn settle(&self, id: u64, is_retry: bool) -> Result<LetterOutcome, Error> {
+        let Some(journal) = self.journal else { return Ok(LetterOutcome::Unknown) };
+        if is_retry {
+            return Ok(match retry_dead_letter(journal, id, self.node, TIMEOUT_DEFAULT).await? {
+                Retried::Written(version) => LetterOutcome::Settled(version.map(|version| version.to_string())),
+                Retried::Overtaken(version) => LetterOutcome::Overtaken(version.to_string()),
+                Retried::Unknown => LetterOutcome::Unknown,
+            });
+        }
+        if journal.dead_letter(id).await?.is_none() {
+            return Ok(LetterOutcome::Unknown);
+        }
+        match journal.drop_dead_letter(id).await {
+            Ok(()) => {
+                tracing::info!(id, "a dead letter was dropped");
+                Ok(LetterOutcome::Settled(None))
+            }
+            Err(JournalError::Invalid(_)) => Ok(LetterOutcome::Unknown),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// The result of retrying or dropping a dead letter. It may come from another node.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum LetterOutcome {
+    /// The dead letter is gone. After a retry, this holds the write's version.
+    Settled(Option<String>),
+    /// The key has this later version.
+    Overtaken(String),
+    Unknown,
+}
+
+impl LetterOutcome {
+    pub(super) fn into_response(self, id: u64) -> Result<Response, Problem> {
+        match self {
+            Self::Settled(version) => Ok(no_content(version.and_then(|version| version.parse().ok()))),
+            Self::Overtaken(version) => {
                 let detail = format!(
                     "The key was written again as version {version}, which this write would undo: drop the dead letter, or put the key again."
                 );
                 Err(Problem::new(ProblemKind::Overtaken, detail))
             }
-            Retried::Unknown => Err(not_found(id)),
+            Self::Unknown => Err(not_found(id)),
         }
-    }
-
-    /// Handles `DELETE /v1/dead-letters/{id}`.
-    pub(super) async fn drop(&self, id: u64) -> Result<Response, Problem> {
-        let (_, journal) = self.find(id).await?;
-        match journal.drop_dead_letter(id).await {
-            Ok(()) => {
-                tracing::info!(id, "a dead letter was dropped");
-                let mut response = Response::default();
-                *response.status_mut() = StatusCode::NO_CONTENT;
-                Ok(response)
-            }
-            Err(JournalError::Invalid(_)) => Err(not_found(id)),
-            Err(error) => Err(larder_core::Error::from(error).into()),
-        }
-    }
-
-    async fn find(&self, id: u64) -> Result<(DeadLetter, &Journal), Problem> {
-        let Some(journal) = self.journal else { return Err(not_found(id)) };
-        let found = journal.dead_letter(id).await.map_err(larder_core::Error::from)?;
-        found.map(|letter| (letter, journal)).ok_or_else(|| not_found(id))
     }
 }
 

@@ -20,6 +20,7 @@ mod reference;
 
 pub use admin::{Admin, Operations};
 pub use api::{Api, ApiConfig, Clients};
+pub(crate) use dead_letters::{DeadLetterApi, LetterOutcome};
 #[doc(inline)]
 pub use larder::http_api::{Body, Problem, ProblemKind};
 pub use larder::peer::accept::Accept;

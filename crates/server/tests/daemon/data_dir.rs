@@ -45,7 +45,7 @@ pub(crate) async fn open_journal(dir: &Path) -> Journal {
     open_journal_in(&dir.join("data")).await
 }
 
-async fn open_journal_in(data_dir: &Path) -> Journal {
+pub(crate) async fn open_journal_in(data_dir: &Path) -> Journal {
     let storage = DiskStorage::new(path_in(data_dir));
     Journal::open(storage, JournalConfig::default(), SystemClock).await.unwrap()
 }

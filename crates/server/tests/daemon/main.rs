@@ -21,6 +21,7 @@ mod client;
 mod cluster;
 mod cluster_locks;
 mod commands;
+mod console;
 mod crowd;
 mod data_dir;
 mod dead_letters;

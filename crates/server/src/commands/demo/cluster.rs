@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 
 use crate::{
-    assemble::{Listeners, assemble_around},
+    assemble::{Addresses, Listeners, assemble_around},
     commands::Failure,
     config::{Config, Discovery, MemberConfig},
 };
@@ -41,7 +41,7 @@ pub(super) fn key(index: u64) -> String {
 /// The running daemons and their origin.
 pub(super) struct DemoCluster {
     groups: Vec<core::Group>,
-    addresses: Vec<String>,
+    addresses: Vec<Addresses>,
     next_node: AtomicUsize,
     origin_requests: Arc<AtomicU64>,
     _daemons: JoinSet<usize>,
@@ -50,14 +50,14 @@ pub(super) struct DemoCluster {
 }
 
 impl DemoCluster {
-    /// Creates the origin and starts the nodes on free ports.
-    pub(super) async fn start(nodes: u16, rows: u32) -> Result<Self, Failure> {
+    /// Creates the origin and starts the nodes on free ports. With `is_tight`, keys are evicted and expire.
+    pub(super) async fn start(nodes: u16, rows: u32, is_tight: bool) -> Result<Self, Failure> {
         let failed = |context: &str, error: &dyn std::fmt::Display| Failure::failed(format!("{context}: {error}"));
         let dir = tempfile::tempdir().map_err(|error| failed("can't create a temporary directory", &error))?;
         let file = dir.path().join("users.db");
         create_database(&file, rows).map_err(|error| failed("can't create the origin", &error))?;
 
-        let mut config = Config::parse(&configuration(&file), &[])
+        let mut config = Config::parse(&configuration(&file, is_tight), &[])
             .map_err(|errors| failed("the demonstration's own configuration", &errors))?;
         // Bind all sockets before starting any node, because the member list needs their ports.
         let mut listeners = Vec::new();
@@ -65,7 +65,7 @@ impl DemoCluster {
         for index in 0..nodes.into() {
             let bound = Listeners::bind(&config).await?;
             let bound_to = bound.addresses().map_err(|error| failed("no address", &error))?;
-            addresses.push(bound_to.clients.to_string());
+            addresses.push(bound_to);
             let address = bound_to.peers.unwrap_or(bound_to.clients).to_string();
             members.push(MemberConfig { name: name(index), address });
             listeners.push(bound);
@@ -87,9 +87,9 @@ impl DemoCluster {
         Ok(Self { groups, addresses, next_node: AtomicUsize::new(0), origin_requests, _daemons: daemons, _dir: dir })
     }
 
-    /// Returns the nodes' client addresses.
-    pub(super) fn addresses(&self) -> &[String] {
-        &self.addresses
+    /// Returns the addresses of the first node.
+    pub(super) fn first_addresses(&self) -> Addresses {
+        self.addresses[0]
     }
 
     /// Returns the group on the next node in round-robin order, like a load balancer.
@@ -169,11 +169,12 @@ impl ClusterCounts {
 }
 
 /// Returns the configuration shared by all nodes. Members are added once their ports are known.
-fn configuration(database: &Path) -> String {
+fn configuration(database: &Path, is_tight: bool) -> String {
+    let limits = if is_tight { "capacity = '512KiB'\nttl = '2min'\n" } else { "" };
     let url = toml::Value::from(format!("sqlite:{}", database.display()));
     format!(
         "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n\
-         [groups.{GROUP}.origin]\nkind = 'sqlite'\nurl = {url}\nselect = 'SELECT body FROM users WHERE id = $1'\n"
+         [groups.{GROUP}]\n{limits}[groups.{GROUP}.origin]\nkind = 'sqlite'\nurl = {url}\nselect = 'SELECT body FROM users WHERE id = $1'\n"
     )
 }
 

@@ -3,14 +3,15 @@
 //! The nodes communicate over real sockets. The output points out the two differences from a deployment: all nodes
 //! share one process, and the origin is a small database with simulated network latency.
 
+mod browser;
 mod cluster;
 mod screen;
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
-use larder::core::group::TIMEOUT_DEFAULT;
+use larder::core::{group::TIMEOUT_DEFAULT, stats::GetOutcome};
 use larder_bench::{Distribution, Load, Outcome, Pace, Plan, Report};
-use tokio::{task::JoinSet, time::Instant};
+use tokio::{signal::ctrl_c, task::JoinSet, time::Instant};
 
 use self::{
     cluster::{ClusterCounts, DemoCluster, ORIGIN_DELAY},
@@ -29,58 +30,87 @@ const STAMPEDE_CALLERS: usize = 300;
 const DRAW_INTERVAL: Duration = Duration::from_millis(250);
 const PRINT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The pace of a load that runs until it is interrupted. It leaves the browser some CPU.
+const STEADY_GETS_PER_SECOND: f64 = 3_000.0;
+
+/// When such a load ends if nobody interrupts it.
+const STEADY_TIME_MAX: Duration = Duration::from_secs(3_600);
+
+/// The options that [`DemoArgs`] cannot hold.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct DemoOptions {
+    pub(crate) opens_console: bool,
+    /// Whether a steady load runs until it is interrupted, on a cache that is too small for all keys.
+    pub(crate) is_steady: bool,
+}
+
 /// Runs the demonstration.
 ///
 /// # Errors
 ///
 /// If the cluster can't start.
 pub fn run(args: &DemoArgs) -> Result<(), Failure> {
-    logging::start(&args.log.level, args.log.format)?;
-    run_multi_threaded(demo(args))
+    run_with(args, DemoOptions::default())
 }
 
-async fn demo(args: &DemoArgs) -> Result<(), Failure> {
-    let cluster = Arc::new(DemoCluster::start(args.nodes, args.keys).await?);
-    let mut screen = Screen::new();
+pub(crate) fn run_with(args: &DemoArgs, options: DemoOptions) -> Result<(), Failure> {
+    logging::start(&args.log.level, args.log.format)?;
+    run_multi_threaded(demo(args, options))
+}
+
+async fn demo(args: &DemoArgs, options: DemoOptions) -> Result<(), Failure> {
+    let cluster = Arc::new(DemoCluster::start(args.nodes, args.keys, options.is_steady).await?);
+    let callers = CALLERS_PER_NODE * usize::from(args.nodes);
+    let (pace, duration, load) = if options.is_steady {
+        let load = format!("{STEADY_GETS_PER_SECOND} gets a second, until Ctrl-C");
+        (Pace::Open { callers, per_second: STEADY_GETS_PER_SECOND }, STEADY_TIME_MAX, load)
+    } else {
+        let load = format!("{CALLERS_PER_NODE} callers a node, for {}", humantime::format_duration(args.duration));
+        (Pace::Closed { callers }, args.duration, load)
+    };
+    let plan =
+        Plan { distribution: Distribution::Zipf { exponent: 0.99 }, keys: args.keys.into(), pace, duration, seed: 1 };
+    let (first, mut screen) = (cluster.first_addresses(), Screen::new());
+    let console = format!("http://{}/", first.admin);
     screen.print_paragraph(&format!(
-        "{} nodes in this process, gRPC between them; clients over HTTP on {}\n\
-         origin: SQLite, {} rows, each request made {} ms slower (artificial, as if it were across a network)\n\
-         load: Zipf 0.99 over {} keys, {} callers a node, for {}\n\
-         try: larder get users user:1 --node {}",
+        "nodes:   {} in this process, with gRPC between them\n\
+         origin:  SQLite, {} rows, made {} ms slower as if across a network\n\
+         load:    Zipf 0.99, {load}\n\
+         console: {console}\n\
+         try:     larder top --admin {}\n         larder get users user:1 --node {}",
         args.nodes,
-        cluster.addresses().join(", "),
         args.keys,
         ORIGIN_DELAY.as_millis(),
-        args.keys,
-        CALLERS_PER_NODE,
-        humantime::format_duration(args.duration),
-        cluster.addresses()[0],
+        first.admin,
+        first.clients,
     ));
-    let (report, counts) = run_load(args, &cluster, &mut screen).await?;
+    if options.opens_console
+        && let Err(error) = browser::open(&console)
+    {
+        screen.print_paragraph(&format!("can't start a browser: {error}\nopen the console yourself, or set BROWSER"));
+    }
+    let (report, counts) = run_load(&plan, &cluster, &mut screen).await?;
     screen.finish();
     let stampede = stampede(&cluster).await?;
     print_summary(&report, &counts, &stampede);
     Ok(())
 }
 
-/// Generates load and displays live statistics.
+/// Generates load and displays live statistics, until the plan ends or the user interrupts it.
 async fn run_load(
-    args: &DemoArgs,
+    plan: &Plan,
     cluster: &Arc<DemoCluster>,
     screen: &mut Screen,
 ) -> Result<(Report, ClusterCounts), Failure> {
-    let plan = Plan {
-        distribution: Distribution::Zipf { exponent: 0.99 },
-        keys: args.keys.into(),
-        pace: Pace::Closed { callers: CALLERS_PER_NODE * usize::from(args.nodes) },
-        duration: args.duration,
-        seed: 1,
-    };
     let target = cluster.clone();
-    let mut load = Load::start(&plan, move |key| {
+    let mut load = Load::start(plan, move |key| {
         let group = target.next_group();
         async move {
-            match group.get(cluster::key(key), TIMEOUT_DEFAULT).await {
+            let start = Instant::now();
+            let answer = group.get(cluster::key(key), TIMEOUT_DEFAULT).await;
+            // The console shows these latencies, which the HTTP API would record for a real client.
+            group.stats().get_durations.of(GetOutcome::of(&answer)).observe(start.elapsed());
+            match answer {
                 Ok(answer) if answer.value.is_some() => Outcome::Found,
                 Ok(_) => Outcome::NotFound,
                 Err(error) => Outcome::Failed(error.kind().slug()),
@@ -92,14 +122,16 @@ async fn run_load(
     // Skip the first tick, which fires immediately.
     ticks.tick().await;
     let mut last = (Instant::now(), cluster.counts());
+    let mut interrupted = pin!(ctrl_c());
     let report = loop {
         tokio::select! {
             report = load.ended() => break report,
+            Ok(()) = &mut interrupted => break load.so_far(),
             _ = ticks.tick() => {
                 let now = Instant::now();
                 let counts = cluster.counts();
                 let elapsed = now - start;
-                screen.show(&counts, &last.1, now - last.0, &load.so_far(), elapsed, args.duration)?;
+                screen.show(&counts, &last.1, now - last.0, &load.so_far(), elapsed, plan.duration)?;
                 last = (now, counts);
             }
         }
@@ -135,17 +167,17 @@ fn print_summary(report: &Report, counts: &ClusterCounts, stampede: &StampedeRes
     let per_thousand = counts.origin_requests as f64 * 1_000.0 / report.gets.max(1) as f64;
     println!();
     println!(
-        "{} gets in {:.1} s: {:.0} a second, p50 {:.0} µs, p99 {:.0} µs, none failed",
+        "{} gets in {:.1} s: {:.0}/s, p50 {:.0} µs, p99 {:.0} µs, none failed",
         report.gets, report.seconds, report.gets_per_second, report.latency.p50_us, report.latency.p99_us
     );
     println!(
-        "what the cache bought: 1,000 gets cost the origin {per_thousand:.2} loads instead of 1,000 \
-         ({} loads; {:.1}% of the gets were answered by the node that was asked, the rest by the key's owner)",
+        "what the cache bought: 1,000 gets cost the origin {per_thousand:.2} loads instead of 1,000\n  \
+         ({} loads; {:.1}% of the gets were hits on the node that was asked)",
         counts.origin_requests,
         counts.hit_percent(),
     );
     println!(
-        "{STAMPEDE_CALLERS} callers at once on one cold key, on all nodes: {} load{}, the slowest caller waited {:.0} ms",
+        "{STAMPEDE_CALLERS} callers at once on one cold key, on all nodes: {} load{}, at most {:.0} ms",
         stampede.origin_loads,
         if stampede.origin_loads == 1 { "" } else { "s" },
         stampede.slowest.as_secs_f64() * 1e3,

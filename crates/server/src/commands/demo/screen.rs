@@ -7,7 +7,8 @@ use std::{
 
 use larder_bench::Report;
 use ratatui::{
-    DefaultTerminal, Frame, TerminalOptions, Viewport,
+    DefaultTerminal, Frame, Terminal, TerminalOptions, Viewport,
+    backend::CrosstermBackend,
     layout::{Constraint, Layout},
     style::{Style, Stylize},
     widgets::{Gauge, Row, Table},
@@ -62,10 +63,12 @@ impl Screen {
         Ok(())
     }
 
-    /// Restores the terminal and leaves the last table visible.
+    /// Leaves the last table visible, with the cursor below it.
     pub(super) fn finish(&mut self) {
-        if self.terminal.take().is_some() {
-            ratatui::restore();
+        if let Some(mut terminal) = self.terminal.take() {
+            let last_line = terminal.get_frame().area().bottom().saturating_sub(1);
+            // If this fails, the summary overwrites part of the table.
+            let _ = terminal.set_cursor_position((0, last_line));
         }
     }
 
@@ -75,7 +78,8 @@ impl Screen {
             none => {
                 let rows = u16::try_from(snapshot.counts.nodes.len().min(ROWS_MAX)).unwrap_or(u16::MAX);
                 let viewport = Viewport::Inline(rows + EXTRA_LINES);
-                none.insert(ratatui::try_init_with_options(TerminalOptions { viewport })?)
+                // Stay out of raw mode, in which Ctrl-C sends no signal.
+                none.insert(Terminal::with_options(CrosstermBackend::new(io::stdout()), TerminalOptions { viewport })?)
             }
         };
         terminal.draw(|frame| snapshot.render(frame)).map(drop)
@@ -85,14 +89,12 @@ impl Screen {
     fn print(&self, snapshot: &ScreenSnapshot<'_>) {
         let ScreenSnapshot { counts, report, elapsed, .. } = snapshot;
         let latency = &report.latency;
-        let sum = |counter: fn(&NodeCounts) -> u64| counts.nodes.iter().map(counter).sum::<u64>();
         println!(
-            "{:>4.0} s  {:>8.0} gets/s  hits {:>5.1}%  origin loads {:>6}  deduplicated {:>6}  p50 {:>6.0} µs  p99 {:>7.0} µs",
+            "{:>4.0} s {:>8.0} gets/s  hits {:>5.1}%  loads {:>6}  p50 {:>5.0} µs  p99 {:>6.0} µs",
             elapsed.as_secs_f64(),
             snapshot.rate(|node| node.gets),
             counts.hit_percent(),
             counts.origin_requests,
-            sum(|node| node.deduped),
             latency.p50_us,
             latency.p99_us,
         );
@@ -129,7 +131,7 @@ impl ScreenSnapshot<'_> {
         frame.render_widget(self.table(nodes), table);
         let latency = &self.report.latency;
         let text = format!(
-            "{:.0} gets/s   p50 {:.0} µs   p99 {:.0} µs   origin loads {}   {:.2} for 1,000 gets",
+            "{:.0} gets/s  p50 {:.0} µs  p99 {:.0} µs  {} loads, {:.2} per 1,000 gets",
             self.rate(|node| node.gets),
             latency.p50_us,
             latency.p99_us,
@@ -158,6 +160,6 @@ impl ScreenSnapshot<'_> {
             ])
         });
         let header = ["node", "gets/s", "hits main", "hits hot", "from peers", "origin loads", "deduplicated", "share"];
-        Table::new(rows, [Constraint::Length(13); 8]).header(Row::new(header).bold())
+        Table::new(rows, [4, 8, 10, 9, 11, 13, 12, 6].map(Constraint::Length)).header(Row::new(header).bold())
     }
 }

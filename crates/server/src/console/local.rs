@@ -1,0 +1,175 @@
+//! This node's replies to the console's questions.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use larder::{Change, origin::journal::DeadLetter};
+use larder_core::{Error, Excerpt, Group, Moment, lock::HeldLock, store::Tier};
+use serde_json::{Value, json};
+
+use super::{
+    Console,
+    report::{BehindReport, GroupReport, NodeReport, Question, encode},
+    text::show,
+};
+use crate::http::DeadLetterApi;
+
+/// The most hot keys that a report has per group.
+pub(super) const HOT_KEYS_MAX: usize = 100;
+
+// The next four limits keep a report under `REPORT_LEN_MAX`, even with the largest number of groups.
+
+/// The bytes that the hot keys of all groups may take in a report.
+const HOT_KEYS_LEN_MAX: usize = 256 << 10;
+
+/// The most rows of history in a report. The next reports bring the rest.
+const HISTORY_ROWS_MAX: usize = 15_000;
+
+/// The most locks in a report.
+const LOCKS_MAX: usize = 20;
+
+/// The most dead letters in a report.
+const DEAD_LETTERS_MAX: usize = 20;
+
+impl Console {
+    pub(super) async fn reply_to(&self, question: &Question) -> Result<Bytes, Error> {
+        match question {
+            Question::State { history_after } => encode(&self.describe_node(*history_after).await),
+            Question::Entry { group, key } => encode(&self.describe_entry(group, key)),
+            Question::DeadLetter { id, is_retry } => {
+                let letters = DeadLetterApi { node: self.node(), journal: self.journal.as_ref() };
+                encode(&letters.settle(*id, *is_retry).await?)
+            }
+        }
+    }
+
+    async fn describe_node(&self, history_after: u64) -> NodeReport {
+        let (node, is_masked) = (self.node(), self.masks_keys());
+        let mut unready = self.api.check_ready().err().map(|problem| problem.detail().to_owned());
+        let mut dead_letters = Vec::new();
+        if let Some(journal) = self.journal.as_ref().filter(|journal| journal.stats().held.dead_letters > 0) {
+            match journal.dead_letters(0, DEAD_LETTERS_MAX).await {
+                Ok(letters) => dead_letters.extend(letters.iter().map(|letter| describe_letter(letter, is_masked))),
+                Err(error) => unready = unready.or(Some(format!("The dead letters can't be read: {error}."))),
+            }
+        }
+        let open = node.groups();
+        let mut groups: Vec<GroupReport> = open.iter().map(describe_group).collect();
+        add_hot_keys(&open, &mut groups, is_masked);
+        let mut samples = self.samples.lock();
+        samples.sample_if_due(node);
+        let history_until = samples.page_end(history_after, HISTORY_ROWS_MAX);
+        for (group, report) in open.iter().zip(&mut groups) {
+            (report.rates, report.latency) = samples.recent(group);
+            report.history = samples.history(group.name(), history_after, history_until);
+        }
+        drop(samples);
+        let locks = self.held_locks();
+        NodeReport {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            uptime_s: self.started.elapsed().as_secs(),
+            view: node.view().digest(),
+            unready,
+            is_masked,
+            groups,
+            history_until,
+            lock_count: locks.len() as u64,
+            locks: locks.iter().take(LOCKS_MAX).map(|lock| describe_lock(lock, is_masked)).collect(),
+            dead_letters,
+        }
+    }
+
+    /// Returns the locks that this node reports, those with the most waiters first. No other node reports them.
+    fn held_locks(&self) -> Vec<HeldLock> {
+        let mut locks = self.node().kept_locks();
+        // The owner of a cluster lock reports it. Only the holder's node knows a lock of an external service.
+        if let Some(external) = self.daemon.get().and_then(|daemon| daemon.external_locks.as_ref()) {
+            locks.extend(external.held());
+        }
+        locks.sort_by(|one, other| other.waiters.cmp(&one.waiters).then_with(|| one.name.cmp(&other.name)));
+        locks
+    }
+
+    /// Describes this node's entry for a key. The value is left out, because `admin` does not imply `read`.
+    fn describe_entry(&self, group: &str, key: &[u8]) -> Value {
+        let node = self.node();
+        let Some(hit) = node.group(group).ok().and_then(|group| group.inspect(key)) else { return Value::Null };
+        let (meta, now) = (hit.meta(), node.clock().now());
+        json!({
+            "tier": match meta.tier {
+                Tier::Main => "main",
+                Tier::Hot => "hot",
+                Tier::StandIn => "stand_in",
+            },
+            "version": meta.version.to_string(),
+            "age_ms": node.clock().wall_ms().saturating_sub(meta.load_start.wall_ms()),
+            "ttl_ms": (meta.fresh_until != Moment::NEVER).then(|| millis(meta.fresh_until.since(now))),
+            "is_stale": meta.fresh_until <= now,
+            "len": hit.bytes().map(<[u8]>::len),
+        })
+    }
+}
+
+fn describe_group(group: &Group) -> GroupReport {
+    let (store, now_ms) = (group.store_stats(), group.node().clock().wall_ms());
+    let curve = group.miss_ratio_curve();
+    GroupReport {
+        name: group.name().to_string(),
+        items: store.items(),
+        bytes: store.bytes(),
+        capacity: store.capacity_bytes,
+        curve: curve.points.iter().map(|point| (point.capacity_bytes, (point.hit_ratio * 1e4).round() / 1e4)).collect(),
+        curve_gets: curve.gets,
+        behind: group.record_stats().map(|stats| BehindReport {
+            pending: stats.pending,
+            pending_bytes: stats.pending_bytes,
+            oldest_ms: stats.oldest_ms.map_or(0, |oldest| now_ms.saturating_sub(oldest)),
+            flushed: stats.flushed,
+            dead_letters: stats.dead_letters,
+        }),
+        ..GroupReport::default()
+    }
+}
+
+/// Adds every group's hottest key, then every group's second, and so on while there is room.
+fn add_hot_keys(groups: &[Group], reports: &mut [GroupReport], is_masked: bool) {
+    let hot_keys: Vec<_> = groups.iter().map(|group| group.hot_keys(HOT_KEYS_MAX)).collect();
+    let mut room = HOT_KEYS_LEN_MAX;
+    for rank in 0..HOT_KEYS_MAX {
+        for (hot, report) in hot_keys.iter().zip(&mut *reports).filter_map(|(keys, to)| Some((keys.get(rank)?, to))) {
+            let key = show(hot.key.as_bytes(), is_masked);
+            // JSON may double the key's length, and adds the rate.
+            let Some(rest) = room.checked_sub(2 * key.len() + 32) else { return };
+            room = rest;
+            report.hot_keys.push((key, hot.gets_per_second));
+        }
+    }
+}
+
+fn describe_lock(lock: &HeldLock, is_masked: bool) -> Value {
+    let HeldLock { name, holder, fence, ttl_left, waiters } = lock;
+    // The name of a load lock contains its key.
+    let name = show(name.as_bytes(), is_masked && name.as_bytes().starts_with(b"\0"));
+    json!({ "name": name, "holder": **holder, "fence": fence, "ttl_ms": millis(*ttl_left), "waiters": waiters })
+}
+
+fn describe_letter(letter: &DeadLetter, is_masked: bool) -> Value {
+    let DeadLetter { id, record, reason, buried_ms } = letter;
+    let len = match &record.change {
+        Change::Put(value) => Some(value.len()),
+        Change::Delete => None,
+    };
+    json!({
+        "id": id,
+        "group": &*record.id.place.group,
+        "key": show(record.id.place.key.as_bytes(), is_masked),
+        "len": len,
+        // An origin's message may quote the key.
+        "reason": (!is_masked).then(|| Excerpt(reason).to_string()),
+        "buried_ms": buried_ms,
+    })
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,126 @@
+//! The console: what the whole cluster is doing, for the page at `GET /`, `larder top` and `GET /v1/hotkeys`.
+//!
+//! Every node samples its own counters (`samples.rs`) and describes itself on request (`local.rs`, `report.rs`). While a
+//! viewer is asking, its node collects those reports from all members (`gather.rs`) and adds them up (`overview.rs`,
+//! `history.rs`). `routes.rs` handles the HTTP requests, and `page/` holds the browser's files.
+
+mod changes;
+mod gather;
+mod history;
+mod local;
+mod overview;
+mod page;
+mod report;
+mod routes;
+mod samples;
+mod text;
+
+use std::{
+    convert::Infallible,
+    future::pending,
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use larder::{http_api::NodeApi, origin::journal::Journal};
+use larder_core::{Error, ErrorKind, Locks, Node, Reporter, peer::PeerError};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use self::{changes::MemberChanges, gather::Gatherer, report::Question, samples::Samples};
+pub(crate) use self::{page::PageFile, routes::ConsoleRoute};
+
+/// How often an unwatched node looks for a new view, and checks whether a sample is due.
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// One node's part of the console.
+pub(crate) struct Console {
+    api: Arc<NodeApi>,
+    journal: Option<Journal>,
+    daemon: OnceLock<DaemonParts>,
+    started: Instant,
+    samples: Mutex<Samples>,
+    changes: Mutex<MemberChanges>,
+    gatherer: Gatherer,
+}
+
+/// What only an assembled daemon can tell its console.
+pub(crate) struct DaemonParts {
+    /// The client of etcd, Consul or Redis, if that service manages the locks.
+    pub(crate) external_locks: Option<Locks>,
+    pub(crate) masks_keys: bool,
+}
+
+impl Console {
+    /// Creates the console, and makes it reply to the node's peers.
+    pub(crate) fn new(api: Arc<NodeApi>, journal: Option<Journal>) -> Arc<Self> {
+        let node = api.node().clone();
+        let console = Arc::new(Self {
+            api,
+            journal,
+            daemon: OnceLock::new(),
+            started: Instant::now(),
+            samples: Mutex::new(Samples::new(&node)),
+            changes: Mutex::new(MemberChanges::new(node.view())),
+            gatherer: Gatherer::default(),
+        });
+        let reporter: Weak<Self> = Arc::downgrade(&console);
+        node.set_reporter(reporter);
+        console
+    }
+
+    /// Returns a future that records this node's history until the console is dropped. It contacts no peer.
+    pub(crate) fn record(self: &Arc<Self>, parts: DaemonParts) -> impl Future<Output = Infallible> + use<> {
+        self.daemon.get_or_init(|| parts);
+        let console = Arc::downgrade(self);
+        async move {
+            let mut ticks = interval(RECORD_INTERVAL);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                ticks.tick().await;
+                let Some(console) = console.upgrade() else { return pending().await };
+                let node = console.node();
+                console.samples.lock().sample_if_due(node);
+                console.changes.lock().note_view(&node.view(), node.clock().wall_ms());
+            }
+        }
+    }
+
+    fn node(&self) -> &Node {
+        self.api.node()
+    }
+
+    fn masks_keys(&self) -> bool {
+        self.daemon.get().is_some_and(|daemon| daemon.masks_keys)
+    }
+
+    /// Puts a question to a member, which may be this node.
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        member: &str,
+        question: &Question,
+        deadline: Instant,
+    ) -> Result<T, PeerError> {
+        let reply = if member == &**self.node().name() {
+            self.reply_to(question).await.map_err(PeerError::Remote)?
+        } else {
+            let question = report::encode(question).map_err(PeerError::Remote)?;
+            self.node().ask_for_report(member, question, deadline).await?
+        };
+        report::decode(&reply).map_err(PeerError::Remote)
+    }
+}
+
+impl Reporter for Console {
+    fn report(&self, question: Bytes) -> BoxFuture<'_, Result<Bytes, Error>> {
+        Box::pin(async move { self.reply_to(&report::decode(&question)?).await })
+    }
+}
+
+/// Returns whether a member's error means that it cannot take part in the console.
+fn is_unsupported(error: &PeerError) -> bool {
+    matches!(error, PeerError::Remote(error) if error.kind() == ErrorKind::Invalid)
+}

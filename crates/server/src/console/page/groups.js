@@ -1,0 +1,144 @@
+// The panels about one group: its history, hot keys, latency, miss-ratio curve and the key inspector.
+
+import { axis, fractionAt, histogram, lineChart, roundTicks } from "./charts.js";
+import { memberLabel } from "./cluster.js";
+import { byId, clock, count, duration, empty, h, latency, percent, show, size, table, term } from "./dom.js";
+
+/** The spans of the time axis in minutes, each with the distance between its labels. A young cluster gets a short one. */
+const SPANS = [[2, 1], [5, 1], [15, 5]];
+const TIERS = { main: "owner's", hot: "hot copy", stand_in: "stand-in's" };
+
+/** For each group, the gets, hits and origin loads of each step. */
+const history = { groups: new Map(), stepMs: 1, last: 0 };
+
+/** Merges an event's steps into the history. */
+export function updateHistory({ history: { groups, step_ms: stepMs, steps, last } }) {
+  Object.assign(history, { stepMs, last: last ?? history.last });
+  for (const [name, rows] of Object.entries(groups)) {
+    if (!history.groups.has(name)) history.groups.set(name, new Map());
+    for (const [step, ...counts] of rows) history.groups.get(name).set(step, counts);
+  }
+  for (const [name, known] of history.groups) {
+    if (!Object.hasOwn(groups, name)) history.groups.delete(name);
+    for (const step of known.keys()) if (step <= history.last - steps) known.delete(step);
+  }
+}
+
+export function showGroups(overview, view) {
+  show("groups", overview.groups.map(({ name, totals }) =>
+    h("label", { "data-id": name },
+      h("input", { type: "radio", name: "group", value: name, checked: name === view.group }),
+      h("b", null, name),
+      h("span", null, totals.hit_ratio == null ? "idle" : `${count(totals.gets_per_second)}/s · ${percent(totals.hit_ratio)}`))));
+  const group = overview.groups.find(({ name }) => name === view.group);
+  byId("key").placeholder = group ? `a key of ${group.name}` : "";
+  showHistories(view);
+  showHotKeys(group?.hot_keys ?? [], overview.is_masked);
+  showLatency(group?.latency, overview.latency_bounds_seconds);
+  showCurve(group?.curve ?? []);
+  showInspection(view.inspection);
+}
+
+const wholePercent = (ratio) => `${Number((100 * ratio).toFixed(1))}%`;
+
+export function showHistories(view) {
+  showHistory("hits", view, {
+    label: "Hit ratio", colour: "c0", format: percent, tickFormat: wholePercent,
+    value: ([gets, hits]) => (gets ? hits / gets : null),
+    range: (values) => [Math.max(0, Math.min(0.96, ...values) - 0.04), 1],
+  });
+  showHistory("loads", view, {
+    label: "Origin loads per second", colour: "c2", format: count, tickFormat: count,
+    value: ([, , loads]) => (1000 * loads) / history.stepMs,
+    range: (values) => [0, Math.max(2, ...values)],
+  });
+}
+
+function showHistory(id, { group, pointer }, { label, colour, format, tickFormat, value, range }) {
+  const [box, steps, { last, stepMs }] = [byId(id), history.groups.get(group), history];
+  const first = Math.min(...(steps?.keys() ?? []));
+  if (first > last) {
+    show(`${id}-note`);
+    return show(id, empty("No gets have been recorded yet."));
+  }
+  const [minutes, apart] = SPANS.find(([span]) => (last - first) * stepMs <= span * 6e4) ?? SPANS.at(-1);
+  const span = (minutes * 6e4) / stepMs;
+  const points = [];
+  for (let step = Math.max(first, last - span); step <= last; step++) {
+    points.push([1 - (last - step) / span, value(steps.get(step) ?? [0, 0, 0]), step]);
+  }
+  const xTicks = [];
+  for (let ago = 0; ago <= minutes; ago += apart) xTicks.push([1 - ago / minutes, ago ? `−${ago} min` : "now"]);
+  // Both charts follow the pointer, so that their values can be compared.
+  const at = pointer == null ? null : fractionAt(box, pointer);
+  const distance = ([x]) => Math.abs(x - (at ?? 1));
+  const mark = points.reduce((nearest, point) => (distance(point) < distance(nearest) ? point : nearest));
+  const yTicks = roundTicks(...range(points.map(([, y]) => y).filter((y) => y != null)));
+  show(`${id}-note`, at == null ? `last ${minutes} min` : `${format(mark[1])} at ${clock((mark[2] + 1) * stepMs)}`);
+  show(id, lineChart(box, {
+    points, xTicks, yTicks, format: tickFormat, colour, mark, hasGuide: at != null, label: `${label}: ${format(mark[1])}`,
+  }));
+}
+
+function showHotKeys(keys, isMasked) {
+  if (!keys.length) return show("hot-keys", empty("No key stands out."));
+  show("hot-keys", keys.map(({ key, gets_per_second: rate }) =>
+    h(`${isMasked ? "div" : "button"}.hot.c1`,
+      { "data-id": key, "data-key": !isMasked && key, title: key, "--part": percent(rate / keys[0].gets_per_second || 0) },
+      h("span.key", null, key), h("span", null, count(rate)))));
+}
+
+function showLatency(kinds, bounds) {
+  if (!kinds) return show("latency");
+  const width = byId("latency").clientWidth;
+  const rows = [["Hits", kinds.hits, "c0"], ["Misses", kinds.misses, "c1"], ["Origin", kinds.origin, "c2"]];
+  const range = (index) => (index < bounds.length ? `up to ${latency(bounds[index])}` : `over ${latency(bounds.at(-1))}`);
+  const decades = bounds.map((bound, index) => [(index + 1) / (bounds.length + 1), latency(bound)]).filter((_, index) => index % 3 === 0);
+  show("latency",
+    rows.map(([name, { counts, p50_seconds: p50, p99_seconds: p99 }, colour]) => [
+      h("p", null, h("b", null, name), h("span.soft", null, p50 == null ? "none" : `p50 ${latency(p50)} · p99 ${latency(p99)}`)),
+      histogram(width, counts, { colour, label: `Latency: ${name}`, describe: (index) => `${count(counts[index])} ${range(index)}` }),
+    ]),
+    axis(width, decades));
+}
+
+function showCurve(curve) {
+  const measured = curve.filter(({ factor }) => factor > 0);
+  const near = (wanted) => measured.find(({ factor }) => Math.abs(factor / wanted - 1) < 0.02);
+  const named = [[0.5, "Half"], [1, "Now"], [2, "Twice"], [4, "Four times"]].filter(([factor]) => near(factor));
+  show("curve-points", named.map(([factor, name]) => term(name, percent(near(factor).hit_ratio), factor === 1 ? "" : "soft")));
+  if (measured.length < 2) return show("curve", empty("There have been too few gets for an estimate."));
+  const [least, most] = [measured[0].factor, measured.at(-1).factor];
+  const pointOf = ({ factor, hit_ratio: ratio }) => [Math.log(factor / least) / Math.log(most / least), ratio];
+  const points = measured.map(pointOf);
+  const ticks = named.map(([factor]) => near(factor));
+  show("curve", lineChart(byId("curve"), {
+    points, format: wholePercent, colour: "c4", hasGuide: true, label: "Hit ratio by capacity",
+    xTicks: ticks.map((point) => [pointOf(point)[0], size(point.capacity_bytes)]),
+    yTicks: roundTicks(Math.max(0, Math.min(0.96, ...points.map(([, ratio]) => ratio)) - 0.04), 1),
+    mark: near(1) && pointOf(near(1)),
+  }));
+}
+
+function showInspection(inspection) {
+  if (!inspection) return show("inspection", empty("Enter a key or pick a hot one, to see its owner and its copies."));
+  if (inspection.error) return show("inspection", h("p.bad", null, inspection.error));
+  const { slot, owner, stand_in: standIn, copies, missing } = inspection;
+  const version = (copies.find(({ node }) => node === owner) ?? copies[0])?.version;
+  const rows = copies.map((copy) => ({
+    id: copy.node,
+    cells: [
+      memberLabel(copy.node),
+      h(`span.${copy.version === version ? "" : "warn"}`, { title: `version ${copy.version}` },
+        copy.version === version ? TIERS[copy.tier] ?? copy.tier : "other version"),
+      copy.len == null ? "not found" : size(copy.len),
+      duration(copy.age_ms),
+      copy.is_stale ? "stale" : copy.ttl_ms == null ? "none" : duration(copy.ttl_ms),
+    ],
+  }));
+  show("inspection",
+    h("dl", null, term("Owner", memberLabel(owner)), term("Stand-in", memberLabel(standIn)), term("Slot", slot ?? "–"),
+      version && term("Version", h("span.key", null, version), "version")),
+    rows.length ? table(["Node", "Copy", "Size.number", "Age.number", "TTL.number"], rows) : empty("No node has this key cached."),
+    missing.length > 0 && h("p.warn", null, `No answer from ${missing.join(", ")}.`));
+}

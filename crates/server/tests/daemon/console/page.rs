@@ -1,0 +1,77 @@
+//! The console's page in a real browser.
+
+use larder_core::testing::needs::needs;
+
+use super::{chromium::Chromium, *};
+use crate::gossip::{self, wait_for_members};
+
+/// How soon the page must show that a member has joined or died.
+const NOTICE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// A key that a careless page would run as markup, or show reversed.
+const HOSTILE_KEY: &[u8] = b"<img src=x onerror=alert(1)>\xe2\x80\xae \\+\xff";
+const HOSTILE_KEY_SHOWN: &str = r"<img src=x onerror=alert(1)>\xe2\x80\xae \\+\xff";
+
+async fn join(name: &str, seed: Option<&Daemon>, dir: &Path) -> Daemon {
+    let node = format!("listen = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {:?}", dir.join(name));
+    let seeds: Vec<_> = seed.and_then(|seed| seed.gossip_address).into_iter().collect();
+    let groups = format!("[groups.{GROUP}]\n{}", behind_group(dir));
+    gossip::start(name, &node, "127.0.0.1:0", &seeds, &groups).await
+}
+
+#[tokio::test]
+async fn page_follows_the_members_finds_a_hot_key_and_retries_a_dead_letter() {
+    if !needs("chromium") {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    create_dead_letter(&dir.path().join("c"), "order").await;
+    let a = join("a", None, dir.path()).await;
+    let (b, c) = (join("b", Some(&a), dir.path()).await, join("c", Some(&a), dir.path()).await);
+    wait_for_members(&[&a, &b, &c], &["a", "b", "c"]).await;
+
+    let mut browser = Chromium::start().await;
+    browser.open(&format!("http://{}/", a.admin_address)).await;
+    browser.wait_for("#members .state", |states| states == ["serving"; 3]).await;
+    assert_eq!(browser.texts("#members .name").await, ["a", "b", "c"]);
+
+    // Only another node sees these gets.
+    assert_eq!(b.send(put_key(HOSTILE_KEY, "12345")).await.status, 204);
+    get_often(&b, HOSTILE_KEY).await;
+    browser.wait_for("#hot-keys .key", |keys| keys == [HOSTILE_KEY_SHOWN]).await;
+    browser.enter("#hot-keys button", "").await;
+    browser.wait_for("#inspection tbody tr", |rows| rows.iter().any(|row| row.contains("owner's5 B"))).await;
+
+    // The dead letter is in another node's journal.
+    browser.wait_for("#dead-letters .key", |keys| keys == ["orders/order"]).await;
+    browser.enter("[data-action=retry]", "").await;
+    browser.wait_for("#letter-result", |texts| texts == ["Retried orders/order."]).await;
+    wait_until("the flush", async || fs::read(dir.path().join("origin/order")).is_ok_and(|it| it == b"42")).await;
+    assert_eq!(c.get_admin("/v1/dead-letters").await.json()["dead_letters"], json!([]));
+
+    let mut d = join("d", Some(&a), dir.path()).await;
+    let joined = browser.wait_for("#members .state", |states| states == ["serving"; 4]).await;
+    assert_eq!(browser.texts("#shares b").await, ["a", "b", "c", "d"]);
+    d.kill();
+    let died = browser.wait_for("[data-id=d] .state", |state| state == ["unreachable"] || state == ["left"]).await;
+    assert!(joined.max(died) < NOTICE_TIME_MAX, "the join showed after {joined:?}, and the death after {died:?}");
+
+    // The first step of the history ends within five seconds.
+    browser.wait_for("#hits svg, #curve svg, #latency svg", |charts| charts.len() == 6).await;
+    assert_eq!(browser.errors, [""; 0]);
+}
+
+#[tokio::test]
+async fn page_asks_for_a_token_and_shows_only_its_groups() {
+    if !needs("chromium") {
+        return;
+    }
+    let (node, mut browser) = (Daemon::start(&config_with_tokens()).await, Chromium::start().await);
+    browser.open(&format!("http://{}/", node.admin_address)).await;
+    browser.wait_for("#token", |fields| fields.len() == 1).await;
+    browser.enter("#token", "a-wrong-token").await;
+    browser.wait_for("#sign-in-error", |texts| texts == ["The node does not know this token."]).await;
+    browser.enter("#token", LIMITED).await;
+    browser.wait_for("#groups b", |groups| groups == [GROUP]).await;
+    assert!(browser.errors.iter().all(|error| error.contains("status of 401")), "{:?}", browser.errors);
+}
