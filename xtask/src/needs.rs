@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, env, fmt, process::Command};
 use crate::{
     TaskResult,
     command::{run_to_stderr, succeeds},
-    older_debian,
+    older_debian, workspace,
 };
 
 /// The environment variable with a comma-separated list of names from [`PREREQUISITES`]. A test may skip itself only if
@@ -148,6 +148,18 @@ const CHROMIUM: Prerequisite = Prerequisite {
     used_by: "the tests of the console in a real browser",
 };
 
+/// Debian has no receiver of OTLP, so the tests build one on OpenTelemetry's own message definitions.
+const OTLP: Prerequisite = Prerequisite {
+    name: "otlp",
+    probe: "PYTHONPATH=target/needs/otlp /usr/bin/python3 -c 'import opentelemetry.proto.trace.v1.trace_pb2'",
+    debian_packages: &["python3-pip"],
+    older_release: None,
+    used_by: "the tests of exported traces, with opentelemetry-proto from PyPI in target/needs/otlp",
+};
+
+/// The Python package that [`OTLP`] installs with pip.
+const OTLP_PACKAGE: &str = "opentelemetry-proto==1.45.2";
+
 /// Permission to mount file systems. Root usually has it, but not in every container.
 const MOUNT: Prerequisite = Prerequisite {
     name: "mount",
@@ -187,6 +199,7 @@ const PREREQUISITES: &[Prerequisite] = &[
     PYTHON,
     PYTHON_CLIENTS,
     CHROMIUM,
+    OTLP,
 ];
 
 const COMPARED_GO: Prerequisite = Prerequisite { used_by: "the comparison with golang/groupcache", ..GO };
@@ -318,7 +331,12 @@ fn install(missing: &[&Prerequisite]) -> TaskResult {
             .args(["-qy", "install", "--no-install-recommends"])
             .args(present.iter().flat_map(|need| need.debian_packages))
             .env("DEBIAN_FRONTEND", "noninteractive"),
-    )
+    )?;
+    if present.iter().any(|need| need.name == OTLP.name) {
+        let pip = ["-m", "pip", "install", "--quiet", "--upgrade", OTLP_PACKAGE, "--target"];
+        run_to_stderr(Command::new("/usr/bin/python3").args(pip).arg(workspace::root().join("target/needs/otlp")))?;
+    }
+    Ok(())
 }
 
 /// Reports the skipped prerequisites and how to install them. Fails on an unknown name, or in CI if an installable one

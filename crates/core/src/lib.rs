@@ -50,6 +50,7 @@ pub mod stats;
 pub mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
+pub mod trace;
 pub mod update;
 mod value;
 pub mod version;

@@ -8,12 +8,13 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::Mutex, time::Instant};
 
 use crate::{
-    Clock, Member, Moment, Version,
+    Clock, ErrorKind, Member, Moment, Version,
     claim::{PeerContact, SlotReply, SlotRequest},
     clock::Now,
     health::{Admission, Health, Permit},
     peer::{PeerClient, PeerError, PeerGet, PeerResponse, PeerWrite, Requester, SendDecision, oneshot_requester},
     stats::{Histogram, RequestResult, Results, Sizes, SizesSnapshot},
+    trace::{OpenSpan, SpanKind, TraceContext},
 };
 
 /// How long the result of a probe is cached.
@@ -21,6 +22,8 @@ const PROBE_CACHE_TTL: Duration = Duration::from_millis(500);
 
 /// A member that does not respond to a probe within this time is considered dead.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const GET_SPAN: &str = "larder.peer.get";
 
 /// Statistics of the requests sent to one member.
 #[derive(Default, Debug)]
@@ -93,7 +96,7 @@ impl Peer {
     /// Sends a get request and delivers the result to the requester.
     #[inline]
     pub(crate) fn send_get(self: Arc<Self>, mut requester: impl Requester) {
-        match self.admit() {
+        match self.admit(GET_SPAN) {
             Err(error) => requester.on_response(Err(error)),
             Ok(admitted) => admitted.send(requester),
         }
@@ -107,7 +110,7 @@ impl Peer {
     /// Sends a get request only if the peer answers a probe. For callers that have already lost time on an unresponsive
     /// member.
     pub(crate) async fn get_if_alive(self: &Arc<Self>, request: PeerGet) -> Result<PeerResponse, PeerError> {
-        let admitted = self.clone().admit()?;
+        let admitted = self.clone().admit(GET_SPAN)?;
         if !self.is_alive().await {
             let silent = PeerError::unresponsive(format!("node {:?} gives no sign of life", self.member.name));
             admitted.finish(Some(&silent), self.now());
@@ -116,8 +119,9 @@ impl Peer {
         admitted.get(request).await
     }
 
-    pub(crate) async fn write(self: &Arc<Self>, request: PeerWrite) -> Result<Option<Version>, PeerError> {
-        let mut admitted = self.clone().admit()?;
+    pub(crate) async fn write(self: &Arc<Self>, mut request: PeerWrite) -> Result<Option<Version>, PeerError> {
+        let mut admitted = self.clone().admit("larder.peer.write")?;
+        request.trace = admitted.span.as_ref().map(|span| span.context());
         admitted.sent = Some(self.now());
         let result = self.client.write(request).await;
         admitted.finish(result.as_ref().err(), self.now());
@@ -126,7 +130,7 @@ impl Peer {
 
     /// Sends a get request and waits for the response.
     pub(crate) async fn get(self: &Arc<Self>, request: PeerGet) -> Result<PeerResponse, PeerError> {
-        let admitted = self.clone().admit()?;
+        let admitted = self.clone().admit(GET_SPAN)?;
         admitted.get(request).await
     }
 
@@ -169,12 +173,26 @@ impl Peer {
     }
 
     #[inline]
-    fn admit(self: Arc<Self>) -> Result<AdmittedRequest, PeerError> {
+    fn admit(self: Arc<Self>, span_name: &'static str) -> Result<AdmittedRequest, PeerError> {
+        let span = OpenSpan::child_of_current(span_name, SpanKind::Client);
         match self.health.admit(Instant::now) {
-            Admission::Go(permit) => Ok(AdmittedRequest { peer: self, permit, sent: None }),
+            Admission::Go(permit) => Ok(AdmittedRequest { peer: self, permit, sent: None, span }),
             Admission::BackOff { .. } => {
-                Err(PeerError::not_sent(format!("node {:?} is in backoff after failures", self.member.name)))
+                let error = PeerError::not_sent(format!("node {:?} is in backoff after failures", self.member.name));
+                span.iter().for_each(|span| self.end_span(span, Some(&error)));
+                Err(error)
             }
+        }
+    }
+
+    #[cold]
+    fn end_span(&self, span: &OpenSpan, error: Option<&PeerError>) {
+        span.set("larder.peer", self.member.name.to_string());
+        match error {
+            None => span.end(),
+            Some(error @ PeerError::Unreachable { .. }) => span.fail("unreachable", error),
+            Some(error @ PeerError::TimedOut) => span.fail(ErrorKind::TimedOut.slug(), error),
+            Some(PeerError::Remote(error) | PeerError::Unexplained(error)) => span.fail(error.kind().slug(), error),
         }
     }
 
@@ -199,6 +217,7 @@ struct AdmittedRequest {
     permit: Permit,
     /// When the request was sent, or `None` if it is still queued.
     sent: Option<Moment>,
+    span: Option<OpenSpan>,
 }
 
 impl AdmittedRequest {
@@ -218,7 +237,10 @@ impl AdmittedRequest {
 
     /// Records the outcome in the peer's statistics and health.
     fn finish(self, error: Option<&PeerError>, now: Moment) {
-        let Self { peer, permit, sent } = self;
+        let Self { peer, permit, sent, span } = self;
+        if let Some(span) = span {
+            peer.end_span(&span, error);
+        }
         if let Some(sent) = sent {
             peer.stats.duration.observe(now.since(sent));
         }
@@ -268,6 +290,10 @@ impl<A> TrackedRequester<A> {
 impl<A: Requester> Requester for TrackedRequester<A> {
     fn request(&self) -> &PeerGet {
         self.requester.request()
+    }
+
+    fn trace(&self) -> Option<TraceContext> {
+        Some(self.admitted.as_ref()?.span.as_ref()?.context())
     }
 
     fn before_send(&mut self) -> SendDecision {

@@ -26,6 +26,7 @@ use crate::{
     placement::{Slot, SlotSet},
     rules::{Rule, is_enabled},
     stats::{Counter, Protocol},
+    trace::Tracer,
     version::HybridTime,
     view::{KeyRoute, Ring, View},
 };
@@ -39,6 +40,7 @@ mod records;
 mod reports;
 mod startup;
 mod stopping;
+mod traces;
 
 use groups::{GroupRegistry, NodeResources};
 pub(crate) use known_members::REPORT_TTL;
@@ -148,6 +150,7 @@ struct NodeInner {
     /// When the last round of greetings ended. Locked for the duration of a round.
     last_greeting: tokio::sync::Mutex<Option<Instant>>,
     rng: Mutex<fastrand::Rng>,
+    tracer: OnceLock<Tracer>,
 }
 
 /// The slot of a key and the members responsible for it.
@@ -226,6 +229,7 @@ impl Node {
             resources: Arc::downgrade(&resources),
             last_greeting: tokio::sync::Mutex::default(),
             rng: Mutex::new(rng),
+            tracer: OnceLock::new(),
             config,
         });
         Ok(Self(inner, Some(resources)))

@@ -18,6 +18,7 @@ use crate::{
     claim::{SlotReply, SlotRequest},
     clock::Now,
     stats::Sizes,
+    trace::TraceContext,
     version::HybridTime,
 };
 
@@ -59,6 +60,11 @@ pub struct PeerGet {
 pub trait Requester: Send + 'static {
     /// Returns the request to send.
     fn request(&self) -> &PeerGet;
+
+    /// Returns the span that the receiver's span should have as its parent, if the request is traced.
+    fn trace(&self) -> Option<TraceContext> {
+        None
+    }
 
     /// Called just before the request is written, or earlier if the transport cannot control when that happens. Callers
     /// that ask for the key after this must not share the response, which could predate their call (G2).
@@ -183,6 +189,8 @@ pub struct PeerWrite {
     pub idempotency_key: Option<Arc<str>>,
     /// The time by which the write must finish.
     pub deadline: Instant,
+    /// The sender's span, if the write is traced.
+    pub trace: Option<TraceContext>,
 }
 
 /// The maximum length of an `Idempotency-Key` in bytes, enough for several UUID strings.
@@ -263,7 +271,7 @@ pub enum ServeResult {
 
 /// Handles the peer requests that a transport's server receives.
 pub trait PeerService: Send + Sync + 'static {
-    /// Serves a peer's get request.
+    /// Serves a peer's get request. If it is traced, run the future in the sender's [scope](TraceContext::scope).
     fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>>;
 
     /// Serves a batch of get requests and returns the results in request order. Hits are ready immediately; misses may
@@ -274,6 +282,11 @@ pub trait PeerService: Send + Sync + 'static {
             ServeResult::Later(Box::pin(async move { this.serve_get(request).await }))
         };
         requests.into_iter().map(defer).collect()
+    }
+
+    /// Like [`serve_batch`](Self::serve_batch), for a batch in which some requests carry the sender's span.
+    fn serve_traced_batch(self: Arc<Self>, requests: Vec<(ReceivedGet, Option<TraceContext>)>) -> Vec<ServeResult> {
+        self.serve_batch(requests.into_iter().map(|(request, _)| request).collect())
     }
 
     /// Executes a write that a peer forwarded. Returns the same result as [`PeerClient::write`].

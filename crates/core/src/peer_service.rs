@@ -11,6 +11,7 @@ use crate::{
     group::TIMEOUT_MAX,
     peer::{PeerResponse, PeerWrite, ReceivedGet, ServeResult},
     stats::Protocol,
+    trace::TraceContext,
 };
 
 /// A node's implementation of [`PeerService`].
@@ -63,6 +64,20 @@ impl PeerService for NodePeerService {
             let len = run_len(requests.as_slice());
             let run = requests.by_ref().take(len).collect();
             replies.append(&mut self.serve_group_batch(run));
+        }
+        replies
+    }
+
+    fn serve_traced_batch(self: Arc<Self>, requests: Vec<(ReceivedGet, Option<TraceContext>)>) -> Vec<ServeResult> {
+        let mut replies = Vec::with_capacity(requests.len());
+        let mut rest = requests.into_iter();
+        while let Some((first, _)) = rest.as_slice().first() {
+            let len = rest.as_slice().iter().take_while(|(request, _)| request.group == first.group).count();
+            let (group, run) = (self.node.group(&first.group), rest.by_ref().take(len));
+            replies.append(&mut match group {
+                Ok(group) => group.serve_all_traced(run.collect(), self.protocol),
+                Err(_) => self.serve_group_batch(run.map(|(request, _)| request).collect()),
+            });
         }
         replies
     }

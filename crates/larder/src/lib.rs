@@ -161,6 +161,7 @@ pub use larder_core::{
     Version,
     group::Event,
     store::{Policy, Tag, Tags},
+    trace,
 };
 #[cfg(any(
     feature = "origin-directory",

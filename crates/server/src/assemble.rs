@@ -39,6 +39,7 @@ use crate::{
     console::DaemonParts,
     http::{Api, ApiConfig, HttpLimits},
     lock_note::{ExpiryRecordingLocks, LockExpiryFile},
+    otlp::{Exporter, OtlpClient},
     reload::Reload,
 };
 
@@ -137,6 +138,8 @@ pub struct Daemon {
     journal: Option<Journal>,
     /// Flushes journaled writes to their origins, if any group uses write-behind.
     behind: Option<Behind>,
+    /// Sends spans to a receiver, if one is configured.
+    exporter: Option<Box<Exporter>>,
 }
 
 /// Builds a daemon from `config`. The daemon calls `read` to reload its configuration. `is_first_start` declares that
@@ -213,6 +216,7 @@ async fn assemble_parts(
     let (config, mut stop) = (whole.config(), pin!(stop));
     let security = Security::new(whole.security_settings());
     let security = security.map_err(|error| Failure::failed(format!("security: {error}")))?;
+    let otlp = OtlpClient::new(&whole.observability.tracing).map_err(Failure::failed)?.map(Box::new);
     let gossip_keys = GossipKeys::new(config.gossip_keys()).map_err(to_failure)?;
     let addresses = listeners.addresses().map_err(|error| Failure::failed(format!("no address: {error}")))?;
     let http = config.node.advertised(addresses.clients);
@@ -288,11 +292,14 @@ async fn assemble_parts(
         }
         let node = builder.start().await?;
         node.core().limit_handoffs(config.node.handoff);
+        let start_exporter =
+            |client| Exporter::new(client, node.core(), &whole.observability.tracing, &config.cluster.name);
+        let exporter = otlp.map(start_exporter).transpose()?.map(Box::new);
         let feeds = open_groups(config, &node, origins)?;
-        Ok((node, feeds))
+        Ok((node, feeds, exporter))
     };
     let joined = Box::pin(join(&*membership, config.node.drain_timeout, start, stop)).await;
-    let Ok(Some((node, feeds))) = joined else {
+    let Ok(Some((node, feeds, exporter))) = joined else {
         if let Some(journal) = journal {
             // If closing times out, the journal is checked at the next start.
             let _in_time = timeout(config.node.drain_timeout, journal.close()).await;
@@ -334,6 +341,7 @@ async fn assemble_parts(
         reload,
         journal,
         behind,
+        exporter,
     }))
 }
 

@@ -9,6 +9,7 @@
 //! - [`lock_note`]: lets a standalone node know after a restart whether locks may still be held.
 //! - [`logging`]: sets up logging.
 //! - `memory`, `output`, `reachability`: memory limits, non-blocking output, and checks of the advertised address.
+//! - `otlp`: exports traces.
 //! - [`reload`]: applies configuration changes at runtime.
 
 #![forbid(unsafe_code)]
@@ -26,6 +27,7 @@ pub mod http;
 pub mod lock_note;
 pub mod logging;
 mod memory;
+mod otlp;
 mod output;
 mod reachability;
 pub mod reload;

@@ -12,7 +12,10 @@ use std::{
 use tokio::time::Instant;
 
 use super::Flight;
-use crate::Key;
+use crate::{
+    Key,
+    trace::{OpenSpan, SpanHandle},
+};
 
 /// The handle held by the task that does a flight's work. If it is dropped without calling
 /// [`complete`](Self::complete), the waiters get [`WaitError::LeaderLost`](super::WaitError::LeaderLost).
@@ -30,6 +33,17 @@ impl<T: Clone> Leader<T> {
     #[must_use]
     pub fn key(&self) -> &Key {
         &self.flight.key
+    }
+
+    /// Returns the flight's span, if it is traced.
+    #[inline]
+    pub(crate) fn span(&self) -> Option<&SpanHandle> {
+        self.flight.span.get().map(|span| &**span)
+    }
+
+    /// Gives the flight a span, which ends with the flight.
+    pub(crate) fn set_span(&self, span: OpenSpan) -> &SpanHandle {
+        self.flight.span.get_or_init(|| span)
     }
 
     /// Returns whether the flight may start its work.

@@ -50,7 +50,7 @@ use std::{
     future::Future,
     hash::BuildHasher,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::Waker,
@@ -71,8 +71,8 @@ pub use waiter::Waiter;
 use waker_list::WakerList;
 pub use writer::Writer;
 
-use crate::Key;
 pub use crate::compat::flight::*;
+use crate::{Key, trace::OpenSpan};
 
 /// The approximate capacity of a flight table, which is enforced per shard. Each flight belongs to an open request and
 /// takes about 500 bytes.
@@ -108,6 +108,8 @@ struct Flight<T> {
     is_abandoned: AtomicBool,
     /// Woken when `is_cleared` or `is_abandoned` is set.
     leader: AtomicWaker,
+    /// Set if the leader's request is traced.
+    span: OnceLock<OpenSpan>,
 }
 
 /// A flight's result and the tasks waiting for it.
@@ -236,6 +238,7 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
             is_cleared: AtomicBool::new(is_cleared),
             is_abandoned: AtomicBool::new(false),
             leader: AtomicWaker::new(),
+            span: OnceLock::new(),
         });
         state.lead(id, deadline, flight.clone(), epoch);
         drop(locked);
@@ -465,6 +468,9 @@ impl<T> Flight<T> {
             rows.remove(self.hash, self.row);
         }
         drop(locked);
+        if let Some(span) = self.span.get().filter(|_| has_result) {
+            span.end();
+        }
         wakers.wake_all();
     }
 }

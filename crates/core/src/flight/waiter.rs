@@ -9,6 +9,7 @@ use std::{
 use tokio::time::Instant;
 
 use super::{Flight, WaitError};
+use crate::trace::TraceContext;
 
 /// Receives a flight's result. Dropping it leaves the flight.
 pub struct Waiter<T: Clone> {
@@ -22,6 +23,13 @@ pub struct Waiter<T: Clone> {
 impl<T: Clone> Waiter<T> {
     pub(super) fn new(flight: Arc<Flight<T>>, deadline: Instant) -> Self {
         Self { flight, deadline, waker_index: None, has_result: false }
+    }
+
+    /// Returns a function that reads the flight's span. Call it after waiting, because the leader may set the span
+    /// after this waiter joined.
+    pub(crate) fn flight_span(&self) -> impl FnOnce() -> Option<TraceContext> + use<T> {
+        let flight = self.flight.clone();
+        move || flight.span.get().map(|span| span.context())
     }
 }
 

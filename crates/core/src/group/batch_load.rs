@@ -1,5 +1,7 @@
 //! Loads several keys that this node owns with one origin request.
 
+use std::pin::pin;
+
 use super::{
     Group,
     admission::{AdmittedLoad, BatchAdmission, PendingLoad},
@@ -7,7 +9,10 @@ use super::{
     load::LoadRole,
     origin::{LoadContext, LoadPermit, OriginValue},
 };
-use crate::{Error, Key};
+use crate::{
+    Error, Key,
+    trace::{SpanHandle, within},
+};
 
 impl Group {
     /// Spawns the loads of several flights, in the largest batches that the loader accepts.
@@ -65,7 +70,7 @@ impl Group {
         }
         let start = self.stamp_load_start();
         let loaded = match permit {
-            Ok(permit) => self.load_many_from_origin(permit, &ready).await,
+            Ok(permit) => within(link_flights(&ready), pin!(self.load_many_from_origin(permit, &ready))).await,
             Err(error) => ready.iter().map(|_| Err(error.clone())).collect(),
         };
         let pause = self.check_for_pause(&conditions).await;
@@ -89,6 +94,15 @@ impl Group {
         let context = LoadContext { config: &config, clock: self.0.node.clock(), stats };
         origin.load_many(permit, &keys, context).await
     }
+}
+
+/// Returns the span of the batch's first traced flight, which gets the origin call as its child. The other flights link
+/// to it.
+fn link_flights(batch: &[(AdmittedLoad, PendingLoad)]) -> Option<&SpanHandle> {
+    let mut spans = batch.iter().filter_map(|(_, pending)| pending.leader().span());
+    let first = spans.next()?;
+    spans.for_each(|span| span.link(first.context()));
+    Some(first)
 }
 
 async fn wait_until_batch_abandoned(batch: &[(AdmittedLoad, PendingLoad)]) {

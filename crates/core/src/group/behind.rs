@@ -120,6 +120,7 @@ impl Group {
             condition: Condition::Always,
             idempotency_key: None,
             deadline: Instant::now() + self.config().hard_timeout,
+            trace: None,
         };
         if let Err(error) = self.route_write(invalidate).await {
             tracing::warn!(group = %self.name(), %error, "failed to invalidate a value that the origin rejected");

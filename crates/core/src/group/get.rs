@@ -1,6 +1,6 @@
 //! The caller's side of a get: looks in the local store, and on a miss joins a flight to the origin or the owner.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use tokio::time::Instant;
 
@@ -12,6 +12,7 @@ use crate::{
     Error, ErrorKind, Key, Moment,
     placement::Slot,
     store::{Hit, Tier},
+    trace::within,
     view::{KeyRoute, no_owner_error},
 };
 
@@ -29,6 +30,9 @@ impl Group {
         let answer = self.lookup_local(key);
         if let Some(answer) = &answer {
             self.count_answer(key, answer);
+            if self.0.tracer.is_some() {
+                self.trace_hit(key, answer);
+            }
         }
         answer
     }
@@ -55,6 +59,9 @@ impl Group {
     /// As for [`get`](Self::get).
     pub async fn fetch(&self, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
         Key::check(key)?;
+        if let Some(span) = self.start_span("larder.get", Some(key)) {
+            return self.fetch_traced(span, key, timeout).await;
+        }
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let mut joined = match self.join_flight(key, deadline) {
             Ok(GetProgress::InFlight(joined)) => joined,
@@ -130,6 +137,19 @@ impl Group {
             let message = format!("{} keys in one request: the limit is {GET_MANY_MAX}", keys.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
+        let span = self.start_span("larder.get_many", None);
+        let answers = within(span.as_deref(), pin!(self.get_all(keys, timeout))).await;
+        if let Some(span) = span {
+            let is_miss = |answer: &&Answer| matches!(answer.outcome, Outcome::Miss { .. });
+            span.set("larder.keys", keys.len());
+            span.set("larder.misses", answers.iter().flatten().filter(is_miss).count());
+            span.set("larder.errors", answers.iter().filter(|answer| answer.is_err()).count());
+            span.end();
+        }
+        Ok(answers)
+    }
+
+    async fn get_all<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Vec<Result<Answer, Error>> {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         // Start all flights before waiting for any of them.
         let mut batch = Vec::new();
@@ -149,7 +169,7 @@ impl Group {
             };
             answers.push(self.count_get_result(key, answer));
         }
-        Ok(answers)
+        answers
     }
 
     /// Serves one key of a `get_many` from the store, or joins its flight. New loads are added to `batch` for the
@@ -170,7 +190,7 @@ impl Group {
                         return Ok(GetProgress::Done(Ok(answer)));
                     }
                     let (leader, joined) = split_join_outcome(self.0.loads.join(&key, deadline))?;
-                    batch.extend(leader.map(|leader| PendingLoad::new(leader, key.clone(), slot)));
+                    batch.extend(leader.map(|leader| self.defer_load(leader, &key, slot)));
                     joined
                 }
                 KeyRoute::Remote(_) => self.join_remote_get(&key, slot, deadline)?,
@@ -237,7 +257,7 @@ impl Group {
     }
 
     #[inline]
-    fn count_get_result(&self, key: &[u8], answer: Result<Answer, Error>) -> Result<Answer, Error> {
+    pub(super) fn count_get_result(&self, key: &[u8], answer: Result<Answer, Error>) -> Result<Answer, Error> {
         match &answer {
             Ok(answer) => self.count_answer(key, answer),
             Err(_) => self.count_miss(key),

@@ -26,6 +26,7 @@ use crate::{
     placement::Slot,
     stats::Source,
     store::{Hit, Inserted, Meta, Tier},
+    trace::{SpanHandle, within},
     version::HybridTime,
 };
 
@@ -123,8 +124,9 @@ impl Group {
         role: LoadRole,
         replaces: Option<HybridTime>,
     ) -> BoxFuture<'static, ()> {
+        let span = self.trace_flight(pending.leader(), "origin").cloned();
         // Boxed because the future is several kilobytes large, and spawning moves it several times.
-        Box::pin(async move {
+        let load: BoxFuture<'static, ()> = Box::pin(async move {
             let started_at = self.now();
             let mut conditions = self.load_conditions(role);
             let seal_at = self.join_deadline(&pending, role);
@@ -234,7 +236,11 @@ impl Group {
             if let Some(outcome) = outcome {
                 self.complete_load(pending, &conditions, pause, outcome);
             }
-        })
+        });
+        match span {
+            Some(span) => span.around(load),
+            None => load,
+        }
     }
 
     fn failed_outcome(&self, error: Error) -> LoadOutcome {
@@ -260,7 +266,9 @@ impl Group {
     pub(super) async fn read_uncached(&self, key: &Key, deadline: Instant) -> Result<Option<Value>, Error> {
         let permit = self.acquire_load_permit(self.check_breaker(key)?, deadline).await?;
         let (group, key) = (self.clone(), key.clone());
-        let request = tokio::spawn(async move { group.load_from_origin(permit, &key).await });
+        let span = SpanHandle::current();
+        let request =
+            tokio::spawn(async move { within(span.as_ref(), pin!(group.load_from_origin(permit, &key))).await });
         request
             .await
             .map_err(|_| wait_error(WaitError::LeaderLost))?

@@ -55,7 +55,7 @@
 //! `marks.rs` invalidates tags and whole groups. `origin*.rs`, `circuit_breaker.rs` and `load_lock.rs` protect the
 //! origin from overload. `demand.rs` and `leases.rs` choose and track hot copies. `fill/` lets callers
 //! load the keys of a group without an origin. `events.rs` reports loads and removals to subscribers. `hot_keys.rs`
-//! and `curve.rs` tell operators which keys are popular and what more memory would gain.
+//! and `curve.rs` tell operators which keys are popular and what more memory would gain. `traces.rs` has the spans.
 
 mod admission;
 mod answer;
@@ -93,6 +93,7 @@ mod revoke;
 mod serve;
 mod settings;
 mod tombstones;
+mod traces;
 mod uncacheable;
 mod wait;
 mod weak;
@@ -128,6 +129,7 @@ use crate::{
     placement::Slot,
     stats::{GroupStats, LoadErrorKind},
     store::{MemoryStore, StoreConfig, StoreStats},
+    trace::Tracer,
     version::HybridTime,
     view::{KeyRoute, View},
 };
@@ -172,6 +174,7 @@ struct GroupInner {
     is_cache_aside: bool,
     events: EventSource,
     stats: GroupStats,
+    tracer: Option<Tracer>,
     hot_keys: HotKeyTracker,
     curve: CurveCounters,
     tombstones: Tombstones,
@@ -230,6 +233,7 @@ impl Group {
             name,
             is_strong: config.consistency == Consistency::Strong,
             settings: LiveConfig::new(config),
+            tracer: node.tracer().cloned(),
             node,
             store,
             fills: origin.is_none().then(Fills::default),

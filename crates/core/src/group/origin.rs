@@ -1,7 +1,7 @@
 //! [`Origin`]: wraps a group's loader and backing store. It enforces the concurrency limit, `hard_timeout` and the
 //! maximum value size, and turns panics into errors.
 
-use std::{future::Future, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{future::Future, panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use tokio::time::Instant;
@@ -16,6 +16,7 @@ use crate::{
     Clock, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
     halves::Halves,
     stats::{OriginStats, RequestResult},
+    trace::{OpenSpan, SpanKind, within},
 };
 
 /// A failed batch is split in half repeatedly to find the bad key. This is how many more requests may fail in a row
@@ -128,7 +129,9 @@ impl Origin {
         let Some(store) = &self.store else { return Err(UpdateError::refused("the origin takes no writes")) };
         let (start, deadline) = (clock.now(), update.deadline);
         let updating = AssertUnwindSafe(async { store.update(update).await }).catch_unwind();
-        let (result, label) = match tokio::time::timeout_at(deadline, updating).await {
+        let span = OpenSpan::child_of_current("larder.origin.write", SpanKind::Client);
+        let updated = within(span.as_deref(), pin!(tokio::time::timeout_at(deadline, updating))).await;
+        let (result, label) = match updated {
             Ok(Ok(Ok(()))) => (Ok(()), RequestResult::Ok),
             Ok(Ok(Err(error))) => (Err(error), RequestResult::Error),
             Ok(Err(_panic)) => {
@@ -140,6 +143,11 @@ impl Origin {
         };
         stats.duration.observe(clock.now().since(start));
         stats.results.of(label).add(1);
+        match (span, &result) {
+            (None, _) => {}
+            (Some(span), Ok(())) => span.end(),
+            (Some(span), Err(error)) => span.fail(update_error_kind(error), error),
+        }
         result
     }
 
@@ -227,7 +235,7 @@ impl Origin {
         context: LoadContext<'_>,
     ) -> Result<OriginValue, Error> {
         let call = |deadline| self.loader.load(request(key.clone(), previous.clone(), context.config, deadline));
-        let loaded = self.call(permit, call, context).await;
+        let loaded = self.call(permit, 1, call, context).await;
         let result = loaded.and_then(|loaded| validate_loaded(loaded, previous, context.config));
         self.record_result(permit, key, &result);
         result
@@ -244,7 +252,7 @@ impl Origin {
             let requests = keys.iter().map(|key| request(key.clone(), None, context.config, deadline)).collect();
             self.loader.load_many(requests)
         };
-        let answers = self.call(permit, call, context).await?;
+        let answers = self.call(permit, keys.len(), call, context).await?;
         if answers.len() != keys.len() {
             let message = format!("the loader was asked for {} keys and answered {}", keys.len(), answers.len());
             return Err(Error::origin(message));
@@ -269,6 +277,7 @@ impl Origin {
     async fn call<T, F>(
         &self,
         permit: &LoadPermit,
+        key_count: usize,
         call: impl FnOnce(Instant) -> F,
         context: LoadContext<'_>,
     ) -> Result<T, Error>
@@ -279,7 +288,9 @@ impl Origin {
         let (start, deadline) = (clock.now(), permit.permit.acquired_at() + config.hard_timeout);
         // A loader may panic before its first await, too.
         let loading = AssertUnwindSafe(async { call(deadline).await }).catch_unwind();
-        let (result, label) = match tokio::time::timeout_at(deadline, loading).await {
+        let span = OpenSpan::child_of_current("larder.origin.load", SpanKind::Client);
+        let loaded = within(span.as_deref(), pin!(tokio::time::timeout_at(deadline, loading))).await;
+        let (result, label) = match loaded {
             Ok(Ok(Ok(loaded))) => (Ok(loaded), RequestResult::Ok),
             Ok(Ok(Err(error))) => (Err(into_error(error)), RequestResult::Error),
             Ok(Err(_panic)) => {
@@ -289,7 +300,20 @@ impl Origin {
         };
         stats.duration.observe(clock.now().since(start));
         stats.results.of(label).add(1);
+        if let Some(span) = span {
+            span.set("larder.keys", key_count);
+            span.end_as(&result);
+        }
         result
+    }
+}
+
+const fn update_error_kind(error: &UpdateError) -> &'static str {
+    match error {
+        UpdateError::Refused(_) => "refused",
+        UpdateError::Unreached(_) => "unreached",
+        UpdateError::Conflict => "conflict",
+        UpdateError::Unknown(_) => "indeterminate",
     }
 }
 

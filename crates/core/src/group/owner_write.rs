@@ -7,7 +7,7 @@
 //! queued the key is guarded: no load starts, no loaded value is cached and no lease is granted. A queued write
 //! continues if its caller cancels, because it cannot be undone.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
@@ -24,6 +24,7 @@ use crate::{
     placement::Slot,
     stats::WriteResult,
     store::{ConditionalInsert, Hit, Meta, Tier},
+    trace::{SpanHandle, within},
 };
 
 /// Extra time to wait past a write's deadline. It lets a write that timed out before changing anything say so, instead
@@ -115,7 +116,9 @@ impl Group {
     ) -> BoxFuture<'static, Result<Acknowledgement, Error>> {
         let (group, deadline) = (self.clone(), write.deadline);
         Box::pin(async move {
-            let queued = tokio::spawn(async move { group.write_queued(&write, admitted).await });
+            let span = SpanHandle::current();
+            let queued =
+                tokio::spawn(async move { within(span.as_ref(), pin!(group.write_queued(&write, admitted))).await });
             match timeout_at(deadline + DEADLINE_GRACE, queued).await {
                 Ok(Ok(done)) => done,
                 Ok(Err(_)) | Err(_) => Err(Error::new(

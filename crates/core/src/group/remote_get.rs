@@ -1,6 +1,6 @@
 //! Fetches a key from the peer that owns it, falling back to the stand-in.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -18,6 +18,7 @@ use crate::{
     rules::{Rule, is_enabled},
     stats::Source,
     store::{Inserted, Meta, Tier},
+    trace::within,
     version::HybridTime,
     view::KeyRoute,
 };
@@ -39,7 +40,10 @@ impl Group {
     pub(super) fn join_remote_get(&self, key: &Key, slot: Slot, deadline: Instant) -> Result<JoinedFlight, Error> {
         let (leader, joined) = split_join_outcome(self.0.remote_gets.join(key, deadline))?;
         if let Some(leader) = leader {
-            self.lead_remote_get(leader, slot, deadline);
+            match self.trace_flight(&leader, "peer").cloned() {
+                None => self.lead_remote_get(leader, slot, deadline),
+                Some(span) => span.enter(|| self.lead_remote_get(leader, slot, deadline)),
+            }
         }
         Ok(joined)
     }
@@ -63,7 +67,9 @@ impl Group {
     fn spawn_remote_get(&self, leader: Leader<FlightResult>, slot: Slot, first: Option<PeerGetResult>) {
         let group = self.clone();
         tokio::spawn(async move {
-            if let Some(flight_result) = leader.unless_abandoned(group.get_from_owner(&leader, slot, first)).await {
+            let fetched =
+                within(leader.span(), pin!(leader.unless_abandoned(group.get_from_owner(&leader, slot, first)))).await;
+            if let Some(flight_result) = fetched {
                 leader.deliver(flight_result);
             }
         });

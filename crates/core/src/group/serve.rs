@@ -15,6 +15,7 @@ use crate::{
     placement::Slot,
     stats::Protocol,
     store::{HOT_SHARE, Tier},
+    trace::TraceContext,
     version::HybridTime,
     view::KeyRoute,
 };
@@ -26,6 +27,19 @@ impl Group {
     /// Requests are never forwarded, except by a stand-in that can reach the owner (G3).
     #[must_use]
     pub fn serve_all(&self, requests: Vec<ReceivedGet>, protocol: Protocol) -> Vec<ServeResult> {
+        let mut batch = Vec::new();
+        let replies = self.serve_without_loading(requests, protocol, &mut batch);
+        self.spawn_loads(batch);
+        replies
+    }
+
+    /// Like [`serve_all`](Self::serve_all), but adds the new loads to `batch` for the caller to run.
+    pub(super) fn serve_without_loading(
+        &self,
+        requests: Vec<ReceivedGet>,
+        protocol: Protocol,
+        batch: &mut Vec<PendingLoad>,
+    ) -> Vec<ServeResult> {
         self.0.stats.server_requests.of(protocol).add(requests.len() as u64);
         self.count_gets_as_owner(requests.len());
         let keys: Vec<&[u8]> = requests.iter().map(|request| request.key.as_bytes()).collect();
@@ -38,7 +52,6 @@ impl Group {
             found.push(answer.map(|answer| answer.into_peer_response(wall_ms)));
         });
         self.lease_hot_keys(&requests, &mut found, now);
-        let mut batch = Vec::new();
         let replies = requests.into_iter().zip(found).map(|(request, found)| match found {
             Some(mut answer) => {
                 // Without a lease the requester caches nothing, so omit the load start to save bytes.
@@ -49,20 +62,22 @@ impl Group {
                 }
                 ServeResult::Now(Ok(answer))
             }
-            None => self.begin_serving_miss(request, protocol, &mut batch),
+            None => self.begin_serving_miss(request, protocol, batch),
         });
-        let replies = replies.collect();
-        self.spawn_loads(batch);
-        replies
+        replies.collect()
     }
 
-    /// Serves one get request from a peer.
+    /// Serves one get request from a peer. The task's [`TraceContext`] is the parent of its span.
     ///
     /// # Errors
     ///
     /// Fails like [`get`](Self::get). The [`Error`] should be returned to the requester.
     pub async fn serve(&self, request: ReceivedGet, protocol: Protocol) -> Result<PeerResponse, Error> {
-        match self.serve_all(vec![request], protocol).pop() {
+        let mut replies = match TraceContext::current() {
+            None => self.serve_all(vec![request], protocol),
+            parent => self.serve_all_traced(vec![(request, parent)], protocol),
+        };
+        match replies.pop() {
             Some(ServeResult::Now(answer)) => answer,
             Some(ServeResult::Later(answer)) => answer.await,
             None => Err(owner_unstable_error()),
@@ -161,7 +176,7 @@ impl Group {
                 match split_join_outcome(self.0.loads.join(key, *deadline)) {
                     Err(error) => return ServeResult::Now(Err(error)),
                     Ok((leader, joined)) => {
-                        batch.extend(leader.map(|leader| PendingLoad::new(leader, key.clone(), slot)));
+                        batch.extend(leader.map(|leader| self.defer_load(leader, key, slot)));
                         Some(joined)
                     }
                 }

@@ -6,6 +6,7 @@ use super::{Answer, FlightResult, Group, GroupInner, JoinedFlight, wait_error};
 use crate::{
     Error,
     flight::{WaitError, Waiter},
+    trace::SpanHandle,
 };
 
 impl Group {
@@ -33,6 +34,7 @@ impl Group {
     ) -> Result<Option<Answer>, Error> {
         let GroupInner { stats, settings, .. } = &*self.0;
         let JoinedFlight { mut waiter, collapsed } = joined;
+        let flight_span = (collapsed && self.0.tracer.is_some()).then(|| waiter.flight_span());
         let result = if !settings.has_soft_timeout() {
             waiter.wait_until(deadline).await
         } else {
@@ -44,6 +46,11 @@ impl Group {
         };
         if collapsed {
             stats.loads_deduped.add(1);
+        }
+        if let Some(flight) = flight_span.and_then(|read| read())
+            && let Some(span) = SpanHandle::current()
+        {
+            span.link(flight);
         }
         let error = match result {
             Ok(FlightResult::Fetched(fetched)) => {

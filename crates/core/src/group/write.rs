@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
-use super::{Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, unreachable_error};
+use super::{Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, traces::run_in, unreachable_error};
 use crate::{
     Error, ErrorKind, Key, Store, Value, Version,
     behind::Records,
@@ -150,8 +150,11 @@ impl Group {
         let WriteOptions { condition, idempotency_key, timeout } = options;
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let (group, key) = (self.name().clone(), Key::copy_from(key.as_ref())?);
-        let write = PeerWrite { group, key, op, condition, idempotency_key, deadline };
+        let write = PeerWrite { group, key, op, condition, idempotency_key, deadline, trace: None };
         self.check_write(&write)?;
+        if let Some(span) = self.start_write_span(&write) {
+            return self.route_write_traced(span, write).await;
+        }
         self.route_write(write).await
     }
 
@@ -201,6 +204,9 @@ impl Group {
         self.0.stats.server_requests.of(protocol).add(1);
         self.check_write(&write)?;
         let slot = Slot::of(self.name(), write.key.as_bytes());
+        if let Some(span) = self.start_served_write_span(&write) {
+            return run_in(span, Box::pin(self.write_as_owner(write, slot)), |_, _| {}).await;
+        }
         self.write_as_owner(write, slot).await
     }
 

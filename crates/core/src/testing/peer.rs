@@ -127,7 +127,15 @@ where
 /// Panics if `key` is empty or too long.
 pub fn write(key: &'static str, op: WriteOp) -> PeerWrite {
     let key = Key::new(key).expect("1 to 1024 bytes");
-    PeerWrite { group: "g".into(), key, op, condition: Condition::Always, idempotency_key: None, deadline: deadline() }
+    PeerWrite {
+        group: "g".into(),
+        key,
+        op,
+        condition: Condition::Always,
+        idempotency_key: None,
+        deadline: deadline(),
+        trace: None,
+    }
 }
 
 /// Returns a response with `value` and no metadata or lease.

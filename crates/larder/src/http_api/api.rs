@@ -121,10 +121,17 @@ impl NodeApi {
     /// Handles a request from a client, or from a peer that uses the HTTP transport.
     pub async fn answer_client(&self, request: Request<impl RequestBody>, remote: &RemoteEnd) -> Response {
         let (parts, mut body) = request.into_parts();
+        let trace = self.node.trace_stats().and_then(|_| headers::trace(&parts.headers));
         let answer = match route::match_client_route(&parts.method, &parts.uri) {
-            Ok(ClientRoute::Get(target)) => self.get(target, &parts, remote).await,
+            Ok(ClientRoute::Get(target)) if trace.is_none() => self.get(target, &parts, remote).await,
             // Boxed so that the other routes do not enlarge the future of every get.
-            Ok(route) => Box::pin(self.dispatch(route, &parts, &mut body, remote)).await,
+            Ok(route) => {
+                let answer = Box::pin(self.dispatch(route, &parts, &mut body, remote));
+                match trace {
+                    None => answer.await,
+                    Some(trace) => trace.scope(answer).await,
+                }
+            }
             Err(problem) => Err(problem),
         };
         let error_kind = answer.as_ref().err().map(Problem::kind);

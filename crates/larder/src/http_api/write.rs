@@ -6,6 +6,7 @@ use larder_core::{
     ErrorKind, Group, Key, Outcome, PeerService, Version,
     group::WriteOptions,
     peer::{Condition, PeerWrite, WriteOp},
+    trace::TraceContext,
 };
 use tokio::time::{Instant, sleep};
 
@@ -96,8 +97,8 @@ impl HttpWrite<'_> {
     async fn write(&self, op: WriteOp, condition: Condition) -> Result<Option<Version>, larder_core::Error> {
         let (key, idempotency_key, deadline) = (self.key.clone(), self.idempotency_key.clone(), self.deadline);
         if self.is_forwarded {
-            let group = self.group.name().clone();
-            self.peers.write(PeerWrite { group, key, op, condition, idempotency_key, deadline }).await
+            let (group, trace) = (self.group.name().clone(), TraceContext::current());
+            self.peers.write(PeerWrite { group, key, op, condition, idempotency_key, deadline, trace }).await
         } else {
             let options = WriteOptions { condition, idempotency_key, timeout: time_remaining(deadline) };
             self.group.write(key.as_bytes(), op, options).await

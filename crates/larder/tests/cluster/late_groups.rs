@@ -123,7 +123,7 @@ async fn request_for_a_group_that_never_opens_fails_ten_seconds_after_the_start(
     let delete = || {
         let (group, key, deadline) = ("missing".into(), Key::new("k").unwrap(), Instant::now() + TEST_TIMEOUT);
         let (op, condition) = (WriteOp::Delete, Condition::Always);
-        service.write(PeerWrite { group, key, op, condition, idempotency_key: None, deadline })
+        service.write(PeerWrite { group, key, op, condition, idempotency_key: None, deadline, trace: None })
     };
     assert_eq!(delete().await.unwrap_err().kind(), ErrorKind::UnknownGroup);
     assert_eq!(started.elapsed().as_secs_f64().round(), 10.0);

@@ -21,7 +21,10 @@ use http::{
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Incoming};
 use hyper_util::client::legacy;
-use larder_core::{Error, Found, LoadError, LoadRequest, Loaded, Loader, Reuse, Value};
+use larder_core::{
+    Error, Found, LoadError, LoadRequest, Loaded, Loader, Reuse, Value,
+    trace::{TRACEPARENT, TraceContext},
+};
 use tokio::time::timeout;
 
 use self::{cache_control::CachePolicy, client::Client, url_template::UrlTemplate};
@@ -157,6 +160,8 @@ impl std::fmt::Debug for HttpConfig {
 /// | other 4xx except 408 | rejected, nothing changed |
 /// | anything else, or no response | unknown |
 ///
+/// A [traced](larder_core::trace) request carries `traceparent`.
+///
 /// The HTTP client never retries a write that may have been sent.
 ///
 /// Uses HTTP/1.1 without proxies. Connections are reused for at most a minute, so DNS changes take effect. Each
@@ -289,9 +294,18 @@ impl HttpOrigin {
         condition: Option<(HeaderName, HeaderValue)>,
     ) -> Result<Request<Full<Bytes>>, http::Error> {
         let mut http_request = Request::get(self.url.for_key(&request.key)?).body(Full::default())?;
-        *http_request.headers_mut() = self.headers.clone();
+        *http_request.headers_mut() = self.request_headers();
         http_request.headers_mut().extend(condition);
         Ok(http_request)
+    }
+
+    /// Returns the configured headers, and `traceparent` if the call is traced.
+    fn request_headers(&self) -> HeaderMap {
+        let mut headers = self.headers.clone();
+        if let Some(Ok(trace)) = TraceContext::current().map(|trace| HeaderValue::try_from(trace.to_string())) {
+            headers.insert(TRACEPARENT, trace);
+        }
+        headers
     }
 
     /// Builds a value from the body and headers of a 200 response.

@@ -74,7 +74,7 @@ impl HttpOrigin {
         let mut request = Request::new(Full::default());
         *request.uri_mut() = self.url.for_key(&update.key)?;
         let headers = request.headers_mut();
-        *headers = self.headers.clone();
+        *headers = self.request_headers();
         headers.insert(IDEMPOTENCY_KEY, HeaderValue::from_bytes(idempotency_key.as_bytes())?);
         headers.insert(LARDER_VERSION, HeaderValue::try_from(version)?);
         match update.change {

@@ -27,7 +27,7 @@ use super::{
     status,
     streams::StreamTracker,
 };
-use crate::security::Caller;
+use crate::{http::headers, security::Caller};
 
 const PUT: &str = "/larder.v1.Cache/Put";
 const GET_MANY: &str = "/larder.v1.Cache/GetMany";
@@ -40,6 +40,7 @@ type BoxedService = Box<dyn Fn(Request<LimitedRequestBody>) -> BoxFuture<'static
 
 /// The gRPC services that a listener offers to clients.
 pub(super) struct ClientServices {
+    node: Node,
     put_limit: Arc<PutLimit>,
     services: Vec<(&'static str, BoxedService)>,
     message_budget: Arc<Semaphore>,
@@ -71,8 +72,10 @@ impl ClientServices {
             ServerReflectionServer::new(ReflectionService).max_decoding_message_size(limits::MESSAGE_LEN_MAX);
         let services = vec![box_service(cache), box_service(lock), box_service(health), box_service(reflection)];
         let connections = Arc::new(Semaphore::new(limits::CLIENT_CONNECTIONS_MAX));
-        let value_len_max = move || node.groups().iter().map(|group| group.config().value_len_max).max().unwrap_or(0);
+        let host = node.clone();
+        let value_len_max = move || host.groups().iter().map(|group| group.config().value_len_max).max().unwrap_or(0);
         Self {
+            node,
             put_limit: Arc::new(PutLimit::new(value_len_max)),
             services,
             message_budget: MessageBudget::new_global(),
@@ -123,7 +126,12 @@ impl ClientServices {
             parts.extensions.insert(caller);
         }
         let body = LimitedRequestBody::new(body, len_max, call.clone());
-        handler(Request::from_parts(parts, body)).await.map(|body| Body::new(ChunkedResponseBody::new(body, call)))
+        let trace = self.node.trace_stats().and_then(|_| headers::trace(&parts.headers));
+        let mut response = handler(Request::from_parts(parts, body));
+        if let Some(trace) = trace {
+            response = Box::pin(trace.scope(response));
+        }
+        response.await.map(|body| Body::new(ChunkedResponseBody::new(body, call)))
     }
 }
 

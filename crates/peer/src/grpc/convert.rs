@@ -7,6 +7,7 @@ use larder_core::{
     Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
     store::{Tag, Tags},
+    trace::TraceContext,
     version::HybridTime,
 };
 
@@ -275,4 +276,16 @@ pub(super) fn parse_not_owner(not_owner: proto::NotOwner) -> Result<PeerResponse
     });
     let to = (!not_owner.to.is_empty()).then(|| not_owner.to.into());
     Ok(PeerResponse::NotOwner { members: Members::new(members)?, to })
+}
+
+/// Encodes the sender's span. Only sampled contexts travel between nodes.
+pub(super) fn encode_trace(trace: Option<TraceContext>) -> Bytes {
+    let Some(trace) = trace.filter(TraceContext::is_sampled) else { return Bytes::new() };
+    [&trace.trace_id().to_be_bytes()[..], &trace.span_id().to_be_bytes()].concat().into()
+}
+
+/// Returns `None` for a malformed context too, because a request should not fail over its trace.
+pub(super) fn parse_trace(bytes: &[u8]) -> Option<TraceContext> {
+    let (trace_id, span_id) = bytes.split_first_chunk()?;
+    TraceContext::new(u128::from_be_bytes(*trace_id), u64::from_be_bytes(span_id.try_into().ok()?), true)
 }

@@ -214,7 +214,8 @@ impl Exchange {
         now: Instant,
         incoming: &mut GetBatch,
     ) -> Result<(), Status> {
-        let Request { id, group, key, left_ms, op, idempotency_key } = request;
+        let Request { id, group, key, left_ms, op, idempotency_key, trace } = request;
+        let trace = convert::parse_trace(&trace);
         let op = match op {
             Some(Op::Ping(ping)) => {
                 self.respond(id, Outcome::Pong(ping));
@@ -254,13 +255,15 @@ impl Exchange {
         let idempotency_key = (!idempotency_key.is_empty()).then(|| Arc::from(idempotency_key));
         let write = |key, op, condition| {
             let (group, idempotency_key) = (group.clone(), idempotency_key.clone());
-            PeerWrite { group, key, op, condition, idempotency_key, deadline }
+            PeerWrite { group, key, op, condition, idempotency_key, deadline, trace }
         };
         match op {
             Op::Get(get) => {
                 if incoming.add(id, &get, (&self.requester.0, group), key, deadline).is_none() {
                     let message = "unknown role for a get: this node runs an older version, or the term is missing";
                     self.reject(id, ErrorKind::Invalid, message);
+                } else if let Some(trace) = trace {
+                    incoming.trace_last(trace);
                 }
             }
             Op::Put(mut put) => {
@@ -289,11 +292,16 @@ impl Exchange {
     }
 
     /// Runs a batch of gets, queueing the responses that are available immediately and spawning tasks for the rest.
-    fn handle_gets(&mut self, GetBatch { requests, incoming: retained }: GetBatch) {
+    fn handle_gets(&mut self, GetBatch { requests, incoming: retained, mut traces }: GetBatch) {
         if requests.is_empty() {
             return;
         }
-        let replies = self.service.clone().serve_batch(requests);
+        let replies = if traces.is_empty() {
+            self.service.clone().serve_batch(requests)
+        } else {
+            traces.resize(requests.len(), None);
+            self.service.clone().serve_traced_batch(requests.into_iter().zip(traces).collect())
+        };
         for (incoming, reply) in retained.into_iter().zip(replies) {
             match reply {
                 ServeResult::Now(response) => self.respond_to_get(incoming, response),

@@ -3,7 +3,10 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
-use larder_core::peer::{PeerGet, PeerWrite, WriteOp};
+use larder_core::{
+    peer::{PeerGet, PeerWrite, WriteOp},
+    trace::TraceContext,
+};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -50,9 +53,13 @@ impl FrameBuilder {
         self.message.len() + self.groups.len >= limits::FRAME_LEN || self.count >= limits::FRAME_COUNT_MAX
     }
 
-    pub(super) fn push_get(&mut self, id: u64, get: &PeerGet, deadline: Instant) {
+    pub(super) fn push_get(&mut self, id: u64, get: &PeerGet, trace: Option<TraceContext>, deadline: Instant) {
         let PeerGet { group, key, role, value_len_max, .. } = get;
         let op = convert::encode_get(*role, *value_len_max);
+        if trace.is_some() {
+            let request = Request { op: Some(Op::Get(op)), trace: convert::encode_trace(trace), ..Request::default() };
+            return self.push_request(id, Some(group), key.as_bytes(), deadline, request);
+        }
         let (group, left_ms) = self.begin_request(Some(group), deadline);
         wire::write_get(&mut self.message, id, group, key.as_bytes(), left_ms, op);
     }
@@ -75,14 +82,9 @@ impl FrameBuilder {
             }
         };
         let idempotency_key = write.idempotency_key.map(|key| key.to_string()).unwrap_or_default();
-        self.push_with_idempotency_key(
-            id,
-            Some(&write.group),
-            write.key.as_bytes(),
-            write.deadline,
-            op,
-            idempotency_key,
-        );
+        let trace = convert::encode_trace(write.trace);
+        let request = Request { op: Some(op), idempotency_key, trace, ..Request::default() };
+        self.push_request(id, Some(&write.group), write.key.as_bytes(), write.deadline, request);
     }
 
     pub(super) fn push_control(&mut self, id: u64, request: ControlRequest, deadline: Instant) {
@@ -94,20 +96,13 @@ impl FrameBuilder {
     }
 
     fn push(&mut self, id: u64, group: Option<&Arc<str>>, key: &[u8], deadline: Instant, op: Op) {
-        self.push_with_idempotency_key(id, group, key, deadline, op, String::new());
+        self.push_request(id, group, key, deadline, Request { op: Some(op), ..Request::default() });
     }
 
-    fn push_with_idempotency_key(
-        &mut self,
-        id: u64,
-        group: Option<&Arc<str>>,
-        key: &[u8],
-        deadline: Instant,
-        op: Op,
-        idempotency_key: String,
-    ) {
+    /// Completes `request` with the fields that all requests have, and appends it.
+    fn push_request(&mut self, id: u64, group: Option<&Arc<str>>, key: &[u8], deadline: Instant, request: Request) {
         let (group, left_ms) = self.begin_request(group, deadline);
-        let request = Request { id, group, key: Bytes::copy_from_slice(key), left_ms, op: Some(op), idempotency_key };
+        let request = Request { id, group, key: Bytes::copy_from_slice(key), left_ms, ..request };
         wire::write_request(&mut self.message, &request);
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use larder_core::{Key, peer::ReceivedGet};
+use larder_core::{Key, peer::ReceivedGet, trace::TraceContext};
 use tokio::time::Instant;
 
 use super::{convert, proto::Get};
@@ -13,6 +13,8 @@ pub(super) struct GetBatch {
     pub(super) requests: Vec<ReceivedGet>,
     /// The state needed to respond to each request, in the same order.
     pub(super) incoming: Vec<IncomingGet>,
+    /// The senders' spans in the same order, up to the last traced request. Usually empty.
+    pub(super) traces: Vec<Option<TraceContext>>,
 }
 
 /// A get from a peer that is waiting for its response. The request is retained so that it can be run again if the
@@ -26,7 +28,13 @@ pub(super) struct IncomingGet {
 
 impl GetBatch {
     pub(super) fn with_capacity(count: usize) -> Self {
-        Self { requests: Vec::with_capacity(count), incoming: Vec::with_capacity(count) }
+        Self { requests: Vec::with_capacity(count), incoming: Vec::with_capacity(count), traces: Vec::new() }
+    }
+
+    /// Sets the parent span of the get that was added last.
+    pub(super) fn trace_last(&mut self, trace: TraceContext) {
+        self.traces.resize(self.requests.len().saturating_sub(1), None);
+        self.traces.push(Some(trace));
     }
 
     /// Adds a get to the batch. Returns `None` if its role is unknown or lacks the required term.

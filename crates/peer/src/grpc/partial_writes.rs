@@ -113,7 +113,15 @@ mod tests {
     fn write(deadline: Instant) -> PeerWrite {
         let op = WriteOp::Put { value: Value::new(Bytes::new()), ttl: None };
         let key = Key::new("k").unwrap();
-        PeerWrite { group: "g".into(), key, op, condition: Condition::Always, idempotency_key: None, deadline }
+        PeerWrite {
+            group: "g".into(),
+            key,
+            op,
+            condition: Condition::Always,
+            idempotency_key: None,
+            deadline,
+            trace: None,
+        }
     }
 
     #[tokio::test(start_paused = true)]

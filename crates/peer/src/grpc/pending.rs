@@ -243,7 +243,7 @@ impl PendingRequests {
             match &mut request.kind {
                 RequestKind::Get(requester) => match requester.before_send_at(now) {
                     SendDecision::Send(latest) => {
-                        frame.push_get(id, requester.request(), latest);
+                        frame.push_get(id, requester.request(), requester.trace(), latest);
                         request.is_sent = true;
                         if latest != deadline {
                             self.table.set_deadline(id, latest);

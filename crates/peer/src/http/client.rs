@@ -227,6 +227,7 @@ impl<C: Connect> HttpLink<C> {
             let SendDecision::Send(deadline) = requester.before_send() else { return None };
             let mut head = self.request_parts(Method::GET, &uri, deadline);
             head.headers.insert(headers::ASKED_AS, role.clone());
+            headers::put_trace(&mut head.headers, requester.trace());
             Some(Request::from_parts(head, Full::default()))
         };
         let body_len_max = |head: &Parts| match head.status {
@@ -263,6 +264,7 @@ impl<C: Connect> HttpLink<C> {
         };
         let mut head = self.request_parts(method, uri, write.deadline);
         head.headers.insert(headers::PASSED_ON, HeaderValue::from_static("1"));
+        headers::put_trace(&mut head.headers, write.trace);
         match write.condition {
             Condition::Always => None,
             Condition::IfVersion(version) => head.headers.insert(header::IF_MATCH, headers::etag(version)),

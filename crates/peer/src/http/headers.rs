@@ -6,6 +6,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use larder_core::{
     Error, ErrorKind, Reuse, Version,
     peer::{PeerMeta, ReceiverRole},
+    trace::{self, TraceContext},
     version::HybridTime,
 };
 
@@ -31,6 +32,8 @@ pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key
 pub const TAGS: HeaderName = HeaderName::from_static("larder-tags");
 /// Set to `1` on a forwarded DELETE that should invalidate the key without changing the origin.
 pub const CACHE_ONLY: HeaderName = HeaderName::from_static("larder-cache-only");
+/// The sender's span (W3C Trace Context).
+pub const TRACEPARENT: HeaderName = HeaderName::from_static(trace::TRACEPARENT);
 /// The error type: an [`ErrorKind::slug`] or [`NOT_FOUND`].
 pub const ERROR: HeaderName = HeaderName::from_static("larder-error");
 
@@ -45,6 +48,20 @@ pub const LOCK_LOST: &str = "lock-lost";
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The maximum timeout of a request. Longer timeouts are capped.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// Returns the sender's span. A malformed or repeated [`TRACEPARENT`] is ignored, as its standard requires.
+#[must_use]
+pub fn trace(request: &HeaderMap) -> Option<TraceContext> {
+    let mut values = request.get_all(TRACEPARENT).into_iter();
+    TraceContext::from_traceparent(values.next()?.as_bytes()).filter(|_| values.next().is_none())
+}
+
+/// Adds [`TRACEPARENT`] to a request that is traced.
+pub(super) fn put_trace(request: &mut HeaderMap, trace: Option<TraceContext>) {
+    if let Some(value) = trace.and_then(|trace| HeaderValue::try_from(trace.to_string()).ok()) {
+        request.insert(TRACEPARENT, value);
+    }
+}
 
 /// Returns the request's timeout from [`TIMEOUT_MS`], capped at [`TIMEOUT_MAX`]. Defaults to [`TIMEOUT_DEFAULT`].
 ///

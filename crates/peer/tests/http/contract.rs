@@ -144,6 +144,7 @@ fn parse_write(head: &Parts, body: Bytes) -> PeerWrite {
         condition,
         idempotency_key: head.headers.get(headers::IDEMPOTENCY_KEY).map(|key| key.to_str().unwrap().into()),
         deadline: Instant::now() + headers::timeout(&head.headers).unwrap(),
+        trace: headers::trace(&head.headers),
     }
 }
 

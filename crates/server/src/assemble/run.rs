@@ -46,9 +46,11 @@ impl Daemon {
             reload,
             journal,
             behind,
+            exporter,
             ..
         } = self;
         let budget = self.drain_budget;
+        let export = exporter.map(|exporter| exporter.spawn());
         let mut feed_tasks = JoinSet::new();
         for (group, changes) in feeds {
             let locks = node.locks().clone();
@@ -159,6 +161,9 @@ impl Daemon {
             && timeout_at(last_step_until(Duration::ZERO), journal.close()).await.is_err()
         {
             tracing::warn!("the journal could not be closed in time: the next start checks it");
+        }
+        if let Some(export) = export {
+            export.finish(last_step_until(Duration::ZERO)).await;
         }
         cut_off
     }

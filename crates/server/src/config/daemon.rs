@@ -28,7 +28,7 @@ const KEY_FILES: [&str; 5] = ["key", "etcd_key", "consul_key", "redis_key", "key
 /// The keys whose value is a secret.
 const SECRETS: [&str; 6] = ["token", "tokens", "gossip_key", "etcd_password", "consul_token", "sentinel_password"];
 
-/// A [`Config`] together with the certificates and tokens of `[security]`, and the table `[console]`.
+/// A [`Config`] together with the certificates and tokens of `[security]`, and the tables `[console]` and `[tracing]`.
 ///
 /// They are not fields of `Config`, because programs construct that struct and a new field would break them.
 ///
@@ -117,7 +117,7 @@ impl DaemonConfig {
         let message = if self.access.cert.is_some() || !self.access.tokens.is_empty() {
             "a Config can't hold certificates and tokens: parse a DaemonConfig instead"
         } else if self.observability != ObservabilityConfig::default() {
-            "a Config can't hold [console]: parse a DaemonConfig instead"
+            "a Config can't hold [console] and [tracing]: parse a DaemonConfig instead"
         } else {
             return Ok(self.config);
         };

@@ -43,6 +43,7 @@ pub(crate) use keys::DATA_DIR;
 pub use keys::{
     ClusterConfig, Config, Discovery, GroupConfig, LockBackend, NodeConfig, SecurityConfig, Transport, WriteMode,
 };
+pub(crate) use observability::TracingConfig;
 pub use origin::{
     DirectoryOriginConfig, HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig,
     Secret, SqliteOriginConfig,

@@ -1,10 +1,15 @@
 //! The tables that only a [`DaemonConfig`](super::DaemonConfig) holds, because a new field would break the programs
 //! that construct a [`Config`](super::Config).
 
+use std::{collections::BTreeMap, path::PathBuf};
+
 use super::{
     difference::Differences,
-    kind::{Boolean, Nested},
-    section::{Default, Key, Presence, Reader, Section, section},
+    formats,
+    keys::PEM_FILE,
+    kind::{Boolean, Fraction, NameMap, Nested, Text},
+    origin::{HEADERS_MAX, HeaderValue, Secret, is_header_name},
+    section::{Default, Key, Optional, Presence, Reader, Section, section},
 };
 
 section! {
@@ -12,6 +17,8 @@ section! {
     pub(crate) struct ObservabilityConfig {
         /// What the admin listener shows.
         console: ConsoleConfig = Nested::<ConsoleConfig>::new(), Default("{}");
+        /// The export of traces.
+        tracing: TracingConfig = Nested::<TracingConfig>::new(), Default("{}");
     }
 }
 
@@ -24,8 +31,51 @@ section! {
     }
 }
 
+section! {
+    /// Sends traces to an OpenTelemetry receiver. See [tracing.md](tracing.md).
+    pub(crate) struct TracingConfig {
+        /// The receiver of OTLP over HTTP. If the URL has no path, `/v1/traces` is added.
+        endpoint: Option<String> = ENDPOINT, Optional("no tracing");
+        /// The share of the requests without `traceparent` that are traced. A request with it is traced if its caller
+        /// samples it.
+        sample_ratio: f64 = Fraction { max: 1.0 }, Default("0.01");
+        /// Whether spans contain keys and the text of errors, which may quote keys.
+        record_keys: bool = Boolean, Default("false");
+        /// The `service.name` of the spans.
+        service_name: String = formats::LABEL, Default("larder");
+        /// Headers to send to the receiver, such as `headers = { authorization = "env:OTLP_TOKEN" }`.
+        headers: BTreeMap<String, Secret> = NameMap {
+            suffix: "",
+            names: Text { expected: "the name of a header", is_valid: is_header_name },
+            values: HeaderValue,
+            len_max: HEADERS_MAX,
+        }, Default("{}");
+        /// A PEM file with the CA certificates for verifying an `https` receiver.
+        ca_file: Option<PathBuf> = PEM_FILE, Optional("the system's trust store");
+    }
+}
+
+const ENDPOINT: Text =
+    Text { expected: r#"a URL without a password, such as "http://127.0.0.1:4318""#, is_valid: is_endpoint };
+
+fn is_endpoint(text: &str) -> bool {
+    text.parse::<http::Uri>().is_ok_and(|uri| {
+        let has_plain_host =
+            uri.authority().is_some_and(|it| formats::is_valid_authority(it) && !it.as_str().contains('@'));
+        has_plain_host && matches!(uri.scheme_str(), Some("http" | "https"))
+    })
+}
+
 impl std::default::Default for ObservabilityConfig {
     fn default() -> Self {
-        Self { console: ConsoleConfig { mask_keys: false } }
+        let tracing = TracingConfig {
+            endpoint: None,
+            sample_ratio: 0.01,
+            record_keys: false,
+            service_name: "larder".to_owned(),
+            headers: BTreeMap::new(),
+            ca_file: None,
+        };
+        Self { console: ConsoleConfig { mask_keys: false }, tracing }
     }
 }

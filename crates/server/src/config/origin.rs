@@ -19,7 +19,7 @@ use super::{
 };
 
 /// The maximum number of custom headers for an HTTP origin.
-const HEADERS_MAX: usize = 64;
+pub(super) const HEADERS_MAX: usize = 64;
 
 /// The maximum number of object store options, more than any store supports.
 const OPTIONS_MAX: usize = 64;
@@ -488,7 +488,7 @@ impl Scalar for RedisUrl {
 }
 
 /// The value of a header: it may be a token, and is never shown.
-struct HeaderValue;
+pub(super) struct HeaderValue;
 
 impl Describe for HeaderValue {
     fn expected(&self) -> String {
@@ -509,7 +509,7 @@ impl Scalar for HeaderValue {
 }
 
 /// Accepts valid header names, except those that control the connection or message framing.
-fn is_header_name(name: &str) -> bool {
+pub(super) fn is_header_name(name: &str) -> bool {
     let reserved = ["connection", "content-length", "host", "te", "trailer", "transfer-encoding", "upgrade"];
     http::HeaderName::from_bytes(name.as_bytes()).is_ok_and(|name| !reserved.contains(&name.as_str()))
 }

@@ -65,6 +65,11 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
          Reusing it with a different operation or body is rejected with a 422. At most 256 characters.",
     ),
     (
+        "`traceparent`",
+        "any",
+        "The caller's span (W3C Trace Context), if the node [exports traces](tracing.md). A malformed value is ignored.",
+    ),
+    (
         "`Accept`",
         "GET, HEAD of `/metrics`",
         "`text/plain` for Prometheus' text format 0.0.4; the default is OpenMetrics 1.0.0.",

@@ -66,6 +66,7 @@ mod registries;
 mod reload;
 mod security;
 mod sink;
+mod traces;
 mod traffic;
 mod upgrade;
 mod writes;

@@ -27,8 +27,12 @@ pub use self::{
     ticket::FillTicket,
 };
 use super::{
-    Answer, Group, ROUTE_TRIES_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, origin::into_error, owner_write::DEADLINE_GRACE,
-    too_many_flights, unreachable_error, wait_error,
+    Answer, Group, ROUTE_TRIES_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX,
+    origin::into_error,
+    owner_write::DEADLINE_GRACE,
+    too_many_flights,
+    traces::{describe_answer, run_in},
+    unreachable_error, wait_error,
 };
 use crate::{
     Error, ErrorKind, Key, LoadError, Value, Version,
@@ -36,6 +40,7 @@ use crate::{
     flight::{Flights, JoinOutcome, Leader, WaitError},
     peer::PeerError,
     placement::Slot,
+    trace::SpanHandle,
     view::{KeyRoute, no_owner_error},
 };
 
@@ -173,8 +178,18 @@ impl Group {
         let fills = self.fills()?;
         check_fill_time(request.fill_time)?;
         let fill = match self.lookup_local(key).filter(|answer| self.ends_fill_wait(answer, false)) {
-            Some(answer) => Ok(Some(Fill::Found(answer))),
-            None => Box::pin(self.wait_for_fill(fills, &Key::copy_from(key)?, request)).await,
+            Some(answer) => {
+                self.trace_hit(key, &answer);
+                Ok(Some(Fill::Found(answer)))
+            }
+            None => {
+                let key = Key::copy_from(key)?;
+                let fill = Box::pin(self.wait_for_fill(fills, &key, request));
+                match self.start_span("larder.get", Some(key.as_bytes())) {
+                    None => fill.await,
+                    Some(span) => run_in(span, fill, describe_fill).await,
+                }
+            }
         };
         match &fill {
             Ok(Some(Fill::Found(answer))) => self.count_answer(key, answer),
@@ -361,4 +376,12 @@ fn is_owner_unavailable(error: &Error) -> bool {
 
 fn slow_holder_error() -> Error {
     Error::timed_out("another caller was loading the key")
+}
+
+fn describe_fill(span: &SpanHandle, fill: &Option<Fill>) {
+    match fill {
+        Some(Fill::Found(answer)) => describe_answer(span, answer),
+        Some(Fill::Ticket(_)) => span.set("larder.outcome", "ticket"),
+        None => span.set("larder.outcome", "miss"),
+    }
 }

@@ -72,6 +72,10 @@ pub struct Request {
     /// At most 256 bytes.
     #[prost(string, tag = "18")]
     pub idempotency_key: ::prost::alloc::string::String,
+    /// Set on a get or a write that is traced: the 16 bytes of the trace's ID and the 8 of the sender's span, as in W3C
+    /// Trace Context. Any other length is ignored.
+    #[prost(bytes = "bytes", tag = "64")]
+    pub trace: ::prost::bytes::Bytes,
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",

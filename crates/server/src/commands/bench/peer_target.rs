@@ -210,6 +210,7 @@ impl Target for PeerTarget {
             op: WriteOp::Put { value: value.clone().into(), ttl: None },
             condition: Condition::Always,
             idempotency_key: None,
+            trace: None,
             deadline: Instant::now() + TIMEOUT_DEFAULT,
         };
         let put = async || {
