@@ -277,7 +277,9 @@ impl Node {
     /// Lists the held cluster locks in this node's slots, sorted by name.
     #[must_use]
     pub fn kept_locks(&self) -> Vec<HeldLock> {
-        self.lock_manager().0.lock().table.held(self.clock().now())
+        let mut held = self.lock_manager().0.lock().table.held(self.clock().now());
+        held.sort_by(|a, b| a.name.cmp(&b.name));
+        held
     }
 
     /// Returns the name of the node that manages the given cluster lock.

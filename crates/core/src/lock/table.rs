@@ -506,9 +506,7 @@ impl LockTable {
             let (name, holder) = (name.clone(), from.clone());
             Some(HeldLock { name, holder, fence: *fence, ttl_left: expires_at.since(now), waiters: lock.queue.len() })
         });
-        let mut held: Vec<HeldLock> = held.collect();
-        held.sort_by(|a, b| a.name.cmp(&b.name));
-        held
+        held.collect()
     }
 
     /// Removes expired locks if the table has doubled in size since the last sweep.

@@ -167,6 +167,7 @@ impl Console {
     async fn collect_report(self: Arc<Self>, name: Arc<str>) {
         let question = Question::State { history_after: self.gatherer.replies.lock().history.cursor(&name) };
         let reply = self.ask::<NodeReport>(&name, &question, Instant::now() + REPLY_TIMEOUT).await;
+        let reply = reply.and_then(|report| report.checked().map_err(PeerError::Remote));
         let now_ms = self.node().clock().wall_ms();
         let mut replies = self.gatherer.replies.lock();
         let CollectedReplies { members, history, has_changed_old_step } = &mut *replies;
@@ -181,8 +182,8 @@ impl Console {
                 status.reported_at = Some(Instant::now());
                 (Contact::Answered, Some(Arc::new(report)))
             }
-            Err(PeerError::TimedOut) => (Contact::Slow, status.report.take()),
             Err(error) if is_unsupported(&error) => (Contact::Unsupported, None),
+            Err(PeerError::TimedOut | PeerError::Remote(_)) => (Contact::Slow, status.report.take()),
             Err(error) => (Contact::Unreachable(Excerpt(error).to_string()), None),
         };
         status.is_asked = false;

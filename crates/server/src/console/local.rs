@@ -6,18 +6,16 @@ use bytes::Bytes;
 use larder::{Change, origin::journal::DeadLetter};
 use larder_core::{Error, Excerpt, Group, Moment, lock::HeldLock, store::Tier};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::{
     Console,
-    report::{BehindReport, GroupReport, NodeReport, Question, encode},
+    report::{BehindReport, GroupReport, HOT_KEYS_MAX, LISTED_MAX, NodeReport, Question, encode},
     text::show,
 };
 use crate::http::DeadLetterApi;
 
-/// The most hot keys that a report has per group.
-pub(super) const HOT_KEYS_MAX: usize = 100;
-
-// The next four limits keep a report under `REPORT_LEN_MAX`, even with the largest number of groups.
+// The next two limits keep a report under `REPORT_LEN_MAX`, even with the largest number of groups.
 
 /// The bytes that the hot keys of all groups may take in a report.
 const HOT_KEYS_LEN_MAX: usize = 256 << 10;
@@ -25,11 +23,8 @@ const HOT_KEYS_LEN_MAX: usize = 256 << 10;
 /// The most rows of history in a report. The next reports bring the rest.
 const HISTORY_ROWS_MAX: usize = 15_000;
 
-/// The most locks in a report.
-const LOCKS_MAX: usize = 20;
-
-/// The most dead letters in a report.
-const DEAD_LETTERS_MAX: usize = 20;
+/// How long a report waits for the journal's dead letters. It is well within the time that a round waits for a member.
+const JOURNAL_TIME_MAX: Duration = Duration::from_millis(300);
 
 impl Console {
     pub(super) async fn reply_to(&self, question: &Question) -> Result<Bytes, Error> {
@@ -45,12 +40,14 @@ impl Console {
 
     async fn describe_node(&self, history_after: u64) -> NodeReport {
         let (node, is_masked) = (self.node(), self.masks_keys());
-        let mut unready = self.api.check_ready().err().map(|problem| problem.detail().to_owned());
+        let unready = self.api.check_ready().err().map(|problem| problem.detail().to_owned());
         let mut dead_letters = Vec::new();
         if let Some(journal) = self.journal.as_ref().filter(|journal| journal.stats().held.dead_letters > 0) {
-            match journal.dead_letters(0, DEAD_LETTERS_MAX).await {
-                Ok(letters) => dead_letters.extend(letters.iter().map(|letter| describe_letter(letter, is_masked))),
-                Err(error) => unready = unready.or(Some(format!("The dead letters can't be read: {error}."))),
+            // The groups still report how many dead letters there are.
+            match timeout(JOURNAL_TIME_MAX, journal.dead_letters(0, LISTED_MAX)).await {
+                Ok(Ok(letters)) => dead_letters.extend(letters.iter().map(|letter| describe_letter(letter, is_masked))),
+                Ok(Err(error)) => tracing::debug!(%error, "a report lacks the dead letters"),
+                Err(_) => tracing::debug!("a report lacks the dead letters, because the journal is slow"),
             }
         }
         let open = node.groups();
@@ -74,7 +71,7 @@ impl Console {
             groups,
             history_until,
             lock_count: locks.len() as u64,
-            locks: locks.iter().take(LOCKS_MAX).map(|lock| describe_lock(lock, is_masked)).collect(),
+            locks: locks.iter().take(LISTED_MAX).map(|lock| describe_lock(lock, is_masked)).collect(),
             dead_letters,
         }
     }
@@ -139,7 +136,7 @@ fn add_hot_keys(groups: &[Group], reports: &mut [GroupReport], is_masked: bool) 
         for (hot, report) in hot_keys.iter().zip(&mut *reports).filter_map(|(keys, to)| Some((keys.get(rank)?, to))) {
             let key = show(hot.key.as_bytes(), is_masked);
             // JSON may double the key's length, and adds the rate.
-            let Some(rest) = room.checked_sub(2 * key.len() + 32) else { return };
+            let Some(rest) = room.checked_sub(2 * key.len() + 32) else { continue };
             room = rest;
             report.hot_keys.push((key, hot.gets_per_second));
         }

@@ -28,13 +28,23 @@ use larder::{http_api::NodeApi, origin::journal::Journal};
 use larder_core::{Error, ErrorKind, Locks, Node, Reporter, peer::PeerError};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, MissedTickBehavior, interval},
+};
 
 use self::{changes::MemberChanges, gather::Gatherer, report::Question, samples::Samples};
 pub(crate) use self::{page::PageFile, routes::ConsoleRoute};
 
 /// How often an unwatched node looks for a new view, and checks whether a sample is due.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The most responses that are built at once. They share the blocking threads with view changes and the journal, and
+/// each takes milliseconds. Further viewers wait, within the listener's limit on connections.
+const RENDERS_MAX: usize = 2;
+
+/// The most keys that are inspected at once. Each asks all members.
+const INSPECTIONS_MAX: usize = 4;
 
 /// One node's part of the console.
 pub(crate) struct Console {
@@ -45,6 +55,8 @@ pub(crate) struct Console {
     samples: Mutex<Samples>,
     changes: Mutex<MemberChanges>,
     gatherer: Gatherer,
+    render_turns: Arc<Semaphore>,
+    inspect_turns: Semaphore,
 }
 
 /// What only an assembled daemon can tell its console.
@@ -66,6 +78,8 @@ impl Console {
             samples: Mutex::new(Samples::new(&node)),
             changes: Mutex::new(MemberChanges::new(node.view())),
             gatherer: Gatherer::default(),
+            render_turns: Arc::new(Semaphore::new(RENDERS_MAX)),
+            inspect_turns: Semaphore::new(INSPECTIONS_MAX),
         });
         let reporter: Weak<Self> = Arc::downgrade(&console);
         node.set_reporter(reporter);

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use super::{
     changes::LEFT,
     gather::{Contact, Gathering, MemberStatus, STEPS_REPEATED},
-    report::{BehindReport, GroupReport, NodeReport},
+    report::{BehindReport, GroupReport, LISTED_MAX, NodeReport},
     samples::{BUCKETS, STEP_MS, STEPS_MAX},
-    text::mask,
+    text::{escape, mask},
 };
 
 /// The number of hot keys per group in an overview.
@@ -137,22 +137,39 @@ impl Overview<'_> {
         // Dead letters and the cluster's own locks contain the keys of any group. Only a token for all groups covers the
         // empty name.
         if self.caller.covers(b"") {
-            overview["locks"] = self.rows(|report| &report.locks);
+            overview["locks"] = self.rows(
+                |report| &report.locks,
+                |row| {
+                    // The name of a load lock contains its key.
+                    let name = row["name"].as_str().filter(|name| name.starts_with(&escape(b"\0")));
+                    row["name"] = name.map_or_else(|| row["name"].clone(), |name| mask(name).into());
+                },
+            );
             overview["lock_count"] =
                 self.reports().fold(0_u64, |sum, (_, it)| sum.saturating_add(it.lock_count)).into();
-            overview["dead_letters"] = self.rows(|report| &report.dead_letters);
+            overview["dead_letters"] = self.rows(
+                |report| &report.dead_letters,
+                |row| {
+                    row["key"] = row["key"].as_str().map(mask).into();
+                    row["reason"] = Value::Null;
+                },
+            );
         }
         overview
     }
 
-    /// Lists the members' locks or dead letters, each with the name of its member.
-    fn rows(&self, of: fn(&NodeReport) -> &Vec<Value>) -> Value {
-        let rows = self.reports().flat_map(|(name, report)| {
-            of(report).iter().filter_map(Value::as_object).map(move |row| {
-                let mut row = row.clone();
-                row.insert("node".to_owned(), name.into());
-                row
-            })
+    /// Lists the members' locks or dead letters, each with the name of its member: every member's first, then every
+    /// member's second, and so on. `mask_row` is for the rows of members that do not mask while others do.
+    fn rows(&self, of: fn(&NodeReport) -> &Vec<Value>, mask_row: fn(&mut Value)) -> Value {
+        let is_masked = self.masks_keys();
+        let ranks = (0..LISTED_MAX).flat_map(|rank| self.reports().map(move |member| (rank, member)));
+        let rows = ranks.filter_map(|(rank, (name, report))| {
+            let mut row = of(report).get(rank)?.clone();
+            row["node"] = name.into();
+            if is_masked && !report.is_masked {
+                mask_row(&mut row);
+            }
+            Some(row)
         });
         rows.take(ROWS_MAX).collect()
     }
@@ -231,7 +248,8 @@ impl Overview<'_> {
         });
         // A step is complete once every member that answers has sent it.
         let answered = self.round.members.iter().filter(|(_, status)| status.contact == Contact::Answered);
-        let last = answered.filter_map(|(_, status)| Some(status.report.as_ref()?.history_until)).min();
+        let last = answered.filter_map(|(_, status)| Some(status.report.as_ref()?.history_until));
+        let last = last.filter(|step| step.saturating_add(STEPS_MAX) >= now_step).min();
         json!({ "step_ms": STEP_MS, "steps": STEPS_MAX, "last": last, "groups": groups.collect::<Value>() })
     }
 

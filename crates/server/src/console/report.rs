@@ -3,10 +3,21 @@
 //! They travel as JSON. Nodes of different versions meet during an upgrade, so a reply may lack fields or have unknown
 //! ones.
 
+use std::collections::HashSet;
+
 use bytes::Bytes;
-use larder_core::{Error, ErrorKind, Excerpt};
+use larder_core::{Error, ErrorKind, Excerpt, GROUPS_MAX, check_group_name};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
+
+/// The most hot keys that a report has per group.
+pub(super) const HOT_KEYS_MAX: usize = 100;
+
+/// The most locks in a report, and the most dead letters.
+pub(super) const LISTED_MAX: usize = 20;
+
+/// The most points of a curve. It has four, and a later version may add some.
+const CURVE_POINTS_MAX: usize = 16;
 
 #[derive(Serialize, Deserialize, Debug)]
 #[serde(rename_all = "snake_case")]
@@ -39,6 +50,25 @@ pub(super) struct NodeReport {
     pub(super) lock_count: u64,
     /// The oldest dead letters, as the page shows them.
     pub(super) dead_letters: Vec<Value>,
+}
+
+impl NodeReport {
+    /// Rejects a report that no node would send. The cost of adding up and rendering reports relies on these limits.
+    pub(super) fn checked(self) -> Result<Self, Error> {
+        let mut names = HashSet::new();
+        let is_plausible = |group: &GroupReport| {
+            check_group_name(&group.name).is_ok()
+                && group.curve.len() <= CURVE_POINTS_MAX
+                && group.hot_keys.len() <= HOT_KEYS_MAX
+        };
+        let is_flat_row = |row: &Value| {
+            row.as_object().is_some_and(|fields| !fields.values().any(|field| field.is_object() || field.is_array()))
+        };
+        let is_valid = self.groups.len() <= GROUPS_MAX
+            && self.groups.iter().all(|group| is_plausible(group) && names.insert(&group.name))
+            && [&self.locks, &self.dead_letters].iter().all(|it| it.len() <= LISTED_MAX && it.iter().all(is_flat_row));
+        if is_valid { Ok(self) } else { Err(malformed("a report exceeds its limits")) }
+    }
 }
 
 /// One group on one node.
@@ -76,13 +106,38 @@ pub(super) struct BehindReport {
 }
 
 pub(super) fn encode(message: &impl Serialize) -> Result<Bytes, Error> {
-    serde_json::to_vec(message).map(Bytes::from).map_err(|error| malformed(&error))
+    serde_json::to_vec(message).map(Bytes::from).map_err(malformed)
 }
 
 pub(super) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(message).map_err(|error| malformed(&error))
+    serde_json::from_slice(message).map_err(malformed)
 }
 
-fn malformed(error: &serde_json::Error) -> Error {
+fn malformed(error: impl std::fmt::Display) -> Error {
     Error::new(ErrorKind::Invalid, format!("the nodes' consoles do not understand each other: {}", Excerpt(error)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn report_that_no_node_would_send_is_rejected() {
+        let is_accepted = |report: Value| serde_json::from_value::<NodeReport>(report).unwrap().checked().is_ok();
+        let groups = |count| (0..count).map(|n| json!({ "name": format!("g{n}") })).collect::<Value>();
+        assert!(is_accepted(json!({ "groups": groups(GROUPS_MAX), "locks": [{ "name": "a", "waiters": 1 }] })));
+        for report in [
+            json!({ "groups": groups(GROUPS_MAX + 1) }),
+            json!({ "groups": [{ "name": "g" }, { "name": "g" }] }),
+            json!({ "groups": [{ "name": "g".repeat(10_000) }] }),
+            json!({ "groups": [{ "name": "g", "curve": vec![(1, 0.5); CURVE_POINTS_MAX + 1] }] }),
+            json!({ "groups": [{ "name": "g", "hot_keys": vec![("k", 1.0); HOT_KEYS_MAX + 1] }] }),
+            json!({ "locks": vec![json!({}); LISTED_MAX + 1] }),
+            json!({ "dead_letters": [{ "key": { "toString": 0 } }] }),
+        ] {
+            assert!(!is_accepted(report.clone()), "{report}");
+        }
+    }
 }

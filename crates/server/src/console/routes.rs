@@ -14,8 +14,13 @@ use serde_json::{Value, json};
 use tokio::{task::spawn_blocking, time::Instant};
 
 use super::{
-    Console, gather::Gathering, is_unsupported, local::HOT_KEYS_MAX, overview::Overview, report::Question,
-    samples::STEP_MS, text::escape,
+    Console,
+    gather::Gathering,
+    is_unsupported,
+    overview::Overview,
+    report::{HOT_KEYS_MAX, Question},
+    samples::STEP_MS,
+    text::escape,
 };
 use crate::http::{LetterOutcome, Problem, Response};
 
@@ -62,10 +67,10 @@ impl Console {
     ) -> Result<Response, Problem> {
         let round = self.gathering(seen).await;
         let (node, is_masked) = (self.node().name().clone(), self.masks_keys());
-        off_workers(move || respond(&Overview { round: &round, caller: &caller, node: &node, is_masked })).await?
+        self.off_workers(move || respond(&Overview { round: &round, caller: &caller, node: &node, is_masked })).await?
     }
 
-    /// Responds with one server-sent event. The client reconnects at once and names the last event that it has, so
+    /// Responds with one server-sent event. The client reconnects and names the last event that it has, so
     /// its token is checked for every event, and neither a buffering proxy nor a drain has an open stream to wait for.
     async fn next_event(self: &Arc<Self>, parts: &Parts, caller: Caller) -> Result<Response, Problem> {
         let incarnation = self.node().identity().incarnation();
@@ -79,7 +84,7 @@ impl Console {
             if seen_since(view_changed_in).is_none() {
                 data["owners"] = overview.owners();
             }
-            let event = format!("retry: 0\nid: {incarnation}-{number}-{}\ndata: {data}\n\n", now_ms / STEP_MS);
+            let event = format!("retry: 250\nid: {incarnation}-{number}-{}\ndata: {data}\n\n", now_ms / STEP_MS);
             let mut response = Response::new(event.into());
             response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
             response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -114,6 +119,7 @@ impl Console {
         larder_core::check_group_name(&group)?;
         let (node, view) = (self.node().clone(), self.node().view());
         node.group(&group)?;
+        let _turn = self.inspect_turns.acquire().await.map_err(overloaded)?;
         let question = Question::Entry { group: group.clone(), key: key.clone() };
         let deadline = Instant::now() + INSPECT_TIMEOUT;
         let asks = view.members().iter().map(|member| self.ask::<Value>(&member.name, &question, deadline));
@@ -130,7 +136,7 @@ impl Console {
         }
         let shown = escape(&key);
         // Finding the stand-in may require computing a placement table.
-        let place = off_workers(move || node.place(&group, &key)).await?;
+        let place = self.off_workers(move || node.place(&group, &key)).await?;
         Ok(json(&json!({
             "key": shown,
             "slot": view.has_slots().then(|| place.slot.number()),
@@ -141,19 +147,17 @@ impl Console {
         })))
     }
 
-    /// Retries or drops a dead letter of the member that the query names, or else of this node.
+    /// Retries or drops a dead letter of the member with the percent-encoded name `named`, or else of this node.
     pub(crate) async fn settle_letter(
         &self,
         id: u64,
         is_retry: bool,
-        query: Option<&str>,
+        named: Option<&str>,
     ) -> Result<LetterOutcome, Problem> {
-        // Other parameters are ignored, because these paths have always accepted any query.
-        let named = query.unwrap_or_default().split('&').find_map(|part| part.strip_prefix("node="));
         let member =
             named.map_or_else(|| (**self.node().name()).into(), |it| percent_decode_str(it).decode_utf8_lossy());
         if *member != **self.node().name() && self.node().view().peer(&member).is_none() {
-            return Err(Problem::bad_request("In the query, node must be the name of a member."));
+            return Err(Problem::bad_request("The path must name a member, as listed by GET /v1/cluster."));
         }
         let reply = self.ask(&member, &Question::DeadLetter { id, is_retry }, Instant::now() + SETTLE_TIMEOUT).await;
         reply.map_err(|error| {
@@ -167,10 +171,16 @@ impl Console {
             Error::new(kind, format!("node {member:?}: {}", Excerpt(error))).into()
         })
     }
+
+    async fn off_workers<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Problem> {
+        // The work keeps its turn even if the client leaves.
+        let turn = self.render_turns.clone().acquire_owned().await.map_err(overloaded)?;
+        spawn_blocking(move || (work(), turn).0).await.map_err(overloaded)
+    }
 }
 
-async fn off_workers<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Problem> {
-    spawn_blocking(work).await.map_err(|error| Problem::new(ErrorKind::Overloaded, error.to_string()))
+fn overloaded(error: impl std::fmt::Display) -> Problem {
+    Problem::new(ErrorKind::Overloaded, error.to_string())
 }
 
 /// Returns the round and the step in an event's ID, if this run of the node sent the event.

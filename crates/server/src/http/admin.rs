@@ -110,8 +110,8 @@ impl Admin {
             }
             AdminRoute::DeadLetters => letters.list(parts.uri.query()).await,
             AdminRoute::DeadLetter(id) => letters.show(id).await,
-            AdminRoute::DropDeadLetter(id) => self.settle_letter(id, false, parts).await,
-            AdminRoute::RetryDeadLetter(id) => self.settle_letter(id, true, parts).await,
+            AdminRoute::DropDeadLetter(member, id) => self.settle_letter(id, false, member).await,
+            AdminRoute::RetryDeadLetter(member, id) => self.settle_letter(id, true, member).await,
             AdminRoute::Page(file) => Ok(file.response()),
             AdminRoute::Console(route) => Box::pin(self.console.answer(route, parts, caller)).await,
             AdminRoute::Monitoring(route) => self.api.answer_monitoring(route, &parts.headers, &self.remote).await,
@@ -133,8 +133,8 @@ impl Admin {
         }
     }
 
-    async fn settle_letter(&self, id: u64, is_retry: bool, parts: &Parts) -> Result<Response, Problem> {
-        Box::pin(self.console.settle_letter(id, is_retry, parts.uri.query())).await?.into_response(id)
+    async fn settle_letter(&self, id: u64, is_retry: bool, member: Option<&str>) -> Result<Response, Problem> {
+        Box::pin(self.console.settle_letter(id, is_retry, member)).await?.into_response(id)
     }
 }
 

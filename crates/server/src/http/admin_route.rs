@@ -66,14 +66,25 @@ const DEAD_LETTERS: Endpoint = Endpoint {
 const DEAD_LETTER: Endpoint = Endpoint {
     path: "/v1/dead-letters/{id}",
     methods: "GET, HEAD, DELETE",
-    description: "One dead letter, with its `value` in Base64, or null for a delete. DELETE discards it permanently: 204. \
-            With `?node=NAME`, a DELETE or a retry applies to a dead letter of that member.",
+    description: "One dead letter, with its `value` in Base64, or null for a delete. DELETE discards it permanently: 204.",
 };
 const RETRY: Endpoint = Endpoint {
     path: "/v1/dead-letters/{id}/retry",
     methods: "POST",
     description: "Retries the dead letter as a normal write, and discards it once the write is acknowledged: 204 with the new `ETag`. 409 if this node \
             knows of a later write of the key.",
+};
+// Each node numbers its own dead letters. The member is part of the path, because an older node would ignore a query
+// and drop its own letter.
+const MEMBERS_DEAD_LETTER: Endpoint = Endpoint {
+    path: "/v1/members/{name}/dead-letters/{id}",
+    methods: "DELETE",
+    description: "Discards a dead letter of that member.",
+};
+const MEMBERS_RETRY: Endpoint = Endpoint {
+    path: "/v1/members/{name}/dead-letters/{id}/retry",
+    methods: "POST",
+    description: "Retries a dead letter of that member.",
 };
 
 const TAKEOVER: Endpoint = Endpoint {
@@ -84,7 +95,7 @@ const TAKEOVER: Endpoint = Endpoint {
 };
 
 /// The endpoints of the admin listener.
-pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 14] = [
+pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 16] = [
     &PAGE,
     &HEALTH,
     &READY,
@@ -98,6 +109,8 @@ pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 14] = [
     &DEAD_LETTERS,
     &DEAD_LETTER,
     &RETRY,
+    &MEMBERS_DEAD_LETTER,
+    &MEMBERS_RETRY,
     &TAKEOVER,
 ];
 
@@ -111,8 +124,9 @@ pub(super) enum AdminRoute<'a> {
     Reload,
     DeadLetters,
     DeadLetter(u64),
-    DropDeadLetter(u64),
-    RetryDeadLetter(u64),
+    /// This and the next name a member, unless the dead letter is this node's.
+    DropDeadLetter(Option<&'a str>, u64),
+    RetryDeadLetter(Option<&'a str>, u64),
     Takeover,
     Problem(&'a str),
 }
@@ -126,6 +140,7 @@ pub(super) fn match_admin_route<'a>(method: &Method, path: &'a str) -> Result<Ad
         return require_get_or_head(method, &PAGE).map(|()| AdminRoute::Page(file));
     }
     let console = |endpoint, route| require_get_or_head(method, endpoint).map(|()| AdminRoute::Console(route));
+    let of_member = path.strip_prefix("/v1/members/").and_then(|rest| rest.split_once("/dead-letters/"));
     match path {
         "/v1/overview" => console(&OVERVIEW, ConsoleRoute::Overview),
         "/v1/overview/events" => console(&EVENTS, ConsoleRoute::Events),
@@ -135,14 +150,19 @@ pub(super) fn match_admin_route<'a>(method: &Method, path: &'a str) -> Result<Ad
         "/v1/reload" => require_post(method, &RELOAD).map(|()| AdminRoute::Reload),
         "/v1/takeover" => require_post(method, &TAKEOVER).map(|()| AdminRoute::Takeover),
         "/v1/dead-letters" => require_get_or_head(method, &DEAD_LETTERS).map(|()| AdminRoute::DeadLetters),
-        _ => match path.strip_prefix("/v1/dead-letters/") {
-            Some(rest) => match_dead_letter_route(method, rest),
-            None => match_monitoring_route(method, path).map(AdminRoute::Monitoring),
+        _ => match (path.strip_prefix("/v1/dead-letters/"), of_member) {
+            (Some(rest), _) => match_dead_letter_route(method, None, rest),
+            (_, Some((member, rest))) => match_dead_letter_route(method, Some(member), rest),
+            (None, None) => match_monitoring_route(method, path).map(AdminRoute::Monitoring),
         },
     }
 }
 
-fn match_dead_letter_route(method: &Method, rest: &str) -> Result<AdminRoute<'static>, Problem> {
+fn match_dead_letter_route<'a>(
+    method: &Method,
+    member: Option<&'a str>,
+    rest: &str,
+) -> Result<AdminRoute<'a>, Problem> {
     let number = |id: &str| {
         let id = id.parse().ok().filter(|_| id.bytes().all(|byte| byte.is_ascii_digit()));
         id.ok_or_else(|| {
@@ -151,11 +171,14 @@ fn match_dead_letter_route(method: &Method, rest: &str) -> Result<AdminRoute<'st
     };
     match rest.split_once('/') {
         None => match *method {
+            Method::DELETE => number(rest).map(|id| AdminRoute::DropDeadLetter(member, id)),
+            _ if member.is_some() => Err(Problem::method_not_allowed(MEMBERS_DEAD_LETTER.methods)),
             Method::GET | Method::HEAD => number(rest).map(AdminRoute::DeadLetter),
-            Method::DELETE => number(rest).map(AdminRoute::DropDeadLetter),
             _ => Err(Problem::method_not_allowed(DEAD_LETTER.methods)),
         },
-        Some((id, "retry")) => require_post(method, &RETRY).and_then(|()| number(id)).map(AdminRoute::RetryDeadLetter),
+        Some((id, "retry")) => {
+            require_post(method, &RETRY).and_then(|()| number(id)).map(|id| AdminRoute::RetryDeadLetter(member, id))
+        }
         Some(_) => Err(unknown_path()),
     }
 }

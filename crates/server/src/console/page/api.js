@@ -41,5 +41,5 @@ export async function settleLetter({ action, node, letter }) {
   const [method, suffix] = action === "retry" ? ["POST", "/retry"] : ["DELETE", ""];
   // Another site's page cannot send this media type, so the node accepts it even if a proxy has changed the host.
   const headers = { "Content-Type": "application/json" };
-  await request(`v1/dead-letters/${Number(letter)}${suffix}?node=${encodeURIComponent(node)}`, { method, headers });
+  await request(`v1/members/${encodeURIComponent(node)}/dead-letters/${Number(letter)}${suffix}`, { method, headers });
 }
