@@ -175,19 +175,24 @@ impl Peer {
     #[inline]
     fn admit(self: Arc<Self>, span_name: &'static str) -> Result<AdmittedRequest, PeerError> {
         let span = OpenSpan::child_of_current(span_name, SpanKind::Client);
+        span.iter().for_each(|span| self.describe_span(span));
         match self.health.admit(Instant::now) {
             Admission::Go(permit) => Ok(AdmittedRequest { peer: self, permit, sent: None, span }),
             Admission::BackOff { .. } => {
                 let error = PeerError::not_sent(format!("node {:?} is in backoff after failures", self.member.name));
-                span.iter().for_each(|span| self.end_span(span, Some(&error)));
+                span.iter().for_each(|span| Self::end_span(span, Some(&error)));
                 Err(error)
             }
         }
     }
 
     #[cold]
-    fn end_span(&self, span: &OpenSpan, error: Option<&PeerError>) {
+    fn describe_span(&self, span: &OpenSpan) {
         span.set("larder.peer", self.member.name.to_string());
+    }
+
+    #[cold]
+    fn end_span(span: &OpenSpan, error: Option<&PeerError>) {
         match error {
             None => span.end(),
             Some(error @ PeerError::Unreachable { .. }) => span.fail("unreachable", error),
@@ -239,7 +244,7 @@ impl AdmittedRequest {
     fn finish(self, error: Option<&PeerError>, now: Moment) {
         let Self { peer, permit, sent, span } = self;
         if let Some(span) = span {
-            peer.end_span(&span, error);
+            Peer::end_span(&span, error);
         }
         if let Some(sent) = sent {
             peer.stats.duration.observe(now.since(sent));

@@ -38,12 +38,12 @@ impl<T: Clone> Leader<T> {
     /// Returns the flight's span, if it is traced.
     #[inline]
     pub(crate) fn span(&self) -> Option<&SpanHandle> {
-        self.flight.span.get().map(|span| &**span)
+        self.flight.span.get().map(|(span, _)| &**span)
     }
 
-    /// Gives the flight a span, which ends with the flight.
-    pub(crate) fn set_span(&self, span: OpenSpan) -> &SpanHandle {
-        self.flight.span.get_or_init(|| span)
+    /// Gives the flight a span, which ends with the flight. It fails if `error_of` finds an error in the result.
+    pub(crate) fn set_span(&self, span: OpenSpan, error_of: super::ErrorOf<T>) -> &SpanHandle {
+        &self.flight.span.get_or_init(|| (span, error_of)).0
     }
 
     /// Returns whether the flight may start its work.

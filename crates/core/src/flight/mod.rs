@@ -109,7 +109,7 @@ struct Flight<T> {
     /// Woken when `is_cleared` or `is_abandoned` is set.
     leader: AtomicWaker,
     /// Set if the leader's request is traced.
-    span: OnceLock<OpenSpan>,
+    span: OnceLock<(OpenSpan, ErrorOf<T>)>,
 }
 
 /// A flight's result and the tasks waiting for it.
@@ -452,6 +452,9 @@ impl<T> Flight<T> {
         let has_result = result.is_some();
         let FlightShardState { rows, flight_count, .. } = &mut *locked;
         let Some(state) = rows.get_mut(self.row) else { return };
+        if let (Some((span, error_of)), Some(result)) = (self.span.get(), &result) {
+            span.end_with_error(error_of(result));
+        }
         // Publish the result before removing the flight, so that a caller that finds no flight finds the value in the
         // store.
         let wakers = {
@@ -468,12 +471,12 @@ impl<T> Flight<T> {
             rows.remove(self.hash, self.row);
         }
         drop(locked);
-        if let Some(span) = self.span.get().filter(|_| has_result) {
-            span.end();
-        }
         wakers.wake_all();
     }
 }
+
+/// Finds the error in a flight's result, if the flight has failed.
+type ErrorOf<T> = fn(&T) -> Option<&crate::Error>;
 
 #[cfg(test)]
 mod tests;

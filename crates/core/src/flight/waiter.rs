@@ -29,7 +29,7 @@ impl<T: Clone> Waiter<T> {
     /// after this waiter joined.
     pub(crate) fn flight_span(&self) -> impl FnOnce() -> Option<TraceContext> + use<T> {
         let flight = self.flight.clone();
-        move || flight.span.get().map(|span| span.context())
+        move || flight.span.get().map(|(span, _)| span.context())
     }
 }
 

@@ -124,7 +124,8 @@ impl Group {
         role: LoadRole,
         replaces: Option<HybridTime>,
     ) -> BoxFuture<'static, ()> {
-        let span = self.trace_flight(pending.leader(), "origin").cloned();
+        // A refresh outlives the request that starts it, so it is no part of that trace.
+        let span = if replaces.is_none() { self.trace_flight(pending.leader(), "origin").cloned() } else { None };
         // Boxed because the future is several kilobytes large, and spawning moves it several times.
         let load: BoxFuture<'static, ()> = Box::pin(async move {
             let started_at = self.now();

@@ -68,7 +68,10 @@ impl Group {
         leader.span().or_else(|| {
             let span = self.describe(OpenSpan::child_of_current("larder.flight", SpanKind::Internal)?, None);
             span.set("larder.flight.to", to);
-            Some(leader.set_span(span))
+            Some(
+                leader
+                    .set_span(span, |result| if let FlightResult::Failed(error) = result { Some(error) } else { None }),
+            )
         })
     }
 

@@ -177,9 +177,14 @@ impl SpanHandle {
     }
 
     pub(crate) fn end_as<T>(&self, result: &Result<T, Error>) {
-        match result {
-            Ok(_) => self.end(),
-            Err(error) => self.fail(error.kind().slug(), error),
+        self.end_with_error(result.as_ref().err());
+    }
+
+    #[cold]
+    pub(crate) fn end_with_error(&self, error: Option<&Error>) {
+        match error {
+            None => self.end(),
+            Some(error) => self.fail(error.kind().slug(), error),
         }
     }
 

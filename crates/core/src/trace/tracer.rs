@@ -19,8 +19,8 @@ use super::{
 };
 use crate::{Clock, Error, ErrorKind, stats::Counter};
 
-/// The most finished spans that wait in a [`SpanQueue`], about 8 MiB. Later ones are dropped and counted, so that a
-/// slow consumer never delays a request.
+/// The most finished spans that wait in a [`SpanQueue`], usually 8 MiB, or 64 with the most links or the longest keys.
+/// Later ones are dropped and counted, so that a slow consumer never delays a request.
 pub const QUEUED_SPANS_MAX: usize = 16_384;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;

@@ -4,7 +4,10 @@ use std::{cell::RefCell, collections::HashSet, iter::from_fn, sync::Arc};
 
 use larder_core::{
     GroupConfig,
-    testing::{fake_peer::FakeNetwork, origin::FakeOrigin},
+    testing::{
+        fake_peer::FakeNetwork,
+        origin::{FakeOrigin, FakeOriginMode},
+    },
     trace::{QUEUED_SPANS_MAX, Span, SpanQueue, TraceConfig, TraceContext},
 };
 
@@ -98,6 +101,14 @@ async fn full_queue_drops_spans_and_counts_them() {
     }
     assert_eq!(cluster.nodes[0].trace_stats().unwrap().dropped.sum(), 7);
     assert_eq!(drain(&mut queues[0]).len(), QUEUED_SPANS_MAX);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_load_fails_its_flight() {
+    let (cluster, mut queues) = traced_cluster(1, everything());
+    cluster.origin.set_mode(FakeOriginMode::Failing);
+    cluster.get(0, "k").await.unwrap_err();
+    assert!(named(&drain(&mut queues[0]), "larder.flight")[0].error.is_some());
 }
 
 #[tokio::test(start_paused = true)]

@@ -163,7 +163,7 @@ impl Daemon {
             tracing::warn!("the journal could not be closed in time: the next start checks it");
         }
         if let Some(export) = export {
-            export.finish(last_step_until(Duration::ZERO)).await;
+            export.finish(until(Duration::ZERO)).await;
         }
         cut_off
     }

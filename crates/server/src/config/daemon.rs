@@ -186,7 +186,7 @@ fn find_secret_files(key: &str, entry: &Entry, source: Option<&Path>, found: &mu
             let to_path = |text: &str| expand_home(text.into()).ok().map(PathBuf::from);
             match text.strip_prefix("file:") {
                 None if KEY_FILES.contains(&name) => to_path(text),
-                _ if !SECRETS.contains(&name) => None,
+                _ if !SECRETS.contains(&name) && !key.starts_with("tracing.headers.") => None,
                 Some(path) => to_path(path),
                 None => source.filter(|_| matches!(entry.location, Location::Line(_))).map(Path::to_owned),
             }

@@ -56,13 +56,13 @@ section! {
 }
 
 const ENDPOINT: Text =
-    Text { expected: r#"a URL without a password, such as "http://127.0.0.1:4318""#, is_valid: is_endpoint };
+    Text { expected: r#"a URL without a password or query, such as "http://127.0.0.1:4318""#, is_valid: is_endpoint };
 
 fn is_endpoint(text: &str) -> bool {
     text.parse::<http::Uri>().is_ok_and(|uri| {
         let has_plain_host =
             uri.authority().is_some_and(|it| formats::is_valid_authority(it) && !it.as_str().contains('@'));
-        has_plain_host && matches!(uri.scheme_str(), Some("http" | "https"))
+        has_plain_host && uri.query().is_none() && matches!(uri.scheme_str(), Some("http" | "https"))
     })
 }
 
