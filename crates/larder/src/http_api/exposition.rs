@@ -157,4 +157,14 @@ mod tests {
             assert_eq!(negotiate(accept), MetricsFormat::Text, "{accept}");
         }
     }
+
+    #[test]
+    fn fuzz_accept_encoding() {
+        for case in larder_core::testing::fuzz::cases(&["gzip;q=0.5, identity;q=0.1", "br, *;q=1.0"], 3_000) {
+            let Ok(value) = HeaderValue::from_bytes(&case.bytes) else { continue };
+            let text = String::from_utf8_lossy(&case.bytes).to_lowercase();
+            let is_accepted = accepts_gzip(&HeaderMap::from_iter([(header::ACCEPT_ENCODING, value)]));
+            assert!(!is_accepted || text.contains("gzip") || text.contains('*'));
+        }
+    }
 }

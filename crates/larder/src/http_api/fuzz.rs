@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::{HeaderValue, Request};
 use http_body_util::Full;
-use larder_core::testing::fuzz::cases;
+use larder_core::{testing::fuzz::cases, trace::TraceContext};
 use larder_peer::security::RemoteEnd;
 
 use super::NodeApi;
@@ -43,5 +43,15 @@ async fn fuzz_headers_and_bodies() {
         };
         let status = api.answer_client(request.unwrap(), &RemoteEnd::default()).await.status();
         assert!(!status.is_server_error() || status == 504, "{status}");
+    }
+}
+
+#[test]
+fn fuzz_traceparent() {
+    let header = "0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    for case in cases(&[format!("00-{header}"), format!("01-{header}-more")], 3_000) {
+        let Some(context) = TraceContext::from_traceparent(&case.bytes) else { continue };
+        assert_eq!(TraceContext::from_traceparent(context.to_string().as_bytes()), Some(context));
+        assert_eq!(context.to_string().as_bytes()[2..53], case.bytes.trim_ascii()[2..53]);
     }
 }

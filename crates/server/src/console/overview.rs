@@ -318,7 +318,10 @@ fn merge_curves(parts: &[GroupPart<'_>]) -> Vec<Value> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{
+        super::{history::ClusterHistory, report::decode},
+        *,
+    };
 
     #[test]
     fn quantiles_are_interpolated_within_their_bucket() {
@@ -342,6 +345,21 @@ mod tests {
         let (node, groups) = (NodeReport::default(), [group(0.9, 300.0), group(0.5, 100.0), group(0.0, 0.0)]);
         let merged = merge_curves(&groups.each_ref().map(|group| (&node, group)));
         assert_eq!(merged, [json!({ "factor": 2.0, "capacity_bytes": 600, "hit_ratio": 0.8 })]);
+    }
+
+    #[test]
+    fn fuzz_reports() {
+        let report = r#"{"groups":[{"name":"g","rates":[9,8,1],"items":3,"capacity":100,"latency":[[5,1],[],[2]],
+            "history":[[99,9,8,1]],"hot_keys":[["k",2.5]],"curve":[[50,0.5],[100,0.9]],"curve_gets":9,
+            "behind":{"pending":18446744073709551615}}],"history_until":99,"locks":[{"name":"a"}]}"#;
+        for case in larder_core::testing::fuzz::cases(&[report], 3_000) {
+            let Ok(mut report) = decode(&case.bytes).and_then(NodeReport::checked) else { continue };
+            ClusterHistory::default().add("a", &mut report, 100);
+            for group in &report.groups {
+                let shown = group_json(&group.name, &[(&report, group); 2], true);
+                assert!(shown["hot_keys"].as_array().unwrap().iter().all(|hot| hot["key"] != "k"));
+            }
+        }
     }
 
     #[test]

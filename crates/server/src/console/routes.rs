@@ -204,3 +204,19 @@ fn parse_query(query: Option<&str>, names: [&str; 2]) -> Result<[Option<Vec<u8>>
     }
     Ok(values)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_queries_and_event_ids() {
+        for case in larder_core::testing::fuzz::cases(&["group=g&key=a+%ff", "7-12-345"], 3_000) {
+            let Ok(text) = str::from_utf8(&case.bytes) else { continue };
+            if let Ok(values) = parse_query(Some(text), ["group", "key"]) {
+                assert_eq!(values[1].is_some(), text.starts_with("key=") || text.contains("&key="));
+            }
+            assert!(parse_event_id(text, 7).is_none() || text.starts_with("7-"));
+        }
+    }
+}
