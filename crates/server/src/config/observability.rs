@@ -55,8 +55,10 @@ section! {
     }
 }
 
-const ENDPOINT: Text =
-    Text { expected: r#"a URL without a password or query, such as "http://127.0.0.1:4318""#, is_valid: is_endpoint };
+const ENDPOINT: Text = Text {
+    expected: r#"an http or https URL without a password or query, such as "http://127.0.0.1:4318""#,
+    is_valid: is_endpoint,
+};
 
 fn is_endpoint(text: &str) -> bool {
     text.parse::<http::Uri>().is_ok_and(|uri| {

@@ -134,7 +134,7 @@ impl Admin {
     }
 
     async fn settle_letter(&self, id: u64, is_retry: bool, member: Option<&str>) -> Result<Response, Problem> {
-        Box::pin(self.console.settle_letter(id, is_retry, member)).await?.into_response(id)
+        Box::pin(self.console.settle_letter(id, is_retry, member)).await?.into_response(id, member)
     }
 }
 

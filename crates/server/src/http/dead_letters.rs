@@ -90,7 +90,8 @@ pub(crate) enum LetterOutcome {
 }
 
 impl LetterOutcome {
-    pub(super) fn into_response(self, id: u64) -> Result<Response, Problem> {
+    /// `member` is the node that was asked, unless it was this one.
+    pub(super) fn into_response(self, id: u64, member: Option<&str>) -> Result<Response, Problem> {
         match self {
             Self::Settled(version) => Ok(no_content(version.and_then(|version| version.parse().ok()))),
             Self::Overtaken(version) => {
@@ -99,7 +100,11 @@ impl LetterOutcome {
                 );
                 Err(Problem::new(ProblemKind::Overtaken, detail))
             }
-            Self::Unknown => Err(not_found(id)),
+            Self::Unknown if member.is_none() => Err(not_found(id)),
+            Self::Unknown => {
+                let detail = format!("That member has no dead letter {id}: GET /v1/overview lists the oldest of each.");
+                Err(Problem::new(ProblemKind::UnknownDeadLetter, detail))
+            }
         }
     }
 }
