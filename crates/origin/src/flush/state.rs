@@ -450,9 +450,10 @@ impl Flusher {
         (!self.is_drain_expired).then_some(*at)
     }
 
-    /// Disables the write delay, and starts no flush after `until`.
+    /// Disables the write delay, and starts no flush after `until`. This replaces the deadline of an earlier call.
     pub fn drain(&mut self, now: Instant, until: Instant) {
         self.draining_until = Some(until);
+        self.is_drain_expired &= until <= now;
         self.make_all_due(now);
     }
 

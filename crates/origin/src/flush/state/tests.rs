@@ -317,6 +317,16 @@ fn suspending_the_delay_resumes_flushing_after_an_expired_drain() {
 }
 
 #[test]
+fn later_deadline_resumes_flushing_after_an_expired_drain() {
+    let mut harness = FlusherHarness::new(1);
+    harness.flusher.drain(harness.now, harness.now);
+    harness.record("a", 1);
+    assert!(harness.take().is_none());
+    harness.flusher.drain(harness.now, harness.now + DELAY);
+    assert!(harness.flusher.wake_at().is_some_and(|at| at <= harness.now));
+}
+
+#[test]
 fn released_slot_finishes_in_flight_flushes_and_starts_no_more() {
     let mut harness = FlusherHarness::new(1);
     harness.record("{x}under way", 1);
