@@ -328,6 +328,8 @@ async fn node_that_crashes_during_an_outage_is_covered_then_removed(mut registry
     let load = BackgroundGets::start(&[&a, &b], keys());
     c.kill();
     sleep(outage_duration()).await;
+    // On a busy machine the background gets may not have come to every key yet.
+    assert_eq!(get_all_keys(&[&a, &b]).await, 0);
     let mut dead = HashSet::new();
     for key in keys() {
         if owner(&a, &key).await == "c" {
