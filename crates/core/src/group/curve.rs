@@ -99,7 +99,7 @@ impl Group {
         let scale = (recent.misses + prior) / (recent.sampled_misses + prior);
         let at_real_capacity = recent.simulated_misses[REAL_CAPACITY_INDEX];
         let mut misses = recent.simulated_misses.map(|misses| recent.misses + scale * (misses - at_real_capacity));
-        // More memory never hurts, whatever the sample's noise says.
+        // Correct sampling noise: a larger capacity never has a lower hit ratio.
         (0..REAL_CAPACITY_INDEX).rev().for_each(|index| misses[index] = misses[index].max(misses[index + 1]));
         (REAL_CAPACITY_INDEX + 1..misses.len()).for_each(|index| misses[index] = misses[index].min(misses[index - 1]));
         let capacity_bytes = self.0.settings.get().capacity_bytes;

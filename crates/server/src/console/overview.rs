@@ -20,7 +20,7 @@ const HOT_KEYS_SHOWN: usize = 10;
 /// The most locks, and the most dead letters, in an overview.
 const ROWS_MAX: usize = 100;
 
-/// How long a member stays listed after it has left, so that an operator who looked away still notices.
+/// How long a member stays listed after it has left, so that an operator has time to notice.
 const LEFT_SHOWN_MS: u64 = 120_000;
 
 /// A round, limited to what one caller may see.

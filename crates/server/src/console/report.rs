@@ -1,4 +1,4 @@
-//! The questions that one node's console puts to another, and their replies.
+//! The requests and replies that the nodes' consoles exchange.
 //!
 //! They travel as JSON. Nodes of different versions meet during an upgrade, so a reply may lack fields or have unknown
 //! ones.

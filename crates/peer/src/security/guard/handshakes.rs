@@ -137,8 +137,8 @@ impl Drop for HandshakeThreads {
     }
 }
 
-/// Lets a worker that is waiting for this core run. Whatever the priorities, the scheduler may leave the core with the
-/// running thread until its next tick, which takes as long as a hundred hits.
+/// Lets a worker that is waiting for this core run. Even at a low priority, the scheduler may keep this thread
+/// running until its next tick, which can be 4 ms away.
 fn yield_to_workers() {
     thread_local! {
         static NEXT_YIELD: Cell<Option<Instant>> = const { Cell::new(None) };
