@@ -4,8 +4,9 @@
 //! until its caller has timed out. So the queue follows Facebook's "controlled delay" and "adaptive LIFO" (Maurer,
 //! "Fail at Scale", ACM Queue 13(8), 2015):
 //!
-//! - If the queue has not emptied for [`BURST_DURATION_MAX`], it is overloaded. New loads then go ahead of the backlog,
-//!   and are rejected immediately unless they can be served soon.
+//! - If the queue has not emptied for [`BURST_DURATION_MAX`], it is overloaded. New loads are then rejected immediately
+//!   unless they can be served soon, and go ahead of a backlog that is too long for that.
+//! - If they take every permit for that long again, the backlog is rejected, which frees its callers' connections.
 //! - If the origin becomes slower than estimated, the newest loads go first, since they can still meet their deadlines.
 //!
 //! Writes have their own FIFO queue and alternate with loads. Write-behind flushes use at most [three
@@ -28,6 +29,10 @@ const OVERLOAD_WAIT_DIVISOR: u32 = 10;
 /// Under overload, a load may still wait this many times the mean latency. Clients that wait for each response before
 /// they send again keep the queue busy without growing it, and should not be rejected.
 const OVERLOAD_WAIT_LATENCIES: u32 = 4;
+
+/// The queue switches to LIFO when a load has waited this many times as long as allowed. A full queue is always close
+/// to that limit, and its oldest loads should not be passed over for mere jitter.
+const OVERDUE_FACTOR: u32 = 2;
 
 /// The approximate number of loads in the moving average of the latency.
 const LATENCY_SAMPLES: u32 = 8;
@@ -62,8 +67,8 @@ pub(super) struct OriginQueue<W> {
     writes: ArrivalQueue<W>,
     /// The time since which at least one load has always been queued.
     backlog_since: Option<Instant>,
-    /// When the queue started rejecting new loads.
-    shedding_since: Option<Instant>,
+    /// The time since which new loads have had all permits while the burst was waiting.
+    starved_since: Option<Instant>,
     next_id: u64,
     last_was_write: bool,
 }
@@ -98,7 +103,7 @@ impl<W> OriginQueue<W> {
             newcomers: ArrivalQueue::new(),
             writes: ArrivalQueue::new(),
             backlog_since: None,
-            shedding_since: None,
+            starved_since: None,
             next_id: 0,
             last_was_write: false,
         }
@@ -135,21 +140,19 @@ impl<W> OriginQueue<W> {
                 let overload_budget =
                     ((deadline - now) / OVERLOAD_WAIT_DIVISOR).max(self.mean_latency * OVERLOAD_WAIT_LATENCIES);
                 let wait_max = if is_overloaded { budget.min(overload_budget) } else { budget };
-                // Writes alternate with loads, so count the writes that would go first.
-                let position = self.newcomers.len() + 1 + self.writes.len().min(self.newcomers.len() + 1);
-                let waits = self.mean_latency.mul_f64(position as f64 / self.size.max(1) as f64);
-                if is_overloaded && waits > wait_max {
-                    decisions.refused.push(waiter);
-                    let since = *self.shedding_since.get_or_insert(now);
-                    // The overload persists, so the old backlog will never be served. Reject it too, one load at a
-                    // time.
-                    if now - since >= BURST_DURATION_MAX {
-                        decisions.refused.extend(self.burst.pop_first().map(|(_, waiting)| waiting.waiter));
+                let overdue_at = now.checked_add(budget.min(wait_max * OVERDUE_FACTOR));
+                if is_overloaded && self.expected_wait(self.burst.len() + self.newcomers.len()) <= wait_max {
+                    for (id, waiting) in std::mem::take(&mut self.burst) {
+                        let overdue_at = waiting.overdue_at.min(overdue_at);
+                        self.newcomers.insert(id, QueuedRequest { overdue_at, ..waiting });
                     }
+                }
+                if is_overloaded && self.expected_wait(self.newcomers.len()) > wait_max {
+                    decisions.refused.push(waiter);
                     return (None, decisions);
                 }
                 let fifo = if is_overloaded { &mut self.newcomers } else { &mut self.burst };
-                (fifo, Some(deadline), now.checked_add(wait_max))
+                (fifo, Some(deadline), overdue_at)
             }
         };
         let id = self.next_id;
@@ -159,6 +162,12 @@ impl<W> OriginQueue<W> {
             self.backlog_since.get_or_insert(now);
         }
         (Some(id), decisions)
+    }
+
+    /// Estimates how long a load waits behind `ahead` others, and the writes that alternate with them.
+    fn expected_wait(&self, ahead: usize) -> Duration {
+        let position = ahead + 1 + self.writes.len().min(ahead + 1);
+        self.mean_latency.mul_f64(position as f64 / self.size.max(1) as f64)
     }
 
     /// Returns how long a request can wait and still meet its deadline if the load takes twice the mean latency.
@@ -211,6 +220,9 @@ impl<W> OriginQueue<W> {
             let list = if has_time { &mut decisions.granted } else { &mut decisions.refused };
             list.push(next.waiter);
         }
+        if self.starved_since.is_some_and(|since| now - since > BURST_DURATION_MAX.max(self.mean_latency)) {
+            decisions.refused.extend(std::mem::take(&mut self.burst).into_values().map(|waiting| waiting.waiter));
+        }
         self.reset_if_drained();
         decisions
     }
@@ -219,6 +231,8 @@ impl<W> OriginQueue<W> {
     fn pop_next(&mut self, now: Instant) -> Option<QueuedRequest<W>> {
         let is_eligible = |first: &QueuedRequest<W>| first.deadline.is_some() || !self.is_at_flush_limit();
         let has_write = self.writes.first_key_value().is_some_and(|(_, first)| is_eligible(first));
+        let passes_burst = !self.newcomers.is_empty() && !self.burst.is_empty();
+        self.starved_since = passes_burst.then(|| self.starved_since.unwrap_or(now));
         let loads = if self.newcomers.is_empty() { &mut self.burst } else { &mut self.newcomers };
         if loads.is_empty() && !has_write {
             return None;
@@ -233,9 +247,9 @@ impl<W> OriginQueue<W> {
 
     /// Clears the overload state as the load queues drain.
     fn reset_if_drained(&mut self) {
-        if self.newcomers.is_empty() {
-            self.shedding_since = None;
-            if self.burst.is_empty() {
+        if self.burst.is_empty() {
+            self.starved_since = None;
+            if self.newcomers.is_empty() {
                 self.backlog_since = None;
             }
         }
@@ -306,7 +320,7 @@ mod tests {
         let waits = (100..200).filter(|name| enqueue(&mut queue, load(later), later, *name)).count();
         assert_eq!(waits, 5, "a tenth of their time");
         assert_eq!(drain(&mut queue, LATENCY, later)[..7], [100, 101, 102, 103, 104, 0, 1]);
-        assert!(queue.backlog_since.is_none() && queue.shedding_since.is_none());
+        assert!(queue.backlog_since.is_none() && queue.starved_since.is_none());
     }
 
     #[test]

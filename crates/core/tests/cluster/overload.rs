@@ -196,6 +196,25 @@ async fn goodput_holds_at_ten_times_the_origin_capacity() {
     assert_steady(3, &shared_budget(), CAPACITY * 10, 6, Duration::from_secs(10)).await;
 }
 
+/// Callers that wait for their deadline would use up the clients' connections.
+#[tokio::test(start_paused = true)]
+async fn backlog_from_the_start_of_an_overload_is_answered_within_three_seconds() {
+    for (per_second, pool) in [(CAPACITY * 12 / 10, 1_000), (CAPACITY * 2, 1_000), (CAPACITY * 10, 2_000)] {
+        let cluster = cluster(1, &per_node_limit(), &BusyOrigin::new());
+        let connections = Arc::new(tokio::sync::Semaphore::new(pool));
+        let get = |place: usize| {
+            let (group, connections) = (cluster.groups[0].clone(), connections.clone());
+            async move {
+                let _connection = connections.acquire().await.unwrap();
+                group.get(format!("k{place}"), Duration::from_secs(10)).await.map(drop)
+            }
+        };
+        let results = send_at_rate(per_second, 5, get).await;
+        let slowest = results.iter().flatten().map(|result| result.latency).max().unwrap();
+        assert!(slowest < Duration::from_secs(3), "{per_second} a second: {slowest:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn two_seconds_after_an_overload_all_misses_succeed() {
     for (factor, timeout) in [(2, 1), (4, 10)] {
