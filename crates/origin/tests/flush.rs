@@ -14,8 +14,8 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use larder_core::{
-    Change, Error, ErrorKind, Key, Store, Update, UpdateError, Value, Version, testing::clock::TokioClock,
-    version::HybridTime,
+    Change, Error, ErrorKind, Key, Store, Update, UpdateError, Value, Version, placement::Slot,
+    testing::clock::TokioClock, version::HybridTime,
 };
 use larder_origin::{
     flush::{BATCHES_UNDER_WAY_MAX, Flush, FlushConfig, Ledger, Settled, Settlement},
@@ -146,13 +146,21 @@ struct MemoryLedger {
     settle_calls: AtomicUsize,
     /// The number of upcoming `settle` calls that will fail.
     failures_left: AtomicUsize,
+    /// How long the next `records` call takes.
+    read_time: Mutex<Option<Duration>>,
 }
 
 impl Ledger for MemoryLedger {
     fn records(&self, ids: Vec<RecordId>) -> BoxFuture<'_, Result<Vec<Option<Record>>, Error>> {
         let records = self.records.lock();
         let found = ids.iter().map(|id| records.get(id).cloned()).collect();
-        Box::pin(async move { Ok(found) })
+        let read_time = self.read_time.lock().take();
+        Box::pin(async move {
+            if let Some(read_time) = read_time {
+                sleep(read_time).await;
+            }
+            Ok(found)
+        })
     }
 
     fn settle(&self, group: Arc<str>, settlements: Vec<Settlement>) -> BoxFuture<'_, Result<(), Error>> {
@@ -237,6 +245,17 @@ async fn writes_to_one_key_are_coalesced() {
     assert!(fixture.origin.batch_sizes().len() <= 2, "{:?}", fixture.origin.batch_sizes());
     assert_eq!(fixture.origin.values.lock()["a"], version(100));
     assert!(fixture.ledger.records.lock().is_empty());
+}
+
+/// A slot's next owner waits no longer than the timeout for a flush that has started.
+#[tokio::test(start_paused = true)]
+async fn flush_is_not_sent_if_reading_its_records_used_up_the_timeout() {
+    let fixture = FlusherHarness::new(1, 64);
+    *fixture.ledger.read_time.lock() = Some(2 * TIMEOUT);
+    fixture.record("a", 1);
+    sleep(TIMEOUT).await;
+    fixture.flush.release_all(&Slot::all().collect(), Instant::now() + 2 * TIMEOUT).await;
+    assert!(fixture.origin.requests.lock().is_empty());
 }
 
 #[tokio::test(start_paused = true)]

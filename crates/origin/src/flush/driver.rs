@@ -140,8 +140,8 @@ pub struct FlushStats {
 /// use std::{sync::Arc, time::Duration};
 ///
 /// use futures_util::future::BoxFuture;
-/// use larder_core::{Change, Key, Store, Update, UpdateError, Version, testing::clock::TokioClock, version::HybridTime};
-/// use larder_origin::{
+/// use larder_core::{Change, Key, Store, Update, UpdateError, Version, testing::clock::TokioClock,
+/// version::HybridTime}; use larder_origin::{
 ///     flush::{Flush, FlushConfig},
 ///     journal::{Journal, JournalConfig, Record, RecordKey},
 ///     storage::DiskStorage,
@@ -410,14 +410,17 @@ impl FlushDriver {
     /// Reads the records from the ledger and writes them to the origin. Returns one outcome per item.
     async fn send_batch(&self, items: &[(Key, Version)]) -> Vec<Outcome> {
         let id = |(key, version): &(Key, Version)| RecordKey::new(Arc::clone(&self.group), key.clone()).at(*version);
+        // The read counts too, because a slot's next owner waits only this long for the flush (C2).
+        let deadline = Instant::now() + self.timeout;
         let records = match self.ledger.records(items.iter().map(id).collect()).await {
+            // Unlike an unreached batch, this one is split, in case its size made the read slow.
+            Ok(_) if Instant::now() >= deadline => return vec![Outcome::Unknown; items.len()],
             Ok(records) => records,
             Err(error) => {
                 tracing::error!(group = %self.group, %error, "can't read the records to flush");
                 return vec![Outcome::Unknown; items.len()];
             }
         };
-        let deadline = Instant::now() + self.timeout;
         let exists: Vec<bool> = records.iter().map(Option::is_some).collect();
         let updates: Vec<Update> = records.into_iter().flatten().map(|record| to_update(record, deadline)).collect();
         let mut results = self.update(updates, deadline).await.into_iter();

@@ -278,11 +278,14 @@ impl Flusher {
     pub fn answered(&mut self, now: Instant, batch: u64, outcomes: Vec<Outcome>) -> Vec<Settlement> {
         let Some(InFlightBatch { items, lineage }) = self.in_flight.remove(&batch) else { return Vec::new() };
         let outcomes = outcomes.into_iter().chain(std::iter::repeat(Outcome::Unknown));
-        let results: Vec<((Key, Version), Outcome)> = items.into_iter().zip(outcomes).collect();
-        let has_failed = |outcome: &Outcome| !matches!(outcome, Outcome::Flushed | Outcome::Conflict | Outcome::Gone);
+        let mut results: Vec<((Key, Version), Outcome)> = items.into_iter().zip(outcomes).collect();
+        // These were not sent, so they say nothing about the request.
+        for ((key, _), _) in results.extract_if(.., |(_, outcome)| *outcome == Outcome::Gone) {
+            self.finish_flush(now, &key);
+        }
         let has_success = results.iter().any(|(_, outcome)| matches!(outcome, Outcome::Flushed | Outcome::Conflict));
         self.successes += u64::from(has_success);
-        if results.len() > 1 && results.iter().all(|(_, outcome)| has_failed(outcome)) {
+        if results.len() > 1 && !has_success {
             self.retry_or_bisect(now, results, lineage);
             return Vec::new();
         }
@@ -298,10 +301,7 @@ impl Flusher {
                     self.retry_key(now, key, is_alone);
                     continue;
                 }
-                Outcome::Gone => {
-                    self.finish_flush(now, &key);
-                    continue;
-                }
+                Outcome::Gone => continue,
             };
             if let Some(pending) = self.keys.get_mut(&key) {
                 pending.phase = FlushPhase::Settling(version);

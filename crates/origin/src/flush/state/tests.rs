@@ -235,6 +235,16 @@ fn bisection_isolates_a_poison_write_and_flushes_the_rest() {
 }
 
 #[test]
+fn refused_batch_is_bisected_even_if_one_of_its_records_was_gone() {
+    let mut harness = FlusherHarness::new(100);
+    ["gone", "innocent", "poison"].into_iter().for_each(|name| harness.record(name, 1));
+    let batch = harness.next();
+    let outcome = |name: &Key| if *name == key("gone") { Outcome::Gone } else { Outcome::Refused("poison".into()) };
+    assert_eq!(harness.complete(&batch, outcome), []);
+    assert_eq!((harness.flusher.len(), harness.next().items.len()), (2, 1));
+}
+
+#[test]
 fn outage_does_not_split_every_batch() {
     let mut harness = FlusherHarness::new(100);
     for name in 0..10_000 {
