@@ -4,12 +4,8 @@
 use std::time::Duration;
 
 use larder_core::{Error, Node, lock::LOCK_TTL_MAX, version::HybridTime};
-use larder_origin::journal::{Journal, JournalError};
+use larder_origin::journal::{Journal, JournalError, RESERVATION_LEAD_MAX};
 use tokio::time::sleep;
-
-/// How far past the wall clock to reserve. A restarted node's clock can run ahead by this much, so it must stay well
-/// below the 60 s that peers tolerate.
-const WALL_CLOCK_MARGIN: Duration = Duration::from_secs(10);
 
 /// How far past the hybrid clock to reserve when that clock is already ahead of the wall clock. This covers millions of
 /// versions. A larger margin would push the clock further ahead on each quick restart.
@@ -30,7 +26,7 @@ pub(crate) fn restore_clock(node: &Node, journal: &Journal, is_fixed: bool) {
         node.limit_earlier_locks(earlier_locks_remaining(floor, standing.wall_ms()));
     }
     let ahead = Duration::from_millis(floor.wall_ms().saturating_sub(standing.wall_ms()));
-    if ahead > WALL_CLOCK_MARGIN {
+    if ahead > RESERVATION_LEAD_MAX {
         let ahead = ahead.as_secs();
         tracing::warn!(
             "the node's clock is {ahead} s ahead of the wall clock, which was set back or was wrong earlier: peers reject \
@@ -57,7 +53,7 @@ pub(crate) async fn renew_reservation(node: Node, journal: Journal) {
     let reserve = standing.reserve();
     loop {
         let ahead_of = |ms: u64, ahead: Duration| ms.saturating_add(ahead.as_millis() as u64);
-        let until_ms = ahead_of(standing.wall_ms(), WALL_CLOCK_MARGIN)
+        let until_ms = ahead_of(standing.wall_ms(), RESERVATION_LEAD_MAX)
             .max(ahead_of(standing.reading().wall_ms(), HYBRID_CLOCK_MARGIN));
         let until = HybridTime::from_bits(until_ms << 16);
         let delay = match journal.reserve_clock(until).await {

@@ -56,6 +56,10 @@ pub use larder_core::behind::{Appended, Holder, Mark, Record, RecordId, RecordKe
 pub use queries::PAGE_LEN_MAX;
 pub use record::{DeadLetter, RECORD_OVERHEAD, TEXT_LEN_MAX};
 
+/// How far ahead of the present a node may [reserve](Journal::reserve_clock) its clock. A restarted node's clock can
+/// run ahead by this much, so it must stay well below the 60 s that peers tolerate.
+pub const RESERVATION_LEAD_MAX: Duration = Duration::from_secs(10);
+
 /// The maximum number of operations waiting for a commit. Enough to fill several commits.
 pub const QUEUE_LEN_MAX: usize = 16_384;
 
@@ -407,8 +411,8 @@ impl Journal {
     }
 
     /// Returns the groups that had records to flush when the journal was opened, and have not been
-    /// [checked](Self::mark_checked) since. Each comes with the [clock floor](Self::clock_floor) at the end of the last
-    /// run that checked it or wrote its first records.
+    /// [checked](Self::mark_checked) since. Each comes with the latest timestamp known to have passed in the last run
+    /// that checked it or wrote its first records.
     #[must_use]
     pub fn unchecked_groups(&self) -> BTreeMap<Arc<str>, HybridTime> {
         self.unchecked.lock().clone()

@@ -9,7 +9,7 @@ use larder_core::{Version, behind::Holder, version::HybridTime};
 use redb::{ReadableTable, ReadableTableMetadata};
 
 use super::{
-    JournalError,
+    JournalError, RESERVATION_LEAD_MAX,
     database::JournalDatabase,
     index::{IndexDelta, JournalIndex},
     ops,
@@ -56,7 +56,7 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         file: Arc::clone(name),
         what: format!("{what}: {damage}").into(),
     })?;
-    let mut clock_floor = metadata.clock.max(metadata.horizons.highest.reading());
+    let mut newest = metadata.horizons.highest.reading();
     let mut index = JournalIndex::default();
     index.horizons = metadata.horizons;
     // A horizon is the version up to which the journal has forgotten what was flushed. Older releases stored one for
@@ -74,7 +74,7 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         let (table_key, bytes) = (table_key.value(), bytes.value());
         let record =
             snapshot.check_decoded(&EntryLabel { kind: "a record", table_key }, record::decode(table_key, bytes))?;
-        clock_floor = clock_floor.max(record.id.version.reading());
+        newest = newest.max(record.id.version.reading());
         bound(&record.id.place.group, Version::new(record.id.version.reading(), 0));
         if record.holder == Holder::Owner {
             owned_groups.insert(Arc::clone(&record.id.place.group));
@@ -89,7 +89,7 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         let (table_key, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
         let mark = EntryLabel { kind: "a mark", table_key: table_key.value() };
         let mark = snapshot.check_decoded(&mark, record::decode_mark(table_key.value(), bytes.value()))?;
-        clock_floor = clock_floor.max(mark.version.reading());
+        newest = newest.max(mark.version.reading());
         bound(&mark.place.group, mark.version);
         found += 1;
     }
@@ -105,18 +105,21 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         let (id, bytes) = (id.value(), bytes.value());
         let letter =
             snapshot.check_decoded(&format_args!("dead letter {id}"), record::decode_dead_letter(id, bytes))?;
-        clock_floor = clock_floor.max(letter.record.id.version.reading());
+        newest = newest.max(letter.record.id.version.reading());
         let group = letter.record.id.place.group;
         index.apply(IndexDelta::DeadLetterAdded { group, cost: ops::cost(&[], bytes) });
         found += 1;
     }
     check_entry_count(&snapshot, name, "dead letters", found, dead.len())?;
+    // The reservation reaches past the end of the run, when a peer may already have taken over and flushed the records.
+    let reserved_at_ms = metadata.clock.wall_ms().saturating_sub(RESERVATION_LEAD_MAX.as_millis() as u64);
+    let running_at = newest.max(HybridTime::from_bits(reserved_at_ms << 16));
     let with_timestamp = |group: Arc<str>| {
-        let since = metadata.unchecked.get(&group).copied().unwrap_or(clock_floor);
+        let since = metadata.unchecked.get(&group).copied().unwrap_or(running_at);
         (group, since)
     };
     let unchecked = owned_groups.into_iter().map(with_timestamp).collect();
-    Ok(ScanResult { index, clock_floor, members: metadata.members, unchecked })
+    Ok(ScanResult { index, clock_floor: newest.max(metadata.clock), members: metadata.members, unchecked })
 }
 
 /// Checks that the scan found as many entries as the table's stored count.

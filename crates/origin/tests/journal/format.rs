@@ -56,7 +56,7 @@ async fn original_format_1_journal_is_readable_and_writable() {
         assert_eq!((&letters[0].record.id, &*letters[0].reason), (&id("refused", 14), "no such table"));
         assert_eq!(journal.clock_floor(), HybridTime::from_bits(100));
         assert_eq!(journal.members().unwrap(), [Arc::<str>::from("n1"), Arc::from("n2")]);
-        assert_eq!(journal.unchecked_groups(), [("users".into(), HybridTime::from_bits(100))].into());
+        assert_eq!(journal.unchecked_groups(), [("users".into(), version(15).reading())].into());
         // New records must coexist with the old ones.
         if run == 0 {
             let new = Record { written_ms: 1_750_000_000_000, ..record("new", 16) };

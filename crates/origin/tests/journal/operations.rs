@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use larder_core::placement::Slot;
 use larder_origin::{
-    journal::{Appended, Holder, Mark, RECORD_OVERHEAD, path_in},
+    journal::{Appended, Holder, Mark, RECORD_OVERHEAD, RESERVATION_LEAD_MAX, path_in},
     storage::{DiskStorage, Fill, StorageFile, fake::FakeDisk},
 };
 
@@ -205,14 +205,15 @@ async fn clock_floor_covers_all_reserved_and_stored_timestamps() {
 #[tokio::test]
 async fn group_keeps_its_timestamp_until_a_run_has_checked_it() {
     let disk = FakeDisk::new(1);
-    let timestamp = HybridTime::from_bits;
+    let timestamp = |ms: u64| HybridTime::from_bits(ms << 16);
     let in_group = |group| Record::new(RecordKey::new(group, Key::new("k").unwrap()).at(version(1)), Change::Delete);
     let restart = async |journal: Journal, reserved, expected: &[(&str, u64)]| {
-        journal.reserve_clock(timestamp(reserved)).await.unwrap();
+        // A peer can take over and flush before the end of a reservation, so only its start shows the node running.
+        journal.reserve_clock(timestamp(reserved + RESERVATION_LEAD_MAX.as_millis() as u64)).await.unwrap();
         journal.close().await;
         let journal = open(disk.clone()).await.unwrap();
-        let expected = expected.iter().map(|(group, bits)| (Arc::from(*group), timestamp(*bits))).collect();
-        assert_eq!(journal.unchecked_groups(), expected, "after the run that reserved {reserved}");
+        let expected = expected.iter().map(|(group, ms)| (Arc::from(*group), timestamp(*ms))).collect();
+        assert_eq!(journal.unchecked_groups(), expected, "after the run that reserved at {reserved}");
         journal
     };
     let journal = open(disk.clone()).await.unwrap();
