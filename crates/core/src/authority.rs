@@ -25,6 +25,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, timeout},
@@ -83,6 +84,18 @@ pub(crate) struct Authority {
     before_gap: ArcSwapOption<AcceptedProof>,
     /// Whether this node has ever had authority for all its slots at once.
     had_full_authority: AtomicBool,
+    history: Mutex<AuthorityHistory>,
+}
+
+/// The last events after which another node may have served keys without this one's knowledge.
+#[derive(Default)]
+struct AuthorityHistory {
+    /// The end of the last gap.
+    gap_ended_at: Moment,
+    /// The start of the last gap in which peers took over, or may have.
+    replaced_at: Moment,
+    /// The last member that left the view without having drained, and when.
+    removal: Option<(Arc<str>, Moment)>,
 }
 
 impl AcceptedProof {
@@ -153,6 +166,32 @@ impl Node {
     pub(crate) fn exclusive_slots(&self, slots: &SlotSet) -> SlotSet {
         let now = self.clock().now();
         slots.iter().filter(|slot| self.exclusive_until(*slot).is_some_and(|until| now < until)).collect()
+    }
+
+    /// Returns whether the previous owner of `slot` released it with a proof, and its entries are still as good as this
+    /// node's own. A gap ends that for a group with an origin, and otherwise a gap in which peers took over.
+    pub(crate) fn has_current_release(&self, slot: Slot, has_origin: bool) -> bool {
+        let Some(released_at) = self.ownership().takeover_times(slot).1 else { return false };
+        let history = self.authority().history.lock();
+        released_at >= if has_origin { history.gap_ended_at } else { history.replaced_at }
+    }
+
+    /// Records that `member` has left the view. Unless it has released its slots in a drain, it may serve until its
+    /// proof expires.
+    pub(crate) fn note_removal(&self, member: &Member, now: Moment) {
+        let has_drained =
+            member.state == MemberState::Draining && !self.ownership().is_claiming_from(|from| *from == *member.name);
+        if !has_drained && member.name != *self.name() {
+            self.authority().history.lock().removal = Some((member.name.clone(), now));
+        }
+    }
+
+    /// Returns a removed member that may still have a valid proof, and for how long.
+    pub(crate) fn removed_member_with_proof(&self) -> Option<(Arc<str>, Duration)> {
+        let lease = self.authority().latest.load().as_ref()?.lease();
+        let (name, removed_at) = self.authority().history.lock().removal.clone()?;
+        let left = (removed_at + lease).since(self.clock().now());
+        (!left.is_zero()).then_some((name, left))
     }
 
     /// Returns whether this node's membership provides proofs.
@@ -272,6 +311,7 @@ impl Node {
                     // out if it never saw that peer's view.
                     self.ownership().extend_quiet(&Slot::all().collect(), now + QUIET_PERIOD);
                 }
+                self.authority().history.lock().gap_ended_at = sent;
                 self.handle_proof_gap(before);
                 // Another node may have taken over during the gap, and its proof may last one more lease.
                 (sent, now + lease)
@@ -309,7 +349,25 @@ impl Node {
     /// Returns how often this node lost contact with its peers or had a gap between proofs. If the count changes during
     /// an operation, its result may be stale.
     pub(crate) fn doubt_count(&self) -> u64 {
-        self.contact().doubt_count() + self.authority().gaps.load(Ordering::Acquire)
+        self.contact().doubt_count() + self.proof_gap_count()
+    }
+
+    pub(crate) fn has_unexpired_proof(&self) -> bool {
+        self.authority().latest.load().as_ref().is_some_and(|proven| self.clock().now() < proven.until)
+    }
+
+    pub(crate) fn proof_gap_count(&self) -> u64 {
+        self.authority().gaps.load(Ordering::Acquire)
+    }
+
+    /// Waits until the registry has confirmed this node's view in a read sent at `since` or later.
+    pub(crate) async fn confirm_view(&self, since: Moment) {
+        let mut proofs = self.proofs();
+        while self.uses_proofs() && self.authority().latest.load().as_ref().is_none_or(|proven| proven.sent < since) {
+            self.request_proof();
+            // Cannot fail, because the node owns the sender.
+            drop(proofs.changed().await);
+        }
     }
 
     /// Returns whether this node has yet to learn if a peer served its slots while it had no valid proof. Until then,
@@ -344,6 +402,7 @@ impl Node {
                 tracing::warn!(
                     "peers may have taken over while this node had no proof: dropping entries of groups without an origin"
                 );
+                self.authority().history.lock().replaced_at = before.until;
                 // Keep slots that an owner with a valid proof handed over after this node's own proofs resumed.
                 let is_old = |slot: &Slot| {
                     self.ownership()

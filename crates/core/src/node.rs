@@ -471,8 +471,8 @@ impl Node {
                 group.drop_unowned_entries(&new);
             }
         }
+        ownership.keep_intact(kept.intact);
         self.gain_slots(&gained, &old);
-        ownership.mark_intact(&kept.intact);
         self.finish_view_change(&new, &newcomers);
         Ok(())
     }

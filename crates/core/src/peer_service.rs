@@ -145,7 +145,7 @@ impl PeerService for NodePeerService {
                 // of every version that this node has issued or seen.
                 SlotCall::Clock => SlotReply::Clock { reading: node.next_version().reading() },
                 SlotCall::Raise { group, marks, to } => {
-                    SlotReply::Raised { known: node.group(&group)?.handle_raise_marks(&marks, to)? }
+                    SlotReply::Raised { known: node.group(&group)?.confirm_invalidation(&marks, to)? }
                 }
                 SlotCall::Marks { group, marks } => {
                     // The sender may not be a member yet. Note it before replying, so that any later invalidation waits

@@ -26,6 +26,7 @@ mod replicas;
 #[cfg(all(test, feature = "testing"))]
 #[expect(clippy::expect_used, reason = "tests panic on setup errors")]
 mod rule_tests;
+mod senders;
 
 use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
 

@@ -9,7 +9,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -28,6 +28,7 @@ use super::{
     coverage::{CoverageReports, ReplicaCoverage},
     pieces::ValueAssembler,
     recovery::Recovery,
+    senders::ReplicaSenders,
 };
 use crate::{
     Error, Group, Node, Version, View,
@@ -58,6 +59,8 @@ pub(crate) struct ReplicaTracker {
     /// Members from this node's previous run that may still hold its records. One is removed once it is in a view in
     /// which this node has all records. If it leaves after that, it hands its records over.
     unseen_members: Mutex<BTreeSet<Arc<str>>>,
+    /// The first peer that was the only one in a view, apart from joiners. Its records may have no second copy (B1).
+    pub(super) lone_member: OnceLock<Arc<str>>,
     progress: Mutex<RecoveryProgress>,
     /// The number of the view in which writes may be accepted: its member list is on disk, and every record has its
     /// second copy.
@@ -67,6 +70,7 @@ pub(crate) struct ReplicaTracker {
     pub(super) coverage: ReplicaCoverage,
     pub(super) reports: CoverageReports,
     pub(super) partial: ValueAssembler,
+    pub(super) senders: ReplicaSenders,
     pub(super) recoveries: Mutex<Vec<Recovery>>,
     /// Departed members that were removed from the journal's member list, but whose replicas a peer may still rely on
     /// (`departed.rs`).
@@ -109,6 +113,8 @@ struct RecoveryProgress {
     /// The recovered slots of each group, with their terms. A group is absent until its startup recovery has finished
     /// (B6).
     groups: HashMap<Arc<str>, SlotsByTerm>,
+    /// The slots that each group has recovered at any time in this run.
+    ever_recovered: HashMap<Arc<str>, SlotSet>,
     /// Incremented whenever records become under-replicated.
     generation: u64,
     /// Incremented whenever a group is opened.
@@ -177,6 +183,7 @@ impl ReplicaTracker {
             unseen_members: Mutex::new(records.members().into_iter().flatten().collect()),
             records,
             is_static,
+            lone_member: OnceLock::new(),
             progress: Mutex::default(),
             settled_view: AtomicU64::new(NO_VIEW),
             replicas: Mutex::default(),
@@ -184,6 +191,7 @@ impl ReplicaTracker {
             coverage: ReplicaCoverage::default(),
             reports: CoverageReports::default(),
             partial: ValueAssembler::default(),
+            senders: ReplicaSenders::default(),
             recoveries: Mutex::default(),
             departed: Mutex::default(),
             has_recovered_once: AtomicBool::new(false),
@@ -279,6 +287,8 @@ impl ReplicaTracker {
         let mut progress = self.progress.lock();
         for group in groups {
             progress.groups.entry(group.name().clone()).or_default().add(slots);
+            let ever = progress.ever_recovered.entry(group.name().clone()).or_default();
+            *ever = ever.union(&slots.all());
         }
         drop(progress);
         self.changed.send_replace(());
@@ -300,6 +310,15 @@ impl ReplicaTracker {
         let progress = self.progress.lock();
         let recovered = progress.groups.get(group);
         (recovered.is_some(), recovered.map_or_else(|| slots.clone(), |recovered| slots.difference(recovered)))
+    }
+
+    pub(super) fn has_recovered_any(&self) -> bool {
+        !self.progress.lock().ever_recovered.is_empty()
+    }
+
+    /// Returns the slots that the group has recovered at any time in this run.
+    pub(super) fn ever_recovered(&self, group: &str) -> SlotSet {
+        self.progress.lock().ever_recovered.get(group).cloned().unwrap_or_default()
     }
 
     /// Returns whether all `groups` have finished their startup recovery (B6).
@@ -330,6 +349,11 @@ impl ReplicaTracker {
         progress.generation += 1;
         self.settled_view.store(NO_VIEW, Ordering::Release);
         // Members that held replicas the last time this node owned the slots may have dropped them.
+        self.forget_replicas(slots);
+    }
+
+    /// Stops counting on any member to have the records and flush marks of `slots`.
+    pub(super) fn forget_replicas(&self, slots: &SlotSet) {
         let mut replicas = self.replicas.lock();
         slots.iter().for_each(|slot| drop(replicas.holders.remove(&slot)));
         replicas.in_transfer = replicas.in_transfer.difference(slots);

@@ -121,6 +121,8 @@ impl Node {
         record: &Record,
         deadline: Instant,
     ) -> Result<(RecordDurability, Option<Arc<str>>), Error> {
+        let held_term = || self.ownership().held_term(record.id.place.slot);
+        let term = held_term();
         let mut local = tracker.records.append(vec![record.clone()]);
         // Poll once, so that no replica is sent if the journal rejects the record outright.
         let immediate = (&mut local).now_or_never().transpose()?;
@@ -140,19 +142,22 @@ impl Node {
         }
         // Copy the record again if the view changed. The member with the copy may have left, and a later owner would
         // not ask it. The bulk transfer for the new view may also have missed this record.
-        while matches!(replicas.outcome, ReplicaOutcome::Stored(_)) && replicas.view != self.peek_view().number() {
+        let is_safe = |outcome: &ReplicaOutcome| matches!(outcome, ReplicaOutcome::Stored(_) | ReplicaOutcome::Alone);
+        while is_enabled(Rule::B1) && is_safe(&replicas.outcome) && replicas.view != self.peek_view().number() {
             let retry = if Instant::now() < deadline {
                 self.replicate_record(tracker, record, deadline).await
             } else {
                 ReplicationAttempt::skipped(ReplicaOutcome::Unknown)
             };
-            let is_safe = matches!(retry.outcome, ReplicaOutcome::Stored(_) | ReplicaOutcome::Alone);
-            replicas = if is_safe { retry } else { ReplicationAttempt::skipped(ReplicaOutcome::Unknown) };
+            replicas =
+                if is_safe(&retry.outcome) { retry } else { ReplicationAttempt::skipped(ReplicaOutcome::Unknown) };
         }
         match replicas.outcome {
             ReplicaOutcome::Stored(name) => Ok((RecordDurability::Safe, Some(name))),
             ReplicaOutcome::Alone => Ok((RecordDurability::Safe, None)),
             ReplicaOutcome::Unknown => Ok((RecordDurability::Unknown, None)),
+            // A later owner may have fetched the record, and rely on this copy.
+            ReplicaOutcome::NotStored if held_term() != term => Ok((RecordDurability::Unknown, None)),
             ReplicaOutcome::NotStored => {
                 tracker.records.discard(vec![record.id.clone()]).await.map_err(|_| unconfirmed_replica_error())?;
                 let message = "no other member can be reached to keep a second copy of the write: nothing was written";
@@ -262,6 +267,7 @@ impl Node {
         let Some(tracker) = self.replica_tracker() else { return Ok(()) };
         let view = self.view();
         if view.peers().next().is_none() {
+            tracker.forget_replicas(&marks.iter().map(|mark| mark.place.slot).collect());
             return Ok(());
         }
         let mut by_holder: BTreeMap<Arc<str>, Vec<usize>> = BTreeMap::new();
@@ -327,7 +333,12 @@ impl Node {
     /// Ensures that every owned record and every flush mark has a replica on a member of `view`.
     pub(super) async fn restore_replicas(&self, tracker: &ReplicaTracker, view: &Arc<View>) -> Result<(), Error> {
         let held = self.ownership().unclaimed();
-        if view.peers().next().is_none() || held.is_empty() {
+        if view.peers().next().is_none() {
+            // A peer that returns with its replicas has missed the writes and flushes from now on.
+            tracker.forget_replicas(&Slot::all().collect());
+            return Ok(());
+        }
+        if held.is_empty() {
             return Ok(());
         }
         let Some(stand_ins) = slots_by_stand_in(view, held).await else { return Err(no_replica_target_error()) };

@@ -3,7 +3,7 @@
 //! The state transitions are in `state.rs`. This module adds the timers and messages.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     panic::AssertUnwindSafe,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -140,13 +140,15 @@ pub(crate) async fn drive(node: Node) {
             // target again. Keep the target's backoff until then.
             retry.retry_at.is_none_or(|at| now < at && retry.failures == 0) || asks.iter().any(is_pending)
         });
-        for (to, claim) in asks {
-            let id = (to.clone(), claim.is_polite);
+        let mut by_target: BTreeMap<ClaimTarget, Vec<SlotsClaim>> = BTreeMap::new();
+        asks.into_iter().for_each(|(to, claim)| by_target.entry((to, claim.is_polite)).or_default().push(claim));
+        for (id, mut claims) in by_target {
             let retry = retries.entry(id.clone()).or_insert(ClaimRetryState { failures: 0, retry_at: Some(now) });
             if retry.retry_at.is_some_and(|at| at <= now) {
                 retry.retry_at = None;
-                let node = node.clone();
-                let sent = AssertUnwindSafe(claim_from(node, to, claim)).catch_unwind();
+                // Take turns, so that a claim that stays undecided does not hold up the others.
+                let claim = claims.swap_remove(retry.failures as usize % claims.len());
+                let sent = AssertUnwindSafe(claim_from(node.clone(), id.0.clone(), claim)).catch_unwind();
                 claims_in_flight.spawn(async move { (id, sent.await.unwrap_or(ClaimAttempt::Unanswered)) });
             }
         }
@@ -182,7 +184,7 @@ pub(crate) async fn drive(node: Node) {
                     ClaimAttempt::Answered => drop(retries.remove(&id)),
                     ClaimAttempt::Refused => {
                         let delay = if id.1 { CLAIM_BACK_INTERVAL } else { CLAIM_BACKOFF_MIN };
-                        retry.retry_at = Some(Instant::now() + delay);
+                        (retry.retry_at, retry.failures) = (Some(Instant::now() + delay), 0);
                     }
                     ClaimAttempt::Unanswered => {
                         let doubled = CLAIM_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(retry.failures)).min(CLAIM_BACKOFF_MAX);
@@ -237,8 +239,11 @@ async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt
             let slots = dead_ends.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
             // Ask the other members whether they hold these slots. If one does, the claim moves to that member and the
             // response below is ignored.
-            node.find_holders(&slots, |member| member == &*to).await;
-            sent.max(node.handle_claim_response(&to, term, dead_ends, &carried).await)
+            let undecided = node.find_holders(&slots, |member| member == &*to).await.undecided;
+            let decided = dead_ends.into_iter().map(|(slots, answer)| (slots.difference(&undecided), answer));
+            let decided = decided.filter(|(slots, _)| !slots.is_empty()).collect();
+            let sent = sent.max(node.handle_claim_response(&to, term, decided, &carried).await);
+            if undecided.is_empty() { sent } else { ClaimAttempt::Unanswered }
         }
         Ok(_) => ClaimAttempt::Unanswered,
         Err(error) => {
@@ -296,7 +301,12 @@ impl Node {
         if !forgotten.is_empty() {
             let node = self.clone();
             tokio::spawn(async move {
-                let kept = PurgeExemptions { intact: unclaimed, keeps_stand_in_copies: true, ..Default::default() };
+                let kept = PurgeExemptions {
+                    intact: unclaimed,
+                    keeps_stand_in_copies: true,
+                    is_overdue: true,
+                    ..Default::default()
+                };
                 node.drop_slots_except(forgotten.clone(), kept).await;
                 node.ownership().mark_purged(&forgotten);
             });
@@ -382,7 +392,7 @@ impl Node {
             let is_reading =
                 |slot: &Slot| self.ownership().phase(*slot) == SlotPhase::ReadOnly && !superseded.contains(*slot);
             let reads = to_purge.iter().filter(is_reading).collect();
-            let kept = PurgeExemptions { proven: reads, intact, keeps_stand_in_copies: false };
+            let kept = PurgeExemptions { proven: reads, intact, ..Default::default() };
             self.drop_slots_except(to_purge.clone(), kept).await;
             self.ownership().mark_purged(&to_purge);
             self.ownership().publish_phases(&activated);

@@ -19,11 +19,13 @@ use tokio::time::{Instant, sleep};
 use super::{
     drive::CLAIM_BACKOFF_MIN,
     message::{SlotCall, SlotReply},
+    state::SlotRole,
     table::{CLAIM_WAIT, ClaimTable, HANDOFF_TIME},
 };
 use crate::{
     Moment, Node, Version,
     lock::QUIET_PERIOD,
+    peer::PeerError,
     placement::SlotSet,
     rules::{Rule, is_enabled},
 };
@@ -35,19 +37,33 @@ const SEARCH_CONCURRENCY_MAX: usize = 64;
 /// If they do not, both nodes serve the slot.
 const DISAGREEMENT_WAIT: Duration = Duration::from_secs(3);
 
+/// How long a claim that has found no holder waits for a member that does not reply, and so may be the holder. A dead
+/// one is normally removed by then.
+const SILENT_MEMBER_WAIT: Duration = Duration::from_secs(5);
+
+/// The result of asking the members for the holders of some slots.
+pub(super) struct HolderSearch {
+    /// The slots whose claims were redirected.
+    found: SlotSet,
+    /// The slots that must not be taken yet, because a member did not reply.
+    pub(super) undecided: SlotSet,
+}
+
 impl Node {
     /// Asks all members except the `skipped` ones whether they hold any of `slots`, and redirects the claims to those
-    /// that do. Returns the redirected slots. A member that does not reply in time is treated as partitioned.
-    pub(super) async fn find_holders(&self, slots: &SlotSet, skipped: impl Fn(&str) -> bool) -> SlotSet {
+    /// that do. A member that does not reply is treated as partitioned after [`SILENT_MEMBER_WAIT`].
+    pub(super) async fn find_holders(&self, slots: &SlotSet, skipped: impl Fn(&str) -> bool) -> HolderSearch {
         let (view, deadline) = (self.view(), Instant::now() + CLAIM_WAIT);
         let members = view.peers().map(|peer| peer.member().name.clone());
         let members: Vec<Arc<str>> = members.filter(|name| !skipped(name) && is_enabled(Rule::W5Search)).collect();
         let query = |member: Arc<str>| async move { (self.call_peer(&member, SlotCall::Held, deadline).await, member) };
         let mut replies = stream::iter(members).map(query).buffer_unordered(SEARCH_CONCURRENCY_MAX);
-        let (mut missing, mut trails) = (slots.clone(), Vec::new());
+        let (mut missing, mut trails, mut is_complete) = (slots.clone(), Vec::new(), true);
         while !missing.is_empty()
             && let Some((reply, member)) = replies.next().await
         {
+            // Older releases reject the question.
+            is_complete &= !matches!(reply, Err(PeerError::Unreachable { .. } | PeerError::TimedOut));
             let Ok(SlotReply::Held { slots: held, in_transit }) = reply else { continue };
             if self.was_partitioned_from(&member) {
                 self.ownership().distrust(&held.union(&in_transit).intersection(&missing), self.clock().now());
@@ -65,7 +81,17 @@ impl Node {
         for (releaser, in_transit) in trails {
             missing = missing.difference(&self.ownership().follow_trail(&in_transit.intersection(&missing), &releaser));
         }
-        slots.difference(&missing)
+        let undecided = if is_complete { SlotSet::default() } else { self.awaiting_silent_members(&missing) };
+        HolderSearch { found: slots.difference(&missing), undecided }
+    }
+
+    /// Returns those of `slots` that may not be taken yet while a member does not reply.
+    fn awaiting_silent_members(&self, slots: &SlotSet) -> SlotSet {
+        let now = self.clock().now();
+        // Strong groups on a silent holder have dropped their entries after the handoff time.
+        let wait = if self.uses_proofs() { HANDOFF_TIME + SILENT_MEMBER_WAIT } else { SILENT_MEMBER_WAIT };
+        let is_waiting = |gained_at: Moment| now < gained_at + wait;
+        self.ownership().claimed_after_start(is_waiting).intersection(slots)
     }
 
     /// Returns the slots whose claims have waited too long for the previous owner.
@@ -87,11 +113,13 @@ impl Node {
             self.known_members().claim_failure(name).is_some() && ownership.is_claiming_from(|from| from == name)
         };
         ownership.distrust_after_timeout(&overdue);
-        let found = self.find_holders(&overdue, is_waited_for).await;
+        let HolderSearch { found, undecided } = self.find_holders(&overdue, is_waited_for).await;
+        let has_skipped = self.view().peers().any(|peer| is_waited_for(&peer.member().name));
+        let waiting = found.union(&if has_skipped { self.awaiting_silent_members(&overdue) } else { undecided });
         // Check again, since a response or a new view may have arrived during the search.
-        ownership.activate_unanswered_claims(&overdue.difference(&found).intersection(&self.overdue_claims()));
-        if !found.is_empty() {
-            // With `hot_lease` at zero the claims are immediately overdue again, so avoid spinning.
+        ownership.activate_unanswered_claims(&overdue.difference(&waiting).intersection(&self.overdue_claims()));
+        if !waiting.is_empty() {
+            // The claims may be overdue again at once, so avoid spinning.
             sleep(CLAIM_BACKOFF_MIN).await;
         }
     }
@@ -111,6 +139,16 @@ impl ClaimTable {
         let in_transit = self.slots.entries(&released).filter(|(entry, _)| entry.state.is_in_transit());
         let just_released = self.slots.retained.union_where(|until| now + HANDOFF_TIME < *until + CLAIM_WAIT);
         (self.held().clone(), in_transit.fold(just_released, |all, (_, slots)| all.union(&slots)))
+    }
+
+    /// Returns the slots that this node has released without a confirmation, except those that went to `member`.
+    pub(crate) fn in_transit_to_others(&self, member: &str) -> SlotSet {
+        let released = self.slots.retained.union_where(|_| true);
+        let in_transit = self.slots.entries(&released).filter(|(entry, _)| {
+            entry.state.is_in_transit()
+                && matches!(entry.state.role(), SlotRole::Released { to } if **self.nodes.name_ref(*to) != *member)
+        });
+        in_transit.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
     }
 
     /// Returns the subset of `slots` that a previous owner recently released to this node.

@@ -380,7 +380,7 @@ impl Node {
         if !slots.is_empty() {
             tracing::info!(from = %Excerpt(&from), slots = slots.len(), "claiming slots that another node also served");
             let dirty = slots.union(&outcome.renewed);
-            let kept = PurgeExemptions { proven, intact: others, keeps_stand_in_copies: false };
+            let kept = PurgeExemptions { proven, intact: others, ..Default::default() };
             self.drop_slots_except(dirty.clone(), kept).await;
             self.ownership().mark_purged(&dirty);
             self.ownership().publish_phases(&outcome.renewed);
@@ -445,7 +445,13 @@ impl Node {
             self.ownership().retry_claims_now();
             self.block_until_reconciled(vec![from.clone()], false, now);
         }
-        let (slots, claimed) = self.ownership().report_slots(self.name(), (from, is_member), is_starting, now);
+        let (mut slots, mut claimed) = self.ownership().report_slots(self.name(), (from, is_member), is_starting, now);
+        if !is_starting && (!is_member || self.was_partitioned_from(from)) {
+            // Their claimer may have given up when the partition healed, and then no node reports holding them.
+            // If only the confirmation was lost and the requester has got them by a release since, it ignores them.
+            let in_transit = self.ownership().in_transit_to_others(from);
+            (slots, claimed) = (slots.union(&in_transit), claimed.union(&in_transit));
+        }
         let earlier_locks = if is_member { self.earlier_locks_left(from, incarnation) } else { None };
         let member_for = self.known_members().member_for(from, incarnation, self.clock().now());
         let incarnation = self.identity().incarnation();

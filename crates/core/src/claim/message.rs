@@ -221,9 +221,10 @@ pub enum SlotReply {
         /// How long the requester has continuously been in the responder's view, or `None` if it was removed. The
         /// maximum duration means that it was never listed, which can happen with static member lists.
         member_for: Option<Duration>,
-        /// Slots that the responder serves or served, and that no node has claimed from it.
+        /// Slots that the responder serves or served, and that no node is known to have claimed from it.
         slots: SlotSet,
-        /// The subset of `slots` that the responder is still claiming. These are only reported to a starting requester.
+        /// The subset of `slots` to ignore if they were released to the requester. For a starting requester, the
+        /// responder is still claiming them. For one that was partitioned, it has released them without a confirmation.
         claimed: SlotSet,
         /// How much longer locks granted by the responder's earlier incarnations may be held, or `None` if unknown.
         earlier_locks: Option<Duration>,

@@ -36,6 +36,9 @@ pub(crate) struct PurgeExemptions {
     pub(crate) intact: SlotSet,
     /// Whether all groups keep what this node loaded as a stand-in. Only valid for slots that it does not gain.
     pub(crate) keeps_stand_in_copies: bool,
+    /// Whether the `intact` slots have been unclaimed for so long that a peer may take them over unnoticed. Strong
+    /// groups do not keep them then.
+    pub(crate) is_overdue: bool,
 }
 
 /// The effects of learning that a peer also served some of this node's slots.

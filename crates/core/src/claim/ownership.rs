@@ -144,10 +144,9 @@ impl SlotOwnership {
         self.notify_all();
     }
 
-    /// Records that no other node became active for `slots` while a view assigned them elsewhere, so their entries are
-    /// still valid.
-    pub(crate) fn mark_intact(&self, slots: &SlotSet) {
-        self.claims.lock().mark_intact(slots);
+    /// Records that the stores keep their entries of `slots`, which this node is about to [gain](Self::gain) back.
+    pub(crate) fn keep_intact(&self, slots: SlotSet) {
+        self.claims.lock().keep_intact(slots);
     }
 
     /// Handles a view change by giving up every slot that this node no longer owns.

@@ -38,6 +38,10 @@ pub(crate) struct ClaimTable {
     pub(super) reconciliation: Reconciliation,
     /// Whether it is known that no lock was held when this node started.
     started_without_locks: bool,
+    /// The slots that are about to be gained with their entries.
+    returning: SlotSet,
+    /// The lost slots that a view change is bringing back. It counts on no claim taking them meanwhile.
+    reserved: SlotSet,
 }
 
 impl ClaimTable {
@@ -51,6 +55,8 @@ impl ClaimTable {
             slots: SlotStates::default(),
             reconciliation: Reconciliation::default(),
             started_without_locks: false,
+            returning: SlotSet::default(),
+            reserved: SlotSet::default(),
         }
     }
 
@@ -72,6 +78,7 @@ impl ClaimTable {
 
     /// Blocks requests for `slots` until their phases are [published](Self::publish).
     pub(crate) fn block_requests(&mut self, slots: &SlotSet) {
+        self.reserved = self.reserved.union(&self.slots.lost.intersection(slots));
         self.slots.change_all(slots, |_, entry| entry.published = SlotPhase::Claiming);
     }
 
@@ -288,11 +295,15 @@ impl ClaimTable {
                 (entry.quiet_until, entry.proven_until) = (quiet.max(entry.quiet_before), Moment::default());
             });
         }
+        let intact = self.returning.intersection(slots);
+        (self.returning, self.reserved) = (self.returning.difference(slots), self.reserved.difference(slots));
+        self.slots.change_all(&intact, |_, entry| entry.is_intact = true);
     }
 
-    /// Records that no other node has been active for `slots` since this node was, so their entries are still valid.
-    pub(crate) fn mark_intact(&mut self, slots: &SlotSet) {
-        self.slots.change_all(slots, |_, entry| entry.is_intact = true);
+    /// Records that the stores keep their entries of `slots`, which this node is about to [gain](Self::gain) before any
+    /// peer has claimed them. It takes effect with the gain, because a claim may be answered at once.
+    pub(crate) fn keep_intact(&mut self, slots: SlotSet) {
+        self.returning = slots;
     }
 
     /// Handles a peer's report that it may have been active for `slots` too.
@@ -543,6 +554,36 @@ mod tests {
         let answered = b.handle_response(&name("a"), request.term, responses, version(9), Moment::default());
         assert_eq!((answered.activated.len(), count(&b, SlotPhase::Active)), (6_384, 6_384));
         assert!(b.claims_to_send().is_empty());
+    }
+
+    #[test]
+    fn entries_kept_through_a_refused_claim_are_purged_if_the_peer_has_served_the_slot() {
+        let (mut a, mut b) = (ClaimTable::new(&name("a")), ClaimTable::new(&name("b")));
+        change_view(&mut a, "a", None, SLOT_COUNT, 2);
+        change_view(&mut a, "a", Some(SLOT_COUNT), 0, 3);
+        change_view(&mut b, "b", Some(SLOT_COUNT), 0, 1);
+        let late = b.claims_to_send().remove(0).1;
+        a.keep_intact(Slot::all().collect());
+        change_view(&mut a, "a", Some(0), SLOT_COUNT, 4);
+        let refused = a.handle_claim(&name("b"), &late, Moment::default()).responses;
+        assert!(matches!(&refused[..], [(_, ClaimResponse::Refused { .. })]), "{refused:?}");
+        let released = vec![(Slot::all().collect(), ClaimResponse::Released { was_active: true })];
+        let progress = a.handle_response(&name("b"), version(4), released, version(9), Moment::default());
+        assert_eq!(progress.to_purge.len(), usize::from(SLOT_COUNT));
+    }
+
+    #[test]
+    fn slot_is_not_released_while_a_view_change_is_bringing_it_back() {
+        let (mut a, mut b) = (ClaimTable::new(&name("a")), ClaimTable::new(&name("b")));
+        change_view(&mut a, "a", None, SLOT_COUNT, 1);
+        change_view(&mut a, "a", Some(SLOT_COUNT), 0, 2);
+        change_view(&mut b, "b", Some(SLOT_COUNT), 0, 3);
+        a.block_requests(&Slot::all().collect());
+        // Meanwhile a reconciliation renews other slots, and the end of a grace period publishes these.
+        a.renew(&SlotSet::default(), version(9));
+        a.publish(&Slot::all().collect(), |_, _, _| ());
+        let responses = a.handle_claim(&name("b"), &b.claims_to_send()[0].1, Moment::default()).responses;
+        assert!(matches!(&responses[..], [(_, ClaimResponse::Refused { .. })]), "{responses:?}");
     }
 
     #[test]

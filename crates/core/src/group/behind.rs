@@ -20,7 +20,7 @@ use super::{
 use crate::{
     Change, Error, ErrorKind, Key, Moment, Store, Update, UpdateError, Version,
     behind::{
-        CoverageLease, Mark, Record, RecordDurability, RecordId, RecordKey, RecordStats, Settled, Settlement,
+        CoverageLease, Holder, Mark, Record, RecordDurability, RecordId, RecordKey, RecordStats, Settled, Settlement,
         UNFLUSHED_PART, unconfirmed_replica_error,
     },
     claim::SlotPhase,
@@ -234,6 +234,13 @@ impl Group {
     /// Evaluates a write's condition against the key's newest record. Returns `None` if there is no record.
     pub(super) async fn check_condition_on_record(&self, write: &PeerWrite) -> Result<Option<bool>, Error> {
         let Some(record) = self.read_record(&write.key).await? else { return Ok(None) };
+        if write.idempotency_key.is_some()
+            && record.idempotency_key == write.idempotency_key
+            && WriteFingerprint::from_change(&record.change) == WriteFingerprint::from_op(&write.op)
+        {
+            // The record is an earlier attempt of this write, which has met the condition.
+            return Ok(Some(true));
+        }
         let exists = matches!(record.change, Change::Put(_));
         Ok(Some(match write.condition {
             Condition::Always => true,
@@ -261,7 +268,15 @@ impl Group {
         let id = RecordKey { group: self.name().clone(), slot, key: key.clone() }.at(version);
         let record = Record { idempotency_key: write.idempotency_key.clone(), ..Record::new(id.clone(), change) };
         let record = record.with_ttl(ttl);
-        let appended = node.persist_record(&record, write.deadline).await?;
+        let appended = match node.persist_record(&record, write.deadline).await {
+            // The new owner may have fetched the record before it was taken back, so "nothing was written" may be
+            // wrong.
+            Err(_) if !self.has_kept_slot(key, &locked).await => {
+                drop(locked);
+                return self.redo_on_new_owner(write, id).await;
+            }
+            appended => appended?,
+        };
         // The write is already journaled, so the hot copies must go even if the deadline passes.
         self.end_leases(key, slot, None).await?;
         let apply = |permit: &StorePermit| {
@@ -269,11 +284,11 @@ impl Group {
             let write = PeerWrite { condition: Condition::Always, ..write.clone() };
             if self.apply_to_store(&write, slot, version, permit).is_err() {
                 // The value is too large for the store. Gets will read it from the record.
-                self.0.store.remove(key.as_bytes());
+                self.drop_replaced_entry(key, slot);
             }
             (appended != RecordDurability::Unknown).then_some(version)
         };
-        let Some(permit) = self.finish_write(key, locked, commit, on_success, apply).await else {
+        let Some(permit) = self.finish_write(key, locked, commit, on_success, apply, || {}).await else {
             return self.redo_on_new_owner(write, id).await;
         };
         node.schedule_flush(&id);
@@ -286,17 +301,35 @@ impl Group {
 
     /// Repeats a write on the new owner, because the slot moved while this node was journaling it. The new owner may
     /// have collected the slot's unflushed writes too early to see this one (W3).
+    ///
+    /// If the new owner did see it, the write's idempotency key makes it answer with that record, and the copy here may
+    /// be one of its two. So the record stays at least until the write has been repeated.
     async fn redo_on_new_owner(&self, write: &PeerWrite, id: RecordId) -> Result<Acknowledgement, Error> {
-        let (version, indeterminate) = (id.version, |error: Error| {
-            let message = format!("the key's owner changed while it was written: {}", error.message());
-            Error::new(ErrorKind::Indeterminate, message)
-        });
-        if let Some(records) = &self.0.records {
-            records.discard(vec![id]).await.map_err(indeterminate)?;
+        let redo = async {
+            let permit = self.notify_new_owner(write, Some(placeholder_idempotency_key(id.version))).await?;
+            let version = self.route_write(write.clone()).await.map_err(|error| {
+                let message = format!("the key's owner changed while it was written: {}", error.message());
+                Error::new(ErrorKind::Indeterminate, message)
+            })?;
+            self.acknowledge(&write.key, version.unwrap_or(id.version), &permit)
+        };
+        let redone = redo.await;
+        let is_replaced = redone.as_ref().is_ok_and(|ack| ack.version() > id.version);
+        if let Err(error) = self.retire_record(id, is_replaced).await {
+            tracing::warn!(group = %self.name(), %error, "a record that is no longer needed stays in the journal");
         }
-        let permit = self.notify_new_owner(write, Some(placeholder_idempotency_key(version))).await?;
-        let version = self.route_write(write.clone()).await.map_err(indeterminate)?.unwrap_or(version);
-        self.acknowledge(&write.key, version, &permit)
+        redone
+    }
+
+    /// Discards the record of a repeated write, unless this node has the slot again or keeps it for the new owner.
+    async fn retire_record(&self, id: RecordId, is_replaced: bool) -> Result<(), Error> {
+        let GroupInner { records: Some(records), node, .. } = &*self.0 else { return Ok(()) };
+        let is_own = records.record(id.clone()).await?.is_some_and(|record| record.holder == Holder::Owner);
+        if is_replaced || (is_own && self.is_served_elsewhere(id.place.slot, id.place.key.as_bytes())) {
+            return records.discard(vec![id]).await;
+        }
+        node.schedule_flush(&id);
+        Ok(())
     }
 
     /// Updates the cache for an unflushed write that this node takes over. Drops any older cached value and remembers
@@ -308,7 +341,11 @@ impl Group {
             self.0.store.remove_if(location.key.as_bytes(), |hit| hit.meta().version < *version);
             self.add_tombstone(&location.key, location.slot);
         });
-        if let Some(idempotency_key) = idempotency_key {
+        // A superseded record may be from a write that was never visible, and whose condition a later one has used.
+        if let Some(idempotency_key) = idempotency_key
+            && self.newest_record_version(&location.key) == Some(*version)
+            && self.0.idempotency.get(&location.key, idempotency_key, self.now()).is_none()
+        {
             let done = CompletedWrite {
                 version: Some(*version),
                 fingerprint: Some(WriteFingerprint::from_change(&record.change)),

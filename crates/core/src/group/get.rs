@@ -11,7 +11,7 @@ use super::{
 use crate::{
     Error, ErrorKind, Key, Moment,
     placement::Slot,
-    store::{Hit, Tier},
+    store::{Hit, PurgeCount, Tier},
     trace::within,
     view::{KeyRoute, no_owner_error},
 };
@@ -206,22 +206,22 @@ impl Group {
     pub(super) fn lookup_local(&self, key: &[u8]) -> Option<Answer> {
         let store = &self.0.store;
         // An entry that never expires needs no clock read, so `now` stays zero for it.
-        let mut now = Moment::default();
+        let (mut now, purges) = (Moment::default(), store.purge_count());
         let hit = store.get_when(key, || {
             now = self.now();
             now
         })?;
-        self.answer_from_hit(key, hit, now)
+        self.answer_from_hit(key, hit, purges, now)
     }
 
     /// Turns a store hit into an answer if this node may serve it, and starts a refresh if one is due. `now` may be
     /// zero for an entry that never expires.
     #[inline]
-    pub(super) fn answer_from_hit(&self, key: &[u8], hit: Hit, now: Moment) -> Option<Answer> {
+    pub(super) fn answer_from_hit(&self, key: &[u8], hit: Hit, purges: PurgeCount, now: Moment) -> Option<Answer> {
         let settings = &self.0.settings;
         let time = || if now == Moment::default() { self.now() } else { now };
         match hit.meta().tier {
-            Tier::Main if self.admit_hit(key, &hit.meta(), time) => {}
+            Tier::Main if self.admit_hit(key, &hit.meta(), purges, time) => {}
             // Safe to serve: the owner revokes hot copies before it acknowledges a write.
             Tier::Hot if now < hit.meta().fresh_until => return Some(Answer::from_store(hit, now)),
             // A value loaded on behalf of an unreachable owner is served only after the owner fails to answer again.
@@ -268,10 +268,10 @@ impl Group {
     /// Returns a stale value that may be served instead of an error or a long wait.
     pub(super) fn stale_fallback(&self, key: &[u8]) -> Option<Answer> {
         let GroupInner { store, settings, .. } = &*self.0;
-        let now = self.now();
+        let (now, purges) = (self.now(), store.purge_count());
         let hit = store.peek(key, now)?;
         let allowed = hit.meta().tier == Tier::Main
-            && self.admit_hit(key, &hit.meta(), || self.now())
+            && self.admit_hit(key, &hit.meta(), purges, || self.now())
             && settings.get().can_serve_on_error(&hit, now);
         allowed.then(|| Answer::from_store(hit, now))
     }

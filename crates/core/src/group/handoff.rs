@@ -91,7 +91,8 @@ impl Group {
         if self.is_strong() {
             dropped = dropped.difference(&kept.proven);
         }
-        if !self.has_origin() {
+        let may_be_stale = self.is_strong() && kept.is_overdue;
+        if !self.has_origin() && !may_be_stale {
             dropped = dropped.difference(&kept.intact);
         }
         if !dropped.is_empty() {
@@ -182,8 +183,8 @@ impl Group {
         let mut unaccepted = Vec::new();
         for entry in entries {
             let slot = Slot::of(self.name(), entry.key.as_bytes());
-            let accepts = || node.ownership().accepts_handoff(slot, from, term, as_of);
-            if !accepts() || !self.accepts_handoff(slot) {
+            let accepts = || node.ownership().accepts_handoff(slot, from, term, as_of) && self.accepts_handoff(slot);
+            if !accepts() {
                 unaccepted.push(entry);
                 continue;
             }
@@ -194,8 +195,7 @@ impl Group {
             let transferred = TransferredEntry { value: value.clone(), meta, as_of, term };
             // Check again under the key's lock: the slot may have moved, or the key may have been written.
             let store = || {
-                // Check the tombstone first, because closing the handoff window clears the tombstones.
-                let is_superseded = self.0.tombstones.contains(key, term);
+                let is_superseded = self.is_superseded(key, slot, term);
                 accepts().then(|| !is_superseded && self.install(key, slot, &transferred))
             };
             // Without an origin this is the only copy, so store it even if the key is guarded: the queued write may
@@ -218,9 +218,9 @@ impl Group {
     /// registry must have confirmed that node as the owner when it released the slot. If both nodes served the slot at
     /// once, only the origin knows the latest values (H2).
     pub(super) fn accepts_handoff(&self, slot: Slot) -> bool {
-        let ownership = self.0.node.ownership();
-        (!self.is_strong() || ownership.takeover_times(slot).1.is_some())
-            && !(self.has_origin() && ownership.is_split(slot))
+        let node = &self.0.node;
+        (!self.is_strong() || node.has_current_release(slot, self.has_origin()))
+            && !(self.has_origin() && node.ownership().is_split(slot))
     }
 
     /// Looks up `key` in the local store for the new owner, which claimed `slot` from this node under `term`.
@@ -261,8 +261,12 @@ impl Group {
         let Some((previous_owner, term)) = node.ownership().handoff_source(slot, as_of) else {
             return PeekResult::Closed;
         };
-        if !self.accepts_handoff(slot) || node.handoff_len_max() == 0 {
+        if !self.accepts_handoff(slot) {
             return PeekResult::Closed;
+        }
+        if node.handoff_len_max() == 0 {
+            // The previous owner has a limit of its own, and may still push the entry.
+            return PeekResult::NotHeld;
         }
         if self.is_superseded(key, slot, term) {
             return PeekResult::Closed;
@@ -271,12 +275,19 @@ impl Group {
         let request = self.peer_request(key, ReceiverRole::Before(term), deadline);
         match peer.get(request).await {
             Ok(PeerResponse::Found { value, meta: Some(meta), .. }) => {
-                PeekResult::Found(TransferredEntry { value, meta, as_of, term })
+                let entry = TransferredEntry { value, meta, as_of, term };
+                if self.is_invalidated_here(&entry) { PeekResult::NotHeld } else { PeekResult::Found(entry) }
             }
             Ok(PeerResponse::NotHeld) => PeekResult::NotHeld,
             Err(PeerError::Unreachable { .. }) => PeekResult::Unreachable,
             Ok(_) | Err(_) => PeekResult::Unknown,
         }
+    }
+
+    /// Returns whether an invalidation that reached this node before it reached the sender applies to `entry`. It may
+    /// be acknowledged while the entry is in transit, and later callers may join the flight that waits for it (T1).
+    pub(super) fn is_invalidated_here(&self, entry: &TransferredEntry) -> bool {
+        self.0.store.is_invalidated(entry.value.as_ref(), self.estimate_load_start(&entry.meta, entry.as_of))
     }
 
     /// Returns whether the previous owner's entry is obsolete, because the key was written here or the handoff window
@@ -291,14 +302,17 @@ impl Group {
             return Ok(());
         }
         match self.peek_previous_owner(key, slot).await {
-            PeekResult::Closed | PeekResult::NotHeld => Ok(()),
-            PeekResult::Departed => {
+            PeekResult::Closed => Ok(()),
+            PeekResult::NotHeld if self.has_origin() => Ok(()),
+            PeekResult::NotHeld | PeekResult::Departed => {
                 self.0.loads.with_key_locked(key, || self.mark_lost(key, slot));
                 Ok(())
             }
             PeekResult::Found(transferred) => {
                 self.0.loads.with_key_locked(key, || {
-                    !self.is_superseded(key, slot, transferred.term) && self.install(key, slot, &transferred)
+                    self.accepts_handoff(slot)
+                        && !self.is_superseded(key, slot, transferred.term)
+                        && self.install(key, slot, &transferred)
                 });
                 Ok(())
             }
@@ -308,16 +322,16 @@ impl Group {
         }
     }
 
-    /// Ensures that a key stays missing in a strong group after its previous owner has left. That node may only be
-    /// paused and could still send the value, so a tombstone is added to reject it. Called under the key's lock in the
-    /// flight table.
+    /// Ensures that a key stays missing in a strong group after its previous owner has left or no longer has it. That
+    /// node may only be paused, or have pushed the value before it lost it, so a tombstone is added to reject the push.
+    /// Called under the key's lock in the flight table.
     fn mark_lost(&self, key: &Key, slot: Slot) {
         if self.is_strong() && self.0.store.peek(key.as_bytes(), self.now()).is_none() {
             self.add_tombstone(key, slot);
         }
     }
 
-    /// Completes a flight in a group without an origin after the previous owner has departed.
+    /// Completes a flight in a group without an origin after the previous owner has departed or lacks the key.
     pub(super) fn complete_as_lost(&self, key: &Key, slot: Slot, _: LoadCompletion) -> FlightResult {
         self.mark_lost(key, slot);
         self.recheck_before_load(key, slot, LoadRole::Owner, None)
@@ -333,9 +347,9 @@ impl Group {
         completion: LoadCompletion,
     ) -> FlightResult {
         let attached = completion.is_attached();
-        let GroupInner { node, stats, .. } = &*self.0;
-        if !attached && !self.has_origin() && !node.ownership().holds(slot) {
-            // The slot has moved again. Retry through the current owner, or no node would end up with the value.
+        let stats = &self.0.stats;
+        if !attached && !self.has_origin() {
+            // This flight may not store the value. Retry through the current owner, or no node would end up with it.
             return FlightResult::Reroute;
         }
         stats.loads.of(Source::Handoff).add(1);

@@ -20,6 +20,10 @@ const OUTCOMES_MAX: usize = 16_384;
 /// The version that a write produced, or `None` if its condition was not met.
 pub(super) type WrittenVersion = Option<Version>;
 
+/// Stands for the version of a write that the origin applied after the owner's proof had expired. A retry may neither
+/// apply it again nor report success (A2).
+pub(super) const UNPROVEN: Version = Version::ZERO;
+
 /// Identifies a write by its cache key and its idempotency key.
 type WriteId = (Key, Arc<str>);
 

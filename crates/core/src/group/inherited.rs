@@ -29,6 +29,9 @@ const REPORT_GRACE: Duration = Duration::from_secs(1);
 /// whole group becomes uncacheable for a while.
 const UNCACHEABLE_MAX: usize = REMEMBERED_MAX / 2;
 
+/// How many numbers are tried as keys to find one in a given slot. These reach every slot many times over.
+const CARRIER_TRIES_MAX: u32 = 1_000_000;
+
 /// The keys that a previous owner is still writing, each with a channel that signals the end of the write.
 #[derive(Default)]
 pub(super) struct InheritedGuards(Mutex<HashMap<Key, oneshot::Sender<()>>>);
@@ -46,7 +49,6 @@ impl Group {
             let (group, idempotency_key, age) = (name.clone(), "".into(), hard_timeout.saturating_sub(left));
             PastWrite { group, key, idempotency_key, version: outcome, fingerprint: 0, age }
         };
-        let first = keys.first().map(|(key, _)| key.clone());
         for (key, left) in keys {
             let len = name.len() + key.as_bytes().len();
             if carried.write_outcomes.len() < UNCACHEABLE_MAX && *room >= CARRIED_LEN_MAX / 2 + len {
@@ -56,8 +58,13 @@ impl Group {
                 all_left = all_left.max(left);
             }
         }
-        // A single entry with a version marks the whole group as uncacheable.
-        if let Some(key) = first.filter(|_| !all_left.is_zero()) {
+        // A single entry with a version marks the whole group as uncacheable. Any key of the slots can carry it.
+        let candidates = (0..CARRIER_TRIES_MAX).filter_map(|number| Key::new(number.to_string()).ok());
+        let mut carriers = candidates.filter(|key| slots.contains(Slot::of(name, key.as_bytes())));
+        if !all_left.is_zero()
+            && !slots.is_empty()
+            && let Some(key) = carriers.next()
+        {
             *room = room.saturating_sub(name.len() + key.as_bytes().len());
             carried.write_outcomes.push(in_doubt(key, Some(Version::ZERO), all_left));
         }
@@ -127,13 +134,14 @@ impl Group {
     pub(crate) fn inherit_guard(&self, key: &Key) {
         let GroupInner { inherited_guards, loads, .. } = &*self.0;
         let mut keys = inherited_guards.0.lock();
-        if keys.len() >= INHERITED_GUARDS_MAX || keys.get(key).is_some_and(|done_tx| !done_tx.is_closed()) {
+        if keys.len() >= INHERITED_GUARDS_MAX && !keys.contains_key(key) {
             return;
         }
         let Some(mut writer) = loads.write(key) else { return };
         // If the slot moves again, the next owner must inherit the guard too.
         writer.begin_commit(|| true);
         let (done_tx, report) = oneshot::channel();
+        // This ends a guard from an earlier claim, whose time may run out before the current write does.
         keys.insert(key.clone(), done_tx);
         let (group, key, wait) = (self.clone(), key.clone(), self.config().hard_timeout + REPORT_GRACE);
         tokio::spawn(async move {
@@ -141,11 +149,8 @@ impl Group {
             // cached meanwhile.
             drop(timeout(wait, report).await);
             writer.turn().await;
-            writer.end(|| {
-                group.0.store.remove(key.as_bytes());
-                // The previous owner still caches the old value, which the next writer must not fetch.
-                group.add_tombstone(&key, Slot::of(group.name(), key.as_bytes()));
-            });
+            // The previous owner still caches the old value, which the next writer must not fetch.
+            writer.end(|| group.drop_replaced_entry(&key, Slot::of(group.name(), key.as_bytes())));
             let mut keys = group.0.inherited_guards.0.lock();
             // A later claim may have installed a new guard for the same key.
             if keys.get(&key).is_some_and(oneshot::Sender::is_closed) {
@@ -169,14 +174,15 @@ impl Group {
     /// which is stored to recognize retries. `None` means that the result is unknown, so the key is not cached for a
     /// while (P3).
     pub(super) fn finish_inherited_write(&self, key: &Key, outcome_key: Option<Arc<str>>) {
-        let GroupInner { inherited_guards, idempotency, uncacheable, node, .. } = &*self.0;
+        let GroupInner { inherited_guards, idempotency, node, .. } = &*self.0;
         // Record the outcome before releasing the guard, because the waiting requests depend on it.
         match outcome_key {
+            Some(outcome_key) if idempotency.get(key, &outcome_key, self.now()).is_some() => {}
             Some(outcome_key) => {
                 let done = CompletedWrite { version: Some(node.next_version()), fingerprint: None };
                 idempotency.insert(key, &outcome_key, done, self.now());
             }
-            None => uncacheable.add(key, self.now(), self.config().hard_timeout),
+            None => self.suspend_caching(key),
         }
         if let Some(done_tx) = inherited_guards.0.lock().remove(key) {
             // The guard's task may have timed out already.
@@ -227,5 +233,15 @@ mod tests {
             assert_eq!(is_cacheable(count, now), is_other_cacheable, "of {count}");
             assert!(is_cacheable(0, now + wait) && is_cacheable(count, now + wait));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn uncacheable_group_moves_with_a_slot_that_has_no_listed_key() {
+        let (from, to) = (group(), group());
+        from.0.uncacheable.add_all(from.now(), from.config().hard_timeout);
+        let (mut carried, mut room) = (ReleasedState::default(), CARRIED_LEN_MAX);
+        from.export_uncacheable_keys(&Slot::all().take(1).collect(), &mut carried, &mut room);
+        carried.write_outcomes.iter().for_each(|remembered| to.import_write_outcome(remembered));
+        assert!(!to.0.uncacheable.is_cacheable(&key(0), || to.now()));
     }
 }

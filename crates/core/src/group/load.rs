@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     FetchedValue, FlightResult, Group, JoinedFlight,
-    admission::{AdmittedLoad, LoadCompletion, PendingLoad},
+    admission::{AdmittedLoad, LoadCompletion, LoadConditions, PendingLoad},
     behind::incomplete_replica_error,
     circuit_breaker::BreakerVerdict,
     handoff::{PeekResult, TransferredEntry},
@@ -22,6 +22,7 @@ use super::{
 use crate::{
     Error, ErrorKind, Key, Moment, Value, Version,
     behind::Record,
+    claim::SlotPhase,
     flight::{Leader, WaitError},
     placement::Slot,
     stats::Source,
@@ -47,7 +48,7 @@ pub(super) enum LoadOutcome {
     Finished(FlightResult),
     /// An entry from the slot's previous owner.
     FromHandoff(AdmittedLoad, TransferredEntry),
-    /// The previous owner has departed and had the only copy.
+    /// There is no origin, and the previous owner has departed or, in a strong group, lacks the key.
     Lost(AdmittedLoad),
     /// An unflushed write-behind record.
     FromRecord(AdmittedLoad, LoadStart, Record),
@@ -66,6 +67,8 @@ pub(super) struct LoadStart {
     valid_until: Moment,
     /// The value of [`Group::mark_epoch`] when the load started.
     mark_epoch: u64,
+    /// False if a write with an unknown outcome could still reach the origin when the load started (P3).
+    is_cacheable: bool,
 }
 
 impl Group {
@@ -160,9 +163,10 @@ impl Group {
                     if role == LoadRole::Owner && replaces.is_none() {
                         match self.peek_previous_owner(key, slot).await {
                             PeekResult::Found(entry) => return Break(LoadOutcome::FromHandoff(admitted, entry)),
-                            PeekResult::Closed | PeekResult::NotHeld => {}
+                            PeekResult::Closed => {}
                             _ if self.has_origin() => {}
-                            PeekResult::Departed => return Break(LoadOutcome::Lost(admitted)),
+                            PeekResult::NotHeld if !self.is_strong() => {}
+                            PeekResult::NotHeld | PeekResult::Departed => return Break(LoadOutcome::Lost(admitted)),
                             // The previous owner may have the only copy, so "not found" could be wrong.
                             PeekResult::Unknown | PeekResult::Unreachable => {
                                 let message = "the key's previous owner did not respond: try again";
@@ -215,7 +219,9 @@ impl Group {
                 // still abandoned with its last caller.
                 Some(Continue(_)) if lock.is_none() && !pending.leader().keep_alive() => None,
                 Some(Continue((admitted, permit))) => {
-                    let start = LoadStart { valid_until: conditions.valid_until(), ..self.stamp_load_start() };
+                    let start = self.stamp_origin_load(&pending, role, &conditions);
+                    // The slot may have left and returned while the load was queued.
+                    let seal_at = seal_at.or_else(|| self.join_deadline(&pending, role));
                     // The origin keeps working if all callers cancel, so keep waiting and hold the permit. Otherwise
                     // its concurrency limit would be exceeded.
                     let request = pin!(async {
@@ -320,7 +326,19 @@ impl Group {
             timestamp: self.0.node.next_version().reading(),
             valid_until: Moment::NEVER,
             mark_epoch,
+            is_cacheable: true,
         }
+    }
+
+    /// Like [`stamp_load_start`](Self::stamp_load_start), with the limits on caching that apply to a single key now.
+    fn stamp_origin_load(&self, load: &PendingLoad, role: LoadRole, conditions: &LoadConditions) -> LoadStart {
+        let (node, start) = (&self.0.node, self.stamp_load_start());
+        // During a late claim, an entry is served until it is a lease old (C4). A clock that is ahead hides its age.
+        let is_ageless = role == LoadRole::Owner
+            && node.phase(load.slot, load.key.as_bytes()) == SlotPhase::ReadOnly
+            && start.timestamp.wall_ms() > node.clock().wall_ms();
+        let valid_until = if is_ageless { start.moment + self.config().hot_lease } else { conditions.valid_until() };
+        LoadStart { valid_until, is_cacheable: self.0.uncacheable.is_cacheable(&load.key, || self.now()), ..start }
     }
 
     /// Returns the cached value of `key` if it has a validator, so that the origin can reply "unchanged".
@@ -367,13 +385,14 @@ impl Group {
             && role != LoadRole::NonOwner
             && (ttl != Some(Duration::ZERO) || role == LoadRole::Owner && must_revalidate(value.as_ref()))
             && self.newest_record_version(key).is_none()
+            && start.is_cacheable
             && self.0.uncacheable.is_cacheable(key, || self.now());
         let stored = keep && {
             let (tier, window) = match role {
                 LoadRole::Owner => (Tier::Main, self.0.settings.get().retention_past_ttl(value.as_ref())),
                 LoadRole::StandIn | LoadRole::NonOwner => (Tier::StandIn, Duration::ZERO),
             };
-            let keep_until = fresh_until + window;
+            let keep_until = (fresh_until + window).min(start.valid_until);
             let meta = Meta { slot, tier, version, load_start: start.timestamp, fresh_until, keep_until };
             matches!(self.0.store.insert(key.as_bytes(), value.clone(), meta), Inserted::Stored)
         };

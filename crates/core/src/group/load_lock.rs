@@ -170,8 +170,11 @@ impl Group {
             if let Ok(PeerResponse::Found { value, meta: Some(meta), .. }) = answer
                 && meta.age <= age_max
             {
-                self.0.stats.load_locks.of(LoadLockResult::Found).add(1);
-                return Some(TransferredEntry { value, meta, as_of, term: Version::ZERO });
+                let entry = TransferredEntry { value, meta, as_of, term: Version::ZERO };
+                if !self.is_invalidated_here(&entry) {
+                    self.0.stats.load_locks.of(LoadLockResult::Found).add(1);
+                    return Some(entry);
+                }
             }
         }
         None

@@ -24,7 +24,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Group, GroupInner, TIMEOUT_MAX};
 use crate::{
@@ -72,7 +72,7 @@ pub(crate) enum MarkQuorum {
     All,
 }
 
-/// The name of a member that did not answer in time.
+/// The name of a member that did not answer in time. This node's own means that the registry did not confirm its view.
 struct UnresponsiveMember(Arc<str>);
 
 /// Returns the distinct marks that `tags` hash to.
@@ -135,11 +135,17 @@ impl Group {
                            invalidate keys, or set node.transport to \"grpc\"";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let Err(UnresponsiveMember(unheard)) = self.raise_marks_on_all_members(quorum, marks, deadline).await else {
-            return Ok(());
+        let message = match self.raise_marks_on_all_members(quorum, marks, deadline).await {
+            Ok(()) => return Ok(()),
+            Err(UnresponsiveMember(unheard)) if unheard == *node.name() => {
+                "the registry did not confirm this node's member list, so other nodes may still cache the values: \
+                 try again, or on another node"
+                    .to_owned()
+            }
+            Err(UnresponsiveMember(unheard)) => {
+                format!("node {unheard:?} did not confirm the invalidation and may still cache the values: try again")
+            }
         };
-        let message =
-            format!("node {unheard:?} did not confirm the invalidation and may still cache the values: try again");
         Err(Error::new(ErrorKind::Indeterminate, message))
     }
 
@@ -159,7 +165,7 @@ impl Group {
         // Reserve half the time for raising the marks, in case a member does not respond.
         let clock_deadline =
             if is_first { deadline - deadline.saturating_duration_since(Instant::now()) / 2 } else { deadline };
-        let view = node.view();
+        let (view, started_at) = (node.view(), self.now());
         let clocks = self
             .broadcast(
                 &view,
@@ -178,11 +184,46 @@ impl Group {
         let to = node.next_version().reading();
         self.raise_local_marks(marks, to);
         let call = || SlotCall::Raise { group: self.name().clone(), marks: marks.to_vec(), to };
-        self.broadcast(&view, deadline, call, |reply| matches!(reply, SlotReply::Raised { .. })).await.and(clocks)?;
+        let raise = || self.broadcast(&view, deadline, call, |reply| matches!(reply, SlotReply::Raised { .. }));
+        let mut raised = raise().await;
+        if let Some((removed, left)) = self.removed_owner() {
+            sleep(left.min(deadline.saturating_duration_since(Instant::now()))).await;
+            if self.removed_owner().is_some() {
+                return Err(UnresponsiveMember(removed));
+            }
+        }
+        // Members that still wait for a removed owner do not confirm. A new attempt would empty their caches again.
+        while self.is_strong()
+            && raised.is_err()
+            && clocks.is_ok()
+            && node.view().number() == view.number()
+            && Instant::now() + RETRY_BACKOFF < deadline
+        {
+            node.back_off_mark_retry().await;
+            raised = raise().await;
+        }
+        raised.and(clocks)?;
+        if self.is_strong() && timeout_at(deadline, node.confirm_view(started_at)).await.is_err() {
+            return Err(UnresponsiveMember(node.name().clone()));
+        }
         // A member that joined meanwhile may have fetched the old marks and received entries that are now invalid.
         let is_new = |peer: &&Arc<Peer>| view.peer(&peer.member().name).is_none();
         let newcomer = node.view().peers().find(is_new).map(|peer| peer.member().name.clone());
         newcomer.or_else(|| node.pending_joiner()).map_or(Ok(()), |name| Err(UnresponsiveMember(name)))
+    }
+
+    /// In a strong group, returns a removed member that may still serve its keys, and for how long. No invalidation
+    /// reaches it, so none may be acknowledged meanwhile.
+    fn removed_owner(&self) -> Option<(Arc<str>, Duration)> {
+        self.is_strong().then(|| self.0.node.removed_member_with_proof()).flatten()
+    }
+
+    /// Raises marks for a peer's invalidation, and confirms it. The peer may have started too recently to know of a
+    /// [removed owner](Self::removed_owner).
+    pub(crate) fn confirm_invalidation(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
+        let known = self.handle_raise_marks(marks, to)?;
+        let Some((removed, _)) = self.removed_owner() else { return Ok(known) };
+        Err(Error::new(ErrorKind::Indeterminate, format!("removed node {removed:?} may still serve its keys")))
     }
 
     /// Sends a call to every peer in `view`. Fails if a peer does not reply or `accept` rejects its reply.
@@ -220,7 +261,7 @@ impl Group {
 
     /// Raises marks at a peer's request. Returns the highest mark that was already at or above `to`, which older Larder
     /// versions use to retry with a greater timestamp.
-    pub(crate) fn handle_raise_marks(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
+    fn handle_raise_marks(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
         // Advance the clock first, so that new loads start after the mark.
         self.0.node.identity().observe(to)?;
         Ok(self.raise_local_marks(marks, to))

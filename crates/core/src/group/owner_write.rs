@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     Group,
-    admission::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, StorePermit},
-    idempotency::{CompletedWrite, WriteFingerprint, WrittenVersion},
+    admission::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, StorePermit, unproven_write_error},
+    idempotency::{CompletedWrite, UNPROVEN, WriteFingerprint, WrittenVersion},
     unreachable_error,
 };
 use crate::{
@@ -39,6 +39,8 @@ pub(super) type OnSuccess<'a> = &'a (dyn Fn(Version) + Sync);
 enum OriginOutcome {
     /// The origin applied the change.
     Done,
+    /// The origin applied the change, but another node may have owned the key by then.
+    Unproven,
     /// The origin definitely did not apply the change.
     Refused(Error),
     /// The origin rejected the change because it has a newer version.
@@ -53,7 +55,7 @@ impl OriginOutcome {
     fn idempotency_key(&self, write: &PeerWrite, version: Version) -> Option<Arc<str>> {
         match self {
             Self::Done => Some(write.idempotency_key.clone().unwrap_or_else(|| placeholder_idempotency_key(version))),
-            Self::Refused(_) => Some(placeholder_idempotency_key(version)),
+            Self::Refused(_) | Self::Unproven => Some(placeholder_idempotency_key(version)),
             Self::Conflict | Self::Unknown(_) => None,
         }
     }
@@ -61,6 +63,7 @@ impl OriginOutcome {
     fn into_result(self) -> Result<(), Error> {
         match self {
             Self::Done => Ok(()),
+            Self::Unproven => Err(unproven_write_error()),
             Self::Refused(error) => Err(error),
             Self::Conflict => {
                 let message = "the origin has a newer version of the key than this write: read the key and try again";
@@ -160,6 +163,7 @@ impl Group {
         let Self(inner) = self;
 
         // 1. Guard the key and wait for earlier writes. A guarded key is not loaded, cached from a load or leased (P2).
+        let term = self.record_slot_term(admitted);
         let Some(mut writer) = inner.loads.write(&write.key) else {
             let message = "too many writes of the key are queued: try again";
             return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)));
@@ -169,25 +173,22 @@ impl Group {
                 "the deadline passed while waiting for earlier writes of the key: nothing was written, try again";
             return Err(Error::new(ErrorKind::TimedOut, message));
         }
-        let locked = self.record_slot_term(admitted, writer);
+        let locked = LockedWrite::new(writer, term);
 
         // 2. If this is a retry of a completed write, repeat its response.
         let idempotency = write.idempotency_key.as_ref().map(|id| (id, WriteFingerprint::from_op(&write.op)));
         if let Some((id, fingerprint)) = idempotency
             && let Some(done) = inner.idempotency.get(&write.key, id, self.now())
         {
-            return if done.matches(fingerprint) {
-                Acknowledgement::replay(&done).ok_or_else(version_mismatch_error)
-            } else {
-                Err(idempotency_key_reused_error())
-            };
+            if !done.matches(fingerprint) {
+                return Err(idempotency_key_reused_error());
+            }
+            return self.replay(write, locked, &done).await;
         }
         let remember = |outcome: WrittenVersion| {
             let Some((id, fingerprint)) = idempotency else { return };
-            // An invalidation may be a previous owner's report of a finished write, sent with that write's idempotency
-            // key. Store no checksum for it, or a retry of the write would not match.
-            let fingerprint = (!matches!(write.op, WriteOp::Invalidate { .. })).then_some(fingerprint);
-            inner.idempotency.insert(&write.key, id, CompletedWrite { version: outcome, fingerprint }, self.now());
+            let done = CompletedWrite { version: outcome, fingerprint: Some(fingerprint) };
+            inner.idempotency.insert(&write.key, id, done, self.now());
         };
         let on_success = |version| remember(Some(version));
 
@@ -196,9 +197,13 @@ impl Group {
 
             // 3. Check the condition against the value that a get would return.
             if write.condition != Condition::Always {
-                timeout_at(write.deadline, self.check_condition(write, slot))
+                let checked = timeout_at(write.deadline, self.check_condition(write, slot))
                     .await
-                    .map_err(|_| Error::timed_out("the key was read"))??;
+                    .map_err(|_| Error::timed_out("the key was read"))?;
+                if checked.is_err() && !self.has_kept_slot(key, &locked).await {
+                    return Err(not_owner_error());
+                }
+                checked?;
             }
 
             // 4. Write to the origin. Write-behind runs steps 4 to 7 with the journal instead. A write that changes
@@ -212,6 +217,9 @@ impl Group {
                 return self.commit_to_store(write, locked, &on_success).await;
             }
             let (commit, version, outcome) = self.write_to_origin(write, &locked).await?;
+            if matches!(outcome, OriginOutcome::Unproven) {
+                remember(Some(UNPROVEN));
+            }
 
             // 5. Revoke the hot copies. The origin may have changed, so this ignores the outcome and the deadline.
             self.end_leases(key, slot, None).await?;
@@ -221,7 +229,13 @@ impl Group {
                 self.apply_origin_outcome(write, slot, version, &outcome, permit);
                 matches!(outcome, OriginOutcome::Done).then_some(version)
             };
-            let permit = self.finish_write(key, locked, commit, &on_success, apply).await;
+            // A later claim takes this state to the new owner.
+            let on_moved = || match outcome {
+                OriginOutcome::Done => on_success(version),
+                OriginOutcome::Refused(_) | OriginOutcome::Unproven => {}
+                OriginOutcome::Conflict | OriginOutcome::Unknown(_) => self.suspend_caching(key),
+            };
+            let permit = self.finish_write(key, locked, commit, &on_success, apply, on_moved).await;
 
             // 7. Acknowledge. If the slot has moved, notify its new owner first.
             let permit = match permit {
@@ -239,10 +253,41 @@ impl Group {
             Ok(ack) => remember(Some(ack.version())),
             // A result without a version records that the condition failed.
             Err(error) if error.kind() == ErrorKind::VersionMismatch => remember(None),
-            // Other errors are not remembered, so that a retry runs again.
+            // After other errors a retry runs again, unless the write was remembered as unproven.
             Err(_) => {}
         }
         result
+    }
+
+    /// Repeats the response to an earlier attempt of `write`. That attempt may have ended on a previous owner that
+    /// could not notify this one, so a value that may be older must go first (W3).
+    async fn replay(
+        &self,
+        write: &PeerWrite,
+        locked: LockedWrite,
+        done: &CompletedWrite,
+    ) -> Result<Acknowledgement, Error> {
+        let (key, slot) = (&write.key, locked.slot());
+        let is_cached = self.peek_main(key).is_some_and(|hit| {
+            let Meta { version, load_start, .. } = hit.meta();
+            let is_from_later_put = Some(version) > done.version && load_start == version.reading();
+            Some(version) == done.version || is_from_later_put
+        });
+        if (self.writes_through() || self.writes_behind()) && done.version.is_some() && !is_cached {
+            self.end_leases(key, slot, Some(write.deadline)).await?;
+            self.0.loads.with_key_locked(key, || self.drop_replaced_entry(key, slot));
+        }
+        if !self.has_kept_slot(key, &locked).await {
+            return Err(not_owner_error());
+        }
+        Acknowledgement::replay(done)
+    }
+
+    /// Drops the entry of a key that has changed elsewhere, and keeps a handoff from restoring it. Called under the
+    /// key's lock.
+    pub(super) fn drop_replaced_entry(&self, key: &Key, slot: Slot) {
+        self.0.store.remove(key.as_bytes());
+        self.add_tombstone(key, slot);
     }
 
     /// Assigns the write's version and sends the change to the origin (P3).
@@ -270,6 +315,7 @@ impl Group {
         let update = Update { key, change, version, idempotency_key, deadline };
         let outcome = origin.update(update, permit, inner.node.clock(), &inner.stats.origin_write).await;
         let origin_outcome = match outcome {
+            Ok(()) if self.may_have_been_overtaken(locked, &commit) => OriginOutcome::Unproven,
             Ok(()) => OriginOutcome::Done,
             Err(UpdateError::Refused(error) | UpdateError::Unreached(error)) => {
                 OriginOutcome::Refused(super::origin::into_error(error))
@@ -289,23 +335,26 @@ impl Group {
         origin_outcome: &OriginOutcome,
         permit: &StorePermit,
     ) {
-        let Self(inner) = self;
         match origin_outcome {
             OriginOutcome::Refused(_) => {}
+            OriginOutcome::Unproven => self.drop_replaced_entry(&write.key, slot),
             OriginOutcome::Done => {
                 // The condition was checked under the write lock, which is still held.
                 let write = PeerWrite { condition: Condition::Always, ..write.clone() };
                 if self.apply_to_store(&write, slot, version, permit).is_err() {
-                    inner.store.remove(write.key.as_bytes());
+                    self.drop_replaced_entry(&write.key, slot);
                 }
             }
             OriginOutcome::Conflict | OriginOutcome::Unknown(_) => {
-                inner.store.remove(write.key.as_bytes());
-                self.add_tombstone(&write.key, slot);
-                let wait = inner.settings.get().hard_timeout;
-                inner.uncacheable.add(&write.key, self.now(), wait);
+                self.drop_replaced_entry(&write.key, slot);
+                self.suspend_caching(&write.key);
             }
         }
+    }
+
+    /// Keeps `key` out of the cache for as long as a write with an unknown outcome may still reach the origin (P3).
+    pub(super) fn suspend_caching(&self, key: &Key) {
+        self.0.uncacheable.add(key, self.now(), self.config().hard_timeout);
     }
 
     /// Evaluates a write's condition against the value that a get would return, fetching it if necessary (P7).

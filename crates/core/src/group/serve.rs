@@ -44,11 +44,11 @@ impl Group {
         self.count_gets_as_owner(requests.len());
         let keys: Vec<&[u8]> = requests.iter().map(|request| request.key.as_bytes()).collect();
         let (now, wall_ms) = (self.now(), self.0.node.clock().wall_ms());
-        let mut found = Vec::with_capacity(keys.len());
+        let (mut found, purges) = (Vec::with_capacity(keys.len()), self.0.store.purge_count());
         self.0.store.get_many(&keys, now, |index, hit| {
             // Hot copies are only served to local callers.
             let hit = hit.filter(|hit| hit.meta().tier == Tier::Main);
-            let answer = hit.and_then(|hit| self.answer_from_hit(keys[index], hit, now));
+            let answer = hit.and_then(|hit| self.answer_from_hit(keys[index], hit, purges, now));
             found.push(answer.map(|answer| answer.into_peer_response(wall_ms)));
         });
         self.lease_hot_keys(&requests, &mut found, now);

@@ -265,8 +265,10 @@ impl Node {
             let now = new.members().position(&member.name).map(|index| &new.members()[index]);
             now.is_some_and(|now| now.incarnation == member.incarnation)
         };
-        let left = old.members().iter().filter(|member| !is_unchanged(member)).count();
-        self.0.departures.add(left as u64);
+        for member in old.members().iter().filter(|member| !is_unchanged(member)) {
+            self.0.departures.add(1);
+            self.note_removal(member, now);
+        }
         self.known_members().record_departures(old, new, now);
     }
 }

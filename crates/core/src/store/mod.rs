@@ -143,7 +143,13 @@ pub struct MemoryStore {
     sweep_position: Mutex<SweepPosition>,
     /// The most entries that one step of a shard scan has visited. Reported in the statistics.
     walked_max: AtomicUsize,
+    purges: AtomicUsize,
 }
+
+/// How often a store has been purged of slots, or cleared. An entry is known to have survived all purges only if the
+/// count is the same before it was read and afterwards.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PurgeCount(usize);
 
 /// Where the next sweep resumes.
 #[derive(Clone, Copy, Default)]
@@ -181,6 +187,7 @@ impl MemoryStore {
             hasher,
             budget: CapacityBudget::new(capacity_bytes, count),
             marks: StoreMarks::default(),
+            purges: AtomicUsize::new(0),
             simulation: CapacitySimulation::new(policy, capacity_bytes),
             reads_need_lock: policy == Policy::Lru,
             sweep_position: Mutex::default(),
@@ -454,6 +461,11 @@ impl MemoryStore {
         self.marks.raise(mark, to)
     }
 
+    /// Returns whether a mark invalidates a value that is not stored here, and whose load started at `load_start`.
+    pub(crate) fn is_invalidated(&self, value: Option<&Value>, load_start: HybridTime) -> bool {
+        self.marks.covers(value.map(Value::tags).as_ref(), load_start)
+    }
+
     /// Returns the time up to which the entries selected by `mark` are invalidated, or zero if they never were.
     #[must_use]
     pub fn mark(&self, mark: Mark) -> HybridTime {
@@ -489,7 +501,13 @@ impl MemoryStore {
                 next = step.next;
             }
         }
+        self.purges.fetch_add(1, Ordering::AcqRel);
         total_removed
+    }
+
+    #[inline]
+    pub(crate) fn purge_count(&self) -> PurgeCount {
+        PurgeCount(self.purges.load(Ordering::Acquire))
     }
 
     /// Scans part of a shard and removes the entries for which `reason` returns `Some`. The scan is lock-free, and

@@ -1,11 +1,12 @@
 //! Tests of cluster formation and merging. A node must reconcile with every peer that may have served its slots before
 //! it serves them (W5).
 
-use larder_core::{MemberState, Value, peer::Condition};
+use larder_core::{MemberState, Value, claim::SlotCall, peer::Condition};
 use tokio::time::sleep;
 
 use super::{
     handoff::{members_with_states, wait_until_settled},
+    message_filter::MessageFilter,
     *,
 };
 
@@ -210,4 +211,31 @@ async fn values_survive_if_their_new_owner_dies_before_the_handoff() {
             }
         }
     }
+}
+
+/// Node 0 is cut off while node 1 takes its key and releases it to node 2, which has just given up its claim.
+#[tokio::test(start_paused = true)]
+async fn slot_in_transit_on_the_other_side_is_reclaimed_when_a_partition_heals() {
+    let cluster = joining_cluster(|node| node.open_group("g", GroupConfig::default(), None));
+    let change = |index: usize, to: Members| cluster.nodes[index].change_view(to).unwrap();
+    (0..NODE_COUNT).for_each(|index| change(index, view(|other| other < 2)));
+    wait_until_settled(&cluster).await;
+    let all = Cluster::without_origin(NODE_COUNT);
+    let key = keys(1_000).find(|key| all.owner(key) == 0 && all.stand_in(key) == 2).unwrap();
+    put(&cluster, 0, &key, "old").await;
+    let without_first = |members: Members| Members::new(members.iter().skip(1).cloned()).unwrap();
+    cluster.kill(0);
+    change(0, members(&names(1)));
+    [1, 2].into_iter().for_each(|index| change(index, without_first(view(|other| other < 2))));
+    sleep(Duration::from_secs(5)).await;
+    put(&cluster, 1, &key, "new").await;
+    let claims = MessageFilter::install(&cluster, 1, |call| matches!(call, SlotCall::Claim(_)));
+    [1, 2].into_iter().for_each(|index| change(index, without_first(view(|_| true))));
+    sleep(10 * LATENCY).await;
+    claims.deliver().await;
+    claims.disable();
+    cluster.network.add("n0", cluster.nodes[0].service(Protocol::Grpc));
+    [2, 1, 0].into_iter().for_each(|index| change(index, view(|_| true)));
+    sleep(Duration::from_secs(10)).await;
+    assert_value_everywhere(&cluster, &key, "new", "after the merge").await;
 }

@@ -8,9 +8,10 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     ErrorKind, Found, LoadError, LoadRequest, Loaded, MemberState, Moment, Outcome, Value,
+    claim::{SlotCall, SlotRequest},
     group::MARKS_AT_ONCE_MAX,
     peer::Condition,
-    store::{Tag, Tags, Tier},
+    store::{Mark, Tag, Tags, Tier},
 };
 use tokio::{
     sync::Notify,
@@ -21,6 +22,7 @@ use super::*;
 use crate::{
     handoff::{cluster_with_joiner, members_with_states, start_with_joiner, wait_until_settled},
     leases::make_hot,
+    message_filter::MessageFilter,
 };
 
 const LEASE: Duration = Duration::from_secs(1);
@@ -508,4 +510,32 @@ async fn invalidation_waits_for_a_joining_node() {
     assert!(!invalidation.is_finished(), "the joiner has not been notified");
     cluster.nodes[0].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
     invalidation.await.unwrap().unwrap();
+}
+
+/// The new owner has raised its mark before it asks the previous owner, which has not.
+#[tokio::test(start_paused = true)]
+async fn entry_in_transit_from_the_previous_owner_is_not_served_after_its_invalidation() {
+    let cluster = cluster_with_joiner(2, false, &GroupConfig::default()).await;
+    let joined = Cluster::without_origin(3);
+    let moves = |key: &String| cluster.owner(key) == 0 && joined.owner(key) == 2;
+    let key = (0..).map(|number| format!("k{number}")).find(moves).unwrap();
+    put(&cluster, &key, &["t"]).await;
+    let _pushes = MessageFilter::install(&cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
+    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
+    sleep(Duration::from_millis(100)).await;
+    let to = cluster.nodes[2].identity().next_version().reading();
+    let raise = async |index: usize| {
+        let call = SlotCall::Raise { group: "g".into(), marks: vec![Mark::Tag(Tag::of(b"t"))], to };
+        let request = SlotRequest { from: cluster.nodes[1].name().clone(), incarnation: 2, call };
+        cluster.nodes[index].service(Protocol::Grpc).slots(request).await.unwrap();
+    };
+    raise(2).await;
+    cluster.network.hold_responses("n0");
+    let _first = cluster.spawn_get(2, &key);
+    run_ready_tasks().await;
+    raise(0).await;
+    let later = cluster.spawn_get(2, &key);
+    run_ready_tasks().await;
+    cluster.network.release_responses("n0");
+    assert_eq!(later.await.unwrap().unwrap().value, None);
 }

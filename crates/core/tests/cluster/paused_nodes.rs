@@ -1,14 +1,19 @@
 //! Other nodes may take over the slots of a paused node. On resuming, it must reconcile with them before it serves
 //! again (A1, W5).
 
-use larder_core::{MemberState, Value, peer::Condition};
+use std::{
+    sync::{Barrier, mpsc},
+    thread,
+};
+
+use larder_core::{MemberState, Moment, Value, peer::Condition};
 use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
 };
 
 use super::{
-    handoff::{cluster_with_joiner, members_with_states, start_with_joiner, wait_until_settled},
+    handoff::{cluster_with_joiner, members_with_states, start_with_joiner, steal_key, wait_until_settled},
     *,
 };
 
@@ -249,4 +254,46 @@ async fn node_that_took_over_slots_notifies_the_unaware_owner() {
     sleep(Duration::from_millis(200)).await;
     wait_until_settled(&cluster).await;
     assert_all_nodes_read(&cluster, &key, "new").await;
+}
+
+/// A clock that suspends the thread named `suspended` in its first reading, until the test sends it the time.
+struct SuspendingClock {
+    clock: TokioClock,
+    has_suspended: Barrier,
+    time: parking_lot::Mutex<Option<mpsc::Receiver<Moment>>>,
+}
+
+impl Clock for SuspendingClock {
+    fn now(&self) -> Moment {
+        let time = self.time.lock().take_if(|_| thread::current().name() == Some("suspended"));
+        let Some(time) = time else { return self.clock.now() };
+        self.has_suspended.wait();
+        time.recv().unwrap()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.clock.wall_ms()
+    }
+}
+
+/// The previous owner keeps its entries for the handoff. A hit reads the clock between the entry and the slot's phase.
+#[tokio::test(start_paused = true)]
+async fn entry_read_before_its_slot_returned_is_not_served_afterwards() {
+    let (resume, time) = mpsc::channel();
+    let (has_suspended, time) = (Barrier::new(2), Some(time).into());
+    let clock = Arc::new(SuspendingClock { clock: TokioClock::new(), has_suspended, time });
+    let (names, open) = (names(4), |node: &Node| node.open_group("g", GroupConfig::default(), None));
+    let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
+    let cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, |_| clock.clone());
+    let cluster = start_with_joiner(cluster).await;
+    let key = steal_key(&cluster).await;
+    let (group, asked) = (cluster.groups[0].clone(), key.clone());
+    let get = thread::Builder::new().name("suspended".into()).spawn(move || group.get_now(asked.as_bytes())).unwrap();
+    clock.has_suspended.wait();
+    cluster.nodes[2].change_view(cluster.nodes[0].view().members().clone()).unwrap();
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "new");
+    resume.send(clock.now()).unwrap();
+    let answer = get.join().unwrap();
+    assert!(answer.is_none(), "{answer:?}");
 }

@@ -10,10 +10,10 @@ use larder_core::{
     ErrorKind, Found, LoadError, LoadRequest, Loaded, LockService, MemberState, Membership, Outcome, PeerService,
     Proof, Value, Version,
     claim::{SlotCall, SlotReply, SlotRequest},
-    group::Consistency,
+    group::{Consistency, WriteOptions},
     lock::{Acquired, ClusterLocks, LockName, LockRequest},
-    peer::{Condition, PeerResponse, PeerWrite, ReceivedGet},
-    store::Tier,
+    peer::{Condition, PeerResponse, PeerWrite, ReceivedGet, WriteOp},
+    store::{Mark, Tier},
 };
 use tokio::{
     sync::watch,
@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::handoff::members_with_states;
+use crate::{handoff::members_with_states, message_filter::MessageFilter};
 
 /// The registry's lease.
 const LEASE_TTL: Duration = Duration::from_secs(5);
@@ -691,4 +691,216 @@ async fn late_handoff_from_a_draining_node_does_not_overwrite_newer_writes() {
     strong.publish_members(leaving, &[1]).await;
     strong.prove_for(LEASE_TTL * 2, &[0, 1]).await;
     assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "new");
+}
+
+fn without(members: &Members, name: &str) -> Members {
+    Members::new(members.iter().filter(|member| *member.name != *name).cloned()).unwrap()
+}
+
+/// The registry may remove a partitioned owner before its proof has expired. The second issuer never saw it removed.
+/// In the third case the owner was cut off before it saw its own drain.
+#[tokio::test(start_paused = true)]
+async fn group_invalidation_waits_for_the_proof_of_a_removed_owner_to_expire() {
+    for (is_issuer_new, was_draining) in [(false, false), (true, false), (false, true)] {
+        let table = FakeTable::new();
+        let mut strong = StrongCluster::start(&table).await;
+        let key = strong.key_owned_by(0);
+        let rest = without(&members_with_states(&strong.cluster, &[(2, MemberState::Joining)]), "n0");
+        strong.publish_members(rest.clone(), &[2]).await;
+        strong.prove_for(LEASE_TTL, &[0, 1, 2]).await;
+        strong.put(0, &key, "old").await.unwrap();
+        strong.cluster.kill(0);
+        if was_draining {
+            let states = [(0, MemberState::Draining), (2, MemberState::Joining)];
+            strong.publish_members(members_with_states(&strong.cluster, &states), &[1]).await;
+        }
+        strong.publish_members(rest, &[1, 2]).await;
+        table.set(&key, "new");
+        let issuer = &strong.cluster.groups[if is_issuer_new { 2 } else { 1 }];
+        tokio::select! {
+            invalidated = issuer.invalidate_all(2 * LEASE_TTL) => invalidated.unwrap(),
+            () = strong.prove_for(3 * LEASE_TTL, &[1, 2]) => panic!("the invalidation has no end"),
+        }
+        let answer = strong.cluster.groups[0].get(&key, Duration::from_millis(10)).await;
+        assert!(answer.is_err(), "{answer:?}");
+    }
+}
+
+/// The key moves from node 0 to node 2 and on to node 1, while node 0 pauses before it has pushed the value.
+#[tokio::test(start_paused = true)]
+async fn key_stays_missing_if_its_relayed_handoff_arrives_after_the_original_owner_departed() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "v").await.unwrap();
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    let pushes = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    strong.cluster.kill(0);
+    let draining = members_with_states(&strong.cluster, &[(0, MemberState::Draining), (2, MemberState::Draining)]);
+    strong.publish_members(draining.clone(), &[1, 2]).await;
+    strong.prove_for(Duration::from_secs(3), &[1, 2]).await;
+    strong.publish_members(without(&draining, "n0"), &[1, 2]).await;
+    pushes.disable();
+    strong.cluster.claim_tasks[0].abort();
+    strong.cluster.network.hold("n0");
+    assert_eq!(strong.cluster.get(1, &key).await.unwrap().value, None);
+    pushes.deliver().await;
+    assert_eq!(strong.cluster.get(1, &key).await.unwrap().value, None);
+}
+
+/// Whoever replaced the new owner during its gap may have written the key and died.
+#[tokio::test(start_paused = true)]
+async fn previous_owners_entries_are_not_used_after_a_gap_in_proofs() {
+    let table = FakeTable::new();
+    let mut strong = StrongCluster::start(&table).await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "old").await.unwrap();
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    assert_eq!(text(&strong.cluster.get(2, &key).await.unwrap()), "old");
+    strong.prove_for(2 * LEASE_TTL, &[0, 1]).await;
+    table.set(&key, "new");
+    strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 1, 2]).await;
+    assert_eq!(text(&strong.cluster.get(2, &key).await.unwrap()), "new");
+}
+
+/// The node does not learn of members that join while it is cut off from the registry.
+#[tokio::test(start_paused = true)]
+async fn group_invalidation_is_acknowledged_only_after_a_new_proof() {
+    let strong = StrongCluster::start(&FakeTable::new()).await;
+    let invalidate = || strong.cluster.groups[0].invalidate_all(Duration::from_secs(1));
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!(error_kind(invalidate().await), ErrorKind::Indeterminate);
+    strong.prove_on_refresh();
+    invalidate().await.unwrap();
+}
+
+/// The previous owner loses the entry after it has sent it, here to an invalidation that reaches it first.
+#[tokio::test(start_paused = true)]
+async fn key_stays_missing_if_a_peek_overtakes_its_push() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "v").await.unwrap();
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    let pushes = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    let nodes = &strong.cluster.nodes;
+    let to = nodes[0].identity().next_version().reading();
+    let call = SlotCall::Raise { group: "g".into(), marks: vec![Mark::All], to };
+    let raise = SlotRequest { from: nodes[1].name().clone(), incarnation: 2, call };
+    nodes[0].service(Protocol::Grpc).slots(raise).await.unwrap();
+    assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
+    pushes.deliver().await;
+    assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
+}
+
+/// Whoever replaced the owner during its gap may have written the key without knowing of this write, and died.
+#[tokio::test(start_paused = true)]
+async fn write_that_spans_a_gap_in_proofs_is_neither_acknowledged_nor_cached() {
+    let (table, config) = (FakeTable::new(), GroupConfig { hard_timeout: 10 * LEASE_TTL, ..config() });
+    let strong =
+        StrongCluster::from_cluster(Cluster::write_through(&FakeNetwork::with_claims(), 3, &config, &table)).await;
+    let key = strong.key_owned_by(0);
+    table.pause_writes();
+    let put = strong.cluster.groups[0].put(&key, Value::from("old"), None, Condition::Always, config.hard_timeout);
+    let (written, ()) = tokio::join!(put, async {
+        strong.prove_for(LEASE_TTL, &[1]).await;
+        strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 1]).await;
+        table.allow_writes(1);
+    });
+    assert_eq!(error_kind(written), ErrorKind::Indeterminate);
+    table.set(&key, "new");
+    assert_eq!(text(&strong.cluster.get(0, &key).await.unwrap()), "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_of_a_write_that_outlasted_its_proof_does_not_undo_a_later_write() {
+    let table = FakeTable::new();
+    let strong = StrongCluster::start(&table).await;
+    let key = strong.key_owned_by(0);
+    let put_once = || {
+        let options = WriteOptions { idempotency_key: Some("once".into()), ..WriteOptions::default() };
+        strong.cluster.groups[0].write(&key, WriteOp::Put { value: Value::from("first"), ttl: None }, options)
+    };
+    table.pause_writes();
+    let (first, ()) = tokio::join!(put_once(), async {
+        strong.prove_for(LEASE_TTL, &[1]).await;
+        table.allow_writes(1_000);
+    });
+    assert_eq!(error_kind(first), ErrorKind::Indeterminate);
+    strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 1]).await;
+    strong.put(0, &key, "later").await.unwrap();
+    // Another node may have taken over meanwhile, and judged a condition without knowing of the write.
+    assert_eq!(error_kind(put_once().await), ErrorKind::Indeterminate);
+    assert_eq!(table.row(&key).as_deref(), Some("later"));
+}
+
+/// The load finds no row, as it would after the delete. Other gets may still be served from the cache.
+#[tokio::test(start_paused = true)]
+async fn get_does_not_report_a_missing_row_while_its_delete_is_in_flight() {
+    let table = FakeTable::new();
+    let strong = StrongCluster::start(&table).await;
+    let key = strong.key_owned_by(0);
+    table.pause_loads();
+    table.pause_writes();
+    let get = strong.cluster.spawn_get(0, &key);
+    table.wait_for_loads(1).await;
+    let (deleted, ()) = tokio::join!(strong.cluster.groups[0].delete(&key, Condition::Always, TIMEOUT), async {
+        table.wait_for_writes(1).await;
+        table.allow_loads(2);
+        run_ready_tasks().await;
+        assert!(!get.is_finished());
+        table.allow_writes(1);
+    });
+    deleted.unwrap();
+    assert_eq!(get.await.unwrap().unwrap().value, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_stays_missing_at_a_new_owner_whose_own_handoffs_are_disabled() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "v").await.unwrap();
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    strong.cluster.nodes[2].limit_handoffs(0);
+    let pushes = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
+    pushes.deliver().await;
+    assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
+}
+
+/// The new owner inherits the write's guard, and neither node is ever without a proof.
+#[tokio::test(start_paused = true)]
+async fn slow_write_that_spans_a_join_succeeds() {
+    let table = FakeTable::new();
+    let mut strong = StrongCluster::start(&table).await;
+    let (key, group) = (moving_key(&strong.cluster), strong.cluster.groups[0].clone());
+    table.pause_writes();
+    let put = group.put(&key, Value::from("new"), None, Condition::Always, 2 * LEASE_TTL);
+    let (written, ()) = tokio::join!(put, async {
+        strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+        strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+        strong.prove_for(LEASE_TTL, &[0, 1, 2]).await;
+        table.allow_writes(1);
+    });
+    written.unwrap();
+}
+
+/// A new owner that cannot reach this node may have taken over meanwhile, accepted a write and died.
+#[tokio::test(start_paused = true)]
+async fn slot_that_returns_after_a_long_time_without_a_claim_has_lost_its_values() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "old").await.unwrap();
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0]).await;
+    strong.prove_for(8 * LEASE_TTL, &[0, 1]).await;
+    strong.cluster.kill(2);
+    strong.publish_members(without(&members_with_states(&strong.cluster, &[]), "n2"), &[0, 1]).await;
+    strong.prove_for(2 * LEASE_TTL, &[0, 1]).await;
+    assert_eq!(strong.cluster.get(0, &key).await.unwrap().value, None);
 }

@@ -368,3 +368,21 @@ async fn write_waits_until_its_version_is_reserved_on_disk() {
     assert_eq!(table.row("k").as_deref(), Some("new"));
     assert_eq!(cluster.get(0, "k").await.unwrap().version, Some(version));
 }
+
+#[tokio::test(start_paused = true)]
+async fn load_that_starts_while_a_write_is_uncertain_is_not_cached_after_that_period() {
+    let table = FakeTable::new();
+    let cluster = three_nodes(&table);
+    put(&cluster, 0, "old").await.unwrap();
+    table.set_write_mode(FakeWriteMode::Defer);
+    put(&cluster, 0, "new").await.unwrap_err();
+    sleep(HARD_TIMEOUT * 3 / 4).await;
+    table.pause_loads();
+    let get = cluster.spawn_get(cluster.owner("k"), "k");
+    table.wait_for_loads(1).await;
+    table.apply_deferred();
+    sleep(HARD_TIMEOUT / 2).await;
+    table.allow_loads(2);
+    assert_eq!(text(&get.await.unwrap().unwrap()), "old");
+    assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "new");
+}

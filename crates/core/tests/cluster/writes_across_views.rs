@@ -4,11 +4,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::BoxFuture;
 use larder_core::{
-    ErrorKind, MemberState, Outcome, Store, Update, UpdateError, Value, Version,
+    ErrorKind, Key, MemberState, Outcome, Store, Update, UpdateError, Value, Version,
     behind::Holder,
+    claim::SlotCall,
     group::WriteOptions,
-    peer::{Condition, WriteOp},
+    peer::{Condition, PeerWrite, WriteOp},
     testing::table::FakeWriteMode,
+    version::HybridTime,
 };
 use tokio::{
     sync::Notify,
@@ -20,6 +22,7 @@ use super::*;
 use crate::{
     handoff::{members_with_states, start_with_joiner, wait_until_settled},
     leases::make_hot,
+    message_filter::MessageFilter,
     replicated::{disks, start_nodes},
 };
 
@@ -38,6 +41,11 @@ async fn cluster_before_join(table: &FakeTable) -> (Cluster, String) {
 /// Makes the third node serve. Only its own view changes.
 async fn join(cluster: &Cluster) {
     cluster.nodes[2].change_view(members_with_states(cluster, &[])).unwrap();
+    wait_until_settled(cluster).await;
+}
+
+async fn change_all_views(cluster: &Cluster, states: &[(usize, MemberState)]) {
+    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(cluster, states)).unwrap());
     wait_until_settled(cluster).await;
 }
 
@@ -375,4 +383,294 @@ async fn write_completed_after_its_slot_moved_is_not_repeated() {
     write(2, "and again").await.unwrap().unwrap();
     assert_eq!(table.row(&key).as_deref(), Some("first"));
     assert!(was_cached(&cluster.get(2, &key).await.unwrap()));
+}
+
+/// Ends a paused write after its owner has seen the join, but before the joiner has. Returns the key and its version
+/// before the write.
+async fn end_write_before_the_claim(table: &FakeTable, mode: FakeWriteMode) -> (Cluster, String, Version) {
+    let (cluster, key) = cluster_before_join(table).await;
+    let old_owner = cluster.owner(&key);
+    let before = spawn_put(&cluster.groups[old_owner], &key, "before").await.unwrap().unwrap().unwrap();
+    table.set_write_mode(mode);
+    table.pause_writes();
+    let _write = spawn_put(&cluster.groups[old_owner], &key, "new");
+    table.wait_for_writes(2).await;
+    cluster.nodes[old_owner].change_view(members_with_states(&cluster, &[])).unwrap();
+    table.allow_writes(1_000);
+    run_ready_tasks().await;
+    (cluster, key, before)
+}
+
+/// The claim finds no guard to inherit, and the previous owner's notification is still backing off.
+#[tokio::test(start_paused = true)]
+async fn write_that_ends_before_the_claim_does_not_hand_off_the_value_that_it_replaced() {
+    let table = FakeTable::new();
+    let (cluster, key, before) = end_write_before_the_claim(&table, FakeWriteMode::Apply).await;
+    join(&cluster).await;
+    let conditional = cluster.groups[2].put(&key, Value::from("other"), None, Condition::IfVersion(before), TIMEOUT);
+    assert_eq!(conditional.await.unwrap_err().kind(), ErrorKind::VersionMismatch);
+    assert_eq!(table.row(&key).as_deref(), Some("new"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn uncertain_write_disables_caching_at_a_new_owner_that_claims_too_late_to_be_notified() {
+    let table = FakeTable::new();
+    let (cluster, key, _) = end_write_before_the_claim(&table, FakeWriteMode::Defer).await;
+    sleep(HARD_TIMEOUT / 4).await;
+    join(&cluster).await;
+    assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "before");
+    table.apply_deferred();
+    assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "new");
+}
+
+fn spawn_put_once(group: &Group, key: &str, condition: Condition) -> JoinHandle<Result<Option<Version>, Error>> {
+    let options = WriteOptions { condition, idempotency_key: Some("once".into()), timeout: TIMEOUT };
+    let (group, key, op) = (group.clone(), key.to_owned(), WriteOp::Put { value: Value::from("new"), ttl: None });
+    tokio::spawn(async move { group.write(key, op, options).await })
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_queued_at_the_previous_owner_does_not_fail_on_its_own_first_attempt() {
+    for is_claimed in [true, false] {
+        let table = FakeTable::new();
+        let (cluster, key) = cluster_before_join(&table).await;
+        let old_owner = cluster.owner(&key);
+        table.pause_writes();
+        let attempts = [(); 2].map(|()| spawn_put_once(&cluster.groups[old_owner], &key, Condition::IfAbsent));
+        table.wait_for_writes(1).await;
+        run_ready_tasks().await;
+        cluster.nodes[old_owner].change_view(members_with_states(&cluster, &[])).unwrap();
+        if is_claimed {
+            join(&cluster).await;
+        }
+        table.allow_writes(1_000);
+        run_ready_tasks().await;
+        join(&cluster).await;
+        for attempt in attempts {
+            attempt.await.unwrap().unwrap();
+        }
+    }
+}
+
+/// The recovery adopts the record with its idempotency key, so the repeated write is answered with that record.
+#[tokio::test(start_paused = true)]
+async fn idempotent_write_whose_slot_left_and_returned_keeps_its_record() {
+    let behind = start_nodes(disks(3), &FakeTable::new(), 3).await;
+    let (cluster, owner) = (&behind.cluster, behind.cluster.owner("k"));
+    sleep(HARD_TIMEOUT).await;
+    behind.put(owner, "k", "old").await.unwrap();
+    behind.flush_all(&[owner]).await;
+    // The write waits for a lease whose holder does not confirm its end.
+    let holder = cluster.third_node("k");
+    make_hot(cluster, "k", &[holder]).await;
+    let filter = MessageFilter::install(cluster, holder, |call| matches!(call, SlotCall::Revoke { .. }));
+    let put = spawn_put_once(&cluster.groups[owner], "k", Condition::Always);
+    for states in [&[(owner, MemberState::Draining)][..], &[]] {
+        run_ready_tasks().await;
+        change_all_views(cluster, states).await;
+        sleep(Duration::from_millis(100)).await;
+    }
+    assert!(!put.is_finished());
+    put.await.unwrap().unwrap();
+    filter.disable();
+    assert_eq!(behind.get(owner, "k").await.as_deref(), Some("new"));
+    behind.flush_all(&[owner]).await;
+    assert_eq!(behind.table.row("k").as_deref(), Some("new"));
+}
+
+/// The only other member refuses the replica, because it has claimed the slot and fetched the record itself.
+#[tokio::test(start_paused = true)]
+async fn write_that_the_new_owner_has_recovered_is_not_reported_as_rejected() {
+    let behind = start_nodes(disks(2), &FakeTable::new(), 2).await;
+    let (cluster, owner) = (&behind.cluster, behind.cluster.owner("k"));
+    behind.put(owner, "k", "old").await.unwrap();
+    let before = behind.put(owner, "k", "before").await.unwrap();
+    cluster.network.hold(cluster.nodes[1 - owner].name());
+    let group = cluster.groups[owner].clone();
+    let put = async move { group.put("k", Value::from("new"), None, Condition::IfVersion(before), TIMEOUT).await };
+    let put = tokio::spawn(put);
+    run_ready_tasks().await;
+    let draining = members_with_states(cluster, &[(owner, MemberState::Draining)]);
+    cluster.nodes.iter().for_each(|node| node.change_view(draining.clone()).unwrap());
+    sleep(Duration::from_millis(100)).await;
+    cluster.network.release(cluster.nodes[1 - owner].name());
+    let result = put.await.unwrap().map_err(|error| error.kind());
+    assert!(matches!(result, Ok(_) | Err(ErrorKind::Indeterminate)), "{result:?}");
+    assert_eq!(behind.get(1 - owner, "k").await.as_deref(), Some("new"));
+}
+
+/// A new member blocks all slots until it has said which of them it served.
+#[tokio::test(start_paused = true)]
+async fn conditional_write_succeeds_if_it_ends_while_its_slot_is_blocked() {
+    let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
+    let (cluster, owner) = (&behind.cluster, behind.cluster.owner("k"));
+    let before = behind.put(owner, "k", "old").await.unwrap();
+    let disk = &behind.disks[owner];
+    disk.hold_appends(true);
+    let (group, appends) = (cluster.groups[owner].clone(), disk.appends());
+    let put = async move { group.put("k", Value::from("new"), None, Condition::IfVersion(before), TIMEOUT).await };
+    let put = tokio::spawn(put);
+    disk.wait_for_appends(appends + 1).await;
+    cluster.network.add("silent", cluster.nodes[(owner + 1) % 4].service(Protocol::Grpc));
+    cluster.network.hold("silent");
+    let with_silent = [names(4), vec!["silent".to_owned()]].concat();
+    cluster.nodes[owner].change_view(members(&with_silent)).unwrap();
+    assert_eq!(cluster.nodes[owner].place("g", b"k").owner.as_ref(), Some(cluster.nodes[owner].name()));
+    disk.hold_appends(false);
+    put.await.unwrap().unwrap();
+}
+
+/// The new owner learns of the write from a notification that it refuses, and later gets the slot with the old value.
+#[tokio::test(start_paused = true)]
+async fn replay_drops_a_cached_value_that_the_write_may_not_have_replaced() {
+    let table = FakeTable::new();
+    let (cluster, key) = cluster_before_join(&table).await;
+    spawn_put(&cluster.groups[0], &key, "old").await.unwrap().unwrap();
+    table.set(&key, "new");
+    let notification = PeerWrite {
+        group: "g".into(),
+        key: Key::new(key.clone()).unwrap(),
+        op: WriteOp::Invalidate { ends_guard: true },
+        condition: Condition::Always,
+        idempotency_key: Some("once".into()),
+        deadline: Instant::now() + TIMEOUT,
+        trace: None,
+    };
+    cluster.groups[2].serve_write(notification, Protocol::Grpc).await.unwrap_err();
+    join(&cluster).await;
+    spawn_put_once(&cluster.groups[2], &key, Condition::Always).await.unwrap().unwrap();
+    assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "new");
+}
+
+/// The first write ends after the slot has gone back, so nothing ends the guard that the joiner inherited for it.
+#[tokio::test(start_paused = true)]
+async fn inherited_guard_lasts_for_the_latest_write_that_a_claim_reported() {
+    let table = FakeTable::new();
+    let (cluster, key) = cluster_before_join(&table).await;
+    let old_owner = cluster.owner(&key);
+    table.pause_writes();
+    let first = spawn_put(&cluster.groups[old_owner], &key, "first");
+    table.wait_for_writes(1).await;
+    change_all_views(&cluster, &[]).await;
+    change_all_views(&cluster, &[(2, MemberState::Draining)]).await;
+    table.allow_writes(1);
+    first.await.unwrap().unwrap();
+    sleep(HARD_TIMEOUT).await;
+    let _second = spawn_put(&cluster.groups[old_owner], &key, "second");
+    table.wait_for_writes(2).await;
+    change_all_views(&cluster, &[]).await;
+    let get = cluster.spawn_get(2, &key);
+    sleep(HARD_TIMEOUT * 2 / 3).await;
+    table.allow_writes(1);
+    assert_eq!(text(&get.await.unwrap().unwrap()), "second");
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_that_is_too_large_to_cache_is_not_undone_by_the_handoff() {
+    let (table, config) = (FakeTable::new(), GroupConfig { capacity_bytes: 1 << 20, ..GroupConfig::default() });
+    let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 3, &config, &table);
+    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 2).unwrap();
+    let cluster = start_with_joiner(cluster).await;
+    spawn_put(&cluster.groups[0], &key, "old").await.unwrap().unwrap();
+    join(&cluster).await;
+    let large = Value::from(vec![b'x'; 2 << 20]);
+    cluster.groups[2].put(&key, large.clone(), None, Condition::Always, TIMEOUT).await.unwrap();
+    assert_eq!(cluster.get(2, &key).await.unwrap().value, Some(large));
+}
+
+/// A later recovery would apply the write long after its deadline.
+#[tokio::test(start_paused = true)]
+async fn record_that_the_new_owner_missed_is_dropped_if_the_repeated_write_fails() {
+    let behind = start_nodes(disks(3), &FakeTable::new(), 3).await;
+    let (cluster, owner) = (&behind.cluster, behind.cluster.owner("k"));
+    behind.put(owner, "k", "old").await.unwrap();
+    let disk = &behind.disks[owner];
+    disk.hold_appends(true);
+    let appends = disk.appends();
+    let put = spawn_put(&cluster.groups[owner], "k", "new");
+    disk.wait_for_appends(appends + 1).await;
+    let draining = members_with_states(cluster, &[(owner, MemberState::Draining)]);
+    cluster.nodes.iter().for_each(|node| node.change_view(draining.clone()).unwrap());
+    sleep(Duration::from_millis(300)).await;
+    cluster.kill(cluster.owner("k"));
+    disk.hold_appends(false);
+    assert_eq!(put.await.unwrap().unwrap_err().kind(), ErrorKind::Indeterminate);
+    assert!(behind.records(owner, "k").iter().all(|record| record.holder != Holder::Owner));
+}
+
+/// The notification of the first write is still backing off when the slot returns with the guard of a second one.
+#[tokio::test(start_paused = true)]
+async fn late_notification_does_not_end_the_guard_of_another_write() {
+    let table = FakeTable::new();
+    let (cluster, key) = cluster_before_join(&table).await;
+    let old_owner = cluster.owner(&key);
+    table.pause_writes();
+    let _first = spawn_put(&cluster.groups[old_owner], &key, "first");
+    table.wait_for_writes(1).await;
+    cluster.nodes[old_owner].change_view(members_with_states(&cluster, &[])).unwrap();
+    table.allow_writes(1);
+    sleep(Duration::from_millis(150)).await;
+    change_all_views(&cluster, &[]).await;
+    let _second = spawn_put(&cluster.groups[2], &key, "second");
+    table.wait_for_writes(2).await;
+    change_all_views(&cluster, &[(2, MemberState::Draining)]).await;
+    let get = cluster.spawn_get(old_owner, &key);
+    sleep(Duration::from_secs(1)).await;
+    table.allow_writes(1);
+    assert_eq!(text(&get.await.unwrap().unwrap()), "second");
+}
+
+/// The second write is queued behind the inherited guard when a later claim replaces that guard.
+#[tokio::test(start_paused = true)]
+async fn queued_write_does_not_pass_the_previous_owners_write_when_its_slot_leaves_and_returns() {
+    let table = FakeTable::new();
+    let (cluster, key) = cluster_before_join(&table).await;
+    table.pause_writes();
+    let first = spawn_put_once(&cluster.groups[cluster.owner(&key)], &key, Condition::IfAbsent);
+    table.wait_for_writes(1).await;
+    change_all_views(&cluster, &[]).await;
+    let second = cluster.groups[2].put(&key, Value::from("second"), None, Condition::IfAbsent, TIMEOUT);
+    let (second, ()) = tokio::join!(second, async {
+        run_ready_tasks().await;
+        change_all_views(&cluster, &[(2, MemberState::Draining)]).await;
+        change_all_views(&cluster, &[]).await;
+        sleep(Duration::from_millis(100)).await;
+        table.allow_writes(2);
+    });
+    first.await.unwrap().unwrap();
+    assert_eq!(second.unwrap_err().kind(), ErrorKind::VersionMismatch);
+}
+
+/// A restarted node's clock runs ahead of the wall clock, which makes its entries seem to have no age.
+#[tokio::test(start_paused = true)]
+async fn value_loaded_during_a_late_claim_expires_after_a_lease_even_if_the_clock_is_ahead() {
+    let table = FakeTable::new();
+    let (cluster, key) = cluster_before_join(&table).await;
+    let (old_owner, joiner) = (cluster.owner(&key), cluster.nodes[2].identity());
+    table.set(&key, "old");
+    joiner.observe(HybridTime::from_bits((joiner.wall_ms() + 8_000) << 16)).unwrap();
+    let _claims = MessageFilter::install(&cluster, old_owner, |call| matches!(call, SlotCall::Claim(_)));
+    cluster.nodes[2].change_view(members_with_states(&cluster, &[])).unwrap();
+    assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "old");
+    spawn_put(&cluster.groups[old_owner], &key, "new").await.unwrap().unwrap();
+    sleep(GroupConfig::default().hot_lease).await;
+    assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_cannot_reuse_the_idempotency_key_of_an_invalidation() {
+    let (cluster, key) = cluster_before_join(&FakeTable::new()).await;
+    let options = WriteOptions { idempotency_key: Some("once".into()), ..WriteOptions::default() };
+    cluster.groups[0].write(&key, WriteOp::Invalidate { ends_guard: false }, options).await.unwrap();
+    let put = spawn_put_once(&cluster.groups[0], &key, Condition::Always).await.unwrap();
+    assert_eq!(put.unwrap_err().kind(), ErrorKind::IdempotencyKeyReused);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_leaves_the_version_of_a_later_put_valid() {
+    let (cluster, key) = cluster_before_join(&FakeTable::new()).await;
+    spawn_put_once(&cluster.groups[0], &key, Condition::Always).await.unwrap().unwrap();
+    let later = spawn_put(&cluster.groups[0], &key, "later").await.unwrap().unwrap();
+    spawn_put_once(&cluster.groups[0], &key, Condition::Always).await.unwrap().unwrap();
+    assert_eq!(cluster.get(0, &key).await.unwrap().version, later);
 }

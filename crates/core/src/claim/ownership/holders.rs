@@ -53,6 +53,18 @@ impl SlotOwnership {
         self.claims.lock().overdue(wait, lease, now)
     }
 
+    /// Returns the slots with a pending claim that is not from this node's start, selected by when they were gained.
+    pub(crate) fn claimed_after_start(&self, is_chosen: impl Fn(Moment) -> bool) -> SlotSet {
+        self.claims.lock().slots_with_claim_where(|claim, _| !claim.is_first && is_chosen(claim.gained_at))
+    }
+
+    /// Returns the slots that this node holds by the claims that it made when it started.
+    pub(crate) fn held_since_start(&self) -> SlotSet {
+        let claims = self.claims.lock();
+        let first = claims.slots.entries(claims.held()).filter(|(entry, _)| entry.is_first);
+        first.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
+    }
+
     /// Stops waiting for a response to the claims for `slots` and makes them active.
     pub(crate) fn activate_unanswered_claims(&self, slots: &SlotSet) {
         let mut claims = self.claims.lock();

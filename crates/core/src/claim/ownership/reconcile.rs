@@ -98,6 +98,10 @@ impl SlotOwnership {
         (claims.held().union(&claimed), claimed)
     }
 
+    pub(crate) fn in_transit_to_others(&self, member: &str) -> SlotSet {
+        self.claims.lock().in_transit_to_others(member)
+    }
+
     /// Returns the subset of `slots` that this node holds because their previous owner released them.
     pub(crate) fn acquired_by_release(&self, slots: &SlotSet) -> SlotSet {
         self.claims.lock().acquired_by_release(slots)

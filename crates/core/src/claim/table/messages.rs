@@ -37,7 +37,12 @@ impl ClaimTable {
             ClaimRequest { term: *term, last_active_term: *last_active_term, redirected_by, is_polite: *is_polite };
         let mut answers: BTreeMap<ClaimDecision, SlotSet> = BTreeMap::new();
         let mut claimed = ReleaseOutcome::default();
-        self.slots.change_all(slots, |slots, entry| {
+        for (entry, slots) in self.slots.entries(&slots.intersection(&self.reserved)) {
+            let refused = ClaimDecision::Refused { known: entry.state.last_active_term(), owner: None };
+            let refused = answers.entry(refused).or_default();
+            *refused = refused.union(&slots);
+        }
+        self.slots.change_all(&slots.difference(&self.reserved), |slots, entry| {
             let is_unready =
                 matches!(entry.state.role(), SlotRole::Active { .. }) && entry.published != SlotPhase::Active;
             if is_unready || (entry.held_term().is_some() && (entry.pending_purges > 0 || entry.is_pinned(now))) {
@@ -71,7 +76,9 @@ impl ClaimTable {
             {
                 claimed.distrusted = claimed.distrusted.union(slots);
             }
-            (entry.grace_until, entry.is_intact) = (None, false);
+            entry.grace_until = None;
+            // The stores still have the entries, which a release must then purge.
+            entry.is_intact &= matches!(answer, ClaimDecision::Refused { .. });
             if answered && entry.phase() == SlotPhase::Inactive {
                 claimed.stopped = claimed.stopped.union(slots);
             }

@@ -18,7 +18,7 @@ use crate::{
         origin::OriginValue,
     },
     placement::Slot,
-    store::{Meta, Tier},
+    store::{Meta, PurgeCount, Tier},
     version::HybridTime,
     view::KeyRoute,
 };
@@ -113,10 +113,17 @@ pub(in crate::group) enum BatchAdmission {
 
 impl Group {
     /// Returns whether this node may serve a main-tier entry that it has just read. Never waits. `now` must be read
-    /// after the request arrived.
+    /// after the request arrived, and `purges` before the entry: a slot that returns is purged and then served again,
+    /// which may all happen between reading a stale entry and this check.
     #[inline]
-    pub(in crate::group) fn admit_hit(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
-        self.can_serve(key, meta, now) && self.is_proven(meta.slot)
+    pub(in crate::group) fn admit_hit(
+        &self,
+        key: &[u8],
+        meta: &Meta,
+        purges: PurgeCount,
+        now: impl FnOnce() -> Moment,
+    ) -> bool {
+        self.can_serve(key, meta, now) && self.is_proven(meta.slot) && self.0.store.purge_count() == purges
     }
 
     /// Returns whether the local store holds every value that exists in `slot`.
@@ -320,12 +327,14 @@ impl Group {
     /// Like [`admit_load`](Self::admit_load), but for one key of a batch. Never waits.
     pub(in crate::group) fn admit_to_batch(&self, load: PendingLoad, conditions: &LoadConditions) -> BatchAdmission {
         let needs_lock = self.0.settings.get().load_lock != LoadLock::Off;
-        let is_ready = self.0.node.is_settled_at(load.slot)
+        // Check the guard first: a write that arrives after that detaches the flight, so the other checks stay valid.
+        let is_ready = load.leader.cleared().now_or_never().is_some()
+            && self.0.node.is_settled_at(load.slot)
             && self.is_proven(load.slot)
             && self.has_no_record(&load.key, load.slot)
+            && self.0.uncacheable.is_cacheable(&load.key, || self.now())
             && !needs_lock
-            && self.0.node.check_running().is_ok()
-            && load.leader.cleared().now_or_never().is_some();
+            && self.0.node.check_running().is_ok();
         if !is_ready {
             return BatchAdmission::LoadSeparately(load);
         }
@@ -400,11 +409,10 @@ impl Group {
         }
     }
 
-    /// Returns whether a load may have read the value of a write-through that is still in flight. The load would report
-    /// a different version than the write, which breaks compare-and-set. Its waiters must retry and wait for the write
-    /// instead.
+    /// Returns whether a load may have read the result of a write-through that is still in flight. The load would
+    /// report a different version than the write, and later gets could still hit the older value. Its waiters must
+    /// retry instead.
     fn may_have_raced_with_write(&self, key: &Key, loaded: &Result<OriginValue, Error>) -> bool {
-        let found = matches!(loaded, Ok(OriginValue { value: Some(_), .. }));
-        found && self.writes_through() && self.0.loads.is_committing(key)
+        loaded.is_ok() && self.writes_through() && self.0.loads.is_committing(key)
     }
 }

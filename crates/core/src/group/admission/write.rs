@@ -14,12 +14,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::no_authority_error;
 use crate::{
-    Error, ErrorKind, Key, Version,
+    Error, ErrorKind, Key, Moment, Version,
+    claim::SlotPhase,
     flight::Writer,
     group::{
         FlightResult, Group,
-        idempotency::CompletedWrite,
-        owner_write::{OnSuccess, not_owner_error},
+        idempotency::{CompletedWrite, UNPROVEN},
+        owner_write::{OnSuccess, not_owner_error, version_mismatch_error},
         unreachable_error,
     },
     peer::{Condition, PeerWrite, WriteOp},
@@ -44,21 +45,31 @@ pub(in crate::group) struct LockedWrite {
 }
 
 impl LockedWrite {
+    pub(in crate::group) fn new(writer: Writer<FlightResult>, held: SlotTerm) -> Self {
+        Self { writer, held }
+    }
+
     pub(in crate::group) fn slot(&self) -> Slot {
         self.held.slot
     }
 }
 
-/// A slot and its term when a write reached the front of the queue. While the term is unchanged, no other node has
+/// A slot and its term when a write joined the queue. While the term is unchanged, no other node has
 /// owned the slot.
-#[derive(Clone, Copy)]
-struct SlotTerm {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::group) struct SlotTerm {
     slot: Slot,
     term: Option<Version>,
+    /// In a strong group, the number of gaps between proofs. A peer may take over during one without this node's
+    /// knowledge.
+    proof_gaps: u64,
 }
 
 /// Permission to send a write to the origin or the journal, which cannot be undone.
-pub(in crate::group) struct CommitPermit(());
+pub(in crate::group) struct CommitPermit {
+    /// In a strong group, the time before which no other node can take over without this one's release.
+    exclusive_until: Moment,
+}
 
 /// Permission to apply a write to the store. It is only lent out during a final check, under the key's lock.
 pub(in crate::group) struct StorePermit(());
@@ -73,9 +84,13 @@ pub(in crate::group) struct AckPermit {
 pub(in crate::group) struct Acknowledgement(Version);
 
 impl Acknowledgement {
-    /// Repeats the acknowledgement of an earlier attempt with the same idempotency key, if that attempt succeeded.
-    pub(in crate::group) fn replay(earlier: &CompletedWrite) -> Option<Self> {
-        earlier.version.map(Self)
+    /// Repeats the response to an earlier attempt with the same idempotency key.
+    pub(in crate::group) fn replay(earlier: &CompletedWrite) -> Result<Self, Error> {
+        match earlier.version {
+            None => Err(version_mismatch_error()),
+            Some(UNPROVEN) => Err(unproven_write_error()),
+            Some(version) => Ok(Self(version)),
+        }
     }
 
     pub(in crate::group) fn version(&self) -> Version {
@@ -130,18 +145,22 @@ impl Group {
         self.0.loads.try_write(&write.key, try_apply).flatten()
     }
 
-    /// Records the slot's term for a write that has reached the front of the queue. The later checks compare it to
+    /// Records the slot's term for a write that is about to join the queue. The later checks compare it to
     /// catch this race:
     ///
     /// 1. The write checks its condition.
     /// 2. The slot moves to a peer, which accepts another write of the key.
     /// 3. The slot moves back. This node is active again, but the condition may no longer hold.
-    pub(in crate::group) fn record_slot_term(
-        &self,
-        AdmittedWrite(slot): AdmittedWrite,
-        writer: Writer<FlightResult>,
-    ) -> LockedWrite {
-        LockedWrite { writer, held: SlotTerm { slot, term: self.0.node.ownership().held_term(slot) } }
+    ///
+    /// A guard that comes back with the slot is queued behind the write, which must not run before it either.
+    pub(in crate::group) fn record_slot_term(&self, AdmittedWrite(slot): AdmittedWrite) -> SlotTerm {
+        self.slot_term(slot)
+    }
+
+    fn slot_term(&self, slot: Slot) -> SlotTerm {
+        let node = &self.0.node;
+        let proof_gaps = if self.is_strong() { node.proof_gap_count() } else { 0 };
+        SlotTerm { slot, term: node.ownership().held_term(slot), proof_gaps }
     }
 
     /// The final check of a queued write that changes only the cache. Applies it if this node has kept the slot.
@@ -159,6 +178,22 @@ impl Group {
             }
             self.apply_with_proof(write, held.slot).inspect(|ack| on_success(ack.version()))
         })
+    }
+
+    /// Returns whether this node has kept the slot since the write joined the queue. If not, what it
+    /// knows of the key may be outdated, and only the new owner can answer the write.
+    pub(in crate::group) async fn has_kept_slot(&self, key: &Key, locked: &LockedWrite) -> bool {
+        self.0.node.wait_until_claimed(locked.slot()).await;
+        self.is_still_active(key, locked.held) && self.is_proven(locked.slot())
+    }
+
+    /// Returns whether a write that the origin has just applied outlasted its proof, and a peer may have taken over
+    /// without inheriting its guard. That peer may have judged conditions without knowing of the write, so it must not
+    /// be reported as a success (A2).
+    pub(in crate::group) fn may_have_been_overtaken(&self, locked: &LockedWrite, commit: &CommitPermit) -> bool {
+        let (node, SlotTerm { slot, proof_gaps, .. }) = (&self.0.node, locked.held);
+        let had_gap = || !node.has_unexpired_proof() || node.proof_gap_count() != proof_gaps;
+        commit.exclusive_until <= self.now() && (had_gap() || node.ownership().lost().contains(slot))
     }
 
     /// Checks that a write may still be sent to the origin.
@@ -185,8 +220,11 @@ impl Group {
     /// The final check of a write that was sent to the origin or the journal.
     ///
     /// If this node has kept the slot, `apply` updates the store and returns the write's version if it is known to
-    /// have succeeded. Otherwise the result is `None`, and the caller must [notify](Self::notify_new_owner) the new
-    /// owner to get its permit.
+    /// have succeeded. Otherwise `on_moved` runs instead, and the result is `None`: the caller must
+    /// [notify](Self::notify_new_owner) the new owner to get its permit.
+    ///
+    /// A claim may arrive between this step and that notification, and then finds no guard to inherit. So the replaced
+    /// value is dropped here, or the handoff would give it to the new owner as current.
     pub(in crate::group) async fn finish_write(
         &self,
         key: &Key,
@@ -194,16 +232,17 @@ impl Group {
         _: CommitPermit,
         on_success: OnSuccess<'_>,
         apply: impl FnOnce(&StorePermit) -> Option<Version>,
+        on_moved: impl FnOnce(),
     ) -> Option<AckPermit> {
-        // This node may have been paused and replaced while it waited.
-        self.0.node.confirm_membership().await;
+        // This node may have been paused and replaced while it waited. A new member only blocks the slot briefly (W5).
+        self.0.node.wait_until_claimed(locked.slot()).await;
         let LockedWrite { writer, held } = locked;
         let has_slot = writer.end(|| {
             let has_slot = self.is_still_active(key, held);
-            if has_slot
-                && let Some(version) = apply(&StorePermit(()))
-                && self.is_proven(held.slot)
-            {
+            if !has_slot {
+                self.drop_replaced_entry(key, held.slot);
+                on_moved();
+            } else if let Some(version) = apply(&StorePermit(())) {
                 on_success(version);
             }
             has_slot
@@ -220,10 +259,14 @@ impl Group {
         outcome_key: Option<Arc<str>>,
     ) -> Result<AckPermit, Error> {
         let hard_timeout = self.0.settings.get().hard_timeout;
+        // A claim that is still to come takes the outcome along, and no guard. A later owner's may be another write's.
+        let key = write.key.as_bytes();
+        let is_unclaimed = self.0.node.phase(Slot::of(self.name(), key), key) == SlotPhase::GracePeriod;
+        let ends_guard = !is_unclaimed || outcome_key.is_none();
         let invalidate = PeerWrite {
-            op: WriteOp::Invalidate { ends_guard: true },
+            op: WriteOp::Invalidate { ends_guard },
             condition: Condition::Always,
-            idempotency_key: outcome_key,
+            idempotency_key: outcome_key.filter(|_| ends_guard),
             deadline: Instant::now() + hard_timeout,
             ..write.clone()
         };
@@ -263,12 +306,14 @@ impl Group {
                 && self.is_proven(held.slot)
                 && (!self.writes_behind() || self.0.node.can_accept_records(self.name(), held.slot))
         };
-        if writer.begin_commit(can_commit) { Ok(CommitPermit(())) } else { Err(not_owner_error()) }
+        let exclusive_until =
+            if self.is_strong() { self.0.node.authority_until(held.slot).unwrap_or_default() } else { Moment::NEVER };
+        if writer.begin_commit(can_commit) { Ok(CommitPermit { exclusive_until }) } else { Err(not_owner_error()) }
     }
 
     /// Returns whether this node is still active for `key` under the same term.
-    fn is_still_active(&self, key: &Key, SlotTerm { slot, term }: SlotTerm) -> bool {
-        self.0.node.is_active_now(slot, key.as_bytes()) && self.0.node.ownership().held_term(slot) == term
+    fn is_still_active(&self, key: &Key, held: SlotTerm) -> bool {
+        self.0.node.is_active_now(held.slot, key.as_bytes()) && self.slot_term(held.slot) == held
     }
 
     /// Applies a write to the store. In a strong group, the registry's confirmation that this node owns the slot must
@@ -288,7 +333,7 @@ impl Group {
     }
 }
 
-fn unproven_write_error() -> Error {
+pub(in crate::group) fn unproven_write_error() -> Error {
     let message = "the node's proof of ownership expired during the write: read the key to see whether it was applied";
     Error::new(ErrorKind::Indeterminate, message)
 }
