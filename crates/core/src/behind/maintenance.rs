@@ -79,7 +79,7 @@ impl Node {
         let is_listing_outdated = view.contains_self() && is_listed == is_unconfirmed;
         if tracker.is_settled(view.number()) && !is_listing_outdated {
             // More recoveries may have finished since the view settled.
-            self.clean_up_recovery_sources(tracker).await;
+            self.clean_up_recovery_sources(tracker, &view).await;
             return Ok(());
         }
         // Persist the members before accepting writes under this view, so that a restart knows where replicas may be
@@ -107,9 +107,7 @@ impl Node {
             self.restore_replicas(tracker, &view).await?;
         }
         tracker.mark_settled(view.number(), generation);
-        if tracker.is_settled(view.number()) {
-            self.clean_up_recovery_sources(tracker).await;
-        }
+        self.clean_up_recovery_sources(tracker, &view).await;
         Ok(())
     }
 
@@ -132,12 +130,11 @@ impl Node {
         Ok(())
     }
 
-    /// Returns whether this is a restarted static node that doubts its old records and has not recovered its slots yet.
-    /// Such a node leaves itself off the journal's member list, so that the next start doubts them too (B5, B6). That
-    /// start would otherwise find the list unchanged.
+    /// Returns whether this is a static node that has not recovered its slots yet, and either doubts its old records or
+    /// has a new journal. Such a node leaves itself off the journal's member list, so that the next start
+    /// doubts its records and waits for its peers too (B5, B6). That start would otherwise find the list unchanged.
     fn is_unconfirmed_member(&self, tracker: &ReplicaTracker, view: &View) -> bool {
-        let is_restart = tracker.is_static && tracker.previous_members.is_some() && view.peers().next().is_some();
-        if !is_restart || tracker.has_recovered_once.load(Ordering::Relaxed) {
+        if !tracker.is_static || view.peers().next().is_none() || tracker.has_recovered_once.load(Ordering::Relaxed) {
             return false;
         }
         let me = self.name();
@@ -151,10 +148,14 @@ impl Node {
         !has_recovered
     }
 
-    /// Tells the members from which this node fetched records to drop their copies. Call this only once the records are
-    /// on two disks without them.
-    async fn clean_up_recovery_sources(&self, tracker: &ReplicaTracker) {
+    /// Tells the members from which this node fetched records to drop their copies, if the records are on two disks
+    /// without them.
+    async fn clean_up_recovery_sources(&self, tracker: &ReplicaTracker, view: &View) {
+        // In this order, because a recovery marks its slots as unreplicated before it is listed.
         let finished = std::mem::take(&mut *tracker.pending_cleanup.lock());
+        if !tracker.is_settled(view.number()) {
+            return tracker.pending_cleanup.lock().extend(finished);
+        }
         for FinishedRecovery { sources: members, groups, slots } in finished {
             let slots = self.ownership().still_held(&slots.pairs());
             if slots.is_empty() {

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use super::{
-    Appended, Holder, Mark, Record, RecordId, ReplicaTracker,
+    Appended, Holder, Mark, Record, RecordId, RecordKey, ReplicaTracker,
     coverage::replica_owner,
     message::{FetchCursor, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply, SentRecord},
     pieces::{split_for_sending, take_message},
@@ -73,14 +73,17 @@ impl Node {
         records: Vec<SentRecord>,
         marks: Vec<Mark>,
     ) -> Result<RecordsReply, Error> {
-        if records.iter().any(|sent| self.ownership().holds(sent.record.id.place.slot)) {
-            return Err(slot_active_error());
-        }
         let assemble =
             |sent| tracker.partial.assemble(from, sent).map(|record| record.held_as(Holder::CopyFor(from.clone())));
         let records = records.into_iter().map(assemble).collect::<Result<Vec<_>, Error>>()?;
         let slots: Vec<Slot> = records.iter().map(|record| record.id.place.slot).collect();
         let appended = async {
+            if self.ownership().is_active_for_any(&slots.iter().copied().collect()) {
+                return Err(slot_active_error());
+            }
+            for RecordKey { group, slot, .. } in records.iter().map(|record| &record.id.place) {
+                tracker.senders.note(group, *slot, from);
+            }
             // The age of a replica is checked only when it is taken over.
             let appended =
                 if records.is_empty() { Vec::new() } else { tracker.records.append_of_any_age(records).await? };
@@ -89,7 +92,8 @@ impl Node {
             Ok(())
         };
         let settled = async { if marks.is_empty() { Ok(()) } else { tracker.records.settle(marks).await } };
-        let (appended, settled) = tokio::join!(appended, settled);
+        // In order with a recovery of the slots, whose adopted records a later append would turn back into replicas.
+        let (appended, settled) = tokio::join!(tracker.call_journal_in_order(appended), settled);
         appended.and(settled)?;
         Ok(RecordsReply::Done)
     }
@@ -172,17 +176,23 @@ impl Node {
                 return Err(slot_active_error());
             }
             let Some(last) = page.last() else {
+                tracker.senders.clear(&group, |slot| slots.contains(slot));
                 tracker.mark_recovered_elsewhere(&group, &slots);
                 return Ok(());
             };
             after = Some(last.id.clone());
             let (mut ids, mut replicas) = (Vec::new(), Vec::new());
             for Record { id, holder, .. } in page.into_iter().filter(|record| record.holder != replica) {
+                if holder != Holder::Owner && tracker.senders.was_overtaken(&group, id.place.slot, owner) {
+                    // The owner may count on this copy. The report makes it send the slot again, which mends the label.
+                    replicas.push((id.place.slot, Arc::clone(owner)));
+                    continue;
+                }
                 replicas.extend(replica_owner(&holder).map(|owner| (id.place.slot, owner)));
                 ids.push(id);
             }
+            tracker.reports.note_dropped(replicas);
             if !ids.is_empty() {
-                tracker.reports.note_dropped(replicas);
                 tracker.records.discard(ids).await?;
             }
         }

@@ -27,7 +27,7 @@ use super::{
     replica_tracker::{FinishedRecovery, SlotsByTerm},
 };
 use crate::{
-    Error, ErrorKind, Group, Node, Version, View,
+    Error, ErrorKind, Group, MemberState, Node, Version, View,
     peer::PeerError,
     placement::{Slot, SlotSet},
     rules::{Rule, is_enabled},
@@ -66,6 +66,8 @@ pub(super) struct Recovery {
     departed: BTreeSet<Arc<str>>,
     /// How many unreachable members may be skipped.
     missing_max: usize,
+    /// A member that may not be skipped, because it may have the only copies.
+    lone_member: Option<Arc<str>>,
     is_forced: bool,
     age_check: AgeCheck,
     /// Slots that a later owner has fully recovered, by group.
@@ -90,7 +92,8 @@ impl Recovery {
     /// Returns whether enough members have responded, or a takeover was forced.
     fn is_complete(&self) -> bool {
         let can_miss = self.pending.len() <= self.missing_max && self.pending.is_subset(&self.unreachable);
-        self.is_forced || can_miss
+        let lacks_only_copies = self.lone_member.as_ref().is_some_and(|name| self.pending.contains(name));
+        self.is_forced || (can_miss && !lacks_only_copies)
     }
 
     /// Returns whether every slot was recovered by a later owner or has moved to a later recovery.
@@ -179,11 +182,19 @@ impl Node {
         tracker: &ReplicaTracker,
         view: &View,
     ) -> Vec<impl Future<Output = ()> + Send + use<>> {
+        let mut serving = view.peers().map(|peer| peer.member()).filter(|member| member.state != MemberState::Joining);
+        if let (Some(only), None) = (serving.next(), serving.next()) {
+            tracker.lone_member.get_or_init(|| only.name.clone());
+        }
         let (held, groups) = (SlotsByTerm::from_pairs(self.ownership().unrecovered()), self.write_behind_groups());
         // Recovery is per group, so it must wait until a group is open (B6).
         if held.is_empty() || groups.is_empty() {
             return Vec::new();
         }
+        // A journal without a member list is new and may have replaced a lost one.
+        let trusts_journal = tracker.has_same_static_peers(self.name(), view) || !is_enabled(Rule::B6);
+        // A static node's slots arrive from their stand-ins at different times, but all belong to its startup.
+        let from_start = if trusts_journal { self.ownership().held_since_start() } else { SlotSet::default() };
         let mut recoveries = tracker.recoveries.lock();
         // Groups share a recovery if they lack the same slots, and agree on whether it is their startup recovery and on
         // when their records were last known to be pending.
@@ -193,18 +204,20 @@ impl Node {
             for recovery in recoveries.iter().filter(|recovery| recovery.has_group(group.name())) {
                 unrecovered = unrecovered.difference(&recovery.slots);
             }
-            let history = (is_past_startup, tracker.pending_at(group.name()));
-            match batches.iter_mut().find(|(other, slots, _)| *other == history && *slots == unrecovered) {
-                Some((_, _, groups)) => groups.push(group.name().clone()),
-                None => batches.push((history, unrecovered, vec![group.name().clone()])),
+            let late = from_start.difference(&tracker.ever_recovered(group.name()));
+            let at_startup = if is_past_startup { unrecovered.intersection(&late) } else { unrecovered.clone() };
+            for (is_past_startup, slots) in [(true, unrecovered.difference(&at_startup)), (false, at_startup)] {
+                let history = (is_past_startup, tracker.pending_at(group.name()));
+                match batches.iter_mut().find(|(other, others, _)| *other == history && *others == slots) {
+                    Some((_, _, groups)) => groups.push(group.name().clone()),
+                    None => batches.push((history, slots, vec![group.name().clone()])),
+                }
             }
         }
         self.publish_recovered_slots(tracker, held.clone());
         batches.retain(|(_, slots, _)| !slots.is_empty());
         let (before, remembered) = (&tracker.previous_members, tracker.records.members());
         let present: BTreeSet<Arc<str>> = view.members().iter().map(|member| member.name.clone()).collect();
-        // A journal without a member list is new and may have replaced a lost one.
-        let trusts_journal = tracker.has_same_static_peers(self.name(), view) || !is_enabled(Rule::B6);
         // The last run left this node off the stored list if it stopped while in doubt (`is_unconfirmed_member`).
         let was_listed = tracker.was_listed(self.name()) || !is_enabled(Rule::B6);
         let mut started = Vec::with_capacity(batches.len());
@@ -231,10 +244,11 @@ impl Node {
             missing.remove(self.name());
             let missing_max = match (is_past_startup, before) {
                 _ if !is_enabled(Rule::B4) => usize::MAX,
-                (false, _) if trusts_journal => usize::MAX,
+                (false, _) if trusts_journal && was_listed => usize::MAX,
                 (false, Some(_)) => 0,
                 _ => 1,
             };
+            let is_newcomer = before.is_none() && !tracker.has_recovered_any() && is_enabled(Rule::B4);
             departed.retain(|name| !missing.contains(name));
             let to_query = missing.clone();
             let unreachable = if is_enabled(Rule::B4) { BTreeSet::new() } else { missing.clone() };
@@ -256,6 +270,7 @@ impl Node {
                 releasers: releasers.unwrap_or_default(),
                 departed,
                 missing_max,
+                lone_member: tracker.lone_member.get().filter(|_| is_newcomer).cloned(),
                 is_forced: false,
                 age_check,
                 recovered_elsewhere: HashMap::new(),
@@ -509,9 +524,12 @@ impl Node {
         }
         // A peer may have claimed a slot before the journal queued its records, so stop those flushes again.
         self.stop_flushing_inactive_slots(&held);
-        tracker.recoveries.lock().retain(|recovery| recovery.id != id);
         let slots = slots.intersection(&self.ownership().still_held(&terms));
+        // Under one lock, or `start_recoveries` could find the slots neither recovered nor being recovered.
+        let mut recoveries = tracker.recoveries.lock();
+        recoveries.retain(|recovery| recovery.id != id);
         tracker.mark_recovered(&groups, &slots);
+        drop(recoveries);
         self.publish_recovered_slots(tracker, slots.clone());
         tracker.pending_cleanup.lock().push(FinishedRecovery { sources: responded, groups: names, slots });
         Ok(())

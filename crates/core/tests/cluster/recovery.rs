@@ -2,11 +2,13 @@
 //! be lost or flushed over a newer one (B4, B5).
 
 use larder_core::{
-    ErrorKind, MemberState, Value,
-    behind::{Holder, Records},
-    claim::SlotCall,
-    peer::Condition,
+    Change, ErrorKind, MemberState, Value, Version,
+    behind::{Holder, Record, Records, RecordsCall, RecordsOp, SentRecord},
+    claim::{SlotCall, SlotRequest},
+    group::WriteOptions,
+    peer::{Condition, WriteOp},
     testing::fake_records::FakeRecords,
+    version::HybridTime,
 };
 use tokio::time::sleep;
 
@@ -523,4 +525,149 @@ async fn departed_member_still_counts_if_the_slot_moves_on_during_recovery() {
     fixture.kill(owner);
     sleep(4 * FAILOVER_WAIT).await;
     assert_eq!(fixture.cluster.get(last, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+/// A node without peers acknowledges writes from one disk.
+#[tokio::test(start_paused = true)]
+async fn newcomer_waits_for_the_member_that_served_alone() {
+    let alone = start_static_nodes(disks(1), &FakeTable::new()).await;
+    let pair = Cluster::without_origin(2);
+    let key = (0..).map(|number| format!("k{number}")).find(|key| pair.owner(key) == 1).unwrap();
+    alone.table.set(&key, "old");
+    alone.put(0, &key, "new").await.unwrap();
+    let start_newcomer = async |disk| {
+        let (network, disks) = (FakeNetwork::with_claims(), vec![alone.disks[0].restarted(), disk]);
+        let run = WriteBehindCluster::with_membership(&network, disks, &GroupConfig::default(), &alone.table, true);
+        run.kill(0);
+        drop(tokio::spawn(run.cluster.nodes[1].clone().claim_slots()));
+        sleep(FAILOVER_WAIT).await;
+        assert_eq!(run.cluster.get(1, &key).await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+        run
+    };
+    // A restart does not end the wait.
+    let first = start_newcomer(FakeRecords::new()).await;
+    let run = start_newcomer(first.disks[1].restarted()).await;
+    reconnect(&run, 0);
+    drop(tokio::spawn(run.cluster.nodes[0].clone().claim_slots()));
+    run.wait_for_value(1, &key, Some("new")).await;
+    run.flush_all(&[1]).await;
+    assert_eq!(run.table.row(&key), some("new"));
+}
+
+async fn send_replica(fixture: &WriteBehindCluster, from: usize, to: usize, record: Record) {
+    let records = vec![SentRecord { record, large_value_len: 0 }];
+    let op = RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO };
+    let call = SlotCall::Records(RecordsCall { group: "g".into(), op });
+    let request = SlotRequest { from: fixture.cluster.nodes[from].name().clone(), incarnation: 1, call };
+    fixture.cluster.nodes[to].service(Protocol::Grpc).slots(request).await.unwrap();
+}
+
+/// The draining owner's transfer to the next stand-in is slower than the new owner's recovery and replication.
+#[tokio::test(start_paused = true)]
+async fn late_replica_from_the_previous_owner_does_not_cost_the_new_owner_its_own() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    let record = fixture.records(owner, "k").remove(0);
+    let is_forget =
+        |call: &SlotCall| matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Forget { .. }, .. }));
+    let forgets = MessageFilter::install(&fixture.cluster, third, is_forget);
+    drain(&fixture, Some(owner)).await;
+    send_replica(&fixture, owner, third, record).await;
+    forgets.deliver().await;
+    assert_eq!((fixture.records(stand_in, "k").len(), fixture.records(third, "k").len()), (1, 1));
+}
+
+/// The peer keeps its view and its replicas while it is paused, so it does not know that it has missed anything.
+#[tokio::test(start_paused = true)]
+async fn returning_peer_gets_the_flush_marks_from_the_time_when_the_owner_was_alone() {
+    let mut fixture = start_nodes(disks(2), &FakeTable::new(), 2).await;
+    let (owner, peer) = (fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
+    fixture.put(owner, "k", "old").await.unwrap();
+    sleep(FAILOVER_WAIT).await;
+    fixture.kill(peer);
+    fixture.shrink_view_to(&[owner]);
+    sleep(FAILOVER_WAIT).await;
+    let newer = fixture.put(owner, "k", "new").await.unwrap();
+    fixture.flush_all(&[owner]).await;
+    resume(&mut fixture, peer);
+    fixture.shrink_view_to(&[0, 1]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!((fixture.disks[peer].flush_mark("g", "k"), fixture.holders("k")), (Some(newer), Vec::new()));
+}
+
+/// The node that stores the replica has not seen the drain yet.
+#[tokio::test(start_paused = true)]
+async fn replica_of_the_new_owner_survives_on_a_node_with_an_outdated_view() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    send_replica(&fixture, owner, third, fixture.records(owner, "k").remove(0)).await;
+    let draining = members_with_states(&fixture.cluster, &[(owner, MemberState::Draining)]);
+    [owner, stand_in].iter().for_each(|index| fixture.cluster.nodes[*index].change_view(draining.clone()).unwrap());
+    while !fixture.records(owner, "k").is_empty() {
+        sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(fixture.records(third, "k").len(), 1);
+}
+
+/// A restarted node claims each slot from its stand-in, so it recovers those of a missing one later than the others.
+#[tokio::test(start_paused = true)]
+async fn static_restart_keeps_old_pending_writes_whose_stand_in_starts_late() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    fixture.disks[owner].clear_flush_queue();
+    fixture.advance_horizon(&[0, 1, 2]).await;
+    reserve_clock(&fixture, &fixture.disks[owner]).await;
+    let (network, config) = (FakeNetwork::with_claims(), GroupConfig::default());
+    let run = WriteBehindCluster::with_membership(&network, restarted_disks(&fixture), &config, &fixture.table, true);
+    run.kill(stand_in);
+    [owner, third].iter().for_each(|index| drop(tokio::spawn(run.cluster.nodes[*index].clone().claim_slots())));
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!((run.dead_letters(), run.get(owner, "k").await), (Vec::new(), some("old")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_static_member_still_waits_for_its_peers_after_a_restart() {
+    let (fixture, four) = (start_static_nodes(disks(3), &FakeTable::new()).await, Cluster::without_origin(4));
+    let key = (0..).map(|number| format!("k{number}")).find(|key| four.owner(key) == 3).unwrap();
+    fixture.put(0, &key, "new").await.unwrap();
+    let mut disk = FakeRecords::new();
+    for _ in 0..2 {
+        let (network, disks) = (FakeNetwork::with_claims(), [restarted_disks(&fixture), vec![disk.clone()]].concat());
+        let run = WriteBehindCluster::with_membership(&network, disks, &GroupConfig::default(), &fixture.table, true);
+        (0..3).for_each(|index| run.kill(index));
+        drop(tokio::spawn(run.cluster.nodes[3].clone().claim_slots()));
+        sleep(FAILOVER_WAIT).await;
+        assert_eq!(run.cluster.get(3, &key).await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+        disk = disk.restarted();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_that_starts_alone_is_replicated_if_a_peer_returns_before_its_append_ends() {
+    let fixture = start_nodes(disks(2), &FakeTable::new(), 2).await;
+    let (owner, peer) = (fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
+    fixture.shrink_view_to(&[owner]);
+    sleep(FAILOVER_WAIT).await;
+    fixture.disks[owner].hold_appends(true);
+    let (written, ()) = tokio::join!(fixture.put(owner, "k", "new"), async {
+        run_ready_tasks().await;
+        fixture.shrink_view_to(&[0, 1]);
+        sleep(4 * HANDOFF_WAIT).await;
+        fixture.disks[owner].hold_appends(false);
+    });
+    written.unwrap();
+    assert_eq!(fixture.records(peer, "k").len(), 1);
+}
+
+/// The first attempt reached only its owner's disk, and a later write took its place.
+#[tokio::test(start_paused = true)]
+async fn superseded_record_does_not_make_the_retry_of_its_write_succeed() {
+    let (fixture, [owner, stand_in, _]) = with_pending_write().await;
+    let id = fixture.records(owner, "k").remove(0).id;
+    let earlier = id.place.clone().at(Version::new(HybridTime::from_bits(id.version.reading().to_bits() - 1), 1));
+    let orphan = Record::new(earlier, Change::Put(Value::from("first"))).with_idempotency_key("once");
+    fixture.disks[owner].append(vec![orphan]).await.unwrap();
+    drain(&fixture, Some(owner)).await;
+    let options =
+        WriteOptions { condition: Condition::IfAbsent, idempotency_key: Some("once".into()), timeout: TIMEOUT };
+    let retry =
+        fixture.cluster.groups[stand_in].write("k", WriteOp::Put { value: Value::from("first"), ttl: None }, options);
+    assert_eq!(retry.await.unwrap_err().kind(), ErrorKind::VersionMismatch);
 }
