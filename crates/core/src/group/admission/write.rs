@@ -240,7 +240,9 @@ impl Group {
         let has_slot = writer.end(|| {
             let has_slot = self.is_still_active(key, held);
             if !has_slot {
-                self.drop_replaced_entry(key, held.slot);
+                if is_enabled(Rule::W3) {
+                    self.drop_replaced_entry(key, held.slot);
+                }
                 on_moved();
             } else if let Some(version) = apply(&StorePermit(())) {
                 on_success(version);

@@ -293,6 +293,13 @@ const MOVED_BACK: WriteScenario = WriteScenario {
     ..BASELINE
 };
 
+/// Unlike a put, an invalidation leaves no entry that the handoff would bring back in place of the old one.
+const INVALIDATED_AWAY: WriteScenario = WriteScenario {
+    name: "a key that goes, is invalidated and comes back",
+    ops: &[ClientOp::Change(1, "a")],
+    ..MOVED_BACK
+};
+
 const CRASHED: WriteScenario = WriteScenario {
     name: "an owner or a holder that crashes",
     ops: &[ClientOp::Put(1, "a"), ClientOp::Get(1)],
@@ -343,8 +350,8 @@ const MOVED_FILL: WriteScenario = WriteScenario {
 };
 
 /// The scenarios that need a release build. [`LOAD`] is fast enough for a debug build.
-const SCENARIOS: [WriteScenario; 8] =
-    [REMOTE_GETS, LEASED, LOSSY_LINK, LATE_LEASE, MOVED, LOST_CLAIM, MOVED_BACK, CRASHED];
+const SCENARIOS: [WriteScenario; 9] =
+    [REMOTE_GETS, LEASED, LOSSY_LINK, LATE_LEASE, MOVED, LOST_CLAIM, MOVED_BACK, INVALIDATED_AWAY, CRASHED];
 
 /// Pairs each rule with a scenario that must fail when the rule is disabled.
 const REQUIRED_RULES: [(Rule, WriteScenario); 12] = [
@@ -355,7 +362,7 @@ const REQUIRED_RULES: [(Rule, WriteScenario); 12] = [
     (Rule::P5, LEASED),
     (Rule::L1, LATE_LEASE),
     (Rule::W3, MOVED),
-    (Rule::W4, MOVED_BACK),
+    (Rule::W4, INVALIDATED_AWAY),
     (Rule::C2, MOVED_BACK),
     (Rule::C4, CRASHED),
     (Rule::F2, FILLS),
