@@ -726,9 +726,8 @@ async fn group_invalidation_waits_for_the_proof_of_a_removed_owner_to_expire() {
     }
 }
 
-/// The key moves from node 0 to node 2 and on to node 1, while node 0 pauses before it has pushed the value.
-#[tokio::test(start_paused = true)]
-async fn key_stays_missing_if_its_relayed_handoff_arrives_after_the_original_owner_departed() {
+/// Moves a key that has a value from node 0 to node 2. Also returns the key, and the filter that withholds its push.
+async fn move_key_without_its_push() -> (StrongCluster, String, Arc<MessageFilter>) {
     let mut strong = StrongCluster::without_origin().await;
     let key = moving_key(&strong.cluster);
     strong.put(0, &key, "v").await.unwrap();
@@ -736,6 +735,13 @@ async fn key_stays_missing_if_its_relayed_handoff_arrives_after_the_original_own
     strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
     let pushes = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
     strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    (strong, key, pushes)
+}
+
+/// The key moves from node 0 to node 2 and on to node 1, while node 0 pauses before it has pushed the value.
+#[tokio::test(start_paused = true)]
+async fn key_stays_missing_if_its_relayed_handoff_arrives_after_the_original_owner_departed() {
+    let (mut strong, key, pushes) = move_key_without_its_push().await;
     strong.cluster.kill(0);
     let draining = members_with_states(&strong.cluster, &[(0, MemberState::Draining), (2, MemberState::Draining)]);
     strong.publish_members(draining.clone(), &[1, 2]).await;
@@ -749,7 +755,7 @@ async fn key_stays_missing_if_its_relayed_handoff_arrives_after_the_original_own
     assert_eq!(strong.cluster.get(1, &key).await.unwrap().value, None);
 }
 
-/// Whoever replaced the new owner during its gap may have written the key and died.
+/// A peer may have taken the slot during the new owner's gap, written the key and died.
 #[tokio::test(start_paused = true)]
 async fn previous_owners_entries_are_not_used_after_a_gap_in_proofs() {
     let table = FakeTable::new();
@@ -780,13 +786,7 @@ async fn group_invalidation_is_acknowledged_only_after_a_new_proof() {
 /// The previous owner loses the entry after it has sent it, here to an invalidation that reaches it first.
 #[tokio::test(start_paused = true)]
 async fn key_stays_missing_if_a_peek_overtakes_its_push() {
-    let mut strong = StrongCluster::without_origin().await;
-    let key = moving_key(&strong.cluster);
-    strong.put(0, &key, "v").await.unwrap();
-    strong.prove_on_refresh();
-    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
-    let pushes = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
-    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    let (strong, key, pushes) = move_key_without_its_push().await;
     let nodes = &strong.cluster.nodes;
     let to = nodes[0].identity().next_version().reading();
     let call = SlotCall::Raise { group: "g".into(), marks: vec![Mark::All], to };
@@ -797,7 +797,7 @@ async fn key_stays_missing_if_a_peek_overtakes_its_push() {
     assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
 }
 
-/// Whoever replaced the owner during its gap may have written the key without knowing of this write, and died.
+/// A peer may have taken the slot during the owner's gap, written the key without knowing of this write, and died.
 #[tokio::test(start_paused = true)]
 async fn write_that_spans_a_gap_in_proofs_is_neither_acknowledged_nor_cached() {
     let (table, config) = (FakeTable::new(), GroupConfig { hard_timeout: 10 * LEASE_TTL, ..config() });
@@ -861,14 +861,8 @@ async fn get_does_not_report_a_missing_row_while_its_delete_is_in_flight() {
 
 #[tokio::test(start_paused = true)]
 async fn key_stays_missing_at_a_new_owner_whose_own_handoffs_are_disabled() {
-    let mut strong = StrongCluster::without_origin().await;
-    let key = moving_key(&strong.cluster);
-    strong.put(0, &key, "v").await.unwrap();
-    strong.prove_on_refresh();
-    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    let (strong, key, pushes) = move_key_without_its_push().await;
     strong.cluster.nodes[2].limit_handoffs(0);
-    let pushes = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
-    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
     assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
     pushes.deliver().await;
     assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
