@@ -105,7 +105,7 @@ pub(crate) async fn drive(node: Node) {
             background.spawn(async move { marks_node.sync_marks_with(members).await });
             background.spawn(async move {
                 // Members that do not reply are queued for a retry.
-                let _is_member = asks.reconcile_with_all(newcomers).await;
+                asks.reconcile_with_all(newcomers).await;
             });
             node.ownership().retry_claims_now();
         }

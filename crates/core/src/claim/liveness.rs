@@ -4,7 +4,10 @@
 //! and checks with its peers before it serves again. Similarly, when a member appears in the view, the node
 //! *reconciles* with it: it asks which slots that member served while their views differed.
 
+mod check;
+
 use std::{
+    future::ready,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -12,9 +15,10 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, future::select_ok, stream};
+use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
+use self::check::CHECK_TIMEOUT;
 use super::{
     message::{SlotCall, SlotReply},
     outcomes::{PurgeExemptions, ReconcileOutcome},
@@ -32,19 +36,6 @@ const CONFIRMATION_TTL_MAX: Duration = Duration::from_millis(500);
 
 /// The shortest time for which a response confirms membership, since busy peers respond slowly.
 const CONFIRMATION_TTL_MIN: Duration = Duration::from_millis(250);
-
-/// How long a peer has to confirm the view. If none does, this node assumes a partition and keeps serving.
-const CHECK_TIMEOUT: Duration = Duration::from_millis(50);
-
-/// How long a node keeps trying to reach its peers after a pause. It has more likely been replaced than partitioned, so
-/// this allows for reconnecting and for busy peers.
-const AFTER_PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long a node that its peers have removed waits for the views to agree. Static member lists may never agree.
-const REMOVAL_WAIT: Duration = Duration::from_secs(3);
-
-/// How many peers a membership check queries concurrently.
-const CHECKED_PEERS_MAX: usize = 3;
 
 /// The maximum number of concurrent reconciliation requests.
 const RECONCILE_CONCURRENCY_MAX: usize = 32;
@@ -164,8 +155,8 @@ fn nanos(duration: Duration) -> u64 {
 
 /// The result of reconciling with one member.
 struct ReconcileStatus {
-    /// Whether this node is in that member's view.
-    is_member: bool,
+    /// How long this node has been in that member's view, or `None` if it was removed.
+    member_for: Option<Duration>,
     /// Whether this node is still claiming some of the reported slots from a third node. If so, it must ask the member
     /// again afterwards.
     is_premature: bool,
@@ -182,100 +173,6 @@ struct ReconcileReport {
 }
 
 impl Node {
-    /// Waits until a peer has confirmed this node's view, or none can be reached. A node that may have been paused must
-    /// do this before serving as an owner (A1). A stopped node returns at once, unconfirmed.
-    pub(crate) async fn confirm_membership(&self) {
-        let is_confirmed = || self.contact().is_confirmed(|| self.clock().now()) || self.contact().has_ended();
-        while !is_confirmed() {
-            let check_lock = self.liveness_lock().clone().lock_owned().await;
-            if is_confirmed() {
-                return;
-            }
-            // Run the check in its own task, so that it finishes even if the caller cancels.
-            let node = self.clone();
-            let check = tokio::spawn(async move {
-                node.run_membership_check().await;
-                // The claim driver's timers may have been paused too.
-                node.ownership().work.notify_one();
-                drop(check_lock);
-            });
-            // If the task panicked, the loop starts another.
-            drop(check.await);
-        }
-    }
-
-    async fn run_membership_check(&self) {
-        self.contact().doubt_count.fetch_add(1, Ordering::AcqRel);
-        let now = || self.clock().now();
-        let stood_still = || now().since(self.contact().last());
-        // A pause can also happen during the check. A timeout then does not indicate a partition.
-        let is_paused = || stood_still() > 2 * self.contact().validity();
-        let (mut was_paused, mut query_all, mut until) = (false, false, Instant::now() + CHECK_TIMEOUT);
-        let disagreement_deadline = Instant::now() + REMOVAL_WAIT;
-        while !self.contact().is_confirmed(now) && !self.contact().has_ended() {
-            if !was_paused && is_paused() {
-                tracing::info!(stood_still = ?stood_still(), "this node was paused: reconciling with its peers");
-                (was_paused, query_all, until) = (true, true, Instant::now() + AFTER_PAUSE_TIMEOUT);
-            }
-            let (view, sent) = (self.view(), now());
-            let is_alone = view.peers().next().is_none();
-            let mut peers: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
-            if is_alone {
-                peers = self.departed();
-            }
-            let is_member = if query_all {
-                self.reconcile_with_all(peers.clone()).await
-            } else {
-                self.sample_membership(peers.clone()).await
-            };
-            // Once any peer has replied, go back to asking just a few. While this node waits for the slowest peer, the
-            // other replies could become too old to count.
-            query_all &= is_member.is_none();
-            match is_member {
-                None if !was_paused && is_paused() => {}
-                // Old links may be dead and peers may be busy, so retry.
-                None if !peers.is_empty() && Instant::now() + CHECK_TIMEOUT < until => sleep(CHECK_TIMEOUT).await,
-                None => {
-                    tracing::debug!("no peer confirmed the view");
-                    // Keep trying to reconcile in the background.
-                    peers.into_iter().for_each(|peer| self.reconcile_later(peer));
-                    self.contact().set(if is_alone { Moment::NEVER } else { now() });
-                }
-                Some(true) => self.contact().set(sent),
-                Some(false) if !view.is_serving() => self.contact().set(now()),
-                // The peers have removed this node. Wait for its own view to agree, or for it to be readmitted.
-                Some(false) if Instant::now() < disagreement_deadline => sleep(CHECK_TIMEOUT).await,
-                Some(false) => {
-                    tracing::warn!("this node is missing from its peers' member lists: they serve its keys");
-                    // The peers refuse this node's claims, so its requests are forwarded to them (C4).
-                    self.reconcile_with_all(peers).await;
-                    self.contact().set(now());
-                }
-            }
-        }
-    }
-
-    /// Asks a few peers whether this node is still a member, and reconciles with all if it was temporarily removed.
-    /// Returns `None` if no peer replies.
-    async fn sample_membership(&self, mut members: Vec<Arc<str>>) -> Option<bool> {
-        let last = self.contact().last();
-        self.with_rng(|rng| rng.shuffle(&mut members));
-        let requests = members
-            .iter()
-            .take(CHECKED_PEERS_MAX)
-            .map(|name| Box::pin(self.send_reconcile_request(name.clone(), CHECK_TIMEOUT)));
-        let requests = requests.collect::<Vec<_>>();
-        if requests.is_empty() {
-            return None;
-        }
-        let (ReconcileReport { sent, member_for, .. }, _) = select_ok(requests).await.ok()?;
-        if member_for.is_some_and(|member_for| member_for < sent.since(last)) {
-            tracing::info!("this node was temporarily removed from the cluster: reconciling with its peers");
-            self.reconcile_with_all(members).await;
-        }
-        Some(member_for.is_some())
-    }
-
     /// Probes a random peer when this node's membership confirmation is about to expire.
     pub(super) async fn refresh_contact(&self) {
         if self.contact().is_alone() && self.peek_view().peers().next().is_some() {
@@ -304,17 +201,11 @@ impl Node {
     /// Asks `members` which slots they served while their views differed, and claims the ones that this node owns (W5).
     /// Schedules a retry if a member does not reply or a slot is still being claimed elsewhere.
     ///
-    /// Returns whether any member has this node in its view, or `None` if none replied.
-    pub(super) async fn reconcile_with_all(&self, members: Vec<Arc<str>>) -> Option<bool> {
+    /// Returns, for each member that replied, how long this node has been in its view.
+    pub(super) async fn reconcile_with_all(&self, members: Vec<Arc<str>>) -> Vec<Option<Duration>> {
         let reconcile = |member: Arc<str>| async move { self.reconcile_with(&member).await };
-        let mut report = stream::iter(members).map(reconcile).buffer_unordered(RECONCILE_CONCURRENCY_MAX);
-        let mut is_member = None;
-        while let Some(report) = report.next().await {
-            if let Ok(report) = report {
-                is_member = Some(is_member == Some(true) || report.is_member);
-            }
-        }
-        is_member
+        let replies = stream::iter(members).map(reconcile).buffer_unordered(RECONCILE_CONCURRENCY_MAX);
+        replies.filter_map(|reply| ready(reply.ok().map(|status| status.member_for))).collect().await
     }
 
     async fn reconcile_with(&self, from: &Arc<str>) -> Result<ReconcileStatus, ContactFailure> {
@@ -347,7 +238,7 @@ impl Node {
         if !is_complete {
             self.reconcile_later(from.clone());
         }
-        Ok(ReconcileStatus { is_member: member_for.is_some(), is_premature })
+        Ok(ReconcileStatus { member_for, is_premature })
     }
 
     /// Claims the slots in `mine` from a peer that also served them, according to its reply to a request sent at

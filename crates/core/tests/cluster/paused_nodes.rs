@@ -9,7 +9,7 @@ use std::{
 use larder_core::{MemberState, Moment, Value, peer::Condition};
 use tokio::{
     task::JoinHandle,
-    time::{sleep, timeout},
+    time::{advance, sleep, timeout},
 };
 
 use super::{
@@ -133,6 +133,53 @@ async fn resumed_node_sees_writes_to_the_slots_of_a_departed_member() {
     for key in &keys {
         assert_all_nodes_read(&cluster, key, "v").await;
     }
+}
+
+/// Returns a cluster and a key that the paused node has cached as "old". All other nodes have just removed that node.
+async fn cluster_that_removes_the_paused_node() -> (Cluster, String) {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    let key = key_of_paused_node(&cluster);
+    put(&cluster, 1, &key, "old").await;
+    cluster.network.hold(cluster.nodes[PAUSED_NODE].name());
+    cluster.claim_tasks[PAUSED_NODE].abort();
+    sleep(PAUSE).await;
+    let all = cluster.nodes[1].view().members().clone();
+    let others = all.iter().filter(|member| member.name != *cluster.nodes[PAUSED_NODE].name());
+    let others = Members::new(others.cloned()).unwrap();
+    cluster.nodes[1..].iter().for_each(|node| node.change_view(others.clone()).unwrap());
+    (cluster, key)
+}
+
+/// Reads `key` on the resumed node, while the two nodes that took its slots reply only after more than one timeout.
+async fn get_before_the_successors_reply(cluster: &Cluster, key: &str) -> String {
+    let release = async {
+        sleep(Duration::from_millis(1200)).await;
+        cluster.nodes.iter().for_each(|node| cluster.network.release(node.name()));
+    };
+    text(&tokio::join!(cluster.get(PAUSED_NODE, key), release).0.unwrap()).to_owned()
+}
+
+/// The node resumes before its successors have taken over, so their first reports are empty.
+#[tokio::test(start_paused = true)]
+async fn readmitted_node_waits_for_the_reports_of_slow_successors() {
+    let (mut cluster, key) = cluster_that_removes_the_paused_node().await;
+    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+    put(&cluster, 1, &key, "new").await;
+    cluster.nodes[1..3].iter().for_each(|node| cluster.network.hold(node.name()));
+    let all = cluster.nodes[PAUSED_NODE].view().members().clone();
+    cluster.nodes[1..].iter().for_each(|node| node.change_view(all.clone()).unwrap());
+    assert_eq!(get_before_the_successors_reply(&cluster, &key).await, "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_pause_during_the_membership_check_starts_it_again() {
+    let (mut cluster, key) = cluster_that_removes_the_paused_node().await;
+    put(&cluster, 1, &key, "new").await;
+    cluster.nodes[1..].iter().for_each(|node| cluster.network.hold(node.name()));
+    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+    sleep(Duration::from_millis(100)).await;
+    advance(PAUSE).await;
+    assert_eq!(get_before_the_successors_reply(&cluster, &key).await, "new");
 }
 
 /// The node must stop waiting for the slowest peer before the other peers' replies expire.

@@ -203,7 +203,10 @@ impl BehindWorkload {
                 200 => {
                     let number: u64 = answer.text().parse().unwrap();
                     let is_new = self.written.lock()[&key].is_valid_read(number, floor);
-                    assert!(is_new, "{key}: {number} was read after {floor} was acknowledged: {answer:?}");
+                    assert!(
+                        is_new,
+                        "{key}: {number} was read after {floor} was acknowledged: {answer:?} at {address:?}"
+                    );
                     self.read.fetch_add(1, Relaxed);
                 }
                 404 => panic!("{key}: nothing was read after {floor} was acknowledged"),
