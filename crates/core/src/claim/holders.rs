@@ -41,6 +41,9 @@ const DISAGREEMENT_WAIT: Duration = Duration::from_secs(3);
 /// one is normally removed by then.
 const SILENT_MEMBER_WAIT: Duration = Duration::from_secs(5);
 
+/// The delay before all members are asked again while one of them stays silent.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
+
 /// The result of asking the members for the holders of some slots.
 pub(super) struct HolderSearch {
     /// The slots whose claims were redirected.
@@ -120,7 +123,7 @@ impl Node {
         ownership.activate_unanswered_claims(&overdue.difference(&waiting).intersection(&self.overdue_claims()));
         if !waiting.is_empty() {
             // The claims may be overdue again at once, so avoid spinning.
-            sleep(CLAIM_BACKOFF_MIN).await;
+            sleep(if found.is_empty() { SEARCH_INTERVAL } else { CLAIM_BACKOFF_MIN }).await;
         }
     }
 }
