@@ -57,7 +57,7 @@ impl Peer {
         Self { member, client, health, last_probe: Mutex::new(None), clock, contact, stats: PeerStats::default() }
     }
 
-    /// Returns the member that this link leads to.
+    /// Returns the member as it was when the link was made. Only the view has its current state and weight.
     #[must_use]
     pub fn member(&self) -> &Member {
         &self.member

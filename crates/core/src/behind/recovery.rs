@@ -7,6 +7,7 @@
 //!
 //! A recovered record may be too old to flush. `horizon.rs` decides that after the members have responded (B5).
 
+mod lone_member;
 mod takeover;
 
 use std::{
@@ -18,6 +19,7 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep};
 
+pub(super) use self::lone_member::LoneMember;
 pub use self::takeover::Takeover;
 use super::{
     Holder, Record, RecordId, RecordKey, ReplicaTracker,
@@ -27,7 +29,7 @@ use super::{
     replica_tracker::{FinishedRecovery, SlotsByTerm},
 };
 use crate::{
-    Error, ErrorKind, Group, MemberState, Node, Version, View,
+    Error, ErrorKind, Group, Node, Version, View,
     peer::PeerError,
     placement::{Slot, SlotSet},
     rules::{Rule, is_enabled},
@@ -182,10 +184,7 @@ impl Node {
         tracker: &ReplicaTracker,
         view: &View,
     ) -> Vec<impl Future<Output = ()> + Send + use<>> {
-        let mut serving = view.peers().map(|peer| peer.member()).filter(|member| member.state != MemberState::Joining);
-        if let (Some(only), None) = (serving.next(), serving.next()) {
-            tracker.lone_member.get_or_init(|| only.name.clone());
-        }
+        let lone_member = tracker.update_lone_member(view);
         let (held, groups) = (SlotsByTerm::from_pairs(self.ownership().unrecovered()), self.write_behind_groups());
         // Recovery is per group, so it must wait until a group is open (B6).
         if held.is_empty() || groups.is_empty() {
@@ -270,7 +269,7 @@ impl Node {
                 releasers: releasers.unwrap_or_default(),
                 departed,
                 missing_max,
-                lone_member: tracker.lone_member.get().filter(|_| is_newcomer).cloned(),
+                lone_member: lone_member.clone().filter(|_| is_newcomer),
                 is_forced: false,
                 age_check,
                 recovered_elsewhere: HashMap::new(),

@@ -42,8 +42,8 @@ impl Node {
         all.retain(|name| name != self.name());
         unknown.retain(|name| name != self.name());
         if is_starting {
-            let others = new.peers().filter(|peer| peer.member().weight > 0).map(|peer| &peer.member().name);
-            unknown = others.filter(|name| !was_serving(name)).cloned().collect();
+            let others = new.members().iter().filter(|member| member.weight > 0 && member.name != *self.name());
+            unknown = others.map(|member| &member.name).filter(|name| !was_serving(name)).cloned().collect();
         }
         // Do not block again for a member that already failed to respond. It is retried in the background.
         unknown.retain(|name| is_starting || !known.is_unreconciled(name));

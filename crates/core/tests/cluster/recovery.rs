@@ -554,6 +554,25 @@ async fn newcomer_waits_for_the_member_that_served_alone() {
     assert_eq!(run.table.row(&key), some("new"));
 }
 
+/// The only node is replaced, and has flushed its writes and left before its successor serves.
+#[tokio::test(start_paused = true)]
+async fn newcomer_does_not_wait_for_a_lone_member_that_drained() {
+    let fixture =
+        WriteBehindCluster::new(&FakeNetwork::with_claims(), disks(2), &GroupConfig::default(), &FakeTable::new());
+    let cluster = &fixture.cluster;
+    fixture.table.set("k", "flushed");
+    for state in [MemberState::Serving, MemberState::Draining] {
+        let view = members_with_states(cluster, &[(0, state), (1, MemberState::Joining)]);
+        cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
+        sleep(HANDOFF_WAIT).await;
+    }
+    fixture.kill(0);
+    drop(tokio::spawn(cluster.nodes[1].clone().claim_slots()));
+    fixture.shrink_view_to(&[1]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(text(&cluster.get(1, "k").await.unwrap()), "flushed");
+}
+
 async fn send_replica(fixture: &WriteBehindCluster, from: usize, to: usize, record: Record) {
     let records = vec![SentRecord { record, large_value_len: 0 }];
     let op = RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO };
