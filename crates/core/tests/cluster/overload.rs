@@ -189,11 +189,13 @@ async fn goodput_holds_under_slight_overload() {
 #[tokio::test(start_paused = true)]
 async fn goodput_holds_at_twice_the_origin_capacity() {
     assert_steady(3, &shared_budget(), CAPACITY * 2, 7, Duration::from_secs(2)).await;
+    assert_steady(1, &per_node_limit(), CAPACITY * 2, 7, Duration::from_secs(10)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn goodput_holds_at_ten_times_the_origin_capacity() {
     assert_steady(3, &shared_budget(), CAPACITY * 10, 6, Duration::from_secs(10)).await;
+    assert_steady(1, &per_node_limit(), CAPACITY * 10, 6, Duration::from_secs(10)).await;
 }
 
 /// Callers that wait for their deadline would use up the clients' connections.
