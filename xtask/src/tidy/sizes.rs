@@ -34,7 +34,9 @@ fn size(file: &TextFile) -> Option<(usize, usize)> {
 
 /// Counts the lines before the test module, which is assumed to be last.
 fn lines_without_tests(text: &str) -> usize {
-    text.lines().take_while(|line| *line != "#[cfg(test)]").count()
+    let lines: Vec<&str> = text.lines().collect();
+    // A declaration such as `mod tests;` is followed by more code.
+    lines.windows(2).position(|pair| pair[0] == "#[cfg(test)]" && !pair[1].ends_with(';')).unwrap_or(lines.len())
 }
 
 #[cfg(test)]
@@ -60,6 +62,12 @@ mod tests {
         }
         assert!(!is_rejected("crates/core/tests/group.rs", 5000));
         assert!(!is_rejected("README.md", 5000));
+    }
+
+    #[test]
+    fn code_after_the_declaration_of_a_test_module_counts() {
+        let text = format!("#[cfg(test)]\nmod tests;\n{}", "x\n".repeat(600));
+        assert_eq!(check_file_lengths(&with_file("crates/core/src/group.rs", &text)).len(), 1);
     }
 
     #[test]

@@ -50,6 +50,7 @@ mod policy;
 mod prefetch;
 mod queue;
 mod readers;
+mod removal;
 mod shard;
 mod simulation;
 mod stats;
@@ -71,14 +72,15 @@ use budget::CapacityBudget;
 pub(crate) use entry::Entry;
 use hash::{KeyHash, KeyHasher};
 pub use hottest::Hottest;
-use index::IndexCursor;
 pub use item::{ConditionalInsert, Hit, Inserted, Meta, Tier};
 pub use marks::Mark;
 use marks::StoreMarks;
 use parking_lot::Mutex;
 use readers::Readers;
+pub(crate) use removal::PurgeCount;
+use removal::SweepPosition;
 pub use shard::TOUCHED_BOUND;
-use shard::{BULKY_ENTRY_BYTES, Garbage, LockedShard, RemovalListener, StoreShard, TOUCHED_MAX};
+use shard::{BULKY_ENTRY_BYTES, Garbage, LockedShard, RemovalListener, StoreShard};
 use simulation::CapacitySimulation;
 pub(crate) use simulation::{CAPACITY_HALVES, REAL_CAPACITY_INDEX, SimulatedMisses};
 pub(crate) use stats::EvictionReason;
@@ -86,7 +88,7 @@ pub use stats::{Evictions, StoreStats, TierStats};
 pub use tag::{TAG_COUNT, TAGS_MAX, Tag, Tags};
 
 pub use crate::compat::store::*;
-use crate::{Moment, Value, Version, placement::Slot, version::HybridTime};
+use crate::{Moment, Value, Version, version::HybridTime};
 
 /// Enough shards per core that two cores rarely contend for the same one.
 const SHARDS_PER_CORE: usize = 16;
@@ -146,31 +148,11 @@ pub struct MemoryStore {
     purges: AtomicUsize,
 }
 
-/// How often a store has been purged of slots, or cleared. An entry is known to have survived all purges only if the
-/// count is the same before it was read and afterwards.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PurgeCount(usize);
-
-/// Where the next sweep resumes.
-#[derive(Clone, Copy, Default)]
-struct SweepPosition {
-    shard: usize,
-    cursor: IndexCursor,
-}
-
 /// Whether to keep a key's existing entry when the new value is too large to store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OnTooLarge {
     RemoveOld,
     KeepOld,
-}
-
-/// The result of one bounded step through a shard.
-struct RemovalStep {
-    touched: usize,
-    removed: usize,
-    /// Where to resume, or `None` at the end of the shard.
-    next: Option<IndexCursor>,
 }
 
 impl MemoryStore {
@@ -470,110 +452,6 @@ impl MemoryStore {
     #[must_use]
     pub fn mark(&self, mark: Mark) -> HybridTime {
         self.marks.get(mark)
-    }
-
-    /// Removes all entries in the slots that match the predicate, and returns how many.
-    ///
-    /// Works in bounded steps and releases the lock between them, so entries inserted concurrently may survive.
-    pub fn drop_slots(&self, to_remove: impl Fn(Slot) -> bool) -> usize {
-        self.drop_where(|slot, _| to_remove(slot))
-    }
-
-    /// Like [`drop_slots`](Self::drop_slots), with a predicate that also sees each entry's tier.
-    pub(crate) fn drop_where(&self, to_remove: impl Fn(Slot, Tier) -> bool) -> usize {
-        self.simulation.record_slot_removal(|slot| to_remove(slot, Tier::Main));
-        self.remove_matching(|entry| to_remove(entry.slot(), entry.tier()).then_some(EvictionReason::Moved))
-    }
-
-    /// Removes all entries, in bounded steps like [`drop_slots`](Self::drop_slots).
-    pub fn clear(&self) {
-        self.simulation.record_slot_removal(|_| true);
-        self.remove_matching(|_| Some(EvictionReason::Invalidated));
-    }
-
-    fn remove_matching(&self, reason: impl Fn(&Entry) -> Option<EvictionReason>) -> usize {
-        let mut total_removed = 0;
-        for shard_index in 0..self.shards.len() {
-            let mut next = Some(IndexCursor::default());
-            while let Some(from) = next {
-                let step = self.remove_matching_step(shard_index, from, TOUCHED_MAX, &reason);
-                total_removed += step.removed;
-                next = step.next;
-            }
-        }
-        self.purges.fetch_add(1, Ordering::AcqRel);
-        total_removed
-    }
-
-    #[inline]
-    pub(crate) fn purge_count(&self) -> PurgeCount {
-        PurgeCount(self.purges.load(Ordering::Acquire))
-    }
-
-    /// Scans part of a shard and removes the entries for which `reason` returns `Some`. The scan is lock-free, and
-    /// removals take the lock in small batches.
-    fn remove_matching_step(
-        &self,
-        shard_index: usize,
-        from: IndexCursor,
-        touched_max: usize,
-        reason: impl Fn(&Entry) -> Option<EvictionReason>,
-    ) -> RemovalStep {
-        let mut to_remove = Vec::new();
-        let (touched, next) = {
-            let guard = self.readers.enter(shard_index);
-            self.shards[shard_index].pin(&guard).walk(from, touched_max.min(TOUCHED_MAX), |entry| {
-                if let Some(reason) = reason(&entry) {
-                    to_remove.push((entry.clone(), reason));
-                }
-            })
-        };
-        self.record_entries_scanned(touched);
-        let mut to_remove = &to_remove[..];
-        let mut total_removed = 0;
-        while !to_remove.is_empty() {
-            let mut shard = self.lock(shard_index);
-            let (processed, removed) = shard.remove_batch(to_remove);
-            to_remove = &to_remove[processed..];
-            total_removed += removed;
-            self.budget.rebalance(&mut shard, self.shards.len(), true);
-            // Unlock fairly so that this loop cannot starve other threads.
-            shard.unlock_fair();
-        }
-        self.readers.reclaim();
-        RemovalStep { touched, removed: total_removed, next }
-    }
-
-    fn record_entries_scanned(&self, touched: usize) {
-        self.walked_max.fetch_max(touched, Ordering::Relaxed);
-    }
-
-    /// Removes expired and invalidated entries, resuming where the last call stopped. Returns how many it removed.
-    ///
-    /// Examines about `entries_max` entries, rounded up to a table of a few hundred. Other operations can run during a
-    /// sweep, but concurrent sweeps are serialized.
-    pub fn sweep(&self, now: Moment, entries_max: usize) -> usize {
-        let mut position = self.sweep_position.lock();
-        self.simulation.sweep(now, &self.marks);
-        let mut total_removed = 0;
-        let mut remaining = entries_max;
-        // A sweep that starts mid-shard must visit that shard again to cover its first part.
-        let shards_max = self.shards.len() + usize::from(position.cursor != IndexCursor::default());
-        let mut shards_done = 0;
-        while remaining > 0 && shards_done < shards_max {
-            let SweepPosition { shard, cursor } = *position;
-            let step = self.remove_matching_step(shard, cursor, remaining, |entry| self.removal_reason(entry, now));
-            total_removed += step.removed;
-            remaining = remaining.saturating_sub(step.touched.max(1));
-            *position = match step.next {
-                Some(cursor) => SweepPosition { shard, cursor },
-                None => {
-                    shards_done += 1;
-                    SweepPosition { shard: (shard + 1) % self.shards.len(), cursor: IndexCursor::default() }
-                }
-            };
-        }
-        total_removed
     }
 
     /// Reports each value that leaves the main tier to `listener` from now on, unless it is overwritten.

@@ -7,6 +7,7 @@ mod reference;
 use std::{collections::HashMap, sync::atomic::AtomicU64, sync::atomic::Ordering};
 
 use super::*;
+use crate::placement::Slot;
 
 /// A fixed key length, so that equal-sized values have equal cost.
 const KEY_LEN: usize = 8;
