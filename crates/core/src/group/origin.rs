@@ -36,6 +36,7 @@ pub(super) struct LoadPermit {
     permit: OriginPermit,
     /// How many requests the origin had answered when the permit was granted.
     response_count: u64,
+    verdict: BreakerVerdict,
 }
 
 /// The configuration, clock and metrics that a load uses.
@@ -113,7 +114,11 @@ impl Origin {
         // An outage may have started during the wait.
         match self.breaker.outage_error() {
             Some(error) if admitted == BreakerVerdict::Load => Err(error),
-            _ => Ok(LoadPermit { permit: permit.for_load(), response_count: self.breaker.response_count() }),
+            _ => Ok(LoadPermit {
+                permit: permit.for_load(),
+                response_count: self.breaker.response_count(),
+                verdict: admitted,
+            }),
         }
     }
 
@@ -175,21 +180,40 @@ impl Origin {
         self.load_one(&permit, key, previous, context).await
     }
 
-    /// Loads several keys in one request and returns the results in order. A failed batch is bisected, since a single
-    /// key may be at fault. Once started, the future must run to completion.
+    /// Loads several keys in one request and returns the results in order. Once started, the future must run to
+    /// completion.
     pub(super) async fn load_many(
         &self,
         permit: LoadPermit,
         keys: &[Key],
         context: LoadContext<'_>,
     ) -> Vec<Result<OriginValue, Error>> {
+        let (BreakerVerdict::Probe, [first, others @ ..]) = (permit.verdict, keys) else {
+            return self.load_by_halves(&permit, keys, context).await;
+        };
+        // Probe with one key, because a failed batch would be followed by many more requests.
+        let mut loaded = vec![self.load_one(&permit, first, None, context).await];
+        match self.breaker.outage_error() {
+            Some(error) => loaded.extend(others.iter().map(|_| Err(error.clone()))),
+            None => loaded.extend(self.load_by_halves(&permit, others, context).await),
+        }
+        loaded
+    }
+
+    /// Loads `keys` as a batch, and bisects it if it fails, since a single key may be at fault.
+    async fn load_by_halves(
+        &self,
+        permit: &LoadPermit,
+        keys: &[Key],
+        context: LoadContext<'_>,
+    ) -> Vec<Result<OriginValue, Error>> {
         let mut answers: Vec<Option<Result<OriginValue, Error>>> = keys.iter().map(|_| None).collect();
-        let failure_streak_max = keys.len().ilog2() + BISECT_EXTRA_FAILURES_MAX;
+        let failure_streak_max = keys.len().max(1).ilog2() + BISECT_EXTRA_FAILURES_MAX;
         let (mut halves, mut failure_streak, mut fatal_error) = (Halves::of(keys.len()), 0, None);
         while fatal_error.is_none()
             && let Some(part) = halves.next()
         {
-            match self.try_load_batch(&permit, &keys[part.clone()], context).await {
+            match self.try_load_batch(permit, &keys[part.clone()], context).await {
                 Ok(found) => {
                     answers[part].iter_mut().zip(found).for_each(|(answer, found)| *answer = Some(found));
                     failure_streak = 0;
@@ -218,8 +242,11 @@ impl Origin {
                 (Some(answer), _) => answer,
                 (None, Some(error)) => Err(error.clone()),
                 (None, None) => {
-                    let alone = self.load_one(&permit, key, None, context).await;
-                    fatal_error = alone.as_ref().err().filter(|error| error.is_timeout()).cloned();
+                    let alone = self.load_one(permit, key, None, context).await;
+                    if let Err(error) = &alone {
+                        fatal_error =
+                            if error.is_timeout() { Some(error.clone()) } else { self.breaker.outage_error() };
+                    }
                     alone
                 }
             });

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -18,13 +18,15 @@ use crate::{Cluster, TIMEOUT};
 #[derive(Default)]
 struct BatchFailingLoader {
     requests: AtomicUsize,
-    is_unavailable: bool,
+    is_unavailable: AtomicBool,
 }
 
 impl BatchFailingLoader {
     fn load_batch(&self, requests: &[LoadRequest]) -> Result<Vec<Result<Loaded, LoadError>>, LoadError> {
         self.requests.fetch_add(1, Relaxed);
-        if self.is_unavailable || requests.iter().any(|request| request.key.as_bytes().starts_with(b"bad")) {
+        if self.is_unavailable.load(Relaxed)
+            || requests.iter().any(|request| request.key.as_bytes().starts_with(b"bad"))
+        {
             return Err("a row can't be read".into());
         }
         Ok(requests.iter().map(|request| Ok(Loaded::value(request.key.as_bytes().to_vec()))).collect())
@@ -72,12 +74,34 @@ async fn only_the_bad_key_fails_at_any_position_in_the_batch() {
 async fn batch_is_not_retried_per_key_if_all_keys_fail() {
     let keys: Vec<String> = (0..100).map(|key| format!("k{key}")).collect();
     let (failed, requests) = failed_keys_and_request_count(
-        BatchFailingLoader { is_unavailable: true, ..BatchFailingLoader::default() },
+        BatchFailingLoader { is_unavailable: true.into(), ..BatchFailingLoader::default() },
         &keys,
     )
     .await;
     assert_eq!(failed.len(), keys.len());
     assert!(requests <= 10, "{requests} requests");
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_probe_an_unavailable_origin_with_single_requests() {
+    let origin = Arc::new(BatchFailingLoader { is_unavailable: true.into(), ..BatchFailingLoader::default() });
+    let loader: Arc<dyn Loader> = origin.clone();
+    let cluster = Cluster::start(1, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
+    let keys: Vec<String> = (0..32).map(|key| format!("k{key}")).collect();
+    // Returns the number of origin requests, and how many keys the last call found.
+    let get_for = async |seconds: usize| {
+        let (before, mut found) = (origin.requests.load(Relaxed), 0);
+        for _ in 0..10 * seconds {
+            found = cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap().iter().flatten().count();
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        (origin.requests.load(Relaxed) - before, found)
+    };
+    get_for(5).await;
+    let (requests, _) = get_for(10).await;
+    assert!((1..=20).contains(&requests), "{requests} requests in ten seconds");
+    origin.is_unavailable.store(false, Relaxed);
+    assert_eq!(get_for(3).await, (2, keys.len()), "one probe, then one batch");
 }
 
 /// Retries of the halves of a failed batch share the deadline of the original request.
