@@ -54,11 +54,18 @@ pub(crate) async fn start(name: &str, node: &str, gossip: &str, seeds: &[SocketA
 /// Returns the configuration of a gossip node.
 pub(crate) fn gossip_config(name: &str, node: &str, gossip: &str, seeds: &[SocketAddr], groups: &str) -> String {
     let seeds: Vec<String> = seeds.iter().map(SocketAddr::to_string).collect();
+    let key = gossip_key();
     format!(
         "[node]\nname = \"{name}\"\nadmin = \"127.0.0.1:0\"\n{node}\n\
          [cluster]\ndiscovery = \"gossip\"\ngossip = \"{gossip}\"\nseeds = {seeds:?}\n\
-         gossip_key = \"AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=\"\n{groups}"
+         gossip_key = \"{key}\"\n{groups}"
     )
+}
+
+/// Returns a key that no other test process has. Another test may get the port of a stopped node, and with the same key
+/// the two clusters would merge.
+fn gossip_key() -> String {
+    format!("{:08}BgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=", std::process::id())
 }
 
 /// Returns the name, state and slot count of each member in a node's view.
@@ -204,9 +211,9 @@ async fn node_with_a_duplicate_name_fails_to_start() {
     let b = join("b", &[&a], &origin).await;
     let seed = a.gossip_address.unwrap().to_string();
     let args = ["serve", "--listen", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--join", &seed];
-    let key = "cluster.gossip_key=AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+    let key = format!("cluster.gossip_key={}", gossip_key());
     let mut duplicate = larder();
-    duplicate.args(args).args(["--set", "node.name=b", "--set", "cluster.gossip=127.0.0.1:0", "--set", key]);
+    duplicate.args(args).args(["--set", "node.name=b", "--set", "cluster.gossip=127.0.0.1:0", "--set", &key]);
     let output = tokio::task::spawn_blocking(move || duplicate.output().unwrap());
     let output = within(CONVERGENCE_TIMEOUT, "the refusal", output).await.unwrap();
     assert_eq!(output.status.code(), Some(1));
