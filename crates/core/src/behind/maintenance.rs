@@ -49,7 +49,8 @@ impl Node {
             }
             let checked = self.mark_recovered_groups_checked(tracker).await;
             let replicated = self.run_replication_pass(tracker).await;
-            let delay = match checked.and(replicated).and(self.forget_departed_members(tracker).await) {
+            let result = checked.and(replicated).and(self.forget_departed_members(tracker).await);
+            let delay = match &result {
                 // Nothing to do until the next event.
                 Ok(()) if tracker.is_settled(self.view().number()) => None,
                 Ok(()) => Some(RECHECK_DELAY),
@@ -59,7 +60,8 @@ impl Node {
                 }
             };
             let view = self.view();
-            let departed = self.unneeded_members(tracker, &view);
+            // Without peers, the wait for them below ends at once. After a failure, that would skip the retry delay.
+            let departed = if result.is_ok() { self.unneeded_members(tracker, &view) } else { Vec::new() };
             // Recover new slots even while replication is failing, so that they can at least be read.
             tokio::select! {
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
