@@ -7,7 +7,6 @@
 //!
 //! A recovered record may be too old to flush. `horizon.rs` decides that after the members have responded (B5).
 
-mod lone_member;
 mod takeover;
 
 use std::{
@@ -19,7 +18,6 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep};
 
-pub(super) use self::lone_member::LoneMember;
 pub use self::takeover::Takeover;
 use super::{
     Holder, Record, RecordId, RecordKey, ReplicaTracker,
@@ -184,7 +182,11 @@ impl Node {
         tracker: &ReplicaTracker,
         view: &View,
     ) -> Vec<impl Future<Output = ()> + Send + use<>> {
-        let lone_member = tracker.update_lone_member(view);
+        // With other kinds of membership, the peer may have flushed everything and left for good.
+        let mut peers = view.peers();
+        if let (true, Some(only), None) = (tracker.is_static, peers.next(), peers.next()) {
+            tracker.lone_member.get_or_init(|| only.member().name.clone());
+        }
         let (held, groups) = (SlotsByTerm::from_pairs(self.ownership().unrecovered()), self.write_behind_groups());
         // Recovery is per group, so it must wait until a group is open (B6).
         if held.is_empty() || groups.is_empty() {
@@ -269,7 +271,7 @@ impl Node {
                 releasers: releasers.unwrap_or_default(),
                 departed,
                 missing_max,
-                lone_member: lone_member.clone().filter(|_| is_newcomer),
+                lone_member: tracker.lone_member.get().filter(|_| is_newcomer).cloned(),
                 is_forced: false,
                 age_check,
                 recovered_elsewhere: HashMap::new(),

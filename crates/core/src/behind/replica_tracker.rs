@@ -9,7 +9,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -27,7 +27,7 @@ use super::{
     Records,
     coverage::{CoverageReports, ReplicaCoverage},
     pieces::ValueAssembler,
-    recovery::{LoneMember, Recovery},
+    recovery::Recovery,
     senders::ReplicaSenders,
 };
 use crate::{
@@ -59,7 +59,8 @@ pub(crate) struct ReplicaTracker {
     /// Members from this node's previous run that may still hold its records. One is removed once it is in a view in
     /// which this node has all records. If it leaves after that, it hands its records over.
     unseen_members: Mutex<BTreeSet<Arc<str>>>,
-    pub(super) lone_member: Mutex<LoneMember>,
+    /// The first peer that was the only one on a static list. Its records may have no second copy (B1).
+    pub(super) lone_member: OnceLock<Arc<str>>,
     progress: Mutex<RecoveryProgress>,
     /// The number of the view in which writes may be accepted: its member list is on disk, and every record has its
     /// second copy.
@@ -182,7 +183,7 @@ impl ReplicaTracker {
             unseen_members: Mutex::new(records.members().into_iter().flatten().collect()),
             records,
             is_static,
-            lone_member: Mutex::default(),
+            lone_member: OnceLock::new(),
             progress: Mutex::default(),
             settled_view: AtomicU64::new(NO_VIEW),
             replicas: Mutex::default(),

@@ -556,16 +556,14 @@ async fn newcomer_waits_for_the_member_that_served_alone() {
 
 /// The only node is replaced, and has flushed its writes and left before its successor serves.
 #[tokio::test(start_paused = true)]
-async fn newcomer_does_not_wait_for_a_lone_member_that_drained() {
+async fn newcomer_does_not_wait_for_a_lone_member_that_left() {
     let fixture =
         WriteBehindCluster::new(&FakeNetwork::with_claims(), disks(2), &GroupConfig::default(), &FakeTable::new());
     let cluster = &fixture.cluster;
     fixture.table.set("k", "flushed");
-    for state in [MemberState::Serving, MemberState::Draining] {
-        let view = members_with_states(cluster, &[(0, state), (1, MemberState::Joining)]);
-        cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
-        sleep(HANDOFF_WAIT).await;
-    }
+    let view = members_with_states(cluster, &[(1, MemberState::Joining)]);
+    cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
+    sleep(HANDOFF_WAIT).await;
     fixture.kill(0);
     drop(tokio::spawn(cluster.nodes[1].clone().claim_slots()));
     fixture.shrink_view_to(&[1]);
