@@ -42,8 +42,8 @@ impl Group {
                 BatchAdmission::LoadSeparately(pending) => {
                     tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
                 }
-                // The circuit breaker let an earlier key through to test the origin. The remaining keys follow it
-                // if it succeeds.
+                // The circuit breaker let an earlier key through to test the origin. One key of the batch does
+                // that, and the others follow if it succeeds.
                 BatchAdmission::Admitted(admitted, pending) if verdict == BreakerVerdict::Probe => {
                     ready.push((admitted, pending));
                 }

@@ -1,7 +1,16 @@
 //! [`Origin`]: wraps a group's loader and backing store. It enforces the concurrency limit, `hard_timeout` and the
 //! maximum value size, and turns panics into errors.
 
-use std::{future::Future, panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    panic::AssertUnwindSafe,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::FutureExt;
 use tokio::time::Instant;
@@ -29,6 +38,8 @@ pub(super) struct Origin {
     store: Option<Arc<dyn Store>>,
     limiter: OriginLimiter,
     breaker: CircuitBreaker,
+    /// How many batches have served as probes.
+    batch_probes: AtomicUsize,
 }
 
 /// A permit to load one key or one batch.
@@ -65,7 +76,7 @@ impl Origin {
         seed: u64,
     ) -> Self {
         let limiter = OriginLimiter::new(in_flight_max(config, member_count));
-        Self { loader, store, limiter, breaker: CircuitBreaker::new(seed) }
+        Self { loader, store, limiter, breaker: CircuitBreaker::new(seed), batch_probes: AtomicUsize::new(0) }
     }
 
     pub(super) fn is_writable(&self) -> bool {
@@ -188,15 +199,18 @@ impl Origin {
         keys: &[Key],
         context: LoadContext<'_>,
     ) -> Vec<Result<OriginValue, Error>> {
-        let (BreakerVerdict::Probe, [first, others @ ..]) = (permit.verdict, keys) else {
+        if permit.verdict == BreakerVerdict::Load || keys.is_empty() {
             return self.load_by_halves(&permit, keys, context).await;
-        };
-        // Probe with one key, because a failed batch would be followed by many more requests.
-        let mut loaded = vec![self.load_one(&permit, first, None, context).await];
-        match self.breaker.outage_error() {
-            Some(error) => loaded.extend(others.iter().map(|_| Err(error.clone()))),
-            None => loaded.extend(self.load_by_halves(&permit, others, context).await),
         }
+        // Probe with one key, because a failed batch would be followed by many more requests. The keys take turns, so
+        // that one that always fails cannot hide the origin's recovery.
+        let (place, mut others) = (self.batch_probes.fetch_add(1, Ordering::Relaxed) % keys.len(), keys.to_vec());
+        let probed = self.load_one(&permit, &others.remove(place), None, context).await;
+        let mut loaded = match self.breaker.outage_error() {
+            Some(error) => others.iter().map(|_| Err(error.clone())).collect(),
+            None => self.load_by_halves(&permit, &others, context).await,
+        };
+        loaded.insert(place, probed);
         loaded
     }
 
@@ -243,10 +257,7 @@ impl Origin {
                 (None, Some(error)) => Err(error.clone()),
                 (None, None) => {
                     let alone = self.load_one(permit, key, None, context).await;
-                    if let Err(error) = &alone {
-                        fatal_error =
-                            if error.is_timeout() { Some(error.clone()) } else { self.breaker.outage_error() };
-                    }
+                    fatal_error = alone.as_ref().err().filter(|error| error.is_timeout()).cloned();
                     alone
                 }
             });

@@ -87,7 +87,7 @@ async fn batches_probe_an_unavailable_origin_with_single_requests() {
     let origin = Arc::new(BatchFailingLoader { is_unavailable: true.into(), ..BatchFailingLoader::default() });
     let loader: Arc<dyn Loader> = origin.clone();
     let cluster = Cluster::start(1, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
-    let keys: Vec<String> = (0..32).map(|key| format!("k{key}")).collect();
+    let keys: Vec<String> = std::iter::once("bad".to_owned()).chain((1..32).map(|key| format!("k{key}"))).collect();
     // Returns the number of origin requests, and how many keys the last call found.
     let get_for = async |seconds: usize| {
         let (before, mut found) = (origin.requests.load(Relaxed), 0);
@@ -101,7 +101,7 @@ async fn batches_probe_an_unavailable_origin_with_single_requests() {
     let (requests, _) = get_for(10).await;
     assert!((1..=20).contains(&requests), "{requests} requests in ten seconds");
     origin.is_unavailable.store(false, Relaxed);
-    assert_eq!(get_for(3).await, (2, keys.len()), "one probe, then one batch");
+    assert_eq!(get_for(3).await.1, keys.len() - 1, "the bad key does not hide the recovery");
 }
 
 /// Retries of the halves of a failed batch share the deadline of the original request.
