@@ -4,6 +4,8 @@
 
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
+# The alerts read the recorded series. In any other order they fire one evaluation later.
+group_eval_order: [larder.rules, larder.alerts]
 
 tests:
   - name: a drop of the hit ratio fires, unlike a steady low ratio, a drop without traffic or a pause
