@@ -203,7 +203,7 @@ impl Origin {
             return self.load_by_halves(&permit, keys, context).await;
         }
         // Probe with one key, because a failed batch would be followed by many more requests. The keys take turns, so
-        // that one that always fails cannot hide the origin's recovery.
+        // that a key that always fails cannot hide the origin's recovery.
         let (place, mut others) = (self.batch_probes.fetch_add(1, Ordering::Relaxed) % keys.len(), keys.to_vec());
         let probed = self.load_one(&permit, &others.remove(place), None, context).await;
         let mut loaded = match self.breaker.outage_error() {
