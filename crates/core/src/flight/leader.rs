@@ -95,6 +95,12 @@ impl<T: Clone> Leader<T> {
         flight.state(&mut flight.lock_shard()).is_some_and(|state| state.keep_alive(flight.id))
     }
 
+    /// Returns whether the flight's result could still be cached.
+    pub(crate) fn is_attached(&self) -> bool {
+        let flight = &self.flight;
+        flight.state(&mut flight.lock_shard()).is_some_and(|state| state.is_attached(flight.id))
+    }
+
     /// Closes the flight to new callers.
     pub fn seal(&self) -> Sealed {
         seal(&self.flight)

@@ -64,11 +64,15 @@ impl Group {
             permit = self.acquire_flight_permit(verdict, latest_deadline) => permit,
             () = wait_until_batch_abandoned(&ready) => return,
         };
+        let start = self.stamp_load_start();
+        let is_overtaken = |pending: &PendingLoad| self.recheck_if_detached(pending, LoadRole::Owner, None).is_some();
+        for (_, pending) in ready.extract_if(.., |(_, pending)| is_overtaken(pending)) {
+            tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+        }
         ready.retain(|(_, pending)| pending.leader().keep_alive());
         if ready.is_empty() {
             return;
         }
-        let start = self.stamp_load_start();
         let loaded = match permit {
             Ok(permit) => within(link_flights(&ready), pin!(self.load_many_from_origin(permit, &ready))).await,
             Err(error) => ready.iter().map(|_| Err(error.clone())).collect(),

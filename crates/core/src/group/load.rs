@@ -218,8 +218,11 @@ impl Group {
                 // From here on the load continues even if all its callers cancel. A load under a load lock is
                 // still abandoned with its last caller.
                 Some(Continue(_)) if lock.is_none() && !pending.leader().keep_alive() => None,
-                Some(Continue((admitted, permit))) => {
+                Some(Continue((admitted, permit))) => 'origin: {
                     let start = self.stamp_origin_load(&pending, role, &conditions);
+                    if let Some(result) = self.recheck_if_detached(&pending, role, replaces) {
+                        break 'origin Some(LoadOutcome::Finished(result));
+                    }
                     // The slot may have left and returned while the load was queued.
                     let seal_at = seal_at.or_else(|| self.join_deadline(&pending, role));
                     // The origin keeps working if all callers cancel, so keep waiting and hold the permit. Otherwise

@@ -20,6 +20,7 @@ mod marks;
 mod message_filter;
 mod one_load;
 mod overload;
+mod overtaken_loads;
 mod paused_nodes;
 mod poison;
 mod reads;

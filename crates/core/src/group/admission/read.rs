@@ -246,6 +246,29 @@ impl Group {
         })
     }
 
+    /// Returns the flight's result if a write has overtaken a load that has not called the origin yet. Call this after
+    /// stamping the load's start, which is the version of a detached load's value. It covers this race:
+    ///
+    /// 1. A load waits for a permit, and a write detaches it.
+    /// 2. The load starts after the write has got its version, but before the origin has the write.
+    /// 3. Its waiters get the old value, with a greater version than the write's.
+    pub(in crate::group) fn recheck_if_detached(
+        &self,
+        load: &PendingLoad,
+        role: LoadRole,
+        replaces: Option<HybridTime>,
+    ) -> Option<FlightResult> {
+        if load.leader.is_attached() {
+            return None;
+        }
+        // Look in the order in which a write proceeds, so that it cannot slip through.
+        let is_being_written = self.0.loads.unless_guarded(&load.key, || ()).is_none();
+        if is_being_written || self.newest_record_version(&load.key).is_some() {
+            return Some(FlightResult::Reroute);
+        }
+        self.recheck_before_load(&load.key, load.slot, role, replaces)
+    }
+
     /// Checks whether this process was paused during a load, in which case a peer may have replaced it as the owner
     /// (A1). This may wait for a reply from a peer, so call it before locking the key.
     pub(in crate::group) async fn check_for_pause(&self, conditions: &LoadConditions) -> PauseCheck {
