@@ -6,7 +6,8 @@
 //!
 //! - If the queue has not emptied for [`BURST_DURATION_MAX`], it is overloaded. New loads are then rejected immediately
 //!   unless they can be served soon, and go ahead of a backlog that is too long for that.
-//! - If they take every permit for that long again, the backlog is rejected, which frees its callers' connections.
+//! - If they take every permit for that long again, the backlog is rejected, which frees its callers' connections. That
+//!   happens at the pace of its arrival, because thousands of callers that retry at once would delay hits.
 //! - If the origin becomes slower than estimated, the newest loads go first, since they can still meet their deadlines.
 //!
 //! Writes have their own FIFO queue and alternate with loads. Write-behind flushes use at most [three
@@ -77,6 +78,7 @@ pub(super) struct OriginQueue<W> {
 type ArrivalQueue<W> = BTreeMap<u64, QueuedRequest<W>>;
 
 struct QueuedRequest<W> {
+    queued_at: Instant,
     deadline: Option<Instant>,
     /// If the oldest load is still queued at this time, the queue switches to LIFO.
     overdue_at: Option<Instant>,
@@ -132,6 +134,7 @@ impl<W> OriginQueue<W> {
     /// would not get a permit in time.
     pub(super) fn enqueue(&mut self, kind: PermitKind, now: Instant, waiter: W) -> (Option<u64>, PermitDecisions<W>) {
         let mut decisions = PermitDecisions { granted: Vec::new(), refused: Vec::new() };
+        self.shed_starved_burst(now, &mut decisions);
         let is_overloaded = self.is_overloaded(now);
         let (fifo, deadline, overdue_at) = match kind {
             PermitKind::Write(deadline) => (&mut self.writes, deadline, None),
@@ -157,7 +160,7 @@ impl<W> OriginQueue<W> {
         };
         let id = self.next_id;
         self.next_id += 1;
-        fifo.insert(id, QueuedRequest { deadline, overdue_at, waiter });
+        fifo.insert(id, QueuedRequest { queued_at: now, deadline, overdue_at, waiter });
         if let PermitKind::Load(_) = kind {
             self.backlog_since.get_or_insert(now);
         }
@@ -220,11 +223,19 @@ impl<W> OriginQueue<W> {
             let list = if has_time { &mut decisions.granted } else { &mut decisions.refused };
             list.push(next.waiter);
         }
-        if self.starved_since.is_some_and(|since| now - since > BURST_DURATION_MAX.max(self.mean_latency)) {
-            decisions.refused.extend(std::mem::take(&mut self.burst).into_values().map(|waiting| waiting.waiter));
+        self.shed_starved_burst(now, &mut decisions);
+        decisions
+    }
+
+    /// Rejects the loads of a burst that has made no progress for too long, at the pace at which they arrived.
+    fn shed_starved_burst(&mut self, now: Instant, decisions: &mut PermitDecisions<W>) {
+        if let (Some(starved_since), Some(backlog_since)) = (self.starved_since, self.backlog_since) {
+            let wait_max = (starved_since - backlog_since) + BURST_DURATION_MAX.max(self.mean_latency);
+            while let Some(oldest) = self.burst.first_entry().filter(|oldest| now - oldest.get().queued_at > wait_max) {
+                decisions.refused.push(oldest.remove().waiter);
+            }
         }
         self.reset_if_drained();
-        decisions
     }
 
     /// Removes and returns the request to serve next.
@@ -321,6 +332,24 @@ mod tests {
         assert_eq!(waits, 5, "a tenth of their time");
         assert_eq!(drain(&mut queue, LATENCY, later)[..7], [100, 101, 102, 103, 104, 0, 1]);
         assert!(queue.backlog_since.is_none() && queue.starved_since.is_none());
+    }
+
+    #[test]
+    fn starved_burst_is_rejected_at_the_pace_of_its_arrival() {
+        let start = Instant::now();
+        let mut queue = busy_queue(start);
+        let load = |now| PermitKind::Load(now + LATENCY * 50);
+        let mut rejected = Vec::new();
+        for step in 0..40 {
+            let now = start + LATENCY * step;
+            let mut refused: Vec<_> = (0..3).flat_map(|_| queue.enqueue(load(now), now, step).1.refused).collect();
+            refused.extend(queue.release(load(now), Some(LATENCY), now).refused);
+            // The burst is what arrived in the first second.
+            refused.retain(|arrived| *arrived < 10);
+            rejected.extend(refused.into_iter().map(|arrived| (arrived, step - arrived)));
+        }
+        assert_eq!(rejected.len(), 20);
+        assert!(rejected.iter().all(|(_, waited)| *waited == 21), "{rejected:?}");
     }
 
     #[test]
