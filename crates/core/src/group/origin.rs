@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// A failed batch is split in half repeatedly to find the bad key. This is how many more requests may fail in a row
-/// than one bad key would explain. Beyond that, all keys would probably fail.
+/// than one bad key would explain. If a single key then fails too, all keys would probably fail.
 const BISECT_EXTRA_FAILURES_MAX: u32 = 3;
 
 pub(super) struct Origin {
@@ -125,11 +125,7 @@ impl Origin {
         // An outage may have started during the wait.
         match self.breaker.outage_error() {
             Some(error) if admitted == BreakerVerdict::Load => Err(error),
-            _ => Ok(LoadPermit {
-                permit: permit.for_load(),
-                response_count: self.breaker.response_count(),
-                verdict: admitted,
-            }),
+            _ => Ok(LoadPermit { permit, response_count: self.breaker.response_count(), verdict: admitted }),
         }
     }
 
@@ -183,11 +179,12 @@ impl Origin {
     /// Loads a key. Once started, the future must run to completion: see [`OriginPermit`].
     pub(super) async fn load(
         &self,
-        permit: LoadPermit,
+        mut permit: LoadPermit,
         key: &Key,
         previous: Option<Value>,
         context: LoadContext<'_>,
     ) -> Result<OriginValue, Error> {
+        permit.permit.mark_as_load();
         self.load_one(&permit, key, previous, context).await
     }
 
@@ -195,10 +192,11 @@ impl Origin {
     /// completion.
     pub(super) async fn load_many(
         &self,
-        permit: LoadPermit,
+        mut permit: LoadPermit,
         keys: &[Key],
         context: LoadContext<'_>,
     ) -> Vec<Result<OriginValue, Error>> {
+        permit.permit.mark_as_load();
         if permit.verdict == BreakerVerdict::Load || keys.is_empty() {
             return self.load_by_halves(&permit, keys, context).await;
         }
@@ -214,7 +212,7 @@ impl Origin {
         loaded
     }
 
-    /// Loads `keys` as a batch, and bisects it if it fails, since a single key may be at fault.
+    /// Loads `keys` as a batch. If that fails, a single key may be at fault, so it tries halves and then single keys.
     async fn load_by_halves(
         &self,
         permit: &LoadPermit,
@@ -222,25 +220,7 @@ impl Origin {
         context: LoadContext<'_>,
     ) -> Vec<Result<OriginValue, Error>> {
         let mut answers: Vec<Option<Result<OriginValue, Error>>> = keys.iter().map(|_| None).collect();
-        let failure_streak_max = keys.len().max(1).ilog2() + BISECT_EXTRA_FAILURES_MAX;
-        let (mut halves, mut failure_streak, mut fatal_error) = (Halves::of(keys.len()), 0, None);
-        while fatal_error.is_none()
-            && let Some(part) = halves.next()
-        {
-            match self.try_load_batch(permit, &keys[part.clone()], context).await {
-                Ok(found) => {
-                    answers[part].iter_mut().zip(found).for_each(|(answer, found)| *answer = Some(found));
-                    failure_streak = 0;
-                }
-                Err(error) => {
-                    failure_streak += u32::from(!error.is_about_one_key());
-                    let has_retry_hint = !error.is_about_one_key() && error.origin_backoff().is_some();
-                    let is_unavailable = error.is_timeout() || has_retry_hint || failure_streak > failure_streak_max;
-                    fatal_error = is_unavailable.then_some(error);
-                    halves.failed(part);
-                }
-            }
-        }
+        let mut fatal_error = self.bisect(permit, keys, &mut answers, context).await.err();
         if let Some(error) = &fatal_error {
             let unanswered = keys.iter().zip(&answers).filter(|(_, answer)| answer.is_none()).map(|(key, _)| key);
             self.breaker.record_batch_failure(
@@ -257,12 +237,58 @@ impl Origin {
                 (None, Some(error)) => Err(error.clone()),
                 (None, None) => {
                     let alone = self.load_one(permit, key, None, context).await;
-                    fatal_error = alone.as_ref().err().filter(|error| error.is_timeout()).cloned();
+                    fatal_error = alone.as_ref().err().filter(|error| self.is_unavailable(permit, error)).cloned();
                     alone
                 }
             });
         }
         loaded
+    }
+
+    /// Fills in the `answers` that batch requests can get. Fails if further requests would probably fail too.
+    async fn bisect(
+        &self,
+        permit: &LoadPermit,
+        keys: &[Key],
+        answers: &mut [Option<Result<OriginValue, Error>>],
+        context: LoadContext<'_>,
+    ) -> Result<(), Error> {
+        let failure_streak_max = keys.len().max(1).ilog2() + BISECT_EXTRA_FAILURES_MAX;
+        let (mut halves, mut failure_streak, mut end) = (Halves::of(keys.len()), 0, keys.len());
+        loop {
+            let part = if failure_streak == failure_streak_max && end > 0 {
+                // Several keys may be bad, or the origin may be down. The key farthest from the failures tells which.
+                end -= 1;
+                end..end + 1
+            } else {
+                let Some(part) = halves.next() else { return Ok(()) };
+                part.start..part.end.min(end)
+            };
+            if part.is_empty() {
+                continue;
+            }
+            match self.try_load_batch(permit, &keys[part.clone()], context).await {
+                Ok(found) => {
+                    answers[part].iter_mut().zip(found).for_each(|(answer, found)| *answer = Some(found));
+                    failure_streak = 0;
+                }
+                Err(error) => {
+                    failure_streak += u32::from(!error.is_about_one_key());
+                    if failure_streak > failure_streak_max || self.is_unavailable(permit, &error) {
+                        return Err(error);
+                    }
+                    halves.failed(part);
+                }
+            }
+        }
+    }
+
+    /// Returns whether a batch should send no further requests after `error`.
+    fn is_unavailable(&self, permit: &LoadPermit, error: &Error) -> bool {
+        // A run of bad keys can look like an outage, but not if the origin has answered since the batch began.
+        let is_down =
+            || self.breaker.response_count() == permit.response_count && self.breaker.outage_error().is_some();
+        error.is_timeout() || !error.is_about_one_key() && (error.origin_backoff().is_some() || is_down())
     }
 
     async fn load_one(

@@ -95,10 +95,8 @@ impl OriginLimiter {
 
 impl OriginPermit {
     /// Marks the permit as used for a load, so that the load's latency is measured.
-    pub(super) fn for_load(self) -> Self {
-        let mut permit = self;
-        permit.is_load = true;
-        permit
+    pub(super) fn mark_as_load(&mut self) {
+        self.is_load = true;
     }
 
     pub(super) fn acquired_at(&self) -> Instant {

@@ -8,8 +8,9 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use larder_core::{GroupConfig, LoadError, LoadRequest, Loaded, Loader, testing::origin::FakeOrigin};
+use tokio::time::timeout;
 
 use crate::{Cluster, TIMEOUT};
 
@@ -19,11 +20,13 @@ use crate::{Cluster, TIMEOUT};
 struct BatchFailingLoader {
     requests: AtomicUsize,
     is_unavailable: AtomicBool,
+    latency: Duration,
 }
 
 impl BatchFailingLoader {
-    fn load_batch(&self, requests: &[LoadRequest]) -> Result<Vec<Result<Loaded, LoadError>>, LoadError> {
+    async fn load_batch(&self, requests: &[LoadRequest]) -> Result<Vec<Result<Loaded, LoadError>>, LoadError> {
         self.requests.fetch_add(1, Relaxed);
+        tokio::time::sleep(self.latency).await;
         if self.is_unavailable.load(Relaxed)
             || requests.iter().any(|request| request.key.as_bytes().starts_with(b"bad"))
         {
@@ -35,7 +38,7 @@ impl BatchFailingLoader {
 
 impl Loader for BatchFailingLoader {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-        Box::pin(async move { self.load_batch(&[request])?.pop().ok_or("no answer")? })
+        Box::pin(async move { self.load_batch(&[request]).await?.pop().ok_or("no answer")? })
     }
 
     fn batch_len_max(&self) -> usize {
@@ -46,7 +49,7 @@ impl Loader for BatchFailingLoader {
         &self,
         requests: Vec<LoadRequest>,
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
-        Box::pin(async move { self.load_batch(&requests) })
+        Box::pin(async move { self.load_batch(&requests).await })
     }
 }
 
@@ -67,6 +70,16 @@ async fn only_the_bad_key_fails_at_any_position_in_the_batch() {
         let (failed, requests) = failed_keys_and_request_count(BatchFailingLoader::default(), &keys).await;
         assert_eq!(failed, ["bad"], "at {at}");
         assert!(requests <= 18, "{requests} requests, at {at}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn several_bad_keys_do_not_look_like_an_outage() {
+    for places in [vec![0, 7, 13, 19, 25], (0..90).step_by(5).collect()] {
+        let name = |place| if places.contains(&place) { format!("bad{place}") } else { format!("k{place}") };
+        let keys: Vec<String> = (0..100).map(name).collect();
+        let (failed, _) = failed_keys_and_request_count(BatchFailingLoader::default(), &keys).await;
+        assert_eq!(failed, places.iter().copied().map(name).collect::<Vec<_>>());
     }
 }
 
@@ -102,6 +115,23 @@ async fn batches_probe_an_unavailable_origin_with_single_requests() {
     assert!((1..=20).contains(&requests), "{requests} requests in ten seconds");
     origin.is_unavailable.store(false, Relaxed);
     assert_eq!(get_for(3).await.1, keys.len() - 1, "the bad key does not hide the recovery");
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_batches_stop_when_the_origin_is_known_to_be_down() {
+    let latency = Duration::from_millis(300);
+    let origin = Arc::new(BatchFailingLoader { is_unavailable: true.into(), latency, ..BatchFailingLoader::default() });
+    let loader: Arc<dyn Loader> = origin.clone();
+    let cluster = Cluster::start(1, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
+    let get_many = async |batch| {
+        let keys: Vec<String> = (0..32).map(|key| format!("{batch}-{key}")).collect();
+        cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap()
+    };
+    let batches = timeout(Duration::from_secs(4), join_all((0..8).map(get_many))).await.unwrap();
+    assert!(batches.iter().flatten().all(Result::is_err));
+    let requests = origin.requests.load(Relaxed);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(origin.requests.load(Relaxed), requests);
 }
 
 /// Retries of the halves of a failed batch share the deadline of the original request.
