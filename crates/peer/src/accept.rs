@@ -1,6 +1,6 @@
 //! The accept loop that every listener of a node uses.
 //!
-//! [`accept_until`] runs each connection in its own task, limits their number and backs off when accepting fails.
+//! [`listen`] opens a port. [`accept_until`] runs each connection in its own task, limits their number and backs off when accepting fails.
 //! [`OpenConnections::drain`] then shuts them down. The loop knows no protocol: timeouts, handshakes and the response
 //! to overload belong to the function that serves a connection.
 
@@ -8,6 +8,7 @@ use std::{
     collections::HashMap,
     convert::Infallible,
     io,
+    net::SocketAddr,
     ops::RangeInclusive,
     pin::{Pin, pin},
     task::{Context, Poll},
@@ -16,7 +17,7 @@ use std::{
 
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpSocket, TcpStream},
     sync::oneshot,
     task::{self, JoinSet},
     time::{Instant, sleep, timeout_at},
@@ -25,6 +26,27 @@ use tokio::{
 /// The range of the exponential backoff after an accept fails for lack of file descriptors or memory. The wait ends
 /// early when a connection closes.
 const ACCEPT_BACKOFF: RangeInclusive<Duration> = Duration::from_millis(5)..=Duration::from_secs(1);
+
+/// How many connections may wait to be accepted. The system caps it, on Linux at `net.core.somaxconn`. A client that
+/// finds the queue full tries again only after a second, and the usual 128 fill up within milliseconds.
+const BACKLOG_LEN_MAX: u32 = 16_384;
+
+/// Like [`TcpListener::bind`], but with room for thousands of clients that connect at once.
+///
+/// # Errors
+///
+/// Fails if the address cannot be bound.
+///
+/// # Panics
+///
+/// Panics outside a Tokio runtime.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // This lets a restarted node bind its port at once. On Windows it would allow two listeners on one port.
+    socket.set_reuseaddr(!cfg!(windows))?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG_LEN_MAX)
+}
 
 /// A source of connections, such as a TCP listener or a test double.
 pub trait Accept {

@@ -25,7 +25,7 @@ use larder::{
         journal::{self, Journal, JournalConfig},
         storage::DiskStorage,
     },
-    peer::{grpc::GrpcTransport, http::HttpTransport, security::Security},
+    peer::{accept::listen, grpc::GrpcTransport, http::HttpTransport, security::Security},
 };
 use tokio::{
     net::{TcpListener, UdpSocket, lookup_host},
@@ -73,11 +73,9 @@ impl Listeners {
         let bind_error = |address: SocketAddr, key: &str, error: io::Error| {
             Failure::failed(format!("can't listen on {address}: {error}; set {key} to another address, or port 0"))
         };
-        let bind = async |address: SocketAddr, key: &str| {
-            TcpListener::bind(address).await.map_err(|error| bind_error(address, key, error))
-        };
+        let bind = |address: SocketAddr, key: &str| listen(address).map_err(|error| bind_error(address, key, error));
         let peers = match node.transport {
-            Transport::Grpc => Some(bind(node.peer, "node.peer").await?),
+            Transport::Grpc => Some(bind(node.peer, "node.peer")?),
             Transport::Http => None,
         };
         let gossip = match cluster.discovery {
@@ -87,7 +85,7 @@ impl Listeners {
             }
             Discovery::None | Discovery::Static | Discovery::Dns | Discovery::Etcd | Discovery::Consul => None,
         };
-        let (clients, admin) = (bind(node.listen, "node.listen").await?, bind(node.admin, "node.admin").await?);
+        let (clients, admin) = (bind(node.listen, "node.listen")?, bind(node.admin, "node.admin")?);
         Ok(Self { clients, peers, admin, gossip })
     }
 

@@ -23,6 +23,7 @@ pub mod commands;
 mod compat;
 pub mod config;
 mod console;
+mod descriptors;
 pub mod http;
 pub mod lock_note;
 pub mod logging;

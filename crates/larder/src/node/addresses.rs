@@ -6,6 +6,7 @@ use std::{
 };
 
 use larder_core::Error;
+use larder_peer::accept::listen;
 use tokio::net::{TcpListener, lookup_host};
 
 use super::invalid;
@@ -157,11 +158,11 @@ impl PeerAddress {
     }
 
     /// Binds the listener, if there is one.
-    pub(super) async fn bind(self) -> Result<BoundPeerAddress, Error> {
+    pub(super) fn bind(self) -> Result<BoundPeerAddress, Error> {
         let listener = match self.listen {
             Some((SocketSource::Bound(listener), _)) => Some(listener),
             Some((SocketSource::Address(_), address)) => {
-                Some(TcpListener::bind(address).await.map_err(|error| bind_error("listen", address, &error))?)
+                Some(listen(address).map_err(|error| bind_error("listen", address, &error))?)
             }
             None => None,
         };

@@ -118,7 +118,7 @@ pub(super) async fn discover(settings: ClusterSettings, candidate: Candidate) ->
         PeerAddress::check(listen, advertise, is_insecure || *has_tls, discovery.publishes_address(name.is_some()))
             .await?;
     let bind = async |address: PeerAddress| {
-        let bound = address.bind().await?;
+        let bound = address.bind()?;
         let name = name.clone().unwrap_or_else(|| bound.published.as_str().into());
         let me =
             Member { incarnation: *incarnation, http: http.clone(), ..Member::new(name, bound.published.as_str()) };

@@ -13,7 +13,7 @@ use crate::{
     assemble::{Addresses, Listeners, assemble_daemon},
     cli::ServeArgs,
     config::DaemonConfig,
-    logging, memory,
+    descriptors, logging, memory,
     output::Output,
     reachability,
     reload::{Reload, Reloaded},
@@ -31,6 +31,7 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     let whole = load_config(args)?;
     let config = whole.config();
     logging::start(&args.log.level, args.log.format)?;
+    descriptors::make_room();
     reachability::check(config)?;
     for warning in memory::capacity_warning(config).into_iter().chain(whole.security_warnings()) {
         tracing::warn!("{warning}");

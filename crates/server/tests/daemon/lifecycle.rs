@@ -300,3 +300,22 @@ async fn second_signal_exits_immediately() {
     assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
     assert!(running.await.unwrap().is_err());
 }
+
+/// Other systems cap the queue of a listener at 128 connections.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn crowd_that_connects_to_a_stalled_node_with_few_descriptors_is_served() {
+    let config = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n[groups.g]";
+    let daemon = Daemon::start_with_file_limit(128, config).await;
+    daemon.signal(Signal::STOP);
+    let mut connections = Vec::new();
+    for _ in 0..400 {
+        let connecting = Connection::open(daemon.client_address);
+        connections.push(within(CONVERGENCE_TIMEOUT, "room in the listener's queue", connecting).await.unwrap());
+    }
+    daemon.signal(Signal::CONT);
+    for connection in &mut connections {
+        let response = within(CONVERGENCE_TIMEOUT, "a descriptor", connection.send(get_key("k"))).await;
+        assert_eq!(response.unwrap().status, 404);
+    }
+}

@@ -133,6 +133,16 @@ impl Daemon {
         daemon
     }
 
+    /// Starts a daemon with a soft limit of `files` open files and waits until it is ready.
+    pub(crate) async fn start_with_file_limit(files: usize, config: &str) -> Self {
+        let (dir, path) = write_config(config);
+        let script = format!("ulimit -Sn {files} && exec \"$@\"");
+        let args = ["-c", &script, "sh", env!("CARGO_BIN_EXE_larder"), "serve", "--config", &path];
+        let daemon = Self::start_command(dir, command_for(Path::new("sh")).args(args)).await;
+        daemon.wait_until_ready().await;
+        daemon
+    }
+
     /// Spawns a daemon without waiting for it to start listening.
     pub(crate) fn start_without_waiting(config: &str) -> Self {
         let (dir, path) = write_config(config);
