@@ -67,7 +67,7 @@ impl Group {
         let start = self.stamp_load_start();
         let is_overtaken = |pending: &PendingLoad| self.recheck_if_detached(pending, LoadRole::Owner, None).is_some();
         for (_, pending) in ready.extract_if(.., |(_, pending)| is_overtaken(pending)) {
-            tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+            pending.reroute();
         }
         ready.retain(|(_, pending)| pending.leader().keep_alive());
         if ready.is_empty() {

@@ -154,6 +154,10 @@ impl Group {
                         Ok(Some(record)) if conditions.is_outdated_replica(&record) => {
                             return Break(self.failed_outcome(incomplete_replica_error()));
                         }
+                        // The record may be that of a running write, which can still be rolled back.
+                        Ok(Some(_)) if !pending.leader().is_attached() => {
+                            return Break(LoadOutcome::Finished(FlightResult::Reroute));
+                        }
                         Ok(Some(record)) => return Break(LoadOutcome::FromRecord(admitted, start, record)),
                         Ok(None) => {}
                         Err(error) => return Break(self.failed_outcome(error)),

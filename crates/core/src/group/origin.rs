@@ -221,28 +221,24 @@ impl Origin {
     ) -> Vec<Result<OriginValue, Error>> {
         let mut answers: Vec<Option<Result<OriginValue, Error>>> = keys.iter().map(|_| None).collect();
         let mut fatal_error = self.bisect(permit, keys, &mut answers, context).await.err();
+        let mut unanswered: Vec<usize> = (0..keys.len()).filter(|&place| answers[place].is_none()).collect();
         if let Some(error) = &fatal_error {
-            let unanswered = keys.iter().zip(&answers).filter(|(_, answer)| answer.is_none()).map(|(key, _)| key);
-            self.breaker.record_batch_failure(
-                &unanswered.collect::<Vec<_>>(),
-                error,
-                permit.permit.acquired_at(),
-                permit.response_count,
-            );
+            let failed: Vec<&Key> = unanswered.iter().map(|&place| &keys[place]).collect();
+            self.breaker.record_batch_failure(&failed, error, permit.permit.acquired_at(), permit.response_count);
         }
-        let mut loaded = Vec::with_capacity(keys.len());
-        for (key, answer) in keys.iter().zip(answers) {
-            loaded.push(match (answer, &fatal_error) {
-                (Some(answer), _) => answer,
-                (None, Some(error)) => Err(error.clone()),
-                (None, None) => {
-                    let alone = self.load_one(permit, key, None, context).await;
-                    fatal_error = alone.as_ref().err().filter(|error| self.is_unavailable(permit, error)).cloned();
-                    alone
-                }
-            });
+        // Start with the last key, so that a run of bad keys at the front does not look like an outage.
+        let count = unanswered.len();
+        unanswered.rotate_right(count.min(1));
+        for place in unanswered {
+            let answer = match &fatal_error {
+                Some(error) => Err(error.clone()),
+                None => self.load_one(permit, &keys[place], None, context).await,
+            };
+            let is_fatal = |error: &&Error| self.is_unavailable(permit, error);
+            fatal_error = fatal_error.or_else(|| answer.as_ref().err().filter(is_fatal).cloned());
+            answers[place] = Some(answer);
         }
-        loaded
+        answers.into_iter().flatten().collect()
     }
 
     /// Fills in the `answers` that batch requests can get. Fails if further requests would probably fail too.

@@ -46,6 +46,7 @@ struct FakeTableState {
     deferred: Mutex<Vec<Update>>,
     write_mode: Mutex<FakeWriteMode>,
     fences: Mutex<bool>,
+    batch_len_max: Mutex<usize>,
     loads: RequestGate,
     writes: RequestGate,
 }
@@ -100,6 +101,7 @@ impl FakeTable {
             deferred: Mutex::default(),
             write_mode: Mutex::default(),
             fences: Mutex::default(),
+            batch_len_max: Mutex::new(1),
             loads: RequestGate::new(),
             writes: RequestGate::new(),
         }))
@@ -134,6 +136,11 @@ impl FakeTable {
     /// Makes the table reject writes older than the stored version.
     pub fn enable_fencing(&self) {
         *self.0.fences.lock() = true;
+    }
+
+    /// Makes the table accept batches of up to `len` keys. Each key counts as one load.
+    pub fn enable_batches(&self, len: usize) {
+        *self.0.batch_len_max.lock() = len;
     }
 
     /// Applies all deferred writes.
@@ -203,6 +210,10 @@ impl Loader for FakeTable {
             let found = row.and_then(|row| row.value).map_or(Found::Nothing, Found::Value);
             Ok(Loaded { found, ttl: None })
         })
+    }
+
+    fn batch_len_max(&self) -> usize {
+        *self.0.batch_len_max.lock()
     }
 }
 

@@ -1,12 +1,16 @@
 //! A write overtakes a load that waits for room at the origin. The load must not return the old value with a greater
-//! version than the write's (V3).
+//! version than the write's (V3), nor the new value before it is certain (P2).
 
-use larder_core::{peer::Condition, testing::fake_records::FakeRecords};
+use larder_core::{ErrorKind, peer::Condition};
 
-use super::{behind::WriteBehindCluster, *};
+use super::{
+    behind::WriteBehindCluster,
+    replicated::{disks, start_static_nodes},
+    *,
+};
 
 fn with_concurrency(origin_concurrency: usize) -> GroupConfig {
-    GroupConfig { origin_concurrency, hot_lease: Duration::ZERO, ..GroupConfig::default() }
+    GroupConfig { origin_concurrency, ..GroupConfig::default() }
 }
 
 #[tokio::test(start_paused = true)]
@@ -41,8 +45,7 @@ async fn neither_single_nor_batched_load_outranks_a_write_through() {
 #[tokio::test(start_paused = true)]
 async fn load_does_not_outrank_an_unflushed_write() {
     let table = FakeTable::new();
-    let disks = vec![FakeRecords::new()];
-    let behind = WriteBehindCluster::new(&FakeNetwork::default(), disks, &with_concurrency(1), &table);
+    let behind = WriteBehindCluster::new(&FakeNetwork::default(), disks(1), &with_concurrency(1), &table);
     table.set("k", "old");
     table.pause_loads();
     let _other = behind.cluster.spawn_get(0, "a");
@@ -56,4 +59,33 @@ async fn load_does_not_outrank_an_unflushed_write() {
     table.allow_loads(2);
     let answer = get.await.unwrap().unwrap();
     assert_eq!((text(&answer), answer.version), ("new", Some(written)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn batched_load_does_not_return_a_write_that_is_rolled_back() {
+    let table = FakeTable::new();
+    table.enable_batches(10);
+    let behind = start_static_nodes(disks(2), &table).await;
+    behind.cluster.groups[0].set_config(with_concurrency(1)).unwrap();
+    let owned = (0..).map(|number| format!("k{number}")).filter(|key| behind.cluster.owner(key) == 0);
+    let keys: Vec<String> = owned.take(3).collect();
+    table.set(&keys[1], "old");
+    table.pause_loads();
+    let _other = behind.cluster.spawn_get(0, &keys[0]);
+    table.wait_for_loads(1).await;
+    let (reader, batch) = (behind.cluster.groups[0].clone(), keys[1..].to_vec());
+    let get = tokio::spawn(async move { reader.get_many(&batch, TIMEOUT).await });
+    run_ready_tasks().await;
+
+    // The batch gets its turn while only the owner's journal has the write.
+    behind.disks[1].hold_appends(true);
+    let (put, ()) = tokio::join!(behind.put(0, &keys[1], "new"), async {
+        behind.disks[1].wait_for_appends(1).await;
+        table.allow_loads(10);
+        run_ready_tasks().await;
+        behind.disks[1].reject_appends(Some(Error::new(ErrorKind::Overloaded, "the journal is full")));
+        behind.disks[1].hold_appends(false);
+    });
+    assert_eq!(put.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+    assert_eq!(text(get.await.unwrap().unwrap()[0].as_ref().unwrap()), "old");
 }

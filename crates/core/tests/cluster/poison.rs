@@ -84,6 +84,13 @@ async fn several_bad_keys_do_not_look_like_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slowly_failing_keys_at_the_front_do_not_look_like_an_outage() {
+    let keys = ["bad0", "bad1", "bad2", "k3", "k4", "k5"].map(String::from);
+    let origin = BatchFailingLoader { latency: Duration::from_millis(300), ..BatchFailingLoader::default() };
+    assert_eq!(failed_keys_and_request_count(origin, &keys).await.0, keys[..3]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn batch_is_not_retried_per_key_if_all_keys_fail() {
     let keys: Vec<String> = (0..100).map(|key| format!("k{key}")).collect();
     let (failed, requests) = failed_keys_and_request_count(

@@ -43,6 +43,11 @@ impl PendingLoad {
     pub(in crate::group) fn leader(&self) -> &Leader<FlightResult> {
         &self.leader
     }
+
+    /// Makes the waiters start again, which needs no final check.
+    pub(in crate::group) fn reroute(self) {
+        self.leader.complete(|_| FlightResult::Reroute);
+    }
 }
 
 /// The conditions under which a load started. The final check verifies that they still hold.
