@@ -103,6 +103,8 @@ pub(super) struct FinishedRecovery {
 struct ReplicaLocations {
     /// The members that have or may have replicas, by slot.
     holders: HashMap<Slot, SmallVec<[Arc<str>; 2]>>,
+    /// The slots whose holders have all records between them. The replica of a single write adds a holder too.
+    transferred: SlotSet,
     /// The slots being transferred to a member in full. A slot is removed if it recovers more records during the
     /// transfer.
     in_transfer: SlotSet,
@@ -356,6 +358,7 @@ impl ReplicaTracker {
     pub(super) fn forget_replicas(&self, slots: &SlotSet) {
         let mut replicas = self.replicas.lock();
         slots.iter().for_each(|slot| drop(replicas.holders.remove(&slot)));
+        replicas.transferred = replicas.transferred.difference(slots);
         replicas.in_transfer = replicas.in_transfer.difference(slots);
         drop(replicas);
         self.coverage.invalidate(slots);
@@ -398,7 +401,8 @@ impl ReplicaTracker {
     /// Adds `name` as a holder of the transferred slots, except those [marked unreplicated](Self::mark_unreplicated)
     /// during the transfer.
     pub(super) fn finish_transfer(&self, name: &Arc<str>, view: &View) {
-        let ReplicaLocations { holders, in_transfer } = &mut *self.replicas.lock();
+        let ReplicaLocations { holders, transferred, in_transfer } = &mut *self.replicas.lock();
+        *transferred = transferred.union(in_transfer);
         for slot in std::mem::take(in_transfer).iter() {
             let slot_holders = holders.entry(slot).or_default();
             slot_holders.retain(|name| view.members().position(name).is_some());
@@ -408,12 +412,13 @@ impl ReplicaTracker {
         }
     }
 
-    /// Returns whether all replica holders of `slot` are members of `view` and `to` is one of them.
+    /// Returns whether `slot` was transferred in full, all its holders are members of `view`, and `to` is one of them.
     pub(super) fn is_replicated_to(&self, slot: Slot, to: Option<&str>, view: &View) -> bool {
         let replicas = self.replicas.lock();
         let slot_holders = replicas.holders.get(&slot).map_or(&[][..], |slot_holders| slot_holders);
         let is_holder = to.is_some_and(|to| slot_holders.iter().any(|name| **name == *to));
-        is_holder && slot_holders.iter().all(|name| view.members().position(name).is_some())
+        let are_members = slot_holders.iter().all(|name| view.members().position(name).is_some());
+        replicas.transferred.contains(slot) && is_holder && are_members
     }
 
     /// Lowers the priority of a member that just failed to store a replica.
@@ -500,5 +505,7 @@ mod tests {
         tracker.finish_transfer(&b, &view);
         let is_copied = |slot: &Slot| tracker.is_replicated_to(*slot, Some("b"), &view);
         assert_eq!(slots.iter().map(is_copied).collect::<Vec<_>>(), [false, true]);
+        tracker.add_replica_holder(slots[0], &b);
+        assert!(!is_copied(&slots[0]), "the replica of a write in flight is no transfer");
     }
 }
