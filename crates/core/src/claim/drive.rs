@@ -321,6 +321,10 @@ impl Node {
         let claimed = self.ownership().claim_back(is_unavailable, self.next_version(), now);
         if !claimed.is_empty() {
             tracing::info!(slots = claimed.len(), "claiming slots back");
+            if self.uses_proofs() {
+                // With a registry, a member that has refused this node either lists it soon or is removed.
+                self.ownership().wait_for_listed_holders(&claimed);
+            }
             // Unreachable members may keep serving these slots, so reconcile once they are back.
             let unavailable = view.peers().map(|peer| &peer.member().name).filter(|name| is_unavailable(name));
             unavailable.for_each(|name| self.reconcile_later(name.clone()));

@@ -112,13 +112,16 @@ impl Node {
     /// Takes over the slots of [overdue](Self::overdue_claims) claims without a release, unless a member holds them.
     pub(super) async fn take_over_overdue_slots(self, overdue: SlotSet) {
         let ownership = self.ownership();
-        let is_waited_for = |name: &str| {
-            self.known_members().claim_failure(name).is_some() && ownership.is_claiming_from(|from| from == name)
+        let is_waited_for = |name: &Arc<str>| {
+            self.known_members().claim_failure(name).is_some() && ownership.is_claiming_from(|from| from == &**name)
         };
+        // Decided once, because a member that responds during the search has still not been asked.
+        let skipped: Vec<Arc<str>> =
+            self.view().peers().map(|peer| peer.member().name.clone()).filter(is_waited_for).collect();
+        let is_skipped = |name: &str| skipped.iter().any(|skipped| **skipped == *name);
         ownership.distrust_after_timeout(&overdue);
-        let HolderSearch { found, undecided } = self.find_holders(&overdue, is_waited_for).await;
-        let has_skipped = self.view().peers().any(|peer| is_waited_for(&peer.member().name));
-        let waiting = found.union(&if has_skipped { self.awaiting_silent_members(&overdue) } else { undecided });
+        let HolderSearch { found, undecided } = self.find_holders(&overdue, is_skipped).await;
+        let waiting = found.union(&if skipped.is_empty() { undecided } else { self.awaiting_silent_members(&overdue) });
         // Check again, since a response or a new view may have arrived during the search.
         ownership.activate_unanswered_claims(&overdue.difference(&waiting).intersection(&self.overdue_claims()));
         if !waiting.is_empty() {

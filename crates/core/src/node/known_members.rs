@@ -48,9 +48,8 @@ struct MemberRecord {
     is_newcomer: bool,
     /// Whether this node must still ask it which slots it served, because it did not respond or joined first.
     is_unreconciled: bool,
-    /// The run of that member that told this node it had served none of this node's slots. From then on, that run asks
-    /// for a slot before serving it.
-    reconciled_incarnation: Option<u32>,
+    /// What it told this node about serving this node's slots.
+    overlap: Option<OverlapReport>,
     /// Whether this node has told the member, in this view, that it served the member's slots. It says so only once, or
     /// two nodes that disagree would keep asking each other forever.
     is_notified: bool,
@@ -59,6 +58,13 @@ struct MemberRecord {
     reported_slots: Option<(Moment, SlotSet)>,
     /// Why the last claim sent to it failed, if it did. Kept only while a claim to it is pending.
     claim_failure: Option<ContactFailure>,
+}
+
+#[derive(Clone, Copy)]
+struct OverlapReport {
+    incarnation: u32,
+    /// Whether that run has served any of this node's slots. If not, it asks for a slot before serving it from now on.
+    has_served: bool,
 }
 
 struct MemberPresence {
@@ -99,7 +105,7 @@ impl MemberRecord {
                 reunited_at: None,
                 is_newcomer: false,
                 is_unreconciled: false,
-                reconciled_incarnation: None,
+                overlap: None,
                 is_notified: false,
                 reported_slots: None,
                 claim_failure: None,
@@ -124,9 +130,9 @@ impl KnownMembers {
                 // A removed node may serve any slot, so it must report its slots again if it returns. So must every
                 // non-member once this node starts serving. This node may then take slots without asking, and only
                 // members learn of that.
-                if has_just_left || status == ServingStatus::Starting {
-                    record.reconciled_incarnation = None;
-                }
+                record
+                    .overlap
+                    .take_if(|report| has_just_left || status == ServingStatus::Starting && !report.has_served);
             }
         });
         let mut joined = NewMembers::default();
@@ -141,8 +147,9 @@ impl KnownMembers {
             if before.as_ref().is_none_or(|before| takes_keys && !before.takes_keys) {
                 joined.all.push(member.name.clone());
                 // Membership backends that do not track incarnations report zero.
-                let is_reconciled =
-                    record.reconciled_incarnation.is_some_and(|known| known == incarnation || incarnation == 0);
+                let is_reconciled = record.overlap.is_some_and(|report| {
+                    !report.has_served && (report.incarnation == incarnation || incarnation == 0)
+                });
                 if takes_keys && !is_reconciled {
                     joined.unreconciled.push(member.name.clone());
                     if status == ServingStatus::AlreadyServing {
@@ -257,14 +264,21 @@ impl KnownMembers {
     /// Records whether node `name` says that it served any of this node's slots. It need not be a member yet.
     pub(crate) fn record_reconcile_request(&self, name: &Arc<str>, incarnation: u32, served_our_slots: bool) {
         let mut records = self.0.lock();
-        let count = || records.values().filter(|record| record.reconciled_incarnation.is_some()).count();
-        if !served_our_slots && records.len() >= HISTORY_MAX && count() >= HISTORY_MAX {
+        let count = || records.values().filter(|record| record.overlap.is_some()).count();
+        if records.len() >= HISTORY_MAX && count() >= HISTORY_MAX {
             // Forget the nodes that never became members.
             update_all_members(&mut records, |_, record| {
-                record.reconciled_incarnation.take_if(|_| record.presence.is_none());
+                record.overlap.take_if(|_| record.presence.is_none());
             });
         }
-        update(&mut records, name, |record| record.reconciled_incarnation = (!served_our_slots).then_some(incarnation));
+        update(&mut records, name, |record| {
+            // A node gives its notice only once, and this node can act on it only when that node is a member.
+            let is_member = record.presence.as_ref().is_some_and(|presence| presence.since.is_some());
+            let is_pending =
+                |report: OverlapReport| report.has_served && report.incarnation == incarnation && !is_member;
+            let has_served = served_our_slots || record.overlap.is_some_and(is_pending);
+            record.overlap = Some(OverlapReport { incarnation, has_served });
+        });
     }
 
     /// Returns whether a member has yet to be notified that this node served its slots.
@@ -347,4 +361,24 @@ fn departed_oldest_first(records: &MemberRecords) -> Vec<Arc<str>> {
         records.iter().filter_map(|(name, record)| Some((record.departure.as_ref()?.0, name))).collect();
     departed.sort_unstable();
     departed.into_iter().map(|(_, name)| name.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Member;
+
+    #[test]
+    fn overlap_notice_of_a_non_member_outlives_its_later_requests() {
+        let (known, name, now) = (KnownMembers::default(), Arc::from("b"), Moment::default());
+        let unreconciled_in_view = |names: &[&str]| {
+            let members = Members::new(names.iter().map(|name| Member::new(*name, *name))).unwrap();
+            known.record_view(&members, ServingStatus::AlreadyServing, now).unreconciled
+        };
+        for notices in [[true, false], [false, false]] {
+            unreconciled_in_view(&["a"]);
+            notices.iter().for_each(|&has_served| known.record_reconcile_request(&name, 1, has_served));
+            assert_eq!(unreconciled_in_view(&["a", "b"]).contains(&name), notices[0]);
+        }
+    }
 }

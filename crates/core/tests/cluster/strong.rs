@@ -693,6 +693,26 @@ async fn late_handoff_from_a_draining_node_does_not_overwrite_newer_writes() {
     assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "new");
 }
 
+#[tokio::test(start_paused = true)]
+async fn joiner_that_was_refused_once_still_waits_for_a_cut_off_holder() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "old").await.unwrap();
+    let all = members(&names(3));
+    strong.publish_members(without(&all, "n2"), &[0]).await;
+    strong.publish_members(all.clone(), &[1, 2]).await;
+    strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+    strong.cluster.kill(0);
+    strong.publish_members(all, &[0, 1, 2]).await;
+    strong.prove_for(LEASE_TTL * 3, &[0, 1, 2]).await;
+    strong.prove_on_refresh();
+    assert!(strong.put(2, &key, "new").await.is_err(), "the holder is still a member, and has the old value");
+
+    strong.cluster.network.add("n0", strong.cluster.nodes[0].service(Protocol::Grpc));
+    strong.prove_for(LEASE_TTL * 2, &[0, 1, 2]).await;
+    strong.put(2, &key, "new").await.unwrap();
+}
+
 fn without(members: &Members, name: &str) -> Members {
     Members::new(members.iter().filter(|member| *member.name != *name).cloned()).unwrap()
 }

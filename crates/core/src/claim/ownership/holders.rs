@@ -58,6 +58,11 @@ impl SlotOwnership {
         self.claims.lock().slots_with_claim_where(|claim, _| !claim.is_first && is_chosen(claim.gained_at))
     }
 
+    /// Keeps the claims of `slots` from timing out while their target is a member, even if it has refused them before.
+    pub(crate) fn wait_for_listed_holders(&self, slots: &SlotSet) {
+        self.claims.lock().slots.change_all(slots, |_, entry| entry.is_first = false);
+    }
+
     /// Returns the slots that this node holds by the claims that it made when it started.
     pub(crate) fn held_since_start(&self) -> SlotSet {
         let claims = self.claims.lock();
