@@ -26,8 +26,10 @@ pub enum Retried {
 pub async fn retry_dead_letter(journal: &Journal, id: u64, node: &Node, timeout: Duration) -> Result<Retried, Error> {
     let Some(letter) = journal.dead_letter(id).await? else { return Ok(Retried::Unknown) };
     let Record { id: dead, change, ttl, .. } = letter.record;
+    // Look at the records first, because a flush turns a record into a mark.
+    let unflushed = journal.newest_version(&dead.place);
     let mark = journal.mark(dead.place.clone()).await?.map(|mark| mark.version);
-    if let Some(newest) = mark.max(journal.newest_version(&dead.place)).filter(|newest| *newest > dead.version) {
+    if let Some(newest) = mark.max(unflushed).filter(|newest| *newest > dead.version) {
         return Ok(Retried::Overtaken(newest));
     }
     let op = match change {

@@ -118,7 +118,12 @@ async fn apply_in_batches(
             results[index] = Some(error.as_ref().map_or(Ok(()), |error| to_update_result(&Err(error))));
         }
         match error {
-            Some(error) if rejection_cause(&error).is_none() || is_statement_name_error(&error) => return Err(error),
+            // Any other cause is unknown, or has made `BEGIN` or `ROLLBACK` itself fail.
+            Some(error)
+                if rejection_cause(&error) != Some(RejectionCause::Server) || is_statement_name_error(&error) =>
+            {
+                return Err(error);
+            }
             _ => {}
         }
     }
@@ -256,7 +261,7 @@ fn none_if_rejected<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
 enum RejectionCause {
     /// The write is invalid, so retrying won't help.
     InvalidWrite,
-    /// Contention or load. This write may succeed later, and others may succeed now.
+    /// Contention, load or a policy. This write may succeed later, and others may succeed now.
     Transient,
     /// The server currently accepts no writes.
     Server,
@@ -269,9 +274,12 @@ fn rejection_cause(error: &Error) -> Option<RejectionCause> {
         // A serialization error occurs before anything is sent.
         return error.to_string().starts_with("error serializing parameter").then_some(RejectionCause::InvalidWrite);
     };
-    // A stale cached plan has the same SQLSTATE as an unsupported feature, so check the routine name.
-    let is_outdated = detail.routine() == Some("RevalidateCachedQuery");
-    let fault = || if is_outdated { Some(RejectionCause::Server) } else { classify_sqlstate(detail.code().code()) };
+    let fault = || match detail.routine() {
+        // A stale cached plan has the same SQLSTATE as an unsupported feature, and a missing privilege on the table the
+        // same as a denied row.
+        Some("RevalidateCachedQuery" | "aclcheck_error" | "aclcheck_error_col") => Some(RejectionCause::Server),
+        _ => classify_sqlstate(detail.code().code()),
+    };
     (detail.parsed_severity() == Some(Severity::Error)).then(fault).flatten()
 }
 
@@ -280,10 +288,10 @@ fn classify_sqlstate(code: &str) -> Option<RejectionCause> {
     match code {
         // Statement completion unknown.
         "40003" => None,
-        // Query cancelled, for example by `statement_timeout`.
-        "57014" => Some(RejectionCause::Transient),
-        // A read-only server, such as a standby, or insufficient privileges.
-        "25006" | "42501" => Some(RejectionCause::Server),
+        // Query cancelled, for example by `statement_timeout`; a row that a policy or a trigger denies.
+        "57014" | "42501" => Some(RejectionCause::Transient),
+        // A read-only server, such as a standby; a transaction that an earlier statement has aborted.
+        "25006" | "25P02" => Some(RejectionCause::Server),
         // A missing or duplicate statement name behind a pooler.
         "26000" | "42P05" => Some(RejectionCause::Server),
         _ => match code.get(..2)? {
@@ -364,7 +372,8 @@ mod tests {
             ("57014", Some(RejectionCause::Transient)),
             ("53100", Some(RejectionCause::Server)),
             ("25006", Some(RejectionCause::Server)),
-            ("42501", Some(RejectionCause::Server)),
+            ("25P02", Some(RejectionCause::Server)),
+            ("42501", Some(RejectionCause::Transient)),
             ("26000", Some(RejectionCause::Server)),
             ("42P05", Some(RejectionCause::Server)),
             ("40003", None),

@@ -442,6 +442,26 @@ async fn write_rejected_before_commit_changes_nothing() {
 }
 
 #[tokio::test]
+async fn denied_row_does_not_hold_back_its_batch() {
+    if !needs("postgres") {
+        return;
+    }
+    let written = PostgresWriteFixture::in_batches();
+    written.0.admin.run(
+        "CREATE FUNCTION deny() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE insufficient_privilege; END';
+         CREATE TRIGGER deny BEFORE INSERT ON written FOR EACH ROW WHEN (length(NEW.value) > 1) EXECUTE FUNCTION deny()",
+    );
+    let value = |number| if number == 7 { "denied" } else { "v" };
+    let updates = (0..20).map(|number| put(&key(&format!("k{number}")), value(number), 1)).collect();
+    for (number, result) in written.0.origin.update_many(updates).await.into_iter().enumerate() {
+        assert!(
+            matches!((number, &result), (7, Err(UpdateError::Unreached(_))) | (..7 | 8.., Ok(()))),
+            "{number}: {result:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn invalid_statement_is_reported_with_its_setting() {
     if !needs("postgres") {
         return;
