@@ -67,10 +67,19 @@ pub enum Command {
     DeadLetters(DeadLettersCommand),
 }
 
+/// Removes a URL's password from an error that quotes a rejected argument.
+fn hide_credentials(mut error: clap::Error) -> clap::Error {
+    use clap::error::{ContextKind::InvalidValue, ContextValue};
+    if let Some(ContextValue::String(value)) = error.get(InvalidValue) {
+        error.insert(InvalidValue, ContextValue::String(crate::config::without_credentials(value)));
+    }
+    error
+}
+
 /// Parses the process's arguments and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
-    let matches = command_line().get_matches();
+    let matches = command_line().try_get_matches().unwrap_or_else(|error| hide_credentials(error).exit());
     let exit = |error: clap::Error| -> ! { error.format(&mut command_line()).exit() };
     if let Some(matches) = matches.subcommand_matches(CERT) {
         let command = CertCommand::from_arg_matches(matches).unwrap_or_else(|error| exit(error));

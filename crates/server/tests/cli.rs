@@ -301,6 +301,14 @@ fn usage_errors_exit_without_contacting_a_node() {
     assert_eq!(larder().arg("--version").output().unwrap().status.code(), Some(0));
 }
 
+#[test]
+fn rejected_argument_is_quoted_without_its_password() {
+    for url in ["postgres://me:hunter2@db/x", "postgres://db/x?password=hunter2", "rediss://:hunter2@db"] {
+        let stderr = String::from_utf8(larder().args(["serve", "--origin", url]).output().unwrap().stderr).unwrap();
+        assert!(stderr.contains("invalid value") && stderr.contains("db") && !stderr.contains("hunter2"), "{stderr}");
+    }
+}
+
 /// Writes a configuration file to a new temporary directory.
 fn write_config(text: &str) -> (tempfile::TempDir, String) {
     let dir = tempfile::tempdir().unwrap();

@@ -28,6 +28,12 @@ const KEY_FILES: [&str; 5] = ["key", "etcd_key", "consul_key", "redis_key", "key
 /// The keys whose value is a secret.
 const SECRETS: [&str; 6] = ["token", "tokens", "gossip_key", "etcd_password", "consul_token", "sentinel_password"];
 
+/// The keys whose value is a URL that may hold a password.
+const URLS: [&str; 3] = ["url", "listen_url", "redis"];
+
+/// An origin's header or option is taken for a secret if its name contains one of these.
+const SECRET_WORDS: [&str; 6] = ["auth", "cookie", "key", "password", "secret", "token"];
+
 /// A [`Config`] together with the certificates and tokens of `[security]`, and the tables `[console]` and `[tracing]`.
 ///
 /// They are not fields of `Config`, because programs construct that struct and a new field would break them.
@@ -172,6 +178,14 @@ fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConf
 fn find_secret_files(key: &str, entry: &Entry, source: Option<&Path>, found: &mut Vec<(String, PathBuf)>) {
     let name = key.rsplit('.').next().unwrap_or(key);
     let path = match &entry.value {
+        // Its `file:` URL names the database itself.
+        Value::Table(table)
+            if table.get("kind").is_some_and(
+                |kind| matches!(&kind.value, Value::Text(kind) | Value::Plain(kind) if kind == "sqlite"),
+            ) =>
+        {
+            None
+        }
         Value::Table(table) => {
             for (name, entry) in table {
                 find_secret_files(format!("{key}.{name}").trim_start_matches('.'), entry, source, found);
@@ -186,7 +200,7 @@ fn find_secret_files(key: &str, entry: &Entry, source: Option<&Path>, found: &mu
             let to_path = |text: &str| expand_home(text.into()).ok().map(PathBuf::from);
             match text.strip_prefix("file:") {
                 None if KEY_FILES.contains(&name) => to_path(text),
-                _ if !SECRETS.contains(&name) && !key.starts_with("tracing.headers.") => None,
+                _ if !is_secret(key, text) => None,
                 Some(path) => to_path(path),
                 None => source.filter(|_| matches!(entry.location, Location::Line(_))).map(Path::to_owned),
             }
@@ -195,5 +209,22 @@ fn find_secret_files(key: &str, entry: &Entry, source: Option<&Path>, found: &mu
     };
     if let Some(path) = path.filter(|path| found.iter().all(|(_, known)| known != path)) {
         found.push((key.to_owned(), path));
+    }
+}
+
+/// Returns whether `text`, as written for `key`, is a secret or names a file with one.
+fn is_secret(key: &str, text: &str) -> bool {
+    let (table, name) = key.rsplit_once('.').unwrap_or(("", key));
+    let is_in_file = text.starts_with("file:");
+    if table.ends_with(".origin.headers") || table.ends_with(".origin.options") {
+        is_in_file || SECRET_WORDS.iter().any(|word| name.to_ascii_lowercase().contains(word))
+    } else if URLS.contains(&name) {
+        let has_password = |(user, _): (&str, _)| user.rsplit("://").next().is_some_and(|user| user.contains(':'));
+        // `file:///…` is the URL of an object store.
+        is_in_file && !text.starts_with("file://")
+            || text.contains("password=")
+            || text.rsplit_once('@').is_some_and(has_password)
+    } else {
+        SECRETS.contains(&name) || table == "tracing.headers"
     }
 }

@@ -59,12 +59,20 @@ impl Value {
 }
 
 /// Describes the value for an error message.
+impl Value {
+    /// Returns what to quote if this value stands in place of a table with secrets.
+    pub(super) fn without_text(&self) -> &Self {
+        if matches!(self, Self::Text(_) | Self::Plain(_)) { &Self::Other("text") } else { self }
+    }
+}
+
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Table(_) => f.write_str("a table"),
             Self::Array(_) => f.write_str("an array"),
             Self::Text(text) | Self::Plain(text) => {
+                let text = without_credentials(text);
                 let prefix: String = text.chars().take(SHOWN_CHARS_MAX).collect();
                 let dots = if prefix.len() < text.len() { "…" } else { "" };
                 write!(f, "{prefix:?}{dots}")
@@ -75,6 +83,22 @@ impl fmt::Display for Value {
             Self::Boolean(flag) => write!(f, "{flag}"),
             Self::Other(what) => f.write_str(what),
         }
+    }
+}
+
+/// Replaces the parts of a URL that may hold a secret: the user with the password, and the query.
+pub(crate) fn without_credentials(text: &str) -> String {
+    let start = text.find("://").filter(|&at| !text[..at].contains(['@', ':'])).map_or(0, |at| at + "://".len());
+    let (scheme, rest) = text.split_at(start);
+    let (address, query) = match rest.split_once('?') {
+        // The `?` is in the password, or the `@` is in the query.
+        Some((_, query)) if query.contains('@') => ("…", ""),
+        Some((address, query)) if !scheme.is_empty() || query.contains('=') => (address, "?…"),
+        _ => (rest, ""),
+    };
+    match address.rsplit_once('@') {
+        Some((_, host)) => format!("{scheme}…@{host}{query}"),
+        None => format!("{scheme}{address}{query}"),
     }
 }
 

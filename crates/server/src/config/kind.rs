@@ -463,7 +463,7 @@ impl<K: ValueKind> ValueKind for NameMap<K> {
 
     fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output> {
         let Value::Table(table) = &entry.value else {
-            errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
+            errors.add_mismatch(entry.location, path, &self.expected(), entry.value.without_text());
             return None;
         };
         if table.len() > self.len_max {

@@ -36,6 +36,7 @@ use section::Section;
 pub use daemon::DaemonConfig;
 pub use difference::Difference;
 pub use document::Override;
+pub(crate) use document::without_credentials;
 pub use error::{ERRORS_MAX, Location, ValidationError, ValidationErrors};
 pub(crate) use formats::is_valid_authority;
 pub use formats::{GossipKey, MemberConfig};

@@ -243,7 +243,7 @@ impl ValueKind for OriginTable {
 
     fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<OriginConfig> {
         let Value::Table(table) = &entry.value else {
-            errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
+            errors.add_mismatch(entry.location, path, &self.expected(), entry.value.without_text());
             return None;
         };
         let location_of = |key: &str| table.get(key).map_or(entry.location, |entry| entry.location);
@@ -543,9 +543,8 @@ impl Override {
         } else {
             return Err(format!(
                 "expected http://HOST/PATH/{{key}}, sqlite:FILE?select=STATEMENT, postgres://USER@HOST/DATABASE?select=STATEMENT, \
-                 redis://HOST:PORT/DATABASE or directory:PATH, but found {}",
-                // Do not quote a URL that may contain a password.
-                if url.contains('@') { "something else".to_owned() } else { format!("{url:?}") }
+                 redis://HOST:PORT/DATABASE or directory:PATH, but found {:?}",
+                super::without_credentials(url)
             ));
         };
         Ok(Self::new("--origin", format!("groups.{DEFAULT_GROUP}.origin"), table))

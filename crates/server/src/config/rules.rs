@@ -16,7 +16,7 @@ use larder_core::{
 use super::{
     DaemonConfig,
     access::AccessConfig,
-    document::{Document, Value},
+    document::{Document, Value, without_credentials},
     error::ValidationErrors,
     formats,
     keys::{Config, Discovery, LockBackend, Transport, WriteMode},
@@ -464,6 +464,7 @@ impl RuleChecker<'_> {
                 ),
             };
             if !is_valid {
+                let address = without_credentials(address);
                 self.report_member(index, format!("expected {expected}, but found \"{}={address}\"", member.name));
             }
         }

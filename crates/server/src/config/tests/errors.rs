@@ -38,10 +38,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ("node = 1", "line 1: node: expected a table, but found 1"),
         ("[[groups]]\nttl = '1s'", "line 1: groups: expected a table of names, each with a table, but found an array"),
         ("groups.users = []", "line 1: groups.users: expected a table, but found an array"),
-        (
-            "[groups.a]\norigin = 'http://x/{key}'",
-            "line 2: groups.a.origin: expected a table, but found \"http://x/{key}\"",
-        ),
+        ("[groups.a]\norigin = 'http://x/{key}'", "line 2: groups.a.origin: expected a table, but found text"),
         (
             "[groups.a]\nttl = 1979-05-27",
             "line 2: groups.a.ttl: expected a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1year, but found a date or time",

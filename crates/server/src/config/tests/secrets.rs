@@ -85,6 +85,24 @@ fn the_password_of_an_origin_is_not_shown() {
 }
 
 #[test]
+fn rejected_value_is_quoted_without_its_credentials() {
+    let http = "[groups.a.origin]\nkind = 'http'\nurl = ";
+    for (text, quoted) in [
+        ("cluster.etcd = ['https://me:hunter2@x:2379']".to_owned(), "\"https://…@x:2379\""),
+        ("cluster.consul = 'me:hunter2@x'".to_owned(), "\"…@x\""),
+        ("cluster.consul = 'http://me:hunter2?@x'".to_owned(), "\"http://…\""),
+        ("node.name = 'a'\n[cluster]\ndiscovery = 'static'\nmembers = ['a=http://me:hunter2@x']".to_owned(), "…@x"),
+        (format!("{http}'https://x/{{kee}}?api_key=hunter2'"), "\"https://x/{kee}?…\""),
+        (format!("{http}'https://x/{{key}}'\nheaders = 'Authorization: hunter2'"), "found text"),
+        (format!("{http}'x/{{key}}?api_key=hunter2'"), "\"x/{key}?…\""),
+        ("groups.a.origin = 'host=x password=hunter2'".to_owned(), "found text"),
+    ] {
+        let found = error_text(&text);
+        assert!(found.contains(quoted) && !found.contains("hunter2"), "{found}");
+    }
+}
+
+#[test]
 fn the_password_of_a_database_is_not_shown() {
     for (kind, url) in [("postgres", "postgres://me:hunter2@x/y"), ("redis", "redis://:hunter2@x")] {
         let origin = |url: &str| {

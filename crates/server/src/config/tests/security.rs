@@ -15,6 +15,28 @@ fn listener_beyond_loopback_needs_both_a_certificate_and_a_token() {
 }
 
 #[test]
+fn public_configuration_is_named_only_if_an_origin_in_it_has_a_secret() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::set_permissions(&file, PermissionsExt::from_mode(0o644)).unwrap();
+    let sqlite = format!("kind = 'sqlite'\nselect = '$1'\nurl = 'sqlite:{}'", file.path().display());
+    for (origin, is_named) in [
+        ("kind = 'redis'\nurl = 'redis://:hunter2@x'", true),
+        ("kind = 'postgres'\nselect = '$1'\nurl = 'postgres://x/y?password=hunter2'", true),
+        ("kind = 'postgres'\nselect = '$1'\nurl = 'postgres://me@x:5432/y'", false),
+        ("kind = 'http'\nurl = 'http://x/{key}'\nheaders = { Authorization = 'hunter2' }", true),
+        ("kind = 'http'\nurl = 'http://x/{key}'\nheaders = { Accept = 'text/plain' }", false),
+        ("kind = 'object'\nurl = 'file:///'", false),
+        (&sqlite, false),
+    ] {
+        std::fs::write(&file, format!("[groups.a.origin]\n{origin}")).unwrap();
+        let warnings = DaemonConfig::load(Some(file.path()), &[]).unwrap().security_warnings();
+        assert_eq!(warnings.iter().any(|warning| warning.contains("chmod o-r")), is_named, "{origin}");
+    }
+}
+
+#[test]
 fn config_without_security_refuses_to_drop_certificates_or_tokens() {
     for text in [FILES, TOKEN] {
         assert!(Config::parse(text, &[]).unwrap_err().to_string().contains("DaemonConfig"));
