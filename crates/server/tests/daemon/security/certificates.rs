@@ -17,13 +17,15 @@ const EXPIRY: &str = "larder_certificate_expiry_seconds";
 async fn files_replaced_under_load_fail_no_request_and_close_no_connection() {
     let ((authority, client), origin) = (authority_and_client(), Origin::start().await);
     authority.issue("b", &[LOCALHOST], YEAR);
-    let nodes = start_pair(&authority, "grpc", &origin.group("")).await;
+    let nodes = start_pair(&authority, "grpc", &(origin.group("") + "\n[groups.kept]\n")).await;
     let mut kept = client.connect(nodes[0].client_address).await.unwrap();
     let is_done = Cell::new(false);
     let load = async {
         for key in (0..).map(|key| format!("k{key}")).take_while(|_| !is_done.get()) {
             assert_eq!(kept.send(as_token("all", get_key(&key))).await.unwrap().text(), origin_value(&key));
             assert_eq!(client.send(nodes[1].client_address, get_key(&key)).await.text(), origin_value(&key));
+            let put = request(Method::PUT, &format!("/v1/groups/kept/keys/{key}"), &[], "value");
+            assert_eq!(client.send(nodes[1].client_address, put).await.status, 204);
         }
     };
     let replace = async {

@@ -93,7 +93,7 @@ impl Fleet {
         }
     }
 
-    /// Gets new keys through every node until `is_done`. Returns the number of gets.
+    /// Gets and puts new keys through every node until `is_done`. Returns the number of gets.
     async fn load(&self, is_done: &Cell<bool>) -> usize {
         let mut gets = 0;
         for key in (0..).map(|key| format!("k{key}")).take_while(|_| !is_done.get()) {
@@ -103,6 +103,9 @@ impl Fleet {
                     origin_value(&key),
                     "at {name}"
                 );
+                let put = request(Method::PUT, &format!("/v1/groups/kept/keys/{key}"), &[], *name);
+                let response = client.send(daemon.client_address, put).await;
+                assert_eq!(response.status, 204, "at {name}: {response:?}");
                 gets += 1;
             }
         }
