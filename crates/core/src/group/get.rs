@@ -2,6 +2,7 @@
 
 use std::{pin::pin, time::Duration};
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::{
@@ -157,19 +158,38 @@ impl Group {
             keys.iter().map(|key| self.start_batched_get(key.as_ref(), deadline, &mut batch)).collect();
         self.spawn_loads(batch);
         let mut answers = Vec::with_capacity(progress.len());
-        for (progress, key) in progress.into_iter().zip(keys) {
+        let mut pending = progress.into_iter().zip(keys);
+        while let Some((progress, key)) = pending.next() {
             let key = key.as_ref();
             let answer = match progress {
                 GetProgress::Done(answer) => answer,
                 GetProgress::InFlight(joined) => match self.wait_for_flight(key, joined, deadline).await {
                     Ok(Some(answer)) => Ok(answer),
-                    Ok(None) => self.fetch_with_reroute(key, None, deadline).await,
+                    Ok(None) => {
+                        // A view change reroutes many keys, which must not wait for one another.
+                        let mut rest = vec![self.finish_get(key, None, deadline)];
+                        for (progress, key) in pending {
+                            rest.push(self.finish_get(key.as_ref(), Some(progress), deadline));
+                        }
+                        answers.extend(join_all(rest).await);
+                        break;
+                    }
                     Err(error) => Err(error),
                 },
             };
             answers.push(self.count_get_result(key, answer));
         }
         answers
+    }
+
+    /// Completes one key of a `get_many`, from the start if its flight was rerouted.
+    async fn finish_get(&self, key: &[u8], progress: Option<GetProgress>, deadline: Instant) -> Result<Answer, Error> {
+        let answer = match progress {
+            Some(GetProgress::Done(answer)) => answer,
+            Some(GetProgress::InFlight(joined)) => self.fetch_with_reroute(key, Some(joined), deadline).await,
+            None => self.fetch_with_reroute(key, None, deadline).await,
+        };
+        self.count_get_result(key, answer)
     }
 
     /// Serves one key of a `get_many` from the store, or joins its flight. New loads are added to `batch` for the

@@ -32,6 +32,10 @@ use crate::{
 /// than one bad key would explain. If a single key then fails too, all keys would probably fail.
 const BISECT_EXTRA_FAILURES_MAX: u32 = 3;
 
+/// During an outage, a running batch stops after this many failures in a row. Fewer could be due to bad keys, which can
+/// also cause a false outage.
+const OUTAGE_FAILURES_MAX: u32 = 4;
+
 pub(super) struct Origin {
     loader: Arc<dyn Loader>,
     /// The target of writes, if the group writes through.
@@ -220,7 +224,10 @@ impl Origin {
         context: LoadContext<'_>,
     ) -> Vec<Result<OriginValue, Error>> {
         let mut answers: Vec<Option<Result<OriginValue, Error>>> = keys.iter().map(|_| None).collect();
-        let mut fatal_error = self.bisect(permit, keys, &mut answers, context).await.err();
+        let (mut failure_streak, mut fatal_error) = match self.bisect(permit, keys, &mut answers, context).await {
+            Ok(failure_streak) => (failure_streak, None),
+            Err(error) => (0, Some(error)),
+        };
         let mut unanswered: Vec<usize> = (0..keys.len()).filter(|&place| answers[place].is_none()).collect();
         if let Some(error) = &fatal_error {
             let failed: Vec<&Key> = unanswered.iter().map(|&place| &keys[place]).collect();
@@ -234,56 +241,54 @@ impl Origin {
                 Some(error) => Err(error.clone()),
                 None => self.load_one(permit, &keys[place], None, context).await,
             };
-            let is_fatal = |error: &&Error| self.is_unavailable(permit, error);
+            failure_streak = if answer.is_ok() { 0 } else { failure_streak + 1 };
+            let is_fatal = |error: &&Error| self.is_unavailable(error, failure_streak);
             fatal_error = fatal_error.or_else(|| answer.as_ref().err().filter(is_fatal).cloned());
             answers[place] = Some(answer);
         }
         answers.into_iter().flatten().collect()
     }
 
-    /// Fills in the `answers` that batch requests can get. Fails if further requests would probably fail too.
+    /// Fills in the `answers` that batch requests can get, and returns how many have failed since the last success. Fails
+    /// if further requests would probably fail too.
     async fn bisect(
         &self,
         permit: &LoadPermit,
         keys: &[Key],
         answers: &mut [Option<Result<OriginValue, Error>>],
         context: LoadContext<'_>,
-    ) -> Result<(), Error> {
+    ) -> Result<u32, Error> {
         let failure_streak_max = keys.len().max(1).ilog2() + BISECT_EXTRA_FAILURES_MAX;
         let (mut halves, mut failure_streak, mut end) = (Halves::of(keys.len()), 0, keys.len());
-        loop {
-            let part = if failure_streak == failure_streak_max && end > 0 {
-                // Several keys may be bad, or the origin may be down. The key farthest from the failures tells which.
-                end -= 1;
-                end..end + 1
-            } else {
-                let Some(part) = halves.next() else { return Ok(()) };
-                part.start..part.end.min(end)
-            };
-            if part.is_empty() {
-                continue;
-            }
-            match self.try_load_batch(permit, &keys[part.clone()], context).await {
-                Ok(found) => {
-                    answers[part].iter_mut().zip(found).for_each(|(answer, found)| *answer = Some(found));
-                    failure_streak = 0;
+        while let Some(half) = halves.next() {
+            // Several keys may be bad, or the origin may be down. The key farthest from the failures tells which.
+            let last_key = (failure_streak == failure_streak_max && end > 0).then(|| end - 1..end);
+            end -= usize::from(last_key.is_some());
+            for part in [last_key.unwrap_or_default(), half.start..half.end.min(end)] {
+                if part.is_empty() {
+                    continue;
                 }
-                Err(error) => {
-                    failure_streak += u32::from(!error.is_about_one_key());
-                    if failure_streak > failure_streak_max || self.is_unavailable(permit, &error) {
-                        return Err(error);
+                match self.try_load_batch(permit, &keys[part.clone()], context).await {
+                    Ok(found) => {
+                        answers[part].iter_mut().zip(found).for_each(|(answer, found)| *answer = Some(found));
+                        failure_streak = 0;
                     }
-                    halves.failed(part);
+                    Err(error) => {
+                        failure_streak += u32::from(!error.is_about_one_key());
+                        if failure_streak > failure_streak_max || self.is_unavailable(&error, failure_streak) {
+                            return Err(error);
+                        }
+                        halves.failed(part);
+                    }
                 }
             }
         }
+        Ok(failure_streak)
     }
 
-    /// Returns whether a batch should send no further requests after `error`.
-    fn is_unavailable(&self, permit: &LoadPermit, error: &Error) -> bool {
-        // A run of bad keys can look like an outage, but not if the origin has answered since the batch began.
-        let is_down =
-            || self.breaker.response_count() == permit.response_count && self.breaker.outage_error().is_some();
+    /// Returns whether a batch should send no further requests after `error`, the last of `failure_streak` in a row.
+    fn is_unavailable(&self, error: &Error, failure_streak: u32) -> bool {
+        let is_down = || failure_streak >= OUTAGE_FAILURES_MAX && self.breaker.outage_error().is_some();
         error.is_timeout() || !error.is_about_one_key() && (error.origin_backoff().is_some() || is_down())
     }
 

@@ -89,3 +89,33 @@ async fn batched_load_does_not_return_a_write_that_is_rolled_back() {
     assert_eq!(put.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
     assert_eq!(text(get.await.unwrap().unwrap()[0].as_ref().unwrap()), "old");
 }
+
+#[tokio::test(start_paused = true)]
+async fn keys_of_a_batch_that_move_while_it_waits_are_fetched_concurrently() {
+    let cluster = Cluster::new(2);
+    cluster.nodes[0].change_view(members(&names(1))).unwrap();
+    let origin = FakeOrigin::new(100);
+    let open = |node: &Node, concurrency| {
+        node.open_group("batched", with_concurrency(concurrency), Some(Arc::new(origin.clone()))).unwrap()
+    };
+    let (group, _new_owner) = (open(&cluster.nodes[0], 1), open(&cluster.nodes[1], 100));
+    origin.close_gate();
+    let keys: Vec<String> = (0..100).map(|number| format!("k{number}")).collect();
+    let script = async {
+        origin.wait_for_requests(1).await;
+        run_ready_tasks().await;
+        cluster.nodes[0].change_view(members(&names(2))).unwrap();
+        // Lets the first get end, and then the batch with the keys that have stayed.
+        origin.let_through(2);
+        origin.wait_for_requests(3).await;
+        run_ready_tasks().await;
+        let asked = origin.requests();
+        origin.let_through(asked);
+    };
+    let get_many = async {
+        origin.wait_for_requests(1).await;
+        group.get_many(&keys, TIMEOUT).await
+    };
+    let (_, answers, ()) = tokio::join!(group.get("first", TIMEOUT), get_many, script);
+    assert!(answers.unwrap().iter().all(Result::is_ok));
+}

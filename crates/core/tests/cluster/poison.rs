@@ -75,9 +75,10 @@ async fn only_the_bad_key_fails_at_any_position_in_the_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn several_bad_keys_do_not_look_like_an_outage() {
-    for places in [vec![0, 7, 13, 19, 25], (0..90).step_by(5).collect()] {
+    for (len, places) in [(100, vec![0, 7, 13, 19, 25]), (100, (0..90).step_by(5).collect()), (18, vec![3, 7, 11, 17])]
+    {
         let name = |place| if places.contains(&place) { format!("bad{place}") } else { format!("k{place}") };
-        let keys: Vec<String> = (0..100).map(name).collect();
+        let keys: Vec<String> = (0..len).map(name).collect();
         let (failed, _) = failed_keys_and_request_count(BatchFailingLoader::default(), &keys).await;
         assert_eq!(failed, places.iter().copied().map(name).collect::<Vec<_>>());
     }
@@ -127,14 +128,23 @@ async fn batches_probe_an_unavailable_origin_with_single_requests() {
 #[tokio::test(start_paused = true)]
 async fn running_batches_stop_when_the_origin_is_known_to_be_down() {
     let latency = Duration::from_millis(300);
-    let origin = Arc::new(BatchFailingLoader { is_unavailable: true.into(), latency, ..BatchFailingLoader::default() });
+    let origin = Arc::new(BatchFailingLoader { latency, ..BatchFailingLoader::default() });
     let loader: Arc<dyn Loader> = origin.clone();
     let cluster = Cluster::start(1, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
     let get_many = async |batch| {
         let keys: Vec<String> = (0..32).map(|key| format!("{batch}-{key}")).collect();
         cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap()
     };
-    let batches = timeout(Duration::from_secs(4), join_all((0..8).map(get_many))).await.unwrap();
+    // The origin goes down just after the batches have begun, and after it has answered an earlier request.
+    let last_success = async {
+        cluster.get(0, "k").await.unwrap();
+        origin.is_unavailable.store(true, Relaxed);
+    };
+    let batches = async {
+        tokio::time::sleep(latency / 2).await;
+        timeout(Duration::from_secs(4), join_all((0..8).map(get_many))).await.unwrap()
+    };
+    let ((), batches) = tokio::join!(last_success, batches);
     assert!(batches.iter().flatten().all(Result::is_err));
     let requests = origin.requests.load(Relaxed);
     tokio::time::sleep(Duration::from_secs(5)).await;
