@@ -210,7 +210,7 @@ async fn next_connection<A: Accept>(listener: &mut A) -> A::Io {
             Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {
             }
             Err(error) => {
-                tracing::warn!(%error, "could not accept a connection; trying again");
+                tracing::warn!(%error, "could not accept a connection: if files are short, raise ulimit -n or LimitNOFILE");
                 sleep(backoff).await;
                 backoff = (backoff * 2).min(*ACCEPT_BACKOFF.end());
             }

@@ -69,9 +69,11 @@ pub enum Command {
 
 /// Removes a URL's password from an error that quotes a rejected argument.
 fn hide_credentials(mut error: clap::Error) -> clap::Error {
-    use clap::error::{ContextKind::InvalidValue, ContextValue};
-    if let Some(ContextValue::String(value)) = error.get(InvalidValue) {
-        error.insert(InvalidValue, ContextValue::String(crate::config::without_credentials(value)));
+    use clap::error::{ContextKind, ContextValue};
+    for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
+        if let Some(ContextValue::String(text)) = error.get(kind) {
+            error.insert(kind, ContextValue::String(crate::config::without_credentials(text)));
+        }
     }
     error
 }

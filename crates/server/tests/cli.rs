@@ -304,8 +304,10 @@ fn usage_errors_exit_without_contacting_a_node() {
 #[test]
 fn rejected_argument_is_quoted_without_its_password() {
     for url in ["postgres://me:hunter2@db/x", "postgres://db/x?password=hunter2", "rediss://:hunter2@db"] {
-        let stderr = String::from_utf8(larder().args(["serve", "--origin", url]).output().unwrap().stderr).unwrap();
-        assert!(stderr.contains("invalid value") && stderr.contains("db") && !stderr.contains("hunter2"), "{stderr}");
+        for args in [&["serve", "--origin", url][..], &["serve", url]] {
+            let stderr = String::from_utf8(larder().args(args).output().unwrap().stderr).unwrap();
+            assert!(stderr.contains("db") && !stderr.contains("hunter2"), "{stderr}");
+        }
     }
 }
 

@@ -452,7 +452,7 @@ async fn denied_row_does_not_hold_back_its_batch() {
          CREATE TRIGGER deny BEFORE INSERT ON written FOR EACH ROW WHEN (length(NEW.value) > 1) EXECUTE FUNCTION deny()",
     );
     let value = |number| if number == 7 { "denied" } else { "v" };
-    let updates = (0..20).map(|number| put(&key(&format!("k{number}")), value(number), 1)).collect();
+    let updates = (0..20).map(|number| put(&key(format!("k{number}")), value(number), 1)).collect();
     for (number, result) in written.0.origin.update_many(updates).await.into_iter().enumerate() {
         assert!(
             matches!((number, &result), (7, Err(UpdateError::Unreached(_))) | (..7 | 8.., Ok(()))),

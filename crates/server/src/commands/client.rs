@@ -18,7 +18,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 
 use super::{Credentials, Exit, Failure};
-use crate::config::is_valid_authority;
+use crate::config::{is_valid_authority, without_credentials};
 
 /// Long enough to survive a lost packet, but short enough for interactive use.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -103,7 +103,10 @@ impl FromStr for NodeUrl {
             {
                 Ok(Self { url: url.to_owned(), has_written_scheme, credentials: Credentials::default() })
             }
-            _ => Err(format!("expected a node's address such as http://127.0.0.1:5273, but found {text:?}")),
+            _ => Err(format!(
+                "expected a node's address such as http://127.0.0.1:5273, but found {:?}",
+                without_credentials(text)
+            )),
         }
     }
 }

@@ -31,7 +31,7 @@ const SECRETS: [&str; 6] = ["token", "tokens", "gossip_key", "etcd_password", "c
 /// The keys whose value is a URL that may hold a password.
 const URLS: [&str; 3] = ["url", "listen_url", "redis"];
 
-/// An origin's header or option is taken for a secret if its name contains one of these.
+/// An origin's header, option or URL parameter is taken for a secret if its name contains one of these.
 const SECRET_WORDS: [&str; 6] = ["auth", "cookie", "key", "password", "secret", "token"];
 
 /// A [`Config`] together with the certificates and tokens of `[security]`, and the tables `[console]` and `[tracing]`.
@@ -216,13 +216,16 @@ fn find_secret_files(key: &str, entry: &Entry, source: Option<&Path>, found: &mu
 fn is_secret(key: &str, text: &str) -> bool {
     let (table, name) = key.rsplit_once('.').unwrap_or(("", key));
     let is_in_file = text.starts_with("file:");
+    let is_secret_name = |name: &str| SECRET_WORDS.iter().any(|word| name.to_ascii_lowercase().contains(word));
     if table.ends_with(".origin.headers") || table.ends_with(".origin.options") {
-        is_in_file || SECRET_WORDS.iter().any(|word| name.to_ascii_lowercase().contains(word))
+        is_in_file || is_secret_name(name)
     } else if URLS.contains(&name) {
         let has_password = |(user, _): (&str, _)| user.rsplit("://").next().is_some_and(|user| user.contains(':'));
+        let mut parameters = text.split(['?', '&', ' ', '\t', '\n']).filter_map(|parameter| parameter.split_once('='));
+        let has_secret_parameter = parameters.any(|(name, value)| is_secret_name(name) && !value.contains("{key}"));
         // `file:///…` is the URL of an object store.
         is_in_file && !text.starts_with("file://")
-            || text.contains("password=")
+            || has_secret_parameter
             || text.rsplit_once('@').is_some_and(has_password)
     } else {
         SECRETS.contains(&name) || table == "tracing.headers"

@@ -56,16 +56,14 @@ impl Value {
         let value = DeValue::parse(text).ok()?;
         Some(convert(value.get_ref(), &|_| Location::Unwritten, 0))
     }
-}
 
-/// Describes the value for an error message.
-impl Value {
     /// Returns what to quote if this value stands in place of a table with secrets.
     pub(super) fn without_text(&self) -> &Self {
         if matches!(self, Self::Text(_) | Self::Plain(_)) { &Self::Other("text") } else { self }
     }
 }
 
+/// Describes the value for an error message.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

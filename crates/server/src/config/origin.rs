@@ -327,6 +327,9 @@ impl Scalar for SecretText {
     fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
         match value {
             Value::Text(text) => Ok(Secret::new(text)),
+            Value::Integer(_) | Value::Float(_) => {
+                Err(ValueError::Custom("expected text: put it in quotation marks".into()))
+            }
             _ => Err(ValueError::Unexpected),
         }
     }

@@ -95,6 +95,7 @@ fn rejected_value_is_quoted_without_its_credentials() {
         (format!("{http}'https://x/{{kee}}?api_key=hunter2'"), "\"https://x/{kee}?…\""),
         (format!("{http}'https://x/{{key}}'\nheaders = 'Authorization: hunter2'"), "found text"),
         (format!("{http}'x/{{key}}?api_key=hunter2'"), "\"x/{key}?…\""),
+        ("cluster.etcd_password = 123456".to_owned(), "put it in quotation marks"),
         ("groups.a.origin = 'host=x password=hunter2'".to_owned(), "found text"),
     ] {
         let found = error_text(&text);

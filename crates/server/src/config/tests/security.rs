@@ -28,6 +28,8 @@ fn public_configuration_is_named_only_if_an_origin_in_it_has_a_secret() {
         ("kind = 'http'\nurl = 'http://x/{key}'\nheaders = { Authorization = 'hunter2' }", true),
         ("kind = 'http'\nurl = 'http://x/{key}'\nheaders = { Accept = 'text/plain' }", false),
         ("kind = 'object'\nurl = 'file:///'", false),
+        ("kind = 'http'\nurl = 'http://x/?key={key}&api_key=hunter2'", true),
+        ("kind = 'http'\nurl = 'http://x/?key={key}'", false),
         (&sqlite, false),
     ] {
         std::fs::write(&file, format!("[groups.a.origin]\n{origin}")).unwrap();
