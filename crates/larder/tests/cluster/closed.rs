@@ -25,8 +25,7 @@ async fn nodes_on_different_hosts_cooperate_over_tls_and_refuse_a_plain_caller()
 
     let me = Member::new("a", format!("127.0.0.1:{}", a.listen_address().unwrap().port()));
     assert!(GrpcTransport::check_address(&NodeIdentity::new("c", 1, Arc::new(SystemClock)), &me).await.is_err());
-    let metrics = a.metrics_text();
-    assert!(metrics.contains("larder_auth_failures_total{reason=\"plain\"} 1\n"), "{metrics}");
+    wait_until(|| a.metrics_text().contains("larder_auth_failures_total{reason=\"plain\"} 1\n")).await;
 }
 
 #[tokio::test]

@@ -231,8 +231,11 @@ impl Guard {
             false => handshake.await,
         };
         let Err(error) = connected else { return connected };
-        // A peer that has no TLS yet is expected while changing over, but one with a bad certificate is not.
-        if handshakes::is_about_certificate(&error) || !self.is_changing_over {
+        // A peer that starts or stops may close the connection halfway, which is no refusal. A peer that has no TLS yet
+        // is expected while changing over, but one with a bad certificate is not.
+        let is_expected =
+            handshakes::is_abandoned(&error) || (self.is_changing_over && !handshakes::is_about_certificate(&error));
+        if !is_expected {
             self.refusals.record_handshake(peer, &error);
         }
         if !self.is_changing_over {

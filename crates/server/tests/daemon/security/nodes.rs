@@ -1,6 +1,10 @@
 //! Which callers count as nodes, over each transport and beside Go peers.
 
 use larder_core::testing::needs::needs;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpListener,
+};
 
 use super::*;
 use crate::{
@@ -67,6 +71,27 @@ async fn nodes_read_and_write_through_each_other_over_each_transport() {
         let plain = Client::PLAIN.send(a.client_address, get_key("0")).await;
         assert!(plain.status == 400 && plain.text().contains("https://"), "{plain:?}");
     }
+}
+
+#[tokio::test]
+async fn member_that_leaves_during_the_handshake_is_not_counted_as_refusing() {
+    let (authority, client) = authority_and_client();
+    let (port, leaving) = (ReservedPort::reserve(), TcpListener::bind((LOCALHOST, 0)).await.unwrap());
+    let members = [("a", port.address().to_string()), ("b", leaving.local_addr().unwrap().to_string())];
+    let leave_each_handshake = async {
+        loop {
+            let (mut stream, _) = leaving.accept().await.unwrap();
+            stream.shutdown().await.unwrap();
+            stream.read_to_end(&mut Vec::new()).await.unwrap();
+        }
+    };
+    let config = member("a", port.address(), "grpc", &members) + "[groups.g]\n" + &security(&authority, "a", "");
+    // The node has called each member before it serves.
+    let a = tokio::select! {
+        never = leave_each_handshake => never,
+        a = Box::pin(client.start(&config)) => a,
+    };
+    assert_eq!(client.metric(&a, &failures("handshake")).await, 0, "{}", a.stderr());
 }
 
 #[tokio::test]
