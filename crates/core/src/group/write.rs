@@ -16,11 +16,15 @@ use crate::{
     view::{KeyRoute, no_owner_error},
 };
 
-/// The initial backoff when no node accepts a write as the owner. It doubles each time, with 50% jitter.
-const WRITE_BACKOFF: Duration = Duration::from_millis(20);
+/// The initial backoff when no node accepts a write as the owner. It doubles each time.
+const WRITE_BACKOFF: Duration = Duration::from_millis(25);
+
+/// The largest part of a backoff that jitter takes away.
+const WRITE_JITTER: f64 = 0.3;
 
 /// The maximum number of attempts per write. They span about two thirds of a second, enough for connected nodes to
-/// agree on a view.
+/// agree on a view. They also outlast [a peer's backoff](crate::health::BACK_OFF_MAX), so that a write reaches an owner
+/// that has just come back.
 const WRITE_TRIES_MAX: u32 = 6;
 
 /// The maximum number of keys in one [`Group::invalidate_many`].
@@ -179,7 +183,7 @@ impl Group {
                         && tries < WRITE_TRIES_MAX
                         && Instant::now() + backoff < write.deadline =>
                 {
-                    sleep(backoff.mul_f64(self.0.node.with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
+                    sleep(backoff.mul_f64(self.0.node.with_rng(|rng| 1.0 - WRITE_JITTER * rng.f64()))).await;
                     (tries, backoff) = (tries + 1, backoff * 2);
                 }
                 written => return written,

@@ -10,6 +10,7 @@ use std::sync::{
 use larder_core::{
     Clock, ErrorKind, GroupConfig, Moment, Node, Value,
     peer::Condition,
+    stats::Protocol,
     testing::{clock::TokioClock, fake_peer::FakeNetwork, origin::FakeOrigin},
 };
 use tokio::time::sleep;
@@ -265,4 +266,20 @@ fn idempotent_write_from_several_threads_is_applied_once() {
     let versions =
         std::thread::scope(|scope| [(); 4].map(|()| scope.spawn(write_all)).map(|thread| thread.join().unwrap()));
     assert!(versions.iter().all(|thread_versions| *thread_versions == versions[0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_reaches_an_owner_that_has_just_come_back() {
+    let cluster = Cluster::without_origin(2);
+    let (owner, other) = (cluster.owner("k"), cluster.stand_in("k"));
+    for round in 0..100 {
+        cluster.kill(owner);
+        // Each round ends at another point of the owner's backoff.
+        for _ in 0..200 + round {
+            cluster.get(other, "k").await.unwrap_err();
+            sleep(Duration::from_millis(7)).await;
+        }
+        cluster.network.add(cluster.nodes[owner].name().clone(), cluster.nodes[owner].service(Protocol::Grpc));
+        cluster.groups[other].delete("k", Condition::Always, TIMEOUT).await.unwrap();
+    }
 }
