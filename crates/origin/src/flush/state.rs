@@ -378,6 +378,13 @@ impl Flusher {
             })
             .collect();
         let can_split = is_origin_healthy || self.bisection.is_none_or(|(root_id, _)| root_id == lineage.root_id);
+        if !is_reached && self.bisection.is_some_and(|(root_id, _)| root_id == lineage.root_id) {
+            // This part may never get through, so it must not keep other batches from being split.
+            self.finish_batch_part(lineage);
+            let at = now + self.retry_after(attempts);
+            let root_id = self.next_due_time(at).1;
+            return self.schedule_retry(at, keys, BatchLineage { root_id, ..lineage });
+        }
         if !is_reached || !can_split || keys.len() < 2 {
             let at = now + self.retry_after(attempts);
             return self.schedule_retry(at, keys, lineage);

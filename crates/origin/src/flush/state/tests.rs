@@ -245,6 +245,28 @@ fn refused_batch_is_bisected_even_if_one_of_its_records_was_gone() {
 }
 
 #[test]
+fn part_that_never_gets_through_does_not_keep_later_batches_from_being_split() {
+    let mut harness = FlusherHarness::new(100);
+    let mut flush = |names: &[&str]| {
+        names.iter().for_each(|name| harness.record(name, 1));
+        let mut settled = Vec::new();
+        for _ in 0..50 {
+            let batch = harness.next();
+            let has_poison = batch.items.iter().any(|(name, _)| name.as_bytes().starts_with(b"poison"));
+            let outcome = |name: &Key| match name.as_bytes() {
+                [b'd', ..] => Outcome::Unreached,
+                _ if has_poison => Outcome::Refused("poison".into()),
+                _ => Outcome::Flushed,
+            };
+            settled.extend(harness.complete(&batch, outcome).into_iter().map(|settlement| settlement.key));
+        }
+        settled
+    };
+    assert_eq!(flush(&["denied1", "denied2", "poison1"]), [key("poison1")]);
+    assert!(flush(&["innocent", "poison2"]).contains(&key("innocent")));
+}
+
+#[test]
 fn outage_does_not_split_every_batch() {
     let mut harness = FlusherHarness::new(100);
     for name in 0..10_000 {
