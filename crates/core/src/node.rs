@@ -458,7 +458,7 @@ impl Node {
         self.0.identity.set_view(new.digest(), new.members());
         self.0.view_changes.add(1);
         self.redirect_lock_waiters(|slot| !new.is_mine(slot, &[]));
-        self.forget_locks(|slot| gained.contains(slot));
+        self.forget_locks(&gained);
         // Slots that return before any peer has claimed them keep their entries.
         let intact = if old.is_serving() { gained.intersection(&ownership.lost()) } else { SlotSet::default() };
         let kept = PurgeExemptions { intact, ..PurgeExemptions::default() };

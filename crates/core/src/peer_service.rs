@@ -106,7 +106,7 @@ impl PeerService for NodePeerService {
                 SlotCall::Confirm { term, slots } => {
                     // Ignore a late confirmation for slots that have since returned to this node.
                     let slots = node.ownership().handle_confirm(&from, term, &slots);
-                    node.forget_locks(|slot| slots.contains(slot) && !node.ownership().holds(slot));
+                    node.discard_locks(|slot| slots.contains(slot) && !node.ownership().holds(slot));
                     SlotReply::Confirmed
                 }
                 SlotCall::Reconcile { served_your_slots, is_starting } => {

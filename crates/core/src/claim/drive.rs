@@ -59,6 +59,9 @@ const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
 /// kinds are retried separately, so that polite claims never delay those that requests are waiting for.
 type ClaimTarget = (Arc<str>, bool);
 
+/// The response to a claim, for each set of slots.
+type ClaimAnswers = Vec<(SlotSet, ClaimResponse)>;
+
 /// The retry state for one target, which has at most one claim in flight.
 struct ClaimRetryState {
     /// The number of unanswered attempts.
@@ -226,12 +229,7 @@ async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt
                 // The responder may have served these slots until just now, and the holder does not know its leases.
                 node.ownership().inherit_leases(&distrusted, now + node.hot_lease());
             }
-            let is_dead_end = |(_, answer): &(SlotSet, ClaimResponse)| match answer {
-                ClaimResponse::Released { was_active } => !was_active,
-                ClaimResponse::Redirect { at, .. } => at == node.name(),
-                ClaimResponse::Refused { .. } => false,
-            };
-            let (dead_ends, answers): (Vec<_>, Vec<_>) = answers.into_iter().partition(is_dead_end);
+            let (dead_ends, answers) = node.split_off_dead_ends(answers);
             let sent = node.handle_claim_response(&to, term, answers, &carried).await;
             if dead_ends.is_empty() {
                 return sent;
@@ -328,10 +326,27 @@ impl Node {
             // Unreachable members may keep serving these slots, so reconcile once they are back.
             let unavailable = view.peers().map(|peer| &peer.member().name).filter(|name| is_unavailable(name));
             unavailable.for_each(|name| self.reconcile_later(name.clone()));
-            self.forget_locks(|slot| claimed.contains(slot));
+            self.forget_locks(&claimed);
             self.drop_slots(claimed.clone()).await;
             self.ownership().mark_purged(&claimed);
         }
+    }
+
+    /// Splits a response into the parts that lead to no holder, and the others.
+    fn split_off_dead_ends(&self, answers: ClaimAnswers) -> (ClaimAnswers, ClaimAnswers) {
+        let (mut dead_ends, mut others) = (Vec::new(), Vec::new());
+        for (slots, answer) in answers {
+            let ending = match &answer {
+                ClaimResponse::Released { was_active: false } => slots.clone(),
+                ClaimResponse::Redirect { at, .. } if at == self.name() => slots.clone(),
+                ClaimResponse::Redirect { .. } => self.ownership().out_of_hops(&slots),
+                ClaimResponse::Released { was_active: true } | ClaimResponse::Refused { .. } => SlotSet::default(),
+            };
+            let rest = slots.difference(&ending);
+            dead_ends.extend((!ending.is_empty()).then(|| (ending, answer.clone())));
+            others.extend((!rest.is_empty()).then_some((rest, answer)));
+        }
+        (dead_ends, others)
     }
 
     /// Applies the response from `from` to the claim with this `term`.
@@ -339,7 +354,7 @@ impl Node {
         &self,
         from: &Arc<str>,
         term: Version,
-        mut answers: Vec<(SlotSet, ClaimResponse)>,
+        mut answers: ClaimAnswers,
         carried: &ReleasedState,
     ) -> ClaimAttempt {
         let view = self.view();
@@ -367,6 +382,9 @@ impl Node {
         // Import before becoming the holder. From then on another node may claim the slots, and it must receive this
         // state too.
         self.import_write_state(&released, carried, now);
+        // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
+        let awaited = released.intersection(&self.ownership().awaiting_response(from, term));
+        self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.inherit_guard(key));
         let ClaimProgress {
             activated,
             needs_reconciliation,
@@ -378,7 +396,7 @@ impl Node {
             deferred: leaves,
             is_refused,
         } = self.ownership().handle_response(from, term, answers, fresh, now);
-        self.cancel_inherited_guards(&released.difference(&activated), carried);
+        self.cancel_inherited_guards(&awaited.difference(&activated), carried);
         if !leaves.is_empty() {
             tracing::info!(from = %Excerpt(&from), slots = leaves.len(), "the peer does not list this node as a member yet: leaving the slots with their current holder");
             self.ownership().publish_phases(&leaves);
@@ -428,12 +446,11 @@ impl Node {
         self.ownership().mark_release_proven(&proven.intersection(slots), now);
     }
 
-    /// Imports the leases, write guards and idempotency results of slots that this node is about to hold (C2).
+    /// Imports the leases and idempotency results of slots that this node is about to hold (C2).
     fn import_write_state(&self, slots: &SlotSet, carried: &ReleasedState, now: Moment) {
-        let ReleasedState { leased, leases_left, guards, write_outcomes, .. } = carried;
+        let ReleasedState { leased, leases_left, write_outcomes, .. } = carried;
         self.ownership().inherit_leases(&leased.intersection(slots), now + *leases_left);
         self.keep_write_state_for_late_groups(slots, carried, now);
-        self.keys_in_slots(slots, guards).for_each(|(group, key)| group.inherit_guard(key));
         // The list is newest first. Insert in reverse, so that the newest are evicted last.
         for write_outcomes in write_outcomes.iter().rev() {
             if slots.contains(Slot::of(&write_outcomes.group, write_outcomes.key.as_bytes()))

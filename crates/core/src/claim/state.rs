@@ -9,8 +9,8 @@ use crate::Version;
 /// An interned node name.
 pub(crate) type NodeId = u32;
 
-/// How many redirects a claim follows before it restarts at its first node. A chain has one hop per view that the
-/// claimer missed.
+/// How many redirects a claim follows before it counts as a dead end. A chain has one hop per view that the claimer
+/// missed, but nodes that never held the slot can also point to each other in a circle.
 const HOPS_MAX: u8 = 8;
 
 /// How many times a claim is sent on to a member that says it has just released the slot. If the slot went to a node
@@ -372,8 +372,8 @@ impl SlotState {
                 claim.from = claim.first;
                 ClaimStep::RetryLater
             }
-            // Redirected back to this node, so the responder knows no other holder.
-            ClaimDecision::Redirect { at, .. } if at == me => match claim.fallback.take() {
+            // Redirected back to this node or in a circle, so the responder knows no other holder.
+            ClaimDecision::Redirect { at, .. } if at == me || claim.hops >= HOPS_MAX => match claim.fallback.take() {
                 Some(other) => {
                     claim.from = other;
                     claim.redirected_by = None;
@@ -385,19 +385,18 @@ impl SlotState {
                     outcome
                 }
             },
-            ClaimDecision::Redirect { at, waiver } if claim.hops < HOPS_MAX => {
+            ClaimDecision::Redirect { at, waiver } => {
                 claim.hops += 1;
                 claim.from = at;
                 claim.redirected_by = Some((from, waiver));
                 ClaimStep::FollowRedirect
             }
-            ClaimDecision::Redirect { .. } => {
-                claim.hops = 0;
-                claim.redirected_by = None;
-                claim.from = claim.first;
-                ClaimStep::RetryLater
-            }
         }
+    }
+
+    /// Returns whether the pending claim would treat another redirect as a dead end.
+    pub(crate) fn is_out_of_hops(&self) -> bool {
+        matches!(self.role, SlotRole::Claiming(claim) if claim.hops >= HOPS_MAX)
     }
 
     /// Switches to a new term if this node is active.

@@ -166,7 +166,7 @@ impl Group {
     }
 
     #[cfg(test)]
-    pub(super) fn has_inherited_guard(&self, key: &Key) -> bool {
+    pub(crate) fn has_inherited_guard(&self, key: &Key) -> bool {
         self.0.inherited_guards.0.lock().get(key).is_some_and(|done_tx| !done_tx.is_closed())
     }
 

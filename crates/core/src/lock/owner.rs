@@ -304,8 +304,15 @@ impl Node {
         state.notify_waiters(to_notify);
     }
 
+    /// Discards what this node remembers of the locks in `slots`, which it is about to gain. Their quiet period starts
+    /// first, or a release in between would tell the claimer that no lock is held.
+    pub(crate) fn forget_locks(&self, slots: &SlotSet) {
+        self.ownership().extend_quiet(slots, self.clock().now() + QUIET_PERIOD);
+        self.discard_locks(|slot| slots.contains(slot));
+    }
+
     /// Discards all locks and waiters in matching slots.
-    pub(crate) fn forget_locks(&self, predicate: impl Fn(Slot) -> bool) {
+    pub(crate) fn discard_locks(&self, predicate: impl Fn(Slot) -> bool) {
         let (mut state, mut to_notify) = (self.lock_manager().0.lock(), Vec::new());
         state.table.forget(predicate, &mut to_notify);
         state.notify_waiters(to_notify);
@@ -318,6 +325,8 @@ impl Node {
         let len_max = CARRIED_LOCKS_MAX - carried.held.len();
         let (held, omitted, last_expiry) = state.table.export(slots, now, len_max, bytes_left);
         carried.floor = state.table.fences().latest();
+        // Under the same lock, because an import replaces the quiet period with the locks.
+        let (quiet, quiet_until) = self.ownership().quiet_slots(slots, now);
         drop(state);
         carried.held.extend(held);
         let mut until = now + carried.quiet_left;
@@ -325,7 +334,6 @@ impl Node {
             carried.quiet.insert(slot);
             until = until.max(last_expiry);
         }
-        let (quiet, quiet_until) = self.ownership().quiet_slots(slots, now);
         carried.quiet = carried.quiet.union(&quiet);
         until = until.max(quiet_until);
         carried.quiet_left = until.since(now);

@@ -905,6 +905,28 @@ async fn slow_write_that_spans_a_join_succeeds() {
     written.unwrap();
 }
 
+/// The next owner has no guard, and may have judged conditions without knowing of the write.
+#[tokio::test(start_paused = true)]
+async fn slow_write_is_indeterminate_if_the_node_that_inherited_its_guard_dies() {
+    let table = FakeTable::new();
+    let mut strong = StrongCluster::start(&table).await;
+    let (key, group) = (strong.key_owned_by(0), strong.cluster.groups[0].clone());
+    let (draining, joining) = ((0, MemberState::Draining), (2, MemberState::Joining));
+    table.pause_writes();
+    let put = group.put(&key, Value::from("new"), None, Condition::IfAbsent, 2 * LEASE_TTL);
+    let (written, ()) = tokio::join!(put, async {
+        table.wait_for_writes(1).await;
+        strong.publish_members(members_with_states(&strong.cluster, &[draining, joining]), &[0, 1, 2]).await;
+        strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+        strong.cluster.kill(1);
+        strong.publish_members(without(&members_with_states(&strong.cluster, &[draining]), "n1"), &[0, 2]).await;
+        strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 2]).await;
+        assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
+        table.allow_writes(1);
+    });
+    assert_eq!(error_kind(written), ErrorKind::Indeterminate);
+}
+
 /// A new owner that cannot reach this node may have taken over meanwhile, accepted a write and died.
 #[tokio::test(start_paused = true)]
 async fn slot_that_returns_after_a_long_time_without_a_claim_has_lost_its_values() {

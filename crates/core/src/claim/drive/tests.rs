@@ -4,8 +4,10 @@ use super::*;
 use crate::{
     GroupConfig, Member, Members, NodeConfig, Ring,
     claim::{PastWrite, table::HANDOFF_TIME},
+    lock::{CarriedLocks, QUIET_PERIOD},
     stats::Protocol,
     testing::{clock::TokioClock, fake_peer::FakeNetwork},
+    version::HybridTime,
 };
 
 fn members(names: &[&str]) -> Members {
@@ -140,4 +142,52 @@ async fn failure_of_a_departed_member_is_forgotten_when_the_claim_ends() {
     assert_eq!(a.known_members().claim_failure("b"), Some(ContactFailure::Unreachable));
     sleep(a.hot_lease()).await;
     assert_eq!((a.ownership().unclaimed().len(), a.known_members().claim_failure("b")), (16_384, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_response_to_an_earlier_claim_leaves_the_guards_of_a_later_one() {
+    let b = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "b", &["a", "b"]);
+    let (a, claim) = b.ownership().claims_to_send().pop().expect("it claims its slots");
+    let mut keys = (0..).filter_map(|number: u32| Key::new(number.to_string()).ok());
+    let key = keys.find(|key| claim.slots.contains(Slot::of("g", key.as_bytes()))).expect("one of its keys");
+    let carried = ReleasedState { guards: vec![("g".into(), key.clone())], ..ReleasedState::default() };
+    for term in [claim.term, Version::ZERO] {
+        let answers = vec![(claim.slots.clone(), ClaimResponse::Released { was_active: true })];
+        b.handle_claim_response(&a, term, answers, &carried).await;
+        assert!(b.group("g").expect("a group").has_inherited_guard(&key), "{term}");
+    }
+}
+
+/// Each of three members believes that the next one has the slots.
+#[tokio::test(start_paused = true)]
+async fn claim_that_is_redirected_in_a_circle_ends() {
+    let (network, clock, names) = (FakeNetwork::with_claims(), Arc::new(TokioClock::new()), ["a", "b", "c", "d"]);
+    let [a, b, c, d] = names.map(|name| node(&network, &clock, name, &names));
+    for member in [&a, &b, &c] {
+        tokio::spawn(member.clone().claim_slots());
+    }
+    sleep(HANDOFF_TIME).await;
+    for (_, claim) in d.ownership().claims_to_send() {
+        for (member, next) in [(&a, &b), (&b, &c), (&c, &a)] {
+            let earlier = SlotsClaim { term: Version::new(HybridTime::from_bits(1), 1), ..claim.clone() };
+            let (answers, _) = member.handle_claim(next.name(), &earlier);
+            assert_eq!(answers, [(earlier.slots, ClaimResponse::Released { was_active: false })]);
+        }
+    }
+    // A claim from a node's start times out, so make these ordinary ones.
+    d.ownership().wait_for_listed_holders(&Slot::all().collect());
+    tokio::spawn(d.clone().claim_slots());
+    sleep(HANDOFF_TIME).await;
+    assert!(d.has_all_its_slots());
+}
+
+/// A view change forgets the locks of returning slots well before it gains them, and a claim may arrive in between.
+#[tokio::test(start_paused = true)]
+async fn slot_whose_locks_were_forgotten_is_released_with_a_quiet_period() {
+    let a = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "a", &["a"]);
+    let (slots, mut carried, mut room) = (Slot::all().collect(), CarriedLocks::default(), usize::MAX);
+    a.ownership().assume_no_locks();
+    a.forget_locks(&slots);
+    a.export_locks(&slots, &mut room, &mut carried);
+    assert_eq!((carried.quiet.len(), carried.quiet_left), (slots.len(), QUIET_PERIOD));
 }

@@ -49,6 +49,22 @@ impl SlotOwnership {
         self.claims.lock().follow_trail(slots, releaser)
     }
 
+    /// Returns those of `slots` whose claims may follow no further redirect.
+    pub(crate) fn out_of_hops(&self, slots: &SlotSet) -> SlotSet {
+        let claims = self.claims.lock();
+        let ended = claims.slots.entries(slots).filter(|(entry, _)| entry.state.is_out_of_hops());
+        ended.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
+    }
+
+    /// Returns the slots that this node is claiming from `from` under `term`.
+    pub(crate) fn awaiting_response(&self, from: &str, term: Version) -> SlotSet {
+        let table = self.claims.lock();
+        table
+            .slots
+            .claims
+            .union_where(|claim| claim.request.term == term && **table.nodes.name_ref(claim.from) == *from)
+    }
+
     pub(crate) fn overdue(&self, wait: impl Fn(&str) -> Option<Duration>, lease: Duration, now: Moment) -> SlotSet {
         self.claims.lock().overdue(wait, lease, now)
     }

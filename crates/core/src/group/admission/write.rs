@@ -69,6 +69,8 @@ pub(in crate::group) struct SlotTerm {
 pub(in crate::group) struct CommitPermit {
     /// In a strong group, the time before which no other node can take over without this one's release.
     exclusive_until: Moment,
+    /// The number of members that had left or restarted.
+    departures: u64,
 }
 
 /// Permission to apply a write to the store. It is only lent out during a final check, under the key's lock.
@@ -191,9 +193,11 @@ impl Group {
     /// without inheriting its guard. That peer may have judged conditions without knowing of the write, so it must not
     /// be reported as a success (A2).
     pub(in crate::group) fn may_have_been_overtaken(&self, locked: &LockedWrite, commit: &CommitPermit) -> bool {
-        let (node, SlotTerm { slot, proof_gaps, .. }) = (&self.0.node, locked.held);
+        let (node, SlotTerm { slot, term, proof_gaps }) = (&self.0.node, locked.held);
         let had_gap = || !node.has_unexpired_proof() || node.proof_gap_count() != proof_gaps;
-        commit.exclusive_until <= self.now() && (had_gap() || node.ownership().lost().contains(slot))
+        // The node that inherited the guard may have died with it.
+        let has_lost_heir = || node.ownership().held_term(slot) != term && node.departures() != commit.departures;
+        commit.exclusive_until <= self.now() && (had_gap() || node.ownership().lost().contains(slot) || has_lost_heir())
     }
 
     /// Checks that a write may still be sent to the origin.
@@ -310,7 +314,8 @@ impl Group {
         };
         let exclusive_until =
             if self.is_strong() { self.0.node.authority_until(held.slot).unwrap_or_default() } else { Moment::NEVER };
-        if writer.begin_commit(can_commit) { Ok(CommitPermit { exclusive_until }) } else { Err(not_owner_error()) }
+        let permit = CommitPermit { exclusive_until, departures: self.0.node.departures() };
+        if writer.begin_commit(can_commit) { Ok(permit) } else { Err(not_owner_error()) }
     }
 
     /// Returns whether this node is still active for `key` under the same term.
