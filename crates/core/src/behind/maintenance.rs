@@ -10,7 +10,7 @@ use std::{
 use futures_util::{FutureExt, future::join_all};
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep},
 };
 
 use super::{RecordId, ReplicaTracker, message::RecordsOp, replica_tracker::FinishedRecovery};
@@ -229,21 +229,5 @@ impl Node {
     pub(crate) fn with_flush_order_lock<T>(&self, stop: impl FnOnce() -> T) -> T {
         let _guard = self.replica_tracker().map(|tracker| tracker.flush_order.lock());
         stop()
-    }
-
-    /// Flushes records without delay until `flushed_by`, then waits up to `until` for peers to take over the rest (H3).
-    /// Returns the number of writes still pending on this node.
-    pub async fn drain_records(&self, flushed_by: Instant, until: Instant) -> u64 {
-        let Some(tracker) = self.replica_tracker() else { return 0 };
-        tracker.records.drain(flushed_by).await;
-        let remaining =
-            || self.write_behind_groups().iter().map(|group| tracker.records.stats(group.name()).pending).sum::<u64>();
-        let view = self.view();
-        if !view.members().iter().any(|member| member.takes_keys() && member.name != *self.name()) {
-            return remaining();
-        }
-        // The count drops when the new owners confirm that they have all the records.
-        drop(timeout_at(until, self.wait_for_records(|| remaining() == 0)).await);
-        remaining()
     }
 }

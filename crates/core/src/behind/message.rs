@@ -85,6 +85,9 @@ pub enum RecordsOp {
         /// The record to drop.
         id: RecordId,
     },
+    /// Asks whether the sender, which is draining, may leave. Succeeds once the receiver knows of the drain and has the
+    /// records of all its slots, in every group. Fails as overloaded if that takes a while.
+    AwaitRecovery,
 }
 
 /// The position at which a paged fetch of records and flush marks continues.

@@ -12,6 +12,7 @@
 
 mod coverage;
 mod departed;
+mod drain;
 #[cfg(test)]
 mod explore;
 mod horizon;
@@ -133,6 +134,20 @@ pub trait Records: Send + Sync + 'static {
 
     /// Removes records without writing flush marks.
     fn discard(&self, ids: Vec<RecordId>) -> BoxFuture<'_, Result<(), Error>>;
+
+    /// Like [`discard`](Self::discard), but spares a record whose holder is no longer the given one. A new owner may
+    /// have sent it again since the caller read it, and count on this copy.
+    ///
+    /// The check and the removal should be one step, which the default implementation cannot ensure.
+    fn discard_if_held(&self, records: Vec<(RecordId, Holder)>) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let mut ids = Vec::with_capacity(records.len());
+            for (id, holder) in records {
+                ids.extend(self.record(id).await?.filter(|record| record.holder == holder).map(|record| record.id));
+            }
+            self.discard(ids).await
+        })
+    }
 
     /// Returns the version of a key's newest record, whether owned or a replica. Does not block.
     fn newest_version(&self, place: &RecordKey) -> Option<Version>;

@@ -58,6 +58,7 @@ impl Node {
                 Ok(RecordsReply::Piece(value.slice(start..value.len().min(start + PIECE_LEN))))
             }
             RecordsOp::RollBack { id } => self.drop_replica(tracker, from, id).await,
+            RecordsOp::AwaitRecovery => self.confirm_recovery_without(from).await,
             RecordsOp::Forget { slots } => {
                 self.forget_records(tracker, from, group, slots).await?;
                 tracker.changed.send_replace(());
@@ -108,10 +109,7 @@ impl Node {
         if self.ownership().holds(id.place.slot) {
             return Err(slot_active_error());
         }
-        let replica = tracker.records.record(id.clone()).await?;
-        if replica.is_some_and(|record| record.holder == Holder::CopyFor(owner.clone())) {
-            tracker.records.discard(vec![id]).await?;
-        }
+        tracker.records.discard_if_held(vec![(id, Holder::CopyFor(owner.clone()))]).await?;
         Ok(RecordsReply::Done)
     }
 
@@ -189,11 +187,11 @@ impl Node {
                     continue;
                 }
                 replicas.extend(replica_owner(&holder).map(|owner| (id.place.slot, owner)));
-                ids.push(id);
+                ids.push((id, holder));
             }
             tracker.reports.note_dropped(replicas);
             if !ids.is_empty() {
-                tracker.records.discard(ids).await?;
+                tracker.records.discard_if_held(ids).await?;
             }
         }
     }

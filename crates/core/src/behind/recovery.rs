@@ -448,7 +448,7 @@ impl Node {
                     }
                     // The age check runs later, once the members have responded.
                     if !fetched.is_empty() {
-                        tracker.call_journal_in_order(self.append_fetched_records(tracker, id, fetched)).await?;
+                        tracker.call_journal_in_order(self.append_fetched_records(tracker, id, from, fetched)).await?;
                     }
                     Ok::<(), Error>(())
                 };
@@ -469,11 +469,13 @@ impl Node {
     ///
     /// - If this node lost and regained a slot, skip its records, which a newer recovery fetches. Appending them
     ///   here could turn records that this node must now flush back into replicas.
-    /// - If another node has the slot, store the records for it to fetch, but do not overwrite its replicas.
+    /// - If another node has the slot, store the records for it to fetch, but do not overwrite its replicas. One that
+    ///   is still queued does get overwritten, so these count as replicas from a late sender (`senders.rs`).
     async fn append_fetched_records(
         &self,
         tracker: &ReplicaTracker,
         id: u64,
+        from: &Arc<str>,
         mut fetched: Vec<Record>,
     ) -> Result<(), Error> {
         let (recovering, active) = (self.recovering_slots(tracker, id), self.active_slots());
@@ -481,6 +483,12 @@ impl Node {
             recovering.contains(place.slot)
                 || (!active.contains(place.slot) && tracker.records.newest_version(place) < Some(*version))
         });
+        for Record { id: RecordId { place, .. }, holder, .. } in &mut fetched {
+            if !recovering.contains(place.slot) {
+                tracker.senders.note(&place.group, place.slot, from);
+                *holder = Holder::CopyFor(from.clone());
+            }
+        }
         tracker.records.append_of_any_age(fetched).await.map(drop)
     }
 
@@ -571,10 +579,13 @@ impl Node {
                 group.adopt_record(record);
             }
             let replicas = page.into_iter().filter(|record| record.holder != Holder::Owner);
-            let replicas: Vec<RecordId> = replicas.map(|record| record.id).collect();
-            if !replicas.is_empty() {
-                records.hold(replicas, Holder::Owner).await?;
-            }
+            let adopt = async {
+                // A slot may also have moved while dead letters were stored.
+                let still_held = self.ownership().still_held(terms);
+                let ids: Vec<_> = replicas.map(|it| it.id).filter(|id| still_held.contains(id.place.slot)).collect();
+                if ids.is_empty() { Ok(()) } else { records.hold(ids, Holder::Owner).await }
+            };
+            tracker.call_journal_in_order(adopt).await?;
         }
     }
 }

@@ -324,9 +324,11 @@ impl Group {
     /// Discards the record of a repeated write, unless this node has the slot again or keeps it for the new owner.
     async fn retire_record(&self, id: RecordId, is_replaced: bool) -> Result<(), Error> {
         let GroupInner { records: Some(records), node, .. } = &*self.0 else { return Ok(()) };
-        let is_own = records.record(id.clone()).await?.is_some_and(|record| record.holder == Holder::Owner);
-        if is_replaced || (is_own && self.is_served_elsewhere(id.place.slot, id.place.key.as_bytes())) {
+        if is_replaced {
             return records.discard(vec![id]).await;
+        }
+        if self.is_served_elsewhere(id.place.slot, id.place.key.as_bytes()) {
+            return records.discard_if_held(vec![(id, Holder::Owner)]).await;
         }
         node.schedule_flush(&id);
         Ok(())

@@ -150,12 +150,15 @@ impl Group {
 
                     // 2. An unflushed record is authoritative, so check it before any peer or the origin (B3).
                     let start = self.stamp_load_start();
+                    let was_attached = !self.writes_behind() || pending.leader().is_attached();
+                    let may_be_running =
+                        |record: &Record| !was_attached || record.id.version.reading() > start.timestamp;
                     match self.read_record(key).await {
                         Ok(Some(record)) if conditions.is_outdated_replica(&record) => {
                             return Break(self.failed_outcome(incomplete_replica_error()));
                         }
                         // The record may be that of a running write, which can still be rolled back.
-                        Ok(Some(_)) if !pending.leader().is_attached() => {
+                        Ok(Some(record)) if may_be_running(&record) && !pending.leader().is_attached() => {
                             return Break(LoadOutcome::Finished(FlightResult::Reroute));
                         }
                         Ok(Some(record)) => return Break(LoadOutcome::FromRecord(admitted, start, record)),

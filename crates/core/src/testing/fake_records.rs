@@ -71,7 +71,28 @@ struct VolatileState {
     held: watch::Sender<bool>,
     appends: watch::Sender<usize>,
     next_discard: Mutex<Option<oneshot::Receiver<Error>>>,
-    next_take_up: Mutex<Option<oneshot::Receiver<()>>>,
+    next_take_up: Gate,
+    next_read: Gate,
+    next_page: Gate,
+}
+
+/// Holds up the next operation of one kind.
+#[derive(Default)]
+struct Gate(Mutex<Option<oneshot::Receiver<()>>>);
+
+impl Gate {
+    fn close(&self) -> oneshot::Sender<()> {
+        let (sender, receiver) = oneshot::channel();
+        *self.0.lock() = Some(receiver);
+        sender
+    }
+
+    async fn pass(&self) {
+        let held = self.0.lock().take();
+        if let Some(held) = held {
+            let _released = held.await;
+        }
+    }
 }
 
 impl FakeRecords {
@@ -118,9 +139,19 @@ impl FakeRecords {
     /// Lets the next take-up queue its records but delays its result until the returned sender is dropped.
     #[must_use]
     pub fn hold_next_take_up(&self) -> oneshot::Sender<()> {
-        let (sender, receiver) = oneshot::channel();
-        *self.volatile.next_take_up.lock() = Some(receiver);
-        sender
+        self.volatile.next_take_up.close()
+    }
+
+    /// Delays the next read of a key's newest record until the returned sender is dropped.
+    #[must_use]
+    pub fn hold_next_read(&self) -> oneshot::Sender<()> {
+        self.volatile.next_read.close()
+    }
+
+    /// Lets the next page of records be read but delays its result until the returned sender is dropped.
+    #[must_use]
+    pub fn hold_next_page(&self) -> oneshot::Sender<()> {
+        self.volatile.next_page.close()
     }
 
     /// Returns the number of appends started.
@@ -212,10 +243,7 @@ impl FakeRecords {
         Box::pin(async move {
             let queued = queued.await?;
             self.volatile.to_flush.lock().extend(queued);
-            let held = self.volatile.next_take_up.lock().take();
-            if let Some(held) = held {
-                let _released = held.await;
-            }
+            self.volatile.next_take_up.pass().await;
             Ok(())
         })
     }
@@ -362,7 +390,10 @@ impl Records for FakeRecords {
     }
 
     fn newest(&self, record_key: RecordKey) -> BoxFuture<'_, Result<Option<Record>, Error>> {
-        self.with_disk(|disk| disk.records.values().rfind(|record| record.id.place == record_key).cloned())
+        Box::pin(async move {
+            self.volatile.next_read.pass().await;
+            self.with_disk(|disk| disk.records.values().rfind(|record| record.id.place == record_key).cloned()).await
+        })
     }
 
     fn records(
@@ -372,12 +403,16 @@ impl Records for FakeRecords {
         after: Option<RecordId>,
         _: usize,
     ) -> BoxFuture<'_, Result<Vec<Record>, Error>> {
-        self.with_disk(move |disk| {
+        let page = self.with_disk(move |disk| {
             let is_match = |id: &RecordId| {
                 let is_after = after.as_ref().is_none_or(|after| id > after);
                 is_after && id.place.group == group && slots.contains(id.place.slot)
             };
             disk.records.values().filter(|record| is_match(&record.id)).take(PAGE_LEN).cloned().collect()
+        });
+        Box::pin(async move {
+            self.volatile.next_page.pass().await;
+            page.await
         })
     }
 

@@ -243,6 +243,7 @@ fn sample_records_calls() -> Vec<SlotCall> {
         RecordsOp::FetchPiece { id: id.clone(), offset: 7 },
         RecordsOp::Forget { slots: sample_slots() },
         RecordsOp::RollBack { id },
+        RecordsOp::AwaitRecovery,
     ];
     tells.into_iter().chain(all).map(records_call).collect()
 }

@@ -2,6 +2,7 @@
 //! version than the write's (V3), nor the new value before it is certain (P2).
 
 use larder_core::{ErrorKind, peer::Condition};
+use tokio::{sync::oneshot::Sender, task::JoinHandle};
 
 use super::{
     behind::WriteBehindCluster,
@@ -118,4 +119,41 @@ async fn keys_of_a_batch_that_move_while_it_waits_are_fetched_concurrently() {
     };
     let (_, answers, ()) = tokio::join!(group.get("first", TIMEOUT), get_many, script);
     assert!(answers.unwrap().iter().all(Result::is_ok));
+}
+
+/// Starts two nodes and a get at the first, which is about to read its key's record of a deletion.
+async fn with_get_reading_a_record() -> (WriteBehindCluster, String, JoinHandle<Result<Answer, Error>>, Sender<()>) {
+    let behind = start_static_nodes(disks(2), &FakeTable::new()).await;
+    let key = (0..).map(|number| format!("k{number}")).find(|key| behind.cluster.owner(key) == 0).unwrap();
+    behind.delete(0, &key).await.unwrap();
+    let (read, get) = (behind.disks[0].hold_next_read(), behind.cluster.spawn_get(0, &key));
+    run_ready_tasks().await;
+    assert!(!get.is_finished());
+    (behind, key, get, read)
+}
+
+#[tokio::test(start_paused = true)]
+async fn load_does_not_return_the_record_of_a_write_that_is_rolled_back() {
+    let (behind, key, get, read) = with_get_reading_a_record().await;
+    let appends = behind.disks[1].appends();
+    behind.disks[1].hold_appends(true);
+    let (put, ()) = tokio::join!(behind.put(0, &key, "new"), async {
+        behind.disks[1].wait_for_appends(appends + 1).await;
+        drop(read);
+        run_ready_tasks().await;
+        behind.disks[1].reject_appends(Some(Error::new(ErrorKind::Overloaded, "the journal is full")));
+        behind.disks[1].hold_appends(false);
+    });
+    assert_eq!(put.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+    assert_eq!(get.await.unwrap().unwrap().value, None);
+}
+
+/// Otherwise a stream of writes could make a get start over until it fails.
+#[tokio::test(start_paused = true)]
+async fn overtaken_load_returns_a_record_from_before_its_start() {
+    let (behind, key, get, read) = with_get_reading_a_record().await;
+    behind.cluster.groups[0].invalidate(&key, TIMEOUT).await.unwrap();
+    let _second_read = behind.disks[0].hold_next_read();
+    drop(read);
+    assert_eq!(get.await.unwrap().unwrap().value, None);
 }

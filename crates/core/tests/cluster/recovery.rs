@@ -10,7 +10,7 @@ use larder_core::{
     testing::fake_records::FakeRecords,
     version::HybridTime,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     behind::{WriteBehindCluster, some},
@@ -573,7 +573,10 @@ async fn newcomer_does_not_wait_for_a_lone_member_that_left() {
 
 async fn send_replica(fixture: &WriteBehindCluster, from: usize, to: usize, record: Record) {
     let records = vec![SentRecord { record, large_value_len: 0 }];
-    let op = RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO };
+    send(fixture, from, to, RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO }).await;
+}
+
+async fn send(fixture: &WriteBehindCluster, from: usize, to: usize, op: RecordsOp) {
     let call = SlotCall::Records(RecordsCall { group: "g".into(), op });
     let request = SlotRequest { from: fixture.cluster.nodes[from].name().clone(), incarnation: 1, call };
     fixture.cluster.nodes[to].service(Protocol::Grpc).slots(request).await.unwrap();
@@ -591,6 +594,76 @@ async fn late_replica_from_the_previous_owner_does_not_cost_the_new_owner_its_ow
     send_replica(&fixture, owner, third, record).await;
     forgets.deliver().await;
     assert_eq!((fixture.records(stand_in, "k").len(), fixture.records(third, "k").len()), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn forget_spares_a_replica_that_its_sender_has_sent_since_the_page_was_read() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    let (record, page) = (fixture.records(owner, "k").remove(0), fixture.disks[stand_in].hold_next_page());
+    let forget = RecordsOp::Forget { slots: std::iter::once(slot("k")).collect() };
+    tokio::join!(biased; send(&fixture, third, stand_in, forget), async {
+        send_replica(&fixture, third, stand_in, record).await;
+        drop(page);
+    });
+    assert!(fixture.holders("k").contains(&(stand_in, fixture.replica_for(third))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_page_does_not_cost_the_next_owner_a_replica_that_is_still_queued() {
+    let (fixture, all @ [owner, stand_in, third]) = with_pending_write().await;
+    let pages = [owner, stand_in].map(|index| MessageFilter::install(&fixture.cluster, index, |_| false));
+    let pages = pages.map(|filter| filter.hold_next_page());
+    serve_only(&fixture, &all, &[third]).await;
+    // The key's slot moves on, and its new owner's replica waits for the disk.
+    fixture.disks[third].hold_appends(true);
+    serve_only(&fixture, &all, &[third, stand_in]).await;
+    drop(pages);
+    run_ready_tasks().await;
+    fixture.disks[third].hold_appends(false);
+    sleep(HANDOFF_WAIT).await;
+    assert_eq!((fixture.records(stand_in, "k").len(), fixture.records(third, "k").len()), (1, 1));
+}
+
+/// A recovery can do without one member only, even if the others had nothing left to flush (H3).
+#[tokio::test(start_paused = true)]
+async fn nodes_that_drain_together_stay_until_their_successors_have_recovered() {
+    let fixture = start_nodes(disks(5), &FakeTable::new(), 5).await;
+    let leavers = [0, 1, 2];
+    let is_fetch = |call: &SlotCall| matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Fetch { .. }, .. }));
+    let filters = leavers.map(|index| MessageFilter::install(&fixture.cluster, index, is_fetch));
+    serve_only(&fixture, &[0, 1, 2, 3, 4], &[3, 4]).await;
+    filters.iter().for_each(|filter| filter.disable());
+    let (now, until) = (Instant::now(), Instant::now() + 6 * FAILOVER_WAIT);
+    let leave = async |index: usize| {
+        fixture.cluster.nodes[index].handed_over().await;
+        assert_eq!(fixture.cluster.nodes[index].drain_records(now, until).await, 0);
+        fixture.kill(index);
+    };
+    futures_util::future::join_all(leavers.map(leave)).await;
+    assert!(Instant::now() < until);
+    fixture.shrink_view_to(&[3, 4]);
+    for number in 0..20 {
+        assert_eq!(fixture.get(3, &format!("k{number}")).await, None);
+    }
+}
+
+/// The first caller's deadline passes during the recovery (G5).
+#[tokio::test(start_paused = true)]
+async fn impatient_caller_does_not_fail_others_that_wait_for_a_recovery() {
+    let (fixture, all @ [_, stand_in, third]) = with_pending_write().await;
+    fixture.cluster.nodes.iter().for_each(|node| node.limit_handoffs(0));
+    let page = MessageFilter::install(&fixture.cluster, stand_in, |_| false).hold_next_page();
+    serve_only(&fixture, &all, &[third]).await;
+    let impatient = async {
+        fixture.cluster.groups[third].get("k", Duration::from_millis(10)).await.unwrap_err();
+        sleep(HANDOFF_WAIT).await;
+        drop(page);
+    };
+    let patient = async {
+        sleep(Duration::from_millis(5)).await;
+        fixture.get(third, "k").await
+    };
+    assert_eq!(tokio::join!(impatient, patient).1, some("old"));
 }
 
 /// The peer keeps its view and its replicas while it is paused, so it does not know that it has missed anything.

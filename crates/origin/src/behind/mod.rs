@@ -231,6 +231,11 @@ impl Records for Behind {
         Self::box_journal_call(async move { journal.drop_records(ids).await.map(drop) })
     }
 
+    fn discard_if_held(&self, records: Vec<(RecordId, Holder)>) -> BoxFuture<'_, Result<(), Error>> {
+        let journal = self.0.journal.clone();
+        Self::box_journal_call(async move { journal.drop_records_if_held(records).await.map(drop) })
+    }
+
     fn newest_version(&self, place: &RecordKey) -> Option<Version> {
         self.0.journal.newest_version(place)
     }

@@ -358,7 +358,17 @@ impl Journal {
     ///
     /// Same as [`append`](Self::append).
     pub async fn drop_records(&self, ids: Vec<RecordId>) -> Result<usize, JournalError> {
-        Ok(self.submit(JournalOp::Drop(ids)).await?.affected)
+        Ok(self.submit(JournalOp::Drop(ids.into_iter().map(|id| (id, None)).collect())).await?.affected)
+    }
+
+    /// Like [`drop_records`](Self::drop_records), but spares each record that has another holder than the given one.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`append`](Self::append).
+    pub async fn drop_records_if_held(&self, records: Vec<(RecordId, Holder)>) -> Result<usize, JournalError> {
+        let records = records.into_iter().map(|(id, holder)| (id, Some(holder))).collect();
+        Ok(self.submit(JournalOp::Drop(records)).await?.affected)
     }
 
     /// Permanently removes a dead letter.

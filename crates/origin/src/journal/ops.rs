@@ -58,7 +58,8 @@ pub(super) enum JournalOp {
     MarkFlushed(Vec<Mark>),
     DeadLetter(Vec<(RecordId, Arc<str>)>),
     SetHolder(Vec<RecordId>, Holder),
-    Drop(Vec<RecordId>),
+    /// Removes records, each only if it has the given holder, if any.
+    Drop(Vec<(RecordId, Option<Holder>)>),
     DropDeadLetter(u64),
     ReserveClock(HybridTime),
     SaveMembers(Vec<Arc<str>>),

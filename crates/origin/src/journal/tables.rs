@@ -460,10 +460,15 @@ impl<'a> Tables<'a> {
         Ok(OpOutcome { affected, ..OpOutcome::default() })
     }
 
-    fn drop_records(&mut self, ids: &[RecordId], context: &mut ApplyContext<'_>) -> Result<OpOutcome, ApplyError> {
+    fn drop_records(
+        &mut self,
+        ids: &[(RecordId, Option<Holder>)],
+        context: &mut ApplyContext<'_>,
+    ) -> Result<OpOutcome, ApplyError> {
         let mut found = Vec::with_capacity(ids.len());
-        for id in ids {
-            found.extend(self.get_record(id, context)?);
+        for (id, holder) in ids {
+            let record = self.get_record(id, context)?;
+            found.extend(record.filter(|(record, ..)| holder.as_ref().is_none_or(|holder| record.holder == *holder)));
         }
         let affected = found.len();
         for (record, place, cost) in found {

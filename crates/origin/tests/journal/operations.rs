@@ -183,6 +183,19 @@ async fn records_can_change_holder_and_be_dropped_without_a_mark() {
 }
 
 #[tokio::test]
+async fn conditional_drop_spares_a_record_whose_holder_has_changed_in_the_queue() {
+    let journal = open(FakeDisk::new(1)).await.unwrap();
+    journal.append_all(vec![record("a", 1), record("b", 1)]).await.unwrap();
+    let replica = record("a", 1).held_as(Holder::CopyFor("n2".into()));
+    let owned = vec![(id("a", 1), Holder::Owner), (id("b", 1), Holder::Owner)];
+    let (appended, dropped) =
+        tokio::join!(biased; journal.append_all(vec![replica]), journal.drop_records_if_held(owned));
+    assert_eq!((appended.unwrap().len(), dropped.unwrap()), (1, 1));
+    let stats = journal.group_stats("users");
+    assert_eq!((stats.records, stats.copies), (0, 1));
+}
+
+#[tokio::test]
 async fn clock_floor_covers_all_reserved_and_stored_timestamps() {
     let disk = FakeDisk::new(1);
     let timestamp = HybridTime::from_bits;

@@ -174,11 +174,11 @@ impl Group {
         replaces: Option<HybridTime>,
     ) -> Result<AdmittedLoad, FlightResult> {
         let (node, slot, key) = (&self.0.node, load.slot, load.key.as_bytes());
-        let deadline = load.leader.deadline().unwrap_or_else(Instant::now);
         if conditions.role == LoadRole::Owner {
             node.check_running().map_err(|error| self.fail_flight(error))?;
             if self.is_strong() {
-                self.wait_for_proof(slot, key, deadline).await.map_err(|error| self.fail_flight(error))?;
+                let proven = until_last_deadline(load, |deadline| self.wait_for_proof(slot, key, deadline));
+                proven.await.map_err(|error| self.fail_flight(error))?;
             }
             node.wait_until_claimed(slot).await;
             // Wait for the claim instead of reporting "not found": the previous owner may have the value.
@@ -186,7 +186,8 @@ impl Group {
                 node.wait_until_active(slot, key).await;
             }
             if self.writes_behind() {
-                self.wait_for_records(slot, key, deadline).await.map_err(|error| self.fail_flight(error))?;
+                let recovered = until_last_deadline(load, |deadline| self.wait_for_records(slot, key, deadline));
+                recovered.await.map_err(|error| self.fail_flight(error))?;
             }
         } else if self.writes_behind() {
             conditions.coverage = self.replica_coverage(slot, conditions.role);
@@ -442,5 +443,19 @@ impl Group {
     /// retry instead.
     fn may_have_raced_with_write(&self, key: &Key, loaded: &Result<OriginValue, Error>) -> bool {
         loaded.is_ok() && self.writes_through() && self.0.loads.is_committing(key)
+    }
+}
+
+/// Runs `wait` with the flight's deadline, and goes on past that if a more patient caller has joined meanwhile (G5).
+async fn until_last_deadline<F>(load: &PendingLoad, wait: impl Fn(Instant) -> F) -> Result<(), Error>
+where
+    F: Future<Output = Result<(), Error>>,
+{
+    loop {
+        let deadline = load.leader.deadline().unwrap_or_else(Instant::now);
+        let waited = wait(deadline).await;
+        if waited.is_ok() || Instant::now() < deadline || load.leader.deadline() <= Some(deadline) {
+            return waited;
+        }
     }
 }

@@ -79,7 +79,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 25, 26, 27, 32, 33, 40"
+        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -140,6 +140,8 @@ pub mod request {
         AskCopies(super::AskCopies),
         #[prost(message, tag = "28")]
         TakeBackRecord(super::TakeBackRecord),
+        #[prost(message, tag = "34")]
+        AwaitRecovery(super::AwaitRecovery),
         /// For the three lock operations, the request's key is the lock name.
         #[prost(message, tag = "25")]
         AcquireLock(super::AcquireLock),
@@ -578,6 +580,10 @@ pub struct TakeBackRecord {
     #[prost(message, optional, tag = "1")]
     pub record: ::core::option::Option<RecordPlace>,
 }
+/// Asks whether the sender, which is draining, may leave. Succeeds once the receiver knows of the drain and has the
+/// records of all its slots, in every group. Rejected as `overloaded` if that takes more than half a second.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitRecovery {}
 /// Asks an owner for which of its slots the sender holds a complete set of replicas (S1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AskCopies {
