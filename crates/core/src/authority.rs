@@ -194,6 +194,18 @@ impl Node {
         (!left.is_zero()).then_some((name, left))
     }
 
+    /// Waits until no node that was removed before this one started can have a valid proof. This node may never have
+    /// heard of it.
+    pub(crate) async fn outwait_predecessors(&self) {
+        let mut proofs = self.proofs();
+        while !self.has_established_authority()
+            && self.authority().latest.load().as_ref().is_some_and(|proven| self.clock().now() < proven.settled_at)
+        {
+            // Cannot fail, because the node owns the sender.
+            drop(proofs.changed().await);
+        }
+    }
+
     /// Returns whether this node's membership provides proofs.
     pub(crate) fn uses_proofs(&self) -> bool {
         self.authority().is_enabled.load(Ordering::Acquire)

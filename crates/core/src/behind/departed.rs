@@ -16,7 +16,7 @@ use super::{
     ReplicaTracker,
     message::{FetchCursor, RecordsOp, RecordsReply},
 };
-use crate::{Error, ErrorKind, Node, View, membership::MEMBERS_MAX, peer::PeerError, placement::SlotSet};
+use crate::{Error, ErrorKind, Member, Node, View, membership::MEMBERS_MAX, peer::PeerError, placement::SlotSet};
 
 /// How long a member holds back its reply while it is still replicating, so that the requester learns of completion
 /// immediately.
@@ -34,7 +34,7 @@ const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 impl Node {
     /// Returns whether this node has all records of its slots, each with a replica on a member of `view`.
-    fn is_replicated(&self, tracker: &ReplicaTracker, view: &View) -> bool {
+    pub(super) fn is_replicated(&self, tracker: &ReplicaTracker, view: &View) -> bool {
         // Check recovery first: it marks slots as unreplicated before it marks them as recovered.
         self.has_all_records(view) && tracker.is_settled(view.number())
     }
@@ -49,8 +49,10 @@ impl Node {
             return Ok(());
         }
         let groups = self.write_behind_groups();
-        let is_recovered =
-            !groups.is_empty() && tracker.is_startup_recovery_done(&groups) && tracker.missing_members().is_empty();
+        // A joiner with a new journal has nothing to recover yet.
+        let is_new = tracker.previous_members.is_none() && view.owned_slot_count() == 0 && has_owners(&view);
+        let has_started = is_new || tracker.is_startup_recovery_done(&groups);
+        let is_recovered = !groups.is_empty() && has_started && tracker.missing_members().is_empty();
         if is_recovered && self.is_replicated(tracker, &view) {
             {
                 let mut all = tracker.departed.lock();
@@ -67,7 +69,11 @@ impl Node {
     pub(super) fn unneeded_members(&self, tracker: &ReplicaTracker, view: &View) -> Vec<Arc<str>> {
         tracker.departed.lock().retain(|name| view.members().position(name).is_none());
         let departed: Vec<Arc<str>> = tracker.departed.lock().iter().cloned().collect();
-        if !departed.is_empty() && self.is_replicated(tracker, view) { departed } else { Vec::new() }
+        if !departed.is_empty() && has_owners(view) && self.is_replicated(tracker, view) {
+            departed
+        } else {
+            Vec::new()
+        }
     }
 
     /// Waits until no member of `view` relies on the `departed` members. The maintenance task cancels the wait when the
@@ -106,4 +112,9 @@ impl Node {
         }
         members.into_iter().collect()
     }
+}
+
+/// Returns whether any member owns slots. If none does, nobody can have taken over the records of departed members.
+fn has_owners(view: &View) -> bool {
+    view.members().iter().any(Member::takes_keys)
 }

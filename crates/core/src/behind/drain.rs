@@ -11,7 +11,10 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::message::{RecordsOp, RecordsReply};
+use super::{
+    ReplicaTracker,
+    message::{RecordsOp, RecordsReply},
+};
 use crate::{Error, ErrorKind, Node, View, peer::PeerError};
 
 /// How long a member holds back its reply while it is still recovering.
@@ -33,7 +36,7 @@ impl Node {
         tracker.records.drain(flushed_by).await;
         let remaining =
             || self.write_behind_groups().iter().map(|group| tracker.records.stats(group.name()).pending).sum::<u64>();
-        if self.view().peers().any(|peer| peer.member().takes_keys()) {
+        if !self.serving_peers(&self.view()).is_empty() {
             let taken_over = async {
                 // The count drops when the new owners confirm that they have all the records.
                 self.wait_for_records(|| remaining() == 0).await;
@@ -44,7 +47,7 @@ impl Node {
         remaining()
     }
 
-    /// Waits until each serving member has the records of all its slots.
+    /// Waits until each serving member has the records of all its slots, and replicas on members that stay.
     async fn wait_until_peers_recovered(&self) {
         let Some(group) = self.write_behind_groups().first().map(|group| group.name().clone()) else { return };
         loop {
@@ -53,9 +56,7 @@ impl Node {
             if takes_keys(&view, self.name()) && !self.ownership().unclaimed().is_empty() {
                 return;
             }
-            let serving = view.peers().map(|peer| peer.member()).filter(|member| member.takes_keys());
-            let serving: Vec<Arc<str>> = serving.map(|member| member.name.clone()).collect();
-            let replies = stream::iter(serving).map(|peer| self.may_be_recovering(peer, &group));
+            let replies = stream::iter(self.serving_peers(&view)).map(|peer| self.may_be_recovering(peer, &group));
             let is_needed = replies.buffer_unordered(CONCURRENT_REQUESTS_MAX).any(std::future::ready).await;
             // Under a new view, more slots may have moved.
             if !is_needed && view.number() == self.view().number() {
@@ -63,6 +64,11 @@ impl Node {
             }
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    fn serving_peers(&self, view: &View) -> Vec<Arc<str>> {
+        let serving = view.members().iter().filter(|member| member.takes_keys() && member.name != *self.name());
+        serving.map(|member| member.name.clone()).collect()
     }
 
     /// Returns whether `peer` may still lack records. A dead one counts until it is removed.
@@ -76,10 +82,16 @@ impl Node {
     }
 
     /// Answers the draining member `leaver`, which asks whether it may leave.
-    pub(super) async fn confirm_recovery_without(&self, leaver: &str) -> Result<RecordsReply, Error> {
+    pub(super) async fn confirm_recovery_without(
+        &self,
+        tracker: &ReplicaTracker,
+        leaver: &str,
+    ) -> Result<RecordsReply, Error> {
         let is_done = || {
             let view = self.view();
-            self.write_behind_groups().is_empty() || (!takes_keys(&view, leaver) && self.has_all_records(&view))
+            let has_stand_in = !self.serving_peers(&view).is_empty();
+            let is_safe = if has_stand_in { self.is_replicated(tracker, &view) } else { self.has_all_records(&view) };
+            self.write_behind_groups().is_empty() || (!takes_keys(&view, leaver) && is_safe)
         };
         match timeout(RECOVERY_WAIT, self.wait_for_records(is_done)).await {
             Ok(()) => Ok(RecordsReply::Done),

@@ -58,7 +58,7 @@ impl Node {
                 Ok(RecordsReply::Piece(value.slice(start..value.len().min(start + PIECE_LEN))))
             }
             RecordsOp::RollBack { id } => self.drop_replica(tracker, from, id).await,
-            RecordsOp::AwaitRecovery => self.confirm_recovery_without(from).await,
+            RecordsOp::AwaitRecovery => self.confirm_recovery_without(tracker, from).await,
             RecordsOp::Forget { slots } => {
                 self.forget_records(tracker, from, group, slots).await?;
                 tracker.changed.send_replace(());

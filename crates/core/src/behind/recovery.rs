@@ -66,8 +66,8 @@ pub(super) struct Recovery {
     departed: BTreeSet<Arc<str>>,
     /// How many unreachable members may be skipped.
     missing_max: usize,
-    /// A member that may not be skipped, because it may have the only copies.
-    lone_member: Option<Arc<str>>,
+    /// Members that may not be skipped, because they may have been alone until now and have the only copies.
+    required: BTreeSet<Arc<str>>,
     is_forced: bool,
     age_check: AgeCheck,
     /// Slots that a later owner has fully recovered, by group.
@@ -92,8 +92,7 @@ impl Recovery {
     /// Returns whether enough members have responded, or a takeover was forced.
     fn is_complete(&self) -> bool {
         let can_miss = self.pending.len() <= self.missing_max && self.pending.is_subset(&self.unreachable);
-        let lacks_only_copies = self.lone_member.as_ref().is_some_and(|name| self.pending.contains(name));
-        self.is_forced || (can_miss && !lacks_only_copies)
+        self.is_forced || (can_miss && self.pending.is_disjoint(&self.required))
     }
 
     /// Returns whether every slot was recovered by a later owner or has moved to a later recovery.
@@ -182,9 +181,8 @@ impl Node {
         tracker: &ReplicaTracker,
         view: &View,
     ) -> Vec<impl Future<Output = ()> + Send + use<>> {
-        // With other kinds of membership, the peer may have flushed everything and left for good.
         let mut peers = view.peers();
-        if let (true, Some(only), None) = (tracker.is_static, peers.next(), peers.next()) {
+        if let (Some(only), None) = (peers.next(), peers.next()) {
             tracker.lone_member.get_or_init(|| only.member().name.clone());
         }
         let (held, groups) = (SlotsByTerm::from_pairs(self.ownership().unrecovered()), self.write_behind_groups());
@@ -250,6 +248,8 @@ impl Node {
                 _ => 1,
             };
             let is_newcomer = before.is_none() && !tracker.has_recovered_any() && is_enabled(Rule::B4);
+            let live_releasers = releasers.iter().flatten().filter(|_| !tracker.is_static);
+            let required = live_releasers.chain(tracker.lone_member.get()).filter(|_| is_newcomer).cloned().collect();
             departed.retain(|name| !missing.contains(name));
             let to_query = missing.clone();
             let unreachable = if is_enabled(Rule::B4) { BTreeSet::new() } else { missing.clone() };
@@ -271,7 +271,7 @@ impl Node {
                 releasers: releasers.unwrap_or_default(),
                 departed,
                 missing_max,
-                lone_member: tracker.lone_member.get().filter(|_| is_newcomer).cloned(),
+                required,
                 is_forced: false,
                 age_check,
                 recovered_elsewhere: HashMap::new(),
@@ -312,11 +312,13 @@ impl Node {
         let mut fetches = FuturesUnordered::new();
         loop {
             let (mut changed, mut claims) = (tracker.changed.subscribe(), self.ownership().changes());
-            let Some((to_query, is_complete)) =
-                tracker.with_recovery(id, |recovery| (recovery.take_members_to_query(), recovery.is_complete()))
-            else {
-                return;
+            let view = self.view();
+            let next_step = |recovery: &mut Recovery| {
+                // Unless the list is static, a member may have flushed everything and left for good.
+                recovery.required.retain(|name| tracker.is_static || view.peer(name).is_some());
+                (recovery.take_members_to_query(), recovery.is_complete())
             };
+            let Some((to_query, is_complete)) = tracker.with_recovery(id, next_step) else { return };
             if is_complete {
                 break;
             }

@@ -31,7 +31,7 @@ use super::{
     senders::ReplicaSenders,
 };
 use crate::{
-    Error, Group, Node, Version, View,
+    Error, Group, MemberState, Node, Version, View,
     claim::SlotOwnership,
     placement::{Slot, SlotSet},
     version::HybridTime,
@@ -59,7 +59,7 @@ pub(crate) struct ReplicaTracker {
     /// Members from this node's previous run that may still hold its records. One is removed once it is in a view in
     /// which this node has all records. If it leaves after that, it hands its records over.
     unseen_members: Mutex<BTreeSet<Arc<str>>>,
-    /// The first peer that was the only one on a static list. Its records may have no second copy (B1).
+    /// The first peer that was the only one in a view. Its records may have no second copy (B1).
     pub(super) lone_member: OnceLock<Arc<str>>,
     progress: Mutex<RecoveryProgress>,
     /// The number of the view in which writes may be accepted: its member list is on disk, and every record has its
@@ -405,20 +405,20 @@ impl ReplicaTracker {
         *transferred = transferred.union(in_transfer);
         for slot in std::mem::take(in_transfer).iter() {
             let slot_holders = holders.entry(slot).or_default();
-            slot_holders.retain(|name| view.members().position(name).is_some());
+            slot_holders.retain(|name| is_staying(view, name));
             if !slot_holders.contains(name) {
                 slot_holders.push(name.clone());
             }
         }
     }
 
-    /// Returns whether `slot` was transferred in full, all its holders are members of `view`, and `to` is one of them.
+    /// Returns whether `slot` was transferred in full, all its holders stay in `view`, and `to` is one of them.
     pub(super) fn is_replicated_to(&self, slot: Slot, to: Option<&str>, view: &View) -> bool {
         let replicas = self.replicas.lock();
         let slot_holders = replicas.holders.get(&slot).map_or(&[][..], |slot_holders| slot_holders);
         let is_holder = to.is_some_and(|to| slot_holders.iter().any(|name| **name == *to));
-        let are_members = slot_holders.iter().all(|name| view.members().position(name).is_some());
-        replicas.transferred.contains(slot) && is_holder && are_members
+        let are_staying = slot_holders.iter().all(|name| is_staying(view, name));
+        replicas.transferred.contains(slot) && is_holder && are_staying
     }
 
     /// Lowers the priority of a member that just failed to store a replica.
@@ -431,6 +431,11 @@ impl ReplicaTracker {
     pub(super) fn is_suspect(&self, name: &str) -> bool {
         self.suspects.lock().get(name).is_some_and(|until| Instant::now() < *until)
     }
+}
+
+/// Returns whether `name` is a member that does not drain. The replicas on one that does are replaced before it leaves.
+fn is_staying(view: &View, name: &str) -> bool {
+    view.members().position(name).is_some_and(|index| view.members()[index].state != MemberState::Draining)
 }
 
 impl Node {

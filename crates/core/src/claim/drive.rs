@@ -383,7 +383,8 @@ impl Node {
         // state too.
         self.import_write_state(&released, carried, now);
         // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
-        let awaited = released.intersection(&self.ownership().awaiting_response(from, term));
+        let answered = answers.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
+        let awaited = answered.intersection(&self.ownership().awaiting_response(from, term));
         self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.inherit_guard(key));
         let ClaimProgress {
             activated,
@@ -396,7 +397,7 @@ impl Node {
             deferred: leaves,
             is_refused,
         } = self.ownership().handle_response(from, term, answers, fresh, now);
-        self.cancel_inherited_guards(&awaited.difference(&activated), carried);
+        self.cancel_inherited_guards(&awaited.intersection(&released).difference(&activated), carried);
         if !leaves.is_empty() {
             tracing::info!(from = %Excerpt(&from), slots = leaves.len(), "the peer does not list this node as a member yet: leaving the slots with their current holder");
             self.ownership().publish_phases(&leaves);

@@ -3,10 +3,10 @@
 use std::{collections::HashMap, sync::Arc};
 
 use super::{
-    message::{CARRIED_LEN_MAX, ClaimResponse, ReleasedState, SlotsClaim},
+    message::{CARRIED_LEN_MAX, ClaimResponse, GUARDS_MAX, PastWrite, REMEMBERED_MAX, ReleasedState, SlotsClaim},
     outcomes::ReleaseOutcome,
 };
-use crate::{Excerpt, Node, Version, View, lock::CarriedLocks, placement::SlotSet, version::HybridTime};
+use crate::{Excerpt, Key, Moment, Node, Version, View, lock::CarriedLocks, placement::SlotSet, version::HybridTime};
 
 impl Node {
     /// Refuses a claim from a non-member, and names each slot's owner in this node's view (C4).
@@ -64,27 +64,63 @@ impl Node {
         if !hands_over.is_empty() {
             tracing::info!(to = %Excerpt(&claimer), slots = hands_over.len(), "released slots");
         }
-        let (mut released_state, mut room) =
-            (ReleasedState { distrusted, ..ReleasedState::default() }, CARRIED_LEN_MAX);
-        let is_released =
-            |(_, response): &&(SlotSet, ClaimResponse)| matches!(response, ClaimResponse::Released { .. });
-        let mut locks = CarriedLocks::default();
-        for (slots, response) in answers.iter().filter(is_released) {
-            self.export_locks(slots, &mut room, &mut locks);
-            self.groups().iter().for_each(|group| group.export_uncacheable_keys(slots, &mut released_state, &mut room));
-            // If this node no longer held the slots, another node may have served them since, so the proof does not
-            // apply.
-            if *response == (ClaimResponse::Released { was_active: true }) {
-                released_state.proven = released_state.proven.union(&proven.intersection(slots));
-            }
-            self.export_kept_write_state(slots, &mut released_state, &mut room);
-            self.groups().iter().for_each(|group| group.export_write_state(slots, &mut released_state, &mut room));
-            // Leases inherited from an earlier owner may still be valid.
-            let (leased, left) = self.ownership().inherited_leases(slots, now);
-            (released_state.leased, released_state.leases_left) =
-                (released_state.leased.union(&leased), released_state.leases_left.max(left));
-        }
-        released_state.locks = Some(locks);
+        let slots_where = |is_chosen: fn(&ClaimResponse) -> bool| {
+            let chosen = answers.iter().filter(|(_, response)| is_chosen(response));
+            chosen.fold(SlotSet::default(), |all, (slots, _)| all.union(slots))
+        };
+        let released = slots_where(|response| matches!(response, ClaimResponse::Released { .. }));
+        let redirected = slots_where(|response| matches!(response, ClaimResponse::Redirect { .. }));
+        // If this node no longer held a slot, another node may have served it since, so the proof does not apply.
+        let held = slots_where(|response| *response == ClaimResponse::Released { was_active: true });
+        let released_state = ReleasedState {
+            distrusted,
+            proven: proven.intersection(&held),
+            ..self.export_state(&released, &redirected, now)
+        };
         (answers, released_state)
+    }
+
+    /// Collects what moves with the released `slots`. The space is limited, so the order matters: the claimer can make
+    /// up for missing locks and uncacheable keys by waiting, but not for a missing guard.
+    ///
+    /// Guards also go with a redirect, because this node may have been writing a key when it lost and regained the slot.
+    fn export_state(&self, slots: &SlotSet, redirected: &SlotSet, now: Moment) -> ReleasedState {
+        let (mut state, mut locks, mut room) = (ReleasedState::default(), CarriedLocks::default(), CARRIED_LEN_MAX);
+        if !redirected.is_empty() {
+            self.groups().iter().for_each(|group| group.export_guards(redirected, &mut state, &mut room));
+        }
+        if !slots.is_empty() {
+            // Leases inherited from an earlier owner may still be valid.
+            (state.leased, state.leases_left) = self.ownership().inherited_leases(slots, now);
+            let mut outcomes = self.export_kept_write_state(slots, &mut state, &mut room);
+            let groups = self.groups();
+            groups.iter().for_each(|group| group.export_write_state(slots, &mut state, &mut room));
+            self.export_locks(slots, &mut room, &mut locks);
+            groups.iter().for_each(|group| group.export_uncacheable_keys(slots, &mut state, &mut room));
+            outcomes.extend(groups.iter().flat_map(|group| group.recent_writes(slots)));
+            // Uncacheable keys first. Then the newest results of any group, whose retries are the likeliest.
+            outcomes.sort_by_key(|write| (!write.idempotency_key.is_empty(), write.age));
+            outcomes.into_iter().for_each(|write| state.add_outcome(write, &mut room));
+        }
+        ReleasedState { locks: Some(locks), ..state }
+    }
+}
+
+impl ReleasedState {
+    /// Adds a write guard if it fits into `room` bytes.
+    pub(crate) fn add_guard(&mut self, group: &Arc<str>, key: Key, room: &mut usize) {
+        let len = group.len() + key.as_bytes().len();
+        if self.guards.len() < GUARDS_MAX && len <= *room {
+            *room -= len;
+            self.guards.push((group.clone(), key));
+        }
+    }
+
+    fn add_outcome(&mut self, write: PastWrite, room: &mut usize) {
+        let len = write.group.len() + write.key.as_bytes().len() + write.idempotency_key.len();
+        if self.write_outcomes.len() < REMEMBERED_MAX && len <= *room {
+            *room -= len;
+            self.write_outcomes.push(write);
+        }
     }
 }

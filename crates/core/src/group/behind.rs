@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     FetchedValue, FlightResult, Group, GroupInner,
-    admission::{Acknowledgement, LoadCompletion, LockedWrite, StorePermit},
+    admission::{Acknowledgement, LoadCompletion, LockedWrite, MovedWrite, StorePermit},
     idempotency::{CompletedWrite, WriteFingerprint},
     load::LoadStart,
     owner_write::{OnSuccess, not_owner_error, placeholder_idempotency_key},
@@ -272,8 +272,7 @@ impl Group {
             // The new owner may have fetched the record before it was taken back, so "nothing was written" may be
             // wrong.
             Err(_) if !self.has_kept_slot(key, &locked).await => {
-                drop(locked);
-                return self.redo_on_new_owner(write, id).await;
+                return self.redo_on_new_owner(write, self.abandon_write(locked), id).await;
             }
             appended => appended?,
         };
@@ -288,8 +287,9 @@ impl Group {
             }
             (appended != RecordDurability::Unknown).then_some(version)
         };
-        let Some(permit) = self.finish_write(key, locked, commit, on_success, apply, || {}).await else {
-            return self.redo_on_new_owner(write, id).await;
+        let permit = match self.finish_write(key, locked, commit, on_success, apply, || {}).await {
+            Ok(permit) => permit,
+            Err(moved) => return self.redo_on_new_owner(write, moved, id).await,
         };
         node.schedule_flush(&id);
         if appended == RecordDurability::Unknown {
@@ -304,9 +304,14 @@ impl Group {
     ///
     /// If the new owner did see it, the write's idempotency key makes it answer with that record, and the copy here may
     /// be one of its two. So the record stays at least until the write has been repeated.
-    async fn redo_on_new_owner(&self, write: &PeerWrite, id: RecordId) -> Result<Acknowledgement, Error> {
+    async fn redo_on_new_owner(
+        &self,
+        write: &PeerWrite,
+        moved: MovedWrite,
+        id: RecordId,
+    ) -> Result<Acknowledgement, Error> {
         let redo = async {
-            let permit = self.notify_new_owner(write, Some(placeholder_idempotency_key(id.version))).await?;
+            let permit = self.notify_new_owner(write, moved, Some(placeholder_idempotency_key(id.version))).await?;
             let version = self.route_write(write.clone()).await.map_err(|error| {
                 let message = format!("the key's owner changed while it was written: {}", error.message());
                 Error::new(ErrorKind::Indeterminate, message)

@@ -38,7 +38,7 @@ pub(super) struct InheritedGuards(Mutex<HashMap<Key, oneshot::Sender<()>>>);
 
 impl Group {
     /// Tells the new owner of `slots`, through `carried`, which keys it must not cache because a write with an unknown
-    /// result may still reach the origin (P3). These keys have priority over other state, but use at most half the
+    /// result may still reach the origin (P3). These keys have priority over idempotency results, but leave half the
     /// space.
     pub(crate) fn export_uncacheable_keys(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
         let GroupInner { name, uncacheable, .. } = &*self.0;
@@ -70,48 +70,38 @@ impl Group {
         }
     }
 
-    /// Adds the leases, write guards and idempotency results of `slots` to a release, using at most `room` bytes.
+    /// Adds the leases and write guards of `slots` to a release, using at most `room` bytes.
     pub(crate) fn export_write_state(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
-        let GroupInner { name, leases, loads, idempotency, .. } = &*self.0;
-        let slot_of = |key: &Key| Slot::of(name, key.as_bytes());
-        let in_slots = |key: &Key| slots.contains(slot_of(key));
-        let now = self.now();
-        leases.export(slots, slot_of, now, carried);
-        let mut fits = |len: usize| {
-            let left = room.checked_sub(len);
-            *room = left.unwrap_or(*room);
-            left.is_some()
-        };
-        for key in loads.committing_keys(in_slots) {
-            if carried.guards.len() < GUARDS_MAX && fits(name.len() + key.as_bytes().len()) {
-                carried.guards.push((name.clone(), key));
-            }
+        self.0.leases.export(slots, |key| Slot::of(self.name(), key.as_bytes()), self.now(), carried);
+        self.export_guards(slots, carried, room);
+    }
+
+    /// Adds the write guards of `slots` to the response to a claim, using at most `room` bytes.
+    pub(crate) fn export_guards(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
+        let GroupInner { name, loads, .. } = &*self.0;
+        for key in loads.committing_keys(|key| slots.contains(Slot::of(name, key.as_bytes()))) {
+            carried.add_guard(name, key, room);
         }
+    }
+
+    /// Returns the newest idempotency results of `slots`, as many as a release can take.
+    pub(crate) fn recent_writes(&self, slots: &SlotSet) -> Vec<PastWrite> {
+        let (GroupInner { name, idempotency, .. }, mut writes) = (&*self.0, Vec::new());
+        let in_slots = |key: &Key| slots.contains(Slot::of(name, key.as_bytes()));
         idempotency.visit(
             in_slots,
-            now,
-            |key, idempotency_key, CompletedWrite { version: outcome, fingerprint }, age| {
+            self.now(),
+            |key, idempotency_key, CompletedWrite { version, fingerprint }, age| {
                 // On the wire an empty idempotency key marks an uncacheable key. No client retries with one.
-                if idempotency_key.is_empty() {
-                    return true;
-                }
-                let has_room = carried.write_outcomes.len() < REMEMBERED_MAX
-                    && fits(name.len() + key.as_bytes().len() + idempotency_key.len());
-                if has_room {
+                if !idempotency_key.is_empty() {
                     let (group, key, idempotency_key) = (name.clone(), key.clone(), idempotency_key.clone());
                     let fingerprint = fingerprint.map_or(0, WriteFingerprint::to_bits);
-                    carried.write_outcomes.push(PastWrite {
-                        group,
-                        key,
-                        idempotency_key,
-                        version: outcome,
-                        fingerprint,
-                        age,
-                    });
+                    writes.push(PastWrite { group, key, idempotency_key, version, fingerprint, age });
                 }
-                has_room
+                writes.len() < REMEMBERED_MAX
             },
         );
+        writes
     }
 
     /// Imports an idempotency result or an uncacheable key from the previous owner.

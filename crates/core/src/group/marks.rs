@@ -203,7 +203,11 @@ impl Group {
             raised = raise().await;
         }
         raised.and(clocks)?;
-        if self.is_strong() && timeout_at(deadline, node.confirm_view(started_at)).await.is_err() {
+        let confirmed = async {
+            node.confirm_view(started_at).await;
+            node.outwait_predecessors().await;
+        };
+        if self.is_strong() && timeout_at(deadline, confirmed).await.is_err() {
             return Err(UnresponsiveMember(node.name().clone()));
         }
         // A member that joined meanwhile may have fetched the old marks and received entries that are now invalid.

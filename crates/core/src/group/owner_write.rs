@@ -239,8 +239,8 @@ impl Group {
 
             // 7. Acknowledge. If the slot has moved, notify its new owner first.
             let permit = match permit {
-                Some(permit) => permit,
-                None => self.notify_new_owner(write, outcome.idempotency_key(write, version)).await?,
+                Ok(permit) => permit,
+                Err(moved) => self.notify_new_owner(write, moved, outcome.idempotency_key(write, version)).await?,
             };
             outcome.into_result()?;
             self.acknowledge(key, version, &permit)

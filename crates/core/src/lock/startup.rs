@@ -5,7 +5,8 @@
 //! from its earlier runs may still be held. Once all have reported, the node waits only that long.
 //!
 //! This is safe only with a static member list that names every node that could have granted locks. It also stops being
-//! safe once a member leaves or restarts, because that member's grants are then unknown.
+//! safe once a member leaves or restarts, because that member's grants are then unknown. Nor may a member that is added
+//! rely on the reports, which omit the locks of the present runs.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -24,6 +25,8 @@ pub(crate) struct EarlierLocks {
     incarnations: HashMap<Arc<str>, u32>,
     /// Whether any peer has restarted since this node started.
     has_restarted: bool,
+    /// The members when this node declared its own expiry.
+    first_members: Vec<Arc<str>>,
 }
 
 impl EarlierLocks {
@@ -35,6 +38,7 @@ impl EarlierLocks {
             peer_expiries: HashMap::new(),
             incarnations: HashMap::new(),
             has_restarted: false,
+            first_members: Vec::new(),
         }
     }
 
@@ -62,7 +66,9 @@ impl Node {
     /// Call this before the node [claims slots](Self::claim_slots), and only with [fixed
     /// membership](crate::Membership::is_fixed).
     pub fn limit_earlier_locks(&self, remaining: Duration) {
-        self.earlier_locks().lock().own_expiry = Some(self.clock().now() + remaining);
+        let (view, mut earlier) = (self.view(), self.earlier_locks().lock());
+        earlier.own_expiry = Some(self.clock().now() + remaining);
+        earlier.first_members = view.members().iter().map(|member| member.name.clone()).collect();
     }
 
     /// Returns true if no member has left or restarted since this node started.
@@ -77,7 +83,7 @@ impl Node {
         earlier.observe_incarnation(requester, incarnation);
         earlier
             .own_expiry
-            .filter(|_| self.has_original_members(&earlier))
+            .filter(|_| self.has_original_members(&earlier) && earlier.first_members.contains(requester))
             .map(|expiry| expiry.since(self.clock().now()))
     }
 

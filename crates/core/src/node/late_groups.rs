@@ -167,28 +167,23 @@ impl Node {
         }));
     }
 
-    /// Adds the state that is kept for `slots` to a release, as far as it fits into `room` bytes. Call this before
-    /// exporting from the open groups, so that a group that opens in between is not missed.
-    pub(crate) fn export_kept_write_state(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
-        let now = self.clock().now();
-        // A release lists the newest outcomes first.
+    /// Adds the guards that are kept for `slots` to a release, as far as they fit into `room` bytes, and returns the
+    /// outcomes. Call this before exporting from the open groups, so that a group that opens in between is not missed.
+    pub(crate) fn export_kept_write_state(
+        &self,
+        slots: &SlotSet,
+        carried: &mut ReleasedState,
+        room: &mut usize,
+    ) -> Vec<PastWrite> {
+        let (now, mut outcomes) = (self.clock().now(), Vec::new());
         for KeptWriteState { group, key, outcome, received_at, .. } in self.0.late_groups.kept.lock().iter().rev() {
-            let len =
-                group.len() + key.as_bytes().len() + outcome.as_ref().map_or(0, |write| write.idempotency_key.len());
-            if len > *room || !slots.contains(Slot::of(group, key.as_bytes())) {
-                continue;
-            }
             match outcome {
-                None if carried.guards.len() < GUARDS_MAX => carried.guards.push((group.clone(), key.clone())),
-                Some(write) if carried.write_outcomes.len() < REMEMBERED_MAX => {
-                    carried
-                        .write_outcomes
-                        .push(PastWrite { age: write.age + now.since(*received_at), ..write.clone() });
-                }
-                _ => continue,
+                _ if !slots.contains(Slot::of(group, key.as_bytes())) => {}
+                None => carried.add_guard(group, key.clone(), room),
+                Some(write) => outcomes.push(PastWrite { age: write.age + now.since(*received_at), ..write.clone() }),
             }
-            *room -= len;
         }
+        outcomes
     }
 
     /// Gives a new group the write state that was kept for it. Call this before requests can find the group.

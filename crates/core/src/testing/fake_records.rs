@@ -70,6 +70,8 @@ struct VolatileState {
     append_error: Mutex<Option<Error>>,
     held: watch::Sender<bool>,
     appends: watch::Sender<usize>,
+    /// Keeps blocked appends in order.
+    append_queue: tokio::sync::Mutex<()>,
     next_discard: Mutex<Option<oneshot::Receiver<Error>>>,
     next_take_up: Gate,
     next_read: Gate,
@@ -251,6 +253,7 @@ impl FakeRecords {
     fn append_all(&self, records: Vec<Record>, may_be_old: bool) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
         Box::pin(async move {
             self.volatile.appends.send_modify(|started| *started += 1);
+            let _turn = self.volatile.append_queue.lock().await;
             // Cannot fail, because `self` owns the sender.
             drop(self.volatile.held.subscribe().wait_for(|held| !held).await);
             let error = self.volatile.append_error.lock().clone();

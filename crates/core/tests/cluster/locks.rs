@@ -62,6 +62,11 @@ impl LockCluster {
             cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
         }
         wait_until_settled(&cluster).await;
+        Self::new(cluster, clock)
+    }
+
+    /// `clock` must have been created together with the nodes' clocks.
+    fn new(cluster: Cluster, clock: TokioClock) -> Self {
         let services = cluster.nodes.iter().enumerate().map(|(index, node)| {
             let tokens = AtomicU64::new(0);
             let generate_token = move || Ok((index as u128) << 64 | u128::from(tokens.fetch_add(1, Ordering::Relaxed)));
@@ -320,6 +325,29 @@ async fn new_cluster_waits_out_a_departed_members_locks() {
     let (all, gone) = (members_with_states(&locks.cluster, &[]), locks.cluster.nodes[2].name());
     let remaining = Members::new(all.iter().filter(|member| member.name != *gone).cloned()).unwrap();
     locks.cluster.nodes[..2].iter().for_each(|node| node.change_view(remaining.clone()).unwrap());
+    assert_no_second_holder(&locks, &name, &first, granted).await;
+}
+
+/// The members' reports cover only their earlier runs.
+#[tokio::test(start_paused = true)]
+async fn node_added_to_a_static_list_waits_out_the_locks_of_a_silent_member() {
+    let (names, origin) = (names(2), FakeOrigin::new(1));
+    let open = |node: &Node| {
+        node.limit_earlier_locks(Duration::ZERO);
+        node.open_group("g", GroupConfig::default(), None)
+    };
+    let first_view = |index| members(&names[index..]);
+    let cluster = Cluster::with_views(&FakeNetwork::with_claims(), &names, origin, first_view, open);
+    let locks = LockCluster::new(cluster, TokioClock::new());
+    let (cluster, name) = (&locks.cluster, locks.lock_owned_by(0));
+    cluster.kill(0);
+    tokio::spawn(cluster.nodes[1].clone().claim_slots());
+    let first = locks.acquire(1, &name, 60, 5).await.unwrap().unwrap();
+    let granted = Instant::now();
+    locks.set_views(&[1], &[0, 1]);
+    MessageFilter::install(cluster, 1, |call| matches!(call, SlotCall::Claim(_)));
+    cluster.network.add(cluster.nodes[0].name().clone(), cluster.nodes[0].service(Protocol::Grpc));
+    tokio::spawn(cluster.nodes[0].clone().claim_slots());
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     behind::{WriteBehindCluster, some},
-    handoff::{members_with_states, wait_until_settled},
+    handoff::{members_with_states, start_with_joiner, wait_until_settled},
     leases::make_hot,
     message_filter::MessageFilter,
     replicated::{disks, start_nodes, start_static_nodes, three_nodes},
@@ -571,6 +571,90 @@ async fn newcomer_does_not_wait_for_a_lone_member_that_left() {
     assert_eq!(text(&cluster.get(1, "k").await.unwrap()), "flushed");
 }
 
+#[tokio::test(start_paused = true)]
+async fn newcomer_asks_a_lone_member_again_after_a_failed_fetch() {
+    for all in [&[0, 1][..], &[0, 1, 2]] {
+        let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
+        let fixture = WriteBehindCluster::new(&network, disks(all.len()), &GroupConfig::default(), &table);
+        let cluster = &fixture.cluster;
+        let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 1).unwrap();
+        fixture.shrink_view_to(&[0]);
+        drop(tokio::spawn(cluster.nodes[0].clone().claim_slots()));
+        sleep(FAILOVER_WAIT).await;
+        table.set(&key, "old");
+        fixture.put(0, &key, "new").await.unwrap();
+        let is_replica =
+            |it: &SlotCall| matches!(it, SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }));
+        let mut filters: Vec<_> =
+            (1..all.len()).map(|index| MessageFilter::install(cluster, index, is_replica)).collect();
+        filters.push(MessageFilter::install(cluster, 0, |it| matches!(it, SlotCall::Records(_))));
+        fixture.shrink_view_to(all);
+        cluster.nodes[1..].iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+        sleep(2 * FAILOVER_WAIT).await;
+        filters.iter().for_each(|filter| filter.disable());
+        sleep(2 * FAILOVER_WAIT).await;
+        fixture.flush_all(all).await;
+        assert_eq!(table.row(&key), some("new"), "{all:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_waits_for_the_owners_if_all_of_them_have_died() {
+    let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
+    let mut fixture = WriteBehindCluster::new(&network, disks(3), &GroupConfig::default(), &table);
+    fixture.cluster = start_with_joiner(fixture.cluster).await;
+    fixture.put(0, "k", "new").await.unwrap();
+    let view = members_with_states(&fixture.cluster, &[(2, MemberState::Joining)]);
+    (0..2).for_each(|index| fixture.kill(index));
+    for dead in 1..=2 {
+        fixture.cluster.nodes[2].change_view(Members::new(view.iter().skip(dead).cloned()).unwrap()).unwrap();
+        sleep(HANDOFF_WAIT).await;
+    }
+    fixture.shrink_view_to(&[2]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.cluster.get(2, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_does_not_wait_for_members_that_drained_before_it_served() {
+    let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
+    let mut fixture = WriteBehindCluster::new(&network, disks(4), &GroupConfig::default(), &table);
+    fixture.cluster = start_with_joiner(fixture.cluster).await;
+    let states = [(0, MemberState::Draining), (1, MemberState::Draining), (3, MemberState::Joining)];
+    let view = members_with_states(&fixture.cluster, &states);
+    fixture.cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
+    sleep(FAILOVER_WAIT).await;
+    (0..2).for_each(|index| fixture.kill(index));
+    let rest = Members::new(view.iter().skip(2).cloned()).unwrap();
+    fixture.cluster.nodes[2..].iter().for_each(|node| node.change_view(rest.clone()).unwrap());
+    sleep(HANDOFF_WAIT).await;
+    fixture.shrink_view_to(&[2, 3]);
+    for number in 0..20 {
+        assert_eq!(fixture.get(3, &format!("k{number}")).await, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replicas_on_a_draining_node_are_replaced_before_it_leaves() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    fixture.disks[third].hold_appends(true);
+    drain(&fixture, Some(stand_in)).await;
+    let now = Instant::now();
+    let leave = async {
+        fixture.cluster.nodes[stand_in].drain_records(now, now + FAILOVER_WAIT).await;
+        assert!(fixture.holders("k").contains(&(third, fixture.replica_for(owner))));
+    };
+    tokio::join!(leave, async {
+        sleep(HANDOFF_WAIT).await;
+        fixture.disks[third].hold_appends(false);
+    });
+    // Its departure needs no further transfer, which would keep it on the list of members that recoveries wait for.
+    fixture.disks[third].hold_appends(true);
+    fixture.kill(stand_in);
+    fixture.shrink_view_to(&[owner, third]);
+    fixture.wait_until_recovered(&[owner.min(third), owner.max(third)]).await;
+}
+
 async fn send_replica(fixture: &WriteBehindCluster, from: usize, to: usize, record: Record) {
     let records = vec![SentRecord { record, large_value_len: 0 }];
     send(fixture, from, to, RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO }).await;
@@ -612,13 +696,17 @@ async fn forget_spares_a_replica_that_its_sender_has_sent_since_the_page_was_rea
 async fn late_page_does_not_cost_the_next_owner_a_replica_that_is_still_queued() {
     let (fixture, all @ [owner, stand_in, third]) = with_pending_write().await;
     let pages = [owner, stand_in].map(|index| MessageFilter::install(&fixture.cluster, index, |_| false));
-    let pages = pages.map(|filter| filter.hold_next_page());
+    let [last_page, first_page] = pages.map(|filter| filter.hold_next_page());
     serve_only(&fixture, &all, &[third]).await;
+    // The draining owner may have sent a replica ahead.
+    fixture.disks[third].discard(vec![fixture.records(owner, "k").remove(0).id]).await.unwrap();
     // The key's slot moves on, and its new owner's replica waits for the disk.
     fixture.disks[third].hold_appends(true);
     serve_only(&fixture, &all, &[third, stand_in]).await;
-    drop(pages);
-    run_ready_tasks().await;
+    for page in [first_page, last_page] {
+        drop(page);
+        run_ready_tasks().await;
+    }
     fixture.disks[third].hold_appends(false);
     sleep(HANDOFF_WAIT).await;
     assert_eq!((fixture.records(stand_in, "k").len(), fixture.records(third, "k").len()), (1, 1));
@@ -629,6 +717,11 @@ async fn late_page_does_not_cost_the_next_owner_a_replica_that_is_still_queued()
 async fn nodes_that_drain_together_stay_until_their_successors_have_recovered() {
     let fixture = start_nodes(disks(5), &FakeTable::new(), 5).await;
     let leavers = [0, 1, 2];
+    // The leavers first hear of their successors while those are joining.
+    fixture.shrink_view_to(&leavers);
+    let view = members_with_states(&fixture.cluster, &[(3, MemberState::Joining), (4, MemberState::Joining)]);
+    fixture.cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
+    sleep(FAILOVER_WAIT).await;
     let is_fetch = |call: &SlotCall| matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Fetch { .. }, .. }));
     let filters = leavers.map(|index| MessageFilter::install(&fixture.cluster, index, is_fetch));
     serve_only(&fixture, &[0, 1, 2, 3, 4], &[3, 4]).await;

@@ -21,7 +21,9 @@ use tokio::{
 };
 
 use super::*;
-use crate::{handoff::members_with_states, message_filter::MessageFilter};
+use crate::{
+    handoff::members_with_states, message_filter::MessageFilter, writes_across_views::write_through_with_new_joiner,
+};
 
 /// The registry's lease.
 const LEASE_TTL: Duration = Duration::from_secs(5);
@@ -79,11 +81,18 @@ impl StrongCluster {
             .await
     }
 
-    async fn from_cluster(mut cluster: Cluster) -> Self {
+    async fn from_cluster(cluster: Cluster) -> Self {
         let list = members_with_states(&cluster, &[(2, MemberState::Joining)]);
+        let strong = Self::follow(cluster, |_| list.clone());
+        strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 1]).await;
+        strong
+    }
+
+    /// Connects each node to a registry that starts with the given list, and has issued no proof.
+    fn follow(mut cluster: Cluster, first_list: impl Fn(usize) -> Members) -> Self {
         let mut memberships = Vec::new();
-        for node in &cluster.nodes {
-            let (members, proofs) = (watch::Sender::new(list.clone()), watch::Sender::new(None));
+        for (index, node) in cluster.nodes.iter().enumerate() {
+            let (members, proofs) = (watch::Sender::new(first_list(index)), watch::Sender::new(None));
             let membership = Arc::new(FakeRegistry {
                 node: node.clone(),
                 members,
@@ -94,9 +103,7 @@ impl StrongCluster {
             cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
             memberships.push(membership);
         }
-        let strong = Self { cluster, memberships, rank: 0 };
-        strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 1]).await;
-        strong
+        Self { cluster, memberships, rank: 0 }
     }
 
     fn prove(&self, index: usize) {
@@ -746,6 +753,25 @@ async fn group_invalidation_waits_for_the_proof_of_a_removed_owner_to_expire() {
     }
 }
 
+/// The cluster's only node is cut off and removed before its successor starts, which never hears of it.
+#[tokio::test(start_paused = true)]
+async fn group_invalidation_on_a_new_node_waits_for_the_proof_of_an_unknown_predecessor() {
+    let (table, names) = (FakeTable::new(), names(2));
+    let origin = Arc::new(table.clone());
+    let open = |node: &Node| node.open_group_through("g", config(), origin.clone(), origin.clone());
+    let alone = |index| members(&names[index..=index]);
+    let cluster = Cluster::with_views(&FakeNetwork::with_claims(), &names, FakeOrigin::new(1), alone, open);
+    let strong = StrongCluster::follow(cluster, alone);
+    strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0]).await;
+    strong.put(0, "k", "old").await.unwrap();
+    table.set("k", "new");
+    tokio::select! {
+        invalidated = strong.cluster.groups[1].invalidate_all(2 * LEASE_TTL) => invalidated.unwrap(),
+        () = strong.prove_for(3 * LEASE_TTL, &[1]) => panic!("the invalidation has no end"),
+    }
+    assert_eq!(error_kind(strong.cluster.get(0, "k").await), ErrorKind::NoAuthority);
+}
+
 /// Moves a key that has a value from node 0 to node 2. Also returns the key, and the filter that withholds its push.
 async fn move_key_without_its_push() -> (StrongCluster, String, Arc<MessageFilter>) {
     let mut strong = StrongCluster::without_origin().await;
@@ -925,6 +951,29 @@ async fn slow_write_is_indeterminate_if_the_node_that_inherited_its_guard_dies()
         table.allow_writes(1);
     });
     assert_eq!(error_kind(written), ErrorKind::Indeterminate);
+}
+
+/// The slot leaves and returns unclaimed, and then goes to a node that never asks this one for it.
+#[tokio::test(start_paused = true)]
+async fn slow_write_is_indeterminate_if_its_slot_moves_on_without_a_release() {
+    let table = FakeTable::new();
+    let mut strong = StrongCluster::from_cluster(write_through_with_new_joiner(&config(), &table)).await;
+    let (key, group) = (moving_key(&strong.cluster), strong.cluster.groups[0].clone());
+    let (draining, joining) = ((0, MemberState::Draining), (2, MemberState::Joining));
+    table.pause_writes();
+    let put = group.put(&key, Value::from("new"), None, Condition::IfAbsent, 2 * LEASE_TTL);
+    let (written, ()) = tokio::join!(put, async {
+        table.wait_for_writes(1).await;
+        let claims = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Claim(_)));
+        strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1]).await;
+        strong.publish_members(members_with_states(&strong.cluster, &[joining]), &[0]).await;
+        claims.disable();
+        strong.publish_members(members_with_states(&strong.cluster, &[draining, joining]), &[0, 1, 2]).await;
+        strong.prove_for(LEASE_TTL + Duration::from_secs(2), &[0, 1, 2]).await;
+        table.allow_writes(1);
+    });
+    let error = written.unwrap_err();
+    assert!(error.kind() == ErrorKind::Indeterminate && error.message().contains("proof"), "{error}");
 }
 
 /// A new owner that cannot reach this node may have taken over meanwhile, accepted a write and died.

@@ -30,12 +30,24 @@ const HARD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a write-through cluster of two serving nodes and one joining node, and a key that the joining node will own.
 async fn cluster_before_join(table: &FakeTable) -> (Cluster, String) {
-    let config = GroupConfig { hard_timeout: HARD_TIMEOUT, ..GroupConfig::default() };
+    cluster_with_lease_before_join(table, GroupConfig::default().hot_lease).await
+}
+
+async fn cluster_with_lease_before_join(table: &FakeTable, hot_lease: Duration) -> (Cluster, String) {
+    let config = GroupConfig { hard_timeout: HARD_TIMEOUT, hot_lease, ..GroupConfig::default() };
     let cluster = start_with_joiner(Cluster::write_through(&FakeNetwork::with_claims(), 3, &config, table)).await;
     sleep(config.hot_lease).await;
     let target = Cluster::write_through(&FakeNetwork::default(), 3, &config, table);
     let key = (0..1_000).map(|n| format!("k{n}")).find(|key| target.owner(key) == 2).unwrap();
     (cluster, key)
+}
+
+/// Returns two serving nodes and a joining one that has never claimed a slot.
+pub(crate) fn write_through_with_new_joiner(config: &GroupConfig, table: &FakeTable) -> Cluster {
+    let view = members_with_states(&Cluster::without_origin(3), &[(2, MemberState::Joining)]);
+    let table = Arc::new(table.clone());
+    let open = |node: &Node| node.open_group_through("g", config.clone(), table.clone(), table.clone());
+    Cluster::with_views(&FakeNetwork::with_claims(), &names(3), FakeOrigin::new(1), |_| view.clone(), open)
 }
 
 /// Makes the third node serve. Only its own view changes.
@@ -601,23 +613,83 @@ async fn record_that_the_new_owner_missed_is_dropped_if_the_repeated_write_fails
 /// The notification of the first write is still backing off when the slot returns with the guard of a second one.
 #[tokio::test(start_paused = true)]
 async fn late_notification_does_not_end_the_guard_of_another_write() {
+    for hot_lease in [GroupConfig::default().hot_lease, Duration::ZERO] {
+        let table = FakeTable::new();
+        let (cluster, key) = cluster_with_lease_before_join(&table, hot_lease).await;
+        let old_owner = cluster.owner(&key);
+        table.pause_writes();
+        let _first = spawn_put(&cluster.groups[old_owner], &key, "first");
+        table.wait_for_writes(1).await;
+        cluster.nodes[old_owner].change_view(members_with_states(&cluster, &[])).unwrap();
+        table.allow_writes(1);
+        sleep(Duration::from_millis(150)).await;
+        change_all_views(&cluster, &[]).await;
+        let _second = spawn_put(&cluster.groups[2], &key, "second");
+        table.wait_for_writes(2).await;
+        change_all_views(&cluster, &[(2, MemberState::Draining)]).await;
+        let get = cluster.spawn_get(old_owner, &key);
+        sleep(Duration::from_secs(1)).await;
+        table.allow_writes(1);
+        assert_eq!(text(&get.await.unwrap().unwrap()), "second", "{hot_lease:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idempotency_results_of_a_busy_group_crowd_out_neither_guards_nor_newer_results() {
     let table = FakeTable::new();
-    let (cluster, key) = cluster_before_join(&table).await;
+    let ((cluster, _), joined) = (cluster_before_join(&table).await, Cluster::without_origin(3));
+    // The key is too long for the room that the results leave.
+    let key = (0..).map(|number| format!("{number:0500}")).find(|key| joined.owner(key) == 2).unwrap();
     let old_owner = cluster.owner(&key);
+    let busy = cluster.nodes.iter().map(|node| node.open_group("a", GroupConfig::default(), None).unwrap());
+    let busy = busy.collect::<Vec<_>>().remove(old_owner);
+    for number in 0..12_000 {
+        let options =
+            WriteOptions { idempotency_key: Some(format!("{number:0250}").into()), ..WriteOptions::default() };
+        busy.write((number % 100).to_string(), WriteOp::Delete, options).await.unwrap();
+    }
+    sleep(Duration::from_millis(1)).await;
+    let before = spawn_put_once(&cluster.groups[old_owner], &key, Condition::IfAbsent).await.unwrap().unwrap();
     table.pause_writes();
-    let _first = spawn_put(&cluster.groups[old_owner], &key, "first");
-    table.wait_for_writes(1).await;
-    cluster.nodes[old_owner].change_view(members_with_states(&cluster, &[])).unwrap();
-    table.allow_writes(1);
-    sleep(Duration::from_millis(150)).await;
-    change_all_views(&cluster, &[]).await;
-    let _second = spawn_put(&cluster.groups[2], &key, "second");
+    let write = spawn_put(&cluster.groups[old_owner], &key, "new");
     table.wait_for_writes(2).await;
-    change_all_views(&cluster, &[(2, MemberState::Draining)]).await;
-    let get = cluster.spawn_get(old_owner, &key);
-    sleep(Duration::from_secs(1)).await;
-    table.allow_writes(1);
-    assert_eq!(text(&get.await.unwrap().unwrap()), "second");
+    change_all_views(&cluster, &[]).await;
+    let condition = Condition::IfVersion(before.unwrap());
+    let (conditional, ()) =
+        tokio::join!(cluster.groups[2].put(&key, "other".into(), None, condition, TIMEOUT), async {
+            run_ready_tasks().await;
+            table.allow_writes(1_000);
+        });
+    assert_eq!(conditional.unwrap_err().kind(), ErrorKind::VersionMismatch);
+    write.await.unwrap().unwrap();
+    assert_eq!(spawn_put_once(&cluster.groups[2], &key, Condition::IfAbsent).await.unwrap().unwrap(), before);
+}
+
+/// The slot leaves and returns unclaimed, and its owner then yields to a third node.
+#[tokio::test(start_paused = true)]
+async fn guard_moves_with_a_redirect() {
+    let table = FakeTable::new();
+    let cluster = start_with_joiner(write_through_with_new_joiner(&GroupConfig::default(), &table)).await;
+    let joined = Cluster::without_origin(3);
+    let key = (0..).map(|n| format!("k{n}")).find(|key| cluster.owner(key) == 0 && joined.owner(key) == 2).unwrap();
+    let (draining, joining) = ((0, MemberState::Draining), (2, MemberState::Joining));
+    table.pause_writes();
+    let first = spawn_put_once(&cluster.groups[0], &key, Condition::IfAbsent);
+    table.wait_for_writes(1).await;
+    let claims = MessageFilter::install(&cluster, 2, |call| matches!(call, SlotCall::Claim(_)));
+    for states in [&[][..], &[joining]] {
+        cluster.nodes[0].change_view(members_with_states(&cluster, states)).unwrap();
+    }
+    run_ready_tasks().await;
+    claims.disable();
+    change_all_views(&cluster, &[draining, joining]).await;
+    let second = cluster.groups[1].put(&key, Value::from("second"), None, Condition::IfAbsent, TIMEOUT);
+    let (second, ()) = tokio::join!(second, async {
+        sleep(Duration::from_secs(2)).await;
+        table.allow_writes(2);
+    });
+    first.await.unwrap().unwrap();
+    assert_eq!(second.unwrap_err().kind(), ErrorKind::VersionMismatch);
 }
 
 /// The second write is queued behind the inherited guard when a later claim replaces that guard.

@@ -7,7 +7,7 @@ use larder::{Member, Node, SystemClock, core::NodeIdentity, peer::grpc::GrpcTran
 use crate::{
     ANY_PORT, assert_one_load_and_handover,
     authority::{Authority, YEAR},
-    gossiping,
+    gossiping, wait_until,
 };
 
 #[tokio::test]

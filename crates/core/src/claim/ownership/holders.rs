@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::SlotOwnership;
 use crate::{
     Moment, Version,
+    claim::state::SlotRole,
     placement::{Slot, SlotSet},
 };
 
@@ -47,6 +48,11 @@ impl SlotOwnership {
 
     pub(crate) fn follow_trail(&self, slots: &SlotSet, releaser: &Arc<str>) -> SlotSet {
         self.claims.lock().follow_trail(slots, releaser)
+    }
+
+    /// Returns whether this node has released `slot` to a peer, and not claimed it since.
+    pub(crate) fn is_released(&self, slot: Slot) -> bool {
+        matches!(self.claims.lock().slots.get(slot).state.role(), SlotRole::Released { .. })
     }
 
     /// Returns those of `slots` whose claims may follow no further redirect.

@@ -42,7 +42,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 pub(super) use self::{
     read::{AdmittedLoad, BatchAdmission, LoadCompletion, LoadConditions, PendingLoad},
-    write::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, StorePermit, unproven_write_error},
+    write::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, MovedWrite, StorePermit, unproven_write_error},
 };
 use super::Group;
 use crate::{Error, ErrorKind, Node, Ring, claim::SlotPhase, placement::Slot};

@@ -15,7 +15,6 @@ use tokio::time::{Instant, timeout_at};
 use super::no_authority_error;
 use crate::{
     Error, ErrorKind, Key, Moment, Version,
-    claim::SlotPhase,
     flight::Writer,
     group::{
         FlightResult, Group,
@@ -71,6 +70,13 @@ pub(in crate::group) struct CommitPermit {
     exclusive_until: Moment,
     /// The number of members that had left or restarted.
     departures: u64,
+}
+
+/// A write that ended after its slot had moved. The new owner must be [notified](Group::notify_new_owner).
+#[derive(Clone, Copy)]
+pub(in crate::group) struct MovedWrite {
+    /// Whether no peer had claimed the slot when the write ended, so that none inherits its guard.
+    is_unclaimed: bool,
 }
 
 /// Permission to apply a write to the store. It is only lent out during a final check, under the key's lock.
@@ -195,8 +201,9 @@ impl Group {
     pub(in crate::group) fn may_have_been_overtaken(&self, locked: &LockedWrite, commit: &CommitPermit) -> bool {
         let (node, SlotTerm { slot, term, proof_gaps }) = (&self.0.node, locked.held);
         let had_gap = || !node.has_unexpired_proof() || node.proof_gap_count() != proof_gaps;
-        // The node that inherited the guard may have died with it.
-        let has_lost_heir = || node.ownership().held_term(slot) != term && node.departures() != commit.departures;
+        // Only a release is sure to pass the guard on, and the node that inherited it may have died with it.
+        let has_heir = || node.ownership().is_released(slot) && node.departures() == commit.departures;
+        let has_lost_heir = || node.ownership().held_term(slot) != term && !has_heir();
         commit.exclusive_until <= self.now() && (had_gap() || node.ownership().lost().contains(slot) || has_lost_heir())
     }
 
@@ -224,7 +231,7 @@ impl Group {
     /// The final check of a write that was sent to the origin or the journal.
     ///
     /// If this node has kept the slot, `apply` updates the store and returns the write's version if it is known to
-    /// have succeeded. Otherwise `on_moved` runs instead, and the result is `None`: the caller must
+    /// have succeeded. Otherwise `on_moved` runs instead, and the caller must
     /// [notify](Self::notify_new_owner) the new owner to get its permit.
     ///
     /// A claim may arrive between this step and that notification, and then finds no guard to inherit. So the replaced
@@ -237,11 +244,11 @@ impl Group {
         on_success: OnSuccess<'_>,
         apply: impl FnOnce(&StorePermit) -> Option<Version>,
         on_moved: impl FnOnce(),
-    ) -> Option<AckPermit> {
+    ) -> Result<AckPermit, MovedWrite> {
         // This node may have been paused and replaced while it waited. A new member only blocks the slot briefly (W5).
         self.0.node.wait_until_claimed(locked.slot()).await;
         let LockedWrite { writer, held } = locked;
-        let has_slot = writer.end(|| {
+        let moved = writer.end(|| {
             let has_slot = self.is_still_active(key, held);
             if !has_slot {
                 if is_enabled(Rule::W3) {
@@ -251,10 +258,20 @@ impl Group {
             } else if let Some(version) = apply(&StorePermit(())) {
                 on_success(version);
             }
-            has_slot
+            (!has_slot).then(|| self.moved_write(held))
         });
-        let must_notify = !has_slot && (self.writes_behind() || is_enabled(Rule::W3));
-        (!must_notify).then_some(AckPermit { slot: Some(held.slot) })
+        let to_notify = moved.filter(|_| self.writes_behind() || is_enabled(Rule::W3));
+        to_notify.map_or(Ok(AckPermit { slot: Some(held.slot) }), Err)
+    }
+
+    /// Ends a write that has changed nothing here, but that the slot's new owner may know of.
+    pub(in crate::group) fn abandon_write(&self, LockedWrite { writer, held }: LockedWrite) -> MovedWrite {
+        writer.end(|| self.moved_write(held))
+    }
+
+    /// Called under the key's lock, as the write ends.
+    fn moved_write(&self, held: SlotTerm) -> MovedWrite {
+        MovedWrite { is_unclaimed: self.0.node.ownership().held_term(held.slot) == held.term }
     }
 
     /// Invalidates the key on its new owner after the slot moved during a write (W3). The
@@ -262,12 +279,11 @@ impl Group {
     pub(in crate::group) async fn notify_new_owner(
         &self,
         write: &PeerWrite,
+        MovedWrite { is_unclaimed }: MovedWrite,
         outcome_key: Option<Arc<str>>,
     ) -> Result<AckPermit, Error> {
         let hard_timeout = self.0.settings.get().hard_timeout;
         // A claim that is still to come takes the outcome along, and no guard. A later owner's may be another write's.
-        let key = write.key.as_bytes();
-        let is_unclaimed = self.0.node.phase(Slot::of(self.name(), key), key) == SlotPhase::GracePeriod;
         let ends_guard = !is_unclaimed || outcome_key.is_none();
         let invalidate = PeerWrite {
             op: WriteOp::Invalidate { ends_guard },
