@@ -524,7 +524,6 @@ impl Node {
             self.adopt_group_records(tracker, group, &terms, age_check).await?;
         }
         let held = self.ownership().still_held(&terms);
-        tracker.mark_unreplicated(&held);
         for group in &groups {
             let take_up = async {
                 // Skip slots that were lost and regained. Their newer recovery must check the records first.

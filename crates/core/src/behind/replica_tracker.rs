@@ -285,8 +285,15 @@ impl ReplicaTracker {
     }
 
     /// Marks `slots` as recovered in `groups`, for as long as this node holds each slot under the given term.
+    ///
+    /// In the same step they become under-replicated, because transfers have skipped their records so far. No write is
+    /// accepted until those have replicas (B1).
     pub(super) fn mark_recovered(&self, groups: &[Group], slots: &SlotsByTerm) {
         let mut progress = self.progress.lock();
+        progress.generation += 1;
+        self.settled_view.store(NO_VIEW, Ordering::Release);
+        // Members that held replicas the last time this node owned the slots may have dropped them.
+        self.forget_replicas(&slots.all());
         for group in groups {
             progress.groups.entry(group.name().clone()).or_default().add(slots);
             let ever = progress.ever_recovered.entry(group.name().clone()).or_default();
@@ -345,15 +352,6 @@ impl ReplicaTracker {
         self.progress.lock().generation
     }
 
-    /// Marks newly gained slots as under-replicated. No write is accepted until their records have replicas (B1).
-    pub(super) fn mark_unreplicated(&self, slots: &SlotSet) {
-        let mut progress = self.progress.lock();
-        progress.generation += 1;
-        self.settled_view.store(NO_VIEW, Ordering::Release);
-        // Members that held replicas the last time this node owned the slots may have dropped them.
-        self.forget_replicas(slots);
-    }
-
     /// Stops counting on any member to have the records and flush marks of `slots`.
     pub(super) fn forget_replicas(&self, slots: &SlotSet) {
         let mut replicas = self.replicas.lock();
@@ -364,7 +362,7 @@ impl ReplicaTracker {
         self.coverage.invalidate(slots);
     }
 
-    /// Marks replication as complete under `view`, unless [`Self::mark_unreplicated`] was called after `generation` was
+    /// Marks replication as complete under `view`, unless [`Self::mark_recovered`] was called after `generation` was
     /// read.
     pub(super) fn mark_settled(&self, view: u64, generation: u64) {
         let progress = self.progress.lock();
@@ -398,7 +396,7 @@ impl ReplicaTracker {
         self.replicas.lock().in_transfer = slots.clone();
     }
 
-    /// Adds `name` as a holder of the transferred slots, except those [marked unreplicated](Self::mark_unreplicated)
+    /// Adds `name` as a holder of the transferred slots, except those [recovered](Self::mark_recovered)
     /// during the transfer.
     pub(super) fn finish_transfer(&self, name: &Arc<str>, view: &View) {
         let ReplicaLocations { holders, transferred, in_transfer } = &mut *self.replicas.lock();
@@ -506,7 +504,7 @@ mod tests {
             (ReplicaTracker::new(Arc::new(FakeRecords::new()), false), node.view(), Arc::from("b"));
         let slots: Vec<Slot> = Slot::all().take(2).collect();
         tracker.start_transfer(&slots.iter().copied().collect());
-        tracker.mark_unreplicated(&slots[..1].iter().copied().collect());
+        tracker.mark_recovered(&[], &SlotsByTerm::from_pairs(vec![(slots[0], Version::ZERO)]));
         tracker.finish_transfer(&b, &view);
         let is_copied = |slot: &Slot| tracker.is_replicated_to(*slot, Some("b"), &view);
         assert_eq!(slots.iter().map(is_copied).collect::<Vec<_>>(), [false, true]);

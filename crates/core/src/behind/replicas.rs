@@ -392,7 +392,10 @@ impl Node {
                 let page = records.records(group.clone(), slots.clone(), after, RECORDS_LEN).await?;
                 let Some(last) = page.last() else { break };
                 after = Some(last.id.clone());
-                let mut owned = page.into_iter().filter(|record| record.holder == Holder::Owner).peekable();
+                // A record that has not been recovered may be stale. The previous owner would report it as pending.
+                let is_pending =
+                    |it: &Record| it.holder == Holder::Owner && self.has_recovered_slot(group, it.id.place.slot);
+                let mut owned = page.into_iter().filter(is_pending).peekable();
                 while owned.peek().is_some() {
                     let deadline = Instant::now() + 2 * REPLICATE_TIMEOUT;
                     self.send_replicas(name, group, take_replica_batch(&mut owned), Vec::new(), deadline)

@@ -381,9 +381,9 @@ impl Node {
         let released = answers.iter().filter(is_released).fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
         // Import before becoming the holder. From then on another node may claim the slots, and it must receive this
         // state too.
-        self.import_write_state(&released, carried, now);
-        // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
         let answered = answers.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
+        self.import_write_state(&answered, carried, now);
+        // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
         let awaited = answered.intersection(&self.ownership().awaiting_response(from, term));
         self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.inherit_guard(key));
         let ClaimProgress {

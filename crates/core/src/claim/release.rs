@@ -80,24 +80,25 @@ impl Node {
         (answers, released_state)
     }
 
-    /// Collects what moves with the released `slots`. The space is limited, so the order matters: the claimer can make
+    /// Collects what moves with the `released` slots. The space is limited, so the order matters: the claimer can make
     /// up for missing locks and uncacheable keys by waiting, but not for a missing guard.
     ///
-    /// Guards also go with a redirect, because this node may have been writing a key when it lost and regained the slot.
-    fn export_state(&self, slots: &SlotSet, redirected: &SlotSet, now: Moment) -> ReleasedState {
+    /// Guards and uncacheable keys also go with a redirect, because this node may have lost and regained the slot while
+    /// its write was at the origin.
+    fn export_state(&self, released: &SlotSet, redirected: &SlotSet, now: Moment) -> ReleasedState {
         let (mut state, mut locks, mut room) = (ReleasedState::default(), CarriedLocks::default(), CARRIED_LEN_MAX);
-        if !redirected.is_empty() {
-            self.groups().iter().for_each(|group| group.export_guards(redirected, &mut state, &mut room));
-        }
-        if !slots.is_empty() {
+        let answered = released.union(redirected);
+        if !answered.is_empty() {
             // Leases inherited from an earlier owner may still be valid.
-            (state.leased, state.leases_left) = self.ownership().inherited_leases(slots, now);
-            let mut outcomes = self.export_kept_write_state(slots, &mut state, &mut room);
+            (state.leased, state.leases_left) = self.ownership().inherited_leases(released, now);
+            let mut outcomes = self.export_kept_write_state(&answered, &mut state, &mut room);
             let groups = self.groups();
-            groups.iter().for_each(|group| group.export_write_state(slots, &mut state, &mut room));
-            self.export_locks(slots, &mut room, &mut locks);
-            groups.iter().for_each(|group| group.export_uncacheable_keys(slots, &mut state, &mut room));
-            outcomes.extend(groups.iter().flat_map(|group| group.recent_writes(slots)));
+            groups.iter().for_each(|group| group.export_write_state(&answered, &mut state, &mut room));
+            self.export_locks(released, &mut room, &mut locks);
+            for slots in [released, redirected].into_iter().filter(|slots| !slots.is_empty()) {
+                groups.iter().for_each(|group| group.export_uncacheable_keys(slots, &mut state, &mut room));
+            }
+            outcomes.extend(groups.iter().flat_map(|group| group.recent_writes(released)));
             // Uncacheable keys first. Then the newest results of any group, whose retries are the likeliest.
             outcomes.sort_by_key(|write| (!write.idempotency_key.is_empty(), write.age));
             outcomes.into_iter().for_each(|write| state.add_outcome(write, &mut room));

@@ -59,6 +59,8 @@ pub(super) struct SlotEntry {
     /// The claimer that this node passed its distrust on to, if `is_split` is left from that claim. If that node has
     /// served the slot since, it has dealt with the distrusted holder.
     pub(super) distrust_heir: Option<NodeId>,
+    /// Whether this node is claiming a slot that it has lost and regained without releasing it.
+    pub(super) is_unreleased: bool,
     /// The end of the grace period. Until then this node serves reads of a slot that it lost, or holds requests for a
     /// slot that it [expects back](super::table::ClaimTable::expect_back).
     pub(super) grace_until: Option<Moment>,
@@ -111,6 +113,7 @@ impl SlotEntry {
         is_intact: false,
         is_split: false,
         distrust_heir: None,
+        is_unreleased: false,
         grace_until: None,
         leased_until: Moment::from_nanos(0),
         proven_release_at: None,
@@ -167,7 +170,9 @@ impl SlotEntry {
     /// 3. A view takes the slot from this node, and the next view returns it.
     /// 4. The new claim reaches `a`, whose entries and list of locks are as outdated as before.
     pub(super) fn carry_over_distrust(&mut self) {
-        self.is_split &= matches!(self.state.role(), SlotRole::Claiming(_) | SlotRole::GaveUp { .. });
+        let is_unfinished = matches!(self.state.role(), SlotRole::Claiming(_) | SlotRole::GaveUp { .. });
+        self.is_split &= is_unfinished;
+        self.is_unreleased = *self.state.role() == SlotRole::Lost || (self.is_unreleased && is_unfinished);
         if let SlotRole::GaveUp { from, to: Some(to) } = *self.state.role() {
             self.distrust_heir = (to != from).then_some(to);
         }

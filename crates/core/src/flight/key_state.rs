@@ -94,11 +94,11 @@ impl<F: Clone, W> KeyState<F, W> {
         Some(is_first)
     }
 
-    /// Records that this writer's change can no longer be undone.
-    pub(super) fn begin_commit(&mut self, id: FlightId) {
+    /// Records whether this writer is making a change that can no longer be undone.
+    pub(super) fn set_committing(&mut self, id: FlightId, is_committing: bool) {
         let writer = self.writers.as_mut().and_then(|writers| writers.iter_mut().find(|writer| writer.id == id));
         if let Some(writer) = writer {
-            writer.is_committing = true;
+            writer.is_committing = is_committing;
         }
     }
 
@@ -421,7 +421,7 @@ mod tests {
         let mut driver = KeyStateDriver::new();
         driver.state.enqueue_writer(FlightId(1), 1);
         assert!(!driver.state.is_committing());
-        driver.state.begin_commit(FlightId(1));
+        driver.state.set_committing(FlightId(1), true);
         assert!(driver.state.is_committing());
         driver.state.remove_writer(FlightId(1), driver.epoch);
         assert!(!driver.state.is_committing() && driver.state.is_empty());

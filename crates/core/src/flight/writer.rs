@@ -56,14 +56,20 @@ impl<T> Writer<T> {
             return false;
         }
         if let Some(state) = locked.rows.get_mut(self.row) {
-            state.begin_commit(self.id);
+            state.set_committing(self.id, true);
         }
         true
     }
 
     /// Finishes the write: runs `work` under the key's lock, then leaves the queue.
     pub fn end<R>(self, work: impl FnOnce() -> R) -> R {
-        self.table.shard(self.hash).with_key_busy(&mut self.table.lock_shard(self.hash), self.hash, work)
+        let mut locked = self.table.lock_shard(self.hash);
+        let result = self.table.shard(self.hash).with_key_busy(&mut locked, self.hash, work);
+        // In the same step, or a claim could take along the guard of a write that has ended.
+        if let Some(state) = locked.rows.get_mut(self.row) {
+            state.set_committing(self.id, false);
+        }
+        result
         // The lock guard is dropped before `self`, whose `Drop` takes the lock again.
     }
 }

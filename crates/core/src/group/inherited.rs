@@ -72,14 +72,10 @@ impl Group {
 
     /// Adds the leases and write guards of `slots` to a release, using at most `room` bytes.
     pub(crate) fn export_write_state(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
-        self.0.leases.export(slots, |key| Slot::of(self.name(), key.as_bytes()), self.now(), carried);
-        self.export_guards(slots, carried, room);
-    }
-
-    /// Adds the write guards of `slots` to the response to a claim, using at most `room` bytes.
-    pub(crate) fn export_guards(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
-        let GroupInner { name, loads, .. } = &*self.0;
-        for key in loads.committing_keys(|key| slots.contains(Slot::of(name, key.as_bytes()))) {
+        let GroupInner { name, leases, loads, .. } = &*self.0;
+        let slot_of = |key: &Key| Slot::of(name, key.as_bytes());
+        leases.export(slots, slot_of, self.now(), carried);
+        for key in loads.committing_keys(|key| slots.contains(slot_of(key))) {
             carried.add_guard(name, key, room);
         }
     }

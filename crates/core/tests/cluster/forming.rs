@@ -239,3 +239,32 @@ async fn slot_in_transit_on_the_other_side_is_reclaimed_when_a_partition_heals()
     sleep(Duration::from_secs(10)).await;
     assert_value_everywhere(&cluster, &key, "new", "after the merge").await;
 }
+
+/// Node 0 writes a key after its peers have removed it and cached the old value. Then it either sees its removal, or
+/// releases the key to a claim that its successor has already given up.
+#[tokio::test(start_paused = true)]
+async fn removed_owner_does_not_take_back_a_value_that_is_older_than_its_write() {
+    for sees_removal in [true, false] {
+        let table = FakeTable::new();
+        let cluster = Cluster::write_through(&FakeNetwork::with_claims(), NODE_COUNT, &GroupConfig::default(), &table);
+        cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+        wait_until_settled(&cluster).await;
+        let key = keys(60).find(|key| cluster.owner(key) == 0).unwrap();
+        put(&cluster, 0, &key, "old").await;
+        let calls = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
+        let others = members(&names(NODE_COUNT)[1..]);
+        cluster.nodes[1..].iter().for_each(|node| node.change_view(others.clone()).unwrap());
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "old");
+        put(&cluster, 0, &key, "new").await;
+        if sees_removal {
+            cluster.nodes[0].change_view(others).unwrap();
+        } else {
+            calls.deliver().await;
+        }
+        calls.disable();
+        cluster.nodes.iter().for_each(|node| node.change_view(view(|_| true)).unwrap());
+        sleep(Duration::from_secs(5)).await;
+        assert_value_everywhere(&cluster, &key, "new", &format!("sees its removal: {sees_removal}")).await;
+    }
+}

@@ -655,6 +655,35 @@ async fn replicas_on_a_draining_node_are_replaced_before_it_leaves() {
     fixture.wait_until_recovered(&[owner.min(third), owner.max(third)]).await;
 }
 
+/// The previous owner would take the record for a pending one, and exempt it from the age check (B5).
+#[tokio::test(start_paused = true)]
+async fn returning_node_does_not_replicate_a_record_before_it_has_checked_its_age() {
+    let (mut fixture, all @ [owner, stand_in, third]) = with_replaced_owner().await;
+    fixture.advance_horizon(&[stand_in, third]).await;
+    let fetches = MessageFilter::install(&fixture.cluster, stand_in, is_fetch);
+    let view = members_with_states(&fixture.cluster, &[]);
+    fixture.cluster.nodes[owner] = fixture.cluster.restart(owner, view.clone());
+    fixture.disks[owner] = fixture.disks[owner].restarted();
+    fixture.cluster.nodes[owner].set_records(Arc::new(fixture.disks[owner].clone()), false).unwrap();
+    drop(tokio::spawn(fixture.cluster.nodes[owner].clone().keep_records()));
+    fixture.cluster.groups[owner] = open_group(&fixture, owner, "g").unwrap();
+    serve_only(&fixture, &all, &all).await;
+    // Any view change during the recovery restores replicas.
+    serve_only(&fixture, &all, &[owner, stand_in]).await;
+    fetches.disable();
+    sleep(2 * FAILOVER_WAIT).await;
+    fixture.flush_all(&all).await;
+    assert_eq!((fixture.table.row("k"), fixture.dead_letters()), (some("new"), vec![(owner, "k".to_owned())]));
+}
+
+fn is_fetch(call: &SlotCall) -> bool {
+    matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Fetch { .. }, .. }))
+}
+
+fn is_forget(call: &SlotCall) -> bool {
+    matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Forget { .. }, .. }))
+}
+
 async fn send_replica(fixture: &WriteBehindCluster, from: usize, to: usize, record: Record) {
     let records = vec![SentRecord { record, large_value_len: 0 }];
     send(fixture, from, to, RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO }).await;
@@ -671,8 +700,6 @@ async fn send(fixture: &WriteBehindCluster, from: usize, to: usize, op: RecordsO
 async fn late_replica_from_the_previous_owner_does_not_cost_the_new_owner_its_own() {
     let (fixture, [owner, stand_in, third]) = with_pending_write().await;
     let record = fixture.records(owner, "k").remove(0);
-    let is_forget =
-        |call: &SlotCall| matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Forget { .. }, .. }));
     let forgets = MessageFilter::install(&fixture.cluster, third, is_forget);
     drain(&fixture, Some(owner)).await;
     send_replica(&fixture, owner, third, record).await;
@@ -702,6 +729,7 @@ async fn late_page_does_not_cost_the_next_owner_a_replica_that_is_still_queued()
     fixture.disks[third].discard(vec![fixture.records(owner, "k").remove(0).id]).await.unwrap();
     // The key's slot moves on, and its new owner's replica waits for the disk.
     fixture.disks[third].hold_appends(true);
+    let forgets = MessageFilter::install(&fixture.cluster, third, is_forget);
     serve_only(&fixture, &all, &[third, stand_in]).await;
     for page in [first_page, last_page] {
         drop(page);
@@ -709,6 +737,7 @@ async fn late_page_does_not_cost_the_next_owner_a_replica_that_is_still_queued()
     }
     fixture.disks[third].hold_appends(false);
     sleep(HANDOFF_WAIT).await;
+    forgets.deliver().await;
     assert_eq!((fixture.records(stand_in, "k").len(), fixture.records(third, "k").len()), (1, 1));
 }
 
@@ -722,7 +751,6 @@ async fn nodes_that_drain_together_stay_until_their_successors_have_recovered() 
     let view = members_with_states(&fixture.cluster, &[(3, MemberState::Joining), (4, MemberState::Joining)]);
     fixture.cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
     sleep(FAILOVER_WAIT).await;
-    let is_fetch = |call: &SlotCall| matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Fetch { .. }, .. }));
     let filters = leavers.map(|index| MessageFilter::install(&fixture.cluster, index, is_fetch));
     serve_only(&fixture, &[0, 1, 2, 3, 4], &[3, 4]).await;
     filters.iter().for_each(|filter| filter.disable());

@@ -116,11 +116,15 @@ impl ClaimTable {
                 // The local entries may be stale if this node served reads before it had the slot, or let a peer keep
                 // serving it. The peer may have accepted writes meanwhile.
                 let is_stale = before == SlotPhase::ReadOnly || was_left;
+                let has_no_successor = entry.is_unreleased || entry.state.is_in_transit();
                 match entry.state.handle_response(me, from, term, answer, fresh) {
                     ClaimStep::Ignore | ClaimStep::FollowRedirect => {}
                     outcome @ (ClaimStep::Activate | ClaimStep::Resume) => {
                         answered.needs_reconciliation |= was_left;
                         entry.is_split &= entry.distrust_heir.take() != Some(from) || !hands_over;
+                        // A peer that served the slot without this node's release may have missed its writes (H2).
+                        entry.is_split |= hands_over && has_no_successor;
+                        entry.is_unreleased = false;
                         entry.is_intact |= outcome == ClaimStep::Resume && entry.retained.is_some();
                         // The responder may have restarted and forgotten leases and locks that it granted (C4).
                         let is_unaccounted = !hands_over && !entry.is_intact;
