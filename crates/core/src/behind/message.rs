@@ -113,8 +113,8 @@ pub enum RecordsReply {
         records: Vec<SentRecord>,
         /// At most [`RECORDS_MAX`] flush marks, sent after the last record.
         marks: Vec<Mark>,
-        /// The members from which the responder still lacks records of these slots. It lists itself if it gave up the
-        /// slots before it had all their records. It then cannot tell whether the records were already flushed.
+        /// The members from which the responder still lacks records of these slots. It lists itself if it cannot tell
+        /// whether the page's records were already flushed: they are replicas, or it had not recovered their slots.
         missing: Vec<Arc<str>>,
         /// The version up to which the responder may have dropped flush marks, or `Version::ZERO` if not reported.
         horizon: Version,

@@ -137,13 +137,18 @@ impl Node {
                 let after = if let FetchCursor::Record(id) = after { Some(id) } else { None };
                 let page = tracker.records.records(group.clone(), slots.clone(), after, RECORDS_LEN).await?;
                 if let Some(first) = page.first() {
-                    let has_all = |slot| tracker.is_recovered(&group, slot, self.ownership().last_active_term(slot));
-                    let is_recovered = has_all(first.id.place.slot);
-                    if !is_recovered {
+                    // A replica may have arrived after the release, from a node that was replaced long ago.
+                    let is_known_pending = |record: &Record| {
+                        let slot = record.id.place.slot;
+                        record.holder == Holder::Owner
+                            && tracker.is_recovered(&group, slot, self.ownership().last_active_term(slot))
+                    };
+                    let is_pending = is_known_pending(first);
+                    if !is_pending {
                         missing.push(self.name().clone());
                     }
-                    // The recovery status applies to the whole page, so end the page where it changes.
-                    let page = page.into_iter().take_while(|record| has_all(record.id.place.slot) == is_recovered);
+                    // The status applies to the whole page, so end the page where it changes.
+                    let page = page.into_iter().take_while(|record| is_known_pending(record) == is_pending);
                     let records = take_message(&mut page.map(|record| split_for_sending(record).0).peekable());
                     return Ok(RecordsReply::Page { records, marks: Vec::new(), missing, horizon: Version::ZERO });
                 }

@@ -356,7 +356,7 @@ impl Node {
     fn slots_released_by(&self, tracker: &ReplicaTracker, id: u64, from: &str) -> SlotSet {
         let (slots, now) =
             (tracker.with_recovery(id, |recovery| recovery.slots.pairs()).unwrap_or_default(), self.clock().now());
-        let was_released = |(slot, term): &(Slot, Version)| self.ownership().accepts_handoff(*slot, from, *term, now);
+        let was_released = |(slot, term): &(Slot, Version)| self.ownership().was_released_by(*slot, from, *term, now);
         slots.iter().filter(|pair| was_released(pair)).map(|(slot, _)| *slot).collect()
     }
 

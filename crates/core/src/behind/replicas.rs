@@ -392,7 +392,7 @@ impl Node {
                 let page = records.records(group.clone(), slots.clone(), after, RECORDS_LEN).await?;
                 let Some(last) = page.last() else { break };
                 after = Some(last.id.clone());
-                // A record that has not been recovered may be stale. The previous owner would report it as pending.
+                // A record that has not been recovered may be stale.
                 let is_pending =
                     |it: &Record| it.holder == Holder::Owner && self.has_recovered_slot(group, it.id.place.slot);
                 let mut owned = page.into_iter().filter(is_pending).peekable();

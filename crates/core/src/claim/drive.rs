@@ -12,7 +12,7 @@ use std::{
 use futures_util::FutureExt;
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until},
 };
 
 use super::{
@@ -31,6 +31,9 @@ use crate::{
 
 /// How long to wait for the response to a claim before retrying.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often a confirmation is sent, once per [`CLAIM_TIMEOUT`]. A node that misses them all has probably left.
+const CONFIRM_TRIES_MAX: u32 = 3;
 
 /// The initial backoff after a failed claim. It doubles each time, with 50% jitter.
 pub(super) const CLAIM_BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -419,14 +422,22 @@ impl Node {
             self.drop_slots_except(to_purge.clone(), kept).await;
             self.ownership().mark_purged(&to_purge);
             self.ownership().publish_phases(&activated);
-            let (node, from) = (self.clone(), from.clone());
-            tokio::spawn(async move {
-                let confirm = SlotCall::Confirm { term, slots: activated };
-                // Best effort: the next claim of these slots implies the confirmation.
-                drop(node.call_peer(&from, confirm, Instant::now() + CLAIM_TIMEOUT).await);
-            });
+            tokio::spawn(self.clone().confirm_release(from.clone(), term, activated));
         }
         if is_refused { ClaimAttempt::Refused } else { ClaimAttempt::Answered }
+    }
+
+    /// Tells `from` that its release has arrived. If it never hears that, it distrusts this node's entries when the
+    /// slots return to it.
+    async fn confirm_release(self, from: Arc<str>, term: Version, slots: SlotSet) {
+        for _ in 0..CONFIRM_TRIES_MAX {
+            let (confirm, deadline) =
+                (SlotCall::Confirm { term, slots: slots.clone() }, Instant::now() + CLAIM_TIMEOUT);
+            if self.call_peer(&from, confirm, deadline).await.is_ok() {
+                return;
+            }
+            sleep_until(deadline).await;
+        }
     }
 
     /// Takes over the previous owner's locks in `slots`, and records whether it had proof that it owned them. If a

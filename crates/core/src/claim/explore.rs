@@ -381,6 +381,15 @@ impl ClaimModel {
             }
             for _ in 0..STEPS_MAX {
                 let Some(message) = state.sent.pop_first() else { break };
+                // Within these bounds, a claim must get by without the limit on redirects. So start it over instead.
+                if let ClaimModelMessage::Response { to, .. } = message
+                    && let SlotRole::Claiming(claim) = *state.members[to].slot.role()
+                    && state.members[to].slot.is_out_of_hops()
+                {
+                    state.members[to].slot.redirect(claim.first);
+                    self.send_claim(&mut state, to);
+                    continue;
+                }
                 self.deliver(&mut state, &message);
             }
         }
@@ -426,7 +435,7 @@ fn claims_are_exclusive_and_converge_on_the_owner() {
         let explored = OWNERS.map(|owners| explore(ClaimModel { owners, bounds, without: DisabledClaimRule::Nothing }));
         explored.map(|states| states.unwrap_or_else(|violation| panic!("{violation}"))).iter().sum::<usize>()
     });
-    assert_eq!(states, [147_796, 18_416, 28_172], "the number of reachable states has changed");
+    assert_eq!(states, [141_181, 17_976, 27_566], "the number of reachable states has changed");
 }
 
 #[test]

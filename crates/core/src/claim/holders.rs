@@ -135,6 +135,9 @@ impl ClaimTable {
     /// Returns the slots that this node holds, and the slots that may still be on their way from it to a new owner. The
     /// second set covers unconfirmed releases. It also covers very recent ones, because the new owner may have answered
     /// the same question just before it got the slots.
+    ///
+    /// A slot that this node is regaining without having released it counts as held. Otherwise two concurrent searches
+    /// would find no holder, and both nodes would serve it.
     pub(crate) fn held_and_in_transit(&self, now: Moment) -> (SlotSet, SlotSet) {
         if self.reconciliation.is_starting() {
             // A starting node has served nothing yet, so it reports only slots that were released to it
@@ -144,7 +147,10 @@ impl ClaimTable {
         let released = self.slots.retained.union_where(|_| true);
         let in_transit = self.slots.entries(&released).filter(|(entry, _)| entry.state.is_in_transit());
         let just_released = self.slots.retained.union_where(|until| now + HANDOFF_TIME < *until + CLAIM_WAIT);
-        (self.held().clone(), in_transit.fold(just_released, |all, (_, slots)| all.union(&slots)))
+        let claimed = self.slots.claims.union_where(|claim| !claim.request.is_polite);
+        let regained = self.slots.entries(&claimed).filter(|(entry, _)| entry.is_unreleased);
+        let held = regained.fold(self.held().clone(), |all, (_, slots)| all.union(&slots));
+        (held, in_transit.fold(just_released, |all, (_, slots)| all.union(&slots)))
     }
 
     /// Returns the slots that this node has released without a confirmation, except those that went to `member`.

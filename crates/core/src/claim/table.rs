@@ -573,6 +573,30 @@ mod tests {
     }
 
     #[test]
+    fn slot_that_is_being_regained_counts_as_held() {
+        let mut a = ClaimTable::new(&name("a"));
+        change_view(&mut a, "a", None, SLOT_COUNT, 1);
+        change_view(&mut a, "a", Some(SLOT_COUNT), 0, 2);
+        change_view(&mut a, "a", Some(0), 100, 3);
+        assert_eq!(count(&a, SlotPhase::Claiming), 100);
+        assert_eq!(a.held_and_in_transit(Moment::default()).0.len(), usize::from(SLOT_COUNT));
+    }
+
+    #[test]
+    fn node_that_took_over_a_slot_that_was_being_regained_is_trusted() {
+        let (mut a, all): (_, SlotSet) = (ClaimTable::new(&name("a")), Slot::all().collect());
+        change_view(&mut a, "a", None, SLOT_COUNT, 1);
+        change_view(&mut a, "a", Some(SLOT_COUNT), 0, 2);
+        change_view(&mut a, "a", Some(0), SLOT_COUNT, 3);
+        let claim = SlotsClaim { term: version(4), ..a.claims_to_send().remove(0).1 };
+        assert_eq!(a.handle_claim(&name("c"), &claim, Moment::default()).distrusted, all);
+        a.gain(&all, |_| Some(name("c")), version(5), Moment::default(), false);
+        let released = vec![(all.clone(), ClaimResponse::Released { was_active: true })];
+        assert_eq!(a.handle_response(&name("c"), version(5), released, version(9), Moment::default()).activated, all);
+        assert!(!all.iter().any(|slot| a.is_split(slot)));
+    }
+
+    #[test]
     fn slot_is_not_released_while_a_view_change_is_bringing_it_back() {
         let (mut a, mut b) = (ClaimTable::new(&name("a")), ClaimTable::new(&name("b")));
         change_view(&mut a, "a", None, SLOT_COUNT, 1);

@@ -83,8 +83,12 @@ impl ClaimTable {
     /// under `term`, its time for sending must not be over, and the local stores must be ready.
     pub(crate) fn accepts_handoff(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
         let entry = self.slots.get(slot);
-        entry.published == entry.phase()
-            && self.handoff_source(slot, now).is_some_and(|(source, known_term)| *source == *from && known_term == term)
+        entry.published == entry.phase() && self.was_released_by(slot, from, term, now)
+    }
+
+    /// Returns whether `from` has recently released `slot` to this node under `term`.
+    pub(crate) fn was_released_by(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
+        self.handoff_source(slot, now).is_some_and(|(source, known_term)| *source == *from && known_term == term)
     }
 
     /// Makes this node refuse to give up `slots` before `until`, because their entries are still arriving. Affects only

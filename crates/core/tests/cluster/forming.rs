@@ -5,8 +5,9 @@ use larder_core::{MemberState, Value, claim::SlotCall, peer::Condition};
 use tokio::time::sleep;
 
 use super::{
-    handoff::{members_with_states, wait_until_settled},
+    handoff::{members_with_states, start_with_joiner, wait_until_settled},
     message_filter::MessageFilter,
+    writes_across_views::write_through_with_new_joiner,
     *,
 };
 
@@ -267,4 +268,26 @@ async fn removed_owner_does_not_take_back_a_value_that_is_older_than_its_write()
         sleep(Duration::from_secs(5)).await;
         assert_value_everywhere(&cluster, &key, "new", &format!("sees its removal: {sees_removal}")).await;
     }
+}
+
+/// Node 0 is listed again, but a joiner takes the key before its successor has released it.
+#[tokio::test(start_paused = true)]
+async fn removed_owner_passes_its_distrust_on_with_a_redirect() {
+    let table = FakeTable::new();
+    let cluster = start_with_joiner(write_through_with_new_joiner(&GroupConfig::default(), &table)).await;
+    let (before, joined) = (view(|index| index < 2), Cluster::without_origin(NODE_COUNT));
+    let key = keys(60).find(|key| cluster.owner(key) == 0 && joined.owner(key) == 2).unwrap();
+    put(&cluster, 0, &key, "old").await;
+    let claims = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
+    let others = Members::new(before.iter().skip(1).cloned()).unwrap();
+    cluster.nodes[1].change_view(others.clone()).unwrap();
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "old");
+    put(&cluster, 0, &key, "new").await;
+    [others, before].into_iter().for_each(|view| cluster.nodes[0].change_view(view).unwrap());
+    claims.disable();
+    run_ready_tasks().await;
+    cluster.nodes.iter().for_each(|node| node.change_view(view(|_| true)).unwrap());
+    sleep(Duration::from_secs(5)).await;
+    assert_value_everywhere(&cluster, &key, "new", "after the join").await;
 }

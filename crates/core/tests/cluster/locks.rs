@@ -362,6 +362,22 @@ async fn restarted_member_waits_out_its_locks_even_if_it_declares_none() {
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
+/// The successor's quiet period began long before the removed owner granted the lock.
+#[tokio::test(start_paused = true)]
+async fn removed_owner_waits_out_its_own_lock_when_it_is_listed_again() {
+    let locks = LockCluster::fresh(2, 0).await;
+    let name = locks.lock_owned_by(0);
+    let claims = MessageFilter::install(&locks.cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
+    locks.set_views(&[1], &[1]);
+    sleep(QUIET_PERIOD / 2).await;
+    let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
+    let granted = Instant::now();
+    locks.set_views(&[0], &[1]);
+    claims.disable();
+    locks.set_views(&[0, 1], &[0, 1]);
+    assert_no_second_holder(&locks, &name, &first, granted).await;
+}
+
 fn is_confirmation(call: &SlotCall) -> bool {
     matches!(call, SlotCall::Confirm { .. })
 }

@@ -3,8 +3,8 @@
 
 use larder_core::{
     Change, ErrorKind, MemberState, Value, Version,
-    behind::{Holder, Record, Records, RecordsCall, RecordsOp, SentRecord},
-    claim::{SlotCall, SlotRequest},
+    behind::{FetchCursor, Holder, Record, Records, RecordsCall, RecordsOp, RecordsReply, SentRecord},
+    claim::{SlotCall, SlotReply, SlotRequest},
     group::WriteOptions,
     peer::{Condition, WriteOp},
     testing::fake_records::FakeRecords,
@@ -655,7 +655,6 @@ async fn replicas_on_a_draining_node_are_replaced_before_it_leaves() {
     fixture.wait_until_recovered(&[owner.min(third), owner.max(third)]).await;
 }
 
-/// The previous owner would take the record for a pending one, and exempt it from the age check (B5).
 #[tokio::test(start_paused = true)]
 async fn returning_node_does_not_replicate_a_record_before_it_has_checked_its_age() {
     let (mut fixture, all @ [owner, stand_in, third]) = with_replaced_owner().await;
@@ -670,10 +669,56 @@ async fn returning_node_does_not_replicate_a_record_before_it_has_checked_its_ag
     serve_only(&fixture, &all, &all).await;
     // Any view change during the recovery restores replicas.
     serve_only(&fixture, &all, &[owner, stand_in]).await;
+    assert_eq!(fixture.holders("k"), [(owner, Holder::Owner)]);
     fetches.disable();
     sleep(2 * FAILOVER_WAIT).await;
     fixture.flush_all(&all).await;
     assert_eq!((fixture.table.row("k"), fixture.dead_letters()), (some("new"), vec![(owner, "k".to_owned())]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn previous_owner_does_not_vouch_for_the_late_replica_of_a_replaced_node() {
+    let (fixture, [owner, stand_in, third]) = with_replaced_owner().await;
+    fixture.advance_horizon(&[stand_in, third]).await;
+    serve_only(&fixture, &[stand_in, third], &[third]).await;
+    send_replica(&fixture, owner, stand_in, fixture.records(owner, "k").remove(0)).await;
+    let fetch = RecordsOp::Fetch { slots: std::iter::once(slot("k")).collect(), after: FetchCursor::Start };
+    let reply = send(&fixture, third, stand_in, fetch).await;
+    let SlotReply::Records(RecordsReply::Page { records, missing, .. }) = reply else { panic!("{reply:?}") };
+    assert_eq!((records.len(), missing), (1, vec![fixture.cluster.nodes[stand_in].name().clone()]));
+}
+
+/// The joiner's recovery starts while it still purges its stores, because its first claim was refused (B5).
+#[tokio::test(start_paused = true)]
+async fn pending_record_moves_to_a_joiner_that_was_refused_at_first() {
+    let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
+    let fixture = WriteBehindCluster::new(&network, disks(2), &GroupConfig::default(), &table);
+    let (joiner, holder) = (fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
+    let start = |index: usize| drop(tokio::spawn(fixture.cluster.nodes[index].clone().claim_slots()));
+    fixture.shrink_view_to(&[holder]);
+    start(holder);
+    sleep(FAILOVER_WAIT).await;
+    fixture.put(holder, "k", "waits").await.unwrap();
+    fixture.disks[holder].clear_flush_queue();
+    fixture.advance_horizon(&[holder]).await;
+    start(joiner);
+    sleep(HANDOFF_WAIT).await;
+    fixture.shrink_view_to(&[0, 1]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!((fixture.get(joiner, "k").await, fixture.dead_letters()), (some("waits"), Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn pending_record_returns_to_an_owner_that_missed_a_confirmation() {
+    let (fixture, all @ [owner, ..]) = with_pending_write().await;
+    fixture.disks[owner].clear_flush_queue();
+    fixture.advance_horizon(&all).await;
+    let confirmations = MessageFilter::install(&fixture.cluster, owner, |it| matches!(it, SlotCall::Confirm { .. }));
+    drain(&fixture, Some(owner)).await;
+    confirmations.disable();
+    sleep(FAILOVER_WAIT).await;
+    drain(&fixture, None).await;
+    assert_eq!((fixture.get(owner, "k").await, fixture.dead_letters()), (some("old"), Vec::new()));
 }
 
 fn is_fetch(call: &SlotCall) -> bool {
@@ -689,10 +734,10 @@ async fn send_replica(fixture: &WriteBehindCluster, from: usize, to: usize, reco
     send(fixture, from, to, RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO }).await;
 }
 
-async fn send(fixture: &WriteBehindCluster, from: usize, to: usize, op: RecordsOp) {
+async fn send(fixture: &WriteBehindCluster, from: usize, to: usize, op: RecordsOp) -> SlotReply {
     let call = SlotCall::Records(RecordsCall { group: "g".into(), op });
     let request = SlotRequest { from: fixture.cluster.nodes[from].name().clone(), incarnation: 1, call };
-    fixture.cluster.nodes[to].service(Protocol::Grpc).slots(request).await.unwrap();
+    fixture.cluster.nodes[to].service(Protocol::Grpc).slots(request).await.unwrap()
 }
 
 /// The draining owner's transfer to the next stand-in is slower than the new owner's recovery and replication.

@@ -38,6 +38,10 @@ impl SlotOwnership {
         self.claims.lock().accepts_handoff(slot, from, term, now)
     }
 
+    pub(crate) fn was_released_by(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
+        self.claims.lock().was_released_by(slot, from, term, now)
+    }
+
     pub(crate) fn pin(&self, slots: &SlotSet, term: Version, until: Moment) {
         self.claims.lock().pin(slots, term, until);
     }

@@ -57,6 +57,7 @@ impl ClaimTable {
             claimed.decided = claimed.decided.union(slots);
             let (before, was_held, answered) =
                 (entry.state, entry.held_term().is_some(), entry.phase() != SlotPhase::Inactive);
+            entry.is_unreleased &= !was_held;
             let answer = entry.state.handle_claim(claimer, request, entry.is_mine);
             if !is_enabled(Rule::C2) {
                 entry.state = before;
@@ -72,8 +73,11 @@ impl ClaimTable {
             // The distrust applies to the node that this one was claiming from, not to a later holder.
             if let (SlotRole::GaveUp { from, .. }, ClaimDecision::Redirect { at, .. }) = (*entry.state.role(), answer)
                 && from == at
-                && entry.is_split
+                && (entry.is_split || entry.is_unreleased)
             {
+                if std::mem::take(&mut entry.is_unreleased) {
+                    entry.distrust_holder();
+                }
                 claimed.distrusted = claimed.distrusted.union(slots);
             }
             entry.grace_until = None;
@@ -116,15 +120,19 @@ impl ClaimTable {
                 // The local entries may be stale if this node served reads before it had the slot, or let a peer keep
                 // serving it. The peer may have accepted writes meanwhile.
                 let is_stale = before == SlotPhase::ReadOnly || was_left;
-                let has_no_successor = entry.is_unreleased || entry.state.is_in_transit();
+                let was_in_transit = entry.state.is_in_transit();
                 match entry.state.handle_response(me, from, term, answer, fresh) {
                     ClaimStep::Ignore | ClaimStep::FollowRedirect => {}
                     outcome @ (ClaimStep::Activate | ClaimStep::Resume) => {
                         answered.needs_reconciliation |= was_left;
                         entry.is_split &= entry.distrust_heir.take() != Some(from) || !hands_over;
-                        // A peer that served the slot without this node's release may have missed its writes (H2).
-                        entry.is_split |= hands_over && has_no_successor;
-                        entry.is_unreleased = false;
+                        // A peer that served the slot without this node's release may lack its writes and locks (H2).
+                        // Without C2 every slot is unreleased, and the distrust would hide the fault.
+                        if std::mem::take(&mut entry.is_unreleased) && hands_over && is_enabled(Rule::C2) {
+                            entry.distrust_holder();
+                        }
+                        // So may one that never confirmed the release, because it had taken over just before.
+                        entry.is_split |= was_in_transit && hands_over;
                         entry.is_intact |= outcome == ClaimStep::Resume && entry.retained.is_some();
                         // The responder may have restarted and forgotten leases and locks that it granted (C4).
                         let is_unaccounted = !hands_over && !entry.is_intact;
