@@ -1,0 +1,222 @@
+//! Which members a recovery waits for, while nodes join and drain (B4, H3).
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn a_departed_member_counts_until_all_members_have_replaced_their_copies() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    fixture.disks[third].reject_appends(Some(disk_full_error()));
+    fixture.kill(stand_in);
+    fixture.shrink_view_to(&[owner, third]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.disks[owner].members().unwrap().len(), 3);
+    assert_eq!(fixture.disks[third].members().unwrap().len(), 2, "a restart would not wait for the departed member");
+    fixture.kill(owner);
+    fixture.shrink_view_to(&[third]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.cluster.get(third, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+    assert_eq!(fixture.cluster.nodes[third].take_over_records().without.len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn departed_member_still_counts_if_the_owner_dies_before_sending_records() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    fixture.disks[third].reject_appends(Some(disk_full_error()));
+    fixture.kill(stand_in);
+    fixture.shrink_view_to(&[owner, third]);
+    sleep(FAILOVER_WAIT).await;
+    fixture.cluster.nodes[owner].limit_handoffs(0);
+    MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Records(_)));
+    fixture.shrink_view_to(&[third]);
+    sleep(HANDOFF_WAIT).await;
+    fixture.kill(owner);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.cluster.get(third, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_recovery_does_not_retain_departed_members() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    fixture.disks[stand_in].reject_appends(Some(disk_full_error()));
+    drain(&fixture, Some(owner)).await;
+    drain(&fixture, None).await;
+    fixture.disks[stand_in].reject_appends(None);
+    fixture.kill(third);
+    fixture.shrink_view_to(&[owner, stand_in]);
+    fixture.wait_until_recovered(&[owner.min(stand_in), owner.max(stand_in)]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn departed_member_still_counts_if_the_slot_moves_on_during_recovery() {
+    let fixture = start_nodes(disks(4), &FakeTable::new(), 4).await;
+    let (owner, stand_in) = (fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
+    let others: Vec<usize> = (0..4).filter(|index| ![owner, stand_in].contains(index)).collect();
+    let present @ [_, next, last] = [owner, others[0], others[1]];
+    fixture.put(owner, "k", "x").await.unwrap();
+    others.iter().for_each(|index| fixture.disks[*index].reject_appends(Some(disk_full_error())));
+    fixture.kill(stand_in);
+    fixture.shrink_view_to(&present);
+    sleep(FAILOVER_WAIT).await;
+    fixture.cluster.nodes[owner].limit_handoffs(0);
+    MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Records(_)));
+    serve_only(&fixture, &present, &[next]).await;
+    serve_only(&fixture, &present, &[last]).await;
+    fixture.kill(owner);
+    sleep(4 * FAILOVER_WAIT).await;
+    assert_eq!(fixture.cluster.get(last, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+/// A node without peers acknowledges writes from one disk.
+#[tokio::test(start_paused = true)]
+async fn newcomer_waits_for_the_member_that_served_alone() {
+    let alone = start_static_nodes(disks(1), &FakeTable::new()).await;
+    let pair = Cluster::without_origin(2);
+    let key = (0..).map(|number| format!("k{number}")).find(|key| pair.owner(key) == 1).unwrap();
+    alone.table.set(&key, "old");
+    alone.put(0, &key, "new").await.unwrap();
+    let start_newcomer = async |disk| {
+        let (network, disks) = (FakeNetwork::with_claims(), vec![alone.disks[0].restarted(), disk]);
+        let run = WriteBehindCluster::with_membership(&network, disks, &GroupConfig::default(), &alone.table, true);
+        run.kill(0);
+        drop(tokio::spawn(run.cluster.nodes[1].clone().claim_slots()));
+        sleep(FAILOVER_WAIT).await;
+        assert_eq!(run.cluster.get(1, &key).await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+        run
+    };
+    // A restart does not end the wait.
+    let first = start_newcomer(FakeRecords::new()).await;
+    let run = start_newcomer(first.disks[1].restarted()).await;
+    reconnect(&run, 0);
+    drop(tokio::spawn(run.cluster.nodes[0].clone().claim_slots()));
+    run.wait_for_value(1, &key, Some("new")).await;
+    run.flush_all(&[1]).await;
+    assert_eq!(run.table.row(&key), some("new"));
+}
+
+/// The only node is replaced, and has flushed its writes and left before its successor serves.
+#[tokio::test(start_paused = true)]
+async fn newcomer_does_not_wait_for_a_lone_member_that_left() {
+    let fixture =
+        WriteBehindCluster::new(&FakeNetwork::with_claims(), disks(2), &GroupConfig::default(), &FakeTable::new());
+    let cluster = &fixture.cluster;
+    fixture.table.set("k", "flushed");
+    let view = members_with_states(cluster, &[(1, MemberState::Joining)]);
+    cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
+    sleep(HANDOFF_WAIT).await;
+    fixture.kill(0);
+    drop(tokio::spawn(cluster.nodes[1].clone().claim_slots()));
+    fixture.shrink_view_to(&[1]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(text(&cluster.get(1, "k").await.unwrap()), "flushed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn newcomer_asks_a_lone_member_again_after_a_failed_fetch() {
+    for all in [&[0, 1][..], &[0, 1, 2]] {
+        let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
+        let fixture = WriteBehindCluster::new(&network, disks(all.len()), &GroupConfig::default(), &table);
+        let cluster = &fixture.cluster;
+        let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 1).unwrap();
+        fixture.shrink_view_to(&[0]);
+        drop(tokio::spawn(cluster.nodes[0].clone().claim_slots()));
+        sleep(FAILOVER_WAIT).await;
+        table.set(&key, "old");
+        fixture.put(0, &key, "new").await.unwrap();
+        let is_replica =
+            |it: &SlotCall| matches!(it, SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }));
+        let mut filters: Vec<_> =
+            (1..all.len()).map(|index| MessageFilter::install(cluster, index, is_replica)).collect();
+        filters.push(MessageFilter::install(cluster, 0, |it| matches!(it, SlotCall::Records(_))));
+        fixture.shrink_view_to(all);
+        cluster.nodes[1..].iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+        sleep(2 * FAILOVER_WAIT).await;
+        filters.iter().for_each(|filter| filter.disable());
+        sleep(2 * FAILOVER_WAIT).await;
+        fixture.flush_all(all).await;
+        assert_eq!(table.row(&key), some("new"), "{all:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_waits_for_the_owners_if_all_of_them_have_died() {
+    let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
+    let mut fixture = WriteBehindCluster::new(&network, disks(3), &GroupConfig::default(), &table);
+    fixture.cluster = start_with_joiner(fixture.cluster).await;
+    fixture.put(0, "k", "new").await.unwrap();
+    let view = members_with_states(&fixture.cluster, &[(2, MemberState::Joining)]);
+    (0..2).for_each(|index| fixture.kill(index));
+    for dead in 1..=2 {
+        fixture.cluster.nodes[2].change_view(Members::new(view.iter().skip(dead).cloned()).unwrap()).unwrap();
+        sleep(HANDOFF_WAIT).await;
+    }
+    fixture.shrink_view_to(&[2]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.cluster.get(2, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_does_not_wait_for_members_that_drained_before_it_served() {
+    let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
+    let mut fixture = WriteBehindCluster::new(&network, disks(4), &GroupConfig::default(), &table);
+    fixture.cluster = start_with_joiner(fixture.cluster).await;
+    let states = [(0, MemberState::Draining), (1, MemberState::Draining), (3, MemberState::Joining)];
+    let view = members_with_states(&fixture.cluster, &states);
+    fixture.cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
+    sleep(FAILOVER_WAIT).await;
+    (0..2).for_each(|index| fixture.kill(index));
+    let rest = Members::new(view.iter().skip(2).cloned()).unwrap();
+    fixture.cluster.nodes[2..].iter().for_each(|node| node.change_view(rest.clone()).unwrap());
+    sleep(HANDOFF_WAIT).await;
+    fixture.shrink_view_to(&[2, 3]);
+    for number in 0..20 {
+        assert_eq!(fixture.get(3, &format!("k{number}")).await, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replicas_on_a_draining_node_are_replaced_before_it_leaves() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    fixture.disks[third].hold_appends(true);
+    drain(&fixture, Some(stand_in)).await;
+    let now = Instant::now();
+    let leave = async {
+        fixture.cluster.nodes[stand_in].drain_records(now, now + FAILOVER_WAIT).await;
+        assert!(fixture.holders("k").contains(&(third, fixture.replica_for(owner))));
+    };
+    tokio::join!(leave, async {
+        sleep(HANDOFF_WAIT).await;
+        fixture.disks[third].hold_appends(false);
+    });
+    // Its departure needs no further transfer, which would keep it on the list of members that recoveries wait for.
+    fixture.disks[third].hold_appends(true);
+    fixture.kill(stand_in);
+    fixture.shrink_view_to(&[owner, third]);
+    fixture.wait_until_recovered(&[owner.min(third), owner.max(third)]).await;
+}
+
+/// A recovery can do without one member only, even if the others had nothing left to flush (H3).
+#[tokio::test(start_paused = true)]
+async fn nodes_that_drain_together_stay_until_their_successors_have_recovered() {
+    let fixture = start_nodes(disks(5), &FakeTable::new(), 5).await;
+    let leavers = [0, 1, 2];
+    // The leavers first hear of their successors while those are joining.
+    fixture.shrink_view_to(&leavers);
+    let view = members_with_states(&fixture.cluster, &[(3, MemberState::Joining), (4, MemberState::Joining)]);
+    fixture.cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
+    sleep(FAILOVER_WAIT).await;
+    let filters = leavers.map(|index| MessageFilter::install(&fixture.cluster, index, is_fetch));
+    serve_only(&fixture, &[0, 1, 2, 3, 4], &[3, 4]).await;
+    filters.iter().for_each(|filter| filter.disable());
+    let (now, until) = (Instant::now(), Instant::now() + 6 * FAILOVER_WAIT);
+    let leave = async |index: usize| {
+        fixture.cluster.nodes[index].handed_over().await;
+        assert_eq!(fixture.cluster.nodes[index].drain_records(now, until).await, 0);
+        fixture.kill(index);
+    };
+    futures_util::future::join_all(leavers.map(leave)).await;
+    assert!(Instant::now() < until);
+    fixture.shrink_view_to(&[3, 4]);
+    for number in 0..20 {
+        assert_eq!(fixture.get(3, &format!("k{number}")).await, None);
+    }
+}

@@ -1,0 +1,284 @@
+//! Values that move to a new owner in a strong group (H1, C6).
+
+use super::*;
+
+/// Without an origin, a key must not be reported as missing while the previous owner may still hand it off. Once
+/// reported as missing, it must stay missing.
+#[tokio::test(start_paused = true)]
+async fn key_not_handed_off_is_missing_only_after_the_previous_owner_departs() {
+    for has_departed in [false, true] {
+        let mut strong = StrongCluster::without_origin().await;
+        let key = moving_key(&strong.cluster);
+        strong.put(0, &key, "v").await.unwrap();
+        strong.prove_on_refresh();
+        strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+        // Block the handoff to the new owner.
+        strong.cluster.network.hold("n2");
+        let all = members_with_states(&strong.cluster, &[]);
+        strong.publish_members(all.clone(), &[0, 2]).await;
+        strong.cluster.network.remove("n0");
+        if has_departed {
+            let rest = all.iter().filter(|member| *member.name != *"n0").cloned();
+            strong.publish_members(Members::new(rest).unwrap(), &[2]).await;
+        }
+        let result = strong.cluster.get(2, &key).await;
+        match has_departed {
+            false => assert_eq!(error_kind(result), ErrorKind::OwnerUnreachable),
+            true => assert_eq!(result.unwrap().value, None),
+        }
+        strong.cluster.network.add("n0", strong.cluster.nodes[0].service(Protocol::Grpc));
+        strong.cluster.network.release("n2");
+        strong.prove_for(Duration::from_secs(2), &[2]).await;
+        let result = strong.cluster.get(2, &key).await.unwrap();
+        assert_eq!(result.value.is_none(), has_departed);
+    }
+}
+
+/// Only one of two put-if-absent writes succeeds, even if the key moves to another node between them.
+#[tokio::test(start_paused = true)]
+async fn condition_at_the_new_owner_sees_values_of_the_previous_owner() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+    let put =
+        |index: usize| strong.cluster.groups[index].put(&key, Value::from("v"), None, Condition::IfAbsent, TIMEOUT);
+    put(0).await.unwrap();
+    // Block the handoff.
+    strong.cluster.network.hold("n2");
+    let all = members_with_states(&strong.cluster, &[]);
+    strong.publish_members(all, &[0, 1, 2]).await;
+    let put = strong.cluster.groups[2].put(&key, Value::from("w"), None, Condition::IfAbsent, TIMEOUT);
+    assert_eq!(error_kind(put.await), ErrorKind::VersionMismatch);
+    assert_eq!(text(&strong.cluster.get(2, &key).await.unwrap()), "v");
+}
+
+/// After a live node releases a slot, even a newly joined node can serve it with the first proof requested after the
+/// release. The slot can then move on again immediately.
+#[tokio::test(start_paused = true)]
+async fn slot_moved_to_a_new_node_is_served_immediately() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "v").await.unwrap();
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    sleep(Duration::from_millis(10)).await;
+    let (all, without) = (
+        members_with_states(&strong.cluster, &[]),
+        members_with_states(&strong.cluster, &[(2, MemberState::Draining)]),
+    );
+    let start = Instant::now();
+    strong.publish_members(all, &[0, 1, 2]).await;
+    for index in 0..3 {
+        assert_eq!(text(&strong.cluster.get(index, &key).await.unwrap()), "v", "at {index}");
+    }
+    assert!(start.elapsed() < Duration::from_millis(200), "{:?}", start.elapsed());
+    assert!(strong.cluster.nodes[2].has_established_authority());
+    strong.publish_members(without, &[0, 1, 2]).await;
+    for index in 0..3 {
+        assert_eq!(text(&strong.cluster.get(index, &key).await.unwrap()), "v", "at {index}");
+    }
+    assert!(start.elapsed() < Duration::from_millis(400), "{:?}", start.elapsed());
+}
+
+/// The intermediate owner passes the slot on before it has obtained a proof for it.
+#[tokio::test(start_paused = true)]
+async fn value_survives_two_moves_without_a_proof_in_between() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "v").await.unwrap();
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    sleep(Duration::from_millis(10)).await;
+    let (all, without) = (
+        members_with_states(&strong.cluster, &[]),
+        members_with_states(&strong.cluster, &[(2, MemberState::Draining)]),
+    );
+    strong.publish_members(all, &[0, 1, 2]).await;
+    strong.publish_members(without, &[0, 1, 2]).await;
+    strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+    assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "v");
+}
+
+/// The claimer may be paused during the handoff.
+#[tokio::test(start_paused = true)]
+async fn draining_node_retries_the_handoff_until_it_succeeds() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = strong.key_owned_by(0);
+    strong.put(0, &key, "v").await.unwrap();
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::ZERO, &[0, 1]).await;
+    strong.cluster.network.hold("n1");
+    let without = members_with_states(&strong.cluster, &[(0, MemberState::Draining), (2, MemberState::Joining)]);
+    strong.publish_members(without.clone(), &[0, 1]).await;
+    strong.prove_for(Duration::from_secs(4), &[0, 1]).await;
+    strong.cluster.network.release("n1");
+    strong.cluster.nodes[0].handed_over().await;
+    strong.cluster.network.remove("n0");
+    strong
+        .publish_members(Members::new(without.iter().filter(|member| *member.name != *"n0").cloned()).unwrap(), &[1])
+        .await;
+    assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "v");
+}
+
+/// Wraps a node's service and drops its first reply to a claim.
+struct DropFirstClaimReply {
+    service: Arc<dyn PeerService>,
+    has_dropped: AtomicBool,
+}
+
+impl PeerService for DropFirstClaimReply {
+    fn serve_get(&self, question: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        self.service.serve_get(question)
+    }
+
+    fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+        self.service.write(request)
+    }
+
+    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+        let is_claim = matches!(request.call, SlotCall::Claim(_));
+        Box::pin(async move {
+            let reply = self.service.slots(request).await;
+            let gets_lost = is_claim && !self.has_dropped.swap(true, Ordering::Relaxed);
+            if gets_lost { Err(Error::new(ErrorKind::TimedOut, "lost")) } else { reply }
+        })
+    }
+}
+
+/// A repeated claim gets the same reply, including the previous owner's proof (C3).
+#[tokio::test(start_paused = true)]
+async fn release_counts_even_if_the_first_reply_is_lost() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "v").await.unwrap();
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    let service = strong.cluster.nodes[0].service(Protocol::Grpc);
+    strong.cluster.network.add("n0", Arc::new(DropFirstClaimReply { service, has_dropped: AtomicBool::new(false) }));
+    // The previous owner receives the claim before the new view.
+    let all = members_with_states(&strong.cluster, &[]);
+    strong.publish_members(all, &[2]).await;
+    assert_eq!(text(&strong.cluster.get(2, &key).await.unwrap()), "v");
+}
+
+/// A draining node was paused, and the others took over after its proof expired. Its entries are stale when it resumes.
+#[tokio::test(start_paused = true)]
+async fn late_handoff_from_a_draining_node_does_not_overwrite_newer_writes() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = strong.key_owned_by(0);
+    strong.put(0, &key, "old").await.unwrap();
+    let leaving = members_with_states(&strong.cluster, &[(0, MemberState::Draining), (2, MemberState::Joining)]);
+    strong.cluster.network.remove("n0");
+    strong.publish_members(leaving.clone(), &[0, 1]).await;
+    let without = leaving.iter().filter(|member| *member.name != *"n0").cloned();
+    strong.publish_members(Members::new(without).unwrap(), &[1]).await;
+    strong.prove_for(LEASE_TTL * 2, &[1]).await;
+    strong.put(1, &key, "new").await.unwrap();
+    strong.cluster.network.add("n0", strong.cluster.nodes[0].service(Protocol::Grpc));
+    strong.publish_members(leaving, &[1]).await;
+    strong.prove_for(LEASE_TTL * 2, &[0, 1]).await;
+    assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_that_was_refused_once_still_waits_for_a_cut_off_holder() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "old").await.unwrap();
+    let all = members(&names(3));
+    strong.publish_members(without(&all, "n2"), &[0]).await;
+    strong.publish_members(all.clone(), &[1, 2]).await;
+    strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+    strong.cluster.kill(0);
+    strong.publish_members(all, &[0, 1, 2]).await;
+    strong.prove_for(LEASE_TTL * 3, &[0, 1, 2]).await;
+    strong.prove_on_refresh();
+    assert!(strong.put(2, &key, "new").await.is_err(), "the holder is still a member, and has the old value");
+
+    strong.cluster.network.add("n0", strong.cluster.nodes[0].service(Protocol::Grpc));
+    strong.prove_for(LEASE_TTL * 2, &[0, 1, 2]).await;
+    strong.put(2, &key, "new").await.unwrap();
+}
+
+/// Moves a key that has a value from node 0 to node 2. Also returns the key, and the filter that withholds its push.
+async fn move_key_without_its_push() -> (StrongCluster, String, Arc<MessageFilter>) {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "v").await.unwrap();
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    let pushes = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    (strong, key, pushes)
+}
+
+/// The key moves from node 0 to node 2 and on to node 1, while node 0 pauses before it has pushed the value.
+#[tokio::test(start_paused = true)]
+async fn key_stays_missing_if_its_relayed_handoff_arrives_after_the_original_owner_departed() {
+    let (mut strong, key, pushes) = move_key_without_its_push().await;
+    strong.cluster.kill(0);
+    let draining = members_with_states(&strong.cluster, &[(0, MemberState::Draining), (2, MemberState::Draining)]);
+    strong.publish_members(draining.clone(), &[1, 2]).await;
+    strong.prove_for(Duration::from_secs(3), &[1, 2]).await;
+    strong.publish_members(without(&draining, "n0"), &[1, 2]).await;
+    pushes.disable();
+    strong.cluster.claim_tasks[0].abort();
+    strong.cluster.network.hold("n0");
+    assert_eq!(strong.cluster.get(1, &key).await.unwrap().value, None);
+    pushes.deliver().await;
+    assert_eq!(strong.cluster.get(1, &key).await.unwrap().value, None);
+}
+
+/// A peer may have taken the slot during the new owner's gap, written the key and died.
+#[tokio::test(start_paused = true)]
+async fn previous_owners_entries_are_not_used_after_a_gap_in_proofs() {
+    let table = FakeTable::new();
+    let mut strong = StrongCluster::start(&table).await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "old").await.unwrap();
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    assert_eq!(text(&strong.cluster.get(2, &key).await.unwrap()), "old");
+    strong.prove_for(2 * LEASE_TTL, &[0, 1]).await;
+    table.set(&key, "new");
+    strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 1, 2]).await;
+    assert_eq!(text(&strong.cluster.get(2, &key).await.unwrap()), "new");
+}
+
+/// The previous owner loses the entry after it has sent it, here to an invalidation that reaches it first.
+#[tokio::test(start_paused = true)]
+async fn key_stays_missing_if_a_peek_overtakes_its_push() {
+    let (strong, key, pushes) = move_key_without_its_push().await;
+    let nodes = &strong.cluster.nodes;
+    let to = nodes[0].identity().next_version().reading();
+    let call = SlotCall::Raise { group: "g".into(), marks: vec![Mark::All], to };
+    let raise = SlotRequest { from: nodes[1].name().clone(), incarnation: 2, call };
+    nodes[0].service(Protocol::Grpc).slots(raise).await.unwrap();
+    assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
+    pushes.deliver().await;
+    assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_stays_missing_at_a_new_owner_whose_own_handoffs_are_disabled() {
+    let (strong, key, pushes) = move_key_without_its_push().await;
+    strong.cluster.nodes[2].limit_handoffs(0);
+    assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
+    pushes.deliver().await;
+    assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
+}
+
+/// A new owner that cannot reach this node may have taken over meanwhile, accepted a write and died.
+#[tokio::test(start_paused = true)]
+async fn slot_that_returns_after_a_long_time_without_a_claim_has_lost_its_values() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "old").await.unwrap();
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0]).await;
+    strong.prove_for(8 * LEASE_TTL, &[0, 1]).await;
+    strong.cluster.kill(2);
+    strong.publish_members(without(&members_with_states(&strong.cluster, &[]), "n2"), &[0, 1]).await;
+    strong.prove_for(2 * LEASE_TTL, &[0, 1]).await;
+    assert_eq!(strong.cluster.get(0, &key).await.unwrap().value, None);
+}

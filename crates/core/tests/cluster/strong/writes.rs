@@ -1,0 +1,289 @@
+//! Writes and invalidations that span a view change or the end of a proof (A2, W3).
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn queued_write_does_not_reach_the_origin_after_the_proof_expires() {
+    let table = FakeTable::new();
+    let strong = StrongCluster::start(&table).await;
+    let key = strong.key_owned_by(0);
+    table.pause_writes();
+    let put = |value: &'static str| {
+        let (group, key) = (strong.cluster.groups[0].clone(), key.clone());
+        tokio::spawn(async move { group.put(key, value.into(), None, Condition::Always, 2 * TIMEOUT).await })
+    };
+    let first = put("first");
+    table.wait_for_writes(1).await;
+    let second = put("second");
+    sleep(LEASE_TTL).await;
+    table.allow_writes(1_000);
+    assert_eq!(error_kind(first.await.unwrap()), ErrorKind::Indeterminate);
+    assert_eq!(error_kind(second.await.unwrap()), ErrorKind::NoAuthority);
+    assert_eq!(table.row(&key).as_deref(), Some("first"));
+}
+
+/// A loader that adds a validator and a content type, so loaded values differ from written ones in their metadata.
+struct MetadataLoader(FakeTable);
+
+impl Loader for MetadataLoader {
+    fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
+        Box::pin(async move {
+            let Loaded { found, ttl } = self.0.load(request).await?;
+            let stamped = |value: Value| Found::Value(value.with_validator("row").with_content_type("text/plain"));
+            Ok(Loaded { found: if let Found::Value(value) = found { stamped(value) } else { found }, ttl })
+        })
+    }
+}
+
+/// A load may read the row that an in-flight write has just stored. The get must return the write's version, whichever
+/// finishes first.
+#[tokio::test(start_paused = true)]
+async fn get_concurrent_with_a_put_returns_the_version_of_the_put() {
+    for is_load_first in [true, false] {
+        let table = FakeTable::new();
+        let cluster = Cluster::with_groups(&FakeNetwork::with_claims(), 3, FakeOrigin::new(1), |node| {
+            node.open_group_through("g", config(), Arc::new(MetadataLoader(table.clone())), Arc::new(table.clone()))
+        });
+        let strong = StrongCluster::from_cluster(cluster).await;
+        let key = strong.key_owned_by(0);
+        table.set(&key, "v");
+        table.pause_loads();
+        table.pause_writes();
+        let get = strong.cluster.spawn_get(0, &key);
+        table.wait_for_loads(1).await;
+        let group = strong.cluster.groups[0].clone();
+        let put = |condition| {
+            let (group, key) = (group.clone(), key.clone());
+            tokio::spawn(async move { group.put(key, Value::from("v"), None, condition, TIMEOUT).await })
+        };
+        let first = put(Condition::Always);
+        table.wait_for_writes(1).await;
+        if is_load_first {
+            table.allow_loads(1);
+            run_ready_tasks().await;
+        }
+        table.allow_writes(2);
+        let written = first.await.unwrap().unwrap();
+        table.allow_loads(1);
+        let result = get.await.unwrap().unwrap();
+        assert_eq!((text(&result), result.version), ("v", written), "{is_load_first}");
+        put(Condition::IfVersion(result.version.unwrap())).await.unwrap().unwrap();
+    }
+}
+
+/// A put that is in flight during a view change must either complete or have no effect.
+#[tokio::test(start_paused = true)]
+async fn put_spanning_a_view_change_completes_without_losing_the_value() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "old").await.unwrap();
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+    let version = strong.cluster.get(0, &key).await.unwrap().version.unwrap();
+    // Block the handoff, so that the new owner has to fetch the value.
+    strong.cluster.network.hold("n2");
+    let all = members_with_states(&strong.cluster, &[]);
+    strong.publish_members(all.clone(), &[0, 1, 2]).await;
+    strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 1, 2]).await;
+    strong.cluster.network.hold_responses("n0");
+    let group = strong.cluster.groups[2].clone();
+    let put = {
+        let key = key.clone();
+        tokio::spawn(
+            async move { group.put(key, Value::from("new"), None, Condition::IfVersion(version), TIMEOUT).await },
+        )
+    };
+    run_ready_tasks().await;
+    // Publish a view that moves no slots and has no proof yet.
+    let with_new_zone = |member: &Member| Member { zone: "west".into(), ..member.clone() };
+    strong.publish_members(Members::new(all.iter().map(with_new_zone)).unwrap(), &[0, 1, 2]).await;
+    strong.cluster.network.release_responses("n0");
+    put.await.unwrap().unwrap();
+    strong.cluster.network.release("n2");
+    for index in 0..3 {
+        assert_eq!(text(&strong.cluster.get(index, &key).await.unwrap()), "new", "at {index}");
+    }
+}
+
+/// The registry may remove a partitioned owner before its proof has expired. The second issuer never saw it removed.
+/// In the third case the owner was cut off before it saw its own drain.
+#[tokio::test(start_paused = true)]
+async fn group_invalidation_waits_for_the_proof_of_a_removed_owner_to_expire() {
+    for (is_issuer_new, was_draining) in [(false, false), (true, false), (false, true)] {
+        let table = FakeTable::new();
+        let mut strong = StrongCluster::start(&table).await;
+        let key = strong.key_owned_by(0);
+        let rest = without(&members_with_states(&strong.cluster, &[(2, MemberState::Joining)]), "n0");
+        strong.publish_members(rest.clone(), &[2]).await;
+        strong.prove_for(LEASE_TTL, &[0, 1, 2]).await;
+        strong.put(0, &key, "old").await.unwrap();
+        strong.cluster.kill(0);
+        if was_draining {
+            let states = [(0, MemberState::Draining), (2, MemberState::Joining)];
+            strong.publish_members(members_with_states(&strong.cluster, &states), &[1]).await;
+        }
+        strong.publish_members(rest, &[1, 2]).await;
+        table.set(&key, "new");
+        let issuer = &strong.cluster.groups[if is_issuer_new { 2 } else { 1 }];
+        tokio::select! {
+            invalidated = issuer.invalidate_all(2 * LEASE_TTL) => invalidated.unwrap(),
+            () = strong.prove_for(3 * LEASE_TTL, &[1, 2]) => panic!("the invalidation has no end"),
+        }
+        let answer = strong.cluster.groups[0].get(&key, Duration::from_millis(10)).await;
+        assert!(answer.is_err(), "{answer:?}");
+    }
+}
+
+/// The cluster's only node is cut off and removed before its successor starts, which never hears of it.
+#[tokio::test(start_paused = true)]
+async fn group_invalidation_on_a_new_node_waits_for_the_proof_of_an_unknown_predecessor() {
+    let (table, names) = (FakeTable::new(), names(2));
+    let origin = Arc::new(table.clone());
+    let open = |node: &Node| node.open_group_through("g", config(), origin.clone(), origin.clone());
+    let alone = |index| members(&names[index..=index]);
+    let cluster = Cluster::with_views(&FakeNetwork::with_claims(), &names, FakeOrigin::new(1), alone, open);
+    let strong = StrongCluster::follow(cluster, alone);
+    strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0]).await;
+    strong.put(0, "k", "old").await.unwrap();
+    table.set("k", "new");
+    tokio::select! {
+        invalidated = strong.cluster.groups[1].invalidate_all(2 * LEASE_TTL) => invalidated.unwrap(),
+        () = strong.prove_for(3 * LEASE_TTL, &[1]) => panic!("the invalidation has no end"),
+    }
+    assert_eq!(error_kind(strong.cluster.get(0, "k").await), ErrorKind::NoAuthority);
+}
+
+/// The node does not learn of members that join while it is cut off from the registry.
+#[tokio::test(start_paused = true)]
+async fn group_invalidation_is_acknowledged_only_after_a_new_proof() {
+    let strong = StrongCluster::start(&FakeTable::new()).await;
+    let invalidate = || strong.cluster.groups[0].invalidate_all(Duration::from_secs(1));
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!(error_kind(invalidate().await), ErrorKind::Indeterminate);
+    strong.prove_on_refresh();
+    invalidate().await.unwrap();
+}
+
+/// A peer may have taken the slot during the owner's gap, written the key without knowing of this write, and died.
+#[tokio::test(start_paused = true)]
+async fn write_that_spans_a_gap_in_proofs_is_neither_acknowledged_nor_cached() {
+    let (table, config) = (FakeTable::new(), GroupConfig { hard_timeout: 10 * LEASE_TTL, ..config() });
+    let strong =
+        StrongCluster::from_cluster(Cluster::write_through(&FakeNetwork::with_claims(), 3, &config, &table)).await;
+    let key = strong.key_owned_by(0);
+    table.pause_writes();
+    let put = strong.cluster.groups[0].put(&key, Value::from("old"), None, Condition::Always, config.hard_timeout);
+    let (written, ()) = tokio::join!(put, async {
+        strong.prove_for(LEASE_TTL, &[1]).await;
+        strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 1]).await;
+        table.allow_writes(1);
+    });
+    assert_eq!(error_kind(written), ErrorKind::Indeterminate);
+    table.set(&key, "new");
+    assert_eq!(text(&strong.cluster.get(0, &key).await.unwrap()), "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_of_a_write_that_outlasted_its_proof_does_not_undo_a_later_write() {
+    let table = FakeTable::new();
+    let strong = StrongCluster::start(&table).await;
+    let key = strong.key_owned_by(0);
+    let put_once = || {
+        let options = WriteOptions { idempotency_key: Some("once".into()), ..WriteOptions::default() };
+        strong.cluster.groups[0].write(&key, WriteOp::Put { value: Value::from("first"), ttl: None }, options)
+    };
+    table.pause_writes();
+    let (first, ()) = tokio::join!(put_once(), async {
+        strong.prove_for(LEASE_TTL, &[1]).await;
+        table.allow_writes(1_000);
+    });
+    assert_eq!(error_kind(first), ErrorKind::Indeterminate);
+    strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 1]).await;
+    strong.put(0, &key, "later").await.unwrap();
+    // Another node may have taken over meanwhile, and judged a condition without knowing of the write.
+    assert_eq!(error_kind(put_once().await), ErrorKind::Indeterminate);
+    assert_eq!(table.row(&key).as_deref(), Some("later"));
+}
+
+/// The load finds no row, as it would after the delete. Other gets may still be served from the cache.
+#[tokio::test(start_paused = true)]
+async fn get_does_not_report_a_missing_row_while_its_delete_is_in_flight() {
+    let table = FakeTable::new();
+    let strong = StrongCluster::start(&table).await;
+    let key = strong.key_owned_by(0);
+    table.pause_loads();
+    table.pause_writes();
+    let get = strong.cluster.spawn_get(0, &key);
+    table.wait_for_loads(1).await;
+    let (deleted, ()) = tokio::join!(strong.cluster.groups[0].delete(&key, Condition::Always, TIMEOUT), async {
+        table.wait_for_writes(1).await;
+        table.allow_loads(2);
+        run_ready_tasks().await;
+        assert!(!get.is_finished());
+        table.allow_writes(1);
+    });
+    deleted.unwrap();
+    assert_eq!(get.await.unwrap().unwrap().value, None);
+}
+
+/// The new owner inherits the write's guard, and neither node is ever without a proof.
+#[tokio::test(start_paused = true)]
+async fn slow_write_that_spans_a_join_succeeds() {
+    let table = FakeTable::new();
+    let mut strong = StrongCluster::start(&table).await;
+    let (key, group) = (moving_key(&strong.cluster), strong.cluster.groups[0].clone());
+    table.pause_writes();
+    let put = group.put(&key, Value::from("new"), None, Condition::Always, 2 * LEASE_TTL);
+    let (written, ()) = tokio::join!(put, async {
+        strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+        strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+        strong.prove_for(LEASE_TTL, &[0, 1, 2]).await;
+        table.allow_writes(1);
+    });
+    written.unwrap();
+}
+
+/// The next owner has no guard, and may have judged conditions without knowing of the write.
+#[tokio::test(start_paused = true)]
+async fn slow_write_is_indeterminate_if_the_node_that_inherited_its_guard_dies() {
+    let table = FakeTable::new();
+    let mut strong = StrongCluster::start(&table).await;
+    let (key, group) = (strong.key_owned_by(0), strong.cluster.groups[0].clone());
+    let (draining, joining) = ((0, MemberState::Draining), (2, MemberState::Joining));
+    table.pause_writes();
+    let put = group.put(&key, Value::from("new"), None, Condition::IfAbsent, 2 * LEASE_TTL);
+    let (written, ()) = tokio::join!(put, async {
+        table.wait_for_writes(1).await;
+        strong.publish_members(members_with_states(&strong.cluster, &[draining, joining]), &[0, 1, 2]).await;
+        strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+        strong.cluster.kill(1);
+        strong.publish_members(without(&members_with_states(&strong.cluster, &[draining]), "n1"), &[0, 2]).await;
+        strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 2]).await;
+        assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
+        table.allow_writes(1);
+    });
+    assert_eq!(error_kind(written), ErrorKind::Indeterminate);
+}
+
+/// The slot leaves and returns unclaimed, and then goes to a node that never asks this one for it.
+#[tokio::test(start_paused = true)]
+async fn slow_write_is_indeterminate_if_its_slot_moves_on_without_a_release() {
+    let table = FakeTable::new();
+    let mut strong = StrongCluster::from_cluster(write_through_with_new_joiner(&config(), &table)).await;
+    let (key, group) = (moving_key(&strong.cluster), strong.cluster.groups[0].clone());
+    let (draining, joining) = ((0, MemberState::Draining), (2, MemberState::Joining));
+    table.pause_writes();
+    let put = group.put(&key, Value::from("new"), None, Condition::IfAbsent, 2 * LEASE_TTL);
+    let (written, ()) = tokio::join!(put, async {
+        table.wait_for_writes(1).await;
+        let claims = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Claim(_)));
+        strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1]).await;
+        strong.publish_members(members_with_states(&strong.cluster, &[joining]), &[0]).await;
+        claims.disable();
+        strong.publish_members(members_with_states(&strong.cluster, &[draining, joining]), &[0, 1, 2]).await;
+        strong.prove_for(LEASE_TTL + Duration::from_secs(2), &[0, 1, 2]).await;
+        table.allow_writes(1);
+    });
+    let error = written.unwrap_err();
+    assert!(error.kind() == ErrorKind::Indeterminate && error.message().contains("proof"), "{error}");
+}
