@@ -138,7 +138,8 @@ pub trait Records: Send + Sync + 'static {
     /// Like [`discard`](Self::discard), but spares a record whose holder is no longer the given one. A new owner may
     /// have sent it again since the caller read it, and count on this copy.
     ///
-    /// The check and the removal should be one step, which the default implementation cannot ensure.
+    /// The check and the removal should be one step, queued by the future's first poll. The default implementation
+    /// ensures that only if [`record`](Self::record) never waits.
     fn discard_if_held(&self, records: Vec<(RecordId, Holder)>) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let mut ids = Vec::with_capacity(records.len());

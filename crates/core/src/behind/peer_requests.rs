@@ -128,7 +128,8 @@ impl Node {
         let slots = Arc::new(slots);
         if after == FetchCursor::Start {
             let wait = self.group(&group).map_or(RELEASE_WAIT, |group| group.config().hard_timeout + RELEASE_GRACE);
-            tracker.records.release(slots.clone(), Instant::now() + wait).await;
+            let release = || tracker.records.release(slots.clone(), Instant::now() + wait);
+            self.unless_active(tracker, &slots, release).await?;
         }
         let mut missing = tracker.missing_members_for(&group, &slots);
         let after_mark = match after {
@@ -196,9 +197,22 @@ impl Node {
             }
             tracker.reports.note_dropped(replicas);
             if !ids.is_empty() {
-                tracker.records.discard_if_held(ids).await?;
+                self.unless_active(tracker, &slots, || tracker.records.discard_if_held(ids)).await??;
             }
         }
+    }
+
+    /// Makes a journal `call` if none of `slots` is active. If they become active, their recovery is queued after it.
+    async fn unless_active<F: Future>(
+        &self,
+        tracker: &ReplicaTracker,
+        slots: &SlotSet,
+        call: impl FnOnce() -> F,
+    ) -> Result<F::Output, Error> {
+        let checked = async {
+            if self.ownership().is_active_for_any(slots) { Err(slot_active_error()) } else { Ok(call().await) }
+        };
+        tracker.call_journal_in_order(checked).await
     }
 }
 

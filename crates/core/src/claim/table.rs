@@ -206,6 +206,11 @@ impl ClaimTable {
         self.slots.change_all(&Slot::all().collect(), |_, entry| entry.quiet_until = Moment::default());
     }
 
+    /// Ends [`assume_no_locks`](Self::assume_no_locks), because a slot without an owner may now have had one before.
+    pub(crate) fn expect_earlier_locks(&mut self) {
+        self.started_without_locks = false;
+    }
+
     /// Returns when the leases that earlier owners granted for `slot` expire.
     pub(crate) fn inherited_lease_expiry(&self, slot: Slot) -> Moment {
         self.slots.get(slot).leased_until

@@ -230,6 +230,10 @@ impl Group {
                     if let Some(result) = self.recheck_if_detached(&pending, role, replaces) {
                         break 'origin Some(LoadOutcome::Finished(result));
                     }
+                    if !start.is_cacheable && self.is_strong() {
+                        // The origin may yet apply a write, and another load may show it to a later caller first (P3).
+                        pending.leader().seal();
+                    }
                     // The slot may have left and returned while the load was queued.
                     let seal_at = seal_at.or_else(|| self.join_deadline(&pending, role));
                     // The origin keeps working if all callers cancel, so keep waiting and hold the permit. Otherwise

@@ -261,6 +261,10 @@ impl Node {
         if let Some(me) = old.me().filter(|_| !new.contains_self()) {
             *self.0.former_address.lock() = Some(me.address.clone());
         }
+        let has_owners = |view: &View| view.members().iter().any(Member::takes_keys);
+        if has_owners(old) && !has_owners(new) {
+            self.ownership().expect_earlier_locks();
+        }
         let is_unchanged = |member: &&Member| {
             let now = new.members().position(&member.name).map(|index| &new.members()[index]);
             now.is_some_and(|now| now.incarnation == member.incarnation)

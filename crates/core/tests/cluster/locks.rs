@@ -378,6 +378,17 @@ async fn removed_owner_waits_out_its_own_lock_when_it_is_listed_again() {
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
+/// The only node is paused, and reads an empty list before it registers again.
+#[tokio::test(start_paused = true)]
+async fn first_start_does_not_excuse_the_wait_after_a_view_without_an_owner() {
+    let locks = LockCluster::fresh(1, 0).await;
+    let first = locks.acquire(0, "lock", 60, 0).await.unwrap().unwrap();
+    let granted = Instant::now();
+    locks.set_views(&[0], &[]);
+    locks.set_views(&[0], &[0]);
+    assert_no_second_holder(&locks, "lock", &first, granted).await;
+}
+
 fn is_confirmation(call: &SlotCall) -> bool {
     matches!(call, SlotCall::Confirm { .. })
 }

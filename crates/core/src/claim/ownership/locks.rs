@@ -39,4 +39,9 @@ impl SlotOwnership {
     pub(crate) fn assume_no_locks(&self) {
         self.claims.lock().assume_no_locks();
     }
+
+    /// Makes this node wait for earlier locks again, even in slots that have no owner in its previous view.
+    pub(crate) fn expect_earlier_locks(&self) {
+        self.claims.lock().expect_earlier_locks();
+    }
 }

@@ -1,5 +1,7 @@
 //! Writes and invalidations that span a view change or the end of a proof (A2, W3).
 
+use larder_core::testing::table::FakeWriteMode;
+
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -286,4 +288,22 @@ async fn slow_write_is_indeterminate_if_its_slot_moves_on_without_a_release() {
     });
     let error = written.unwrap_err();
     assert!(error.kind() == ErrorKind::Indeterminate && error.message().contains("proof"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn get_does_not_join_a_load_while_an_indeterminate_write_may_still_be_applied() {
+    let table = FakeTable::new();
+    let strong = StrongCluster::start(&table).await;
+    let key = strong.key_owned_by(0);
+    table.set(&key, "old");
+    table.set_write_mode(FakeWriteMode::Defer);
+    assert_eq!(error_kind(strong.put(0, &key, "new").await), ErrorKind::Indeterminate);
+    table.pause_loads();
+    let _early = strong.cluster.spawn_get(0, &key);
+    table.wait_for_loads(1).await;
+    table.apply_deferred();
+    let late = strong.cluster.spawn_get(0, &key);
+    run_ready_tasks().await;
+    table.allow_loads(2);
+    assert_eq!(text(&late.await.unwrap().unwrap()), "new");
 }
