@@ -321,10 +321,6 @@ impl ReplicaTracker {
         (recovered.is_some(), recovered.map_or_else(|| slots.clone(), |recovered| slots.difference(recovered)))
     }
 
-    pub(super) fn has_recovered_any(&self) -> bool {
-        !self.progress.lock().ever_recovered.is_empty()
-    }
-
     /// Returns the slots that the group has recovered at any time in this run.
     pub(super) fn ever_recovered(&self, group: &str) -> SlotSet {
         self.progress.lock().ever_recovered.get(group).cloned().unwrap_or_default()

@@ -153,19 +153,23 @@ impl ClaimTable {
         (held, in_transit.fold(just_released, |all, (_, slots)| all.union(&slots)))
     }
 
-    /// Returns the slots that this node has served last as far as it knows, but no longer holds. It has either released
-    /// them without a confirmation to another node than `member`, or given up regaining them.
+    /// Returns the slots that this node has released without a confirmation, except those that went to `member`.
     pub(crate) fn in_transit_to_others(&self, member: &str) -> SlotSet {
         let released = self.slots.retained.union_where(|_| true);
         let in_transit = self.slots.entries(&released).filter(|(entry, _)| {
             entry.state.is_in_transit()
                 && matches!(entry.state.role(), SlotRole::Released { to } if **self.nodes.name_ref(*to) != *member)
         });
+        in_transit.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
+    }
+
+    /// Returns the slots that this node has served and never released, but has given up regaining.
+    pub(crate) fn abandoned(&self) -> SlotSet {
         let all = Slot::all().collect();
         let abandoned = self.slots.entries(&all).filter(|(entry, _)| {
             entry.is_unreleased && matches!(entry.state.role(), SlotRole::GaveUp { to: None, .. })
         });
-        in_transit.chain(abandoned).fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
+        abandoned.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
     }
 
     /// Returns the subset of `slots` that a previous owner recently released to this node.

@@ -298,8 +298,8 @@ impl Node {
     async fn send_reconcile_request(&self, from: Arc<str>, wait: Duration) -> Result<ReconcileReport, ContactFailure> {
         let (view, sent) = (self.view(), self.clock().now());
         let is_theirs = |slot| view.owner(slot, &[]).is_some_and(|owner| owner.name == from);
-        let served_your_slots =
-            self.known_members().needs_overlap_notice(&from) && self.ownership().lost().iter().any(is_theirs);
+        let served_your_slots = self.known_members().needs_overlap_notice(&from)
+            && self.ownership().lost().union(&self.ownership().abandoned()).iter().any(is_theirs);
         let call = SlotCall::Reconcile { served_your_slots, is_starting: self.ownership().is_starting() };
         match self.call_peer(&from, call, Instant::now() + wait).await {
             Ok(SlotReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }) => {
@@ -340,7 +340,7 @@ impl Node {
         if !is_starting && (!is_member || self.was_partitioned_from(from)) {
             // Their claimer may have given up when the partition healed, and then no node reports holding them.
             // If only the confirmation was lost and the requester has got them by a release since, it ignores them.
-            let in_transit = self.ownership().in_transit_to_others(from);
+            let in_transit = self.ownership().in_transit_to_others(from).union(&self.ownership().abandoned());
             (slots, claimed) = (slots.union(&in_transit), claimed.union(&in_transit));
         }
         let earlier_locks = if is_member { self.earlier_locks_left(from, incarnation) } else { None };

@@ -288,10 +288,11 @@ impl ClaimTable {
             by_previous.entry(previous(slot).map(|name| self.nodes.id(&name))).or_default().insert(slot);
         }
         for (previous, slots) in by_previous {
-            // A slot that never had an owner cannot have locks if there were none at startup.
-            let quiet =
-                if self.started_without_locks && previous.is_none() { Moment::default() } else { now + QUIET_PERIOD };
+            let may_be_unused = self.started_without_locks && previous.is_none();
             self.slots.change_all(&slots, |_, entry| {
+                // A slot that never had an owner cannot have locks if there were none at startup.
+                let is_unused = may_be_unused && *entry.state.role() == SlotRole::Idle;
+                let quiet = if is_unused { Moment::default() } else { now + QUIET_PERIOD };
                 entry.is_intact = false;
                 entry.carry_over_distrust();
                 entry.state.on_gained(previous, term);

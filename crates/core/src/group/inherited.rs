@@ -131,9 +131,10 @@ impl Group {
         keys.insert(key.clone(), done_tx);
         let (group, key, wait) = (self.clone(), key.clone(), self.config().hard_timeout + REPORT_GRACE);
         tokio::spawn(async move {
-            // A timeout is as good as a report: the write can no longer be running at the origin, and no load was
-            // cached meanwhile.
-            drop(timeout(wait, report).await);
+            if timeout(wait, report).await.is_err() && group.writes_through() {
+                // The write's outcome is unknown, and the origin may still apply it (P3).
+                group.suspend_caching(&key);
+            }
             writer.turn().await;
             // The previous owner still caches the old value, which the next writer must not fetch.
             writer.end(|| group.drop_replaced_entry(&key, Slot::of(group.name(), key.as_bytes())));

@@ -294,22 +294,25 @@ async fn removed_owner_passes_its_distrust_on_with_a_redirect() {
 
 #[tokio::test(start_paused = true)]
 async fn successor_whose_view_flaps_during_a_partition_reports_the_slots_that_it_served() {
-    let table = FakeTable::new();
-    let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 2, &GroupConfig::default(), &table);
-    cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
-    wait_until_settled(&cluster).await;
-    let key = keys(60).find(|key| cluster.owner(key) == 0).unwrap();
-    put(&cluster, 0, &key, "old").await;
-    (0..2).for_each(|index| cluster.kill(index));
-    let (both, alone) = (members(&names(2)), members(&names(2)[1..]));
-    cluster.nodes[1].change_view(alone.clone()).unwrap();
-    sleep(Duration::from_secs(5)).await;
-    put(&cluster, 1, &key, "new").await;
-    for view in [both.clone(), alone, both] {
-        cluster.nodes[1].change_view(view).unwrap();
-        sleep(Duration::from_millis(100)).await;
+    // In the second case, node 0 still gets replies, and so has no reason to ask.
+    for unreachable in [&[0, 1][..], &[0]] {
+        let table = FakeTable::new();
+        let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 2, &GroupConfig::default(), &table);
+        cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+        wait_until_settled(&cluster).await;
+        let key = keys(60).find(|key| cluster.owner(key) == 0).unwrap();
+        put(&cluster, 0, &key, "old").await;
+        unreachable.iter().for_each(|index| cluster.kill(*index));
+        let (both, alone) = (members(&names(2)), members(&names(2)[1..]));
+        cluster.nodes[1].change_view(alone.clone()).unwrap();
+        sleep(Duration::from_secs(5)).await;
+        put(&cluster, 1, &key, "new").await;
+        for view in [both.clone(), alone, both] {
+            cluster.nodes[1].change_view(view).unwrap();
+            sleep(Duration::from_millis(100)).await;
+        }
+        cluster.nodes.iter().for_each(|node| cluster.network.add(node.name().clone(), node.service(Protocol::Grpc)));
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "new", "{unreachable:?}");
     }
-    cluster.nodes.iter().for_each(|node| cluster.network.add(node.name().clone(), node.service(Protocol::Grpc)));
-    sleep(Duration::from_secs(10)).await;
-    assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "new");
 }

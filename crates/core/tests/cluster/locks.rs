@@ -389,6 +389,19 @@ async fn first_start_does_not_excuse_the_wait_after_a_view_without_an_owner() {
     assert_no_second_holder(&locks, "lock", &first, granted).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn first_start_does_not_excuse_the_wait_when_the_claimer_of_a_slot_is_removed() {
+    let locks = LockCluster::fresh(2, 0).await;
+    let name = locks.lock_owned_by(0);
+    let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
+    let granted = Instant::now();
+    locks.set_views(&[1], &[1]);
+    sleep(Duration::from_millis(50)).await;
+    locks.cluster.kill(1);
+    locks.set_views(&[0], &[0]);
+    assert_no_second_holder(&locks, &name, &first, granted).await;
+}
+
 fn is_confirmation(call: &SlotCall) -> bool {
     matches!(call, SlotCall::Confirm { .. })
 }

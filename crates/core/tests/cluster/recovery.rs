@@ -216,6 +216,8 @@ async fn slot_that_is_claimed_after_its_grace_period_is_no_longer_flushed() {
     fixture.cluster.nodes[owner].change_view(draining).unwrap();
     sleep(2 * GroupConfig::default().hot_lease).await;
     serve_only(&fixture, &all, &[stand_in, third]).await;
+    // The new owner gives up on the fetch once the previous one is removed.
+    fixture.shrink_view_to(&[stand_in, third]);
     sleep(2 * FAILOVER_WAIT).await;
     fixture.put(stand_in, "k", "new").await.unwrap();
     fixture.flush_all(&[stand_in, owner]).await;

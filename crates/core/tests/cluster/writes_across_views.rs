@@ -135,12 +135,15 @@ async fn inherited_write_guard_expires_after_hard_timeout() {
     let _write = spawn_put(&cluster.groups[old_owner], &key, "new");
     table.wait_for_writes(1).await;
     join(&cluster).await;
-    cluster.kill(old_owner);
+    // The write goes on in its own task, so keep it from reporting to any node.
+    (0..3).for_each(|index| cluster.kill(index));
     let start = Instant::now();
     let get = cluster.groups[2].get(&key, Duration::from_secs(20)).await.unwrap();
     assert_eq!(text(&get), "old");
     let waited = start.elapsed();
     assert!(waited > HARD_TIMEOUT / 2 && waited < 2 * HARD_TIMEOUT, "{waited:?}");
+    table.set(&key, "applied late");
+    assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "applied late");
 }
 
 #[tokio::test(start_paused = true)]

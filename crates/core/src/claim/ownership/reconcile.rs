@@ -102,6 +102,11 @@ impl SlotOwnership {
         self.claims.lock().in_transit_to_others(member)
     }
 
+    /// Returns the slots that this node has served and never released, but has given up regaining.
+    pub(crate) fn abandoned(&self) -> SlotSet {
+        self.claims.lock().abandoned()
+    }
+
     /// Returns the subset of `slots` that this node holds because their previous owner released them.
     pub(crate) fn acquired_by_release(&self, slots: &SlotSet) -> SlotSet {
         self.claims.lock().acquired_by_release(slots)

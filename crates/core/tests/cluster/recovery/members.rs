@@ -138,6 +138,30 @@ async fn newcomer_asks_a_lone_member_again_after_a_failed_fetch() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_that_is_listed_again_does_not_skip_the_member_that_was_alone() {
+    let fixture = start_nodes(disks(2), &FakeTable::new(), 2).await;
+    let (returning, lone) = (fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
+    sleep(FAILOVER_WAIT).await;
+    serve_only(&fixture, &[0, 1], &[lone]).await;
+    fixture.shrink_view_to(&[lone]);
+    sleep(FAILOVER_WAIT).await;
+    fixture.put(lone, "k", "new").await.unwrap();
+    let is_records = |call: &SlotCall| matches!(call, SlotCall::Records(_));
+    let filters = [returning, lone].map(|index| MessageFilter::install(&fixture.cluster, index, is_records));
+    fixture.shrink_view_to(&[0, 1]);
+    sleep(HANDOFF_WAIT).await;
+    // The returning node's view flaps, which restarts its recovery.
+    for states in [&[(returning, MemberState::Draining)][..], &[]] {
+        fixture.cluster.nodes[returning].change_view(members_with_states(&fixture.cluster, states)).unwrap();
+    }
+    sleep(2 * FAILOVER_WAIT).await;
+    filters.iter().for_each(|filter| filter.disable());
+    sleep(2 * FAILOVER_WAIT).await;
+    fixture.flush_all(&[0, 1]).await;
+    assert_eq!(fixture.table.row("k"), some("new"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn joiner_waits_for_the_owners_if_all_of_them_have_died() {
     let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
     let mut fixture = WriteBehindCluster::new(&network, disks(3), &GroupConfig::default(), &table);
