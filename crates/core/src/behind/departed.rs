@@ -35,7 +35,7 @@ const CONCURRENT_REQUESTS_MAX: usize = 32;
 impl Node {
     /// Returns whether this node has all records of its slots, each with a replica on a member of `view`.
     pub(super) fn is_replicated(&self, tracker: &ReplicaTracker, view: &View) -> bool {
-        // Check recovery first: it marks slots as unreplicated before it marks them as recovered.
+        // Check recovery first: the step that marks slots as recovered also makes them under-replicated.
         self.has_all_records(view) && tracker.is_settled(view.number())
     }
 

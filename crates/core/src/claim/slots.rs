@@ -59,7 +59,7 @@ pub(super) struct SlotEntry {
     /// The claimer that this node passed its distrust on to, if `is_split` is left from that claim. If that node has
     /// served the slot since, it has dealt with the distrusted holder.
     pub(super) distrust_heir: Option<NodeId>,
-    /// Whether this node is claiming a slot that it has lost and regained without releasing it.
+    /// Whether this node has lost and regained the slot without releasing it. Stays set if it gives up that claim.
     pub(super) is_unreleased: bool,
     /// The end of the grace period. Until then this node serves reads of a slot that it lost, or holds requests for a
     /// slot that it [expects back](super::table::ClaimTable::expect_back).

@@ -131,7 +131,7 @@ impl ClaimTable {
                         if std::mem::take(&mut entry.is_unreleased) && hands_over && is_enabled(Rule::C2) {
                             entry.distrust_holder();
                         }
-                        // So may one that never confirmed the release, because it had taken over just before.
+                        // A peer that never confirmed the release may have taken over just before it arrived.
                         entry.is_split |= was_in_transit && hands_over;
                         entry.is_intact |= outcome == ClaimStep::Resume && entry.retained.is_some();
                         // The responder may have restarted and forgotten leases and locks that it granted (C4).
