@@ -281,7 +281,7 @@ fn program() -> std::path::PathBuf {
 /// Runs callgrind and returns the instructions per request.
 fn count_one(name: &str, keys: usize) -> TaskResult<u64> {
     let output = Command::new("valgrind")
-        .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
+        .args(["--tool=callgrind", "--instr-atstart=no", "--callgrind-out-file=/dev/null"])
         .arg(format!("--toggle-collect={COUNTED_FUNCTION}"))
         .arg(program())
         .args([name, &keys.to_string()])

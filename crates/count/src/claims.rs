@@ -1,7 +1,7 @@
 //! Measures the handling of slot claims.
 
 use larder_core::{
-    GroupConfig, Member, Version,
+    Member, Version,
     claim::{ClaimResponse, SlotCall, SlotReply, SlotRequest, SlotsClaim},
     placement::Slot,
     stats::Protocol,
@@ -10,14 +10,14 @@ use larder_core::{
 
 use crate::{
     count_instructions,
-    node::{NodeFixture, NullTransport, keys},
+    node::{NodeFixture, NullTransport, config_for, keys},
 };
 
 /// Measures a peer claiming all of this node's slots. The handoff of entries happens later and is not counted.
 pub(crate) fn all_slots(count: usize) -> usize {
     let setup = NodeFixture::new(
         "a",
-        GroupConfig::default(),
+        config_for(count),
         [Member::new("a", "a:1"), Member { weight: 0, ..Member::new("b", "b:1") }],
         NullTransport,
     );

@@ -8,7 +8,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use larder_core::{GroupConfig, Locks, lock::ClusterLocks};
+use larder_core::{Locks, lock::ClusterLocks};
 use larder_server::http::{Accept, Api, ApiConfig, HttpLimits, serve};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -17,11 +17,11 @@ use tokio::{
 
 use crate::{
     REQUESTS, count_instructions,
-    node::{GROUP, NodeFixture, keys, sample_evenly},
+    node::{GROUP, NodeFixture, config_for, keys, sample_evenly},
 };
 
 pub(crate) fn hit(count: usize) -> usize {
-    let setup = NodeFixture::standalone(GroupConfig::default());
+    let setup = NodeFixture::standalone(config_for(count));
     let keys = keys(0, count);
     setup.fill(&keys);
     let requested = sample_evenly(&keys, REQUESTS);

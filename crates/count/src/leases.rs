@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use larder_core::{
-    GroupConfig, Key, Member,
+    Key, Member,
     peer::{PeerResponse, ReceivedGet, ReceiverRole, ServeResult},
     stats::Protocol,
 };
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::{
     REQUESTS, count_instructions,
-    node::{NodeFixture, NullTransport, TIMEOUT, keys, sample_evenly},
+    node::{NodeFixture, NullTransport, TIMEOUT, config_for, keys, sample_evenly},
 };
 
 /// Enough requests to exceed the owner's threshold for a hot key.
@@ -22,7 +22,7 @@ const LEASED_KEYS_MAX: usize = 1_000_000;
 
 /// Measures requests for leased keys, which renew their leases.
 pub(crate) fn granted(count: usize) -> usize {
-    let owner = Owner::new();
+    let owner = Owner::new(count);
     let keys = keys(0, count);
     owner.setup.fill(&keys);
     let requested = sample_evenly(&keys, REQUESTS);
@@ -39,10 +39,10 @@ pub(crate) fn granted(count: usize) -> usize {
 
 /// Measures requests for hot keys while the lease table is full.
 pub(crate) fn refused(count: usize) -> usize {
-    let owner = Owner::new();
+    let owner = Owner::new(count);
     owner.setup.fill(&keys(0, count));
     let mut refused = Vec::new();
-    for first in (count..LEASED_KEYS_MAX).step_by(REQUESTS) {
+    for first in (count..count + LEASED_KEYS_MAX).step_by(REQUESTS) {
         let keys = keys(first, REQUESTS);
         owner.setup.fill(&keys);
         refused.extend(keys.into_iter().filter(|key| !owner.request_until_leased(key)));
@@ -63,11 +63,11 @@ struct Owner {
 }
 
 impl Owner {
-    fn new() -> Self {
+    fn new(count: usize) -> Self {
         let requester = Member { weight: 0, ..Member::new("b", "b:1") };
         let name = requester.name.clone();
         Self {
-            setup: NodeFixture::new("a", GroupConfig::default(), [Member::new("a", "a:1"), requester], NullTransport),
+            setup: NodeFixture::new("a", config_for(count), [Member::new("a", "a:1"), requester], NullTransport),
             requester: name,
         }
     }

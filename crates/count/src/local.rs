@@ -7,7 +7,7 @@ use tokio::task::yield_now;
 
 use crate::{
     REQUESTS, count_instructions,
-    node::{NodeFixture, TIMEOUT, keys, sample_evenly, value},
+    node::{ENTRY_COST, NodeFixture, TIMEOUT, config_for, keys, sample_evenly, value},
 };
 
 const TTL: Duration = Duration::from_secs(60);
@@ -15,15 +15,12 @@ const TTL: Duration = Duration::from_secs(60);
 /// The number of keys per `get_many`.
 const BATCH_LEN: usize = 64;
 
-/// The bytes that the store charges for one test entry.
-const ENTRY_COST: u64 = 256;
-
 pub(crate) fn hit(keys: usize) -> usize {
-    hits(GroupConfig::default(), keys)
+    hits(config_for(keys), keys)
 }
 
 pub(crate) fn hit_with_ttl(keys: usize) -> usize {
-    hits(GroupConfig { ttl: Some(TTL), ..GroupConfig::default() }, keys)
+    hits(GroupConfig { ttl: Some(TTL), ..config_for(keys) }, keys)
 }
 
 fn hits(config: GroupConfig, count: usize) -> usize {
@@ -44,7 +41,7 @@ fn hits(config: GroupConfig, count: usize) -> usize {
 
 /// Measures a stale hit and the background refresh that it triggers.
 pub(crate) fn stale_hit(count: usize) -> usize {
-    let config = GroupConfig { ttl: Some(TTL), stale_while_revalidate: 10 * TTL, ..GroupConfig::default() };
+    let config = GroupConfig { ttl: Some(TTL), stale_while_revalidate: 10 * TTL, ..config_for(count) };
     let setup = NodeFixture::standalone(config);
     let keys = keys(0, count);
     setup.fill(&keys);
@@ -88,7 +85,7 @@ pub(crate) fn miss(count: usize) -> usize {
 /// Measures overwriting a cached key in a group without an origin.
 pub(crate) fn overwrite(count: usize) -> usize {
     let setup = NodeFixture::standalone(GroupConfig::default());
-    let group = setup.group.node().open_group("plain", GroupConfig::default(), None).expect("the settings are valid");
+    let group = setup.group.node().open_group("plain", config_for(count), None).expect("the settings are valid");
     let keys = keys(0, count);
     let put = async |keys: &[&String]| {
         for key in keys {
@@ -103,7 +100,7 @@ pub(crate) fn overwrite(count: usize) -> usize {
 
 /// Measures the cost per key of a `get_many` in which every key hits.
 pub(crate) fn get_many(count: usize) -> usize {
-    let setup = NodeFixture::standalone(GroupConfig::default());
+    let setup = NodeFixture::standalone(config_for(count));
     let keys = keys(0, count);
     setup.fill(&keys);
     let requested = sample_evenly(&keys, REQUESTS / BATCH_LEN * BATCH_LEN);

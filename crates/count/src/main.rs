@@ -16,7 +16,11 @@ mod local;
 mod node;
 mod remote;
 
-use std::{env, hint::black_box, process::ExitCode};
+use std::{
+    env,
+    hint::black_box,
+    process::{self, Command, ExitCode, Stdio},
+};
 
 /// Requests per run. Enough to amortize events that occur every few hundred requests, such as a table resize.
 const REQUESTS: usize = 1_000;
@@ -64,8 +68,19 @@ fn main() -> ExitCode {
 
 /// Runs `requests` with instruction counting enabled.
 fn count_instructions(requests: &mut dyn FnMut()) {
+    start_instrumentation();
     consolidate_heap();
     collected(requests);
+}
+
+/// Tells callgrind to instrument this process from now on. It starts without, which fills a node ten times as fast.
+fn start_instrumentation() {
+    let mut vgdb = Command::new("vgdb");
+    vgdb.args([&format!("--pid={}", process::id()), "--max-invoke-ms=0", "instrumentation", "on"]);
+    let mut vgdb = vgdb.stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("vgdb comes with valgrind");
+    // Spin, because valgrind only looks for commands while the program runs. Interrupting a wait would need ptrace.
+    while vgdb.try_wait().expect("vgdb is a child process").is_none() {}
+    assert!(vgdb.wait().is_ok_and(|status| status.success()), "this program must run under callgrind");
 }
 
 /// callgrind counts only the instructions inside this function. It matches the name, so don't rename or inline it.

@@ -25,6 +25,9 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 const VALUE_LEN: usize = 100;
 
+/// The bytes that the store charges for one entry.
+pub(crate) const ENTRY_COST: u64 = 256;
+
 /// The number of keys per origin request. Batching speeds up filling a node.
 const LOAD_BATCH_LEN: usize = 512;
 
@@ -152,6 +155,12 @@ impl NodeFixture {
             }
         });
     }
+}
+
+/// Returns the default settings, with more capacity if `count` keys need it.
+pub(crate) fn config_for(count: usize) -> GroupConfig {
+    let config = GroupConfig::default();
+    GroupConfig { capacity_bytes: config.capacity_bytes.max(2 * count as u64 * ENTRY_COST), ..config }
 }
 
 /// Returns `count` keys of 20 bytes, numbered from `first`.

@@ -16,7 +16,7 @@ use std::{
 };
 
 use futures_util::future::{join_all, pending, select};
-use larder_core::{GroupConfig, Member, stats::Protocol};
+use larder_core::{Member, stats::Protocol};
 use larder_peer::grpc::{GrpcTransport, serve};
 use tokio::{
     runtime::{Builder, Runtime},
@@ -25,7 +25,7 @@ use tokio::{
 
 use crate::{
     REQUESTS, count_instructions,
-    node::{NodeFixture, TIMEOUT, keys, sample_evenly},
+    node::{NodeFixture, TIMEOUT, config_for, keys, sample_evenly},
 };
 
 /// The number of concurrent gets, which are sent in one frame.
@@ -59,13 +59,7 @@ fn measure_remote_gets(count: usize, batch_len: usize, side: MeasuredSide) -> us
     let members = [Member { weight: 0, ..Member::new("asker", "127.0.0.1:1") }, Member::new("owner", address)];
     let lockstep = Lockstep::new();
     let node = |name| {
-        NodeFixture::with_runtime(
-            lockstep.runtime(),
-            name,
-            GroupConfig::default(),
-            members.clone(),
-            GrpcTransport::new(),
-        )
+        NodeFixture::with_runtime(lockstep.runtime(), name, config_for(count), members.clone(), GrpcTransport::new())
     };
     let (requester, owner) = (node("asker"), node("owner"));
     let keys = keys(0, count + 1);
