@@ -4,16 +4,19 @@
 //! per second for nothing. Instead, one timer is set to the earliest deadline, and a waiter resets it only if its own
 //! is earlier. When it fires, a task wakes the expired waiters and sets it to the next deadline.
 //!
-//! Each shard records its earliest deadline in a [`ShardDeadline`]. Only shards with an expired deadline are scanned,
-//! so one timeout costs at most one shard scan.
+//! Each shard records its earliest deadline in a [`ShardDeadline`]. When that passes, the shard is scanned and its
+//! waiters are listed by deadline. The next scan is due only when a waiter that came later expires. So a shard is
+//! scanned about once per request timeout, even if all its waiters time out one after another.
 //!
 //! The alarm accesses the table only through the [`AlarmTarget`] trait.
 
 use std::{
+    cmp::Reverse,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
+    task::Waker,
     time::Duration,
 };
 
@@ -23,8 +26,8 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// The minimum interval between scans. A scan may visit every flight, and deadlines need no millisecond precision.
-const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(2);
+/// The minimum interval between two firings. Deadlines need no millisecond precision.
+const INTERVAL_MIN: Duration = Duration::from_millis(2);
 
 /// The sentinel for "no deadline".
 const NEVER: u64 = u64::MAX;
@@ -40,19 +43,25 @@ pub(super) trait AlarmTarget: Send + Sync + 'static {
     fn wake_all(&self);
 }
 
-/// A lower bound on the deadlines of a shard's waiters, in nanoseconds since the alarm was created.
-pub(super) struct ShardDeadline(AtomicU64);
+/// The deadlines of a shard's waiters.
+pub(super) struct ShardDeadline {
+    /// A lower bound for the waiters that came since the last scan, in nanoseconds since the alarm was created.
+    unlisted: AtomicU64,
+    /// The waiters that the last scan found, latest deadline first. Those that have left since are woken in vain.
+    listed: Mutex<Vec<(Instant, Waker)>>,
+}
 
 impl Default for ShardDeadline {
     fn default() -> Self {
-        Self(AtomicU64::new(NEVER))
+        Self { unlisted: AtomicU64::new(NEVER), listed: Mutex::default() }
     }
 }
 
 impl ShardDeadline {
-    /// Clears the deadline, so that the next waiter to be polled sets the alarm again.
+    /// Forgets all deadlines, so that the next waiter to be polled sets the alarm again.
     pub(super) fn clear(&self) {
-        self.0.store(NEVER, Ordering::Relaxed);
+        self.unlisted.store(NEVER, Ordering::Relaxed);
+        let _dropped_unlocked = std::mem::take(&mut *self.listed.lock());
     }
 }
 
@@ -74,16 +83,16 @@ impl Alarm {
 
     /// Returns whether the alarm will fire for this shard by `deadline`.
     ///
-    /// Call this under the lock that protects the waiter's waker. [`scan_if_due`](Self::scan_if_due) clears `due`
+    /// Call this under the lock that protects the waiter's waker. [`take_expired`](Self::take_expired) clears `due`
     /// before scanning, so either the scan finds the waiter or the waiter sees `due` cleared.
     pub(super) fn is_set_for(&self, due: &ShardDeadline, deadline: Instant) -> bool {
-        due.0.load(Ordering::Relaxed) <= self.nanos(deadline)
+        due.unlisted.load(Ordering::Relaxed) <= self.nanos(deadline)
     }
 
     /// Ensures that the alarm fires for this shard by `deadline`. The caller must not hold any of the table's locks.
     pub(super) fn set_for(&self, due: &ShardDeadline, deadline: Instant, target: &Arc<impl AlarmTarget>) {
         let at = self.nanos(deadline);
-        due.0.fetch_min(at, Ordering::Relaxed);
+        due.unlisted.fetch_min(at, Ordering::Relaxed);
         let mut has_task = self.has_task.lock();
         let is_earlier = at < self.fires_at.fetch_min(at, Ordering::Relaxed);
         if !std::mem::replace(&mut *has_task, true) {
@@ -95,24 +104,27 @@ impl Alarm {
         }
     }
 
-    /// Runs `scan` if the shard's deadline has passed, and returns the shard's next deadline. `scan` must return the
-    /// earliest deadline that has not expired.
-    pub(super) fn scan_if_due(
+    /// Moves the shard's expired waiters to `expired`, and returns its next deadline. `scan` returns all its waiters,
+    /// and runs only if one that is not listed yet may have expired.
+    pub(super) fn take_expired(
         &self,
         due: &ShardDeadline,
         now: Instant,
-        scan: impl FnOnce() -> Option<Instant>,
+        scan: impl FnOnce() -> Vec<(Instant, Waker)>,
+        expired: &mut Vec<Waker>,
     ) -> Option<Instant> {
-        if due.0.load(Ordering::Relaxed) <= self.nanos(now) {
+        if due.unlisted.load(Ordering::Relaxed) <= self.nanos(now) {
             due.clear();
-            if let Some(next) = scan() {
-                due.0.fetch_min(self.nanos(next), Ordering::Relaxed);
-            }
+            let mut waiters = scan();
+            waiters.sort_by_key(|(deadline, _)| Reverse(*deadline));
+            *due.listed.lock() = waiters;
         }
-        match due.0.load(Ordering::Relaxed) {
-            NEVER => None,
-            next => Some(self.start + Duration::from_nanos(next)),
-        }
+        let mut listed = due.listed.lock();
+        let unexpired = listed.partition_point(|(deadline, _)| now < *deadline);
+        expired.extend(listed.drain(unexpired..).rev().map(|(_, waker)| waker));
+        let unlisted = Some(due.unlisted.load(Ordering::Relaxed)).filter(|at| *at != NEVER);
+        let unlisted = unlisted.map(|at| self.start + Duration::from_nanos(at));
+        unlisted.into_iter().chain(listed.last().map(|(deadline, _)| *deadline)).min()
     }
 
     /// Clears the alarm before a scan. The lock ensures that a concurrent waiter either sets the alarm afterwards, or
@@ -146,7 +158,7 @@ impl<W: AlarmTarget> AlarmTask<W> {
             let Some(target) = self.target.upgrade() else { break };
             self.alarm.clear();
             let now = Instant::now();
-            let next = target.wake_expired(now).map(|next| self.alarm.nanos(next.max(now + SCAN_INTERVAL_MIN)));
+            let next = target.wake_expired(now).map(|next| self.alarm.nanos(next.max(now + INTERVAL_MIN)));
             let mut has_task = self.alarm.has_task.lock();
             let before = self.alarm.fires_at.fetch_min(next.unwrap_or(NEVER), Ordering::Relaxed);
             if next.is_none() && before == NEVER {
@@ -179,15 +191,30 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn shard_is_scanned_only_after_its_deadline() {
-        let alarm = Alarm::new();
+    async fn waiters_that_expire_one_after_another_cost_one_scan() {
+        let (alarm, due, mut expired) = (Alarm::new(), ShardDeadline::default(), Vec::new());
         let in_ms = |ms| alarm.start + Duration::from_millis(ms);
-        let due = ShardDeadline(AtomicU64::new(alarm.nanos(in_ms(100))));
-        let next = alarm.scan_if_due(&due, in_ms(99), || unreachable!("no deadline has passed"));
-        assert_eq!(next, Some(in_ms(100)));
-        assert_eq!(alarm.scan_if_due(&due, in_ms(100), || Some(in_ms(300))), Some(in_ms(300)));
-        assert!(alarm.is_set_for(&due, in_ms(300)) && !alarm.is_set_for(&due, in_ms(299)));
-        assert_eq!(alarm.scan_if_due(&due, in_ms(300), || None), None);
-        assert_eq!(alarm.scan_if_due(&due, in_ms(999), || unreachable!("there are no waiters")), None);
+        let no_scan = || unreachable!("all waiters that may have expired are listed");
+        due.unlisted.store(alarm.nanos(in_ms(100)), Ordering::Relaxed);
+        assert_eq!(alarm.take_expired(&due, in_ms(99), no_scan, &mut expired), Some(in_ms(100)));
+        let scan = || (100..200).map(|ms| (in_ms(ms), Waker::noop().clone())).collect();
+        assert_eq!(alarm.take_expired(&due, in_ms(100), scan, &mut expired), Some(in_ms(101)));
+        for ms in 101..200 {
+            let next = alarm.take_expired(&due, in_ms(ms), no_scan, &mut expired);
+            assert_eq!((next, expired.len() as u64), ((ms < 199).then(|| in_ms(ms + 1)), ms - 99));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiter_that_comes_after_a_scan_sets_the_alarm_even_if_an_earlier_one_is_listed() {
+        let (alarm, due, mut expired) = (Alarm::new(), ShardDeadline::default(), Vec::new());
+        let in_ms = |ms| alarm.start + Duration::from_millis(ms);
+        let waiter = |ms| move || vec![(in_ms(ms), Waker::noop().clone())];
+        due.unlisted.store(0, Ordering::Relaxed);
+        assert_eq!(alarm.take_expired(&due, in_ms(0), waiter(100), &mut expired), Some(in_ms(100)));
+        assert!(!alarm.is_set_for(&due, in_ms(300)));
+        due.unlisted.store(alarm.nanos(in_ms(300)), Ordering::Relaxed);
+        assert_eq!(alarm.take_expired(&due, in_ms(100), Vec::new, &mut expired), Some(in_ms(300)));
+        assert_eq!((alarm.take_expired(&due, in_ms(300), waiter(300), &mut expired), expired.len()), (None, 2));
     }
 }

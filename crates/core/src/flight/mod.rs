@@ -384,19 +384,13 @@ impl<T> FlightTable<T> {
 }
 
 impl<T> FlightShard<T> {
-    /// Collects the wakers whose deadlines have passed, and returns the earliest remaining deadline.
-    fn collect_expired(&self, now: Instant, expired: &mut Vec<Waker>) -> Option<Instant> {
-        let mut next = None::<Instant>;
+    /// Returns the deadline and waker of every waiter that has been polled.
+    fn waiters(&self) -> Vec<(Instant, Waker)> {
+        let mut waiters = Vec::new();
         for flight in self.lock_for_reading().rows.iter().flat_map(|row| row.state.flights()) {
-            for (deadline, waker) in flight.completion.lock().wakers.iter() {
-                if deadline <= now {
-                    expired.push(waker.clone());
-                } else {
-                    next = Some(next.map_or(deadline, |next| next.min(deadline)));
-                }
-            }
+            waiters.extend(flight.completion.lock().wakers.iter().map(|(deadline, waker)| (deadline, waker.clone())));
         }
-        next
+        waiters
     }
 }
 
@@ -408,8 +402,7 @@ impl<T: Send + Sync + 'static> AlarmTarget for FlightTable<T> {
     fn wake_expired(&self, now: Instant) -> Option<Instant> {
         let (mut expired, mut next) = (Vec::new(), None::<Instant>);
         for shard in &self.shards {
-            // Scan a shard only if its earliest deadline has passed, which is rare.
-            let due = self.alarm.scan_if_due(&shard.due, now, || shard.collect_expired(now, &mut expired));
+            let due = self.alarm.take_expired(&shard.due, now, || shard.waiters(), &mut expired);
             next = next.into_iter().chain(due).min();
         }
         expired.into_iter().for_each(Waker::wake);
@@ -417,14 +410,10 @@ impl<T: Send + Sync + 'static> AlarmTarget for FlightTable<T> {
     }
 
     fn wake_all(&self) {
-        let mut wakers = Vec::new();
         for shard in &self.shards {
             shard.due.clear();
-            for flight in shard.lock_for_reading().rows.iter().flat_map(|row| row.state.flights()) {
-                wakers.extend(flight.completion.lock().wakers.iter().map(|(_, waker)| waker.clone()));
-            }
+            shard.waiters().into_iter().for_each(|(_, waker)| waker.wake());
         }
-        wakers.into_iter().for_each(Waker::wake);
     }
 }
 

@@ -13,7 +13,7 @@ pub(super) struct FlightShard<T> {
     state: Mutex<FlightShardState<T>>,
     /// Notified when a key stops being busy.
     freed: Condvar,
-    /// The earliest deadline of its waiters.
+    /// The deadlines of its waiters.
     pub(super) due: ShardDeadline,
 }
 
