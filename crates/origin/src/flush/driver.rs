@@ -5,7 +5,7 @@ use std::{
     panic::AssertUnwindSafe,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -200,6 +200,8 @@ struct FlushDriver {
     to_settle: Mutex<Vec<Settlement>>,
     settling: tokio::sync::Mutex<()>,
     counters: FlushCounters,
+    /// Whether the last batch failed as a whole. Only changes of this are logged.
+    is_failing: AtomicBool,
 }
 
 #[derive(Default)]
@@ -233,6 +235,7 @@ impl Flush {
             ledger,
             limit,
             in_flight: watch::Sender::default(),
+            is_failing: AtomicBool::new(false),
             to_settle: Mutex::default(),
             settling: tokio::sync::Mutex::default(),
             counters: FlushCounters::default(),
@@ -423,7 +426,12 @@ impl FlushDriver {
         };
         let exists: Vec<bool> = records.iter().map(Option::is_some).collect();
         let updates: Vec<Update> = records.into_iter().flatten().map(|record| to_update(record, deadline)).collect();
-        let mut results = self.update(updates, deadline).await.into_iter();
+        let is_empty = updates.is_empty();
+        let results = self.update(updates, deadline).await;
+        if !is_empty {
+            self.log_origin_state(&results);
+        }
+        let mut results = results.into_iter();
         let outcome = |exists| {
             if exists { results.next().map_or(Outcome::Unknown, to_outcome) } else { Outcome::Gone }
         };
@@ -446,6 +454,21 @@ impl FlushDriver {
         match timeout_at(deadline, AssertUnwindSafe(request).catch_unwind()).await {
             Ok(Ok(results)) => results,
             Ok(Err(_)) | Err(_) => Vec::new(),
+        }
+    }
+
+    /// Logs when the origin starts to fail whole batches, and when it answers again. No results mean no response.
+    fn log_origin_state(&self, results: &[Result<(), UpdateError>]) {
+        let is_failing =
+            results.iter().all(|it| matches!(it, Err(UpdateError::Unreached(_) | UpdateError::Unknown(_))));
+        match (self.is_failing.swap(is_failing, Relaxed), is_failing) {
+            (false, true) => {
+                let error = results.iter().find_map(|result| result.as_ref().err());
+                let error = error.map_or_else(|| "no response".to_owned(), ToString::to_string);
+                tracing::warn!(group = %self.group, %error, "can't flush to the origin: writes stay in the journal and are retried");
+            }
+            (true, false) => tracing::info!(group = %self.group, "flushes reach the origin again"),
+            _ => {}
         }
     }
 

@@ -8,6 +8,7 @@ use crate::{
     client::{delete_key, get_key, put_key, within},
     lifecycle::SHUTDOWN_TIMEOUT,
     process::Daemon,
+    reload::wait_for_log,
     sink::{Sink, SinkMode, wait_for_metric},
 };
 
@@ -105,7 +106,9 @@ async fn origin_outage_causes_backpressure_and_backlog_is_flushed_afterwards() {
     };
     assert_eq!(rejection.problem(), (503, "overloaded".to_owned()));
     assert!(!rejection.header("retry-after").is_empty() && acknowledged.len() > 8, "{rejection:?} {acknowledged:?}");
+    wait_for_log(&daemon, "can't flush to the origin", 1).await;
     sink.set_mode(SinkMode::Healthy);
+    wait_for_log(&daemon, "flushes reach the origin again", 1).await;
     let len = acknowledged.len();
     sink.wait_for_rows("all that was acknowledged", |rows| rows.len() == len).await;
     assert!(acknowledged.iter().all(|key| sink.row(key).is_some()));

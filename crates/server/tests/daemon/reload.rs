@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Waits until `text` appears `times` times in the daemon's log.
-async fn wait_for_log(node: &Daemon, text: &str, times: usize) {
+pub(crate) async fn wait_for_log(node: &Daemon, text: &str, times: usize) {
     within(SHUTDOWN_TIMEOUT, text, async {
         while node.stderr().matches(text).count() < times {
             tokio::time::sleep(POLL_INTERVAL).await;
