@@ -106,6 +106,7 @@ impl PeerService for NodePeerService {
                 SlotCall::Confirm { term, slots } => {
                     // Ignore a late confirmation for slots that have since returned to this node.
                     let slots = node.ownership().handle_confirm(&from, term, &slots);
+                    node.known_members().forget_takeover(&from, &slots);
                     node.discard_locks(|slot| slots.contains(slot) && !node.ownership().holds(slot));
                     SlotReply::Confirmed
                 }
@@ -119,6 +120,10 @@ impl PeerService for NodePeerService {
                 SlotCall::Held => {
                     let (slots, in_transit) = node.ownership().held_and_in_transit(node.clock().now());
                     SlotReply::Held { slots, in_transit }
+                }
+                SlotCall::TookOver { view, slots } => {
+                    node.handle_takeover(view, &slots)?;
+                    SlotReply::Confirmed
                 }
                 SlotCall::HandedOver { term, slots } => {
                     node.ownership().pin(&slots, term, Moment::default());

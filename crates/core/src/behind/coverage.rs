@@ -51,6 +51,8 @@ struct CoverageTable {
     complete: SlotsBy<Arc<str>>,
     /// Incremented whenever a member's set of replicas for a slot may have become incomplete.
     generation: u64,
+    /// The number of the last transfer that started.
+    last_transfer: u64,
 }
 
 #[derive(Clone)]
@@ -58,6 +60,8 @@ struct ReplicaTarget {
     name: Arc<str>,
     /// `false` while the initial transfer is running. New writes go to the member during the transfer too.
     is_complete: bool,
+    /// The first transfer that began after the member last missed a write.
+    since: u64,
 }
 
 impl CoverageTable {
@@ -91,21 +95,26 @@ impl CoverageTable {
 }
 
 impl ReplicaCoverage {
-    /// Records that a full transfer of `slots` to member `name` is starting.
-    pub(super) fn start_transfer(&self, slots: &SlotSet, name: &Arc<str>) {
+    /// Records that a full transfer of `slots` to member `name` is starting, and returns its number.
+    pub(super) fn start_transfer(&self, slots: &SlotSet, name: &Arc<str>) -> u64 {
         let mut complete = self.0.lock();
+        complete.last_transfer += 1;
+        let since = complete.last_transfer;
         let is_elsewhere = |slot: &Slot| complete.targets.get(slot).is_none_or(|target| target.name != *name);
         let started: Vec<Slot> = slots.iter().filter(is_elsewhere).collect();
-        complete.set(&started, Some(&ReplicaTarget { name: name.clone(), is_complete: false }));
+        complete.set(&started, Some(&ReplicaTarget { name: name.clone(), is_complete: false, since }));
+        since
     }
 
     /// Records that member `name` now has all replicas of `slots`. Skips a slot if one of its writes was copied to
-    /// another member during the transfer.
-    pub(super) fn finish_transfer(&self, slots: &SlotSet, name: &Arc<str>) {
+    /// another member during the transfer, even if a later transfer is making up for that.
+    pub(super) fn finish_transfer(&self, slots: &SlotSet, name: &Arc<str>, transfer: u64) {
         let mut complete = self.0.lock();
-        let is_here = |slot: &Slot| complete.targets.get(slot).is_some_and(|target| target.name == *name);
+        let is_here = |slot: &Slot| {
+            complete.targets.get(slot).is_some_and(|target| target.name == *name && target.since <= transfer)
+        };
         let ended: Vec<Slot> = slots.iter().filter(is_here).collect();
-        complete.set(&ended, Some(&ReplicaTarget { name: name.clone(), is_complete: true }));
+        complete.set(&ended, Some(&ReplicaTarget { name: name.clone(), is_complete: true, since: transfer }));
     }
 
     /// Notes that a write in `slot` was copied to `name`. Any other member lacks it, and so no longer has a complete
@@ -388,5 +397,23 @@ pub(super) fn replica_owner(holder: &Holder) -> Option<Arc<str>> {
     match holder {
         Holder::Owner => None,
         Holder::CopyFor(owner) => Some(owner.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transfer_that_missed_a_write_does_not_complete_a_later_one() {
+        let (coverage, stand_in, slots): (_, Arc<str>, SlotSet) =
+            (ReplicaCoverage::default(), "b".into(), Slot::all().take(1).collect());
+        let first = coverage.start_transfer(&slots, &stand_in);
+        slots.for_each(|slot| coverage.note_replica(slot, "c"));
+        let second = coverage.start_transfer(&slots, &stand_in);
+        coverage.finish_transfer(&slots, &stand_in, first);
+        assert!(coverage.covered_by("b").is_empty());
+        coverage.finish_transfer(&slots, &stand_in, second);
+        assert_eq!(coverage.covered_by("b"), slots);
     }
 }

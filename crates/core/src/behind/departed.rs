@@ -50,9 +50,10 @@ impl Node {
         }
         let groups = self.write_behind_groups();
         // A joiner with a new journal has nothing to recover yet.
-        let is_new = tracker.previous_members.is_none() && view.owned_slot_count() == 0 && has_owners(&view);
+        let is_new = tracker.previous_members.is_none() && view.owned_slot_count() == 0;
         let has_started = is_new || tracker.is_startup_recovery_done(&groups);
-        let is_recovered = !groups.is_empty() && has_started && tracker.missing_members().is_empty();
+        let is_recovered =
+            !groups.is_empty() && has_started && has_owners(&view) && tracker.missing_members().is_empty();
         if is_recovered && self.is_replicated(tracker, &view) {
             {
                 let mut all = tracker.departed.lock();

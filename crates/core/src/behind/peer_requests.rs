@@ -132,6 +132,7 @@ impl Node {
             self.unless_active(tracker, &slots, release).await?;
         }
         let mut missing = tracker.missing_members_for(&group, &slots);
+        missing.extend(self.unasked_lone_member(tracker, &group, &slots).filter(|lone| !missing.contains(lone)));
         let after_mark = match after {
             FetchCursor::Mark(place) => Some(place),
             FetchCursor::Start | FetchCursor::Record(_) => {
@@ -161,6 +162,15 @@ impl Node {
         // Read the version up to which marks were dropped last, so that it includes any dropped during the read above.
         let horizon = tracker.records.horizon(&group);
         Ok(RecordsReply::Page { records: Vec::new(), marks, missing, horizon })
+    }
+
+    /// Returns the member that may have had the only copies when this node joined it, if this node has passed some of
+    /// `slots` on without ever recovering them. No recovery may have started, so none names that member as missing.
+    fn unasked_lone_member(&self, tracker: &ReplicaTracker, group: &str, slots: &SlotSet) -> Option<Arc<str>> {
+        let lone = tracker.lone_member.get().filter(|_| tracker.previous_members.is_none())?;
+        let is_known = self.peek_view().peer(lone).is_some() || tracker.records.members()?.contains(lone);
+        let passed_on = self.ownership().served_and_released(&slots.difference(&tracker.ever_recovered(group)));
+        (is_known && !passed_on.is_empty()).then(|| lone.clone())
     }
 
     /// Drops the records in `slots` after `owner` has recovered them, except replicas stored for that owner.

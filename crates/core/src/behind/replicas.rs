@@ -376,9 +376,9 @@ impl Node {
         name: &Arc<str>,
         slots: &SlotSet,
     ) -> Result<(), Error> {
-        tracker.coverage.start_transfer(slots, name);
+        let transfer = tracker.coverage.start_transfer(slots, name);
         self.send_slot_records(tracker, name, slots).await?;
-        tracker.coverage.finish_transfer(slots, name);
+        tracker.coverage.finish_transfer(slots, name, transfer);
         Ok(())
     }
 

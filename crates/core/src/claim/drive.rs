@@ -90,13 +90,16 @@ pub(crate) async fn drive(node: Node) {
     let (mut reconciling, mut reconcile_at) = (JoinSet::new(), Instant::now());
     background.spawn(refresh_contact_loop(node.clone()));
     let mut retries: HashMap<ClaimTarget, ClaimRetryState> = HashMap::new();
-    let (mut claims_back_at, mut giving_up) = (None, JoinSet::new());
+    let (mut claims_back_at, mut giving_up, mut announcing) = (None, JoinSet::new(), JoinSet::new());
     loop {
         let now = Instant::now();
         node.process_claim_timers();
         let overdue = node.overdue_claims();
         if giving_up.is_empty() && !overdue.is_empty() {
             giving_up.spawn(node.clone().take_over_overdue_slots(overdue));
+        }
+        if announcing.is_empty() && node.has_takeovers_to_announce() {
+            announcing.spawn(node.clone().announce_takeovers());
         }
         // Wait for the view change to finish. Under the old view, new members are unreachable and their replies would
         // be misread.
@@ -182,6 +185,7 @@ pub(crate) async fn drive(node: Node) {
             Some(_) = background.join_next() => {}
             Some(_) = fetching_marks.join_next() => {}
             Some(_) = giving_up.join_next() => {}
+            Some(_) = announcing.join_next() => {}
             Some(_) = reconciling.join_next() => reconcile_at = Instant::now() + RECONCILE_INTERVAL,
             Some(sent) = claims_in_flight.join_next() => {
                 let Ok((id, sent)) = sent else { continue };

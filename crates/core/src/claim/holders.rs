@@ -123,7 +123,10 @@ impl Node {
         let HolderSearch { found, undecided } = self.find_holders(&overdue, is_skipped).await;
         let waiting = found.union(&if skipped.is_empty() { undecided } else { self.awaiting_silent_members(&overdue) });
         // Check again, since a response or a new view may have arrived during the search.
-        ownership.activate_unanswered_claims(&overdue.difference(&waiting).intersection(&self.overdue_claims()));
+        let due = overdue.difference(&waiting).intersection(&self.overdue_claims());
+        for (holder, slots) in ownership.activate_unanswered_claims(&due) {
+            self.known_members().record_takeover(&holder, &slots);
+        }
         if !waiting.is_empty() {
             // The claims may be overdue again at once, so avoid spinning.
             sleep(if found.is_empty() { SEARCH_INTERVAL } else { CLAIM_BACKOFF_MIN }).await;
@@ -145,37 +148,32 @@ impl ClaimTable {
             return (self.acquired_by_release(self.held()), SlotSet::default());
         }
         let released = self.slots.retained.union_where(|_| true);
-        let in_transit = self.slots.entries(&released).filter(|(entry, _)| entry.state.is_in_transit());
+        let in_transit = self.slots.matching(&released, |entry| entry.state.is_in_transit());
         let just_released = self.slots.retained.union_where(|until| now + HANDOFF_TIME < *until + CLAIM_WAIT);
         let claimed = self.slots.claims.union_where(|claim| !claim.request.is_polite);
-        let regained = self.slots.entries(&claimed).filter(|(entry, _)| entry.is_unreleased);
-        let held = regained.fold(self.held().clone(), |all, (_, slots)| all.union(&slots));
-        (held, in_transit.fold(just_released, |all, (_, slots)| all.union(&slots)))
+        let regained = self.slots.matching(&claimed, |entry| entry.is_unreleased);
+        (self.held().union(&regained), in_transit.union(&just_released))
     }
 
     /// Returns the slots that this node has released without a confirmation, except those that went to `member`.
     pub(crate) fn in_transit_to_others(&self, member: &str) -> SlotSet {
         let released = self.slots.retained.union_where(|_| true);
-        let in_transit = self.slots.entries(&released).filter(|(entry, _)| {
+        self.slots.matching(&released, |entry| {
             entry.state.is_in_transit()
                 && matches!(entry.state.role(), SlotRole::Released { to } if **self.nodes.name_ref(*to) != *member)
-        });
-        in_transit.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
+        })
     }
 
     /// Returns the slots that this node has served and never released, but has given up regaining.
     pub(crate) fn abandoned(&self) -> SlotSet {
-        let all = Slot::all().collect();
-        let abandoned = self.slots.entries(&all).filter(|(entry, _)| {
+        self.slots.matching(&Slot::all().collect(), |entry| {
             entry.is_unreleased && matches!(entry.state.role(), SlotRole::GaveUp { to: None, .. })
-        });
-        abandoned.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
+        })
     }
 
     /// Returns the subset of `slots` that a previous owner recently released to this node.
     pub(crate) fn acquired_by_release(&self, slots: &SlotSet) -> SlotSet {
-        let received = self.slots.entries(slots).filter(|(entry, _)| entry.handoff().is_some());
-        received.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
+        self.slots.matching(slots, |entry| entry.handoff().is_some())
     }
 
     /// Treats `slots` as newly acquired under `term`, so that this node fetches their write-behind records from its

@@ -81,6 +81,14 @@ pub enum SlotCall {
     },
     /// Asks which slots the receiver holds. A node sends this before it takes slots that nobody released to it (W5).
     Held,
+    /// Reports slots that the sender took from a member that was unreachable and has returned. Both may have served
+    /// them, so the receiver must not trust its entries and locks in them (W5).
+    TookOver {
+        /// The digest of the sender's view. The call fails unless the receiver is settled under the same view.
+        view: u64,
+        /// Empty if the sender only wants to compare the views.
+        slots: SlotSet,
+    },
     /// Signals the end of a handoff, after which the slots may move again.
     HandedOver {
         /// The term of the claim.
@@ -207,7 +215,8 @@ pub struct PushedEntry {
 pub enum SlotReply {
     /// The response for each subset of the claimed slots, and the state that moves with the released ones.
     Claimed(Vec<(SlotSet, ClaimResponse)>, ReleasedState),
-    /// Acknowledges [`SlotCall::Confirm`], [`SlotCall::HandedOver`] or [`SlotCall::GiveBack`].
+    /// Acknowledges [`SlotCall::Confirm`], [`SlotCall::HandedOver`], [`SlotCall::GiveBack`] or
+    /// [`SlotCall::TookOver`].
     Confirmed,
     /// The reply to [`SlotCall::Held`].
     Held {

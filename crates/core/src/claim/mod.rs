@@ -11,6 +11,7 @@
 //! - `liveness.rs`: detecting that peers served this node's slots during a pause or partition.
 //! - `reconciliation.rs`: the members that must reply before this node serves requests.
 //! - `holders.rs`: finding a slot's holder when the previous owner never had it.
+//! - `takeovers.rs`: the last resort if the two sides of a takeover miss each other when a partition heals.
 //! - `duplicate_name.rs`: two live incarnations with the same name.
 
 mod drive;
@@ -27,6 +28,7 @@ mod release;
 mod slots;
 mod state;
 mod table;
+mod takeovers;
 mod window;
 
 #[cfg(test)]

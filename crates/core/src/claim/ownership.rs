@@ -508,12 +508,7 @@ impl SlotOwnership {
         let mut claims = self.claims.lock();
         let mut reconciled = claims.reconcile(slots, (from, requested_at), term, now);
         if !reconciled.claimed.is_empty() && !claims.reconciliation.is_starting() {
-            reconciled.renewed = claims.renew(suspect, term);
-            // Make requests for the renewed slots wait, but keep the slots marked active. This node must still be able
-            // to prove that it owns them when the next member replies.
-            reconciled
-                .renewed
-                .for_each(|slot| self.phase_byte(slot).store(SlotPhase::Active as u8 | BLOCKED, Ordering::Release));
+            reconciled.renewed = self.renew_locked(&mut claims, suspect, term);
         }
         self.publish_locked(&mut claims, &reconciled.claimed);
         reconciled

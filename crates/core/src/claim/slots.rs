@@ -338,6 +338,12 @@ impl SlotStates {
         Some((class, slots))
     }
 
+    /// Returns those of `slots` whose entry matches `predicate`.
+    pub(super) fn matching(&self, slots: &SlotSet, predicate: impl Fn(&SlotEntry) -> bool) -> SlotSet {
+        let matching = self.entries(slots).filter(|(entry, _)| predicate(entry));
+        matching.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
+    }
+
     /// Groups `slots` by their entry.
     pub(super) fn entries(&self, slots: &SlotSet) -> impl Iterator<Item = (&SlotEntry, SlotSet)> {
         let mut remaining = slots.clone();

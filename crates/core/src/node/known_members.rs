@@ -58,6 +58,14 @@ struct MemberRecord {
     reported_slots: Option<(Moment, SlotSet)>,
     /// Why the last claim sent to it failed, if it did. Kept only while a claim to it is pending.
     claim_failure: Option<ContactFailure>,
+    /// Slots that this node took from this incarnation without a release, and has neither handed back nor announced.
+    taken: Option<Takeover>,
+}
+
+struct Takeover {
+    slots: SlotSet,
+    /// Whether the member has been listed since. It may then have passed its entries on, even if it is gone again.
+    has_returned: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -69,6 +77,8 @@ struct OverlapReport {
 
 struct MemberPresence {
     incarnation: u32,
+    /// The incarnation that last asked this node to reconcile. It shows restarts that a list without incarnations hides.
+    last_run: Option<u32>,
     takes_keys: bool,
     /// When the member entered the view, or `None` if it was removed.
     since: Option<Moment>,
@@ -109,6 +119,7 @@ impl MemberRecord {
                 is_notified: false,
                 reported_slots: None,
                 claim_failure: None,
+                taken: None,
             }
         )
     }
@@ -124,6 +135,7 @@ impl KnownMembers {
             record.is_notified = false;
             record.reunited_at.take_if(|at| now.since(*at) >= REPORT_TTL);
             record.presence.take_if(|presence| is_full && presence.since.is_none());
+            record.taken.take_if(|_| is_full && record.presence.is_none());
             if members.position(name).is_none() {
                 record.reported_slots = None;
                 let has_just_left = record.presence.as_mut().and_then(|presence| presence.since.take()).is_some();
@@ -139,6 +151,10 @@ impl KnownMembers {
         for member in members.iter() {
             let (incarnation, takes_keys) = (member.incarnation, member.takes_keys());
             let record = records.entry(member.name.clone()).or_default();
+            let has_restarted = record.presence.as_ref().is_some_and(|seen| seen.incarnation != incarnation);
+            record.taken.take_if(|taken| has_restarted && !taken.has_returned);
+            record.taken.iter_mut().for_each(|taken| taken.has_returned = true);
+            let last_run = record.presence.as_ref().and_then(|seen| seen.last_run);
             let before =
                 record.presence.take().filter(|before| before.incarnation == incarnation && before.since.is_some());
             if before.is_none() {
@@ -158,9 +174,50 @@ impl KnownMembers {
                 }
             }
             let since = before.map_or(Some(now), |before| before.since);
-            record.presence = Some(MemberPresence { incarnation, takes_keys, since });
+            record.presence = Some(MemberPresence { incarnation, last_run, takes_keys, since });
         }
         joined
+    }
+
+    /// Records that this node serves `slots` although `name` has not released them.
+    pub(crate) fn record_takeover(&self, name: &Arc<str>, slots: &SlotSet) {
+        update(&mut self.0.lock(), name, |record| {
+            let has_returned = record.presence.as_ref().is_some_and(|seen| seen.since.is_some());
+            let taken = record.taken.get_or_insert_with(|| Takeover { slots: SlotSet::default(), has_returned });
+            taken.slots = taken.slots.union(slots);
+        });
+    }
+
+    /// Forgets that `slots` were taken from `name`.
+    pub(crate) fn forget_takeover(&self, name: &str, slots: &SlotSet) {
+        if let Some(record) = self.0.lock().get_mut(name) {
+            record.taken.iter_mut().for_each(|taken| taken.slots = taken.slots.difference(slots));
+            record.taken.take_if(|taken| taken.slots.is_empty());
+        }
+    }
+
+    /// Sets the takeover from `name` aside until it returns again, unless it has just done so.
+    pub(crate) fn postpone_takeover(&self, name: &str) {
+        if let Some(MemberRecord { taken: Some(taken), presence, .. }) = self.0.lock().get_mut(name) {
+            taken.has_returned = presence.as_ref().is_some_and(|seen| seen.since.is_some());
+        }
+    }
+
+    /// Returns the nodes that have been listed again since this node took slots from them, each with those slots.
+    pub(crate) fn due_takeovers(&self) -> Vec<(Arc<str>, SlotSet)> {
+        let records = self.0.lock();
+        let taken = records.iter().filter_map(|(name, record)| Some((name, record.taken.as_ref()?)));
+        taken.filter(|(_, taken)| taken.has_returned).map(|(name, taken)| (name.clone(), taken.slots.clone())).collect()
+    }
+
+    /// Notes which run of `name` has called. A takeover from an earlier run is forgotten, as its entries are gone.
+    pub(crate) fn record_run(&self, name: &str, incarnation: u32) {
+        if let Some(MemberRecord { presence: Some(seen), taken, .. }) = self.0.lock().get_mut(name)
+            && seen.incarnation == 0
+            && seen.last_run.replace(incarnation).is_some_and(|last| last != incarnation)
+        {
+            *taken = None;
+        }
     }
 
     /// Counts the current and former members whose names sort before `name`.
@@ -366,7 +423,7 @@ fn departed_oldest_first(records: &MemberRecords) -> Vec<Arc<str>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Member;
+    use crate::{Member, placement::Slot};
 
     #[test]
     fn overlap_notice_of_a_non_member_outlives_its_later_requests() {
@@ -379,6 +436,30 @@ mod tests {
             unreconciled_in_view(&["a"]);
             notices.iter().for_each(|&has_served| known.record_reconcile_request(&name, 1, has_served));
             assert_eq!(unreconciled_in_view(&["a", "b"]).contains(&name), notices[0]);
+        }
+    }
+
+    #[test]
+    fn takeover_is_due_if_the_same_run_of_its_member_returns() {
+        // The incarnations are zero in a static list.
+        for (listed_as, returns_as, calls_as, is_due) in
+            [(1, 1, 1, true), (1, 2, 2, false), (0, 0, 1, true), (0, 0, 2, false)]
+        {
+            let (known, name) = (KnownMembers::default(), Arc::from("b"));
+            let list = |incarnation: Option<u32>| {
+                let member = incarnation.map(|incarnation| Member { incarnation, ..Member::new("b", "b") });
+                let members = Members::new(member.into_iter().chain([Member::new("a", "a")])).unwrap();
+                known.record_view(&members, ServingStatus::AlreadyServing, Moment::default());
+            };
+            list(Some(listed_as));
+            known.record_run(&name, 1);
+            list(None);
+            known.record_takeover(&name, &Slot::all().collect());
+            assert!(known.due_takeovers().is_empty());
+            list(Some(returns_as));
+            known.record_run(&name, calls_as);
+            list(None);
+            assert_eq!(!known.due_takeovers().is_empty(), is_due, "{listed_as}, {returns_as}, {calls_as}");
         }
     }
 }

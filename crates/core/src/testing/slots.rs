@@ -96,9 +96,10 @@ impl SlotCallRecorder {
         SlotCallHandler(move |request: SlotRequest| {
             let reply = match request.call {
                 SlotCall::Claim(_) => SlotReply::Claimed(Vec::new(), ReleasedState::default()),
-                SlotCall::Confirm { .. } | SlotCall::GiveBack { .. } | SlotCall::HandedOver { .. } => {
-                    SlotReply::Confirmed
-                }
+                SlotCall::Confirm { .. }
+                | SlotCall::GiveBack { .. }
+                | SlotCall::HandedOver { .. }
+                | SlotCall::TookOver { .. } => SlotReply::Confirmed,
                 SlotCall::Held => SlotReply::Held { slots: SlotSet::default(), in_transit: sample_slots() },
                 SlotCall::Reconcile { .. } => SlotReply::Reconciled {
                     claimed: SlotSet::default(),
@@ -166,13 +167,14 @@ fn sample_token() -> LockToken {
 }
 
 /// Returns one slot call of each kind.
-fn sample_calls() -> [SlotCall; 19] {
+fn sample_calls() -> [SlotCall; 20] {
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
         SlotCall::Claim(claim(sample_slots())),
         SlotCall::Confirm { term: sample_version(), slots: sample_slots() },
         SlotCall::Reconcile { served_your_slots: true, is_starting: true },
         SlotCall::Held,
+        SlotCall::TookOver { view: u64::MAX, slots: sample_slots() },
         SlotCall::HandedOver { term: sample_version(), slots: sample_slots() },
         SlotCall::GiveBack {
             address: "10.0.0.1:5274".into(),
@@ -343,6 +345,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         confirm,
         recall,
         held,
+        took_over,
         handed_over,
         back,
         push,
@@ -445,6 +448,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&held, SlotReply::Held { slots: SlotSet::default(), in_transit: sample_slots() }),
         (&held, SlotReply::Held { slots: sample_slots(), in_transit: SlotSet::default() }),
         (&handed_over, SlotReply::Confirmed),
+        (&took_over, SlotReply::Confirmed),
         (&report, SlotReply::Report(vec![b' '; crate::REPORT_LEN_MAX].into())),
         (&acquire, SlotReply::Lock(LockReply::Acquired(None))),
         (&acquire, SlotReply::Lock(LockReply::Acquired(Some(granted)))),

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use super::{
     handoff::{cluster_with_joiner, start_with_joiner, wait_until_settled},
     leases::make_hot,
+    message_filter::MessageFilter,
     *,
 };
 
@@ -289,4 +290,9 @@ async fn node_that_regains_its_name_does_not_wait_for_a_dead_incarnation() {
     assert!(cluster.nodes[0].is_settled());
     put(&cluster, 1, &key, "new").await;
     assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "new");
+    // It announces the takeover from its own name only once.
+    sleep(SETTLE_TIME).await;
+    let calls = MessageFilter::install(&cluster, 1, |_| false);
+    sleep(SETTLE_TIME).await;
+    assert_eq!(calls.call_count(), 0);
 }

@@ -378,6 +378,20 @@ async fn removed_owner_waits_out_its_own_lock_when_it_is_listed_again() {
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn successor_waits_out_a_lock_that_was_released_to_its_delayed_claim() {
+    let locks = LockCluster::fresh(2, 0).await;
+    let name = locks.lock_owned_by(0);
+    let claims = MessageFilter::install(&locks.cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
+    locks.set_views(&[1], &[1]);
+    sleep(QUIET_PERIOD).await;
+    let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
+    claims.deliver().await;
+    claims.disable();
+    serve_only(&locks, &[0, 1], 2, 1);
+    assert_waits_out_the_grant(&locks, 1, &name, &first).await;
+}
+
 /// The only node is paused, and reads an empty list before it registers again.
 #[tokio::test(start_paused = true)]
 async fn first_start_does_not_excuse_the_wait_after_a_view_without_an_owner() {

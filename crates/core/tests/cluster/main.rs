@@ -30,6 +30,7 @@ mod rolling;
 mod settings;
 mod stand_ins;
 mod strong;
+mod takeovers;
 mod traces;
 mod views;
 mod write_through;

@@ -1,11 +1,15 @@
 //! Methods for finding out which node really serves a slot (W5). Each locks the claim table and delegates to it.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use super::SlotOwnership;
+use super::{BLOCKED, SlotOwnership};
 use crate::{
     Moment, Version,
-    claim::state::SlotRole,
+    claim::{slots::SlotPhase, state::SlotRole, table::ClaimTable},
+    lock::QUIET_PERIOD,
     placement::{Slot, SlotSet},
 };
 
@@ -21,6 +25,29 @@ impl SlotOwnership {
 
     pub(crate) fn distrust(&self, slots: &SlotSet, now: Moment) {
         self.claims.lock().distrust(slots, now);
+    }
+
+    /// Stops trusting the previous owner's entries and locks in those of `slots` that this node holds or is claiming.
+    /// Returns them, and the subset that is [renewed](ClaimTable::renew) under `term`. None is released until
+    /// it is [purged](Self::mark_purged).
+    pub(crate) fn distrust_held(&self, slots: &SlotSet, term: Version, now: Moment) -> (SlotSet, SlotSet) {
+        let mut claims = self.claims.lock();
+        let held = slots.intersection(&claims.held().union(&claims.slots.claims.union_where(|_| true)));
+        claims.extend_quiet(&held, now + QUIET_PERIOD);
+        claims.distrust_after_timeout(&held);
+        let renewed = self.renew_locked(&mut claims, &held, term);
+        claims.slots.change_all(&held.difference(&renewed), |_, entry| {
+            entry.pending_purges = entry.pending_purges.saturating_add(1);
+        });
+        (held, renewed)
+    }
+
+    /// Calls [`ClaimTable::renew`], and makes requests for the renewed slots wait. They stay marked active, because this
+    /// node must still be able to prove that it owns them when the next member replies.
+    pub(super) fn renew_locked(&self, claims: &mut ClaimTable, slots: &SlotSet, term: Version) -> SlotSet {
+        let renewed = claims.renew(slots, term);
+        renewed.for_each(|slot| self.phase_byte(slot).store(SlotPhase::Active as u8 | BLOCKED, Ordering::Release));
+        renewed
     }
 
     pub(crate) fn distrust_after_timeout(&self, slots: &SlotSet) {
@@ -55,11 +82,16 @@ impl SlotOwnership {
         matches!(self.claims.lock().slots.get(slot).state.role(), SlotRole::Released { .. })
     }
 
+    /// Returns those of `slots` that this node has served and then released.
+    pub(crate) fn served_and_released(&self, slots: &SlotSet) -> SlotSet {
+        self.claims.lock().slots.matching(slots, |entry| {
+            matches!(entry.state.role(), SlotRole::Released { .. }) && entry.state.last_active_term() != Version::ZERO
+        })
+    }
+
     /// Returns those of `slots` whose claims may follow no further redirect.
     pub(crate) fn out_of_hops(&self, slots: &SlotSet) -> SlotSet {
-        let claims = self.claims.lock();
-        let ended = claims.slots.entries(slots).filter(|(entry, _)| entry.state.is_out_of_hops());
-        ended.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
+        self.claims.lock().slots.matching(slots, |entry| entry.state.is_out_of_hops())
     }
 
     /// Returns the slots that this node is claiming from `from` under `term`.
@@ -88,14 +120,20 @@ impl SlotOwnership {
     /// Returns the slots that this node holds by the claims that it made when it started.
     pub(crate) fn held_since_start(&self) -> SlotSet {
         let claims = self.claims.lock();
-        let first = claims.slots.entries(claims.held()).filter(|(entry, _)| entry.is_first);
-        first.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
+        claims.slots.matching(claims.held(), |entry| entry.is_first)
     }
 
     /// Stops waiting for a response to the claims for `slots` and makes them active.
-    pub(crate) fn activate_unanswered_claims(&self, slots: &SlotSet) {
+    ///
+    /// Returns the nodes that may still be serving them, each with its slots. A node's first claims are left out, or
+    /// every static cluster would distrust its slots after starting node by node.
+    pub(crate) fn activate_unanswered_claims(&self, slots: &SlotSet) -> Vec<(Arc<str>, SlotSet)> {
         let mut claims = self.claims.lock();
+        let later = claims.slots.claims.iter().filter(|(claim, _)| !claim.is_first);
+        let asked: Vec<_> = later.map(|(claim, slots)| (claims.nodes.name(claim.from), slots.clone())).collect();
         let activated = claims.give_up(slots);
         self.publish_locked(&mut claims, &activated);
+        let taken = asked.into_iter().map(|(holder, slots)| (holder, slots.intersection(&activated)));
+        taken.filter(|(_, slots)| !slots.is_empty()).collect()
     }
 }

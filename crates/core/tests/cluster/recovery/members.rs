@@ -137,6 +137,37 @@ async fn newcomer_asks_a_lone_member_again_after_a_failed_fetch() {
     }
 }
 
+/// Node 1 starts no recovery for the group, because it has not opened it.
+#[tokio::test(start_paused = true)]
+async fn lone_member_is_not_skipped_if_its_slots_move_on_before_their_recovery_starts() {
+    let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
+    let fixture = WriteBehindCluster::new(&network, disks(3), &GroupConfig::default(), &table);
+    let [lone, _last] = [0, 2].map(|index| open_group(&fixture, index, "late").unwrap());
+    let start = |index: usize| drop(tokio::spawn(fixture.cluster.nodes[index].clone().claim_slots()));
+    fixture.shrink_view_to(&[0]);
+    start(0);
+    sleep(FAILOVER_WAIT).await;
+    let keys: Vec<String> = (0..20).map(|number| format!("k{number}")).collect();
+    for key in &keys {
+        lone.put(key, Value::from("new"), None, Condition::Always, TIMEOUT).await.unwrap();
+    }
+    let is_late = |it: &SlotCall| matches!(it, SlotCall::Records(call) if &*call.group == "late");
+    let is_replica =
+        |it: &SlotCall| matches!(it, SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }));
+    let filters = [(0, is_late as fn(&SlotCall) -> bool), (1, is_replica), (2, is_replica)]
+        .map(|(index, withholds)| MessageFilter::install(&fixture.cluster, index, withholds));
+    serve_only(&fixture, &[0, 1], &[1]).await;
+    start(1);
+    sleep(FAILOVER_WAIT).await;
+    serve_only(&fixture, &[0, 1, 2], &[2]).await;
+    start(2);
+    sleep(2 * FAILOVER_WAIT).await;
+    filters.iter().for_each(|filter| filter.disable());
+    sleep(2 * FAILOVER_WAIT).await;
+    fixture.flush_all(&[2]).await;
+    assert_eq!(keys.iter().filter(|key| table.row(key) != some("new")).count(), 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn node_that_is_listed_again_does_not_skip_the_member_that_was_alone() {
     let fixture = start_nodes(disks(2), &FakeTable::new(), 2).await;
@@ -176,6 +207,27 @@ async fn joiner_waits_for_the_owners_if_all_of_them_have_died() {
     fixture.shrink_view_to(&[2]);
     sleep(FAILOVER_WAIT).await;
     assert_eq!(fixture.cluster.get(2, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_node_to_leave_a_cluster_that_stops_waits_for_the_others_after_a_restart() {
+    let (mut fixture, [owner, stand_in, third]) = with_pending_write().await;
+    let is_replica =
+        |it: &SlotCall| matches!(it, SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }));
+    MessageFilter::install(&fixture.cluster, third, is_replica);
+    serve_only(&fixture, &[0, 1, 2], &[]).await;
+    [owner, stand_in].into_iter().for_each(|index| fixture.kill(index));
+    serve_only(&fixture, &[third], &[]).await;
+    sleep(FAILOVER_WAIT).await;
+    fixture.kill(third);
+
+    let disks = fixture.disks.iter().map(FakeRecords::restarted).collect();
+    fixture = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &fixture.table);
+    [owner, stand_in].into_iter().for_each(|index| fixture.kill(index));
+    fixture.shrink_view_to(&[third]);
+    drop(tokio::spawn(fixture.cluster.nodes[third].clone().claim_slots()));
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.cluster.get(third, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
 
 #[tokio::test(start_paused = true)]

@@ -61,9 +61,13 @@ pub(super) fn encode(reply: SlotReply) -> Outcome {
 pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Error> {
     Ok(match (call, outcome) {
         (SlotCall::Claim(_), Outcome::Claimed(reply)) => claims::parse_claimed(reply)?,
-        (SlotCall::Confirm { .. } | SlotCall::GiveBack { .. } | SlotCall::HandedOver { .. }, Outcome::Confirmed(_)) => {
-            SlotReply::Confirmed
-        }
+        (
+            SlotCall::Confirm { .. }
+            | SlotCall::GiveBack { .. }
+            | SlotCall::HandedOver { .. }
+            | SlotCall::TookOver { .. },
+            Outcome::Confirmed(_),
+        ) => SlotReply::Confirmed,
         (SlotCall::Reconcile { .. }, Outcome::Recalled(reply)) => SlotReply::Reconciled {
             member_for: reply.member_for_ms.map(Duration::from_millis),
             slots: parse_slots(&reply.slots)?,

@@ -51,6 +51,9 @@ fn encode_op(call: &SlotCall) -> Op {
             Op::GiveBack(proto::GiveBack { address, acted, slots: encode_slots(slots) })
         }
         SlotCall::Held => Op::AskHeld(proto::AskHeld {}),
+        SlotCall::TookOver { view, slots } => {
+            Op::TookOver(proto::TookOver { view: *view, slots: encode_optional_slots(slots) })
+        }
         SlotCall::HandedOver { term, slots } => {
             Op::HandedOver(proto::HandedOver { term: Some(encode_version(*term)), slots: encode_slots(slots) })
         }
@@ -124,6 +127,7 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest) -> Result
         },
         Op::AskReport(op) => SlotCall::Report(Bytes::copy_from_slice(&op.json)),
         Op::AskHeld(_) => SlotCall::Held,
+        Op::TookOver(op) => SlotCall::TookOver { view: op.view, slots: parse_optional_slots(&op.slots)? },
         Op::HandedOver(op) => SlotCall::HandedOver { term: parse_term(op.term)?, slots: parse_slots(&op.slots)? },
         Op::Push(op) => {
             SlotCall::Push { term: parse_term(op.term)?, group: group()?, entries: entries::parse(op.entries)? }

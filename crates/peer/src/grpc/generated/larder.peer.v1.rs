@@ -79,7 +79,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40"
+        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -110,6 +110,8 @@ pub mod request {
         GiveBack(super::GiveBack),
         #[prost(message, tag = "30")]
         AskHeld(super::AskHeld),
+        #[prost(message, tag = "35")]
+        TookOver(super::TookOver),
         #[prost(message, tag = "31")]
         HandedOver(super::HandedOver),
         #[prost(message, tag = "9")]
@@ -371,6 +373,17 @@ pub struct GiveBack {
 /// Asks which slots the receiver holds. A node sends this before it serves slots that were not handed to it (W5).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AskHeld {}
+/// Reports slots that the sender took from a member that was unreachable and has returned. Both may have served them, so
+/// the receiver must not trust its entries and locks in them (W5). The response is `Confirmed`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TookOver {
+    /// The digest of the sender's view. The request fails unless the receiver is settled under the same view.
+    #[prost(fixed64, tag = "1")]
+    pub view: u64,
+    /// Empty if the sender only wants to compare the views.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub slots: ::prost::bytes::Bytes,
+}
 /// Marks the end of the handoff for these slots, which may now move again. The response is `Confirmed`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HandedOver {
