@@ -115,6 +115,7 @@ pub enum RecordsReply {
         marks: Vec<Mark>,
         /// The members from which the responder still lacks records of these slots. It lists itself if it cannot tell
         /// whether the page's records were already flushed: they are replicas, or it had not recovered their slots.
+        /// On the last page, that means that it last held some of the slots without having recovered them.
         missing: Vec<Arc<str>>,
         /// The version up to which the responder may have dropped flush marks, or `Version::ZERO` if not reported.
         horizon: Version,

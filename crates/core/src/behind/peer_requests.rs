@@ -132,7 +132,6 @@ impl Node {
             self.unless_active(tracker, &slots, release).await?;
         }
         let mut missing = tracker.missing_members_for(&group, &slots);
-        missing.extend(self.unasked_lone_member(tracker, &group, &slots).filter(|lone| !missing.contains(lone)));
         let after_mark = match after {
             FetchCursor::Mark(place) => Some(place),
             FetchCursor::Start | FetchCursor::Record(_) => {
@@ -157,20 +156,18 @@ impl Node {
                 None
             }
         };
-        let mut marks = tracker.records.marks(group.clone(), slots, after_mark).await?;
+        let mut marks = tracker.records.marks(group.clone(), slots.clone(), after_mark).await?;
         marks.truncate(RECORDS_MAX);
         // Read the version up to which marks were dropped last, so that it includes any dropped during the read above.
         let horizon = tracker.records.horizon(&group);
+        let was_not_recovered = |slot| {
+            let term = self.ownership().last_active_term(slot);
+            term != Version::ZERO && !tracker.is_recovered(&group, slot, term)
+        };
+        if marks.is_empty() && slots.iter().any(was_not_recovered) {
+            missing.push(self.name().clone());
+        }
         Ok(RecordsReply::Page { records: Vec::new(), marks, missing, horizon })
-    }
-
-    /// Returns the member that may have had the only copies when this node joined it, if this node has passed some of
-    /// `slots` on without ever recovering them. No recovery may have started, so none names that member as missing.
-    fn unasked_lone_member(&self, tracker: &ReplicaTracker, group: &str, slots: &SlotSet) -> Option<Arc<str>> {
-        let lone = tracker.lone_member.get().filter(|_| tracker.previous_members.is_none())?;
-        let is_known = self.peek_view().peer(lone).is_some() || tracker.records.members()?.contains(lone);
-        let passed_on = self.ownership().served_and_released(&slots.difference(&tracker.ever_recovered(group)));
-        (is_known && !passed_on.is_empty()).then(|| lone.clone())
     }
 
     /// Drops the records in `slots` after `owner` has recovered them, except replicas stored for that owner.

@@ -59,6 +59,9 @@ pub(super) struct Recovery {
     missing_max: usize,
     /// Members that may not be skipped, because they may have been alone until now and have the only copies.
     required: BTreeSet<Arc<str>>,
+    /// The members that become `required` unless the previous owners had all records. Any of them may have been alone,
+    /// however far the slots have moved since. Empty for a static list, from which a dead member is never removed.
+    listed: BTreeSet<Arc<str>>,
     is_forced: bool,
     age_check: AgeCheck,
     /// Slots that a later owner has fully recovered, by group.
@@ -147,6 +150,9 @@ impl ReplicaTracker {
                 // This previous owner may not have received all records itself. The members that it was waiting for
                 // have the rest, and their second copies may be on members that have since left.
                 recovery.releasers.extend(missing.iter().filter(|other| *other != me).cloned());
+                if missing.contains(name) {
+                    recovery.required.append(&mut recovery.listed);
+                }
             }
             if recovery.required.contains(name) {
                 recovery.required.extend(missing.iter().cloned());
@@ -242,8 +248,9 @@ impl Node {
                 _ => 1,
             };
             let is_newcomer = before.is_none() && groups.iter().any(|group| tracker.ever_recovered(group).is_empty());
+            let listed = if tracker.is_static || !is_enabled(Rule::B4) { BTreeSet::new() } else { present.clone() };
             let may_have_been_alone = |name: &&_| !tracker.is_static || (present.len() == 2 && present.contains(*name));
-            let required = (releasers.iter().flatten().filter(may_have_been_alone))
+            let required = (releasers.as_ref().unwrap_or(&listed).iter().filter(may_have_been_alone))
                 .chain(tracker.lone_member.get().filter(|_| is_newcomer))
                 .chain(recoveries.iter().filter(is_earlier).flat_map(|recovery| &recovery.required));
             let required = required.filter(|_| is_enabled(Rule::B4)).cloned().collect();
@@ -269,6 +276,7 @@ impl Node {
                 departed,
                 missing_max,
                 required,
+                listed,
                 is_forced: false,
                 age_check,
                 recovered_elsewhere: HashMap::new(),

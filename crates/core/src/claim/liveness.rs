@@ -329,7 +329,6 @@ impl Node {
         is_starting: bool,
     ) -> SlotReply {
         let now = self.clock().now();
-        self.known_members().record_run(from, incarnation);
         self.known_members().record_reconcile_request(from, incarnation, served_our_slots);
         // The name is untrusted input, so only schedule work for members.
         let is_member = self.peek_view().members().position(from).is_some();

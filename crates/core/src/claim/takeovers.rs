@@ -80,7 +80,9 @@ impl Node {
     ///
     /// Fails unless this node is settled under the view with this digest. Until then, the slots may still be moving.
     pub(crate) fn handle_takeover(&self, view: u64, slots: &SlotSet) -> Result<(), Error> {
-        if self.peek_view().digest() != view || self.is_changing_view() || !self.is_settled() {
+        // Not `has_all_its_slots`, or the purges of two announcements could make each other fail.
+        let is_moving = self.is_changing_view() || !self.is_settled() || self.ownership().has_slots_to_claim_back();
+        if self.peek_view().digest() != view || is_moving {
             return Err(Error::new(ErrorKind::OwnerUnreachable, "the members have not settled under one view yet"));
         }
         if !slots.is_empty() {

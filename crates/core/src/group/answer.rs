@@ -59,7 +59,8 @@ pub struct Answer {
 }
 
 impl Answer {
-    #[inline]
+    // Left to itself, the compiler sometimes calls this, which adds a tenth to the instructions of `get_many`.
+    #[inline(always)]
     pub(super) fn from_store(hit: Hit, now: Moment) -> Self {
         let meta = hit.meta();
         let outcome = if now < meta.fresh_until {

@@ -77,8 +77,6 @@ struct OverlapReport {
 
 struct MemberPresence {
     incarnation: u32,
-    /// The incarnation that last asked this node to reconcile. It shows restarts that a list without incarnations hides.
-    last_run: Option<u32>,
     takes_keys: bool,
     /// When the member entered the view, or `None` if it was removed.
     since: Option<Moment>,
@@ -154,7 +152,6 @@ impl KnownMembers {
             let has_restarted = record.presence.as_ref().is_some_and(|seen| seen.incarnation != incarnation);
             record.taken.take_if(|taken| has_restarted && !taken.has_returned);
             record.taken.iter_mut().for_each(|taken| taken.has_returned = true);
-            let last_run = record.presence.as_ref().and_then(|seen| seen.last_run);
             let before =
                 record.presence.take().filter(|before| before.incarnation == incarnation && before.since.is_some());
             if before.is_none() {
@@ -174,7 +171,7 @@ impl KnownMembers {
                 }
             }
             let since = before.map_or(Some(now), |before| before.since);
-            record.presence = Some(MemberPresence { incarnation, last_run, takes_keys, since });
+            record.presence = Some(MemberPresence { incarnation, takes_keys, since });
         }
         joined
     }
@@ -208,16 +205,6 @@ impl KnownMembers {
         let records = self.0.lock();
         let taken = records.iter().filter_map(|(name, record)| Some((name, record.taken.as_ref()?)));
         taken.filter(|(_, taken)| taken.has_returned).map(|(name, taken)| (name.clone(), taken.slots.clone())).collect()
-    }
-
-    /// Notes which run of `name` has called. A takeover from an earlier run is forgotten, as its entries are gone.
-    pub(crate) fn record_run(&self, name: &str, incarnation: u32) {
-        if let Some(MemberRecord { presence: Some(seen), taken, .. }) = self.0.lock().get_mut(name)
-            && seen.incarnation == 0
-            && seen.last_run.replace(incarnation).is_some_and(|last| last != incarnation)
-        {
-            *taken = None;
-        }
     }
 
     /// Counts the current and former members whose names sort before `name`.
@@ -440,26 +427,20 @@ mod tests {
     }
 
     #[test]
-    fn takeover_is_due_if_the_same_run_of_its_member_returns() {
-        // The incarnations are zero in a static list.
-        for (listed_as, returns_as, calls_as, is_due) in
-            [(1, 1, 1, true), (1, 2, 2, false), (0, 0, 1, true), (0, 0, 2, false)]
-        {
-            let (known, name) = (KnownMembers::default(), Arc::from("b"));
+    fn takeover_is_due_once_the_same_incarnation_has_been_listed_again() {
+        for (listings, is_due) in [(&[1][..], true), (&[2], false), (&[1, 2], true), (&[], false)] {
+            let known = KnownMembers::default();
             let list = |incarnation: Option<u32>| {
                 let member = incarnation.map(|incarnation| Member { incarnation, ..Member::new("b", "b") });
                 let members = Members::new(member.into_iter().chain([Member::new("a", "a")])).unwrap();
                 known.record_view(&members, ServingStatus::AlreadyServing, Moment::default());
             };
-            list(Some(listed_as));
-            known.record_run(&name, 1);
+            list(Some(1));
             list(None);
-            known.record_takeover(&name, &Slot::all().collect());
-            assert!(known.due_takeovers().is_empty());
-            list(Some(returns_as));
-            known.record_run(&name, calls_as);
+            known.record_takeover(&"b".into(), &Slot::all().collect());
+            listings.iter().for_each(|incarnation| list(Some(*incarnation)));
             list(None);
-            assert_eq!(!known.due_takeovers().is_empty(), is_due, "{listed_as}, {returns_as}, {calls_as}");
+            assert_eq!(!known.due_takeovers().is_empty(), is_due, "{listings:?}");
         }
     }
 }

@@ -34,7 +34,7 @@ impl Node {
     }
 
     /// Fetches a member's records, retrying until it succeeds. Returns the members that it was itself still waiting
-    /// for.
+    /// for, and its own name if it passed slots on without having recovered them.
     pub(super) async fn fetch_records(&self, id: u64, from: &Arc<str>) -> Vec<Arc<str>> {
         let Some(tracker) = self.replica_tracker() else { return Vec::new() };
         let (mut backoff, mut released, mut has_marks) = (BACKOFF_MIN, SlotSet::default(), false);
@@ -96,7 +96,8 @@ impl Node {
                     recovery.age_check.add_unflushed_keys(pending);
                     recovery.age_check.add_horizon(name, horizon);
                 });
-                all_missing.extend(missing);
+                // On a page of records, the member names itself for replicas too.
+                all_missing.extend(missing.into_iter().filter(|name| name != from || records.is_empty()));
                 if horizon > tracker.records.horizon(name) {
                     tracker.records.raise_horizon(name.clone(), horizon).await.map_err(PeerError::Remote)?;
                 }

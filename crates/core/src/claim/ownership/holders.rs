@@ -82,13 +82,6 @@ impl SlotOwnership {
         matches!(self.claims.lock().slots.get(slot).state.role(), SlotRole::Released { .. })
     }
 
-    /// Returns those of `slots` that this node has served and then released.
-    pub(crate) fn served_and_released(&self, slots: &SlotSet) -> SlotSet {
-        self.claims.lock().slots.matching(slots, |entry| {
-            matches!(entry.state.role(), SlotRole::Released { .. }) && entry.state.last_active_term() != Version::ZERO
-        })
-    }
-
     /// Returns those of `slots` whose claims may follow no further redirect.
     pub(crate) fn out_of_hops(&self, slots: &SlotSet) -> SlotSet {
         self.claims.lock().slots.matching(slots, |entry| entry.state.is_out_of_hops())

@@ -169,6 +169,16 @@ async fn lone_member_is_not_skipped_if_its_slots_move_on_before_their_recovery_s
 }
 
 #[tokio::test(start_paused = true)]
+async fn dead_listed_member_is_skipped_if_the_previous_owner_had_all_records() {
+    let (fixture, [_, stand_in, third]) = with_pending_write().await;
+    fixture.kill(third);
+    serve_only(&fixture, &[0, 1, 2], &[stand_in, third]).await;
+    sleep(FAILOVER_WAIT).await;
+    fixture.flush_all(&[stand_in]).await;
+    assert_eq!(fixture.table.row("k"), some("old"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_that_is_listed_again_does_not_skip_the_member_that_was_alone() {
     let fixture = start_nodes(disks(2), &FakeTable::new(), 2).await;
     let (returning, lone) = (fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
