@@ -59,10 +59,10 @@ struct MemberRecord {
     /// Why the last claim sent to it failed, if it did. Kept only while a claim to it is pending.
     claim_failure: Option<ContactFailure>,
     /// Slots that this node took from this incarnation without a release, and has neither handed back nor announced.
-    taken: Option<Takeover>,
+    taken: Option<TakenSlots>,
 }
 
-struct Takeover {
+struct TakenSlots {
     slots: SlotSet,
     /// Whether the member has been listed since. It may then have passed its entries on, even if it is gone again.
     has_returned: bool,
@@ -180,7 +180,7 @@ impl KnownMembers {
     pub(crate) fn record_takeover(&self, name: &Arc<str>, slots: &SlotSet) {
         update(&mut self.0.lock(), name, |record| {
             let has_returned = record.presence.as_ref().is_some_and(|seen| seen.since.is_some());
-            let taken = record.taken.get_or_insert_with(|| Takeover { slots: SlotSet::default(), has_returned });
+            let taken = record.taken.get_or_insert_with(|| TakenSlots { slots: SlotSet::default(), has_returned });
             taken.slots = taken.slots.union(slots);
         });
     }
