@@ -73,7 +73,7 @@ fn count_instructions(requests: &mut dyn FnMut()) {
     collected(requests);
 }
 
-/// Tells callgrind to instrument this process from now on. It starts without, which fills a node ten times as fast.
+/// Tells callgrind to instrument this process from now on. It starts without, so that filling a node is faster.
 fn start_instrumentation() {
     let mut vgdb = Command::new("vgdb");
     vgdb.args([&format!("--pid={}", process::id()), "--max-invoke-ms=0", "instrumentation", "on"]);

@@ -8,8 +8,8 @@
 //! 2. The partition heals, and `d` drains before it lists `a`. It hands its old value to `c`.
 //! 3. `a` sees the drain last. By then nobody has a reason to ask it.
 //!
-//! So the taker also remembers the slots by peer, which no move erases. Once the peer has been back and all members share
-//! a view, it tells them all to distrust those slots that it has not handed back.
+//! So the taker also remembers the slots by peer, which no move erases. Once the peer has been back and all members
+//! share a view, it tells them all to distrust those slots that it has not handed back.
 
 use std::{future::ready, sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const CONCURRENT_CALLS_MAX: usize = 32;
 
 impl Node {
-    /// Returns whether a member has returned from which this node has taken slots.
+    /// Returns whether this node has taken slots from a member that has since been listed again.
     pub(super) fn has_takeovers_to_announce(&self) -> bool {
         !self.known_members().due_takeovers().is_empty()
     }

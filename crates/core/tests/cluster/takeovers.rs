@@ -14,8 +14,8 @@ use super::{
 /// Enough simulated time to replace a member, or to merge after its return.
 const SETTLE_WAIT: Duration = Duration::from_secs(5);
 
-/// Starts a write-through cluster. Also returns a key with the value "old" that node 0 owns, and the last node if node 0
-/// is gone.
+/// Starts a write-through cluster. Also returns a key with the value "old" that node 0 owns. Its next owner is
+/// the last node.
 async fn with_old_value(node_count: usize, table: &FakeTable) -> (Cluster, String) {
     let cluster = Cluster::write_through(&FakeNetwork::with_claims(), node_count, &GroupConfig::default(), table);
     cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));

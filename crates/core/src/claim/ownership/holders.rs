@@ -42,8 +42,8 @@ impl SlotOwnership {
         (held, renewed)
     }
 
-    /// Calls [`ClaimTable::renew`], and makes requests for the renewed slots wait. They stay marked active, because this
-    /// node must still be able to prove that it owns them when the next member replies.
+    /// Calls [`ClaimTable::renew`], and makes requests for the renewed slots wait. They stay marked active, because
+    /// this node must still be able to prove that it owns them when the next member replies.
     pub(super) fn renew_locked(&self, claims: &mut ClaimTable, slots: &SlotSet, term: Version) -> SlotSet {
         let renewed = claims.renew(slots, term);
         renewed.for_each(|slot| self.phase_byte(slot).store(SlotPhase::Active as u8 | BLOCKED, Ordering::Release));
