@@ -1,0 +1,160 @@
+//! Validators and lifetimes: the response headers that decide how long a value is used.
+
+use super::*;
+
+#[tokio::test]
+async fn content_type_and_etag_are_kept() {
+    let server = Server::start(|_| MockResponse::new("200 OK\r\nContent-Type: text/plain\r\nETag: W/\"7\"", "x")).await;
+    let value = value(load(&origin(&server), "k").await.unwrap());
+    assert_eq!(value.content_type(), Some("text/plain"));
+    assert_eq!(value.validator(), Some("W/\"7\""));
+}
+
+#[tokio::test]
+async fn etag_is_revalidated_and_304_means_unchanged() {
+    let server = Server::start(|received| match received.header("If-None-Match")[..] {
+        [] => MockResponse::new("200 OK\r\nETag: \"1\"", "x"),
+        [_] => MockResponse::Keep(b"HTTP/1.1 304 Not Modified\r\nCache-Control: max-age=9\r\n\r\n".into()),
+        _ => panic!("sent twice"),
+    })
+    .await;
+    let config = HttpConfig::new(format!("http://{}/{{key}}", server.addr())).respect_cache_control(true);
+    let origin = HttpOrigin::new(config).unwrap();
+    let first = value(load(&origin, "k").await.unwrap());
+    let again = revalidate(&origin, "k", first).await.unwrap();
+    assert_eq!(again, Loaded { found: Found::Unchanged, ttl: Some(Duration::from_secs(9)) });
+    assert_eq!(server.requests()[1].header("If-None-Match"), ["\"1\""]);
+    assert_eq!(server.connections(), 1);
+
+    revalidate(&origin, "k", Value::from("no etag")).await.unwrap();
+    assert!(server.requests()[2].header("If-None-Match").is_empty());
+}
+
+#[tokio::test]
+async fn cache_control_sets_the_ttl_only_when_enabled() {
+    let server = Server::start(|received| match received.target() {
+        "/v/kept" => MockResponse::new("200 OK\r\nCache-Control: max-age=60\r\nAge: 20", "x"),
+        "/v/not-kept" => MockResponse::new("200 OK\r\nCache-Control: no-store", "x"),
+        "/v/missing" => MockResponse::new("404 Not Found\r\nCache-Control: max-age=3", ""),
+        _ => MockResponse::new("200 OK", "x"),
+    })
+    .await;
+    let config = HttpConfig::new(format!("http://{}/v/{{key}}", server.addr()));
+    let respecting = HttpOrigin::new(config.clone().respect_cache_control(true)).unwrap();
+    let ignoring = HttpOrigin::new(config).unwrap();
+    for (name, seconds) in [("kept", Some(40)), ("not-kept", Some(0)), ("missing", Some(3)), ("silent", None)] {
+        assert_eq!(load(&respecting, name).await.unwrap().ttl, seconds.map(Duration::from_secs), "{name}");
+        assert_eq!(load(&ignoring, name).await.unwrap().ttl, None, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn client_lifetime_always_applies_and_stale_windows_only_when_enabled() {
+    let cache_control = "max-age=60, stale-while-revalidate=9, stale-if-error=8";
+    let server = Server::start(move |received| match received.target() {
+        "/v/public" => MockResponse::new(&format!("200 OK\r\nCache-Control: {cache_control}\r\nAge: 20"), "x"),
+        "/v/shared" => MockResponse::new("200 OK\r\nCache-Control: max-age=5, s-maxage=60", "x"),
+        "/v/no-cache" => MockResponse::new("200 OK\r\nCache-Control: no-cache", "x"),
+        "/v/private" => MockResponse::new("200 OK\r\nCache-Control: private, max-age=60", "x"),
+        _ => MockResponse::new("200 OK", "x"),
+    })
+    .await;
+    let config = HttpConfig::new(format!("http://{}/v/{{key}}", server.addr()));
+    let respecting = HttpOrigin::new(config.clone().respect_cache_control(true)).unwrap();
+    let ignoring = HttpOrigin::new(config).unwrap();
+    let seconds = |seconds| Some(Duration::from_secs(seconds));
+    let keep = |clients_keep, no_store| Reuse { clients_keep, no_store, ..Reuse::default() };
+    let never_stale = |reuse| Reuse { stale_while_revalidate: seconds(0), stale_if_error: seconds(0), ..reuse };
+    let windows = Reuse { stale_while_revalidate: seconds(9), stale_if_error: seconds(8), ..Reuse::default() };
+    for (name, respected, ignored) in [
+        // Here the ttl already limits how long clients may cache the value.
+        ("public", windows, keep(seconds(40), false)),
+        ("shared", never_stale(keep(seconds(5), false)), keep(seconds(5), false)),
+        ("no-cache", never_stale(keep(seconds(0), false)), keep(seconds(0), false)),
+        ("private", never_stale(keep(seconds(0), true)), keep(seconds(0), true)),
+        ("silent", Reuse::default(), Reuse::default()),
+    ] {
+        assert_eq!(value(load(&respecting, name).await.unwrap()).reuse(), respected, "{name}");
+        assert_eq!(value(load(&ignoring, name).await.unwrap()).reuse(), ignored, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn expires_applies_when_max_age_is_missing() {
+    const MINUTE: &str = "Date: Sun, 06 Nov 1994 08:49:37 GMT\r\nExpires: Sun, 06 Nov 1994 08:50:37 GMT";
+    for (headers, seconds) in [
+        (MINUTE.to_owned(), 60),
+        (MINUTE.replace("GMT", "+0000"), 60),
+        (format!("{MINUTE}\r\nAge: 20\r\nCache-Control: public"), 40),
+        (format!("{MINUTE}\r\nCache-Control: max-age=600"), 600),
+        (format!("{MINUTE}\r\nCache-Control: s-maxage=5"), 5),
+        (MINUTE.replace("08:50", "08:40"), 0),
+        ("Expires: -1".to_owned(), 0),
+        ("Expires: Sun, 06 Nov 1994 08:50:37 GMT".to_owned(), 0),
+        ("Expires: Fri, 31 Dec 9999 23:59:59 GMT".to_owned(), 1 << 31),
+    ] {
+        let head = format!("200 OK\r\n{headers}");
+        let server = Server::start(move |_| MockResponse::new(&head, "x")).await;
+        let config = HttpConfig::new(format!("http://{}/v/{{key}}", server.addr()));
+        let respecting = HttpOrigin::new(config.respect_cache_control(true)).unwrap();
+        let lifetime = Some(Duration::from_secs(seconds));
+        assert_eq!(load(&respecting, "k").await.unwrap().ttl, lifetime, "{headers}");
+        let ignored = load(&origin(&server), "k").await.unwrap();
+        assert_eq!((ignored.ttl, value(ignored).reuse().clients_keep), (None, lifetime), "{headers}");
+    }
+}
+
+#[tokio::test]
+async fn status_304_can_update_the_cache_policy() {
+    let server = Server::start(|received| match received.header("If-None-Match")[..] {
+        [] => MockResponse::new("200 OK\r\nETag: \"1\"\r\nCache-Control: max-age=60", "x"),
+        _ => MockResponse::Keep(b"HTTP/1.1 304 Not Modified\r\nCache-Control: no-store\r\n\r\n".into()),
+    })
+    .await;
+    let first = value(load(&origin(&server), "k").await.unwrap());
+    let again = value(revalidate(&origin(&server), "k", first).await.unwrap());
+    assert_eq!((&again[..], again.validator(), again.reuse().no_store), (&b"x"[..], Some("\"1\""), true));
+}
+
+const MODIFIED: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
+
+#[tokio::test]
+async fn last_modified_is_the_validator_without_an_etag() {
+    let server = Server::start(|received| {
+        let date = if received.target() == "/v/just-now" { MODIFIED } else { "Sun, 06 Nov 1994 08:49:38 GMT" };
+        match received.header("If-Modified-Since")[..] {
+            [MODIFIED] => MockResponse::Keep(b"HTTP/1.1 304 Not Modified\r\n\r\n".into()),
+            _ => MockResponse::new(&format!("200 OK\r\nLast-Modified: {MODIFIED}\r\nDate: {date}"), "x"),
+        }
+    })
+    .await;
+    let origin = origin(&server);
+    let first = value(load(&origin, "k").await.unwrap());
+    assert_eq!(revalidate(&origin, "k", first).await.unwrap().found, Found::Unchanged);
+    assert!(server.requests()[1].header("If-None-Match").is_empty());
+    // No validator, because the value could change again within the same second.
+    assert_eq!(value(load(&origin, "just-now").await.unwrap()).validator(), None);
+}
+
+/// Many servers return 304 for any file that is not newer.
+#[tokio::test]
+async fn file_replaced_by_an_older_one_is_reloaded() {
+    const OLDER: &str = "Sat, 05 Nov 1994 08:49:37 GMT";
+    let server = Server::start(|received| {
+        let is_kept = received.target() == "/v/kept";
+        match received.header("If-Modified-Since")[..] {
+            [_] => {
+                let date = if is_kept { MODIFIED } else { OLDER };
+                MockResponse::Keep(format!("HTTP/1.1 304 Not Modified\r\nLast-Modified: {date}\r\n\r\n").into())
+            }
+            _ => MockResponse::new(&format!("200 OK\r\nLast-Modified: {OLDER}\r\nDate: {MODIFIED}"), "older"),
+        }
+    })
+    .await;
+    let origin = origin(&server);
+    let previous = || Value::new("newer").with_validator(MODIFIED);
+    assert_eq!(revalidate(&origin, "kept", previous()).await.unwrap().found, Found::Unchanged);
+    let loaded = value(revalidate(&origin, "replaced", previous()).await.unwrap());
+    assert_eq!((&loaded[..], loaded.validator()), (&b"older"[..], Some(OLDER)));
+    assert_eq!(server.requests().len(), 3);
+}
