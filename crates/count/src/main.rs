@@ -20,6 +20,7 @@ use std::{
     env,
     hint::black_box,
     process::{self, Command, ExitCode, Stdio},
+    time::{Duration, Instant},
 };
 
 /// Requests per run. Enough to amortize events that occur every few hundred requests, such as a table resize.
@@ -73,14 +74,22 @@ fn count_instructions(requests: &mut dyn FnMut()) {
     collected(requests);
 }
 
+/// How long callgrind may take to accept a command. It normally takes a fraction of a second.
+const VGDB_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Tells callgrind to instrument this process from now on. It starts without, so that filling a node is faster.
 fn start_instrumentation() {
     let mut vgdb = Command::new("vgdb");
     vgdb.args([&format!("--pid={}", process::id()), "--max-invoke-ms=0", "instrumentation", "on"]);
     let mut vgdb = vgdb.stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("vgdb comes with valgrind");
     // Spin, because valgrind only looks for commands while the program runs. Interrupting a wait would need ptrace.
-    while vgdb.try_wait().expect("vgdb is a child process").is_none() {}
-    assert!(vgdb.wait().is_ok_and(|status| status.success()), "this program must run under callgrind");
+    let deadline = Instant::now() + VGDB_TIMEOUT;
+    while vgdb.try_wait().expect("vgdb is a child process").is_none() {
+        if Instant::now() > deadline {
+            vgdb.kill().expect("vgdb is a child process");
+        }
+    }
+    assert!(vgdb.wait().is_ok_and(|status| status.success()), "vgdb failed: this program must run under callgrind");
 }
 
 /// callgrind counts only the instructions inside this function. It matches the name, so don't rename or inline it.
