@@ -35,7 +35,7 @@ use crate::{
     Group, Member, MemberState, Members, Membership, Moment, Node, Proof,
     claim::{SlotCall, SlotReply},
     lock::QUIET_PERIOD,
-    membership::LOOK_TIME_MAX,
+    membership::{CONCURRENT_CALLS_MAX, LOOK_TIME_MAX},
     placement::{Slot, SlotSet},
 };
 
@@ -48,8 +48,6 @@ const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// How long a member may take to report which slots it served. On timeout it is asked again after the next proof.
 const RECONCILE_TIMEOUT: Duration = Duration::from_millis(500);
-
-const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 /// How long this node waits for peers to confirm that they did not serve its slots while it had no proof. It then drops
 /// the entries of groups without an origin. Otherwise one unreachable member would block their keys forever.
@@ -466,7 +464,7 @@ impl Node {
             (name, reply)
         };
         let peers: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
-        let mut replies = stream::iter(peers).map(query).buffer_unordered(CONCURRENT_REQUESTS_MAX);
+        let mut replies = stream::iter(peers).map(query).buffer_unordered(CONCURRENT_CALLS_MAX);
         let mut is_known = true;
         while let Some((name, reply)) = replies.next().await {
             let Ok(SlotReply::Reconciled { member_for, slots, .. }) = reply else {

@@ -10,6 +10,9 @@ use crate::{Error, ErrorKind, Moment};
 /// The maximum number of members in a view.
 pub const MEMBERS_MAX: usize = 4096;
 
+/// How many members a background task asks at once.
+pub(crate) const CONCURRENT_CALLS_MAX: usize = 32;
+
 /// A member's lifecycle state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub enum MemberState {

@@ -16,7 +16,12 @@ use super::{
     ReplicaTracker,
     message::{FetchCursor, RecordsOp, RecordsReply},
 };
-use crate::{Error, ErrorKind, Member, Node, View, membership::MEMBERS_MAX, peer::PeerError, placement::SlotSet};
+use crate::{
+    Error, ErrorKind, Member, Node, View,
+    membership::{CONCURRENT_CALLS_MAX, MEMBERS_MAX},
+    peer::PeerError,
+    placement::SlotSet,
+};
 
 /// How long a member holds back its reply while it is still replicating, so that the requester learns of completion
 /// immediately.
@@ -29,8 +34,6 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-
-const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 impl Node {
     /// Returns whether this node has all records of its slots, each with a replica on a member of `view`.
@@ -83,7 +86,7 @@ impl Node {
         let Some(group) = self.write_behind_groups().first().map(|group| group.name().clone()) else { return };
         let peers: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
         let wait_for_peer = |peer| self.wait_until_peer_replicated(peer, &group, departed);
-        stream::iter(peers).for_each_concurrent(CONCURRENT_REQUESTS_MAX, wait_for_peer).await;
+        stream::iter(peers).for_each_concurrent(CONCURRENT_CALLS_MAX, wait_for_peer).await;
     }
 
     async fn wait_until_peer_replicated(&self, peer: Arc<str>, group: &Arc<str>, departed: &[Arc<str>]) {

@@ -15,7 +15,7 @@ use super::{
     ReplicaTracker,
     message::{RecordsOp, RecordsReply},
 };
-use crate::{Error, ErrorKind, Node, View, peer::PeerError};
+use crate::{Error, ErrorKind, Node, View, membership::CONCURRENT_CALLS_MAX, peer::PeerError};
 
 /// How long a member holds back its reply while it is still recovering.
 const RECOVERY_WAIT: Duration = Duration::from_millis(500);
@@ -25,8 +25,6 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause before a member is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 impl Node {
     /// Flushes records without delay until `flushed_by`, then waits up to `until` for peers to take over the rest (H3).
@@ -57,7 +55,7 @@ impl Node {
                 return;
             }
             let replies = stream::iter(self.serving_peers(&view)).map(|peer| self.may_be_recovering(peer, &group));
-            let is_needed = replies.buffer_unordered(CONCURRENT_REQUESTS_MAX).any(std::future::ready).await;
+            let is_needed = replies.buffer_unordered(CONCURRENT_CALLS_MAX).any(std::future::ready).await;
             // Under a new view, more slots may have moved.
             if !is_needed && view.number() == self.view().number() {
                 return;

@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     Excerpt, Moment, Node,
+    membership::CONCURRENT_CALLS_MAX,
     node::REPORT_TTL,
     peer::PeerError,
     placement::{Slot, SlotSet},
@@ -36,9 +37,6 @@ const CONFIRMATION_TTL_MAX: Duration = Duration::from_millis(500);
 
 /// The shortest time for which a response confirms membership, since busy peers respond slowly.
 const CONFIRMATION_TTL_MIN: Duration = Duration::from_millis(250);
-
-/// The maximum number of concurrent reconciliation requests.
-const RECONCILE_CONCURRENCY_MAX: usize = 32;
 
 /// How long to wait for a reconciliation reply before retrying.
 const RECONCILE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -204,7 +202,7 @@ impl Node {
     /// Returns, for each member that replied, how long this node has been in its view.
     pub(super) async fn reconcile_with_all(&self, members: Vec<Arc<str>>) -> Vec<Option<Duration>> {
         let reconcile = |member: Arc<str>| async move { self.reconcile_with(&member).await };
-        let replies = stream::iter(members).map(reconcile).buffer_unordered(RECONCILE_CONCURRENCY_MAX);
+        let replies = stream::iter(members).map(reconcile).buffer_unordered(CONCURRENT_CALLS_MAX);
         replies.filter_map(|reply| ready(reply.ok().map(|status| status.member_for))).collect().await
     }
 
@@ -292,7 +290,7 @@ impl Node {
                 }
             }
         };
-        stream::iter(members).for_each_concurrent(RECONCILE_CONCURRENCY_MAX, reconcile).await;
+        stream::iter(members).for_each_concurrent(CONCURRENT_CALLS_MAX, reconcile).await;
     }
 
     async fn send_reconcile_request(&self, from: Arc<str>, wait: Duration) -> Result<ReconcileReport, ContactFailure> {

@@ -17,15 +17,13 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use super::{message::SlotCall, outcomes::PurgeExemptions, table::CLAIM_WAIT};
-use crate::{Error, ErrorKind, Node, View, peer::PeerError, placement::SlotSet};
+use crate::{Error, ErrorKind, Node, View, membership::CONCURRENT_CALLS_MAX, peer::PeerError, placement::SlotSet};
 
 /// How long a member has to reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The delay before the members are asked again whether they share a view.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
-const CONCURRENT_CALLS_MAX: usize = 32;
 
 impl Node {
     /// Returns whether this node has taken slots from a member that has since been listed again.
