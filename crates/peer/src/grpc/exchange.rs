@@ -49,6 +49,10 @@ const CACHED_GROUP_NAMES_MAX: usize = 16;
 /// Keys up to this many bytes are copied out of their frame. Longer keys share the frame's buffer.
 const COPIED_KEY_LEN_MAX: usize = 39;
 
+/// Replies to control calls up to this many bytes are sent even if the buffers are full. An error would be about as
+/// long, and would tell the peer that a call had no effect although it had.
+const SHORT_REPLY_LEN_MAX: usize = 256;
+
 /// Reads the requests of one peer connection and produces the stream of responses.
 pub(super) struct Exchange {
     service: Arc<dyn PeerService>,
@@ -88,7 +92,8 @@ enum RequestResult {
     /// The response did not fit in the budget and was dropped. Holds the size of its value.
     OverBudget(IncomingGet, usize),
     Write(Result<Option<Version>, Error>),
-    Control(Result<(Outcome, ResponseReservation), Error>),
+    /// A short reply has no reservation.
+    Control(Result<(Outcome, Option<ResponseReservation>), Error>),
 }
 
 impl Exchange {
@@ -381,7 +386,9 @@ impl Exchange {
             let reply = timeout_at(deadline + limits::DEADLINE_GRACE, reply).await;
             let retained = reply.ok().map(|reply| {
                 let outcome = reply?;
-                let reservation = budget.try_reserve(outcome.encoded_len()).ok_or_else(overloaded)?;
+                let len = outcome.encoded_len();
+                let reserve = || budget.try_reserve(len).ok_or_else(overloaded);
+                let reservation = (len > SHORT_REPLY_LEN_MAX).then(reserve).transpose()?;
                 Ok((outcome, reservation))
             });
             TaskOutput { id, result: retained.map(RequestResult::Control) }
@@ -400,7 +407,9 @@ impl Exchange {
         match completion.result {
             Some(RequestResult::Get(response, incoming, _taken)) => self.respond_to_get(incoming, response),
             Some(RequestResult::OverBudget(incoming, len)) => self.postpone(incoming, len),
-            Some(RequestResult::Control(Ok((outcome, _taken)))) if self.responses.has_room(outcome.encoded_len()) => {
+            Some(RequestResult::Control(Ok((outcome, taken))))
+                if taken.is_none() || self.responses.has_room(outcome.encoded_len()) =>
+            {
                 self.respond(completion.id, outcome);
             }
             Some(RequestResult::Control(Ok(_))) => self.reject_overloaded(completion.id),

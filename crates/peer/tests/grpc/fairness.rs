@@ -5,11 +5,13 @@ use std::{future::ready, sync::Arc, time::Duration};
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, PeerService, Value, Version,
+    claim::{SlotReply, SlotRequest},
     peer::{PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
+    placement::SlotSet,
     testing::peer::{EchoNode, found, write},
 };
 use larder_peer::grpc::{
-    limits::{CHUNK_LEN, PARTIAL_LEN_MAX, READY_LEN},
+    limits::{CHUNK_LEN, PARTIAL_LEN_MAX, READY_LEN, READY_LEN_MAX},
     proto::{self, Chunk, Frame, Request, answer::Outcome, request::Op},
 };
 use prost::Message;
@@ -27,13 +29,15 @@ const EIGHT_MIB: usize = 8 << 20;
 /// The length of the values that `MostlyCachedService` serves without loading.
 const CACHED_VALUE_LEN: usize = 4 * 1024;
 
-/// A service that responds asynchronously for the key `loaded` and immediately for all others. It accepts every write.
+/// A service that responds asynchronously for the keys `loaded` and `huge`, and immediately for all others. It accepts
+/// every write and slot request.
 struct MostlyCachedService;
 
 impl PeerService for MostlyCachedService {
     fn serve_batch(self: Arc<Self>, questions: Vec<ReceivedGet>) -> Vec<ServeResult> {
         let reply = |question: ReceivedGet| match question.key.as_bytes() {
             b"loaded" => ServeResult::Later(Box::pin(ready(Ok(found("v"))))),
+            b"huge" => ServeResult::Later(Box::pin(ready(Ok(found(vec![7; READY_LEN_MAX]))))),
             _ => ServeResult::Now(Ok(found(vec![7; CACHED_VALUE_LEN]))),
         };
         questions.into_iter().map(reply).collect()
@@ -45,6 +49,10 @@ impl PeerService for MostlyCachedService {
 
     fn write(&self, _: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
         Box::pin(ready(Ok(None)))
+    }
+
+    fn slots(&self, _: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+        Box::pin(ready(Ok(SlotReply::Confirmed)))
     }
 }
 
@@ -129,4 +137,21 @@ async fn peer_is_notified_when_a_large_write_is_cancelled() {
         sent += next.chunks.iter().map(|chunk| chunk.data.len()).sum::<usize>();
         assert!(sent < EIGHT_MIB - CHUNK_LEN, "the cancelled write was sent in full");
     }
+}
+
+#[tokio::test]
+async fn applied_control_call_is_not_reported_as_refused_when_the_buffers_are_full() {
+    let mut raw = Raw::hello(node(Arc::new(MostlyCachedService)).await.0).await;
+    let get = Op::Get(proto::Get { value_len_max: READY_LEN_MAX as u64, ..proto::Get::default() });
+    let (term, slots) = (Some(proto::Version { reading: 7, incarnation: 1 }), SlotSet::default().to_bytes().into());
+    let confirm = Op::Confirm(proto::Confirm { term, slots });
+    raw.send(&frame(vec![request(1, "huge", get)]).encode_to_vec());
+    raw.send(&frame(vec![request(2, "", confirm)]).encode_to_vec());
+    let outcome = loop {
+        let answers = timeout(TEST_TIMEOUT, raw.frame()).await.unwrap().answers;
+        if let Some(answer) = answers.into_iter().find(|answer| answer.id == 2) {
+            break answer.outcome.unwrap();
+        }
+    };
+    assert!(matches!(outcome, Outcome::Confirmed(_)), "{outcome:?}");
 }
