@@ -1,13 +1,14 @@
 //! Recovery: a node that takes over slots fetches their unflushed writes from every member that may have any (B4, B6).
 //!
-//! Each record is on two disks, so the node normally waits for all members but one. After a restart it waits for all,
-//! because peers may have taken over and flushed its records meanwhile. If the member list is static and matches the
-//! journal's, it skips unreachable members instead: a peer can only have taken over while this node was off the list,
-//! and any that did is on it now. A group that is opened later runs its own startup recovery.
+//! The node normally waits for all members but one (`sources.rs`). After a restart it waits for all, because peers may
+//! have taken over and flushed its records meanwhile. If the member list is static and matches the journal's, it skips
+//! unreachable members instead: a peer can only have taken over while this node was off the list, and any that did is
+//! on it now. A group that is opened later runs its own startup recovery.
 //!
 //! A recovered record may be too old to flush. `horizon.rs` decides that after the members have responded (B5).
 
 mod fetch;
+mod sources;
 mod takeover;
 
 use std::{
@@ -19,6 +20,7 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::sleep;
 
+use self::sources::{RecordSources, SourceCandidates};
 pub use self::takeover::Takeover;
 use super::{
     Holder, Record, RecordId, ReplicaTracker,
@@ -30,6 +32,7 @@ use crate::{
     Error, Group, Node, Version, View,
     placement::{Slot, SlotSet},
     rules::{Rule, is_enabled},
+    version::HybridTime,
 };
 
 /// The delay before retrying a failed journal write.
@@ -44,51 +47,24 @@ pub(super) struct Recovery {
     /// The groups being recovered. Stored by name, because a node does not keep its groups alive.
     groups: Arc<[Arc<str>]>,
     slots: SlotsByTerm,
-    /// Members that have not been queried yet.
-    to_query: BTreeSet<Arc<str>>,
-    /// Members that have not sent all their records yet.
-    pending: BTreeSet<Arc<str>>,
-    /// Pending members that could not be reached.
-    unreachable: BTreeSet<Arc<str>>,
-    responded: BTreeSet<Arc<str>>,
-    /// The previous owners of the slots, plus the members whose records those owners had not received yet.
-    releasers: BTreeSet<Arc<str>>,
-    /// Former members. They are asked for records only while one of the `releasers` is unreachable.
-    departed: BTreeSet<Arc<str>>,
-    /// How many unreachable members may be skipped.
-    missing_max: usize,
-    /// Members that may not be skipped, because they may have been alone until now and have the only copies.
-    required: BTreeSet<Arc<str>>,
-    /// The members that become `required` unless the previous owners had all records. Any of them may have been alone,
-    /// however far the slots have moved since. Empty for a static list, from which a dead member is never removed.
-    listed: BTreeSet<Arc<str>>,
+    sources: RecordSources,
     is_forced: bool,
     age_check: AgeCheck,
     /// Slots that a later owner has fully recovered, by group.
     recovered_elsewhere: HashMap<Arc<str>, SlotSet>,
 }
 
+/// Groups that can share a recovery, because they lack the same slots and have the same history.
+struct RecoveryBatch {
+    groups: Vec<Arc<str>>,
+    slots: SlotsByTerm,
+    /// Whether this is the groups' startup recovery.
+    is_startup: bool,
+    /// When the groups' records from earlier runs were last known to be pending.
+    pending_at: HybridTime,
+}
+
 impl Recovery {
-    /// Removes and returns the members to query next.
-    fn take_members_to_query(&mut self) -> BTreeSet<Arc<str>> {
-        if self.releasers.is_subset(&self.responded) {
-            self.pending.retain(|name| !self.departed.contains(name));
-        } else if self.releasers.iter().any(|name| self.unreachable.contains(name) && self.pending.contains(name)) {
-            for name in self.departed.difference(&self.responded) {
-                if self.pending.insert(name.clone()) {
-                    self.to_query.insert(name.clone());
-                }
-            }
-        }
-        std::mem::take(&mut self.to_query)
-    }
-
-    /// Returns whether enough members have responded, or a takeover was forced.
-    fn is_complete(&self) -> bool {
-        let can_miss = self.pending.len() <= self.missing_max && self.pending.is_subset(&self.unreachable);
-        self.is_forced || (can_miss && self.pending.is_disjoint(&self.required))
-    }
-
     /// Returns whether every slot was recovered by a later owner or has moved to a later recovery.
     fn is_obsolete(&self) -> bool {
         let slots = self.slots.all();
@@ -100,21 +76,25 @@ impl Recovery {
     fn has_group(&self, group: &str) -> bool {
         self.groups.iter().any(|found| **found == *group)
     }
+
+    /// Returns whether this recovery is for `group` and any of `slots`.
+    fn covers(&self, group: &str, slots: &SlotSet) -> bool {
+        self.has_group(group) && !self.slots.all().is_disjoint(slots)
+    }
 }
 
 impl ReplicaTracker {
     /// Returns the members that have not yet sent the group's records for some of `slots`.
     pub(super) fn missing_members_for(&self, group: &str, slots: &SlotSet) -> Vec<Arc<str>> {
         let recoveries = self.recoveries.lock();
-        let overlaps = |it: &&Recovery| it.has_group(group) && !it.slots.all().is_disjoint(slots);
-        let matching = recoveries.iter().filter(overlaps);
-        let missing: BTreeSet<_> = matching.flat_map(|recovery| recovery.pending.iter().cloned()).collect();
+        let matching = recoveries.iter().filter(|recovery| recovery.covers(group, slots));
+        let missing: BTreeSet<_> = matching.flat_map(|recovery| recovery.sources.pending()).cloned().collect();
         missing.into_iter().collect()
     }
 
     /// Returns the members that any recovery is still waiting for.
     pub(super) fn missing_members(&self) -> BTreeSet<Arc<str>> {
-        self.recoveries.lock().iter().flat_map(|recovery| recovery.pending.iter().cloned()).collect()
+        self.recoveries.lock().iter().flat_map(|recovery| recovery.sources.pending()).cloned().collect()
     }
 
     /// Stops waiting for the records of `slots`, because another node has recovered all of them.
@@ -140,36 +120,8 @@ impl ReplicaTracker {
         self.recoveries.lock().iter_mut().find(|recovery| recovery.id == id).map(update)
     }
 
-    /// Notes that member `name` has sent all its records, and adds the members that it was still waiting for to the
-    /// recovery.
-    fn mark_responded(&self, id: u64, me: &Arc<str>, name: &Arc<str>, missing: Vec<Arc<str>>) {
-        self.with_recovery(id, |recovery| {
-            recovery.pending.remove(name);
-            recovery.responded.insert(name.clone());
-            if recovery.releasers.contains(name) {
-                // This previous owner may not have received all records itself. The members that it was waiting for
-                // have the rest, and their second copies may be on members that have since left.
-                recovery.releasers.extend(missing.iter().filter(|other| *other != me).cloned());
-                if missing.contains(name) {
-                    recovery.required.append(&mut recovery.listed);
-                }
-            }
-            if recovery.required.contains(name) {
-                recovery.required.extend(missing.iter().cloned());
-            }
-            for other in missing {
-                recovery.departed.remove(&other);
-                if other != *me && !recovery.responded.contains(&other) && recovery.pending.insert(other.clone()) {
-                    recovery.to_query.insert(other);
-                }
-            }
-        });
-    }
-
     fn set_unreachable(&self, id: u64, name: &Arc<str>, is_unreachable: bool) {
-        self.with_recovery(id, |recovery| {
-            if is_unreachable { recovery.unreachable.insert(name.clone()) } else { recovery.unreachable.remove(name) }
-        });
+        self.with_recovery(id, |recovery| recovery.sources.set_unreachable(name, is_unreachable));
         self.changed.send_replace(());
     }
 }
@@ -195,93 +147,10 @@ impl Node {
         // A static node's slots arrive from their stand-ins at different times, but all belong to its startup.
         let from_start = if trusts_journal { self.ownership().held_since_start() } else { SlotSet::default() };
         let mut recoveries = tracker.recoveries.lock();
-        // Groups share a recovery if they lack the same slots, and agree on whether it is their startup recovery and on
-        // when their records were last known to be pending.
-        let mut batches: Vec<(_, SlotsByTerm, Vec<Arc<str>>)> = Vec::new();
-        for group in &*groups {
-            let (is_past_startup, mut unrecovered) = tracker.unrecovered(group.name(), &held);
-            for recovery in recoveries.iter().filter(|recovery| recovery.has_group(group.name())) {
-                unrecovered = unrecovered.difference(&recovery.slots);
-            }
-            let late = from_start.difference(&tracker.ever_recovered(group.name()));
-            let at_startup = if is_past_startup { unrecovered.intersection(&late) } else { unrecovered.clone() };
-            for (is_past_startup, slots) in [(true, unrecovered.difference(&at_startup)), (false, at_startup)] {
-                let history = (is_past_startup, tracker.pending_at(group.name()));
-                match batches.iter_mut().find(|(other, others, _)| *other == history && *others == slots) {
-                    Some((_, _, groups)) => groups.push(group.name().clone()),
-                    None => batches.push((history, slots, vec![group.name().clone()])),
-                }
-            }
-        }
+        let batches = unrecovered_batches(tracker, &groups, &held, &from_start, &recoveries);
         self.publish_recovered_slots(tracker, held.clone());
-        batches.retain(|(_, slots, _)| !slots.is_empty());
-        let (before, remembered) = (&tracker.previous_members, tracker.records.members());
-        let present: BTreeSet<Arc<str>> = view.members().iter().map(|member| member.name.clone()).collect();
-        // The last run left this node off the stored list if it stopped while in doubt (`is_unconfirmed_member`).
-        let was_listed = tracker.was_listed(self.name()) || !is_enabled(Rule::B6);
-        let mut started = Vec::with_capacity(batches.len());
-        for ((is_past_startup, pending_at), slots, groups) in batches {
-            let mut missing: BTreeSet<Arc<str>> = BTreeSet::new();
-            missing.extend(present.iter().cloned());
-            missing.extend(remembered.iter().flatten().cloned());
-            let mut departed = tracker.departed.lock().clone();
-            let releasers = self.ownership().releasers(&slots.all());
-            if releasers.is_none() {
-                missing.append(&mut departed);
-            }
-            if !(is_past_startup || trusts_journal) {
-                missing.extend(tracker.unseen_members());
-            }
-            // Also wait for the members that earlier recoveries of these slots were waiting for.
-            let is_earlier = |recovery: &&Recovery| {
-                let shares_group = groups.iter().any(|group| recovery.has_group(group));
-                shares_group && !recovery.slots.all().is_disjoint(&slots.all())
-            };
-            for recovery in recoveries.iter().filter(is_earlier) {
-                missing.extend(recovery.pending.iter().cloned());
-            }
-            missing.remove(self.name());
-            let missing_max = match (is_past_startup, before) {
-                _ if !is_enabled(Rule::B4) => usize::MAX,
-                (false, _) if trusts_journal && was_listed => usize::MAX,
-                (false, Some(_)) => 0,
-                _ => 1,
-            };
-            let is_newcomer = before.is_none() && groups.iter().any(|group| tracker.ever_recovered(group).is_empty());
-            let listed = if tracker.is_static || !is_enabled(Rule::B4) { BTreeSet::new() } else { present.clone() };
-            let may_have_been_alone = |name: &&_| !tracker.is_static || (present.len() == 2 && present.contains(*name));
-            let required = (releasers.as_ref().unwrap_or(&listed).iter().filter(may_have_been_alone))
-                .chain(tracker.lone_member.get().filter(|_| is_newcomer))
-                .chain(recoveries.iter().filter(is_earlier).flat_map(|recovery| &recovery.required));
-            let required = required.filter(|_| is_enabled(Rule::B4)).cloned().collect();
-            departed.retain(|name| !missing.contains(name));
-            let to_query = missing.clone();
-            let unreachable = if is_enabled(Rule::B4) { BTreeSet::new() } else { missing.clone() };
-            let is_only_owner = missing.is_empty() || (trusts_journal && was_listed && !is_past_startup);
-            let own = if is_only_owner { OwnRecords::PendingAt(pending_at) } else { OwnRecords::InDoubt };
-            let mut age_check = AgeCheck::new(own);
-            if !missing.is_empty() {
-                // An interrupted start may have stored the horizon of a member that is unreachable now.
-                groups.iter().for_each(|group| age_check.add_horizon(group, tracker.records.horizon(group)));
-            }
-            started.push(Recovery {
-                id: tracker.next_recovery_id.fetch_add(1, Ordering::Relaxed),
-                groups: groups.into(),
-                slots,
-                to_query,
-                pending: missing,
-                unreachable,
-                responded: BTreeSet::new(),
-                releasers: releasers.unwrap_or_default(),
-                departed,
-                missing_max,
-                required,
-                listed,
-                is_forced: false,
-                age_check,
-                recovered_elsewhere: HashMap::new(),
-            });
-        }
+        let plan = |batch| self.plan_recovery(tracker, view, batch, trusts_journal, &recoveries);
+        let started: Vec<Recovery> = batches.into_iter().map(plan).collect();
         // A slot that this node lost and regained now has a new recovery, so remove it from the older ones.
         let restarted =
             started.iter().fold(SlotSet::default(), |restarted, recovery| restarted.union(&recovery.slots.all()));
@@ -296,6 +165,60 @@ impl Node {
             recoveries.push(recovery);
         }
         tasks
+    }
+
+    /// Decides whom to ask for the records of `batch`, and how far to trust this node's own.
+    fn plan_recovery(
+        &self,
+        tracker: &ReplicaTracker,
+        view: &View,
+        batch: RecoveryBatch,
+        trusts_journal: bool,
+        running: &[Recovery],
+    ) -> Recovery {
+        let RecoveryBatch { groups, slots, is_startup, pending_at } = batch;
+        // The last run left this node off the stored list if it stopped while in doubt (`is_unconfirmed_member`).
+        let was_listed = tracker.was_listed(self.name()) || !is_enabled(Rule::B6);
+        let is_trusted_restart = is_startup && trusts_journal && was_listed;
+        let has_new_journal = tracker.previous_members.is_none();
+        let departed = tracker.departed.lock().clone();
+        let mut candidates = SourceCandidates {
+            present: member_names(view),
+            remembered: tracker.records.members().into_iter().flatten().collect(),
+            departed,
+            releasers: self.ownership().releasers(&slots.all()),
+            required: BTreeSet::new(),
+            missing_max: if is_trusted_restart { usize::MAX } else { usize::from(!is_startup || has_new_journal) },
+            is_static: tracker.is_static,
+        };
+        if is_startup && !trusts_journal {
+            candidates.remembered.extend(tracker.unseen_members());
+        }
+        if has_new_journal && groups.iter().any(|group| tracker.ever_recovered(group).is_empty()) {
+            candidates.required.extend(tracker.lone_member.get().cloned());
+        }
+        // Also wait for the members that earlier recoveries of these slots were waiting for.
+        for earlier in running.iter().filter(|earlier| groups.iter().any(|group| earlier.covers(group, &slots.all()))) {
+            candidates.remembered.extend(earlier.sources.pending().iter().cloned());
+            candidates.required.extend(earlier.sources.required().iter().cloned());
+        }
+        let sources = RecordSources::new(self.name(), candidates);
+        let is_alone = sources.pending().is_empty();
+        let own = if is_alone || is_trusted_restart { OwnRecords::PendingAt(pending_at) } else { OwnRecords::InDoubt };
+        let mut age_check = AgeCheck::new(own);
+        if !is_alone {
+            // An interrupted start may have stored the horizon of a member that is unreachable now.
+            groups.iter().for_each(|group| age_check.add_horizon(group, tracker.records.horizon(group)));
+        }
+        Recovery {
+            id: tracker.next_recovery_id.fetch_add(1, Ordering::Relaxed),
+            groups: groups.into(),
+            slots,
+            sources,
+            is_forced: false,
+            age_check,
+            recovered_elsewhere: HashMap::new(),
+        }
     }
 
     /// Marks the `slots` that every group has recovered in the claim state.
@@ -314,14 +237,17 @@ impl Node {
     /// Fetches records until the recovery is complete, then takes ownership of them.
     async fn run_recovery(self, id: u64) {
         let Some(tracker) = self.replica_tracker() else { return };
-        let mut fetches = FuturesUnordered::new();
+        let (mut fetches, mut last_view) = (FuturesUnordered::new(), None);
         loop {
             let (mut changed, mut claims) = (tracker.changed.subscribe(), self.ownership().changes());
             let view = self.view();
             let next_step = |recovery: &mut Recovery| {
-                // Unless the list is static, a member may have flushed everything and left for good.
-                recovery.required.retain(|name| tracker.is_static || view.peer(name).is_some());
-                (recovery.take_members_to_query(), recovery.is_complete())
+                let Recovery { sources, is_forced, .. } = recovery;
+                if last_view.replace(view.number()) != Some(view.number()) {
+                    sources.add_members(member_names(&view));
+                }
+                sources.require_only(|name| tracker.is_static || view.peer(name).is_some());
+                (sources.take_members_to_query(), *is_forced || sources.is_complete())
             };
             let Some((to_query, is_complete)) = tracker.with_recovery(id, next_step) else { return };
             if is_complete {
@@ -336,7 +262,9 @@ impl Node {
                 fetches.push(async move { (name.clone(), node.fetch_records(id, &name).await) });
             }
             tokio::select! {
-                Some((name, missing)) = fetches.next() => tracker.mark_responded(id, self.name(), &name, missing),
+                Some((name, missing)) = fetches.next() => {
+                    tracker.with_recovery(id, |recovery| recovery.sources.mark_responded(&name, missing));
+                }
                 // The senders live as long as the node.
                 _ = changed.changed() => {}
                 _ = claims.changed() => {}
@@ -359,7 +287,8 @@ impl Node {
 
     /// Takes ownership of the recovered records and starts flushing them.
     async fn finish_recovery(&self, tracker: &ReplicaTracker, id: u64, age_check: &AgeCheck) -> Result<(), Error> {
-        let found = tracker.with_recovery(id, |it| (it.groups.clone(), it.slots.clone(), it.responded.clone()));
+        let found =
+            tracker.with_recovery(id, |it| (it.groups.clone(), it.slots.clone(), it.sources.responded().clone()));
         let Some((names, slots, responded)) = found else { return Ok(()) };
         let groups = self.groups_named(&names);
         let terms = slots.pairs();
@@ -435,4 +364,40 @@ impl Node {
             tracker.call_journal_in_order(adopt).await?;
         }
     }
+}
+
+fn member_names(view: &View) -> BTreeSet<Arc<str>> {
+    view.members().iter().map(|member| member.name.clone()).collect()
+}
+
+/// Returns the `held` slots that `groups` have not recovered and that no `running` recovery covers. Slots in
+/// `from_start` that a group has never recovered belong to its startup, however late they have arrived.
+fn unrecovered_batches(
+    tracker: &ReplicaTracker,
+    groups: &[Group],
+    held: &SlotsByTerm,
+    from_start: &SlotSet,
+    running: &[Recovery],
+) -> Vec<RecoveryBatch> {
+    let mut batches: Vec<RecoveryBatch> = Vec::new();
+    for group in groups.iter().map(Group::name) {
+        let (is_past_startup, mut unrecovered) = tracker.unrecovered(group, held);
+        for recovery in running.iter().filter(|recovery| recovery.has_group(group)) {
+            unrecovered = unrecovered.difference(&recovery.slots);
+        }
+        let late = from_start.difference(&tracker.ever_recovered(group));
+        let at_startup = if is_past_startup { unrecovered.intersection(&late) } else { unrecovered.clone() };
+        let pending_at = tracker.pending_at(group);
+        for (is_startup, slots) in [(false, unrecovered.difference(&at_startup)), (true, at_startup)] {
+            let is_alike = |it: &&mut RecoveryBatch| {
+                it.is_startup == is_startup && it.pending_at == pending_at && it.slots == slots
+            };
+            match batches.iter_mut().find(is_alike) {
+                Some(batch) => batch.groups.push(group.clone()),
+                None if slots.is_empty() => {}
+                None => batches.push(RecoveryBatch { groups: vec![group.clone()], slots, is_startup, pending_at }),
+            }
+        }
+    }
+    batches
 }

@@ -223,7 +223,9 @@ impl Journal {
             let snapshot = JournalSnapshot::new(&database, file)?;
             work(&snapshot)
         });
-        done.await.map_err(|error| JournalError::invalid(error.to_string()))?
+        // Not `Invalid`, which tells a recovering peer that this node has no journal, and so no records.
+        let file = Arc::clone(&self.shared.name);
+        done.await.map_err(|error| JournalError::Damaged { file, what: format!("a read failed: {error}").into() })?
     }
 
     async fn read_page<T: Send + 'static>(

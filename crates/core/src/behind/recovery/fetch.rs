@@ -49,8 +49,6 @@ impl Node {
             released = released.union(&self.slots_released_by(tracker, id, from));
             match self.try_fetch_records(tracker, id, from, &slots, &released, &mut has_marks).await {
                 Ok(missing) => return missing,
-                // The member has no journal, and therefore no records.
-                Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return Vec::new(),
                 Err(error) => {
                     tracing::debug!(%from, %error, "failed to fetch write-behind records from a member");
                     tracker.set_unreachable(id, from, !matches!(error, PeerError::Remote(_)));
@@ -79,9 +77,12 @@ impl Node {
             let mut after = FetchCursor::Start;
             loop {
                 let request = RecordsOp::Fetch { slots: slots.clone(), after: after.clone() };
-                let RecordsReply::Page { records, marks, missing, horizon } =
-                    self.send_records_op(from, name, request, Instant::now() + wait).await?
-                else {
+                let reply = match self.send_records_op(from, name, request, Instant::now() + wait).await {
+                    // The member has no journal, and therefore no records.
+                    Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return Ok(Vec::new()),
+                    reply => reply?,
+                };
+                let RecordsReply::Page { records, marks, missing, horizon } = reply else {
                     return Err(PeerError::interrupted("unexpected reply type"));
                 };
                 // A member that had not finished its own recovery cannot know which records are still pending.

@@ -45,7 +45,7 @@ impl Node {
             if !held.is_empty() {
                 recovery.is_forced = true;
                 slots = slots.union(&held);
-                without.extend(recovery.pending.iter().cloned());
+                without.extend(recovery.sources.pending().iter().cloned());
             }
         }
         drop(recoveries);

@@ -66,6 +66,44 @@ async fn departed_member_still_counts_if_the_slot_moves_on_during_recovery() {
     assert_eq!(fixture.cluster.get(last, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
 
+/// Gossip delivers two joins in different orders, so the new owner has not heard of the node with the replica.
+#[tokio::test(start_paused = true)]
+async fn member_that_is_listed_during_a_recovery_is_asked() {
+    let fixture =
+        WriteBehindCluster::new(&FakeNetwork::with_claims(), disks(4), &GroupConfig::default(), &FakeTable::new());
+    let (nodes, joiner, owner) = (&fixture.cluster.nodes, fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
+    let start = |index: usize| tokio::spawn(nodes[index].clone().claim_slots());
+    let view_without = |index: usize| {
+        members(&names(4).into_iter().filter(|name| **nodes[index].name() != **name).collect::<Vec<_>>())
+    };
+    let earlier: Vec<usize> = (0..4).filter(|index| *index != joiner).collect();
+    nodes[joiner].change_view(members(&[nodes[joiner].name().to_string()])).unwrap();
+    fixture.shrink_view_to(&earlier);
+    let claims: Vec<_> = earlier.iter().map(|index| (*index, start(*index))).collect();
+    sleep(FAILOVER_WAIT).await;
+    fixture.put(owner, "k", "new").await.unwrap();
+    let (holder, _) = fixture.holders("k").into_iter().find(|(index, _)| *index != owner).unwrap();
+
+    // The joiner gets neither a handoff nor a replica in time.
+    nodes[owner].limit_handoffs(0);
+    let is_replica =
+        |it: &SlotCall| matches!(it, SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }));
+    let others = (0..4).filter(|index| ![owner, holder].contains(index));
+    let filters: Vec<_> = others.map(|index| MessageFilter::install(&fixture.cluster, index, is_replica)).collect();
+    MessageFilter::install(&fixture.cluster, owner, is_fetch);
+    earlier.iter().for_each(|index| nodes[*index].change_view(members(&names(4))).unwrap());
+    nodes[joiner].change_view(view_without(holder)).unwrap();
+    start(joiner);
+    sleep(FAILOVER_WAIT).await;
+    fixture.kill(owner);
+    claims.iter().filter(|(index, _)| *index == owner).for_each(|(_, task)| task.abort());
+    filters.iter().for_each(|filter| filter.disable());
+    fixture.shrink_view_to(&(0..4).filter(|index| *index != owner).collect::<Vec<_>>());
+    sleep(2 * FAILOVER_WAIT).await;
+    fixture.flush_all(&[joiner]).await;
+    assert_eq!(fixture.table.row("k"), some("new"));
+}
+
 /// A node without peers acknowledges writes from one disk.
 #[tokio::test(start_paused = true)]
 async fn newcomer_waits_for_the_member_that_served_alone() {
