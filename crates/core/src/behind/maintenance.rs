@@ -30,13 +30,30 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The timeout for asking a member to drop obsolete records. On failure it just keeps them longer.
 const FORGET_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How often to free large values whose transfer in pieces has stopped.
+const ABANDONED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 impl Node {
     /// Runs write-behind maintenance: recovers the records of newly active slots and keeps each record on two disks.
     ///
     /// Poll this for as long as the node is in the cluster. Returns immediately if the node has no journal.
     pub async fn keep_records(self) {
         let Some(tracker) = self.replica_tracker() else { return };
-        tokio::join!(self.maintain_records(tracker), self.poll_coverage(tracker), self.repair_coverage(tracker));
+        tokio::join!(
+            self.maintain_records(tracker),
+            self.poll_coverage(tracker),
+            self.repair_coverage(tracker),
+            self.drop_abandoned_values(tracker),
+        );
+    }
+
+    async fn drop_abandoned_values(&self, tracker: &ReplicaTracker) {
+        loop {
+            sleep(ABANDONED_CHECK_INTERVAL).await;
+            let now = self.clock().now();
+            tracker.partial.drop_abandoned(now);
+            tracker.outgoing.drop_abandoned(now);
+        }
     }
 
     async fn maintain_records(&self, tracker: &ReplicaTracker) {

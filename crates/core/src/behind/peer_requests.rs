@@ -8,11 +8,11 @@ use tokio::time::Instant;
 use super::{
     Appended, Holder, Mark, Record, RecordId, RecordKey, ReplicaTracker,
     coverage::replica_owner,
-    message::{FetchCursor, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply, SentRecord},
+    message::{FetchCursor, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply, SentRecord},
     pieces::{split_for_sending, take_message},
 };
 use crate::{
-    Change, Error, ErrorKind, Node, Version,
+    Error, ErrorKind, Node, Version,
     placement::{Slot, SlotSet},
 };
 
@@ -49,13 +49,8 @@ impl Node {
             }
             RecordsOp::Fetch { slots, after } => self.read_records_page(tracker, group, slots, after).await,
             RecordsOp::FetchPiece { id, offset } => {
-                let record = tracker.records.record(id).await?;
-                let value = match record.map(|record| record.change) {
-                    Some(Change::Put(value)) => value.into_bytes(),
-                    _ => bytes::Bytes::new(),
-                };
-                let start = usize::try_from(offset).unwrap_or(usize::MAX).min(value.len());
-                Ok(RecordsReply::Piece(value.slice(start..value.len().min(start + PIECE_LEN))))
+                let piece = tracker.outgoing.piece(&*tracker.records, id, offset, self.clock().now()).await?;
+                Ok(RecordsReply::Piece(piece))
             }
             RecordsOp::RollBack { id } => self.drop_replica(tracker, from, id).await,
             RecordsOp::AwaitRecovery => self.confirm_recovery_without(tracker, from).await,

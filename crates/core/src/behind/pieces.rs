@@ -1,34 +1,52 @@
 //! Packs records into messages, and splits and reassembles values that are too large to send inline.
 
-use std::{collections::HashMap, iter::Peekable, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    iter::Peekable,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
 
 use super::{
-    Record, RecordId,
+    Record, RecordId, Records,
     message::{PIECE_LEN, RECORDS_LEN, RECORDS_MAX, SentRecord},
 };
 use crate::{Change, Error, ErrorKind, Moment, Value};
 
-/// The maximum total size of partly received values: eight values of the default maximum size.
+/// The maximum total size of partly received values: eight values of the default maximum size. The oldest value does not
+/// count, so that one can always finish, however large it is.
 const PARTIAL_LEN_MAX: usize = 64 << 20;
 
-/// How long a partly received value is kept after its latest piece.
-const PARTIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum size of one value, which is all that a journal holds.
+const ASSEMBLED_LEN_MAX: usize = 1 << 30;
+
+/// How long a value is kept after its latest piece was sent or received. By then the other side has given up.
+const PARTIAL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How many values are kept in memory while peers fetch their pieces. Any others are read again for each piece.
+const OUTGOING_MAX: usize = 4;
 
 /// Reassembles large values from their pieces, per sender and record.
 #[derive(Default)]
-pub(super) struct ValueAssembler(Mutex<PartialValues>);
+pub(super) struct ValueAssembler(Mutex<Vec<PartialValue>>);
 
-#[derive(Default)]
-struct PartialValues {
-    values: HashMap<(Arc<str>, RecordId), (BytesMut, Moment)>,
-    len: usize,
+struct PartialValue {
+    from: Arc<str>,
+    id: RecordId,
+    bytes: BytesMut,
+    touched: Moment,
 }
 
 impl ValueAssembler {
     /// Appends a piece. Pieces must arrive in order, and offset 0 restarts the value.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Overloaded`] if there is no room yet. The sender may then offer the same piece again.
     pub(super) fn add(
         &self,
         from: &Arc<str>,
@@ -37,30 +55,40 @@ impl ValueAssembler {
         piece: &[u8],
         now: Moment,
     ) -> Result<(), Error> {
-        let mut state = self.0.lock();
-        let PartialValues { values, len } = &mut *state;
-        if *len + piece.len() > PARTIAL_LEN_MAX {
-            values.retain(|_, (bytes, touched)| {
-                let keep = now.since(*touched) < PARTIAL_TIMEOUT;
-                *len -= if keep { 0 } else { bytes.len() };
-                keep
-            });
-        }
-        if *len + piece.len() > PARTIAL_LEN_MAX {
-            return Err(Error::new(ErrorKind::Overloaded, "this node is receiving too many large values"));
-        }
-        let (bytes, touched) = values.entry((from.clone(), id)).or_insert_with(|| (BytesMut::new(), now));
+        self.drop_abandoned(now);
+        let mut values = self.0.lock();
         if offset == 0 {
-            *len -= bytes.len();
-            bytes.clear();
+            values.retain(|value| !value.is(from, &id));
         }
-        if offset != bytes.len() as u64 {
+        let index = values.iter().position(|value| value.is(from, &id));
+        let len = index.map_or(0, |index| values[index].bytes.len());
+        if offset != len as u64 {
             return Err(invalid("a piece of a value arrived out of order"));
         }
-        bytes.extend_from_slice(piece);
-        *touched = now;
-        *len += piece.len();
-        Ok(())
+        if piece.is_empty() || len + piece.len() > ASSEMBLED_LEN_MAX {
+            return Err(invalid("a piece is empty, or its value is larger than a journal"));
+        }
+        let is_oldest = values.is_empty() || index == Some(0);
+        let others_len: usize = values.iter().skip(1).map(|value| value.bytes.len()).sum();
+        let has_room = is_oldest || others_len + piece.len() <= PARTIAL_LEN_MAX;
+        match index.map(|index| &mut values[index]) {
+            Some(value) => {
+                value.touched = now;
+                value.bytes.extend_from_slice(if has_room { piece } else { &[] });
+            }
+            None if has_room => values.push(PartialValue { from: from.clone(), id, bytes: piece.into(), touched: now }),
+            None => {}
+        }
+        if has_room {
+            Ok(())
+        } else {
+            Err(Error::new(ErrorKind::Overloaded, "this node is receiving too many large values"))
+        }
+    }
+
+    /// Frees the values whose senders have given up.
+    pub(super) fn drop_abandoned(&self, now: Moment) {
+        self.0.lock().retain(|value| now.since(value.touched) < PARTIAL_TIMEOUT);
     }
 
     /// Returns the record with its reassembled value. Fails if pieces are missing.
@@ -69,11 +97,75 @@ impl ValueAssembler {
         if large_value_len == 0 {
             return Ok(record);
         }
-        let mut state = self.0.lock();
-        let found = state.values.remove(&(from.clone(), record.id.clone()));
-        let (bytes, _) = found.ok_or_else(|| invalid("the pieces of a value are missing"))?;
-        state.len -= bytes.len();
-        with_value(record, bytes.freeze(), large_value_len)
+        let mut values = self.0.lock();
+        let index = values.iter().position(|value| value.is(from, &record.id));
+        let value = values.remove(index.ok_or_else(|| invalid("the pieces of a value are missing"))?);
+        drop(values);
+        with_value(record, value.bytes.freeze(), large_value_len)
+    }
+}
+
+impl PartialValue {
+    fn is(&self, from: &str, id: &RecordId) -> bool {
+        self.id == *id && *self.from == *from
+    }
+}
+
+/// Lets one task at a time send a given value to a given member. A write and a transfer of its slot may both try, and
+/// the receiver could not tell their pieces apart.
+#[derive(Default)]
+pub(super) struct SendTurns(Mutex<HashMap<(Arc<str>, RecordId), Weak<TurnLock>>>);
+
+type TurnLock = tokio::sync::Mutex<()>;
+
+impl SendTurns {
+    /// Waits for the turn, which lasts until the guard is dropped.
+    pub(super) async fn take(&self, to: &Arc<str>, id: &RecordId) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.0.lock();
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let entry = locks.entry((to.clone(), id.clone())).or_default();
+            let lock = entry.upgrade().unwrap_or_default();
+            *entry = Arc::downgrade(&lock);
+            lock
+        };
+        lock.lock_owned().await
+    }
+}
+
+/// The values whose pieces peers are fetching. Without it, each piece would read the whole value from the journal.
+#[derive(Default)]
+pub(super) struct OutgoingValues(Mutex<HashMap<RecordId, (Bytes, Moment)>>);
+
+impl OutgoingValues {
+    /// Returns the piece of a record's value that starts at `offset`. It is empty if the record is gone.
+    pub(super) async fn piece(
+        &self,
+        records: &dyn Records,
+        id: RecordId,
+        offset: u64,
+        now: Moment,
+    ) -> Result<Bytes, Error> {
+        let kept = self.0.lock().remove(&id);
+        let value = match kept {
+            Some((value, _)) => value,
+            None => match records.record(id.clone()).await?.map(|record| record.change) {
+                Some(Change::Put(value)) => value.into_bytes(),
+                _ => Bytes::new(),
+            },
+        };
+        let start = usize::try_from(offset).unwrap_or(usize::MAX).min(value.len());
+        let end = value.len().min(start + PIECE_LEN);
+        let mut values = self.0.lock();
+        if end < value.len() && values.len() < OUTGOING_MAX {
+            values.insert(id, (value.clone(), now));
+        }
+        Ok(value.slice(start..end))
+    }
+
+    /// Frees the values whose receivers have given up.
+    pub(super) fn drop_abandoned(&self, now: Moment) {
+        self.0.lock().retain(|_, (_, touched)| now.since(*touched) < PARTIAL_TIMEOUT);
     }
 }
 
@@ -108,7 +200,7 @@ pub(super) fn split_for_sending(record: Record) -> (SentRecord, Option<Bytes>) {
 }
 
 /// Returns the size of a record's key and value, in bytes.
-fn record_len(record: &Record) -> usize {
+pub(super) fn record_len(record: &Record) -> usize {
     let value_len = match &record.change {
         Change::Put(value) => value.len(),
         Change::Delete => 0,
@@ -147,7 +239,7 @@ fn invalid(message: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Key, Version, behind::RecordKey, store::Tag};
+    use crate::{Key, Version, behind::RecordKey, store::Tag, testing::fake_records::FakeRecords};
 
     fn record(len: usize) -> Record {
         let id = RecordKey::new("g", Key::new(len.to_string()).unwrap()).at(Version::ZERO);
@@ -167,7 +259,7 @@ mod tests {
         assert!(assembler.add(&from, long.record.id.clone(), 7, b"x", now).is_err(), "wrong offset");
         assert!(assembler.assemble(&Arc::from("b"), long.clone()).is_err(), "wrong sender");
         assert_eq!(assembler.assemble(&from, long).unwrap(), record(PIECE_LEN + 1));
-        assert_eq!(assembler.0.lock().len, 0);
+        assert!(assembler.0.lock().is_empty());
         let (short, bytes) = split_for_sending(record(PIECE_LEN));
         assert!(bytes.is_none());
         assert_eq!(assembler.assemble(&from, short).unwrap(), record(PIECE_LEN));
@@ -179,10 +271,23 @@ mod tests {
         let piece = vec![0; PARTIAL_LEN_MAX / 2];
         let id = |number| RecordKey::new("g", Key::new(vec![number]).unwrap()).at(Version::ZERO);
         let start = Moment::default();
-        assembler.add(&from, id(1), 0, &piece, start).unwrap();
-        assembler.add(&from, id(2), 0, &piece, start).unwrap();
+        (0..3).for_each(|number| assembler.add(&from, id(number), 0, &piece, start).unwrap());
         assert!(assembler.add(&from, id(3), 0, &piece, start).unwrap_err().is_retryable());
         assembler.add(&from, id(3), 0, &piece, start + PARTIAL_TIMEOUT).unwrap();
+    }
+
+    #[tokio::test]
+    async fn value_is_read_from_the_journal_once_for_all_its_pieces() {
+        let (outgoing, disk, now) = (OutgoingValues::default(), FakeRecords::new(), Moment::default());
+        let large = record(2 * PIECE_LEN + 1);
+        disk.append(vec![large.clone()]).await.unwrap();
+        let piece_len = async |number: usize| {
+            outgoing.piece(&disk, large.id.clone(), (number * PIECE_LEN) as u64, now).await.unwrap().len()
+        };
+        assert_eq!(piece_len(0).await, PIECE_LEN);
+        disk.discard(vec![large.id.clone()]).await.unwrap();
+        assert_eq!([piece_len(1).await, piece_len(2).await], [PIECE_LEN, 1]);
+        assert_eq!(piece_len(0).await, 0, "the last piece frees the value");
     }
 
     #[test]

@@ -26,7 +26,7 @@ use tokio::{
 use super::{
     Records,
     coverage::{CoverageReports, ReplicaCoverage},
-    pieces::ValueAssembler,
+    pieces::{OutgoingValues, SendTurns, ValueAssembler},
     recovery::Recovery,
     senders::ReplicaSenders,
 };
@@ -70,6 +70,8 @@ pub(crate) struct ReplicaTracker {
     pub(super) coverage: ReplicaCoverage,
     pub(super) reports: CoverageReports,
     pub(super) partial: ValueAssembler,
+    pub(super) outgoing: OutgoingValues,
+    pub(super) turns: SendTurns,
     pub(super) senders: ReplicaSenders,
     pub(super) recoveries: Mutex<Vec<Recovery>>,
     /// Departed members that were removed from the journal's member list, but whose replicas a peer may still rely on
@@ -193,6 +195,8 @@ impl ReplicaTracker {
             coverage: ReplicaCoverage::default(),
             reports: CoverageReports::default(),
             partial: ValueAssembler::default(),
+            outgoing: OutgoingValues::default(),
+            turns: SendTurns::default(),
             senders: ReplicaSenders::default(),
             recoveries: Mutex::default(),
             departed: Mutex::default(),

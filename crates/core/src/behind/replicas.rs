@@ -10,19 +10,20 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures_util::{
     FutureExt, StreamExt, TryFutureExt, TryStreamExt,
     future::{join, join_all},
     stream,
 };
 use smallvec::SmallVec;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
-    Holder, Mark, Record, ReplicaTracker,
+    Holder, Mark, Record, RecordId, ReplicaTracker,
     coverage::slots_by_stand_in,
     message::{PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply},
-    pieces::{split_for_sending, take_replica_batch},
+    pieces::{record_len, split_for_sending, take_replica_batch},
 };
 use crate::{
     Error, ErrorKind, Node, Version, View,
@@ -37,6 +38,12 @@ const REPLICATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for sending one piece of a large value.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause before a piece is offered again to a member that had no room for it.
+const PIECE_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The slowest disk on which a member still persists a large value in time, in bytes per second.
+const PERSIST_RATE_MIN: usize = 8 << 20;
 
 /// The maximum number of members to try for one replica.
 const REPLICATE_ATTEMPTS_MAX: usize = 3;
@@ -158,11 +165,16 @@ impl Node {
             ReplicaOutcome::Unknown => Ok((RecordDurability::Unknown, None)),
             // A later owner may have fetched the record, and rely on this copy.
             ReplicaOutcome::NotStored if held_term() != term => Ok((RecordDurability::Unknown, None)),
-            ReplicaOutcome::NotStored => {
-                tracker.records.discard(vec![record.id.clone()]).await.map_err(|_| unconfirmed_replica_error())?;
-                let message = "no other member can be reached to keep a second copy of the write: nothing was written";
-                Err(Error::new(ErrorKind::OwnerUnreachable, message))
-            }
+            ReplicaOutcome::NotStored => match tracker.records.discard(vec![record.id.clone()]).await {
+                Ok(()) => {
+                    let message =
+                        "no other member can be reached to keep a second copy of the write: nothing was written";
+                    Err(Error::new(ErrorKind::OwnerUnreachable, message))
+                }
+                Err(error) if error.kind() == ErrorKind::Indeterminate => Err(unconfirmed_replica_error()),
+                // The record stays and decides conditions, so gets and the origin must see it too.
+                Err(_) => Ok((RecordDurability::Unknown, None)),
+            },
         }
     }
 
@@ -197,7 +209,7 @@ impl Node {
             return replicas;
         }
         for name in self.replica_candidates(tracker, &view, slot).into_iter().take(REPLICATE_ATTEMPTS_MAX) {
-            match self.send_replicas(&name, &record.id.place.group, vec![record.clone()], Vec::new(), deadline).await {
+            match self.send_replicas(tracker, &name, &record.id.place.group, vec![record.clone()], deadline).await {
                 Ok(()) => {
                     tracker.add_replica_holder(slot, &name);
                     replicas.outcome = ReplicaOutcome::Stored(name);
@@ -216,35 +228,50 @@ impl Node {
         replicas
     }
 
-    /// Sends records and flush marks to member `name`, and waits until it has persisted them.
+    /// Sends records to member `name`, and waits until it has persisted them.
     async fn send_replicas(
         &self,
+        tracker: &ReplicaTracker,
         name: &Arc<str>,
         group: &Arc<str>,
         records: Vec<Record>,
-        marks: Vec<Mark>,
         deadline: Instant,
     ) -> Result<(), PeerError> {
-        let mut ready = Vec::with_capacity(records.len());
+        let (mut ready, mut timeout) = (Vec::with_capacity(records.len()), REPLICATE_TIMEOUT);
+        let mut turns = Vec::new();
         for record in records {
-            let id = record.id.clone();
-            let (record, bytes) = split_for_sending(record);
-            let pieces: Vec<bytes::Bytes> = match &bytes {
-                Some(bytes) => bytes.chunks(PIECE_LEN).map(|piece| bytes.slice_ref(piece)).collect(),
-                None => Vec::new(),
-            };
-            let mut offset = 0;
-            for bytes in pieces {
-                let op = RecordsOp::Piece { id: id.clone(), offset, bytes };
-                let result = self.send_records_op(name, group, op, deadline.min(Instant::now() + PIECE_TIMEOUT)).await;
+            let (sent, large_value) = split_for_sending(record);
+            if let Some(value) = large_value {
+                let turn = timeout_at(deadline, tracker.turns.take(name, &sent.record.id)).await;
+                turns.push(turn.map_err(|_| PeerError::not_sent("the value is still being sent to this member"))?);
                 // Pieces have no effect without their record, so this failure counts as "not sent".
+                let result = self.send_pieces(name, &sent.record.id, &value, deadline).await;
                 result.map_err(|error| PeerError::not_sent(error.to_string()))?;
-                offset += PIECE_LEN as u64;
+                timeout += time_to_persist(value.len());
             }
-            ready.push(record);
+            ready.push(sent);
         }
-        let op = RecordsOp::Replicate { records: ready, marks, horizon: Version::ZERO };
-        self.send_records_op(name, group, op, deadline.min(Instant::now() + REPLICATE_TIMEOUT)).await.map(drop)
+        let op = RecordsOp::Replicate { records: ready, marks: Vec::new(), horizon: Version::ZERO };
+        self.send_records_op(name, group, op, deadline.min(Instant::now() + timeout)).await.map(drop)
+    }
+
+    /// Sends a large value ahead of its record, and waits while the member has no room for it.
+    async fn send_pieces(&self, to: &str, id: &RecordId, value: &Bytes, deadline: Instant) -> Result<(), PeerError> {
+        let mut offset = 0;
+        while offset < value.len() {
+            let bytes = value.slice(offset..value.len().min(offset + PIECE_LEN));
+            let op = RecordsOp::Piece { id: id.clone(), offset: offset as u64, bytes };
+            match self.send_records_op(to, &id.place.group, op, deadline.min(Instant::now() + PIECE_TIMEOUT)).await {
+                Ok(_) => offset += PIECE_LEN,
+                Err(PeerError::Remote(error))
+                    if error.kind() == ErrorKind::Overloaded && Instant::now() + PIECE_RETRY_DELAY < deadline =>
+                {
+                    sleep(PIECE_RETRY_DELAY).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn send_records_op(
@@ -324,7 +351,8 @@ impl Node {
         let messages: Vec<Vec<Mark>> = marks.chunks(RECORDS_MAX).map(<[Mark]>::to_vec).collect();
         let requests = messages.into_iter().map(|marks| {
             let (node, name, group) = (self.clone(), name.clone(), group.clone());
-            async move { node.send_replicas(&name, &group, Vec::new(), marks, Instant::now() + REPLICATE_TIMEOUT).await }
+            let op = RecordsOp::Replicate { records: Vec::new(), marks, horizon: Version::ZERO };
+            async move { node.send_records_op(&name, &group, op, Instant::now() + REPLICATE_TIMEOUT).await.map(drop) }
         });
         // Send concurrently, so that the messages share journal commits on the peer.
         stream::iter(requests).buffer_unordered(MARK_MESSAGES_MAX).try_collect().await
@@ -397,10 +425,10 @@ impl Node {
                     |it: &Record| it.holder == Holder::Owner && self.has_recovered_slot(group, it.id.place.slot);
                 let mut owned = page.into_iter().filter(is_pending).peekable();
                 while owned.peek().is_some() {
-                    let deadline = Instant::now() + 2 * REPLICATE_TIMEOUT;
-                    self.send_replicas(name, group, take_replica_batch(&mut owned), Vec::new(), deadline)
-                        .await
-                        .map_err(to_error)?;
+                    let batch = take_replica_batch(&mut owned);
+                    let pieces = batch.iter().map(record_len).sum::<usize>() / PIECE_LEN;
+                    let deadline = Instant::now() + 2 * REPLICATE_TIMEOUT + PIECE_TIMEOUT * pieces as u32;
+                    self.send_replicas(tracker, name, group, batch, deadline).await.map_err(to_error)?;
                 }
             }
             let mut after = None;
@@ -420,6 +448,10 @@ impl Node {
         }
         Ok(())
     }
+}
+
+fn time_to_persist(len: usize) -> Duration {
+    Duration::from_secs_f64(len as f64 / PERSIST_RATE_MIN as f64)
 }
 
 /// Returns whether the peer may have applied the request despite `error`.

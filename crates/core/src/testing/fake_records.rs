@@ -130,7 +130,7 @@ impl FakeRecords {
     }
 
     /// Lets the next discard take effect but delays its result until the returned sender is dropped. Sending an error
-    /// makes the discard return that error.
+    /// makes the discard return that error, and prevents the discard if it has not started.
     #[must_use]
     pub fn hold_next_discard(&self) -> oneshot::Sender<Error> {
         let (sender, receiver) = oneshot::channel();
@@ -373,7 +373,12 @@ impl Records for FakeRecords {
     }
 
     fn discard(&self, ids: Vec<RecordId>) -> BoxFuture<'_, Result<(), Error>> {
-        let held = self.volatile.next_discard.lock().take();
+        let mut held = self.volatile.next_discard.lock().take();
+        match held.as_mut().map(oneshot::Receiver::try_recv) {
+            Some(Ok(error)) => return Box::pin(async { Err(error) }),
+            Some(Err(oneshot::error::TryRecvError::Closed)) => held = None,
+            Some(Err(oneshot::error::TryRecvError::Empty)) | None => {}
+        }
         let discarded = self.with_disk(|disk| disk.records.retain(|id, _| !ids.contains(id)));
         let Some(held) = held else { return discarded };
         Box::pin(async move {

@@ -63,7 +63,7 @@ pub const RESERVATION_LEAD_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of operations waiting for a commit. Enough to fill several commits.
 pub const QUEUE_LEN_MAX: usize = 16_384;
 
-/// The maximum bytes queued in memory while waiting for a commit.
+/// The maximum bytes queued in memory while waiting for a commit. One operation of over half this size may exceed it.
 pub const QUEUE_BYTES_MAX: u64 = 64 << 20;
 
 /// The maximum number of concurrent reads. Most are served from memory.
@@ -554,9 +554,9 @@ impl Journal {
         if cost > 0 && index.bytes.saturating_add(index.reserved).saturating_add(cost) > self.bytes_max {
             return Err(JournalError::Full { bytes_max: self.bytes_max });
         }
-        // An operation larger than the queue limit is accepted if the queue is empty.
+        // A huge record needs only half of the queue to be free, or a stream of small ones would starve it.
         let waiting = self.shared.waiting_bytes.load(Relaxed);
-        if waiting > 0 && waiting.saturating_add(len) > QUEUE_BYTES_MAX {
+        if len > 0 && waiting + len.min(QUEUE_BYTES_MAX / 2) > QUEUE_BYTES_MAX {
             return Err(JournalError::Busy);
         }
         index.reserved += cost;

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use larder_core::placement::Slot;
 use larder_origin::{
-    journal::{Appended, Holder, Mark, RECORD_OVERHEAD, RESERVATION_LEAD_MAX, path_in},
+    journal::{Appended, Holder, Mark, QUEUE_BYTES_MAX, RECORD_OVERHEAD, RESERVATION_LEAD_MAX, path_in},
     storage::{DiskStorage, Fill, StorageFile, fake::FakeDisk},
 };
 
@@ -310,6 +310,25 @@ async fn cancelled_append_is_still_committed() {
     disk.open_gate();
     journal.append(record("b", 1)).await.unwrap();
     assert_eq!(ids(&journal).await.len(), 2);
+}
+
+#[tokio::test]
+async fn record_larger_than_the_queue_neither_starves_nor_blocks_discards() {
+    let disk = FakeDisk::new(1);
+    let journal = open(disk.clone()).await.unwrap();
+    let huge = Record { change: Change::Put(Value::new(vec![0; QUEUE_BYTES_MAX as usize + 1])), ..record("b", 1) };
+    disk.close_gate();
+    let (small, huge, discard, refused, ()) = tokio::join!(
+        biased;
+        journal.append(record("a", 1)),
+        journal.append(huge),
+        journal.drop_records(vec![id("a", 1)]),
+        journal.append(record("c", 1)),
+        async { disk.open_gate() },
+    );
+    assert!(small.is_ok() && huge.is_ok() && discard.is_ok(), "{small:?} {huge:?} {discard:?}");
+    assert!(matches!(refused, Err(JournalError::Busy)));
+    assert_eq!(ids(&journal).await, [id("b", 1)]);
 }
 
 /// A disk whose syncs block until every caller has an operation pending.
