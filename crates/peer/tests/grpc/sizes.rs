@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all, ready};
 use larder_core::{
-    Change, Error, ErrorKind, Key, PeerClient, PeerService, Value, Version,
-    behind::{FetchCursor, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
+    Change, Error, ErrorKind, KEY_LEN_MAX, Key, PeerClient, PeerService, Value, Version,
+    behind::{FetchCursor, Mark, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
     claim::{PushedEntry, SlotCall, SlotReply, SlotRequest},
     peer::{PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
     placement::SlotSet,
@@ -125,6 +125,7 @@ async fn concurrently_requested_large_values_all_arrive() {
 struct StoringService {
     entries: Mutex<Vec<Key>>,
     records: Mutex<Vec<SentRecord>>,
+    marks: Mutex<Vec<Mark>>,
 }
 
 impl PeerService for StoringService {
@@ -142,8 +143,9 @@ impl PeerService for StoringService {
                 self.entries.lock().extend(entries.into_iter().map(|entry| entry.key));
                 SlotReply::Pushed { wants_more: true }
             }
-            SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { records, .. }, .. }) => {
+            SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { records, marks, .. }, .. }) => {
                 self.records.lock().extend(records);
+                self.marks.lock().extend(marks);
                 SlotReply::Records(RecordsReply::Done)
             }
             SlotCall::Records(RecordsCall { op: RecordsOp::Fetch { after, .. }, .. }) => {
@@ -215,4 +217,17 @@ async fn records_with_long_content_types_are_stored_and_fetched_in_parts() {
         received.extend(records);
     }
     assert!(received == records);
+}
+
+#[tokio::test]
+async fn flush_marks_with_long_keys_are_stored_in_parts() {
+    let service = Arc::new(StoringService::default());
+    let (address, _node) = node(service.clone()).await;
+    let key = |number| Key::new(format!("{number:0KEY_LEN_MAX$}")).unwrap();
+    let marks: Vec<Mark> =
+        (0..RECORDS_MAX).map(|number| Mark::new(RecordKey::new("g", key(number)), Version::ZERO)).collect();
+    let op = RecordsOp::Replicate { records: Vec::new(), marks: marks.clone(), horizon: Version::ZERO };
+    let reply = send_slot_call(&link(address), SlotCall::Records(RecordsCall { group: "g".into(), op })).await;
+    assert_eq!(reply.unwrap(), SlotReply::Records(RecordsReply::Done));
+    assert!(*service.marks.lock() == marks);
 }

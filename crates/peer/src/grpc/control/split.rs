@@ -1,7 +1,7 @@
 //! Splits oversized control messages into several requests.
 //!
-//! The core sizes batches by keys and values only. Long content types and validators can make a batch too large for a
-//! frame.
+//! The core sizes batches by keys and values only, and those of flush marks by their number. Long content types,
+//! validators and keys can make a batch too large for a frame.
 
 use larder_core::{
     Error, ErrorKind, Version,
@@ -21,14 +21,16 @@ pub(super) fn split_in_half(call: &SlotCall) -> Option<(SlotCall, SlotCall)> {
             Some((part(first), part(rest)))
         }
         SlotCall::Records(RecordsCall { group, op: RecordsOp::Replicate { records, marks, horizon } })
-            if records.len() > 1 =>
+            if records.len() + marks.len() > 1 =>
         {
-            let (first, rest) = records.split_at(records.len() / 2);
-            let part = |records: &[_], marks, horizon| {
-                let op = RecordsOp::Replicate { records: records.to_vec(), marks, horizon };
+            let half = (records.len() + marks.len()) / 2;
+            let (records, marks) =
+                (records.split_at(half.min(records.len())), marks.split_at(half.saturating_sub(records.len())));
+            let part = |records: &[_], marks: &[_], horizon| {
+                let op = RecordsOp::Replicate { records: records.to_vec(), marks: marks.to_vec(), horizon };
                 SlotCall::Records(RecordsCall { group: group.clone(), op })
             };
-            Some((part(first, Vec::new(), Version::ZERO), part(rest, marks.clone(), *horizon)))
+            Some((part(records.0, marks.0, Version::ZERO), part(records.1, marks.1, *horizon)))
         }
         _ => None,
     }
