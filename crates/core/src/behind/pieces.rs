@@ -30,6 +30,9 @@ const PARTIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many values are kept in memory while peers fetch their pieces. Any others are read again for each piece.
 const OUTGOING_MAX: usize = 4;
 
+/// The slowest disk on which a member still reads or writes a large value in time, in bytes per second.
+const DISK_RATE_MIN: u64 = 8 << 20;
+
 /// Reassembles large values from their pieces, per sender and record.
 #[derive(Default)]
 pub(super) struct ValueAssembler(Mutex<Vec<PartialValue>>);
@@ -167,6 +170,11 @@ impl OutgoingValues {
     pub(super) fn drop_abandoned(&self, now: Moment) {
         self.0.lock().retain(|_, (_, touched)| now.since(*touched) < PARTIAL_TIMEOUT);
     }
+}
+
+/// Returns the extra time that a member gets to read or write a large value of `len` bytes.
+pub(super) fn disk_time(len: u64) -> Duration {
+    Duration::from_millis(len.min(ASSEMBLED_LEN_MAX as u64) * 1_000 / DISK_RATE_MIN)
 }
 
 /// Attaches a separately sent value to its record, checking the length.

@@ -189,6 +189,7 @@ impl Node {
             releasers: self.ownership().releasers(&slots.all()),
             required: BTreeSet::new(),
             missing_max: if is_trusted_restart { usize::MAX } else { usize::from(!is_startup || has_new_journal) },
+            is_startup,
             is_static: tracker.is_static,
         };
         if is_startup && !trusts_journal {

@@ -23,7 +23,7 @@ use super::{
     Holder, Mark, Record, RecordId, ReplicaTracker,
     coverage::slots_by_stand_in,
     message::{PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply},
-    pieces::{record_len, split_for_sending, take_replica_batch},
+    pieces::{disk_time, record_len, split_for_sending, take_replica_batch},
 };
 use crate::{
     Error, ErrorKind, Node, Version, View,
@@ -41,9 +41,6 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause before a piece is offered again to a member that had no room for it.
 const PIECE_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// The slowest disk on which a member still persists a large value in time, in bytes per second.
-const PERSIST_RATE_MIN: usize = 8 << 20;
 
 /// The maximum number of members to try for one replica.
 const REPLICATE_ATTEMPTS_MAX: usize = 3;
@@ -247,7 +244,7 @@ impl Node {
                 // Pieces have no effect without their record, so this failure counts as "not sent".
                 let result = self.send_pieces(name, &sent.record.id, &value, deadline).await;
                 result.map_err(|error| PeerError::not_sent(error.to_string()))?;
-                timeout += time_to_persist(value.len());
+                timeout += disk_time(value.len() as u64);
             }
             ready.push(sent);
         }
@@ -448,10 +445,6 @@ impl Node {
         }
         Ok(())
     }
-}
-
-fn time_to_persist(len: usize) -> Duration {
-    Duration::from_secs_f64(len as f64 / PERSIST_RATE_MIN as f64)
 }
 
 /// Returns whether the peer may have applied the request despite `error`.

@@ -10,7 +10,7 @@ use crate::{
         Holder, Record, RecordId, RecordKey, ReplicaTracker,
         horizon::Witness,
         message::{FetchCursor, RecordsOp, RecordsReply, SentRecord},
-        pieces::with_value,
+        pieces::{disk_time, with_value},
     },
     peer::PeerError,
     placement::{Slot, SlotSet},
@@ -175,10 +175,10 @@ impl Node {
         if large_value_len == 0 {
             return Ok(record);
         }
-        let mut value = bytes::BytesMut::new();
+        let (mut value, wait) = (bytes::BytesMut::new(), FETCH_GRACE + disk_time(large_value_len));
         while (value.len() as u64) < large_value_len {
             let request = RecordsOp::FetchPiece { id: record.id.clone(), offset: value.len() as u64 };
-            match self.send_records_op(from, group, request, Instant::now() + FETCH_GRACE).await? {
+            match self.send_records_op(from, group, request, Instant::now() + wait).await? {
                 RecordsReply::Piece(piece) if !piece.is_empty() => value.extend_from_slice(&piece),
                 _ => return Err(PeerError::interrupted("the value is shorter than announced")),
             }

@@ -27,6 +27,8 @@ pub(super) struct SourceCandidates {
     pub(super) required: Names,
     /// How many unreachable members may be skipped.
     pub(super) missing_max: usize,
+    /// Whether this is the first recovery of the groups in this run.
+    pub(super) is_startup: bool,
     pub(super) is_static: bool,
 }
 
@@ -58,10 +60,20 @@ pub(super) struct RecordSources {
 
 impl RecordSources {
     pub(super) fn new(me: &Arc<str>, candidates: SourceCandidates) -> Self {
-        let SourceCandidates { present, remembered, mut departed, releasers, mut required, missing_max, is_static } =
-            candidates;
+        let SourceCandidates {
+            present,
+            remembered,
+            mut departed,
+            releasers,
+            mut required,
+            missing_max,
+            is_startup,
+            is_static,
+        } = candidates;
         let mut pending: Names = present.union(&remembered).cloned().collect();
         match &releasers {
+            // A group that is opened after the handoff may find that they have left for good.
+            Some(_) if is_startup => {}
             Some(releasers) => pending.extend(releasers.iter().cloned()),
             None => pending.append(&mut departed),
         }

@@ -104,6 +104,18 @@ async fn member_that_is_listed_during_a_recovery_is_asked() {
     assert_eq!(fixture.table.row("k"), some("new"));
 }
 
+#[tokio::test(start_paused = true)]
+async fn group_opened_soon_after_a_handoff_does_not_wait_for_previous_owners_that_left() {
+    let fixture = three_nodes().await;
+    serve_only(&fixture, &[0, 1, 2], &[0, 1]).await;
+    serve_only(&fixture, &[0, 1, 2], &[2]).await;
+    (0..2).for_each(|index| fixture.kill(index));
+    fixture.shrink_view_to(&[2]);
+    fixture.wait_until_recovered(&[2]).await;
+    let later = open_group(&fixture, 2, "later").unwrap();
+    later.get("k", TIMEOUT).await.unwrap();
+}
+
 /// A node without peers acknowledges writes from one disk.
 #[tokio::test(start_paused = true)]
 async fn newcomer_waits_for_the_member_that_served_alone() {
