@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
-use super::{Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, traces::run_in, unreachable_error};
+use super::{Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, owner_write::not_owner_error, traces::run_in, unreachable_error};
 use crate::{
     Error, ErrorKind, Key, Store, Value, Version,
     behind::Records,
@@ -166,6 +166,7 @@ impl Group {
     pub(super) async fn route_write(&self, write: PeerWrite) -> Result<Option<Version>, Error> {
         let slot = Slot::of(self.name(), write.key.as_bytes());
         let (mut tries, mut backoff, mut is_refused) = (1, WRITE_BACKOFF, false);
+        let mut owner_error = None;
         loop {
             // Until every static member list includes a new owner, the next member in line keeps the key (C4). So try
             // that member after a refusal. This is safe: it rejects the write unless it really serves the key.
@@ -176,18 +177,19 @@ impl Group {
             };
             let result = self.write_at(target, write.clone(), slot).await;
             is_refused = !is_refused && matches!(&result, Err(PeerError::Remote(error)) if is_routing_error(error));
-            match result.map_err(into_write_error) {
+            let error = match result.map_err(into_write_error) {
                 // Nothing was written, and another node may have the slot.
-                Err(error)
-                    if is_routing_error(&error)
-                        && tries < WRITE_TRIES_MAX
-                        && Instant::now() + backoff < write.deadline =>
-                {
-                    sleep(backoff.mul_f64(self.0.node.with_rng(|rng| 1.0 - WRITE_JITTER * rng.f64()))).await;
-                    (tries, backoff) = (tries + 1, backoff * 2);
-                }
+                Err(error) if is_routing_error(&error) => error,
                 written => return written,
+            };
+            // If the owner gave a reason of its own, that helps more than whatever the next member replies.
+            let error = owner_error.take().unwrap_or(error);
+            if tries == WRITE_TRIES_MAX || Instant::now() + backoff >= write.deadline {
+                return Err(error);
             }
+            owner_error = (is_refused && error.message() != not_owner_error().message()).then_some(error);
+            sleep(backoff.mul_f64(self.0.node.with_rng(|rng| 1.0 - WRITE_JITTER * rng.f64()))).await;
+            (tries, backoff) = (tries + 1, backoff * 2);
         }
     }
 

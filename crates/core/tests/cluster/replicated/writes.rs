@@ -111,6 +111,7 @@ async fn replication_falls_back_to_the_next_member_or_fails_the_write() {
     behind.kill(third);
     let refused = behind.put(owner, "k", "new").await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::OwnerUnreachable);
+    assert!(refused.message().contains("second copy"), "{refused}");
     assert_eq!((behind.records(owner, "k").len(), behind.get(owner, "k").await), (1, some("old")));
 }
 
