@@ -78,6 +78,7 @@ fn count_instructions(requests: &mut dyn FnMut()) {
 const VGDB_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tells callgrind to instrument this process from now on. It starts without, so that filling a node is faster.
+#[expect(clippy::disallowed_methods, reason = "this waits for another process, in real time")]
 fn start_instrumentation() {
     let mut vgdb = Command::new("vgdb");
     vgdb.args([&format!("--pid={}", process::id()), "--max-invoke-ms=0", "instrumentation", "on"]);

@@ -117,9 +117,9 @@ impl PartialValue {
 /// Lets one task at a time send a given value to a given member. A write and a transfer of its slot may both try, and
 /// the receiver could not tell their pieces apart.
 #[derive(Default)]
-pub(super) struct SendTurns(Mutex<HashMap<(Arc<str>, RecordId), Weak<TurnLock>>>);
+pub(super) struct SendTurns(Mutex<TurnLocks>);
 
-type TurnLock = tokio::sync::Mutex<()>;
+type TurnLocks = HashMap<(Arc<str>, RecordId), Weak<tokio::sync::Mutex<()>>>;
 
 impl SendTurns {
     /// Waits for the turn, which lasts until the guard is dropped.

@@ -3,7 +3,10 @@
 //!
 //! `a` and `b` are listed from the start, `late` appears at any time, and `gone` has just departed.
 
-use std::collections::HashSet;
+use std::{
+    collections::HashSet,
+    io::{Write, stdout},
+};
 
 use super::*;
 
@@ -114,7 +117,7 @@ fn no_recovery_completes_without_a_holder_of_the_record() {
         }
         states += seen.len();
     }
-    println!("{states} states");
+    writeln!(stdout(), "recovery sources: {states} states").unwrap();
     assert!(skipping > 0, "no recovery has skipped a member");
 }
 
