@@ -85,7 +85,7 @@ impl ResponseBuffer {
                 if len > value_len_max {
                     convert::encode_error(&convert::too_large(value_len_max))
                 } else if len > limits::READY_LEN_MAX {
-                    convert::encode_error(&value_too_large())
+                    convert::encode_error(&value_too_large(limits::READY_LEN_MAX))
                 } else if self.has_room(len) {
                     self.push_found(id, value, meta, lease);
                     return Ok(());
@@ -196,8 +196,7 @@ impl ResponseBuffer {
     }
 }
 
-fn value_too_large() -> Error {
-    let len_max = limits::READY_LEN_MAX;
+pub(super) fn value_too_large(len_max: usize) -> Error {
     let message =
         format!("the value is longer than the {len_max} bytes that can be sent between nodes: store it in parts");
     Error::new(ErrorKind::TooLarge, message)
@@ -348,7 +347,7 @@ mod tests {
         responses.push_get(1, large_value(limits::READY_LEN_MAX + 1), usize::MAX).unwrap();
         responses.push_get(2, large_value(limits::READY_LEN_MAX), usize::MAX).unwrap();
         let outcomes: Vec<_> = decode_frame(responses.next_frame(&identity).unwrap()).answers.into_iter().collect();
-        assert_eq!(outcomes[0].outcome, Some(convert::encode_error(&value_too_large())));
+        assert_eq!(outcomes[0].outcome, Some(convert::encode_error(&value_too_large(limits::READY_LEN_MAX))));
         assert!(matches!(&outcomes[1].outcome, Some(Outcome::Found(found)) if found.chunked_len > 0));
     }
 

@@ -300,7 +300,7 @@ section! {
         /// How long HTTP clients and proxies may cache a value (`Cache-Control: max-age`), capped by its remaining TTL
         /// and by an HTTP origin's own limit. `"0s"` sends `no-cache`.
         downstream_max_age: Duration = up_to(YEAR), Default("0s"), live;
-        /// The maximum size of a value.
+        /// The maximum size of a value. Over gRPC, nodes forward puts and gets of up to 64 MiB.
         max_value: usize = SizeRange { min: 1_usize, max: 1 << 30 }, Default("8MiB"), live;
         /// The maximum number of concurrent loads per node.
         origin_concurrency: usize = IntegerRange { min: 1_usize, max: 65_536 }, Default("64"), live;

@@ -159,8 +159,8 @@ impl RecordSources {
         }
     }
 
-    /// Adds the members of a new view, if another member may yet be skipped. That one may have heard of them before this
-    /// node did, and stored its second copies there.
+    /// Adds the members of a new view, if another member may yet be skipped. That one may have heard of them before
+    /// this node did, and stored its second copies there.
     pub(super) fn add_members(&mut self, present: Names) {
         if self.missing_max > 0 && !self.pending.is_empty() {
             present.iter().for_each(|name| self.wait_for(name.clone()));

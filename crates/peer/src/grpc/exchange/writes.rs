@@ -2,10 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use larder_core::{
-    ErrorKind,
-    peer::{PeerWrite, WriteOp},
-};
+use larder_core::peer::{PeerWrite, WriteOp};
 use tokio::time::timeout_at;
 use tonic::Status;
 
@@ -13,6 +10,7 @@ use super::{Exchange, RequestResult, TaskOutput, protocol_error};
 use crate::grpc::{
     convert, limits,
     proto::{Chunk, Put},
+    response_buffer::value_too_large,
 };
 
 impl Exchange {
@@ -28,7 +26,7 @@ impl Exchange {
             return Err(protocol_error("a value comes both whole and in chunks, or twice"));
         }
         match usize::try_from(put.chunked_len).ok().filter(|len| *len <= limits::PARTIAL_LEN_MAX) {
-            None => self.reject(id, ErrorKind::TooLarge, "the value exceeds this node's size limit"),
+            None => self.respond(id, convert::encode_error(&value_too_large(limits::PARTIAL_LEN_MAX))),
             Some(len) => {
                 let metadata = (put.content_type, convert::parse_tags(&put.tags));
                 if !self.partial.begin(id, write, metadata, len) {
