@@ -247,7 +247,7 @@ fn invalid(message: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Key, Version, behind::RecordKey, store::Tag, testing::fake_records::FakeRecords};
+    use crate::{Key, Version, behind::RecordKey, store::Tag};
 
     fn record(len: usize) -> Record {
         let id = RecordKey::new("g", Key::new(len.to_string()).unwrap()).at(Version::ZERO);
@@ -284,8 +284,11 @@ mod tests {
         assembler.add(&from, id(3), 0, &piece, start + PARTIAL_TIMEOUT).unwrap();
     }
 
+    #[cfg(feature = "testing")]
     #[tokio::test]
     async fn value_is_read_from_the_journal_once_for_all_its_pieces() {
+        use crate::testing::fake_records::FakeRecords;
+
         let (outgoing, disk, now) = (OutgoingValues::default(), FakeRecords::new(), Moment::default());
         let large = record(2 * PIECE_LEN + 1);
         disk.append(vec![large.clone()]).await.unwrap();
