@@ -113,8 +113,12 @@ impl RedisServer {
         format!("redis+unix://{}?pass={password}", self.socket().display())
     }
 
+    fn try_admin(&self) -> redis::RedisResult<redis::Connection> {
+        redis::Client::open(self.url(SECRET))?.get_connection()
+    }
+
     fn admin(&self) -> redis::Connection {
-        redis::Client::open(self.url(SECRET)).unwrap().get_connection().unwrap()
+        self.try_admin().unwrap()
     }
 
     fn try_run<T: redis::FromRedisValue>(&self, args: &[&[u8]]) -> redis::RedisResult<T> {
@@ -122,7 +126,7 @@ impl RedisServer {
         for arg in args {
             command.arg(*arg);
         }
-        command.query(&mut self.admin())
+        command.query(&mut self.try_admin()?)
     }
 
     fn run<T: redis::FromRedisValue>(&self, args: &[&[u8]]) -> T {
