@@ -18,7 +18,7 @@ use super::{
 use crate::{Change, Error, ErrorKind, Moment, Value};
 
 /// The maximum total size of partly received values: eight values of the default maximum size. The oldest value does
-/// not count, so that one can always finish, however large it is.
+/// not count, so that its sender can always finish, however large the value is.
 const PARTIAL_LEN_MAX: usize = 64 << 20;
 
 /// The maximum size of one value, which is all that a journal holds.

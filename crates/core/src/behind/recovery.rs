@@ -167,7 +167,7 @@ impl Node {
         tasks
     }
 
-    /// Decides whom to ask for the records of `batch`, and how far to trust this node's own.
+    /// Decides which members to ask for the records of `batch`, and whether this node trusts its own records.
     fn plan_recovery(
         &self,
         tracker: &ReplicaTracker,

@@ -182,7 +182,7 @@ impl Group {
                 Err(error) if is_routing_error(&error) => error,
                 written => return written,
             };
-            // If the owner gave a reason of its own, that helps more than whatever the next member replies.
+            // Report the owner's reason for refusing. The next member usually just says that it is not the owner.
             let error = owner_error.take().unwrap_or(error);
             if tries == WRITE_TRIES_MAX || Instant::now() + backoff >= write.deadline {
                 return Err(error);

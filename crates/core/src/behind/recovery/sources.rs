@@ -32,7 +32,7 @@ pub(super) struct SourceCandidates {
     pub(super) is_static: bool,
 }
 
-/// The members that one recovery has to hear from.
+/// The members that a recovering node asks for records, and which of them have responded.
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash, Debug))]
 pub(super) struct RecordSources {
     me: Arc<str>,
@@ -72,7 +72,7 @@ impl RecordSources {
         } = candidates;
         let mut pending: Names = present.union(&remembered).cloned().collect();
         match &releasers {
-            // A group that is opened after the handoff may find that they have left for good.
+            // A group that is opened after the handoff may find that the previous owners have left for good.
             Some(_) if is_startup => {}
             Some(releasers) => pending.extend(releasers.iter().cloned()),
             None => pending.append(&mut departed),
@@ -159,8 +159,8 @@ impl RecordSources {
         }
     }
 
-    /// Adds the members of a new view, if another member may yet be skipped. That one may have heard of them before
-    /// this node did, and stored its second copies there.
+    /// Adds the members of a new view, if this node may still skip a pending member. The skipped member may have stored
+    /// replicas on the new members before this node listed them.
     pub(super) fn add_members(&mut self, present: Names) {
         if self.missing_max > 0 && !self.pending.is_empty() {
             present.iter().for_each(|name| self.wait_for(name.clone()));
