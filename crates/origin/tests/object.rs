@@ -446,7 +446,7 @@ async fn missing_bucket_and_wrong_secret_are_errors() {
 
 #[tokio::test]
 async fn write_to_an_unreachable_store_is_retryable() {
-    let server = Server::start(|_| MockResponse::Close(Vec::new())).await;
+    let server = Server::start_on_own_ip(|_| MockResponse::Close(Vec::new())).await;
     let unreachable_config = config(&server, SECRET);
     drop(server);
     let origin = ObjectOrigin::open(unreachable_config).unwrap();

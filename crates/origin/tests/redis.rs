@@ -30,7 +30,7 @@ use larder_origin::{RedisConfig, RedisOrigin};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpListener,
+    net::{TcpListener, TcpSocket},
 };
 
 /// The log messages that signal readiness, for a server and for a Sentinel.
@@ -40,15 +40,30 @@ fn key(name: impl AsRef<[u8]>) -> Key {
     Key::copy_from(name.as_ref()).unwrap()
 }
 
-/// Returns an unused loopback address.
-fn free_address() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+/// Reserves a port on 127.0.0.1, the IP that Redis announces, until dropped. The socket is bound but not listening, so
+/// connections are refused and the OS won't assign the port elsewhere, yet a server can listen on it.
+struct ReservedPort(TcpSocket);
+
+impl ReservedPort {
+    fn reserve() -> Self {
+        let socket = TcpSocket::new_v4().unwrap();
+        // Redis sets `SO_REUSEADDR` too, which lets both sockets bind.
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+        Self(socket)
+    }
+
+    fn address(&self) -> SocketAddr {
+        self.0.local_addr().unwrap()
+    }
 }
 
 /// A `redis-server` process listening on a Unix socket and a loopback port.
 struct RedisServer {
     dir: TempDir,
     address: SocketAddr,
+    /// Keeps other tests off the server's ports, also while it is stopped.
+    ports: Vec<ReservedPort>,
     /// Extra command-line arguments.
     args: Vec<String>,
     child: Option<Child>,
@@ -74,7 +89,8 @@ impl RedisServer {
 
     fn start_in(dir: TempDir, args: Vec<&str>) -> Self {
         let args = args.into_iter().map(str::to_owned).collect();
-        let mut server = Self { dir, address: free_address(), args, child: None };
+        let port = ReservedPort::reserve();
+        let mut server = Self { dir, address: port.address(), ports: vec![port], args, child: None };
         server.restart();
         server
     }
@@ -91,7 +107,9 @@ impl RedisServer {
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
         self.child = Some(child);
         let is_ready = |line: &String| READY.iter().any(|ready| line.contains(ready));
-        assert!(lines.by_ref().any(|line| is_ready(&line)), "redis-server ended");
+        let mut log = Vec::new();
+        let has_started = lines.by_ref().inspect(|line| log.push(line.clone())).any(|line| is_ready(&line));
+        assert!(has_started, "redis-server ended:\n{}", log.join("\n"));
         thread::spawn(move || lines.for_each(drop));
     }
 

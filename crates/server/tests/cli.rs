@@ -12,6 +12,8 @@ use std::{
     thread::{self, JoinHandle},
 };
 
+use larder_core::testing::loopback::own_address;
+
 /// A request received by a fake node.
 #[derive(Debug, PartialEq, Eq)]
 struct ReceivedRequest {
@@ -186,7 +188,7 @@ fn response_from_a_non_larder_server_is_a_failure() {
 
 #[test]
 fn unreachable_node_exits_with_code_4() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(own_address()).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);
     for args in [&["get", "g", "k"][..], &["set", "g", "k", "v"], &["rm", "g", "k"], &["owner", "g", "k"], &["status"]]

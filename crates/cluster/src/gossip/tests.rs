@@ -2,7 +2,7 @@ use std::sync::OnceLock;
 
 use larder_core::{
     registered_membership_contract,
-    testing::{clock::TokioClock, membership::registered::RegistryFixture},
+    testing::{clock::TokioClock, loopback::own_address, membership::registered::RegistryFixture},
 };
 
 use super::*;
@@ -21,7 +21,7 @@ impl TestCluster {
     }
 
     async fn start(&self, me: Member) -> Result<Gossip, Error> {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let socket = UdpSocket::bind(own_address()).await.unwrap();
         let address = socket.local_addr().unwrap();
         let seeds = vec![self.seed.get_or_init(|| address).to_string()];
         let config = GossipConfig { seeds, key: Some([1; KEY_LEN]), ..GossipConfig::new(me, self.clock.clone()) };
@@ -97,7 +97,7 @@ impl TestCluster {
     }
 
     async fn start_keyed(&self, network: &FaultyNetwork, me: Member, keys: GossipKeys) -> Gossip {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let socket = UdpSocket::bind(own_address()).await.unwrap();
         let address = socket.local_addr().unwrap();
         let seeds = vec![self.seed.get_or_init(|| address).to_string()];
         let config = GossipConfig { seeds, ..GossipConfig::new(me, self.clock.clone()) };
@@ -256,7 +256,7 @@ async fn running_cluster_gains_and_changes_its_key_without_losing_a_member() {
 #[tokio::test]
 async fn node_with_unreachable_seeds_starts_alone_and_joins_later() {
     let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
-    let location = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let location = UdpSocket::bind(own_address()).await.unwrap().local_addr().unwrap();
     nodes.seed.set(location).unwrap();
     let b = nodes.start_serving(&network, "b").await;
     assert_eq!(names(&b), "b");
@@ -271,7 +271,7 @@ async fn node_with_unreachable_seeds_starts_alone_and_joins_later() {
 #[tokio::test]
 async fn restarted_first_node_rejoins_before_it_announces_itself() {
     let (nodes, directory) = (TestCluster::new(), tempfile::tempdir().unwrap());
-    let location = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let location = UdpSocket::bind(own_address()).await.unwrap().local_addr().unwrap();
     let first = async || {
         let mut config = GossipConfig::new(Member::new("a", "a"), nodes.clock.clone());
         config.key = Some([1; KEY_LEN]);
@@ -456,7 +456,7 @@ fn gossip_continues_while_all_workers_are_busy() {
     let clock = Arc::new(TokioClock::new());
     let start = async |name: &str, seeds: Vec<String>| {
         let config = GossipConfig { seeds, ..GossipConfig::new(Member::new(name, name), clock.clone()) };
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let socket = UdpSocket::bind(own_address()).await.unwrap();
         // The two nodes meet only if the keys take the place of the configuration's.
         let node = if name == "a" {
             Gossip::start_on_own_thread(GossipConfig { key: Some([1; KEY_LEN]), ..config }, socket).await.unwrap()

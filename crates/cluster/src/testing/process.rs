@@ -3,12 +3,12 @@
 use std::{
     fs::{self, File},
     io::Write,
-    net::{Ipv4Addr, SocketAddr, TcpListener},
+    net::{SocketAddr, TcpListener},
     path::Path,
     process::{Child, Command, Stdio},
-    sync::atomic::{AtomicU8, Ordering},
 };
 
+use larder_core::testing::loopback::own_address;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use tempfile::TempDir;
 
@@ -152,9 +152,7 @@ impl Drop for Process {
 /// Returns free ports on a loopback IP derived from the process ID and a call counter. That keeps other tests from
 /// taking the ports, even while a server restarts.
 pub(super) fn free_addresses<const N: usize>() -> [SocketAddr; N] {
-    static CALLS: AtomicU8 = AtomicU8::new(1);
-    let [_, _, high, low] = std::process::id().to_be_bytes();
-    let host = Ipv4Addr::new(127, 64 | (high & 63), low, CALLS.fetch_add(1, Ordering::Relaxed));
-    let listeners = [(); N].map(|()| TcpListener::bind((host, 0)).expect("there are free ports"));
+    let address = own_address();
+    let listeners = [(); N].map(|()| TcpListener::bind(address).expect("there are free ports"));
     listeners.map(|listener| listener.local_addr().expect("a listener has an address"))
 }

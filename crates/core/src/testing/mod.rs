@@ -12,6 +12,7 @@ pub mod fake_store;
 pub mod fuzz;
 pub mod loader;
 pub mod lock;
+pub mod loopback;
 pub mod membership;
 pub mod needs;
 pub mod origin;

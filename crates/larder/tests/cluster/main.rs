@@ -24,6 +24,7 @@ use std::{
 
 use futures_util::future::join_all;
 use larder::{Group, Key, Node, NodeBuilder, loader_fn};
+use larder_core::testing::loopback::own_address;
 use tokio::{
     net::TcpListener,
     time::{sleep, timeout},
@@ -47,9 +48,11 @@ async fn bind() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-/// Returns a builder for a node that listens and gossips on free ports.
+/// Returns a builder for a node that listens and gossips on its own IP, so that no other test can take a port that it
+/// frees.
 fn gossiping(name: &str, seed: Option<&Node>) -> NodeBuilder {
-    Node::builder().name(name).listen(ANY_PORT).gossip(ANY_PORT, seed.and_then(Node::gossip_address))
+    let address = own_address();
+    Node::builder().name(name).listen(address).gossip(address, seed.and_then(Node::gossip_address))
 }
 
 async fn in_time<T>(future: impl Future<Output = T>) -> T {

@@ -14,18 +14,9 @@ use tokio::{net::UdpSocket, sync::watch};
 
 use super::*;
 
-/// Starts a node on a loopback address that only this test uses, so that no other test can take a port that it frees.
-async fn start_on_own_address(test: u8) -> Node {
-    let [_, _, high, low] = std::process::id().to_be_bytes();
-    // Only Linux has more than one loopback address by default.
-    let host = if cfg!(target_os = "linux") { [127, 128 | (high & 63), low, test] } else { [127, 0, 0, 1] };
-    let address = SocketAddr::from((host, 0));
-    Node::builder().name("a").listen(address).gossip(address, None::<&str>).start().await.unwrap()
-}
-
 #[tokio::test]
 async fn shutdown_may_be_called_twice_and_frees_the_ports() {
-    let node = start_on_own_address(1).await;
+    let node = gossiping("a", None).start().await.unwrap();
     in_time(async { tokio::join!(node.shutdown(), node.shutdown()) }).await;
     UdpSocket::bind(node.gossip_address().unwrap()).await.unwrap();
     TcpListener::bind(node.listen_address().unwrap()).await.unwrap();
@@ -35,7 +26,7 @@ async fn shutdown_may_be_called_twice_and_frees_the_ports() {
 
 #[tokio::test]
 async fn dropping_a_node_frees_its_ports() {
-    let node = start_on_own_address(2).await;
+    let node = gossiping("a", None).start().await.unwrap();
     let (tcp, udp) = (node.listen_address().unwrap(), node.gossip_address().unwrap());
     // A group may outlive its node.
     let _group = node.plain_group("plain").open().unwrap();

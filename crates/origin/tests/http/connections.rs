@@ -175,7 +175,7 @@ async fn dropped_load_closes_its_connection() {
 
 #[tokio::test]
 async fn unreachable_origin_is_reported_as_unreachable() {
-    let server = Server::start(|_| MockResponse::Close(Vec::new())).await;
+    let server = Server::start_on_own_ip(|_| MockResponse::Close(Vec::new())).await;
     let origin = origin(&server);
     drop(server);
     tokio::task::yield_now().await;

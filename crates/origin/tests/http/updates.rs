@@ -123,7 +123,7 @@ async fn write_is_never_resent_after_a_broken_response() {
 
 #[tokio::test]
 async fn write_to_an_unreachable_origin_is_retryable() {
-    let server = Server::start(|_| MockResponse::Close(Vec::new())).await;
+    let server = Server::start_on_own_ip(|_| MockResponse::Close(Vec::new())).await;
     let origin = origin(&server);
     drop(server);
     tokio::task::yield_now().await;

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::timeout;
 
 use super::{
-    RedisServer, SECRET, free_address, key,
+    RedisServer, ReservedPort, SECRET, key,
     servers::{TIMEOUT, start_cluster, wait_until},
 };
 
@@ -134,7 +134,8 @@ async fn feed_follows_a_sentinel_failover_and_detects_the_demotion() {
     let second = RedisServer::start_with(&["--replicaof", "127.0.0.1", &first.address().port().to_string()]);
     wait_until("the replica", || second.reply_contains("INFO replication", "master_link_status:up")).await;
     let mut sentinel = start_sentinel(&first);
-    let url = format!("redis://:{SECRET}@{},{}", free_address(), sentinel.address());
+    let dead_seed = ReservedPort::reserve();
+    let url = format!("redis://:{SECRET}@{},{}", dead_seed.address(), sentinel.address());
     let mut changes = listen(&RedisConfig::new(url).sentinel("main").sentinel_password(SECRET)).await;
     assert_reported(&first, "before", &mut changes).await;
 
@@ -156,7 +157,8 @@ async fn feed_tracks_existing_new_and_promoted_cluster_primaries() {
     let [mut seed, other, added, replica] = start_cluster([Some("0 9999"), Some("10000 16383"), None, None]).await;
     let id = |server: &RedisServer| server.run::<String>(&[b"CLUSTER", b"MYID"]);
     replica.exec(&format!("CLUSTER REPLICATE {}", id(&seed)));
-    let url = format!("redis://:{SECRET}@{},{}", free_address(), seed.address());
+    let dead_seed = ReservedPort::reserve();
+    let url = format!("redis://:{SECRET}@{},{}", dead_seed.address(), seed.address());
     let feed = RedisChanges::new(&RedisConfig::new(url).cluster()).unwrap();
     let mut changes = feed.listen().await.unwrap();
     assert_reported(&other, "a", &mut changes).await;

@@ -11,9 +11,9 @@ use larder_origin::{RedisConfig, RedisOrigin};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    RedisServer, SECRET,
+    RedisServer, ReservedPort, SECRET,
     changes::{listen, next},
-    free_address, key, load,
+    key, load,
 };
 
 /// A generous timeout for cluster changes that normally take a few seconds.
@@ -31,8 +31,10 @@ pub(super) async fn wait_until(description: &str, condition: impl Fn() -> bool) 
 /// Starts a cluster with the given slot ranges and waits until all nodes know each other.
 pub(super) async fn start_cluster<const N: usize>(slots: [Option<&str>; N]) -> [RedisServer; N] {
     let nodes = slots.map(|slots| {
-        let bus = free_address().port();
-        let node = RedisServer::start_with(&["--cluster-enabled", "yes", "--cluster-port", &bus.to_string()]);
+        let bus_port = ReservedPort::reserve();
+        let bus = bus_port.address().port();
+        let mut node = RedisServer::start_with(&["--cluster-enabled", "yes", "--cluster-port", &bus.to_string()]);
+        node.ports.push(bus_port);
         if let Some(slots) = slots {
             node.exec(&format!("CLUSTER ADDSLOTSRANGE {slots}"));
         }
@@ -65,7 +67,8 @@ async fn cluster_keys_are_routed_to_their_nodes() {
     let nodes = start_cluster(["0 5000", "5001 10000", "10001 16383"].map(Some)).await;
 
     // One reachable seed is enough.
-    let url = format!("redis://:{SECRET}@{},{}", free_address(), nodes[0].address());
+    let dead_seed = ReservedPort::reserve();
+    let url = format!("redis://:{SECRET}@{},{}", dead_seed.address(), nodes[0].address());
     let origin = RedisOrigin::new(RedisConfig::new(url).prefix("p:").cluster()).unwrap();
     let names: Vec<String> = (0..50).map(|number| format!("key-{number}")).collect();
     for name in &names {
@@ -91,7 +94,8 @@ async fn origin_follows_a_sentinel_failover() {
     let sentinel = RedisServer::sentinel(&format!(
         "sentinel monitor main 127.0.0.1 {port} 1\nsentinel auth-pass main {SECRET}\nsentinel down-after-milliseconds main 60000\n"
     ));
-    let url = format!("redis://:{SECRET}@{},{}/2", free_address(), sentinel.address());
+    let dead_seed = ReservedPort::reserve();
+    let url = format!("redis://:{SECRET}@{},{}/2", dead_seed.address(), sentinel.address());
     let config = RedisConfig::new(url).sentinel("main").sentinel_password(SECRET);
     let origin = RedisOrigin::new(config).unwrap();
     origin.update(put(&key("k"), "first", 1)).await.unwrap();
@@ -136,7 +140,8 @@ async fn tls_sends_the_client_certificate_and_trusts_only_the_given_ca() {
         fs::write(path(&format!("{name}.pem")), generated.cert.pem()).unwrap();
         fs::write(path(&format!("{name}-key.pem")), generated.signing_key.serialize_pem()).unwrap();
     }
-    let tls = free_address();
+    let tls_port = ReservedPort::reserve();
+    let tls = tls_port.address();
     let text = |path: &Path| path.to_str().unwrap().to_owned();
     let _server = RedisServer::start_with(&[
         "--tls-port",

@@ -8,6 +8,7 @@ use std::{
     },
 };
 
+use larder_core::testing::loopback::own_address;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpListener,
@@ -105,7 +106,19 @@ impl Server {
         tls: Option<TlsAcceptor>,
         respond: impl Fn(&RawRequest) -> MockResponse + Send + Sync + 'static,
     ) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        Self::start_on(TcpListener::bind("127.0.0.1:0").await.unwrap(), tls, respond)
+    }
+
+    /// Like `start`, but on its own IP, so that no other test can take the port once the server is dropped.
+    pub(crate) async fn start_on_own_ip(respond: impl Fn(&RawRequest) -> MockResponse + Send + Sync + 'static) -> Self {
+        Self::start_on(TcpListener::bind(own_address()).await.unwrap(), None, respond)
+    }
+
+    fn start_on(
+        listener: TcpListener,
+        tls: Option<TlsAcceptor>,
+        respond: impl Fn(&RawRequest) -> MockResponse + Send + Sync + 'static,
+    ) -> Self {
         let addr = listener.local_addr().unwrap();
         let log = Arc::new(ServerLog::default());
         let disconnects = Arc::new(Semaphore::new(0));

@@ -10,7 +10,9 @@ use std::{
 
 use larder_core::{
     Group, GroupConfig, Locks, Member, Members, Node, NodeConfig, Ring,
-    testing::{clock::TokioClock, fake_locks::FakeLocks, fake_peer::FakeNetwork, origin::FakeOrigin},
+    testing::{
+        clock::TokioClock, fake_locks::FakeLocks, fake_peer::FakeNetwork, loopback::own_address, origin::FakeOrigin,
+    },
 };
 use larder_peer::grpc::{
     api::{DeleteRequest, GetManyRequest, GetRequest, PutRequest, cache_client::CacheClient},
@@ -72,7 +74,7 @@ impl TestServer {
         node.open_group(PLAIN, settings.clone(), None).unwrap();
         node.open_group(USERS, settings, Some(Arc::new(origin.clone()))).unwrap();
 
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(own_address()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let ready = Arc::new(AtomicBool::new(true));
         let is_ready = ready.clone();

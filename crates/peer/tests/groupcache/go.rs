@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
+use larder_core::testing::loopback::own_address;
 use tokio::net::TcpStream;
 
 /// Where Debian puts the sources of Go packages.
@@ -30,10 +31,10 @@ impl GoNode {
     /// Starts a node that loads each key from `origin` followed by the escaped key. It serves no requests until
     /// [`join`](Self::join) is called.
     pub(crate) fn start(origin: &str) -> Self {
-        Self::start_with(origin, &[])
+        Self::start_with(origin, &["-listen", &own_address().to_string()])
     }
 
-    /// Like [`start`](Self::start), with further flags of `node.go`.
+    /// Like [`start`](Self::start), with the given flags of `node.go`. It listens on 127.0.0.1 by default.
     pub(crate) fn start_with(origin: &str, flags: &[&str]) -> Self {
         let mut child = Command::new(program())
             .args(["-origin", origin])

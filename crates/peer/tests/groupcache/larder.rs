@@ -20,6 +20,7 @@ use larder_core::{
     Clock, Error, LoadError, LoadRequest, Loaded, Loader, Member, Members, Moment, Node, NodeConfig, Value,
     group::{Group, GroupConfig},
     stats::Protocol,
+    testing::loopback::own_address,
     view::Ring,
 };
 use larder_peer::http::{HttpTransport, groupcache, headers, path};
@@ -102,7 +103,7 @@ pub(crate) struct LarderNode {
 impl LarderNode {
     /// Binds a listener, so that the node's URL is known before the member list is built.
     pub(crate) async fn bind() -> (String, TcpListener) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(own_address()).await.unwrap();
         (format!("http://{}", listener.local_addr().unwrap()), listener)
     }
 

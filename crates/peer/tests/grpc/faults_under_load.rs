@@ -18,7 +18,10 @@ use futures_util::future::BoxFuture;
 use larder_core::{
     Error, Key, PeerClient, PeerService, Value, Version,
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, WriteOp},
-    testing::peer::{found, get_request, write},
+    testing::{
+        loopback::own_address,
+        peer::{found, get_request, write},
+    },
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -243,7 +246,7 @@ async fn slow_link_fails_no_requests() {
 #[tokio::test]
 async fn link_reconnects_after_the_peer_restarts() {
     let ledger = Arc::new(Ledger::default());
-    let (address, running) = node(ledger.clone()).await;
+    let (address, running) = node_on(TcpListener::bind(own_address()).await.unwrap(), ledger.clone());
     let (load, callers) = Workload::start(link(address), ledger.clone());
     load.wait_for_requests(REQUESTS_PER_PHASE).await;
     running.abort();

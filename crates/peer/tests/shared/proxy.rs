@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use larder_core::testing::loopback::own_address;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{
@@ -46,7 +47,7 @@ enum ProxyCommand {
 
 impl Proxy {
     pub(crate) async fn before(node: SocketAddr) -> Self {
-        Self::at(TcpListener::bind("127.0.0.1:0").await.unwrap(), node)
+        Self::at(TcpListener::bind(own_address()).await.unwrap(), node)
     }
 
     /// Starts a proxy on `listener`. The node does not have to be running yet.

@@ -263,7 +263,8 @@ async fn value_size_on_a_read_only_group_fails_before_any_get() {
 
 #[tokio::test]
 async fn unreachable_target_exits_with_code_4() {
-    let closed_address = ReservedPort::reserve().address().to_string();
+    let closed_port = ReservedPort::reserve();
+    let closed_address = closed_port.address().to_string();
     let refused = "Connection refused (os error 111)";
     assert_fails(
         &bench(&["--node", &closed_address]).await,
@@ -332,7 +333,12 @@ async fn wait_for_traffic(node: &Daemon) {
 #[tokio::test]
 async fn node_crash_is_reported_as_failed_gets() {
     for by_peer in [false, true] {
-        let mut node = start_node().await;
+        // The benchmark keeps calling these ports after the crash.
+        let ports = [ReservedPort::reserve(), ReservedPort::reserve()];
+        let (listen, peer) = (ports[0].address(), ports[1].address());
+        let listeners = format!("listen = \"{listen}\"\npeer = \"{peer}\"\nadmin = \"127.0.0.1:0\"\n");
+        let config = format!("[node]\nname = \"a\"\ntransport = \"grpc\"\n{listeners}[groups.{GROUP}]\n");
+        let mut node = Daemon::start(&config).await;
         let target = if by_peer { ["--peer", &peer_address(&node).await] } else { ["--node", &url(&node)] };
         let benchmark = start(&[&target[..], &["--duration", "3s", "--concurrency", "4", "--json"]].concat());
         wait_for_traffic(&node).await;

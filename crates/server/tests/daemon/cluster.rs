@@ -70,6 +70,8 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Daemon>,
     configs: Vec<String>,
     ports: Vec<ReservedPort>,
+    /// The client ports of static gRPC nodes, which tests still call after a node has stopped.
+    _client_ports: Vec<ReservedPort>,
     /// The gossip relays, if the cluster uses gossip.
     _relays: Option<GossipRelays>,
 }
@@ -116,10 +118,11 @@ impl Cluster {
         flags: &[&str],
     ) -> Self {
         let ports: Vec<ReservedPort> = lists.iter().map(|_| ReservedPort::reserve()).collect();
+        let client_ports: Vec<ReservedPort> = lists.iter().map(|_| ReservedPort::reserve()).collect();
         let config = |(index, list): (usize, &&str)| {
             let (name, address, members) = (name(index), ports[index].address(), members_line(&ports, list));
             let listeners = match transport {
-                TransportKind::Grpc => format!("listen = \"127.0.0.1:0\"\npeer = \"{address}\""),
+                TransportKind::Grpc => format!("listen = \"{}\"\npeer = \"{address}\"", client_ports[index].address()),
                 TransportKind::Http => format!("listen = \"{address}\"\npeer = \"127.0.0.1:0\"\ntransport = \"http\""),
             };
             let data = data.map(|data| format!("data_dir = {:?}\n", data.join(name.to_string()))).unwrap_or_default();
@@ -130,7 +133,7 @@ impl Cluster {
         };
         let configs: Vec<String> = lists.iter().enumerate().map(config).collect();
         let nodes = join_all(configs.iter().map(|config| Daemon::start_with_flags(config, flags))).await;
-        Self { nodes, configs, ports, _relays: None }
+        Self { nodes, configs, ports, _client_ports: client_ports, _relays: None }
     }
 
     /// Starts `len` gossip nodes, each with its own data directory under `data`, and waits until their views agree. A
@@ -146,7 +149,7 @@ impl Cluster {
         };
         let configs: Vec<String> = (0..len).map(config).collect();
         let nodes = join_all(configs.iter().map(|config| Daemon::start(config))).await;
-        let cluster = Self { nodes, configs, ports: Vec::new(), _relays: Some(relays) };
+        let cluster = Self { nodes, configs, ports: Vec::new(), _client_ports: Vec::new(), _relays: Some(relays) };
         cluster.wait_for_view(&(0..len).collect::<Vec<_>>()).await;
         crate::gossip::wait_until_settled(&cluster.nodes.iter().collect::<Vec<_>>()).await;
         cluster
