@@ -94,6 +94,8 @@ struct FlightTable<T> {
     hasher: RandomState,
     seal_epoch: AtomicU64,
     alarm: Arc<Alarm>,
+    /// Tells whether a result makes those of the key's earlier flights obsolete.
+    supersedes: fn(&T) -> bool,
 }
 
 /// The state shared by a flight's leader and waiters.
@@ -188,11 +190,17 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
     /// Creates an empty table.
     #[must_use]
     pub fn new() -> Self {
+        Self::superseding_if(|_| true)
+    }
+
+    /// Creates an empty table in which a flight detaches the key's earlier flights only if its result `supersedes`.
+    pub(crate) fn superseding_if(supersedes: fn(&T) -> bool) -> Self {
         Self(Arc::new(FlightTable {
             shards: std::iter::repeat_with(FlightShard::new).take(SHARD_COUNT).collect(),
             hasher: RandomState::default(),
             seal_epoch: AtomicU64::new(0),
             alarm: Alarm::new(),
+            supersedes,
         }))
     }
 
@@ -438,7 +446,7 @@ impl<T> Flight<T> {
     /// Removes the flight from the table and wakes its waiters. `result` is `None` if the leader was dropped.
     #[inline]
     fn finish(&self, mut locked: MutexGuard<'_, FlightShardState<T>>, result: Option<T>) {
-        let has_result = result.is_some();
+        let has_result = result.as_ref().is_some_and(self.table.supersedes);
         let FlightShardState { rows, flight_count, .. } = &mut *locked;
         let Some(state) = rows.get_mut(self.row) else { return };
         if let (Some((span, error_of)), Some(result)) = (self.span.get(), &result) {

@@ -2,6 +2,9 @@
 
 use std::pin::pin;
 
+use futures_util::future::join;
+use tokio::sync::mpsc;
+
 use super::{
     Group,
     admission::{AdmittedLoad, BatchAdmission, PendingLoad},
@@ -73,30 +76,47 @@ impl Group {
         if ready.is_empty() {
             return;
         }
-        let loaded = match permit {
-            Ok(permit) => within(link_flights(&ready), pin!(self.load_many_from_origin(permit, &ready))).await,
-            Err(error) => ready.iter().map(|_| Err(error.clone())).collect(),
+        let keys: Vec<Key> = ready.iter().map(|(_, pending)| pending.key.clone()).collect();
+        let span = permit.is_ok().then(|| link_flights(&ready).cloned()).flatten();
+
+        // A failed batch takes many more requests. Flights that have their result do not wait for those.
+        let (results, mut arrivals) = mpsc::unbounded_channel();
+        let load = pin!(self.load_many_from_origin(permit, &keys, move |place, loaded| {
+            // The receiver outlives this future.
+            drop(results.send((place, loaded)));
+        }));
+        let complete = async {
+            let (mut waiting, mut arrived) = (ready.into_iter().map(Some).collect::<Vec<_>>(), Vec::new());
+            while arrivals.recv_many(&mut arrived, keys.len()).await > 0 {
+                let pause = self.check_for_pause(&conditions).await;
+                for (place, loaded) in arrived.drain(..) {
+                    if let Some(load) = waiting[place].take() {
+                        self.complete_batched_load(load, &conditions, pause, start, loaded);
+                    }
+                }
+            }
         };
-        let pause = self.check_for_pause(&conditions).await;
-        for (load, loaded) in ready.into_iter().zip(loaded) {
-            self.complete_batched_load(load, &conditions, pause, start, loaded);
-        }
+        join(within(span.as_ref(), load), complete).await;
     }
 
-    /// Like [`load_from_origin`](Self::load_from_origin), but loads several keys in one request.
+    /// Like [`load_from_origin`](Self::load_from_origin), but loads several keys in one request and delivers each
+    /// result with its key's place. Without a permit, every key gets that error.
     async fn load_many_from_origin(
         &self,
-        permit: LoadPermit,
-        flights: &[(AdmittedLoad, PendingLoad)],
-    ) -> Vec<Result<OriginValue, Error>> {
-        let Some(origin) = &self.0.origin else { return Vec::new() };
-        if let [(_, pending)] = flights {
-            return vec![self.load_from_origin(permit, &pending.key).await];
+        permit: Result<LoadPermit, Error>,
+        keys: &[Key],
+        mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
+    ) {
+        let Some(origin) = &self.0.origin else { return };
+        match (permit, keys) {
+            (Err(error), _) => (0..keys.len()).for_each(|place| deliver(place, Err(error.clone()))),
+            (Ok(permit), [key]) => deliver(0, self.load_from_origin(permit, key).await),
+            (Ok(permit), _) => {
+                let (config, stats) = (self.config(), &self.0.stats.origin_load_many);
+                let context = LoadContext { config: &config, clock: self.0.node.clock(), stats };
+                origin.load_many(permit, keys, context, deliver).await;
+            }
         }
-        let keys: Vec<Key> = flights.iter().map(|(_, pending)| pending.key.clone()).collect();
-        let (config, stats) = (self.config(), &self.0.stats.origin_load_many);
-        let context = LoadContext { config: &config, clock: self.0.node.clock(), stats };
-        origin.load_many(permit, &keys, context).await
     }
 }
 

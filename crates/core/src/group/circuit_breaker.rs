@@ -11,6 +11,7 @@
 //! failures prove little. And a probe can hang until the load timeout, so the next probe does not wait for it.
 
 use std::{
+    collections::HashMap,
     hash::BuildHasher,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
@@ -32,8 +33,9 @@ const KEY_BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The maximum backoff for a key, which bounds how late its recovery is noticed.
 const KEY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// The size of the table of failed keys. On a collision the older key is forgotten and retried early.
-const KEYS_MAX: usize = 1_024;
+/// How many of the most recently failed keys are remembered at least, and half of how many at most. A forgotten key is
+/// retried early.
+const KEYS_MAX: usize = 8_192;
 
 /// How long every load must fail before the origin is considered unavailable. A quick restart stays below this.
 const OUTAGE_AFTER: Duration = Duration::from_secs(1);
@@ -72,8 +74,7 @@ pub(super) enum BreakerVerdict {
 }
 
 struct BreakerState {
-    /// Recently failed keys, indexed by hash.
-    keys: Vec<Option<FailedKey>>,
+    keys: FailedKeys,
     /// The start of the current run of failures, and the hashes of its first keys.
     streak: Option<(Instant, Vec<u64>)>,
     outage: Option<OriginOutage>,
@@ -84,8 +85,14 @@ struct BreakerState {
     random: fastrand::Rng,
 }
 
+/// Recently failed keys by hash, in two generations. When the newer one is full, the older one is dropped.
+#[derive(Default)]
+struct FailedKeys {
+    newer: HashMap<u64, FailedKey>,
+    older: HashMap<u64, FailedKey>,
+}
+
 struct FailedKey {
-    hash: u64,
     since: Instant,
     /// The number of failures after the first.
     repeats: u32,
@@ -112,7 +119,7 @@ impl CircuitBreaker {
     /// `seed` seeds the backoff jitter.
     pub(super) fn new(seed: u64) -> Self {
         let random = fastrand::Rng::with_seed(seed);
-        let (keys, healthy_at) = (Vec::new(), Instant::now());
+        let (keys, healthy_at) = (FailedKeys::default(), Instant::now());
         let state = BreakerState { keys, streak: None, outage: None, cooldown: None, healthy_at, random };
         Self {
             is_healthy: AtomicBool::new(true),
@@ -145,8 +152,7 @@ impl CircuitBreaker {
         if state.outage.is_some() {
             return state.try_probe(hash, now);
         }
-        if let Some(failed) = state.entry_for(hash)
-            && failed.hash == hash
+        if let Some(failed) = state.keys.get(hash)
             && now < failed.until
         {
             return Err(backoff_error("the key could not be loaded", &failed.error, failed.until - now));
@@ -167,7 +173,7 @@ impl CircuitBreaker {
         if state.cooldown_error(now).is_some() {
             return true;
         }
-        let failed = state.entry_for(hash).filter(|failed| failed.hash == hash).map(|failed| failed.until);
+        let failed = state.keys.get(hash).map(|failed| failed.until);
         match &mut state.outage {
             Some(outage) => now < outage.probes(failed.is_some()).next,
             None => failed.is_some_and(|until| now < until),
@@ -192,11 +198,7 @@ impl CircuitBreaker {
         let hash = self.hash(key);
         let mut state = self.state.lock();
         state.end_outage();
-        if let Some(cell) =
-            state.keys.get_mut(table_index(hash)).filter(|entry| entry.as_ref().is_some_and(|entry| entry.hash == hash))
-        {
-            *cell = None;
-        }
+        state.keys.remove(hash);
     }
 
     /// Records a failed load, given the time and the origin's response count at its start.
@@ -228,24 +230,36 @@ impl CircuitBreaker {
     }
 }
 
-fn table_index(hash: u64) -> usize {
-    (hash % KEYS_MAX as u64) as usize
+impl FailedKeys {
+    fn get(&self, hash: u64) -> Option<&FailedKey> {
+        self.newer.get(&hash).or_else(|| self.older.get(&hash))
+    }
+
+    fn remove(&mut self, hash: u64) -> Option<FailedKey> {
+        self.newer.remove(&hash).or_else(|| self.older.remove(&hash))
+    }
+
+    /// Adds a key that is not in the table.
+    fn insert(&mut self, hash: u64, failed: FailedKey) {
+        if self.newer.len() == KEYS_MAX {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.newer.insert(hash, failed);
+    }
 }
 
 impl BreakerState {
     fn has_failed(&self, hash: u64) -> bool {
-        self.entry_for(hash).is_some_and(|failed| failed.hash == hash)
-    }
-
-    fn entry_for(&self, hash: u64) -> Option<&FailedKey> {
-        self.keys.get(table_index(hash))?.as_ref()
+        self.keys.get(hash).is_some()
     }
 
     /// Admits a load during an outage if a probe is due.
     fn try_probe(&mut self, hash: u64, now: Instant) -> Result<BreakerVerdict, Error> {
         let has_failed = self.has_failed(hash);
         let Some(outage) = &mut self.outage else { return Ok(BreakerVerdict::Load) };
-        if now >= outage.fresh_keys.next.max(outage.failed_keys.next) + OUTAGE_EXPIRY {
+        // No probe was due during a cooldown.
+        let due = outage.fresh_keys.next.max(outage.failed_keys.next);
+        if now >= self.cooldown.as_ref().map_or(due, |(until, _)| due.max(*until)) + OUTAGE_EXPIRY {
             (self.outage, self.streak) = (None, None);
             return Ok(BreakerVerdict::Load);
         }
@@ -262,12 +276,8 @@ impl BreakerState {
     }
 
     fn record_key_failure(&mut self, hash: u64, error: &Error, now: Instant) {
-        if self.keys.is_empty() {
-            self.keys.resize_with(KEYS_MAX, || None);
-        }
-        let entry = &mut self.keys[table_index(hash)];
         // Reset the backoff of a key that has not failed for a while.
-        let previous = entry.take().filter(|failed| failed.hash == hash && now < failed.until + KEY_BACKOFF_MAX);
+        let previous = self.keys.remove(hash).filter(|failed| now < failed.until + KEY_BACKOFF_MAX);
         let (since, repeats, until) = match previous {
             Some(FailedKey { since, repeats: 0, until, .. }) if now < since + FAILURE_MERGE_WINDOW => (since, 0, until),
             Some(FailedKey { since, repeats, .. }) => {
@@ -275,7 +285,7 @@ impl BreakerState {
             }
             None => (now, 0, now),
         };
-        *entry = Some(FailedKey { hash, since, repeats, until, error: error.clone() });
+        self.keys.insert(hash, FailedKey { since, repeats, until, error: error.clone() });
         self.healthy_at = self.healthy_at.max(until + KEY_BACKOFF_MAX);
     }
 
@@ -321,12 +331,12 @@ impl BreakerState {
         if self.outage.take().is_some() {
             tracing::info!("the origin is back");
             // These keys failed only because of the outage.
-            self.keys.clear();
+            self.keys = FailedKeys::default();
         }
     }
 
     fn reset(&mut self) {
-        self.keys.clear();
+        self.keys = FailedKeys::default();
         (self.streak, self.cooldown) = (None, None);
     }
 }
@@ -408,6 +418,31 @@ mod tests {
         fail(&breaker, 1);
         breaker.record_success(&key(1));
         assert!(breaker.admit(&key(1)).is_ok());
+    }
+
+    /// An origin whose credentials have expired refuses each key separately.
+    #[tokio::test(start_paused = true)]
+    async fn thousands_of_failing_keys_all_back_off_within_a_bounded_table() {
+        let breaker = CircuitBreaker::new(1);
+        let refuse =
+            |name| breaker.record_failure(&key(name), &Error::origin("403").about_one_key(), Instant::now(), 0);
+        (KEYS_MAX..KEYS_MAX * 7 / 2).for_each(refuse);
+        for _ in 0..2 {
+            advance(FAILURE_MERGE_WINDOW).await;
+            (0..KEYS_MAX).for_each(refuse);
+        }
+        assert!((0..KEYS_MAX).all(|name| breaker.would_reject(&key(name))));
+        let FailedKeys { newer, older } = &breaker.state.lock().keys;
+        assert!(newer.len() + older.len() <= 2 * KEYS_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_retry_hint_during_an_outage_is_followed_by_one_probe() {
+        let (breaker, after) = (tripped_breaker().await, OUTAGE_EXPIRY * 4);
+        let error = Error::origin("it restarts").leave_origin_alone(after);
+        breaker.record_failure(&key(9), &error, Instant::now(), breaker.response_count());
+        advance(after).await;
+        assert_eq!((10..100).filter(|name| breaker.admit(&key(*name)).is_ok()).count(), 1);
     }
 
     #[tokio::test(start_paused = true)]
@@ -525,6 +560,6 @@ mod tests {
         fail(&breaker, 1);
         advance(KEY_BACKOFF_MAX).await;
         assert!(breaker.admit(&key(2)).is_ok() && breaker.is_healthy.load(Ordering::Relaxed));
-        assert!(breaker.state.lock().keys.is_empty());
+        assert!(breaker.state.lock().keys.newer.is_empty());
     }
 }

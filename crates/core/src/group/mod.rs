@@ -199,6 +199,14 @@ enum FlightResult {
     Reroute,
 }
 
+impl FlightResult {
+    /// Returns whether this result replaces that of an earlier flight. A load that the origin failed or had no room for
+    /// read nothing. Other failures can follow a value that was read and cached.
+    fn supersedes(&self) -> bool {
+        !matches!(self, Self::Failed(error) if error.kind() == ErrorKind::Overloaded || error.is_origin())
+    }
+}
+
 /// A caller's handle on the flight that it joined or started.
 struct JoinedFlight {
     waiter: Waiter<FlightResult>,
@@ -227,7 +235,7 @@ impl Group {
         })
         .simulating();
         let seed = node.with_rng(|rng| rng.u64(..));
-        let origin = loader.map(|loader| Origin::new(loader, write_store, &config, node.view().members().len(), seed));
+        let origin = loader.map(|loader| Origin::new(loader, write_store, &config, &node, seed));
         let load_locks = LoadLocks::new(node.load_locks());
         Self(Arc::new(GroupInner {
             name,
@@ -241,7 +249,7 @@ impl Group {
             events: EventSource::default(),
             origin,
             records,
-            loads: Flights::new(),
+            loads: Flights::superseding_if(FlightResult::supersedes),
             remote_gets: Flights::new(),
             stats: GroupStats::default(),
             hot_keys: HotKeyTracker::default(),
@@ -283,7 +291,7 @@ impl Group {
         let Some(origin) = origin else { return Ok(()) };
         loop {
             let view = node.view();
-            origin.resize_limit(&settings.get(), view.members().len());
+            origin.resize_limit(&settings.get(), view.members(), node.name());
             // Retry if the view changed, or we could overwrite the limit that was computed for the newer view.
             if node.peek_view().number() == view.number() {
                 return Ok(());
@@ -370,7 +378,7 @@ impl Group {
         remote_gets.detach_all(moved);
         self.close_tickets(moved);
         if let Some(origin) = origin {
-            origin.resize_limit(&self.config(), new.members().len());
+            origin.resize_limit(&self.config(), new.members(), self.0.node.name());
         }
     }
 

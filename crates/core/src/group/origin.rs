@@ -22,7 +22,8 @@ use super::{
     origin_queue::PermitKind,
 };
 use crate::{
-    Clock, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
+    Clock, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Members, Node, Store, Update,
+    UpdateError, Value,
     halves::Halves,
     stats::{OriginStats, RequestResult},
     trace::{OpenSpan, SpanKind, within},
@@ -76,10 +77,10 @@ impl Origin {
         loader: Arc<dyn Loader>,
         store: Option<Arc<dyn Store>>,
         config: &GroupConfig,
-        member_count: usize,
+        node: &Node,
         seed: u64,
     ) -> Self {
-        let limiter = OriginLimiter::new(in_flight_max(config, member_count));
+        let limiter = OriginLimiter::new(in_flight_max(config, node.view().members(), node.name()));
         Self { loader, store, limiter, breaker: CircuitBreaker::new(seed), batch_probes: AtomicUsize::new(0) }
     }
 
@@ -138,11 +139,12 @@ impl Origin {
     pub(super) async fn update(
         &self,
         update: Update,
-        _permit: OriginPermit,
+        mut permit: OriginPermit,
         clock: &dyn Clock,
         stats: &OriginStats,
     ) -> Result<(), UpdateError> {
         let Some(store) = &self.store else { return Err(UpdateError::refused("the origin takes no writes")) };
+        permit.mark_as_used();
         let (start, deadline) = (clock.now(), update.deadline);
         let updating = AssertUnwindSafe(async { store.update(update).await }).catch_unwind();
         let span = OpenSpan::child_of_current("larder.origin.write", SpanKind::Client);
@@ -175,9 +177,9 @@ impl Origin {
         self.limiter.in_flight()
     }
 
-    /// Recomputes this node's concurrency limit from the configuration and the cluster size.
-    pub(super) fn resize_limit(&self, config: &GroupConfig, member_count: usize) {
-        self.limiter.resize(in_flight_max(config, member_count));
+    /// Recomputes this node's concurrency limit from the configuration and the member list.
+    pub(super) fn resize_limit(&self, config: &GroupConfig, members: &Members, me: &str) {
+        self.limiter.resize(in_flight_max(config, members, me));
     }
 
     /// Loads a key. Once started, the future must run to completion: see [`OriginPermit`].
@@ -188,32 +190,32 @@ impl Origin {
         previous: Option<Value>,
         context: LoadContext<'_>,
     ) -> Result<OriginValue, Error> {
-        permit.permit.mark_as_load();
+        permit.permit.mark_as_used();
         self.load_one(&permit, key, previous, context).await
     }
 
-    /// Loads several keys in one request and returns the results in order. Once started, the future must run to
-    /// completion.
+    /// Loads several keys in one request. Calls `deliver` once for each key, with its place and result, as soon as the
+    /// result is known. Once started, the future must run to completion.
     pub(super) async fn load_many(
         &self,
         mut permit: LoadPermit,
         keys: &[Key],
         context: LoadContext<'_>,
-    ) -> Vec<Result<OriginValue, Error>> {
-        permit.permit.mark_as_load();
+        mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
+    ) {
+        permit.permit.mark_as_used();
         if permit.verdict == BreakerVerdict::Load || keys.is_empty() {
-            return self.load_by_halves(&permit, keys, context).await;
+            return self.load_by_halves(&permit, keys, context, deliver).await;
         }
         // Probe with one key, because a failed batch would be followed by many more requests. The keys take turns, so
         // that a key that always fails cannot hide the origin's recovery.
-        let (place, mut others) = (self.batch_probes.fetch_add(1, Ordering::Relaxed) % keys.len(), keys.to_vec());
-        let probed = self.load_one(&permit, &others.remove(place), None, context).await;
-        let mut loaded = match self.breaker.outage_error() {
-            Some(error) => others.iter().map(|_| Err(error.clone())).collect(),
-            None => self.load_by_halves(&permit, &others, context).await,
-        };
-        loaded.insert(place, probed);
-        loaded
+        let (probe, mut others) = (self.batch_probes.fetch_add(1, Ordering::Relaxed) % keys.len(), keys.to_vec());
+        deliver(probe, self.load_one(&permit, &others.remove(probe), None, context).await);
+        let mut deliver_other = |place, result| deliver(place + usize::from(place >= probe), result);
+        match self.breaker.outage_error() {
+            Some(error) => (0..others.len()).for_each(|place| deliver_other(place, Err(error.clone()))),
+            None => self.load_by_halves(&permit, &others, context, deliver_other).await,
+        }
     }
 
     /// Loads `keys` as a batch. If that fails, a single key may be at fault, so it tries halves and then single keys.
@@ -222,13 +224,18 @@ impl Origin {
         permit: &LoadPermit,
         keys: &[Key],
         context: LoadContext<'_>,
-    ) -> Vec<Result<OriginValue, Error>> {
-        let mut answers: Vec<Option<Result<OriginValue, Error>>> = keys.iter().map(|_| None).collect();
-        let (mut failure_streak, mut fatal_error) = match self.bisect(permit, keys, &mut answers, context).await {
+        mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
+    ) {
+        let mut is_answered = vec![false; keys.len()];
+        let note_and_deliver = |place, result| {
+            is_answered[place] = true;
+            deliver(place, result);
+        };
+        let (mut failure_streak, mut fatal_error) = match self.bisect(permit, keys, context, note_and_deliver).await {
             Ok(failure_streak) => (failure_streak, None),
             Err(error) => (0, Some(error)),
         };
-        let mut unanswered: Vec<usize> = (0..keys.len()).filter(|&place| answers[place].is_none()).collect();
+        let mut unanswered: Vec<usize> = (0..keys.len()).filter(|&place| !is_answered[place]).collect();
         if let Some(error) = &fatal_error {
             let failed: Vec<&Key> = unanswered.iter().map(|&place| &keys[place]).collect();
             self.breaker.record_batch_failure(&failed, error, permit.permit.acquired_at(), permit.response_count);
@@ -244,19 +251,18 @@ impl Origin {
             failure_streak = if answer.is_ok() { 0 } else { failure_streak + 1 };
             let is_fatal = |error: &&Error| self.is_unavailable(error, failure_streak);
             fatal_error = fatal_error.or_else(|| answer.as_ref().err().filter(is_fatal).cloned());
-            answers[place] = Some(answer);
+            deliver(place, answer);
         }
-        answers.into_iter().flatten().collect()
     }
 
-    /// Fills in the `answers` that batch requests can get, and returns how many have failed since the last success. Fails
-    /// if further requests would probably fail too.
+    /// Delivers the results that batch requests can get, and returns how many requests have failed since the last
+    /// success. Fails if further requests would probably fail too.
     async fn bisect(
         &self,
         permit: &LoadPermit,
         keys: &[Key],
-        answers: &mut [Option<Result<OriginValue, Error>>],
         context: LoadContext<'_>,
+        mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
     ) -> Result<u32, Error> {
         let failure_streak_max = keys.len().max(1).ilog2() + BISECT_EXTRA_FAILURES_MAX;
         let (mut halves, mut failure_streak, mut end) = (Halves::of(keys.len()), 0, keys.len());
@@ -270,7 +276,7 @@ impl Origin {
                 }
                 match self.try_load_batch(permit, &keys[part.clone()], context).await {
                     Ok(found) => {
-                        answers[part].iter_mut().zip(found).for_each(|(answer, found)| *answer = Some(found));
+                        part.zip(found).for_each(|(place, result)| deliver(place, result));
                         failure_streak = 0;
                     }
                     Err(error) => {
@@ -383,11 +389,14 @@ const fn update_error_kind(error: &UpdateError) -> &'static str {
 }
 
 /// Returns this node's concurrency limit: `origin_concurrency`, capped at its share of `origin_budget` if that is set.
-fn in_flight_max(config: &GroupConfig, member_count: usize) -> usize {
-    match config.origin_budget {
-        0 => config.origin_concurrency,
-        budget => (budget / member_count.max(1)).clamp(1, config.origin_concurrency),
+/// The first members in the list share the remainder of the budget.
+fn in_flight_max(config: &GroupConfig, members: &Members, me: &str) -> usize {
+    let (budget, count) = (config.origin_budget, members.len().max(1));
+    if budget == 0 {
+        return config.origin_concurrency;
     }
+    let has_extra = members.position(me).is_some_and(|place| place < budget % count);
+    (budget / count + usize::from(has_extra)).clamp(1, config.origin_concurrency)
 }
 
 fn request(key: Key, previous: Option<Value>, config: &GroupConfig, deadline: Instant) -> LoadRequest {

@@ -26,8 +26,8 @@ pub(super) struct OriginPermit {
     limiter: OriginLimiter,
     kind: PermitKind,
     acquired_at: Instant,
-    /// Whether the time that this permit is held counts towards the mean load latency.
-    is_load: bool,
+    /// Whether the time that this permit is held counts towards the origin's mean latency.
+    is_used: bool,
 }
 
 /// A queued request for a permit. Dropping it leaves the queue.
@@ -80,7 +80,7 @@ impl OriginLimiter {
     }
 
     fn permit(&self, kind: PermitKind, acquired_at: Instant) -> OriginPermit {
-        OriginPermit { limiter: self.clone(), kind, acquired_at, is_load: false }
+        OriginPermit { limiter: self.clone(), kind, acquired_at, is_used: false }
     }
 
     fn notify(&self, decisions: PermitDecisions<PermitWaiter>, now: Instant) {
@@ -94,9 +94,9 @@ impl OriginLimiter {
 }
 
 impl OriginPermit {
-    /// Marks the permit as used for a load, so that the load's latency is measured.
-    pub(super) fn mark_as_load(&mut self) {
-        self.is_load = true;
+    /// Marks the permit as used for a request, so that its latency is measured.
+    pub(super) fn mark_as_used(&mut self) {
+        self.is_used = true;
     }
 
     pub(super) fn acquired_at(&self) -> Instant {
@@ -107,7 +107,7 @@ impl OriginPermit {
 impl Drop for OriginPermit {
     fn drop(&mut self) {
         let now = Instant::now();
-        let latency = self.is_load.then(|| now - self.acquired_at);
+        let latency = self.is_used.then(|| now - self.acquired_at);
         let decisions = self.limiter.0.lock().release(self.kind, latency, now);
         self.limiter.notify(decisions, now);
     }

@@ -10,7 +10,8 @@
 //!   happens at the pace of its arrival, because thousands of callers that retry at once would delay hits.
 //! - If the origin becomes slower than estimated, the newest loads go first, since they can still meet their deadlines.
 //!
-//! Writes have their own FIFO queue and alternate with loads. Write-behind flushes use at most [three
+//! Writes have their own FIFO queue and alternate with loads. A rejected write costs its caller more than a rejected
+//! load, so it is only rejected if its deadline is at risk. Write-behind flushes use at most [three
 //! quarters](FLUSH_QUARTERS_MAX) of the permits, so that hung flushes cannot block reads.
 //!
 //! This is a state machine without I/O: the caller passes in the time and delivers the decisions. Queued loads are
@@ -35,10 +36,10 @@ const OVERLOAD_WAIT_LATENCIES: u32 = 4;
 /// to that limit, and its oldest loads should not be passed over for mere jitter.
 const OVERDUE_FACTOR: u32 = 2;
 
-/// The approximate number of loads in the moving average of the latency.
+/// The approximate number of requests in the moving average of the latency.
 const LATENCY_SAMPLES: u32 = 8;
 
-/// A latency sample is capped at this multiple of the mean, so that a hung load does not skew it.
+/// A latency sample is capped at this multiple of the mean, so that a hung request does not skew it.
 const OUTLIER_FACTOR: u32 = 2;
 
 /// How many quarters of the permits flushes may hold. Rounded up, so with three or fewer permits they may hold all.
@@ -60,7 +61,9 @@ pub(super) struct OriginQueue<W> {
     /// The number of permits held by flushes.
     flushes: usize,
     /// The moving average of how long a load holds its permit. Zero until the first load finishes.
-    mean_latency: Duration,
+    load_latency: Duration,
+    /// The same for writes that have a deadline.
+    write_latency: Duration,
     /// Loads queued before the overload was detected.
     burst: ArrivalQueue<W>,
     /// Loads queued during the overload.
@@ -85,6 +88,12 @@ struct QueuedRequest<W> {
     waiter: W,
 }
 
+impl<W> QueuedRequest<W> {
+    fn has_outlasted_a_burst(&self, now: Instant) -> bool {
+        now - self.queued_at >= BURST_DURATION_MAX
+    }
+}
+
 /// The requests to notify, which the caller must do after releasing the queue's lock.
 #[must_use]
 pub(super) struct PermitDecisions<W> {
@@ -100,7 +109,8 @@ impl<W> OriginQueue<W> {
             size,
             in_use: 0,
             flushes: 0,
-            mean_latency: Duration::ZERO,
+            load_latency: Duration::ZERO,
+            write_latency: Duration::ZERO,
             burst: ArrivalQueue::new(),
             newcomers: ArrivalQueue::new(),
             writes: ArrivalQueue::new(),
@@ -137,11 +147,15 @@ impl<W> OriginQueue<W> {
         self.shed_starved_burst(now, &mut decisions);
         let is_overloaded = self.is_overloaded(now);
         let (fifo, deadline, overdue_at) = match kind {
+            PermitKind::Write(Some(deadline)) if self.would_write_be_late(deadline, now) => {
+                decisions.refused.push(waiter);
+                return (None, decisions);
+            }
             PermitKind::Write(deadline) => (&mut self.writes, deadline, None),
             PermitKind::Load(deadline) => {
-                let budget = self.wait_budget(deadline, now);
+                let budget = wait_budget(deadline, self.load_latency, now);
                 let overload_budget =
-                    ((deadline - now) / OVERLOAD_WAIT_DIVISOR).max(self.mean_latency * OVERLOAD_WAIT_LATENCIES);
+                    ((deadline - now) / OVERLOAD_WAIT_DIVISOR).max(self.load_latency * OVERLOAD_WAIT_LATENCIES);
                 let wait_max = if is_overloaded { budget.min(overload_budget) } else { budget };
                 let overdue_at = now.checked_add(budget.min(wait_max * OVERDUE_FACTOR));
                 if is_overloaded && self.expected_wait(self.burst.len() + self.newcomers.len()) <= wait_max {
@@ -170,12 +184,18 @@ impl<W> OriginQueue<W> {
     /// Estimates how long a load waits behind `ahead` others, and the writes that alternate with them.
     fn expected_wait(&self, ahead: usize) -> Duration {
         let position = ahead + 1 + self.writes.len().min(ahead + 1);
-        self.mean_latency.mul_f64(position as f64 / self.size.max(1) as f64)
+        self.load_latency.mul_f64(position as f64 / self.size.max(1) as f64)
     }
 
-    /// Returns how long a request can wait and still meet its deadline if the load takes twice the mean latency.
-    fn wait_budget(&self, deadline: Instant, now: Instant) -> Duration {
-        deadline.saturating_duration_since(now).saturating_sub(self.mean_latency * 2)
+    /// Returns whether a new write would miss its deadline behind the queued writes and the loads that alternate with
+    /// them. Never true during a burst.
+    fn would_write_be_late(&self, deadline: Instant, now: Instant) -> bool {
+        let (writes, loads) = (self.writes.len() + 1, self.burst.len() + self.newcomers.len());
+        // Loads get every other permit for as long as they keep coming.
+        let loads = if self.is_overloaded(now) { writes } else { loads.min(writes) };
+        let work = self.write_latency.mul_f64(writes as f64) + self.load_latency.mul_f64(loads as f64);
+        self.writes.first_key_value().is_some_and(|(_, oldest)| oldest.has_outlasted_a_burst(now))
+            && work.div_f64(self.size.max(1) as f64) > wait_budget(deadline, self.write_latency, now)
     }
 
     /// Removes a request from the queue.
@@ -186,14 +206,18 @@ impl<W> OriginQueue<W> {
         self.reset_if_drained();
     }
 
-    /// Releases a permit. `latency` is the duration of the load, if the permit was used for one.
+    /// Releases a permit. `latency` is the duration of the request, if it was measured.
     pub(super) fn release(&mut self, kind: PermitKind, latency: Option<Duration>, now: Instant) -> PermitDecisions<W> {
         self.in_use -= 1;
         self.flushes -= usize::from(kind == PermitKind::Write(None));
         if let Some(latency) = latency {
-            let before = if self.mean_latency.is_zero() { latency } else { self.mean_latency };
-            self.mean_latency =
-                (before * (LATENCY_SAMPLES - 1) + latency.min(before * OUTLIER_FACTOR)) / LATENCY_SAMPLES;
+            let (mean, first_guess) = match kind {
+                PermitKind::Load(_) => (&mut self.load_latency, latency),
+                // Start low, so that a slow first write does not get the queued ones rejected.
+                PermitKind::Write(_) => (&mut self.write_latency, latency / LATENCY_SAMPLES),
+            };
+            let before = if mean.is_zero() { first_guess } else { *mean };
+            *mean = (before * (LATENCY_SAMPLES - 1) + latency.min(before * OUTLIER_FACTOR)) / LATENCY_SAMPLES;
         }
         self.grant_free_permits(now)
     }
@@ -216,7 +240,11 @@ impl<W> OriginQueue<W> {
             && let Some(next) = self.pop_next(now)
         {
             // Ignore the latency estimate during a burst: it may be based on one slow response.
-            let latency = if self.is_overloaded(now) { self.mean_latency } else { Duration::ZERO };
+            let latency = match self.last_was_write {
+                true if next.has_outlasted_a_burst(now) => self.write_latency,
+                false if self.is_overloaded(now) => self.load_latency,
+                _ => Duration::ZERO,
+            };
             let has_time = next.deadline.is_none_or(|deadline| now + latency < deadline);
             self.in_use += usize::from(has_time);
             self.flushes += usize::from(next.deadline.is_none());
@@ -230,7 +258,7 @@ impl<W> OriginQueue<W> {
     /// Rejects the loads of a burst that has made no progress for too long, at the pace at which they arrived.
     fn shed_starved_burst(&mut self, now: Instant, decisions: &mut PermitDecisions<W>) {
         if let (Some(starved_since), Some(backlog_since)) = (self.starved_since, self.backlog_since) {
-            let wait_max = (starved_since - backlog_since) + BURST_DURATION_MAX.max(self.mean_latency);
+            let wait_max = (starved_since - backlog_since) + BURST_DURATION_MAX.max(self.load_latency);
             while let Some(oldest) = self.burst.first_entry().filter(|oldest| now - oldest.get().queued_at > wait_max) {
                 decisions.refused.push(oldest.remove().waiter);
             }
@@ -265,6 +293,11 @@ impl<W> OriginQueue<W> {
             }
         }
     }
+}
+
+/// Returns how long a request can wait and still meet its deadline if it takes twice the mean latency.
+fn wait_budget(deadline: Instant, mean_latency: Duration, now: Instant) -> Duration {
+    deadline.saturating_duration_since(now).saturating_sub(mean_latency * 2)
 }
 
 #[cfg(test)]
@@ -373,6 +406,14 @@ mod tests {
         assert!((10..12).all(|name| enqueue(&mut queue, PermitKind::Write(Some(deadline)), now, name)));
         assert!(enqueue(&mut queue, PermitKind::Write(None), now, 12));
         assert_eq!(drain(&mut queue, LATENCY, now), [10, 0, 11, 1, 12, 2, 3]);
+    }
+
+    #[test]
+    fn slow_first_write_does_not_get_the_next_one_rejected() {
+        let now = Instant::now();
+        let (mut queue, write) = (OriginQueue::new(1), PermitKind::Write(Some(now + LATENCY * 100)));
+        assert!(queue.try_acquire(write) && enqueue(&mut queue, write, now, 1));
+        assert_eq!(queue.release(write, Some(LATENCY * 60), now + LATENCY * 60).granted, [1]);
     }
 
     #[test]

@@ -297,6 +297,52 @@ async fn writes_are_neither_starved_nor_reordered_under_overload() {
     }
 }
 
+/// In FIFO order alone, every write would start just before its deadline and end as indeterminate.
+#[tokio::test(start_paused = true)]
+async fn goodput_of_writes_holds_under_overload() {
+    // The number of seconds that the queue needs to fill, and the misses per second beside the writes.
+    for (per_second, from, misses) in [(CAPACITY * 12 / 10, 12, 0), (CAPACITY * 2, 4, 0), (CAPACITY, 5, CAPACITY)] {
+        let origin = BusyOrigin::new();
+        let cluster = Cluster::with_groups(&FakeNetwork::default(), 1, FakeOrigin::new(1), |node| {
+            node.open_group_through("g", per_node_limit(), origin.clone(), origin.clone())
+        });
+        let timeout = Duration::from_secs(2);
+        let put = |place: usize| {
+            let group = cluster.groups[0].clone();
+            async move { group.put(format!("k{place}"), "v".into(), None, Condition::Always, timeout).await.map(drop) }
+        };
+        let (mut results, loads) = tokio::join!(
+            send_at_rate(per_second, from + 3, put),
+            generate_misses(&cluster, misses, from + 3, timeout, "miss")
+        );
+        results.iter_mut().zip(loads).for_each(|(writes, loads)| writes.extend(loads));
+        assert_goodput(&results, from, &format!("{per_second} writes and {misses} misses a second"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn budget_that_the_nodes_cannot_divide_evenly_is_used_in_full() {
+    let origin = BusyOrigin::new();
+    let cluster = cluster(3, &GroupConfig { origin_budget: 8, ..GroupConfig::default() }, &origin);
+    generate_misses(&cluster, CAPACITY, 1, Duration::from_secs(1), "over").await;
+    assert_eq!(origin.in_flight_max.load(Relaxed), 8);
+}
+
+/// An invalidation seals the running load, so the next get starts another one, for which the origin has no room.
+#[tokio::test(start_paused = true)]
+async fn rejected_load_does_not_keep_an_earlier_load_from_being_cached() {
+    let origin = BusyOrigin::new();
+    let cluster = cluster(1, &GroupConfig { origin_concurrency: 1, ..GroupConfig::default() }, &origin);
+    let early = cluster.spawn_get(0, "k");
+    sleep(ORIGIN_LATENCY / 4).await;
+    cluster.groups[0].invalidate_tags(&["unrelated"], Duration::from_secs(1)).await.unwrap();
+    let error = cluster.groups[0].get("k", ORIGIN_LATENCY / 4).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Overloaded);
+    early.await.unwrap().unwrap();
+    cluster.get(0, "k").await.unwrap();
+    assert_eq!(origin.requests.load(Relaxed), 1);
+}
+
 /// Gets the same 300 keys round-robin.
 async fn get_working_set(cluster: &Cluster, per_second: usize, seconds: usize) -> Vec<Vec<TimedResult>> {
     let get = |place: usize| {

@@ -91,6 +91,16 @@ async fn slowly_failing_keys_at_the_front_do_not_look_like_an_outage() {
     assert_eq!(failed_keys_and_request_count(origin, &keys).await.0, keys[..3]);
 }
 
+/// Finding all the bad keys takes longer than the callers wait.
+#[tokio::test(start_paused = true)]
+async fn keys_that_have_loaded_do_not_wait_for_the_rest_of_their_batch() {
+    let name = |place| if place % 20 == 19 { format!("bad{place}") } else { format!("k{place}") };
+    let keys: Vec<String> = (0..100).map(name).collect();
+    let origin = BatchFailingLoader { latency: TIMEOUT / 40, ..BatchFailingLoader::default() };
+    let (failed, _) = failed_keys_and_request_count(origin, &keys).await;
+    assert!((6..=35).contains(&failed.len()), "{failed:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn batch_is_not_retried_per_key_if_all_keys_fail() {
     let keys: Vec<String> = (0..100).map(|key| format!("k{key}")).collect();
