@@ -27,6 +27,10 @@ pub const UPLOAD_LEN_MAX: usize = 256 << 20;
 /// behind slow uploads. gRPC uses the same threshold. The connection limit bounds these bodies to 80 MiB in total.
 pub const SHORT_LEN_MAX: usize = LONG_MESSAGE_LEN;
 
+/// How many uploads may wait for the budget: one for each connection that the daemon accepts. Over HTTP/2, a connection
+/// can have hundreds, each with a window of unread bytes: 2.5 GiB in all with the daemon's windows.
+const WAITING_UPLOADS_MAX: usize = 10_000;
+
 /// The number of bytes of [`UPLOAD_LEN_MAX`] that one semaphore permit represents.
 const UPLOAD_UNIT_LEN: usize = 1 << 10;
 
@@ -103,11 +107,14 @@ impl HttpBody for Body {
 
 /// Reads request bodies while limiting the total memory of large ones.
 #[derive(Debug)]
-pub(super) struct UploadLimiter(Semaphore);
+pub(super) struct UploadLimiter {
+    budget: Semaphore,
+    waiting: Semaphore,
+}
 
 impl Default for UploadLimiter {
     fn default() -> Self {
-        Self(Semaphore::new(UPLOAD_LEN_MAX / UPLOAD_UNIT_LEN))
+        Self { budget: Semaphore::new(UPLOAD_LEN_MAX / UPLOAD_UNIT_LEN), waiting: Semaphore::new(WAITING_UPLOADS_MAX) }
     }
 }
 
@@ -117,7 +124,7 @@ impl UploadLimiter {
     /// # Errors
     ///
     /// - `too-large` if the body exceeds `len_max`. A declared length is checked before reading.
-    /// - `overloaded` if the budget is still exhausted at `deadline`.
+    /// - `overloaded` if the budget is still exhausted at `deadline`, or too many uploads wait for it.
     /// - `timed-out` if the body has not arrived by `deadline`.
     /// - `bad-request` if the body is truncated.
     /// - Any error from `then`.
@@ -147,13 +154,12 @@ impl UploadLimiter {
 
     /// Waits until `len` bytes of the budget are free and reserves them.
     async fn reserve(&self, len: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, Problem> {
+        let overloaded = || Problem::new(ErrorKind::Overloaded, "Too much is being sent at once: try again.");
+        let _place = self.waiting.try_acquire().map_err(|_| overloaded())?;
         let units = len.min(UPLOAD_LEN_MAX).div_ceil(UPLOAD_UNIT_LEN);
         // The conversion cannot fail, because the budget is far below `u32::MAX` units.
-        let acquired = self.0.acquire_many(u32::try_from(units).unwrap_or(u32::MAX));
-        match timeout_at(deadline, acquired).await {
-            Ok(Ok(permit)) => Ok(permit),
-            _ => Err(Problem::new(ErrorKind::Overloaded, "Too much is being sent at once: try again.")),
-        }
+        let acquired = self.budget.acquire_many(u32::try_from(units).unwrap_or(u32::MAX));
+        timeout_at(deadline, acquired).await.ok().and_then(Result::ok).ok_or_else(overloaded)
     }
 }
 
@@ -195,4 +201,23 @@ impl<B: RequestBody> Upload<'_, B> {
 
 fn too_large(len_max: usize) -> Problem {
     Problem::new(ErrorKind::TooLarge, format!("The body is longer than the {len_max} bytes that are allowed here."))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn upload_is_refused_at_once_if_too_many_are_waiting() {
+        let (limiter, deadline) = (UploadLimiter::default(), Instant::now() + Duration::from_secs(1));
+        let reserve = || Box::pin(limiter.reserve(UPLOAD_LEN_MAX, deadline));
+        let _held = reserve().await.unwrap();
+        let mut waiting: Vec<_> = (0..WAITING_UPLOADS_MAX).map(|_| reserve()).collect();
+        assert!(waiting.iter_mut().all(|upload| upload.now_or_never().is_none()));
+        assert!(reserve().now_or_never().is_some_and(|reserved| reserved.is_err()));
+    }
 }

@@ -5,14 +5,17 @@
 
 use std::{
     mem,
-    pin::Pin,
-    sync::Arc,
+    pin::{Pin, pin},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, poll_immediate};
 use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame, Incoming};
 use larder_core::{
@@ -23,7 +26,7 @@ use larder_core::{
 use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
-    time::{Instant, Sleep, sleep_until, timeout_at},
+    time::{Instant, Sleep, sleep, sleep_until, timeout_at},
 };
 use tonic::{Status, body::Body};
 
@@ -38,21 +41,38 @@ const TIMEOUT_HEADER: &str = "grpc-timeout";
 /// Limits the memory that large messages use, both per connection and across the listener.
 pub(super) struct MessageBudget {
     connection: Arc<Semaphore>,
-    global: Arc<Semaphore>,
+    /// The part of the connection's flow-control window that waiting requests may fill.
+    waiting: Semaphore,
+    /// Whether a request has waited for the overflow in vain. Later ones do not wait, or retries would stall it for good.
+    has_stalled: AtomicBool,
+    global: GlobalBudget,
 }
 
-/// A message's share of the connection budget and of the global budget.
-type BudgetPermits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
+/// The budget that all connections share.
+#[derive(Clone)]
+pub(super) struct GlobalBudget {
+    messages: Arc<Semaphore>,
+    /// For requests that find the budget used up and can't wait for long.
+    overflow: Arc<Semaphore>,
+}
+
+/// A message's share of the global budget and, unless that is the overflow, of the connection budget.
+type BudgetPermits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
 impl MessageBudget {
-    /// Creates the budget that all connections share.
-    pub(super) fn new_global() -> Arc<Semaphore> {
-        Arc::new(Semaphore::new(limits::MESSAGES_LEN_MAX / limits::MESSAGES_LEN_UNIT))
+    pub(super) fn new_global() -> GlobalBudget {
+        let (messages, overflow) = (semaphore(limits::MESSAGES_LEN_MAX), semaphore(limits::OVERFLOW_LEN_MAX));
+        GlobalBudget { messages: Arc::new(messages), overflow: Arc::new(overflow) }
     }
 
-    pub(super) fn for_connection(global: Arc<Semaphore>) -> Arc<Self> {
-        let connection = Semaphore::new(limits::CONNECTION_MESSAGES_LEN_MAX / limits::MESSAGES_LEN_UNIT);
-        Arc::new(Self { connection: Arc::new(connection), global })
+    pub(super) fn for_connection(global: GlobalBudget) -> Arc<Self> {
+        let connection = Arc::new(semaphore(limits::CONNECTION_MESSAGES_LEN_MAX));
+        Arc::new(Self {
+            connection,
+            waiting: semaphore(limits::WAITING_LEN_MAX),
+            has_stalled: AtomicBool::new(false),
+            global,
+        })
     }
 
     /// Waits until `len` bytes are available and reserves them. Returns `None` for small messages, which are exempt.
@@ -60,19 +80,54 @@ impl MessageBudget {
         if len <= limits::LONG_MESSAGE_LEN {
             return Ok(None);
         }
-        let units = len.min(limits::CONNECTION_MESSAGES_LEN_MAX).div_ceil(limits::MESSAGES_LEN_UNIT);
-        // The unit count is capped far below `u32::MAX`.
-        let units = u32::try_from(units).unwrap_or(u32::MAX);
+        let units = to_units(len.min(limits::CONNECTION_MESSAGES_LEN_MAX));
         let permits = async {
             // Acquire the connection's permits first, so that a blocked connection holds none of the global budget.
             let connection = self.connection.clone().acquire_many_owned(units).await.ok()?;
-            let global = self.global.clone().acquire_many_owned(units).await.ok()?;
-            Some((connection, global))
+            let global = self.global.messages.clone().acquire_many_owned(units).await.ok()?;
+            Some((global, Some(connection)))
         };
         let permits = timeout_at(deadline, permits).await.ok().flatten();
-        let overloaded = || Error::new(ErrorKind::Overloaded, "too many large messages are in flight: try again");
         permits.map(Some).ok_or_else(overloaded)
     }
+
+    /// Like [`reserve`](Self::reserve), for a request that is still to be read. Its unread bytes use up the
+    /// connection's flow-control window while it waits, and with none left, the requests that hold the budget could not
+    /// finish. So if too many are waiting, it turns to the overflow, and gives up early.
+    async fn reserve_request(self: Arc<Self>, len: usize, deadline: Instant) -> Result<Option<BudgetPermits>, Error> {
+        let mut reserving = pin!(self.clone().reserve(len, deadline));
+        if let Some(reserved) = poll_immediate(&mut reserving).await {
+            return reserved;
+        }
+        if let Ok(_place) = self.waiting.try_acquire_many(to_units(len.min(limits::STREAM_WINDOW as usize))) {
+            return reserving.await;
+        }
+        let units = to_units(len.min(limits::CONNECTION_MESSAGES_LEN_MAX));
+        let wait_max =
+            if self.has_stalled.load(Ordering::Relaxed) { Duration::ZERO } else { limits::OVERFLOW_WAIT_MAX };
+        tokio::select! {
+            biased;
+            reserved = reserving => reserved,
+            Ok(permit) = self.global.overflow.clone().acquire_many_owned(units) => Ok(Some((permit, None))),
+            () = sleep(wait_max) => {
+                self.has_stalled.store(true, Ordering::Relaxed);
+                Err(overloaded())
+            }
+        }
+    }
+}
+
+fn semaphore(len: usize) -> Semaphore {
+    Semaphore::new(len / limits::MESSAGES_LEN_UNIT)
+}
+
+fn to_units(len: usize) -> u32 {
+    // A message's length has 32 bits.
+    u32::try_from(len.div_ceil(limits::MESSAGES_LEN_UNIT)).unwrap_or(u32::MAX)
+}
+
+fn overloaded() -> Error {
+    Error::new(ErrorKind::Overloaded, "too many large messages are in flight: try again")
 }
 
 /// The state of a client call that is in progress.
@@ -220,7 +275,7 @@ impl LimitedRequestBody {
                         return Poll::Ready(Some(Err(status::from_error(too_large(len_max)))));
                     }
                     let buffered = mem::take(buffered).freeze();
-                    let budget = self.call.budget.clone().reserve(len, self.call.deadline);
+                    let budget = self.call.budget.clone().reserve_request(len, self.call.deadline);
                     self.stage = ReadStage::Reserving(buffered, Box::pin(budget));
                 }
             }
@@ -360,10 +415,35 @@ mod tests {
         }
         let deadline_timer = MessageBudget::for_connection(global);
         assert!(deadline_timer.clone().reserve(MIB, soon()).await.is_err());
-        let mut waits = std::pin::pin!(deadline_timer.reserve(MIB, soon()));
+        let mut waits = pin!(deadline_timer.reserve(MIB, soon()));
         assert!(timeout_at(Instant::now() + Duration::from_millis(500), &mut waits).await.is_err());
         held.pop();
         assert!(waits.await.unwrap().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_wait_while_the_window_has_room_then_overflow_then_fail() {
+        let budget = MessageBudget::for_connection(MessageBudget::new_global());
+        let request = || Box::pin(budget.clone().reserve_request(MIB, Instant::now() + TIMEOUT_DEFAULT));
+        let (mut held, mut waiting) = (Vec::new(), Vec::new());
+        for _ in 0..limits::CONNECTION_MESSAGES_LEN_MAX / MIB {
+            held.push(request().await.unwrap());
+        }
+        for _ in 0..limits::WAITING_LEN_MAX / MIB {
+            let mut request = request();
+            assert!(poll_immediate(&mut request).await.is_none());
+            waiting.push(request);
+        }
+        let start = Instant::now();
+        for _ in 0..limits::OVERFLOW_LEN_MAX / MIB {
+            held.push(request().await.unwrap());
+        }
+        for _ in 0..2 {
+            assert_eq!(request().await.unwrap_err().kind(), ErrorKind::Overloaded);
+            assert_eq!(start.elapsed(), limits::OVERFLOW_WAIT_MAX, "only the first one waits");
+        }
+        held.clear();
+        assert!(waiting.remove(0).await.unwrap().is_some());
     }
 
     #[test]

@@ -19,7 +19,7 @@ use tower_service::Service;
 use super::{
     api::{cache_server::CacheServer, lock_server::LockServer},
     cache_service::CacheService,
-    call::{ChunkedResponseBody, ClientCall, LimitedRequestBody, MessageBudget, MessageLimit},
+    call::{ChunkedResponseBody, ClientCall, GlobalBudget, LimitedRequestBody, MessageBudget, MessageLimit},
     health::{HealthServer, HealthService, ReadinessCheck},
     limits,
     lock_service::GrpcLockService,
@@ -43,7 +43,7 @@ pub(super) struct ClientServices {
     node: Node,
     put_limit: Arc<PutLimit>,
     services: Vec<(&'static str, BoxedService)>,
-    message_budget: Arc<Semaphore>,
+    message_budget: GlobalBudget,
     connections: Arc<Semaphore>,
 }
 

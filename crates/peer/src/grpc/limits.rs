@@ -208,12 +208,23 @@ pub const PUT_HEAD_LEN_MAX: usize = MESSAGE_LEN_MAX;
 pub const LONG_MESSAGE_LEN: usize = MESSAGE_LEN_MAX;
 
 /// The memory budget for large requests and responses across all client calls, in bytes: 32 values of the default
-/// `max_value`. Calls over budget wait until their deadline.
+/// `max_value`. Calls over budget wait until their deadline, or use the overflow.
 pub const MESSAGES_LEN_MAX: usize = 256 * 1024 * 1024;
 
 /// The memory budget for large messages per connection, in bytes. It fits the largest response, and ensures that a
 /// client that stops reading blocks only itself.
 pub const CONNECTION_MESSAGES_LEN_MAX: usize = 64 * 1024 * 1024;
+
+/// Maximum unread bytes of a connection's requests that wait for the memory budget. The rest of the window keeps the
+/// other streams moving.
+pub(super) const WAITING_LEN_MAX: usize = CONNECTION_WINDOW as usize - 1024 * 1024;
+
+/// Additional memory for requests beyond [`WAITING_LEN_MAX`], across all connections, in bytes. One connection may hold
+/// all of it.
+pub(super) const OVERFLOW_LEN_MAX: usize = 256 * 1024 * 1024;
+
+/// How long a request waits when the overflow is used up too. Its connection may stand still meanwhile, once.
+pub(super) const OVERFLOW_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The number of bytes that one semaphore permit represents in the memory budgets.
 pub const MESSAGES_LEN_UNIT: usize = 1024;

@@ -14,7 +14,10 @@ use larder_peer::grpc::{
     status::ERROR,
 };
 use prost::Message;
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{
+    sync::{mpsc, watch},
+    time::timeout,
+};
 use tonic::{Code, body::Body};
 
 use crate::{
@@ -99,6 +102,32 @@ async fn slow_request_body_times_out_at_the_deadline() {
     let in_pieces = stream::iter(whole.chunks(1).map(Bytes::copy_from_slice).collect::<Vec<_>>());
     let put = raw_call(&server, "larder.v1.Cache/Put", "10S", in_pieces);
     assert_eq!(read_status(channel.send(put).await.unwrap()).await.0, Code::Ok);
+}
+
+#[tokio::test]
+async fn puts_that_wait_for_memory_do_not_block_their_connection() {
+    let server = TestServer::start().await;
+    let (channel, _) = Channel::connect(server.address).await;
+    let whole = framed(&put("large", vec![7; VALUE_LEN_MAX / 2]));
+    let (resume, resumed) = watch::channel(false);
+    let mut puts = Vec::new();
+    // The first puts take the connection's budget and pause. The others send more than its window holds.
+    let pausing = limits::CONNECTION_MESSAGES_LEN_MAX / whole.len();
+    for number in 0..pausing + 2 * limits::CONNECTION_WINDOW as usize / whole.len() {
+        let (mut channel_clone, mut resumed, rest) = (channel.clone(), resumed.clone(), whole.slice(100..));
+        let rest = stream::once(async move {
+            resumed.wait_for(|is_resumed| *is_resumed || number >= pausing).await.unwrap();
+            rest
+        });
+        let call = raw_call(&server, "larder.v1.Cache/Put", "60S", stream::iter([whole.slice(..100)]).chain(rest));
+        puts.push(tokio::spawn(async move { read_status(channel_clone.send(call).await.unwrap()).await.0 }));
+        let mut client = server.client_on(channel.clone());
+        timeout(TEST_TIMEOUT, client.put(put("small", vec![7; 1000]))).await.unwrap().unwrap();
+    }
+    resume.send(true).unwrap();
+    for put in puts {
+        assert_eq!(put.await.unwrap(), Code::Ok);
+    }
 }
 
 #[tokio::test]

@@ -29,8 +29,9 @@ const STREAMS_MAX: u32 = 256;
 /// How many bytes of a request's body may arrive before the handler reads them.
 const STREAM_WINDOW: u32 = 256 * 1024;
 
-/// The same for all requests of a connection. Uploads that wait for memory stop reading, so there is room for many.
-const CONNECTION_WINDOW: u32 = 16 * STREAM_WINDOW;
+/// The same for all requests of a connection. Uploads that wait for memory stop reading, and would block the other
+/// streams if they could fill this window.
+const CONNECTION_WINDOW: u32 = STREAMS_MAX * STREAM_WINDOW;
 
 /// How long a connection beyond the limit stays open, so that its first requests can be answered with 503.
 const OVERFLOW_TIME_MAX: Duration = Duration::from_secs(1);

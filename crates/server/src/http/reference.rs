@@ -150,7 +150,7 @@ fn append_limits_table(text: &mut String) {
         ),
         ("idle time between requests, or while the client does not read", seconds(limits.idle_time_max), "closed"),
         ("a body", "the request's deadline".to_owned(), "504"),
-        (&*long, format!("{} MiB", UPLOAD_LEN_MAX >> 20), "they wait until their deadlines, then 503"),
+        (&*long, format!("{} MiB", UPLOAD_LEN_MAX >> 20), "up to 10,000 wait until their deadlines; the rest get 503"),
         ("value size in a PUT", "`max_value` of its group".to_owned(), "413"),
     ];
     append_table(

@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, fs};
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 
 use super::{nodes::start_pair, *};
 use crate::{
@@ -85,22 +85,6 @@ async fn two_thousand_stalled_handshakes_delay_neither_clients_nor_the_shutdown(
             assert_eq!(client.send(node.client_address, get("/v1/cluster")).await.status, 200);
         }
     }
-    node.signal(rustix::process::Signal::TERM);
-    assert_eq!(node.exit_code().await, Some(0));
-    assert!(!node.stderr().contains("drain_timeout passed"), "{}", node.stderr());
-}
-
-#[tokio::test]
-async fn idle_http_2_client_does_not_hold_up_the_drain() {
-    let (authority, client) = authority_and_client();
-    let node = client.start(&format!("[node]\n{FREE_PORTS}{}", security(&authority, "a", ""))).await;
-    let mut config = ClientConfig::clone(client.0.as_ref().unwrap().config());
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    let stream = TcpStream::connect(node.client_address).await.unwrap();
-    let mut idle = TlsConnector::from(Arc::new(config)).connect(node.client_address.ip().into(), stream).await.unwrap();
-    // The preface and empty settings. The node's own settings show that it serves the connection.
-    idle.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
-    idle.read_exact(&mut [0; 9]).await.unwrap();
     node.signal(rustix::process::Signal::TERM);
     assert_eq!(node.exit_code().await, Some(0));
     assert!(!node.stderr().contains("drain_timeout passed"), "{}", node.stderr());

@@ -4,6 +4,7 @@
 mod authority;
 mod certificates;
 mod commands;
+mod http2;
 mod nodes;
 mod real_clients;
 mod rollout;
