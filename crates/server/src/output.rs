@@ -16,11 +16,17 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rustix::fs::OFlags;
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    fs::OFlags,
+};
 
 /// The write timeout when output goes to a socket, such as systemd's journal. Unlike a pipe, a socket cannot be
 /// reopened in non-blocking mode.
 const SOCKET_WAIT_MAX: Duration = Duration::from_millis(1);
+
+/// How many bytes a pipe that reports room takes without blocking: `PIPE_BUF`.
+const POLLED_WRITE_LEN_MAX: usize = if cfg!(target_os = "linux") { 4096 } else { 512 };
 
 /// A best-effort line writer that drops output instead of blocking or failing.
 pub(crate) struct Output(Mutex<LineSink>);
@@ -103,13 +109,29 @@ fn open_nonblocking(fd: BorrowedFd<'_>) -> io::Result<Box<dyn Write + Send>> {
     }
     if kind.is_fifo() || kind.is_char_device() {
         let flags = (OFlags::NONBLOCK | OFlags::NOCTTY).bits().cast_signed();
-        // Reopening fails on systems without /proc, or if the reader has exited, in which case writes cannot block
-        // anyway.
-        if let Ok(reopened) = OpenOptions::new().write(true).custom_flags(flags).open(path) {
-            return Ok(Box::new(reopened));
-        }
+        return Ok(match OpenOptions::new().write(true).custom_flags(flags).open(path) {
+            Ok(reopened) => Box::new(reopened),
+            // There is no /proc, another user owns the pipe, or its reader has exited.
+            Err(_) => Box::new(PolledPipe(file)),
+        });
     }
     Ok(Box::new(file))
+}
+
+/// A blocking pipe or terminal that is only written when it has room.
+struct PolledPipe(File);
+
+impl Write for PolledPipe {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if poll(&mut [PollFd::new(&self.0, PollFlags::OUT)], Some(&Timespec::default()))? == 0 {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        self.0.write(&bytes[..bytes.len().min(POLLED_WRITE_LEN_MAX)])
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -135,6 +157,17 @@ mod tests {
         reader.read_to_string(&mut rest).unwrap();
         assert!(rest.len() < 1_500_000, "{}", rest.len());
         assert_eq!(rest.lines().last(), Some("later"));
+    }
+
+    #[test]
+    fn pipe_that_cannot_be_reopened_does_not_block_when_full() {
+        let (mut reader, writer) = io::pipe().unwrap();
+        let writer = Box::new(PolledPipe(OwnedFd::from(writer).into()));
+        let mut sink = LineSink { writer, is_truncated: false };
+        let written = sink.try_write(&vec![b'x'; 2_000_000]);
+        assert!((1..2_000_000).contains(&written), "{written}");
+        reader.read_exact(&mut vec![0; written]).unwrap();
+        assert_eq!(sink.try_write(&[b'x'; 1_000]), 1_000);
     }
 
     #[test]
