@@ -262,6 +262,21 @@ impl RuleChecker<'_> {
             );
             self.report("cluster.gossip", message);
         }
+        // Without `advertise`, this node publishes `node.peer` as it is.
+        let is_elsewhere = |seed: SocketAddr| !is_loopback(&seed) && seed.ip() != address.ip();
+        if node.advertise.is_none()
+            && self.all_parsed(&["node.peer"])
+            && is_loopback(&node.peer)
+            && !is_loopback(&address)
+            && !address.ip().is_unspecified()
+            && let Some(seed) = cluster.seeds.iter().find(|seed| seed.parse().is_ok_and(is_elsewhere))
+        {
+            let (peer, suggested) = (node.peer, SocketAddr::new(address.ip(), node.peer.port()));
+            let message = format!(
+                "this node gossips with {seed}, but node.peer listens on {peer}, which only this machine reaches: set node.peer = \"{suggested}\" too"
+            );
+            self.report("cluster.gossip", message);
+        }
     }
 
     /// Checks that peers can reach the advertised IP address. Host names are resolved and checked separately at

@@ -327,6 +327,10 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 2: node.advertise: 127.0.0.1 is a loopback address, but 10.0.0.2:5275, one of cluster.seeds, is elsewhere: set the address at which others reach this node",
         ),
         (
+            "[cluster]\ngossip = '10.0.0.1:5275'\ndiscovery = 'gossip'\nseeds = ['10.0.0.1:1', '10.0.0.2:5275']\n[security]\ninsecure = true",
+            "line 2: cluster.gossip: this node gossips with 10.0.0.2:5275, but node.peer listens on 127.0.0.1:5274, which only this machine reaches: set node.peer = \"10.0.0.1:5274\" too",
+        ),
+        (
             "[cluster]\nseeds = ['10.0.0.1:5275']",
             "line 2: cluster.seeds: seeds are only used with discovery = \"gossip\": set it too",
         ),
