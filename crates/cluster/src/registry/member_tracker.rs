@@ -68,6 +68,8 @@ pub(crate) struct MemberTracker {
     last_running: Moment,
     /// When a pause of this process was detected. Cleared by the first read sent after that.
     pause_detected_at: Option<Moment>,
+    /// The total length of the pauses since `pause_detected_at` was last cleared.
+    paused_for: Duration,
 }
 
 /// The result of processing a registry read.
@@ -99,13 +101,16 @@ impl MemberTracker {
             relisted_since: None,
             last_running: Moment::NEVER,
             pause_detected_at: None,
+            paused_for: Duration::ZERO,
         }
     }
 
     /// Records that the process is running. A gap of half a lease or more between calls counts as a pause.
     pub(crate) fn record_process_running(&mut self, now: Moment) {
-        if now.since(self.last_running) >= self.lease_ttl / 2 {
+        let gap = now.since(self.last_running);
+        if gap >= self.lease_ttl / 2 {
             self.pause_detected_at = Some(now);
+            self.paused_for += gap;
         }
         self.last_running = now;
     }
@@ -138,11 +143,14 @@ impl MemberTracker {
         if is_self_missing || lost_changes || silence >= self.lease_ttl / 2 {
             self.mark_suspect(now);
         }
-        // If this node was paused, the gap between reads does not imply a registry outage.
-        if lost_changes || (silence >= self.lease_ttl && !was_paused) {
+        // The time for which this node was paused does not imply a registry outage.
+        if lost_changes || silence.saturating_sub(self.paused_for) >= self.lease_ttl {
             self.lagging_until = now + self.recovery_lag_max;
         }
         self.pause_detected_at = self.pause_detected_at.filter(|found| sent < *found);
+        if self.pause_detected_at.is_none() {
+            self.paused_for = Duration::ZERO;
+        }
         let has_changed = self.last_read.as_ref().is_none_or(|(_, listed)| *listed != read);
         self.last_read = Some((sent, read.clone()));
         // If a node at another address has this node's name, it has replaced this node. Adopt that list even if others
@@ -317,6 +325,23 @@ mod tests {
         );
         let at = at + MS(1000);
         assert_eq!(tracker.apply_read(at, at, list("a", 21), None).members, list("a", 21), "the lag period is over");
+    }
+
+    #[test]
+    fn lag_is_expected_after_an_outage_with_a_pause_but_not_after_a_pause_alone() {
+        for (failing_seconds, expected) in [(6, "abc"), (0, "ab")] {
+            let mut tracker = MemberTracker::new(&member("a"), TTL, 6 * TTL, Members::default());
+            tracker.apply_read(start(), start(), list("abc", 10), None);
+            (0..=failing_seconds).for_each(|second| tracker.record_process_running(start() + MS(1000 * second)));
+            let resumed_at = start() + MS(1000 * failing_seconds) + 2 * TTL;
+            let read = |second: u64| {
+                let at = resumed_at + MS(1000 * second);
+                tracker.record_process_running(at);
+                tracker.apply_read(at, at, list("ab", 20), None).members
+            };
+            let lists: Vec<Members> = (0..10).map(read).collect();
+            assert_eq!(lists[9].len(), expected.len(), "reads failed for {failing_seconds} s");
+        }
     }
 
     #[test]
