@@ -24,8 +24,11 @@ impl TestCluster {
         let socket = UdpSocket::bind(own_address()).await.unwrap();
         let address = socket.local_addr().unwrap();
         let seeds = vec![self.seed.get_or_init(|| address).to_string()];
-        let config = GossipConfig { seeds, key: Some([1; KEY_LEN]), ..GossipConfig::new(me, self.clock.clone()) };
-        Gossip::start(config, socket).await
+        Gossip::start(GossipConfig { seeds, ..self.config(me, address) }, socket).await
+    }
+
+    fn config(&self, me: Member, advertise: SocketAddr) -> GossipConfig {
+        GossipConfig { advertise, key: Some([1; KEY_LEN]), ..GossipConfig::new(me, self.clock.clone()) }
     }
 }
 
@@ -100,7 +103,7 @@ impl TestCluster {
         let socket = UdpSocket::bind(own_address()).await.unwrap();
         let address = socket.local_addr().unwrap();
         let seeds = vec![self.seed.get_or_init(|| address).to_string()];
-        let config = GossipConfig { seeds, ..GossipConfig::new(me, self.clock.clone()) };
+        let config = GossipConfig { seeds, ..self.config(me, address) };
         Gossip::start_with_send_filter(config, socket, keys, Some(network.filter(address))).await.unwrap()
     }
 }
@@ -260,8 +263,7 @@ async fn node_with_unreachable_seeds_starts_alone_and_joins_later() {
     nodes.seed.set(location).unwrap();
     let b = nodes.start_serving(&network, "b").await;
     assert_eq!(names(&b), "b");
-    let config =
-        GossipConfig { key: Some([1; KEY_LEN]), ..GossipConfig::new(Member::new("a", "a"), nodes.clock.clone()) };
+    let config = nodes.config(Member::new("a", "a"), location);
     let a = Gossip::start(config, UdpSocket::bind(location).await.unwrap()).await.unwrap();
     a.announce(MemberState::Serving).await.unwrap();
     assert!(wait_for_members(&[&a, &b], "a b").await <= Duration::from_secs(2));
@@ -273,8 +275,7 @@ async fn restarted_first_node_rejoins_before_it_announces_itself() {
     let (nodes, directory) = (TestCluster::new(), tempfile::tempdir().unwrap());
     let location = UdpSocket::bind(own_address()).await.unwrap().local_addr().unwrap();
     let first = async || {
-        let mut config = GossipConfig::new(Member::new("a", "a"), nodes.clock.clone());
-        config.key = Some([1; KEY_LEN]);
+        let mut config = nodes.config(Member::new("a", "a"), location);
         let saved = load_saved_peers(&mut config, directory.path().to_owned()).await.unwrap();
         // The previous incarnation releases the port only after its tasks have stopped.
         let socket = loop {
@@ -455,8 +456,9 @@ fn gossip_continues_while_all_workers_are_busy() {
     let requests = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let clock = Arc::new(TokioClock::new());
     let start = async |name: &str, seeds: Vec<String>| {
-        let config = GossipConfig { seeds, ..GossipConfig::new(Member::new(name, name), clock.clone()) };
-        let socket = UdpSocket::bind(own_address()).await.unwrap();
+        let advertise = own_address();
+        let config = GossipConfig { advertise, seeds, ..GossipConfig::new(Member::new(name, name), clock.clone()) };
+        let socket = UdpSocket::bind(advertise).await.unwrap();
         // The two nodes meet only if the keys take the place of the configuration's.
         let node = if name == "a" {
             Gossip::start_on_own_thread(GossipConfig { key: Some([1; KEY_LEN]), ..config }, socket).await.unwrap()
