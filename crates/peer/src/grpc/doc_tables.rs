@@ -52,6 +52,9 @@ fn format_code(code: Code) -> String {
 fn write_limits_table(text: &mut String) {
     let seconds = |time: Duration| format!("{} s", time.as_secs());
     let (kib, mib) = (|len: usize| format!("{} KiB", len >> 10), |len: usize| format!("{} MiB", len >> 20));
+    let (overflow_len, overflow_wait) = (mib(limits::OVERFLOW_LEN_MAX), seconds(limits::OVERFLOW_WAIT_MAX));
+    let overflow =
+        format!("the rest share another {overflow_len}, and wait at most {overflow_wait} for it, then `overloaded`");
     let rows = [
         ("connections of clients", limits::CLIENT_CONNECTIONS_MAX.to_string(), "`overloaded`, and closed"),
         ("concurrent calls per connection", limits::STREAMS_MAX.to_string(), "they wait in the client"),
@@ -68,6 +71,7 @@ fn write_limits_table(text: &mut String) {
             format!("{} and {}", mib(limits::MESSAGES_LEN_MAX), mib(limits::CONNECTION_MESSAGES_LEN_MAX)),
             "they wait until their deadlines, then `overloaded`",
         ),
+        ("requests that wait for that, per connection", mib(limits::WAITING_LEN_MAX), &overflow),
         ("from connecting to the first call", seconds(limits::FIRST_STREAM_TIMEOUT), "closed"),
         ("between two calls", seconds(limits::IDLE_TIMEOUT), "closed"),
         ("from the start of a call until its response is read", seconds(limits::CALL_TIME_MAX), "aborted"),
