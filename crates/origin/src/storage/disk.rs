@@ -73,7 +73,7 @@ impl Storage for DiskStorage {
         let directory = parent_directory(&self.path);
         create_directory(&directory)?;
         let lock = OpenOptions::new().write(true).create(true).truncate(false).open(lock_path(&self.path))?;
-        try_lock(&lock)?;
+        let lock = FileLock::try_acquire(lock)?;
         let open = || OpenOptions::new().read(true).write(true).open(&self.path);
         let file = match open() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -91,7 +91,7 @@ struct DiskFile {
     file: File,
     /// The path of the reserve file, which may not exist.
     reserve: PathBuf,
-    _lock: Option<File>,
+    _lock: Option<FileLock>,
 }
 
 impl StorageFile for DiskFile {
@@ -184,7 +184,7 @@ fn write_zeroes(file: &File, from: u64, to: u64) -> io::Result<()> {
 #[derive(Debug)]
 pub(crate) struct ReadOnlyFile {
     file: File,
-    _lock: Option<File>,
+    _lock: Option<FileLock>,
 }
 
 impl ReadOnlyFile {
@@ -192,9 +192,8 @@ impl ReadOnlyFile {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let lock = match File::open(lock_path(path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            opened => Some(opened?),
+            opened => Some(FileLock::try_acquire(opened?)?),
         };
-        lock.as_ref().map_or(Ok(()), try_lock)?;
         Ok(Self { file: File::open(path)?, _lock: lock })
     }
 
@@ -207,11 +206,27 @@ impl ReadOnlyFile {
     }
 }
 
-fn try_lock(lock: &File) -> io::Result<()> {
-    lock.try_lock().map_err(|error| match error {
-        TryLockError::WouldBlock => io::Error::from(io::ErrorKind::WouldBlock),
-        TryLockError::Error(error) => error,
-    })
+/// An exclusive lock on a file, released on drop.
+#[derive(Debug)]
+struct FileLock(File);
+
+impl FileLock {
+    fn try_acquire(file: File) -> io::Result<Self> {
+        match file.try_lock() {
+            Ok(()) => Ok(Self(file)),
+            Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+}
+
+impl Drop for FileLock {
+    /// Closing the file is not enough: a child process that another thread is starting shares it until its `exec`.
+    fn drop(&mut self) {
+        if let Err(error) = self.0.unlock() {
+            tracing::warn!(%error, "the journal's lock could not be released: it ends when its file is closed");
+        }
+    }
 }
 
 fn lock_path(path: &Path) -> PathBuf {
@@ -247,4 +262,20 @@ fn create_directory(directory: &Path) -> io::Result<()> {
 
 fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_is_released_although_a_child_process_shares_its_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let acquire = || FileLock::try_acquire(file.reopen().unwrap());
+        let lock = acquire().unwrap();
+        let _inherited = lock.0.try_clone().unwrap();
+        assert_eq!(acquire().unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        drop(lock);
+        acquire().unwrap();
+    }
 }
