@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::{FutureExt, future::BoxFuture};
 use larder_cluster::Static;
 use larder_core::{
     Clock, Error, ErrorKind, Loader, LockService, Locks, Member, Members, Membership, NodeConfig, Ring, Transport,
@@ -356,15 +357,20 @@ impl NodeBuilder {
         };
         match source {
             Some(source) => self.assemble(source, ServedBy::Nobody, rng),
-            None => Box::pin(self.join_cluster(rng)).await,
+            None => self.join_cluster_boxed(rng).await,
         }
+    }
+
+    /// An `async fn` is compiled again in each crate that awaits it. This keeps discovery out of the user's build.
+    fn join_cluster_boxed(self, rng: fastrand::Rng) -> BoxFuture<'static, Result<Node, Error>> {
+        Box::pin(self.join_cluster(rng))
     }
 
     fn name_or_default(&self) -> Arc<str> {
         self.name.clone().unwrap_or_else(|| Arc::from("larder"))
     }
 
-    /// Creates the core node and spawns its tasks.
+    /// Creates the core node and spawns its tasks. They are boxed, so that tokio's task code is compiled once for all.
     fn assemble(self, source: MemberSource, served_by: ServedBy, mut rng: fastrand::Rng) -> Result<Node, Error> {
         let name = self.name_or_default();
         let Self { http, ring, transport, clock, incarnation, seed, locks, is_first_start, journal, settings, .. } =
@@ -406,13 +412,13 @@ impl NodeBuilder {
         #[cfg(feature = "origin-journal")]
         if let Some(journal) = self.clock_journal {
             crate::clock_reservation::restore_clock(&core, &journal, membership.is_fixed());
-            tasks.spawn(crate::clock_reservation::renew_reservation(core.clone(), journal));
+            tasks.spawn(crate::clock_reservation::renew_reservation(core.clone(), journal).boxed());
         }
-        tasks.spawn(sweep(core.clone()));
+        tasks.spawn(sweep(core.clone()).boxed());
         #[cfg(feature = "tls")]
         if security.has_tls() {
             let watching = security.clone().watch_files();
-            tasks.spawn(async { match watching.await {} });
+            tasks.spawn(async { match watching.await {} }.boxed());
         }
 
         let endpoint =
@@ -424,12 +430,12 @@ impl NodeBuilder {
         let stop_on_drop = || (!matches!(served_by, ServedBy::Nobody)).then(|| StopOnDrop(core.clone()));
         let (node_stops, supervisor_stops) = (stop_on_drop(), stop_on_drop());
         if node_stops.is_some() {
-            startup_tasks.spawn(expect_groups(core.expect_groups(), core.name().to_string(), members.clone()));
+            startup_tasks.spawn(expect_groups(core.expect_groups(), core.name().to_string(), members.clone()).boxed());
         }
         let (setup, is_deferred) = match served_by {
             ServedBy::Nobody => (is_wired_by_hand.then_some(PeerSetup::Manual), false),
             ServedBy::Listener { socket, is_deferred } => {
-                listener.spawn(endpoint.serve(socket));
+                listener.spawn(endpoint.serve(socket).boxed());
                 (Some(PeerSetup::Listener), is_deferred)
             }
             ServedBy::Program { is_deferred } => (Some(PeerSetup::Mounted), is_deferred),
@@ -438,16 +444,16 @@ impl NodeBuilder {
         if is_deferred {
             let (core, source, has_opened_groups) = (core.clone(), source.clone(), has_opened_groups.clone());
             let mounted = is_mounted.then(|| endpoint.clone());
-            startup_tasks.spawn(DeferredAnnouncement { core, source, mounted, has_opened_groups }.run());
+            startup_tasks.spawn(DeferredAnnouncement { core, source, mounted, has_opened_groups }.run().boxed());
         }
         if let Some(setup) = setup {
             let (core, endpoint) = (core.clone(), endpoint.clone());
             let transport = GrpcTransport::with_security(security.clone());
-            startup_tasks.spawn(ReachabilityCheck { core, endpoint, transport, registration, setup }.run());
+            startup_tasks.spawn(ReachabilityCheck { core, endpoint, transport, registration, setup }.run().boxed());
         }
-        member_tasks.spawn(core.clone().keep_records());
-        member_tasks.spawn(core.clone().follow(membership));
-        member_tasks.spawn(core.clone().claim_slots());
+        member_tasks.spawn(core.clone().keep_records().boxed());
+        member_tasks.spawn(core.clone().follow(membership).boxed());
+        member_tasks.spawn(core.clone().claim_slots().boxed());
 
         let budget =
             DrainBudget::new(settings.drain_timeout, registration != Registration::External, journal.is_some());
@@ -464,7 +470,7 @@ impl NodeBuilder {
             has_discovery: settings.discovery.is_some(),
         };
         let ((draining, draining_rx), (running_tx, running)) = (watch::channel(false), watch::channel(()));
-        tasks.spawn(supervisor.run(draining_rx, running_tx));
+        tasks.spawn(supervisor.run(draining_rx, running_tx).boxed());
         Ok(Node {
             core,
             locks,

@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpSocket, TcpStream},
@@ -127,7 +128,8 @@ where
             io = next_connection(&mut listener), if already_open < connections_max => {
                 let (sender, receiver) = oneshot::channel();
                 let accepted = AcceptedConnection { io, already_open, draining: DrainSignal(receiver) };
-                let task = open.tasks.spawn(serve(accepted));
+                // Boxed, so that tokio's task code is compiled once for all protocols.
+                let task = open.tasks.spawn(serve(accepted).boxed());
                 open.drain_senders.insert(task.id(), sender);
             }
         }

@@ -2,7 +2,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
 use super::{
@@ -75,8 +75,18 @@ impl Group {
             self.count_answer(key, &answer);
             return Ok(answer);
         }
-        // Boxed so that the slow path's timers do not enlarge every caller's future.
-        self.count_get_result(key, Box::pin(self.fetch_with_reroute(key, Some(joined), deadline)).await)
+        self.count_get_result(key, self.fetch_slowly(key, joined, deadline).await)
+    }
+
+    /// Boxed, so that the slow path's timers don't enlarge every caller's future, and each crate that calls
+    /// [`fetch`](Self::fetch) doesn't compile it again.
+    fn fetch_slowly<'a>(
+        &'a self,
+        key: &'a [u8],
+        joined: JoinedFlight,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Answer, Error>> {
+        Box::pin(self.fetch_with_reroute(key, Some(joined), deadline))
     }
 
     /// Joins or starts the key's flight to the origin or the owner. Returns the answer directly if there is nothing to

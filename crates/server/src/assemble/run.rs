@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use larder::{
     Membership,
     core::{MemberState, behind::Records},
@@ -54,10 +55,10 @@ impl Daemon {
         let mut feed_tasks = JoinSet::new();
         for (group, changes) in feeds {
             let locks = node.locks().clone();
-            feed_tasks.spawn(async move { match group.follow_changes(changes, locks).await {} });
+            feed_tasks.spawn(async move { match group.follow_changes(changes, locks).await {} }.boxed());
         }
         let (security, mut watcher) = (api.security().clone(), JoinSet::new());
-        watcher.spawn(security.clone().watch_files());
+        watcher.spawn(security.clone().watch_files().boxed());
         let client_port = if listeners.peers.is_none() { Port::HttpWithNodes } else { Port::Http };
         let (drain_start, has_ended_flushing) = (OnceLock::new(), AtomicBool::new(false));
         // The drain deadline, less the time reserved for later steps.
@@ -71,7 +72,7 @@ impl Daemon {
         let operations = Operations { draining: draining.clone(), reload, journal: journal.clone() };
         // The admin listener closes last, so that operators can see the node draining.
         let admin = api.admin(operations);
-        watcher.spawn(admin.console().record(console));
+        watcher.spawn(admin.console().record(console).boxed());
         let admin = http::serve_secured(
             listeners.admin,
             (security.clone(), Port::Http),

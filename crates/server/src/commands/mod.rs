@@ -7,6 +7,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use futures_util::FutureExt;
+
 use crate::{
     config::{Location, ValidationError, ValidationErrors},
     output::Output,
@@ -136,7 +138,7 @@ fn run_single_threaded<T>(future: impl Future<Output = Result<T, Failure>>) -> R
         .enable_all()
         .build()
         .map_err(|error| Failure::failed(format!("can't start the async runtime: {error}")))?
-        .block_on(future)
+        .block_on(future.boxed_local())
 }
 
 /// Runs a command on a runtime with one thread per core.
@@ -145,7 +147,7 @@ fn run_multi_threaded<T>(future: impl Future<Output = Result<T, Failure>>) -> Re
         .enable_all()
         .build()
         .map_err(|error| Failure::failed(format!("threads can't be started: {error}")))?
-        .block_on(future)
+        .block_on(future.boxed_local())
 }
 
 /// Formats a Unix timestamp in milliseconds as RFC 3339.

@@ -2,6 +2,7 @@
 
 use std::{io, process, time::Duration};
 
+use futures_util::FutureExt;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::watch,
@@ -72,7 +73,8 @@ async fn serve(config: &DaemonConfig, args: ServeArgs) -> Result<(), Failure> {
     let scheme = if daemon.has_tls() { "https" } else { "http" };
     print_addresses(daemon.node().core().name(), scheme, daemon.addresses());
     tokio::spawn(reload_on_hangup(hangup, daemon.reload()));
-    let cut_off = daemon.run(wait_for_stop(stopped)).await;
+    // The demo passes the same type, so that `run` and its servers are compiled once.
+    let cut_off = daemon.run(wait_for_stop(stopped).boxed()).await;
     if cut_off > 0 {
         tracing::warn!(cut_off, "drain_timeout passed with requests in flight; their connections were closed");
     }

@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{BoxFuture, pending};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, pending},
+};
 use larder::{
     LoadError, LoadRequest, Loaded, Loader,
     core::{self, stats::Source},
@@ -82,7 +85,7 @@ impl DemoCluster {
             config.node.name = Some(name(index));
             let daemon = assemble_around(&config, listeners, true, add_latency).await?;
             groups.push(daemon.node().core().group(GROUP).map_err(|error| failed("the group", &error))?);
-            daemons.spawn(daemon.run(pending()));
+            daemons.spawn(daemon.run(pending().boxed()));
         }
         Ok(Self { groups, addresses, next_node: AtomicUsize::new(0), origin_requests, _daemons: daemons, _dir: dir })
     }
