@@ -6,7 +6,7 @@ COPY . .
 # For a build without the .git directory: the commit that larder_build_info reports.
 ARG LARDER_COMMIT
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    CARGO_PROFILE_RELEASE_DEBUG=false cargo build --release --locked --package larder-server \
+    cargo build --release --locked --package larder-server \
     && cp target/release/larder /usr/local/bin/larder
 
 FROM debian:bookworm-slim

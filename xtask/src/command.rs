@@ -4,11 +4,14 @@ use std::{
     env,
     ffi::{OsStr, OsString},
     io,
+    path::PathBuf,
     process::{Child, Command, ExitStatus, Stdio},
     sync::mpsc,
     thread,
     time::Duration,
 };
+
+use serde::Deserialize;
 
 use crate::{TaskResult, workspace};
 
@@ -32,16 +35,65 @@ pub(crate) fn without_package_env(mut command: Command) -> Command {
     command
 }
 
-/// Cargo arguments for `count` and `explore`: the demo profile, with their two busiest crates fully optimized. This
-/// reuses the demo's build of all other crates, which the release profile would not.
-pub(crate) const OPTIMIZED: [&str; 6] = [
-    "--profile",
-    "demo",
-    "--config",
-    "profile.demo.package.larder-core.opt-level=3",
-    "--config",
-    "profile.demo.package.larder-peer.opt-level=3",
+/// Cargo arguments that select every crate and feature. Steps that pass them reuse each other's builds.
+pub(crate) const WORKSPACE: [&str; 3] = ["--workspace", "--all-features", "--locked"];
+
+/// Cargo arguments for `count` and `explore`. They optimize Larder's own crates and reuse the tests' build of the
+/// dependencies, which the release profile would not.
+pub(crate) const OPTIMIZED: [&str; 8] = [
+    "--config=profile.dev.debug-assertions=false",
+    "--config=profile.dev.overflow-checks=false",
+    "--config=profile.dev.incremental=false",
+    "--config=profile.dev.package.larder.opt-level=1",
+    "--config=profile.dev.package.larder-core.opt-level=3",
+    "--config=profile.dev.package.larder-count.opt-level=3",
+    "--config=profile.dev.package.larder-peer.opt-level=3",
+    "--config=profile.dev.package.larder-server.opt-level=1",
 ];
+
+/// A program that cargo has built.
+#[derive(Deserialize)]
+pub(crate) struct Artifact {
+    pub(crate) target: ArtifactTarget,
+    pub(crate) profile: ArtifactProfile,
+    pub(crate) executable: PathBuf,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct ArtifactTarget {
+    pub(crate) name: String,
+    pub(crate) kind: Vec<String>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct ArtifactProfile {
+    pub(crate) test: bool,
+}
+
+/// Runs a cargo build and returns the wanted programs. Fails if there are none.
+pub(crate) fn build_executables(
+    build: &mut Command,
+    is_wanted: impl Fn(&Artifact) -> bool,
+) -> TaskResult<Vec<Artifact>> {
+    let line = command_line(build);
+    println!("$ {line}");
+    let messages = stdout_of(build.args(["--message-format", "json-render-diagnostics"]))?;
+    let built: Vec<Artifact> = parse_artifacts(&messages).filter(is_wanted).collect();
+    if built.is_empty() { Err(format!("`{line}` built nothing to run.").into()) } else { Ok(built) }
+}
+
+fn parse_artifacts(messages: &str) -> impl Iterator<Item = Artifact> {
+    messages.lines().filter_map(|message| serde_json::from_str(message).ok())
+}
+
+/// Runs a command to completion and returns what it printed.
+pub(crate) fn stdout_of(command: &mut Command) -> TaskResult<String> {
+    let output = command.stderr(Stdio::inherit()).output()?;
+    if !output.status.success() {
+        return Err(format!("`{}` failed ({}).", command_line(command), output.status).into());
+    }
+    Ok(String::from_utf8(output.stdout)?)
+}
 
 /// Prints a command line, then runs the command to completion.
 pub(crate) fn run(command: &mut Command) -> TaskResult {
@@ -73,8 +125,8 @@ pub(crate) fn wait_within(mut child: Child, time_max: Duration) -> TaskResult<Ex
     if let Ok(status) = end.recv_timeout(time_max) {
         return Ok(status?);
     }
-    // Use the `kill` binary, because dash's builtin doesn't accept a process group after `--`.
-    let killed = Command::new("kill").args(["-KILL", "--", &format!("-{group}")]).status();
+    // The shell's own `kill`, because a small system has no such program.
+    let killed = Command::new("sh").args(["-c", &format!("kill -s KILL -- -{group}")]).status();
     let is_gone = killed.is_ok_and(|killed| killed.success()) && end.recv_timeout(KILL_TIMEOUT).is_ok();
     let left = if is_gone { "" } else { ", and could not be killed" };
     Err(format!("did not end within {} s{left}", time_max.as_secs_f64()).into())
@@ -99,4 +151,17 @@ pub(crate) fn command_line(command: &Command) -> String {
     let set = set.filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!("{name}='{value}'"));
     let arguments = command.get_args().map(|argument| argument.to_string_lossy().into_owned());
     set.chain([name]).chain(arguments).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_executables_are_taken_from_cargos_messages() {
+        let messages = r#"{"target":{"kind":["lib"],"name":"larder"},"profile":{"test":false},"executable":null}
+{"target":{"kind":["bench"],"name":"http"},"profile":{"test":true},"executable":"/t/http-1"}
+{"reason":"build-finished","success":true}"#;
+        assert_eq!(Vec::from_iter(parse_artifacts(messages).map(|built| built.target.name)), ["http"]);
+    }
 }

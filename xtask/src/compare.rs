@@ -4,12 +4,16 @@ use std::process::ExitCode;
 
 use crate::{
     TaskResult,
-    command::{cargo, run_to_stderr},
+    command::{cargo, run, run_to_stderr},
     needs,
 };
 
 /// The manifest of the comparisons.
 pub(crate) const COMPARE_MANIFEST: &str = "crates/bench/compare/Cargo.toml";
+
+/// Cargo arguments for an unoptimized build of the comparisons. It shares many dependencies with the tests' build.
+pub(crate) const COMPARISONS: [&str; 6] =
+    ["--locked", "--no-default-features", "--target-dir", "target", "--manifest-path", COMPARE_MANIFEST];
 
 /// Builds the daemon for the churn comparison.
 const BUILD_DAEMON: [&str; 5] = ["build", "--release", "--locked", "--package", "larder-server"];
@@ -24,6 +28,12 @@ pub(crate) fn compare(arguments: &[&str]) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Checks that the comparisons still compile. Clippy does the same for the benchmarks.
+pub(crate) fn check_compiles() -> TaskResult {
+    check_lock_file()?;
+    run(cargo(["check"]).args(COMPARISONS))
 }
 
 /// Checks that the comparisons' lock file is up to date. Changes to Larder's dependencies affect it too.

@@ -270,12 +270,12 @@ fn measure(requests: &[&str], keys: [usize; 2]) -> TaskResult<Vec<RequestCost>> 
 }
 
 /// Returns the command that builds `larder-count`.
-pub(crate) fn build() -> Command {
+fn build() -> Command {
     cargo(["build", "--locked", "--package", "larder-count"].iter().chain(&OPTIMIZED))
 }
 
 fn program() -> std::path::PathBuf {
-    workspace::root().join("target/demo/larder-count")
+    workspace::root().join("target/debug/larder-count")
 }
 
 /// Runs callgrind and returns the instructions per request.

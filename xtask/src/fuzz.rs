@@ -2,7 +2,7 @@
 
 use crate::{
     TaskResult,
-    command::{cargo, run},
+    command::{WORKSPACE, cargo, run},
 };
 
 const DEFAULT_SECONDS: u64 = 60;
@@ -17,9 +17,11 @@ const SIDES: u64 = 2;
 pub(crate) fn peer(arguments: &[&str]) -> TaskResult {
     let (seconds, seed) = parse_seconds_and_seed(arguments)?;
     let seconds = seconds.unwrap_or(DEFAULT_SECONDS);
-    let mut command =
-        cargo(["test", "--package", "larder-peer", "--locked", "--test", "fuzz", "survives_a_hostile", "--"]);
-    command.arg("--nocapture").env("LARDER_FUZZ_SECONDS", seconds.div_ceil(SIDES).to_string());
+    let mut command = cargo(["test", "--test", "protocols", "survives_a_hostile"]);
+    command.args(WORKSPACE).args(["--", "--include-ignored", "--nocapture", "--test-threads=1"]);
+    // One at a time, they need no child processes, which would hide their reports.
+    command.env("LARDER_TEST_ISOLATED", "1");
+    command.env("LARDER_FUZZ_SECONDS", seconds.div_ceil(SIDES).to_string());
     if let Some(seed) = seed {
         command.env("LARDER_FUZZ_SEED", seed.to_string());
     }
@@ -29,11 +31,9 @@ pub(crate) fn peer(arguments: &[&str]) -> TaskResult {
 /// Runs every test whose name starts with `fuzz_`, each for the given time. Accepts `[--seconds N] [--seed S]`.
 pub(crate) fn parsers(arguments: &[&str]) -> TaskResult {
     let (seconds, seed) = parse_seconds_and_seed(arguments)?;
-    let mut command = cargo(["test", "--locked", "--all-features", "--no-fail-fast", "--lib", "--test", "fuzz"]);
-    for package in ["larder", "larder-cluster", "larder-origin", "larder-peer"] {
-        command.args(["--package", package]);
-    }
-    command.arg("::fuzz_").env("LARDER_FUZZ_SECONDS", seconds.unwrap_or(DEFAULT_SECONDS_PER_PARSER).to_string());
+    let mut command = cargo(["test", "--no-fail-fast", "--lib", "--test", "protocols", "::fuzz_"]);
+    command.args(WORKSPACE).args(["--", "--include-ignored"]);
+    command.env("LARDER_FUZZ_SECONDS", seconds.unwrap_or(DEFAULT_SECONDS_PER_PARSER).to_string());
     if let Some(seed) = seed {
         command.env("LARDER_FUZZ_SEED", seed.to_string());
     }

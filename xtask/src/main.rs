@@ -4,7 +4,6 @@
 //! links none of its crates, so that it starts quickly.
 
 mod api;
-mod budget;
 mod command;
 mod compare;
 mod count;
@@ -14,25 +13,21 @@ mod fuzz;
 mod needs;
 mod older_debian;
 mod package;
-mod prebuild;
 mod readme;
 mod sanitize;
 mod smoke;
 mod steps;
+mod suite;
 mod tidy;
 mod torture;
 mod upgrade;
 mod workspace;
 
-use std::{
-    env,
-    error::Error,
-    process::{Command, ExitCode},
-    thread,
-};
+use std::{env, error::Error, process::ExitCode};
 
-use command::{cargo, run};
+use command::{WORKSPACE, cargo, run};
 use steps::Steps;
+use suite::Level;
 use workspace::Workspace;
 
 /// A result whose error is a message for the user.
@@ -41,9 +36,9 @@ type TaskResult<T = ()> = Result<T, Box<dyn Error>>;
 const HELP: &str = "\
 cargo xtask COMMAND
 
-  test     everything a change must pass: format, tidy, dependencies, package contents, all tests, clippy, docs, the
-           public API, the store under the address sanitizer, state exploration, a smoke run of every benchmark, the
-           README's commands
+  test     everything a change must pass: format, tidy, dependencies, package contents, the tests with real servers,
+           clippy, docs, the public API, instruction counts, and that benchmarks and comparisons compile
+           --full adds the tests that wait for minutes, `sanitize`, `explore`, `smoke` and `readme`
   quick    the inner loop: format, tidy, clippy, unit tests
   needs    install the real servers that tests run against; `test` does it too
   tidy     layering, leftovers, sizes, links
@@ -68,7 +63,7 @@ cargo xtask COMMAND
            typed [--json]: a hit that returns a struct, vs. moka
            peer [--only SYSTEM] [--callers N] [--value-size B] [--dist D] [--rounds N] [--json]: gets of keys that another process owns
            churn [--nodes N,…] [--events EVENT,…] [--only SYSTEM] [--json]: origin loads while nodes join and leave
-  smoke    run every benchmark and comparison briefly, to check that they still work; `test` does it too
+  smoke    run every benchmark and comparison briefly, to check that they still work
   fuzz     peer [--seconds N] [--seed S]: hostile frames, for longer than `test` has time for
            parsers [--seconds N] [--seed S]: mutated input for the other parsers, N seconds for each
   sanitize the tests of unsafe code under the address sanitizer
@@ -87,7 +82,8 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments.as_slice() {
-        ["test"] => test(),
+        ["test"] => test(Level::Ordinary),
+        ["test", "--full"] => test(Level::Full),
         ["quick"] => quick(),
         ["needs"] => {
             Steps::new().step("real software", || needs::install_for_tests(&mut needs::SkipList::default())).finish()
@@ -136,39 +132,40 @@ fn main() -> ExitCode {
     }
 }
 
-fn test() -> ExitCode {
+fn test(level: Level) -> ExitCode {
     if env::var_os(RUNNING_ENV).is_some() {
         println!("cargo xtask test is already running.");
         return ExitCode::SUCCESS;
     }
     let mut skipped = needs::SkipList::default();
-    Steps::new()
+    let steps = Steps::new()
         .step("real software", || needs::install_for_tests(&mut skipped))
         .step("format", check_format)
         .step("tidy", check_tidy)
         .step("dependencies", check_dependencies)
         .step("packages", package::check_contents)
-        .step("tests", || run_all_tests(&skipped))
+        .step("tests", || suite::run_tests(level, &skipped))
         .step("clippy", check_clippy)
         .step("docs", check_docs)
         .step("public API", api::check)
         .step("doc tests", run_doc_tests)
+        .step("comparisons", compare::check_compiles)
+        .step("count", || count::check(&skipped));
+    if level == Level::Ordinary {
+        return steps.finish();
+    }
+    steps
         .step("sanitizer", sanitize::sanitize)
         .step("explore", explore)
-        .step("count", || count::check(&skipped))
         .step("smoke", || smoke::smoke(&skipped))
         .step("README", check_readme)
-        .finish_with_budget(budget::TEST_TIME_MAX)
+        .finish()
 }
 
 /// Explores every reachable state of a slot, and of small sets of writes. An unoptimized build would take minutes.
 fn explore() -> TaskResult {
-    run(&mut explore_command(&["explore::", "--", "--nocapture"]))
-}
-
-fn explore_command(arguments: &[&str]) -> Command {
-    let tests = ["test", "--package", "larder-core", "--lib", "--all-features", "--locked"];
-    cargo(tests.iter().chain(&command::OPTIMIZED).chain(arguments))
+    let mut tests = cargo(["test", "--package", "larder-core", "--lib", "--locked"]);
+    run(tests.args(command::OPTIMIZED).args(["explore::", "--", "--nocapture"]))
 }
 
 fn quick() -> ExitCode {
@@ -176,7 +173,7 @@ fn quick() -> ExitCode {
         .step("format", check_format)
         .step("tidy", check_tidy)
         .step("clippy", check_clippy)
-        .step("unit tests", || run_tests("shared", &["--lib", "--bins"], &needs::SkipList::from_env()))
+        .step("unit tests", || run(cargo(["test", "--lib", "--bins"]).args(WORKSPACE)))
         .finish()
 }
 
@@ -192,59 +189,20 @@ fn check_dependencies() -> TaskResult {
     dependencies::check(&Workspace::read()?)
 }
 
-// All build steps enable every feature of every crate, so that they share build artifacts.
-
 fn check_clippy() -> TaskResult {
-    run(&mut clippy())
-}
-
-fn clippy() -> Command {
-    cargo(["clippy", "--workspace", "--all-targets", "--all-features", "--locked", "--", "-D", "warnings"])
+    run(cargo(["clippy", "--all-targets"]).args(WORKSPACE).args(["--", "-D", "warnings"]))
 }
 
 fn check_docs() -> TaskResult {
-    run(&mut rustdoc())
-}
-
-fn rustdoc() -> Command {
-    let mut command = cargo(["doc", "--workspace", "--all-features", "--no-deps", "--locked"]);
-    command.env("RUSTDOCFLAGS", "-D warnings");
-    command
-}
-
-/// Runs most tests alongside the builds for later steps, then the tests that need an idle machine.
-fn run_all_tests(skipped: &needs::SkipList) -> TaskResult {
-    if !has_nextest() {
-        return run_tests("shared", &[], skipped);
-    }
-    run(&mut cargo(["test", "--no-run", "--workspace", "--all-features", "--locked"]))?;
-    // Builds that use the tests' target directory go last, because cargo locks it and the tests must start first.
-    let mut builds = vec![count::build(), explore_command(&["--no-run"]), readme::build_demo()];
-    builds.extend(sanitize::test_command(&["--no-run"])?);
-    builds.extend([clippy(), rustdoc(), smoke::build_comparisons()]);
-    let shared = prebuild::build_during(&builds, || run_tests("shared", &[], skipped));
-    shared.and(run_tests("alone", &[], skipped))
-}
-
-fn has_nextest() -> bool {
-    command::succeeds("cargo nextest --version")
-}
-
-/// Runs the tests with a profile from `.config/nextest.toml`.
-fn run_tests(profile: &str, targets: &[&str], skipped: &needs::SkipList) -> TaskResult {
-    let test_threads = (2 * thread::available_parallelism().map_or(1, usize::from)).to_string();
-    let nextest = ["nextest", "run", "--profile", profile, "--test-threads", &test_threads];
-    let runner: &[&str] = if has_nextest() { &nextest } else { &["test"] };
-    let common = ["--workspace", "--all-features", "--locked"];
-    run(cargo(runner.iter().chain(&common).chain(targets)).env(needs::SKIP_ENV, skipped.to_string()))
+    run(cargo(["doc", "--no-deps"]).args(WORKSPACE).env("RUSTDOCFLAGS", "-D warnings"))
 }
 
 fn run_doc_tests() -> TaskResult {
-    run(&mut cargo(["test", "--workspace", "--all-features", "--locked", "--doc"]))
+    run(cargo(["test", "--doc"]).args(WORKSPACE))
 }
 
 fn write_docs() -> TaskResult {
-    run(cargo(["test", "--workspace", "--all-features", "--locked", "docs"]).env("UPDATE_DOCS", "1"))
+    run(cargo(["test", "--tests", "docs"]).args(WORKSPACE).env("UPDATE_DOCS", "1"))
 }
 
 fn bench(package: &str, name: &str) -> TaskResult {
@@ -252,7 +210,7 @@ fn bench(package: &str, name: &str) -> TaskResult {
 }
 
 fn write_protos() -> TaskResult {
-    run(cargo(["test", "--package", "xtask", "--locked", "--test", "protos"]).env("UPDATE_PROTOS", "1"))
+    run(cargo(["test", "--package", "xtask", "--locked", "--test", "generated", "protos::"]).env("UPDATE_PROTOS", "1"))
 }
 
 fn bench_locks() -> TaskResult {

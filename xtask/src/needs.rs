@@ -1,7 +1,7 @@
 //! Detects and installs the external software that some tests run against.
 //!
-//! Missing software is installed if that needs no interaction. Otherwise it is reported, and its tests are skipped
-//! through [`SKIP_ENV`]. Under [`CI`], skipping installable software is an error.
+//! Missing software is installed if that needs no interaction. Otherwise it is reported, and its tests are skipped.
+//! Under [`CI`], skipping installable software is an error.
 
 use std::{collections::BTreeSet, env, fmt, process::Command};
 
@@ -11,8 +11,7 @@ use crate::{
     older_debian, workspace,
 };
 
-/// The environment variable with a comma-separated list of names from [`PREREQUISITES`]. A test may skip itself only if
-/// its prerequisite is listed.
+/// The environment variable with a comma-separated list of names from [`PREREQUISITES`] whose tests are skipped.
 pub(crate) const SKIP_ENV: &str = "LARDER_WITHOUT";
 
 /// Common CI systems set this variable to `true`.
@@ -124,6 +123,30 @@ const CURL: Prerequisite = Prerequisite {
     used_by: "the tests that run the guide and real clients",
 };
 
+const BASH: Prerequisite = Prerequisite {
+    name: "bash",
+    probe: "bash --version",
+    debian_packages: &["bash"],
+    older_release: None,
+    used_by: "the tests of how the README's commands are run",
+};
+
+const CRATES: Prerequisite = Prerequisite {
+    name: "all-crates",
+    probe: "cargo fetch --locked",
+    debian_packages: &[],
+    older_release: None,
+    used_by: "the tests that read the dependencies of every platform, which `cargo fetch` downloads",
+};
+
+const GIT: Prerequisite = Prerequisite {
+    name: "git",
+    probe: "git --version",
+    debian_packages: &["git"],
+    older_release: None,
+    used_by: "the test of the commit that a build reports",
+};
+
 const PYTHON: Prerequisite = Prerequisite {
     name: "python",
     probe: "python3 --version",
@@ -177,8 +200,16 @@ const LOOP: Prerequisite = Prerequisite {
     used_by: "the tests with disks that can't be synced",
 };
 
-/// Privileges, which cannot be installed. A missing one is reported but never fails the run.
-const PRIVILEGES: [&str; 2] = [MOUNT.name, LOOP.name];
+const RESOLVER: Prerequisite = Prerequisite {
+    name: "resolver",
+    probe: "grep -q '^nameserver' /etc/resolv.conf",
+    debian_packages: &[],
+    older_release: None,
+    used_by: "the tests that read the system's name servers from /etc/resolv.conf",
+};
+
+/// What the machine grants or denies, and what cannot be installed. A missing one is reported but never fails the run.
+const PRIVILEGES: [&str; 3] = [MOUNT.name, LOOP.name, RESOLVER.name];
 
 /// The prerequisites of the tests and of the benchmarks' smoke runs.
 const PREREQUISITES: &[Prerequisite] = &[
@@ -196,10 +227,14 @@ const PREREQUISITES: &[Prerequisite] = &[
     MOUNT,
     LOOP,
     CURL,
+    BASH,
+    GIT,
+    CRATES,
     PYTHON,
     PYTHON_CLIENTS,
     CHROMIUM,
     OTLP,
+    RESOLVER,
 ];
 
 const COMPARED_GO: Prerequisite = Prerequisite { used_by: "the comparison with golang/groupcache", ..GO };
@@ -217,6 +252,11 @@ pub(crate) const LOCK_SERVERS: &[Prerequisite] = &[
     Prerequisite { used_by: "the benchmark of locks", ..CONSUL },
     Prerequisite { used_by: "the benchmark of locks", ..REDIS },
 ];
+
+/// Returns the names by which tests ask for prerequisites.
+pub(crate) fn names() -> impl Iterator<Item = &'static str> {
+    PREREQUISITES.iter().map(|need| need.name)
+}
 
 impl Prerequisite {
     fn is_available(&self) -> bool {
@@ -238,7 +278,7 @@ impl Prerequisite {
     /// Describes how to obtain the prerequisite.
     fn install_hint(&self) -> String {
         match self.debian_packages {
-            [] => "not installable: run with the required privileges".to_owned(),
+            [] => "not installable: the machine must provide it".to_owned(),
             packages => format!("Debian: {}", packages.join(" ")),
         }
     }
@@ -249,12 +289,16 @@ impl Prerequisite {
 pub(crate) struct SkipList(BTreeSet<String>);
 
 impl SkipList {
-    fn parse(list: &str) -> Self {
+    pub(crate) fn parse(list: &str) -> Self {
         Self(list.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect())
     }
 
     pub(crate) fn contains(&self, need: &Prerequisite) -> bool {
-        self.0.contains(need.name)
+        self.has_name(need.name)
+    }
+
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        self.0.contains(name)
     }
 
     /// Reads the list from `LARDER_WITHOUT`.
@@ -274,7 +318,7 @@ pub(crate) fn install_for_tests(without: &mut SkipList) -> TaskResult {
     *without = install_missing(PREREQUISITES);
     let verdict = check_skip_list(without, env::var(CI).is_ok_and(|value| value == "true"));
     for need in PREREQUISITES {
-        println!("{:<8} {}", need.name, if without.0.contains(need.name) { "skipped" } else { "available" });
+        println!("{:<14} {}", need.name, if without.0.contains(need.name) { "skipped" } else { "available" });
     }
     verdict
 }
@@ -343,7 +387,7 @@ fn install(missing: &[&Prerequisite]) -> TaskResult {
 /// is skipped.
 fn check_skip_list(without: &SkipList, is_ci: bool) -> TaskResult {
     if let Some(unknown) = without.0.iter().find(|name| PREREQUISITES.iter().all(|need| need.name != **name)) {
-        let names = PREREQUISITES.iter().map(|need| need.name).collect::<Vec<_>>().join(", ");
+        let names = names().collect::<Vec<_>>().join(", ");
         return Err(format!("{SKIP_ENV} names `{unknown}`; it can name {names}.").into());
     }
     let installable = |name: &&String| !PRIVILEGES.contains(&name.as_str());

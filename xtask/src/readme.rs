@@ -15,12 +15,12 @@ use std::{
 
 use crate::{
     RUNNING_ENV, TaskResult,
-    command::{cargo, wait_within, without_package_env},
+    command::{wait_within, without_package_env},
     workspace,
 };
 
-/// How long one block may take. The first builds the daemon on a fresh machine, which takes minutes on two cores.
-const BLOCK_TIME_MAX: Duration = Duration::from_secs(25 * 60);
+/// How long one block may take. On a fresh machine, the first builds the daemon and builds and runs the tests.
+const BLOCK_TIME_MAX: Duration = Duration::from_secs(45 * 60);
 
 pub(crate) fn check(readme: &Path) -> TaskResult {
     let text = fs::read_to_string(readme).map_err(|error| format!("README.md can't be read: {error}."))?;
@@ -29,11 +29,6 @@ pub(crate) fn check(readme: &Path) -> TaskResult {
         return Err("README.md has no block fenced as `sh`, so there is no command to run.".into());
     }
     blocks.iter().try_for_each(|block| run(block, BLOCK_TIME_MAX))
-}
-
-/// Returns a command that builds the demo, which the README runs first.
-pub(crate) fn build_demo() -> Command {
-    cargo(["demo", "--help"])
 }
 
 /// The content of each block fenced as exactly `sh`.
@@ -98,6 +93,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs bash"]
     fn a_block_fails_at_its_first_failing_command() {
         assert!(run("true\n", LONG).is_ok());
         let failure = run("false\ntrue\n", LONG).unwrap_err().to_string();
@@ -106,12 +102,14 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs bash"]
     fn timed_out_block_is_killed_with_its_children() {
         let failure = run("sleep 1000 & wait\n", Duration::from_millis(50)).unwrap_err().to_string();
         assert!(failure.contains("did not end within 0.05 s:"), "{failure}");
     }
 
     #[test]
+    #[ignore = "needs bash"]
     fn readme_blocks_run_with_the_recursion_guard_set() {
         assert!(run(&format!("test \"${RUNNING_ENV}\" = 1\n"), LONG).is_ok());
     }

@@ -16,15 +16,15 @@ const TESTS: &[&str] = &["--package", "larder-core", "--lib", "--locked", "store
 
 /// Runs the tests, or prints a notice if the toolchain has no sanitizer for the host.
 pub(crate) fn sanitize() -> TaskResult {
-    let Some(mut tests) = test_command(&[])? else {
+    let Some(mut tests) = test_command()? else {
         println!("Skipped: the toolchain has no address sanitizer for this machine.");
         return Ok(());
     };
     run(&mut tests)
 }
 
-/// Returns a `cargo test` command with the sanitizer and extra `arguments`, or `None` if the sanitizer is unavailable.
-pub(crate) fn test_command(arguments: &[&str]) -> TaskResult<Option<Command>> {
+/// Returns a `cargo test` command with the sanitizer, or `None` if the sanitizer is unavailable.
+fn test_command() -> TaskResult<Option<Command>> {
     let rustc = |arguments: &[&str]| -> TaskResult<String> {
         let output = Command::new("rustc").args(arguments).current_dir(workspace::root()).output()?;
         Ok(String::from_utf8(output.stdout)?)
@@ -39,7 +39,7 @@ pub(crate) fn test_command(arguments: &[&str]) -> TaskResult<Option<Command>> {
     // An explicit `--target` keeps build scripts and proc macros from being instrumented.
     let build_args = ["test", "--target", host, "--target-dir", "target/sanitize"];
     let sanitizer_env = [("RUSTC_BOOTSTRAP", "1"), ("RUSTFLAGS", "-Zsanitizer=address")];
-    let mut command = cargo(build_args.iter().chain(TESTS).chain(arguments));
+    let mut command = cargo(build_args.iter().chain(TESTS));
     command.envs(sanitizer_env);
     Ok(Some(command))
 }

@@ -6,17 +6,15 @@
 use std::{
     fs::{self, File},
     os::unix::process::CommandExt,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
-use serde::Deserialize;
-
 use crate::{
     TaskResult,
-    command::{cargo, command_line, wait_within},
-    compare::{COMPARE_MANIFEST, check_lock_file},
+    command::{WORKSPACE, build_executables, cargo, wait_within},
+    compare::{COMPARISONS, check_lock_file},
     needs, workspace,
 };
 
@@ -26,29 +24,12 @@ const TIME_MAX: Duration = Duration::from_secs(180);
 /// The directory for the programs' output, relative to the project root.
 const LOG_DIR: &str = "target/smoke";
 
-/// Cargo arguments that build every benchmark in the workspace.
-const BENCHMARKS: [&str; 6] = ["build", "--workspace", "--all-features", "--locked", "--bench", "*"];
-
-/// Cargo arguments that build the comparisons, a single binary in a separate workspace.
-const COMPARISONS: [&str; 6] = ["build", "--locked", "--target-dir", "target", "--manifest-path", COMPARE_MANIFEST];
-
-/// A program that cargo has built.
-#[derive(Deserialize)]
-struct Artifact {
-    target: ArtifactTarget,
-    executable: PathBuf,
-}
-
-#[derive(Deserialize)]
-struct ArtifactTarget {
-    name: String,
-    kind: Vec<String>,
-}
-
 /// Builds and runs all programs. The error lists those that failed.
 pub(crate) fn smoke(skipped: &needs::SkipList) -> TaskResult {
     check_lock_file()?;
-    let (benchmarks, comparisons) = (build(&BENCHMARKS, "bench")?, build(&COMPARISONS, "bin")?);
+    let benchmarks =
+        build_executables(cargo(["build", "--bench", "*"]).args(WORKSPACE), |built| built.target.kind == ["bench"])?;
+    let comparisons = build_executables(cargo(["build"]).args(COMPARISONS), |built| built.target.kind == ["bin"])?;
     let benchmarks = benchmarks.iter().map(|built| (built, "--smoke"));
     let all = benchmarks.chain(comparisons.iter().map(|built| (built, "smoke")));
     let failures: Vec<String> = all
@@ -60,30 +41,6 @@ pub(crate) fn smoke(skipped: &needs::SkipList) -> TaskResult {
         })
         .collect();
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n").into()) }
-}
-
-/// Builds the comparisons, which have many dependencies of their own.
-pub(crate) fn build_comparisons() -> Command {
-    cargo(COMPARISONS)
-}
-
-/// Runs cargo with `arguments` and returns the executables of the given target kind.
-fn build(arguments: &[&str], kind: &str) -> TaskResult<Vec<Artifact>> {
-    let mut command = cargo(arguments);
-    command.args(["--message-format", "json-render-diagnostics"]).stderr(Stdio::inherit());
-    println!("$ {}", command_line(&command));
-    let output = command.output()?;
-    if !output.status.success() {
-        return Err(format!("`{}` failed ({}).", command_line(&command), output.status).into());
-    }
-    let built = parse_artifacts(&String::from_utf8(output.stdout)?, kind);
-    if built.is_empty() { Err(format!("`{}` built nothing to run.", command_line(&command)).into()) } else { Ok(built) }
-}
-
-/// Extracts the executables of the given kind from cargo's JSON messages.
-fn parse_artifacts(messages: &str, kind: &str) -> Vec<Artifact> {
-    let built = messages.lines().filter_map(|message| serde_json::from_str::<Artifact>(message).ok());
-    built.filter(|built| built.target.kind.iter().any(|target_kind| target_kind == kind)).collect()
 }
 
 /// Runs a program in the project root, and prints its output if it fails.
@@ -113,17 +70,6 @@ fn read(log: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn artifacts_are_filtered_by_target_kind() {
-        let messages = r#"{"reason":"compiler-artifact","target":{"kind":["lib"],"name":"larder"},"executable":null}
-{"reason":"compiler-artifact","target":{"kind":["bin"],"name":"larder"},"executable":"/t/larder"}
-{"reason":"compiler-artifact","target":{"kind":["bench"],"name":"http"},"executable":"/t/http-1"}
-{"reason":"build-finished","success":true}"#;
-        let names: Vec<String> =
-            parse_artifacts(messages, "bench").into_iter().map(|built| built.target.name).collect();
-        assert_eq!(names, ["http"]);
-    }
 
     #[test]
     fn failing_or_hanging_program_is_reported() {

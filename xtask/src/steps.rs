@@ -7,10 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    TaskResult,
-    budget::{self, CpuTicks},
-};
+use crate::TaskResult;
 
 struct StepResult {
     name: &'static str,
@@ -20,13 +17,12 @@ struct StepResult {
 
 pub(crate) struct Steps {
     started: Instant,
-    ticks: Option<CpuTicks>,
     results: Vec<StepResult>,
 }
 
 impl Steps {
     pub(crate) fn new() -> Self {
-        Self { started: now(), ticks: CpuTicks::now(), results: Vec::new() }
+        Self { started: now(), results: Vec::new() }
     }
 
     pub(crate) fn step(mut self, name: &'static str, work: impl FnOnce() -> TaskResult) -> Self {
@@ -38,18 +34,6 @@ impl Steps {
         }
         self.results.push(StepResult { name, elapsed: started.elapsed(), failure });
         self
-    }
-
-    /// Like [`Steps::finish`], but warns if the run exceeded `time_max`.
-    pub(crate) fn finish_with_budget(self, time_max: Duration) -> ExitCode {
-        let (took, now) = (self.started.elapsed(), CpuTicks::now());
-        let warning = self.ticks.as_ref().zip(now.as_ref());
-        let warning = warning.and_then(|(earlier, now)| budget::warning(took, time_max, earlier, now));
-        let code = self.finish();
-        if let Some(warning) = warning {
-            println!("{warning}");
-        }
-        code
     }
 
     /// Prints each step's result and error message, and returns the exit code.

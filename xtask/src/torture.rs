@@ -1,10 +1,6 @@
 //! `torture` and `outages`: cluster tests that run longer than `test` allows.
 
-use crate::{
-    TaskResult,
-    command::{cargo, run},
-    fuzz::parse_seconds_and_seed,
-};
+use crate::{TaskResult, command::run, fuzz::parse_seconds_and_seed, suite::daemon_tests};
 
 const DEFAULT_TORTURE_SECONDS: u64 = 240;
 
@@ -25,15 +21,13 @@ const POISON_WRITES: u64 = 10_000;
 /// How many times each of the nine contenders acquires the lock.
 const LOCK_TURNS: u64 = 56;
 
-const DAEMON_TEST_ARGS: [&str; 6] = ["test", "--package", "larder-server", "--locked", "--test", "daemon"];
-
 /// Checks client histories against the consistency guarantees. Accepts `[--seconds N] [--seed S]`.
 pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
     let (seconds, seed) = parse_seconds_and_seed(arguments)?;
     let seconds = seconds.unwrap_or(DEFAULT_TORTURE_SECONDS);
     let torture = |arguments: &[&str]| {
-        let mut command = cargo(DAEMON_TEST_ARGS);
-        command.args(["--", "--nocapture"]).args(arguments);
+        let mut command = daemon_tests()?;
+        command.arg("--nocapture").args(arguments);
         command.env("LARDER_TORTURE_SECONDS", seconds.div_ceil(TIMED_TEST_COUNT).to_string());
         command.env("LARDER_TORTURE_ROUNDS", (seconds * ROUNDS).div_ceil(DEFAULT_TORTURE_SECONDS).to_string());
         command.env("LARDER_LOCK_TURNS", LOCK_TURNS.to_string());
@@ -52,8 +46,8 @@ pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
 /// also wait for locks to become available again.
 pub(crate) fn outages(arguments: &[&str]) -> TaskResult {
     let (seconds, _) = parse_seconds_and_seed(arguments)?;
-    let mut command = cargo(DAEMON_TEST_ARGS);
-    command.args(["--", "registries::", "outage::", "lock_owners::", "--nocapture", "--test-threads=1"]);
+    let mut command = daemon_tests()?;
+    command.args(["registries::", "outage::", "lock_owners::", "--nocapture", "--test-threads=1"]);
     command.env("LARDER_OUTAGE_SECONDS", seconds.unwrap_or(OUTAGE_SECONDS).to_string());
     run(&mut command)
 }

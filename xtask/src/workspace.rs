@@ -182,6 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs all-crates"]
     fn the_project_itself_can_be_read() {
         let workspace = Workspace::read().unwrap();
         assert!(workspace.file("Cargo.lock").is_some());
@@ -191,6 +192,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs all-crates"]
     fn dependencies_of_tests_and_macros_are_not_linked() {
         let linked = linked_packages().unwrap();
         assert_eq!(linked["tokio"].len(), 1);

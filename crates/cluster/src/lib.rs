@@ -33,8 +33,6 @@ pub mod locks;
 #[cfg(feature = "registry")]
 mod registry;
 mod static_list;
-#[cfg(any(test, feature = "testing"))]
-pub mod testing;
 #[cfg(any(feature = "registry", feature = "redis"))]
 mod tls;
 

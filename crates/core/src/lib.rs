@@ -48,7 +48,7 @@ mod rules;
 pub mod standing;
 pub mod stats;
 pub mod store;
-#[cfg(feature = "testing")]
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod trace;
 pub mod update;

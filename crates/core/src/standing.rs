@@ -254,19 +254,7 @@ impl std::fmt::Debug for NodeIdentity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Moment;
-
-    struct FrozenClock;
-
-    impl Clock for FrozenClock {
-        fn now(&self) -> Moment {
-            Moment::default()
-        }
-
-        fn wall_ms(&self) -> u64 {
-            0
-        }
-    }
+    use crate::testing::clock::TokioClock;
 
     fn view(identity: &NodeIdentity, names: &[&str]) {
         identity.set_view(1, &Members::new(names.iter().map(|name| member(name))).unwrap());
@@ -278,7 +266,7 @@ mod tests {
 
     #[test]
     fn only_valid_http_addresses_from_members_are_stored() {
-        let identity = NodeIdentity::new("a", 1, Arc::new(FrozenClock)).with_http("a:5273");
+        let identity = NodeIdentity::new("a", 1, Arc::new(TokioClock::new())).with_http("a:5273");
         view(&identity, &["a", "b"]);
         let http_of = |name| identity.http_of(&member(name));
         assert_eq!((&*http_of("a"), &*http_of("b")), ("a:5273", ""));
@@ -296,7 +284,7 @@ mod tests {
 
     #[test]
     fn http_address_is_forgotten_when_the_member_leaves() {
-        let identity = NodeIdentity::new("a", 1, Arc::new(FrozenClock));
+        let identity = NodeIdentity::new("a", 1, Arc::new(TokioClock::new()));
         view(&identity, &["a", "b"]);
         identity.set_peer_http("b", "b:5273");
         view(&identity, &["a", "b", "c"]);

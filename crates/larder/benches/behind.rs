@@ -5,11 +5,8 @@
 //! `callers` and `flush`. Compared variants are interleaved, and each ratio is the median of the per-round ratios.
 //! `TMPDIR` selects the disk.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods, reason = "a benchmark")]
+#![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
-#[path = "../../origin/tests/postgres/server.rs"]
-#[expect(dead_code, reason = "shared with tests, which use more of it")]
-mod server;
 mod support;
 
 use std::{
@@ -25,7 +22,6 @@ use larder::{
     Change, Group, GroupConfig, Key, Store, SystemClock, Update, UpdateError, Value, Version,
     core::{
         behind::{Record, RecordKey},
-        testing::needs::needs,
         version::HybridTime,
     },
     loader_fn,
@@ -37,6 +33,7 @@ use larder::{
     },
 };
 use larder_bench::Scaled;
+use larder_testkit::{needs::is_available, servers::postgres::PostgresServer};
 use support::{Cluster, GROUP, Rounds, TIMEOUT, VALUE_LEN, key, median, median_duration, value};
 use tempfile::TempDir;
 use tokio::{runtime::Runtime, task::JoinSet};
@@ -199,7 +196,7 @@ fn flush(runtime: &Runtime) {
         FLUSH_RECORDS.get()
     );
     flush_to::<Sqlite>(runtime);
-    if needs("postgres") {
+    if is_available("postgres") {
         flush_to::<Postgres>(runtime);
         flush_to::<PostgresInMemory>(runtime);
     }
@@ -308,14 +305,14 @@ impl Origin for Sqlite {
 }
 
 /// A local PostgreSQL server that syncs to disk as usual.
-struct Postgres(server::Server);
+struct Postgres(PostgresServer);
 
 impl Origin for Postgres {
     const NAME: &str = "PostgreSQL";
     type Store = PostgresOrigin;
 
     fn start() -> Self {
-        Self(with_table(server::Server::start_synced()))
+        Self(with_table(PostgresServer::start_synced()))
     }
 
     fn store(&self) -> PostgresOrigin {
@@ -324,14 +321,14 @@ impl Origin for Postgres {
 }
 
 /// A local PostgreSQL server that keeps its data in memory and never syncs.
-struct PostgresInMemory(server::Server);
+struct PostgresInMemory(PostgresServer);
 
 impl Origin for PostgresInMemory {
     const NAME: &str = "PostgreSQL in memory";
     type Store = PostgresOrigin;
 
     fn start() -> Self {
-        Self(with_table(server::Server::start()))
+        Self(with_table(PostgresServer::start()))
     }
 
     fn store(&self) -> PostgresOrigin {
@@ -339,12 +336,12 @@ impl Origin for PostgresInMemory {
     }
 }
 
-fn with_table(server: server::Server) -> server::Server {
+fn with_table(server: PostgresServer) -> PostgresServer {
     server.admin().run("CREATE TABLE users (id text PRIMARY KEY, body bytea, version text)");
     server
 }
 
-fn postgres(server: &server::Server) -> PostgresOrigin {
+fn postgres(server: &PostgresServer) -> PostgresOrigin {
     let newer = "ON CONFLICT (id) DO UPDATE SET body = excluded.body, version = excluded.version WHERE excluded.version >= users.version";
     let many = "INSERT INTO users SELECT * FROM unnest($1::text[], $2::bytea[], $3::text[])";
     let config = PostgresConfig::new(server.url(), SELECT).upsert(format!("{UPSERT} {newer}")).delete(DELETE);

@@ -15,8 +15,8 @@ use std::{
 
 use axum::{Router, routing::get};
 use bytes::Bytes;
-use larder::core::testing::needs::needs;
 use larder_bench::{Scaled, interleave};
+use larder_testkit::needs::is_available;
 
 const PATH: &str = "/v1/groups/default/keys/user:42";
 const VALUE: &[u8] = &[b'x'; 100];
@@ -25,7 +25,7 @@ const ROUND_SECONDS: Scaled<&str> = Scaled::new("4s", "1s");
 const START_TIME_MAX: Duration = Duration::from_secs(10);
 
 fn main() {
-    if !needs("wrk") {
+    if !is_available("wrk") {
         return;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();

@@ -20,11 +20,14 @@ use larder::{
     cluster::{
         ConsulConfig, EtcdConfig,
         locks::{CONSUL_SESSION_TTL_MIN, ConsulLocks, EtcdLocks, RedisConfig, RedisLocks},
-        testing::{ConsulServer, EtcdServer, RedisServer, Server},
     },
-    core::{Locks, testing::needs::needs},
+    core::Locks,
 };
 use larder_bench::Scaled;
+use larder_testkit::{
+    needs::is_available,
+    servers::{ConsulServer, EtcdServer, RedisServer, Server},
+};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -56,7 +59,7 @@ fn main() {
     for (name, part) in parts {
         let is_selected = selected.is_empty() || selected.iter().any(|selected| selected == name);
         // Every backend except `cluster` needs an external server.
-        if is_selected && (name == "cluster" || needs(name)) {
+        if is_selected && (name == "cluster" || is_available(name)) {
             part(&runtime);
         }
     }

@@ -22,7 +22,7 @@ const OLD_PROGRAMS: [(&str, &str); 3] = [
     ("typed", "CHF was never asked before"),
 ];
 
-const OLD_PROGRAMS_DIR: &str = "crates/larder/tests/old_programs";
+const OLD_PROGRAMS_DIR: &str = "crates/larder/tests/embedded/old_programs";
 
 const OLD_PROGRAMS_DEPENDENCIES: &str = r#"
 serde = { version = "1", features = ["derive"] }

@@ -3,8 +3,8 @@
 use super::{Violation, rust};
 use crate::workspace::{Dependency, Package, Workspace};
 
-/// The workspace members that each member may depend on, including in tests. [`LOAD_GENERATOR`] is also allowed as a
-/// dev-dependency, for benchmarks.
+/// The workspace members that each member may depend on, including in tests. [`TEST_TOOLS`] are also allowed as
+/// dev-dependencies.
 const LAYERS: &[(&str, &[&str])] = &[
     ("larder-core", &[]),
     ("larder-peer", &["larder-core"]),
@@ -14,11 +14,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("larder-bench", &[]),
     ("larder-server", &["larder", "larder-core", "larder-bench"]),
     ("larder-count", &["larder-core", "larder-peer", "larder-server"]),
+    ("larder-testkit", &["larder-core"]),
     ("xtask", &[]),
 ];
 
-/// The load generator, which depends on no other member.
-const LOAD_GENERATOR: &str = "larder-bench";
+/// The load generator and the test kit.
+const TEST_TOOLS: [&str; 2] = ["larder-bench", "larder-testkit"];
 
 /// Paths that the code in a directory must not use.
 struct ImportRule {
@@ -80,7 +81,7 @@ pub(super) fn check_crate_dependencies(workspace: &Workspace) -> Vec<Violation> 
             let name = other.name.as_str();
             name == member.name
                 || allowed.contains(&name)
-                || name == LOAD_GENERATOR && other.kind.as_deref() == Some("dev")
+                || TEST_TOOLS.contains(&name) && other.kind.as_deref() == Some("dev")
         };
         let wrong = member.dependencies.iter().filter(|other| ours(&other.name) && !is_allowed(other));
         violations
@@ -186,7 +187,7 @@ mod tests {
     #[test]
     fn shared_test_helpers_may_read_the_environment() {
         let text = "use std::env;";
-        assert_eq!(check_imports(&with_file("crates/core/src/testing/needs.rs", text)), []);
+        assert_eq!(check_imports(&with_file("crates/core/src/testing/fuzz.rs", text)), []);
         assert_eq!(check_imports(&with_file("crates/core/src/needs.rs", text)).len(), 1);
     }
 

@@ -7,30 +7,16 @@
 #![expect(clippy::print_stdout, reason = "this program prints its results")]
 
 mod churn;
-#[path = "../../../server/tests/daemon/client.rs"]
-#[expect(dead_code, clippy::unwrap_used, reason = "shared with the daemon tests, which use more of it")]
-mod client;
 mod clock;
-mod go;
 mod hit_ratio;
 mod latency;
 mod memory;
-#[path = "../../../server/tests/daemon/moves.rs"]
-#[expect(dead_code, reason = "tests need more of it")]
-mod moves;
-mod needs;
-#[path = "../../../server/tests/daemon/origin.rs"]
-#[expect(dead_code, clippy::unwrap_used, reason = "shared with the daemon tests, which use more of it")]
-mod origin;
 mod peer;
 mod picture;
 mod process;
 mod speed;
 mod systems;
 mod trace;
-#[path = "../../../server/tests/daemon/traffic.rs"]
-#[expect(clippy::unwrap_used, reason = "shared with the daemon tests")]
-mod traffic;
 mod typed;
 
 use clap::{CommandFactory, Parser, Subcommand};

@@ -9,10 +9,11 @@ use larder_core::{
         fuzz::{assert_printable, cases},
     },
 };
+use larder_testkit::http::scripted::ScriptedServer;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::{locks::ConsulLocks, testing::ScriptedServer};
+use crate::locks::ConsulLocks;
 
 const SESSION: &str = "0a1b2c3d-0000-4000-8000-00000000002a";
 

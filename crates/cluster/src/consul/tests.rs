@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use larder_core::{
-    MemberState, Membership, registered_membership_contract,
-    testing::{membership::registered::RegistryFixture, needs::needs},
+use larder_core::{MemberState, Membership, registered_membership_contract};
+use larder_testkit::{
+    certificates::Authority,
+    log::LogCapture,
+    proxy::Proxy,
+    servers::{ConsulServer, Server},
 };
 
 use super::{
     fake::{FakeConsul, ReadPermissions},
     *,
 };
-use crate::{
-    registry::tests::{
-        BootClock, RegistryServer, TEST_TIMEOUT, TestNode, each_scenario, expect_refusal, member, within,
-    },
-    testing::{ConsulServer, LogCapture, Proxy, Server, TestCa},
+use crate::registry::tests::{
+    BootClock, ContractRegistry, RegistryServer, TEST_TIMEOUT, TestNode, each_scenario, expect_refusal, member, within,
 };
 
 /// Short, but longer than the scheduling pauses of a busy machine.
@@ -27,17 +27,6 @@ impl RegistryServer for ConsulServer {
     fn join(&self, me: Member, lease_ttl: Duration, via: Option<&str>) -> Arc<dyn Membership> {
         let config = ConsulConfig { lease_ttl, ..ConsulConfig::new(via.unwrap_or(&self.url())) };
         Arc::new(consul(config, me))
-    }
-}
-
-impl RegistryFixture for ConsulServer {
-    async fn join(&self, me: Member) -> Result<Arc<dyn Membership>, Error> {
-        Ok(RegistryServer::join(self, me, TTL, None))
-    }
-
-    fn crash_time_max(&self) -> Duration {
-        // One lease, plus slack for a busy machine.
-        TTL + Duration::from_secs(6)
     }
 }
 
@@ -69,20 +58,17 @@ async fn admin_put(server: &ConsulServer, token: &str, path: &str, body: serde_j
     within(path, done).await
 }
 
-registered_membership_contract!(contract, {
-    if !needs("consul") {
-        return;
-    }
-    ConsulServer::start()
-});
+registered_membership_contract!(
+    #[ignore = "needs consul"]
+    contract,
+    ContractRegistry(ConsulServer::start())
+);
 
-each_scenario!(ConsulServer, "consul");
+each_scenario!(ConsulServer, "needs consul");
 
 #[tokio::test]
+#[ignore = "needs consul"]
 async fn nodes_on_different_agents_form_one_cluster() {
-    if !needs("consul") {
-        return;
-    }
     let server = ConsulServer::start();
     let neighbour = server.start_client_agent();
     let mut nodes = vec![TestNode::join(&server, member("a"), None).await];
@@ -107,10 +93,8 @@ async fn nodes_on_different_agents_form_one_cluster() {
 
 /// Renewals still reach the local agent, but a passing local check is not a proof of authority.
 #[tokio::test]
+#[ignore = "needs consul"]
 async fn no_proof_while_the_agent_cannot_reach_its_servers() {
-    if !needs("consul") {
-        return;
-    }
     let server = ConsulServer::start();
     let neighbour = server.start_client_agent();
     let url = neighbour.url();
@@ -127,10 +111,8 @@ async fn no_proof_while_the_agent_cannot_reach_its_servers() {
 }
 
 #[tokio::test]
+#[ignore = "needs consul"]
 async fn registration_requires_an_authorized_token() {
-    if !needs("consul") {
-        return;
-    }
     let master = "6d1a4c0e-53f6-4f0c-9a4e-0c6c1f3a8b11";
     let server = ConsulServer::start_with_master(master);
     let config = |token: Option<&str>| {
@@ -150,10 +132,8 @@ async fn registration_requires_an_authorized_token() {
 
 /// This happens when the agent or the node is paused for longer than a lease.
 #[tokio::test]
+#[ignore = "needs consul"]
 async fn expired_registration_is_restored_by_registering_again() {
-    if !needs("consul") {
-        return;
-    }
     let server = ConsulServer::start();
     let me = member("a");
     let config = ConsulConfig { lease_ttl: Duration::from_secs(1), ..ConsulConfig::new(server.url()) };
@@ -176,10 +156,8 @@ async fn expired_registration_is_restored_by_registering_again() {
 
 /// Without change hints, polling still detects changes within a second.
 #[tokio::test]
+#[ignore = "needs consul"]
 async fn changes_are_detected_without_hints() {
-    if !needs("consul") {
-        return;
-    }
     let server = ConsulServer::start();
     let mut node = TestNode::join(&server, member("a"), None).await;
     node.wait_for_members("a").await;
@@ -205,7 +183,7 @@ async fn invalid_configuration_is_rejected() {
         let message = expect_refusal(Consul::new(config, member("a"), BootClock, 1).map(|_| ()));
         assert!(message.contains(expected), "{message}");
     }
-    let proxy = Proxy::to("127.0.0.1:9".parse().unwrap()).await;
+    let proxy = Proxy::before("127.0.0.1:9".parse().unwrap()).await;
     let alone = consul(ConsulConfig { lease_ttl: TTL, ..ConsulConfig::new(proxy.url()) }, member("a"));
     assert_eq!(alone.members().borrow().len(), 1, "starting must not require Consul");
     alone.leave().await;
@@ -264,10 +242,8 @@ async fn acl_filtering_keeps_members_and_logs_the_missing_permission() {
 
 /// Older Consul versions do not flag filtered results.
 #[tokio::test]
+#[ignore = "needs consul"]
 async fn missing_permission_is_detected_with_a_real_agent() {
-    if !needs("consul") {
-        return;
-    }
     let master = "6d1a4c0e-53f6-4f0c-9a4e-0c6c1f3a8b11";
     let server = ConsulServer::start_with_master(master);
     let token = async |name: &str, rules: &str| {
@@ -301,10 +277,14 @@ async fn requests_include_datacenter_partition_and_namespace() {
     node.membership.leave().await;
     let requests = fake.requests();
     assert!(requests.iter().all(|requests| requests.ends_with("dc=dc2&partition=shops&ns=a%20b")), "{requests:?}");
+}
 
-    if !needs("consul") {
-        return;
-    }
+#[tokio::test]
+#[ignore = "needs consul"]
+async fn agent_accepts_its_datacenter_and_refuses_enterprise_scopes() {
+    let config = |url: String| ConsulConfig { lease_ttl: TTL, ..ConsulConfig::new(url) };
+    let scope =
+        ConsulScope { datacenter: Some("dc2".into()), partition: Some("shops".into()), namespace: Some("a b".into()) };
     let server = ConsulServer::start();
     let here = ConsulScope { datacenter: Some("dc1".into()), ..ConsulScope::default() };
     let membership = Consul::in_scope(config(server.url()), &here, member("a"), BootClock, 1).unwrap();
@@ -315,21 +295,19 @@ async fn requests_include_datacenter_partition_and_namespace() {
 }
 
 #[tokio::test]
+#[ignore = "needs consul"]
 async fn mutual_tls_authenticates_both_ends() {
-    if !needs("consul") {
-        return;
-    }
-    let authority = TestCa::new();
+    let authority = Authority::new();
     let server = ConsulServer::start_secured(|address| {
-        let [cert, key] = authority.issue(&address.ip().to_string());
+        let [cert, key] = authority.issue_for(&address.ip().to_string());
         [cert, key, authority.ca()]
     });
-    let [cert, key] = authority.issue("client");
+    let [cert, key] = authority.issue_for("client");
     let tls = TlsFiles { ca: Some(authority.ca()), cert: Some(cert), key: Some(key) };
     let config = |tls: &TlsFiles| ConsulConfig { tls: tls.clone(), lease_ttl: TTL, ..ConsulConfig::new(server.url()) };
     let mut node = TestNode::announce(Arc::new(consul(config(&tls), member("a"))), member("a")).await;
     node.wait_for_members("a").await;
-    let stranger = TestCa::new();
+    let stranger = Authority::new();
     for wrong in
         [TlsFiles { ca: Some(stranger.ca()), ..tls.clone() }, TlsFiles { cert: None, key: None, ..tls.clone() }]
     {

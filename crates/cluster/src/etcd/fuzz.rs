@@ -9,6 +9,7 @@ use larder_core::{
         fuzz::{assert_printable, cases},
     },
 };
+use larder_testkit::http::scripted::ScriptedServer;
 use prost::Message;
 
 use super::{
@@ -18,7 +19,7 @@ use super::{
     },
     *,
 };
-use crate::{locks::EtcdLocks, testing::ScriptedServer};
+use crate::locks::EtcdLocks;
 
 /// The length of the prefix of a gRPC message.
 const PREFIX_LEN: usize = 5;

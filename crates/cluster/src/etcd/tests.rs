@@ -10,19 +10,19 @@ use hyper_util::{
     client::legacy,
     rt::{TokioExecutor, TokioIo},
 };
-use larder_core::{
-    MemberState, Membership, registered_membership_contract,
-    testing::{membership::registered::RegistryFixture, needs::needs},
+use larder_core::{MemberState, Membership, registered_membership_contract};
+use larder_testkit::{
+    certificates::Authority,
+    log::LogCapture,
+    proxy::{Mode, Proxy},
+    servers::{EtcdServer, Server},
 };
 use tokio::{net::TcpListener, task::JoinSet, time::sleep};
 
 use super::*;
-use crate::{
-    registry::tests::{
-        BootClock, RegistryServer, TEST_TIMEOUT, TestNode, each_scenario, expect_refusal, member, start_nodes,
-        wait_for_lease_expiry, within,
-    },
-    testing::{EtcdServer, LogCapture, Server, TestCa},
+use crate::registry::tests::{
+    BootClock, ContractRegistry, RegistryServer, TEST_TIMEOUT, TestNode, each_scenario, expect_refusal, member,
+    start_nodes, wait_for_lease_expiry, within,
 };
 
 /// Short, but longer than the scheduling pauses of a busy machine.
@@ -38,17 +38,6 @@ impl RegistryServer for EtcdServer {
     }
 }
 
-impl RegistryFixture for EtcdServer {
-    async fn join(&self, me: Member) -> Result<Arc<dyn Membership>, Error> {
-        Ok(RegistryServer::join(self, me, TTL, None))
-    }
-
-    fn crash_time_max(&self) -> Duration {
-        // One lease, a second for etcd to notice the expiry, and slack for a busy machine.
-        TTL + Duration::from_secs(6)
-    }
-}
-
 fn etcd(urls: &[&str], me: Member) -> Etcd {
     let config = EtcdConfig { lease_ttl: TTL, ..EtcdConfig::new(urls.iter().copied()) };
     let seed = u64::from(me.incarnation);
@@ -59,20 +48,17 @@ async fn join_cluster(membership: Etcd, me: Member) -> TestNode {
     TestNode::announce(Arc::new(membership), me).await
 }
 
-registered_membership_contract!(contract, {
-    if !needs("etcd") {
-        return;
-    }
-    EtcdServer::start()
-});
+registered_membership_contract!(
+    #[ignore = "needs etcd"]
+    contract,
+    ContractRegistry(EtcdServer::start())
+);
 
-each_scenario!(EtcdServer, "etcd");
+each_scenario!(EtcdServer, "needs etcd");
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn deleted_key_or_revoked_lease_is_recreated() {
-    if !needs("etcd") {
-        return;
-    }
     let server = EtcdServer::start();
     let mut nodes = start_nodes(&server, "ab").await;
     assert_eq!(server.ctl(&["del", "/larder/members/a"]).trim(), "1");
@@ -94,10 +80,8 @@ async fn deleted_key_or_revoked_lease_is_recreated() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn foreign_keys_under_the_prefix_are_ignored() {
-    if !needs("etcd") {
-        return;
-    }
     let server = EtcdServer::start();
     let mut nodes = start_nodes(&server, "ab").await;
     for key in ["/larder/members/odd", "/larder/members/", "/larder/members0", "/larder/other"] {
@@ -113,16 +97,14 @@ async fn foreign_keys_under_the_prefix_are_ignored() {
 
 /// A watch from a compacted revision must trigger a new read.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn compacted_history_counts_as_a_change() {
-    if !needs("etcd") {
-        return;
-    }
     let server = EtcdServer::start();
-    let proxy = crate::testing::Proxy::to(server.address()).await;
+    let proxy = Proxy::before(server.address()).await;
     let mut partitioned = join_cluster(etcd(&[&proxy.url()], member("a")), member("a")).await;
     partitioned.wait_for_members("a").await;
     let start_rank = partitioned.list.borrow().rank();
-    proxy.cut();
+    proxy.set(Mode::Stall);
     partitioned.wait_for_proof_expiry().await;
     let _others = start_nodes::<EtcdServer>(&server, "bc").await;
     let put = server.ctl(&["put", "elsewhere", "1", "-w", "json"]);
@@ -130,16 +112,14 @@ async fn compacted_history_counts_as_a_change() {
     let _compacted = server.ctl(&["compaction", &revision]);
     let registry = registry(&[server.url()], &TlsFiles::default());
     within("the compaction notice", registry.wait_for_change(start_rank)).await.unwrap();
-    proxy.heal();
+    proxy.set(Mode::Pass);
     partitioned.wait_for_members("abc").await;
     partitioned.wait_for_new_proof().await;
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn killing_the_etcd_leader_does_not_change_the_members() {
-    if !needs("etcd") {
-        return;
-    }
     let mut servers = EtcdServer::start_cluster::<3>();
     let urls: Vec<String> = servers.iter().map(EtcdServer::url).collect();
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
@@ -171,10 +151,8 @@ async fn killing_the_etcd_leader_does_not_change_the_members() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn client_skips_unavailable_endpoints() {
-    if !needs("etcd") {
-        return;
-    }
     let server = EtcdServer::start();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = format!("http://{}", silent.local_addr().unwrap());
@@ -187,10 +165,8 @@ async fn client_skips_unavailable_endpoints() {
 
 /// Without watch events, polling still detects changes within a second.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn changes_are_detected_when_the_watch_is_silent() {
-    if !needs("etcd") {
-        return;
-    }
     let server = EtcdServer::start();
     let proxy = WatchDroppingProxy::start(server.address()).await;
     let mut nodes = vec![join_cluster(etcd(&[&proxy.url], member("a")), member("a")).await];
@@ -209,10 +185,8 @@ async fn changes_are_detected_when_the_watch_is_silent() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn client_authenticates_and_refreshes_its_token() {
-    if !needs("etcd") {
-        return;
-    }
     let mut server = EtcdServer::start();
     for command in ["user add root:secret", "role add root", "user grant-role root root", "user add larder:pantry"] {
         let _done = server.ctl(&command.split(' ').collect::<Vec<_>>());
@@ -250,10 +224,8 @@ async fn client_authenticates_and_refreshes_its_token() {
 
 /// This matches the behaviour of the official etcd client.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn credentials_work_before_and_after_authentication_is_enabled() {
-    if !needs("etcd") {
-        return;
-    }
     let server = EtcdServer::start();
     let user = Some(("root".to_owned(), "secret".to_owned()));
     let config = EtcdConfig { user, lease_ttl: TTL, ..EtcdConfig::new([server.url()]) };
@@ -267,10 +239,8 @@ async fn credentials_work_before_and_after_authentication_is_enabled() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn repeated_registration_failure_is_logged_once() {
-    if !needs("etcd") {
-        return;
-    }
     let log = LogCapture::start();
     let server = EtcdServer::start_with_quota(1);
     let full = etcd(&[&server.url()], member("a"));
@@ -285,10 +255,8 @@ async fn repeated_registration_failure_is_logged_once() {
 
 /// etcd closes connections that send keep-alive pings too often.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn idle_connection_stays_open() {
-    if !needs("etcd") {
-        return;
-    }
     let server = EtcdServer::start();
     let _is_there = server.ctl(&["endpoint", "status"]);
     let registry = registry(&[server.url()], &TlsFiles::default());
@@ -298,17 +266,15 @@ async fn idle_connection_stays_open() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn mutual_tls_authenticates_both_ends() {
-    if !needs("etcd") {
-        return;
-    }
-    let authority = TestCa::new();
+    let authority = Authority::new();
     let server = EtcdServer::start_secured(|address| {
-        let [cert, key] = authority.issue(&address.ip().to_string());
+        let [cert, key] = authority.issue_for(&address.ip().to_string());
         [cert, key, authority.ca()]
     });
-    let [cert, key] = authority.issue("client");
-    let (ca, stranger) = (authority.ca(), TestCa::new());
+    let [cert, key] = authority.issue_for("client");
+    let (ca, stranger) = (authority.ca(), Authority::new());
     let tls = TlsFiles { ca: Some(ca), cert: Some(cert), key: Some(key) };
     let config = EtcdConfig { tls: tls.clone(), lease_ttl: TTL, ..EtcdConfig::new([server.url()]) };
     let mut node = join_cluster(Etcd::new(config, member("a"), BootClock, 1).unwrap(), member("a")).await;

@@ -1,6 +1,7 @@
 //! Fuzzes gossip: datagrams from a stranger, and messages and metadata from a sender that has the key.
 
 use larder_core::testing::{clock::TokioClock, fuzz::cases};
+use larder_testkit::clock::FrozenClock;
 use tokio::sync::mpsc;
 
 use super::*;
@@ -55,18 +56,6 @@ mod message {
     }
 }
 
-struct FrozenClock;
-
-impl Clock for FrozenClock {
-    fn now(&self) -> larder_core::Moment {
-        larder_core::Moment::default()
-    }
-
-    fn wall_ms(&self) -> u64 {
-        STARTED_MS
-    }
-}
-
 fn cipher() -> DatagramCipher {
     DatagramCipher::new(GossipKeys::single(None)).unwrap()
 }
@@ -85,7 +74,7 @@ async fn refusals(messages: &[Vec<u8>]) -> u64 {
         }
         false
     });
-    let config = GossipConfig::new(Member::new("a", "a:1"), Arc::new(FrozenClock));
+    let config = GossipConfig::new(Member::new("a", "a:1"), Arc::new(FrozenClock(STARTED_MS)));
     let config = GossipConfig { advertise: ([127, 0, 0, 1], 1).into(), ..config };
     let node = Gossip::start_with_send_filter(config, socket, GossipKeys::single(None), Some(filter)).await.unwrap();
     let (mut cipher, mut datagram) = (cipher(), Vec::new());

@@ -2,8 +2,9 @@ use std::sync::OnceLock;
 
 use larder_core::{
     registered_membership_contract,
-    testing::{clock::TokioClock, loopback::own_address, membership::registered::RegistryFixture},
+    testing::{clock::TokioClock, membership::registered::RegistryFixture},
 };
+use larder_testkit::loopback::own_address;
 
 use super::*;
 

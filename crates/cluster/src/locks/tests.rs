@@ -11,10 +11,8 @@ use std::{
     thread,
 };
 
-use larder_core::{
-    Clock, LockGuard, LockService, Locks,
-    testing::{lock::LockBackend, needs::needs},
-};
+use larder_core::{Clock, LockGuard, LockService, Locks, testing::lock::LockBackend};
+use larder_testkit::{clock::BootClock, servers::Server};
 use parking_lot::Mutex;
 use tokio::{
     task::{JoinHandle, JoinSet},
@@ -22,7 +20,6 @@ use tokio::{
 };
 
 use super::*;
-use crate::testing::{BootClock, Server};
 
 /// Short, but longer than the scheduling pauses of a busy machine.
 const TTL: Duration = Duration::from_secs(2);
@@ -120,8 +117,8 @@ fn spawn_contender(locks: &Locks, name: &'static str) -> JoinHandle<LockGuard> {
 
 /// Generates a test module that runs the contract suite and all scenarios against one server, if it is installed.
 macro_rules! each_lock_scenario {
-    ($module:ident, $server:ty, $program:literal) => {
-        each_lock_scenario! { @ $module, $server, $program:
+    ($module:ident, $server:ty, $reason:literal) => {
+        each_lock_scenario! { @ $module, $server, $reason:
             contended_lock_is_exclusive_and_fair
             server_restart_never_grants_a_lock_twice
             holder_notices_loss_before_a_paused_server_regrants_the_lock
@@ -130,23 +127,17 @@ macro_rules! each_lock_scenario {
             next_holder_receives_the_previous_holders_note
         }
     };
-    (@ $module:ident, $server:ty, $program:literal: $($name:ident)+) => {
+    (@ $module:ident, $server:ty, $reason:literal: $($name:ident)+) => {
         mod $module {
             use super::*;
 
-            larder_core::lock_contract!(contract, {
-                if !needs($program) {
-                    return;
-                }
-                ContractBackend(<$server>::start())
-            });
+            larder_core::lock_contract!(#[ignore = $reason] contract, ContractBackend(<$server>::start()));
 
             $(
                 #[tokio::test]
+                #[ignore = $reason]
                 async fn $name() {
-                    if needs($program) {
-                        super::$name(<$server>::start()).await;
-                    }
+                    super::$name(<$server>::start()).await;
                 }
             )+
         }
@@ -295,8 +286,10 @@ async fn next_holder_receives_the_previous_holders_note<S: LockServer>(server: S
 
 #[cfg(feature = "etcd")]
 mod by_etcd {
+    use larder_testkit::servers::EtcdServer;
+
     use super::*;
-    use crate::{EtcdConfig, testing::EtcdServer};
+    use crate::EtcdConfig;
 
     impl LockServer for EtcdServer {
         // etcd checks for expired leases twice a second.
@@ -308,17 +301,15 @@ mod by_etcd {
         }
     }
 
-    each_lock_scenario!(all, EtcdServer, "etcd");
+    each_lock_scenario!(all, EtcdServer, "needs etcd");
 
     fn queue_len(server: &EtcdServer) -> usize {
         server.ctl(&["get", "--prefix", "--keys-only", "/larder/locks/"]).split_whitespace().count()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs etcd"]
     async fn waiters_are_served_in_order_and_the_queue_is_cleaned_up() {
-        if !needs("etcd") {
-            return;
-        }
         let server = EtcdServer::start();
         assert_served_in_order(&server, || queue_len(&server)).await;
         within("an empty queue", async {
@@ -330,10 +321,8 @@ mod by_etcd {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs etcd"]
     async fn holder_notices_immediately_when_an_operator_deletes_the_lock() {
-        if !needs("etcd") {
-            return;
-        }
         let server = EtcdServer::start();
         let locks = server.locks();
         drop(acquire_with_retry(&locks, "warm").await);
@@ -350,6 +339,7 @@ mod by_etcd {
 mod by_consul {
     use http::Method;
     use larder_core::lock::{LockName, LockToken};
+    use larder_testkit::servers::ConsulServer;
     use serde_json::{Value, json};
 
     use super::*;
@@ -360,7 +350,6 @@ mod by_consul {
             fake::FakeConsul,
         },
         registry::tls_config,
-        testing::ConsulServer,
     };
 
     impl LockServer for ConsulServer {
@@ -374,7 +363,7 @@ mod by_consul {
         }
     }
 
-    each_lock_scenario!(all, ConsulServer, "consul");
+    each_lock_scenario!(all, ConsulServer, "needs consul");
 
     fn client(url: &str) -> ConsulClient {
         let tls = tls_config(false, &Default::default()).unwrap();
@@ -436,10 +425,9 @@ mod by_consul {
     }
 
     #[tokio::test]
+    #[ignore = "needs consul"]
     async fn legacy_and_current_nodes_exclude_each_other() {
-        if needs("consul") {
-            assert_mutual_exclusion_with_legacy_node(&ConsulServer::start().url()).await;
-        }
+        assert_mutual_exclusion_with_legacy_node(&ConsulServer::start().url()).await;
     }
 
     /// Consul 1.21.5 rejects KV requests for keys that contain `%`.
@@ -503,10 +491,8 @@ mod by_consul {
 
     /// However a session ends, the holder must give up the lock before another client acquires it.
     #[tokio::test]
+    #[ignore = "needs consul"]
     async fn holder_notices_a_destroyed_session_before_the_lock_is_regranted() {
-        if !needs("consul") {
-            return;
-        }
         let server = ConsulServer::start();
         let (one, other) = (server.locks(), server.locks());
         let guard = acquire_with_retry(&one, "a").await;
@@ -537,11 +523,10 @@ mod by_consul {
 
 #[cfg(feature = "redis")]
 mod by_redis {
+    use larder_testkit::{certificates::Authority, servers::RedisServer};
+
     use super::*;
-    use crate::{
-        TlsFiles,
-        testing::{RedisServer, TestCa},
-    };
+    use crate::TlsFiles;
 
     impl LockServer for RedisServer {
         const TTLS_UNTIL_FREE: u32 = 1;
@@ -552,7 +537,7 @@ mod by_redis {
         }
     }
 
-    each_lock_scenario!(all, RedisServer, "redis");
+    each_lock_scenario!(all, RedisServer, "needs redis");
 
     fn waiters_len(server: &RedisServer) -> usize {
         server.cli(&["ZCARD", "larder:queue:a"]).trim().parse().unwrap()
@@ -565,20 +550,16 @@ mod by_redis {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs redis"]
     async fn waiters_are_served_in_order_and_the_queue_is_cleaned_up() {
-        if !needs("redis") {
-            return;
-        }
         let server = RedisServer::start();
         assert_served_in_order(&server, || waiters_len(&server) + 1).await;
         assert_eq!(server.cli(&["KEYS", "*"]).trim(), "larder:fence");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs redis"]
     async fn waiter_does_not_poll() {
-        if !needs("redis") {
-            return;
-        }
         let server = RedisServer::start();
         let locks = server.locks();
         drop(acquire_with_retry(&locks, "warm").await);
@@ -592,10 +573,8 @@ mod by_redis {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs redis"]
     async fn fences_keep_increasing_after_the_server_loses_its_data() {
-        if !needs("redis") {
-            return;
-        }
         let mut server = RedisServer::start();
         let locks = server.locks();
         let before = acquire_with_retry(&locks, "a").await;
@@ -608,10 +587,8 @@ mod by_redis {
 
     /// Grants the permissions listed in `docs/locks.md` except channel access, which Redis 7 denies by default.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs redis"]
     async fn locks_work_without_channel_permissions() {
-        if !needs("redis") {
-            return;
-        }
         let server = RedisServer::start();
         let permissions = "on >secret ~larder:* resetchannels -@all +eval +time +get +set +del +incr +pexpire +pttl +zadd +zrem +zrange \
                       +zrangebyscore +zscore +publish +subscribe +ping";
@@ -637,22 +614,20 @@ mod by_redis {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs redis"]
     async fn tls_trusts_a_private_ca_and_reloads_the_client_certificate() {
-        if !needs("redis") {
-            return;
-        }
-        let (server, ours, foreign) = (RedisServer::start(), TestCa::new(), TestCa::new());
-        let [server_cert, server_key] = ours.issue(&server.address().ip().to_string());
+        let (server, ours, foreign) = (RedisServer::start(), Authority::new(), Authority::new());
+        let [server_cert, server_key] = ours.issue_for(&server.address().ip().to_string());
         let url = server.serve_tls(&ours.ca(), &server_cert, &server_key);
         let open = |url: &str, tls: TlsFiles| {
             RedisLocks::with_tls(RedisConfig::new(url), tls, BootClock, next_seed())
                 .map(|service| Locks::new(service, BootClock))
         };
-        let [cert, key] = foreign.issue("client");
+        let [cert, key] = foreign.issue_for("client");
         let files = TlsFiles { ca: Some(ours.ca()), cert: Some(cert.clone()), key: Some(key.clone()) };
         let locks = open(&url, files.clone()).unwrap();
         assert!(locks.lock("a").wait(Duration::ZERO).try_acquire().await.is_err(), "Redis rejects the certificate");
-        for (new, old) in ours.issue("client").into_iter().zip([cert, key]) {
+        for (new, old) in ours.issue_for("client").into_iter().zip([cert, key]) {
             std::fs::copy(new, old).unwrap();
         }
         assert!(locks.lock("a").acquire().await.unwrap().release().await.unwrap());
@@ -673,10 +648,8 @@ mod by_redis {
 
     /// After a failover the address leads to the new primary, and open connections still lead to the old one.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs redis"]
     async fn client_reconnects_when_the_server_becomes_a_replica() {
-        if !needs("redis") {
-            return;
-        }
         let (old, new) = (RedisServer::start(), RedisServer::start());
         let locks = old.locks();
         assert!(acquire_with_retry(&locks, "a").await.release().await.unwrap());
@@ -690,10 +663,8 @@ mod by_redis {
 
     /// Simulates Redis's idle `timeout`, which managed services set.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs redis"]
     async fn closed_idle_connection_does_not_fail_a_request() {
-        if !needs("redis") {
-            return;
-        }
         let server = RedisServer::start();
         let locks = server.locks();
         drop(acquire_with_retry(&locks, "warm").await);

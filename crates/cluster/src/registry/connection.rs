@@ -107,10 +107,11 @@ impl ResolvesClientCert for ReloadingCertificate {
 
 #[cfg(test)]
 mod tests {
+    use larder_testkit::certificates::{Authority, SelfSigned};
     use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 
     use super::*;
-    use crate::{testing::TestCa, tls::load_certificates};
+    use crate::tls::load_certificates;
 
     #[test]
     fn error_names_the_invalid_file() {
@@ -120,9 +121,9 @@ mod tests {
             std::fs::write(&path, text).unwrap();
             Some(path)
         };
-        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        let ca = file("ca.pem", &generated.cert.pem());
-        let key = file("key.pem", &generated.signing_key.serialize_pem());
+        let generated = SelfSigned::new(&["localhost"]);
+        let ca = file("ca.pem", &std::fs::read_to_string(&generated.cert_file).unwrap());
+        let key = Some(generated.key_file);
         let empty = file("empty.pem", "");
         for (files, expected) in [
             (TlsFiles { ca: empty.clone(), ..TlsFiles::default() }, "empty.pem has no PEM certificate"),
@@ -157,9 +158,9 @@ mod tests {
 
     #[test]
     fn client_certificate_is_reloaded_for_each_connection() {
-        let authority = TestCa::new();
+        let authority = Authority::new();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let [server_cert, server_key] = authority.issue("localhost");
+        let [server_cert, server_key] = authority.issue_for("localhost");
         let trusted = Arc::new(load_roots(&authority.ca()).unwrap());
         let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(trusted, provider.clone());
         let server = rustls::ServerConfig::builder_with_provider(provider)
@@ -172,12 +173,12 @@ mod tests {
             );
         let server = Arc::new(server.unwrap());
 
-        let [cert, key] = authority.issue("client");
+        let [cert, key] = authority.issue_for("client");
         let first = load_certificates(&cert).unwrap();
         let files = TlsFiles { ca: Some(authority.ca()), cert: Some(cert.clone()), key: Some(key.clone()) };
         let config = tls_config(true, &files).unwrap();
         assert_eq!(presented_certificate(&config, &server), first[0]);
-        let [new_cert, new_key] = authority.issue("replaced");
+        let [new_cert, new_key] = authority.issue_for("replaced");
         std::fs::rename(new_cert, &cert).unwrap();
         assert_eq!(presented_certificate(&config, &server), first[0], "its key is not there yet");
         std::fs::rename(new_key, &key).unwrap();

@@ -6,17 +6,19 @@
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
 use larder_core::{
-    Clock, Member, MemberState, Members, Membership, Moment,
+    Clock, Error, Member, MemberState, Members, Membership, Moment,
     placement::{Slot, SlotTable},
+    testing::membership::registered::RegistryFixture,
 };
+use larder_testkit::proxy::{Mode, Proxy};
 use tokio::{
     sync::watch,
     task::{JoinHandle, JoinSet},
     time::{sleep, timeout},
 };
 
-pub(crate) use crate::testing::BootClock;
-use crate::testing::Server;
+pub(crate) use larder_testkit::clock::BootClock;
+use larder_testkit::servers::Server;
 
 /// A generous timeout for each step. Most take milliseconds, but a Consul agent that found no leader waits up to 30 s
 /// before retrying.
@@ -31,10 +33,24 @@ pub(crate) trait RegistryServer: Server {
     fn join(&self, me: Member, lease_ttl: Duration, via: Option<&str>) -> Arc<dyn Membership>;
 }
 
-/// Generates one test per scenario for a server type. The tests run only if the server is installed.
+/// Lets the membership contract run against a real server.
+pub(crate) struct ContractRegistry<S>(pub(crate) S);
+
+impl<S: RegistryServer + Sync> RegistryFixture for ContractRegistry<S> {
+    async fn join(&self, me: Member) -> Result<Arc<dyn Membership>, Error> {
+        Ok(self.0.join(me, S::TTL, None))
+    }
+
+    fn crash_time_max(&self) -> Duration {
+        // One lease, a second for the registry to notice the expiry, and slack for a busy machine.
+        S::TTL + Duration::from_secs(6)
+    }
+}
+
+/// Generates one test per scenario for a server type.
 macro_rules! each_scenario {
-    ($server:ty, $program:literal) => {
-        $crate::registry::tests::each_scenario! { @ $server, $program:
+    ($server:ty, $reason:literal) => {
+        $crate::registry::tests::each_scenario! { @ $server, $reason:
             members_survive_a_registry_restart
             members_survive_a_long_outage_with_data_loss
             members_survive_a_quick_restart_with_data_loss
@@ -46,17 +62,16 @@ macro_rules! each_scenario {
             partition_never_gives_two_owners_authority_over_a_slot
         }
     };
-    (@ $server:ty, $program:literal: $($name:ident)+) => {
+    (@ $server:ty, $reason:literal: $($name:ident)+) => {
         mod scenarios {
             use super::*;
 
             $(
                 // Use worker threads, so that the nodes keep running while the test blocks on a process.
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+                #[ignore = $reason]
                 async fn $name() {
-                    if needs($program) {
-                        $crate::registry::tests::$name(<$server>::start()).await;
-                    }
+                    $crate::registry::tests::$name(<$server>::start()).await;
                 }
             )+
         }
@@ -251,17 +266,17 @@ pub(crate) async fn restart_at_the_same_address_takes_over_immediately<S: Regist
 
 /// The replacement keeps the name, because it has been serving in the original node's place.
 pub(crate) async fn returning_node_loses_its_name_to_the_replacement<S: RegistryServer>(server: S) {
-    let proxy = crate::testing::Proxy::to(server.address()).await;
+    let proxy = Proxy::before(server.address()).await;
     let mut first = TestNode::join(&server, member("a"), Some(&proxy.url())).await;
     let mut other = TestNode::join(&server, member("b"), None).await;
     other.wait_for_members("ab").await;
-    proxy.cut();
+    proxy.set(Mode::Stall);
     other.wait_for_members("b").await;
     let successor = Member { incarnation: 9, address: "10.0.9.9:1".into(), ..member("a") };
     let second = TestNode::join(&server, successor.clone(), None).await;
     other.wait_for_members("ab").await;
     let history = other.record_lists();
-    proxy.heal();
+    proxy.set(Mode::Pass);
     let expected = Members::new([successor.clone(), other.me.clone()]).unwrap();
     within("the news", first.list.wait_for(|members| *members == expected)).await.unwrap();
     let message = expect_refusal(within("the refusal", first.membership.announce(MemberState::Serving)).await);
@@ -326,7 +341,7 @@ fn owner(members: &Members, slot: Slot) -> Option<String> {
 
 /// A node that is partitioned from the registry loses authority before another node gains it.
 pub(crate) async fn partition_never_gives_two_owners_authority_over_a_slot<S: RegistryServer>(server: S) {
-    let proxy = crate::testing::Proxy::to(server.address()).await;
+    let proxy = Proxy::before(server.address()).await;
     let url = proxy.url();
     let mut partitioned = TestNode::join(&server, member("a"), Some(&url)).await;
     let mut other = TestNode::join(&server, member("b"), None).await;
@@ -334,12 +349,12 @@ pub(crate) async fn partition_never_gives_two_owners_authority_over_a_slot<S: Re
     other.wait_for_members("ab").await;
     let mut history = OwnershipHistory::start::<S>(&partitioned, &other);
     history.wait_for_owners("a").await;
-    proxy.cut();
+    proxy.set(Mode::Stall);
     partitioned.wait_for_proof_expiry().await;
     other.wait_for_members("b").await;
     history.wait_for_owners("ab").await;
     assert_eq!(partitioned.list.borrow().len(), 2, "the partitioned node keeps its last list");
-    proxy.heal();
+    proxy.set(Mode::Pass);
     partitioned.wait_for_members("ab").await;
     other.wait_for_members("ab").await;
     history.wait_for_owners("aba").await;

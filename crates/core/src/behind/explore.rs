@@ -386,7 +386,7 @@ impl HorizonExplorer {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes ten seconds in a debug build; run `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
 fn dropped_marks_undo_no_write_and_planned_changes_lose_none() {
     for scope in [SecondWrite::SameKey, SecondWrite::SameGroup, SecondWrite::OtherGroup] {
         let HorizonExplorer { seen, recoveries, violations, .. } =

@@ -24,8 +24,7 @@ mod record;
 mod recovery;
 mod replica_tracker;
 mod replicas;
-#[cfg(all(test, feature = "testing"))]
-#[expect(clippy::expect_used, reason = "tests panic on setup errors")]
+#[cfg(test)]
 mod rule_tests;
 mod senders;
 

@@ -284,7 +284,6 @@ mod tests {
         assembler.add(&from, id(3), 0, &piece, start + PARTIAL_TIMEOUT).unwrap();
     }
 
-    #[cfg(feature = "testing")]
     #[tokio::test]
     async fn value_is_read_from_the_journal_once_for_all_its_pieces() {
         use crate::testing::fake_records::FakeRecords;

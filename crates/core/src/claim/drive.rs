@@ -567,6 +567,5 @@ impl Node {
     }
 }
 
-#[cfg(all(test, feature = "testing"))]
-#[expect(clippy::expect_used, reason = "tests may panic")]
+#[cfg(test)]
 mod tests;

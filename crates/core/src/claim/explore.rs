@@ -5,7 +5,6 @@
 //! search is bounded by the number of new terms.
 
 mod concurrent_start;
-#[cfg(feature = "testing")]
 mod view_changes;
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
@@ -429,7 +428,7 @@ fn fingerprint(value: &impl std::hash::Hash) -> u64 {
 const OWNERS: [[usize; 3]; 5] = [[0, 0, 1], [0, 1, 1], [0, 1, 0], [0, 1, 2], [0, 0, 0]];
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
 fn claims_are_exclusive_and_converge_on_the_owner() {
     let states = SEARCH_BOUNDS.map(|bounds| {
         let explored = OWNERS.map(|owners| explore(ClaimModel { owners, bounds, without: DisabledClaimRule::Nothing }));
@@ -439,7 +438,7 @@ fn claims_are_exclusive_and_converge_on_the_owner() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
 fn each_rule_is_needed() {
     for without in [
         DisabledClaimRule::Stopping,

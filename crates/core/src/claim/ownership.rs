@@ -545,7 +545,7 @@ impl SlotOwnership {
     }
 }
 
-#[cfg(all(test, feature = "testing"))]
+#[cfg(test)]
 mod tests {
     use std::{sync::mpsc, thread};
 

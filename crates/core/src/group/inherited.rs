@@ -178,8 +178,7 @@ impl Group {
     }
 }
 
-#[cfg(all(test, feature = "testing"))]
-#[expect(clippy::unwrap_used, reason = "tests may panic")]
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::{

@@ -66,8 +66,7 @@ mod config;
 mod curve;
 mod demand;
 mod events;
-#[cfg(all(test, feature = "testing"))]
-#[expect(clippy::expect_used, reason = "tests may panic")]
+#[cfg(test)]
 mod explore;
 mod fill;
 mod get;

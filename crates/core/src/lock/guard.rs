@@ -399,5 +399,4 @@ impl LockGuardState {
 }
 
 #[cfg(test)]
-#[cfg(feature = "testing")]
 mod tests;

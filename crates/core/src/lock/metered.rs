@@ -151,7 +151,6 @@ impl LockService for MeteredLockService {
 }
 
 #[cfg(test)]
-#[cfg(feature = "testing")]
 mod tests {
     use std::time::Duration;
 

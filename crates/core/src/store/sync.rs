@@ -1,4 +1,4 @@
-//! Synchronization primitives for the lock-free code, collected here so that `tests/store_model.rs` can substitute
+//! Synchronization primitives for the lock-free code, collected here so that `tests/in_process/store_model.rs` can substitute
 //! loom's.
 
 pub(super) use std::{

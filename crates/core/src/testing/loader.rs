@@ -336,43 +336,34 @@ pub async fn batch_matches_individual_loads(origin: &impl LoaderFixture) {
 /// `$arrange` creates each test's [`LoaderFixture`]. Requires tokio's `macros`
 /// and `rt` features.
 ///
-/// With a leading `needs $program`, the tests are skipped if [`needs`](crate::testing::needs::needs) reports that
-/// program as missing.
+/// An attribute before `$name`, such as `#[ignore]`, applies to each test.
 #[macro_export]
 macro_rules! loader_contract {
-    ($name:ident, $arrange:expr) => {
-        $crate::loader_contract!(@behaviours $name, $arrange, true);
-    };
-    (needs $program:literal, $name:ident, $arrange:expr) => {
-        $crate::loader_contract!(@behaviours $name, $arrange, $crate::testing::needs::needs($program));
-    };
-    (@behaviours $name:ident, $arrange:expr, $is_there:expr) => {
-        $crate::loader_contract!(
-            @tests $name, $arrange, $is_there,
-            missing_key_is_not_found
-            values_are_loaded_unchanged
-            value_owns_an_exactly_sized_buffer
-            a_changed_value_is_seen
-            a_value_over_the_limit_is_too_large
-            edge_case_keys_stay_distinct
-            errors_do_not_leak_origin_secrets
-            hanging_load_does_not_block_other_keys
-            cancelled_loads_release_their_resources
-            revalidation_detects_changed_values
-            batch_matches_individual_loads
-        );
-    };
-    (@tests $name:ident, $arrange:expr, $is_there:expr, $($behaviour:ident)*) => {
+    ($(#[$attribute:meta])? $name:ident, $arrange:expr) => {
         mod $name {
             use super::*;
-            $(
-                #[tokio::test]
-                async fn $behaviour() {
-                    if $is_there {
-                        $crate::testing::loader::$behaviour(&$arrange).await;
-                    }
-                }
-            )*
+            $crate::loader_contract!(
+                @tests cfg_attr(test, $($attribute,)? tokio::test), $arrange,
+                missing_key_is_not_found
+                values_are_loaded_unchanged
+                value_owns_an_exactly_sized_buffer
+                a_changed_value_is_seen
+                a_value_over_the_limit_is_too_large
+                edge_case_keys_stay_distinct
+                errors_do_not_leak_origin_secrets
+                hanging_load_does_not_block_other_keys
+                cancelled_loads_release_their_resources
+                revalidation_detects_changed_values
+                batch_matches_individual_loads
+            );
         }
+    };
+    (@tests $attributes:meta, $arrange:expr, $($behaviour:ident)*) => {
+        $(
+            #[$attributes]
+            async fn $behaviour() {
+                $crate::testing::loader::$behaviour(&$arrange).await;
+            }
+        )*
     };
 }

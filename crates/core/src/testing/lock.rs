@@ -241,7 +241,7 @@ pub async fn abandoned_lock_expires_after_its_full_ttl(backend: &impl LockBacken
     let (name, ttl, clock) = (lock_name(b"left behind"), backend.ttl(), backend.clock());
     let grant = try_acquire(&holder, &name, ttl).await.expect("the lock is free");
     drop(holder);
-    let waiter = acquire_with_retries(&other, lock_request(&name, ttl, LOCK_WAIT_MAX));
+    let waiter = acquire_with_retries(&other, lock_request(&name, LOCK_TTL_MAX, LOCK_WAIT_MAX));
     let next = timeout(backend.expiry_time_max(), waiter).await.expect("it is freed in time");
     let next = next.expect("the waiter gets the lock");
     let elapsed = clock.now().since(grant.hold.sent);
@@ -359,31 +359,31 @@ pub async fn held_lock_is_not_reported_as_lost(backend: &impl LockBackend) {
 /// tokio's `macros` and `rt` features.
 #[macro_export]
 macro_rules! lock_contract {
-    ($name:ident, $backend:expr) => {
-        $crate::lock_contract!(
-            @tests $name, $backend,
-            holders_exclude_each_other_and_fences_grow
-            zero_wait_returns_immediately
-            release_wakes_a_waiter
-            waiter_times_out_and_leaves_the_queue
-            a_wrong_token_changes_nothing
-            token_is_valid_on_every_node
-            renewal_extends_the_lock
-            abandoned_lock_expires_after_its_full_ttl
-            names_are_any_bytes
-            cancelled_waiter_does_not_block_others
-            held_lock_is_not_reported_as_lost
-        );
-    };
-    (@tests $name:ident, $backend:expr, $($behaviour:ident)*) => {
+    ($(#[$attribute:meta])? $name:ident, $backend:expr) => {
         mod $name {
             use super::*;
-            $(
-                #[tokio::test]
-                async fn $behaviour() {
-                    $crate::testing::lock::$behaviour(&$backend).await;
-                }
-            )*
+            $crate::lock_contract!(
+                @tests cfg_attr(test, $($attribute,)? tokio::test), $backend,
+                holders_exclude_each_other_and_fences_grow
+                zero_wait_returns_immediately
+                release_wakes_a_waiter
+                waiter_times_out_and_leaves_the_queue
+                a_wrong_token_changes_nothing
+                token_is_valid_on_every_node
+                renewal_extends_the_lock
+                abandoned_lock_expires_after_its_full_ttl
+                names_are_any_bytes
+                cancelled_waiter_does_not_block_others
+                held_lock_is_not_reported_as_lost
+            );
         }
+    };
+    (@tests $attributes:meta, $backend:expr, $($behaviour:ident)*) => {
+        $(
+            #[$attributes]
+            async fn $behaviour() {
+                $crate::testing::lock::$behaviour(&$backend).await;
+            }
+        )*
     };
 }

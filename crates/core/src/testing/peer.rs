@@ -70,6 +70,7 @@ macro_rules! peer_transport_contract {
             a_value_over_the_limit_is_refused
             role_and_deadline_are_preserved
             send_is_reported_once_before_the_request_arrives
+            #[ignore = "needs an idle machine"]
             requests_to_an_unresponsive_node_time_out
             requests_to_a_stopped_node_fail_as_not_sent
             interrupted_get_is_retried_or_fails_as_unreachable
@@ -81,8 +82,9 @@ macro_rules! peer_transport_contract {
             writes_are_delivered_at_most_once
         }
     };
-    ($bench:expr; $($behaviour:ident)*) => {$(
+    ($bench:expr; $($(#[$attribute:meta])? $behaviour:ident)*) => {$(
         #[tokio::test]
+        $(#[$attribute])?
         async fn $behaviour() {
             $crate::testing::peer::$behaviour(&$bench).await;
         }

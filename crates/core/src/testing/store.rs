@@ -388,48 +388,39 @@ pub async fn conflicting_update_does_not_fail_its_batch(origin: &impl StoreFixtu
 /// `$arrange` creates each test's [`StoreFixture`]. Requires tokio's `macros` and
 /// `rt` features.
 ///
-/// With a leading `needs $program`, the tests are skipped if [`needs`](crate::testing::needs::needs) reports that
-/// program as missing.
+/// An attribute before `$name`, such as `#[ignore]`, applies to each test.
 #[macro_export]
 macro_rules! store_contract {
-    ($name:ident, $arrange:expr) => {
-        $crate::store_contract!(@behaviours $name, $arrange, true);
-    };
-    (needs $program:literal, $name:ident, $arrange:expr) => {
-        $crate::store_contract!(@behaviours $name, $arrange, $crate::testing::needs::needs($program));
-    };
-    (@behaviours $name:ident, $arrange:expr, $is_there:expr) => {
-        $crate::store_contract!(
-            @tests $name, $arrange, $is_there,
-            put_value_can_be_loaded
-            last_put_wins
-            deleted_key_is_not_found
-            deleting_a_missing_key_succeeds
-            values_are_stored_unchanged
-            edge_case_keys_stay_distinct
-            rejected_put_changes_nothing
-            temporary_failure_is_not_a_rejection
-            interrupted_update_has_an_unknown_outcome
-            hanging_update_does_not_block_other_keys
-            cancelled_updates_release_their_resources
-            batch_matches_individual_updates
-            rejected_update_does_not_fail_its_batch
-            fencing_origin_rejects_older_updates
-            updates_are_idempotent
-            conflicting_update_does_not_fail_its_batch
-        );
-    };
-    (@tests $name:ident, $arrange:expr, $is_there:expr, $($behaviour:ident)*) => {
+    ($(#[$attribute:meta])? $name:ident, $arrange:expr) => {
         mod $name {
             use super::*;
-            $(
-                #[tokio::test]
-                async fn $behaviour() {
-                    if $is_there {
-                        $crate::testing::store::$behaviour(&$arrange).await;
-                    }
-                }
-            )*
+            $crate::store_contract!(
+                @tests cfg_attr(test, $($attribute,)? tokio::test), $arrange,
+                put_value_can_be_loaded
+                last_put_wins
+                deleted_key_is_not_found
+                deleting_a_missing_key_succeeds
+                values_are_stored_unchanged
+                edge_case_keys_stay_distinct
+                rejected_put_changes_nothing
+                temporary_failure_is_not_a_rejection
+                interrupted_update_has_an_unknown_outcome
+                hanging_update_does_not_block_other_keys
+                cancelled_updates_release_their_resources
+                batch_matches_individual_updates
+                rejected_update_does_not_fail_its_batch
+                fencing_origin_rejects_older_updates
+                updates_are_idempotent
+                conflicting_update_does_not_fail_its_batch
+            );
         }
+    };
+    (@tests $attributes:meta, $arrange:expr, $($behaviour:ident)*) => {
+        $(
+            #[$attributes]
+            async fn $behaviour() {
+                $crate::testing::store::$behaviour(&$arrange).await;
+            }
+        )*
     };
 }

@@ -98,22 +98,13 @@ fn cache_status(answer: &Answer) -> HeaderValue {
 #[cfg(test)]
 mod tests {
     use http_body_util::BodyExt;
-    use larder_core::{Moment, Value, Version, stats::Source, version::HybridTime};
+    use larder_core::{Value, Version, stats::Source, version::HybridTime};
+    use larder_testkit::clock::FrozenClock;
 
     use super::*;
 
     /// A clock fixed at 100 seconds after the Unix epoch.
-    struct FixedClock;
-
-    impl Clock for FixedClock {
-        fn now(&self) -> Moment {
-            Moment::default()
-        }
-
-        fn wall_ms(&self) -> u64 {
-            100_000
-        }
-    }
+    const CLOCK: FrozenClock = FrozenClock(100_000);
 
     fn answer(value: Option<Value>, outcome: Outcome) -> Answer {
         let load_start = HybridTime::from_bits(92_500 << 16);
@@ -122,7 +113,7 @@ mod tests {
     }
 
     fn respond(outcome: Outcome, value: Option<Value>, request: &HeaderMap) -> Response {
-        response(answer(value, outcome), request, Duration::ZERO, &FixedClock)
+        response(answer(value, outcome), request, Duration::ZERO, &CLOCK)
     }
 
     #[tokio::test]
@@ -187,7 +178,7 @@ mod tests {
     fn cache_control_of(outcome: Outcome, ttl_left: Option<u64>, reuse: Reuse) -> String {
         let answer = answer(Some(Value::from("x").with_reuse(reuse)), outcome);
         let answer = Answer { ttl_left: ttl_left.map(Duration::from_millis), ..answer };
-        let response = response(answer, &HeaderMap::new(), Duration::from_secs(30), &FixedClock);
+        let response = response(answer, &HeaderMap::new(), Duration::from_secs(30), &CLOCK);
         assert_eq!(response.headers()["age"], "7");
         response.headers()["cache-control"].to_str().unwrap().to_owned()
     }

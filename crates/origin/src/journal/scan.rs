@@ -138,7 +138,7 @@ fn check_entry_count(
     Err(JournalError::Damaged { file: Arc::clone(name), what: what.into() })
 }
 
-#[cfg(all(test, feature = "testing"))]
+#[cfg(test)]
 mod tests {
     use std::time::Duration;
 
@@ -154,13 +154,11 @@ mod tests {
         Version::new(HybridTime::from_bits(number), 1)
     }
 
-    #[expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
     fn mark(group: &str, number: u64) -> Mark {
         let place = RecordKey::new(group, Key::new(format!("k{number}")).unwrap());
         Mark { written_ms: number, ..Mark::new(place, version(number)) }
     }
 
-    #[expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
     async fn open_journal(disk: &FakeDisk) -> Journal {
         let config = JournalConfig { marks_max: 2, mark_age_max: Duration::MAX, ..JournalConfig::default() };
         Journal::open(disk.clone(), config, TokioClock::new()).await.unwrap()

@@ -65,7 +65,7 @@ pub(super) fn create(txn: &WriteTransaction) -> Result<(), redb::Error> {
 }
 
 /// Removes the per-group horizons to simulate a journal written by an older release.
-#[cfg(all(test, feature = "testing"))]
+#[cfg(test)]
 pub(super) fn remove_group_horizons(txn: &WriteTransaction) -> Result<(), redb::Error> {
     let mut tables = Tables::open(txn)?;
     tables.meta.retain(|name, _| !name.starts_with(GROUP_HORIZON_PREFIX) && name != GROUP_HORIZONS_COMMIT)?;

@@ -42,7 +42,6 @@ use crate::security::Security;
 /// # Examples
 ///
 /// ```
-/// # #[cfg(feature = "testing")] {
 /// use std::sync::Arc;
 /// use larder_core::{Member, NodeIdentity, Transport, testing::clock::TokioClock};
 /// use larder_peer::grpc::GrpcTransport;
@@ -54,7 +53,6 @@ use crate::security::Security;
 /// assert!(transport.link(&Member::new("b", "10.0.0.2:5274")).is_ok());
 /// assert!(transport.link(&Member::new("c", "10.0.0.3")).is_err(), "the port is missing");
 /// # });
-/// # }
 /// ```
 #[derive(Default, Debug)]
 pub struct GrpcTransport {

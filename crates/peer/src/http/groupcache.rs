@@ -139,25 +139,16 @@ mod tests {
     use futures_util::future::BoxFuture;
     use http_body_util::BodyExt;
     use larder_core::{
-        Moment, Value, Version,
+        Value, Version,
         peer::{PeerWrite, ReceiverRole},
         testing::peer::{EchoNode, found},
     };
+    use larder_testkit::clock::FrozenClock;
 
     use super::*;
 
     /// A clock fixed at 2001-09-09T01:46:40Z.
-    struct FixedClock;
-
-    impl Clock for FixedClock {
-        fn now(&self) -> Moment {
-            Moment::default()
-        }
-
-        fn wall_ms(&self) -> u64 {
-            1_000_000_000_000
-        }
-    }
+    const CLOCK: FrozenClock = FrozenClock(1_000_000_000_000);
 
     /// A service that returns a fixed response and records the last request.
     struct StubService(Result<PeerResponse, Error>, parking_lot::Mutex<Option<ReceivedGet>>);
@@ -178,7 +169,7 @@ mod tests {
     }
 
     async fn send_get(service: &dyn PeerService, path: &str) -> (StatusCode, HeaderMap, Bytes) {
-        let (head, body) = serve(service, &FixedClock, path, &HeaderMap::new()).await.into_parts();
+        let (head, body) = serve(service, &CLOCK, path, &HeaderMap::new()).await.into_parts();
         (head.status, head.headers, body.collect().await.unwrap().to_bytes())
     }
 
@@ -229,7 +220,7 @@ mod tests {
     async fn malformed_headers_are_a_bad_request() {
         for (name, value) in [(headers::ASKED_AS, "cook"), (headers::TIMEOUT_MS, "soon")] {
             let request = HeaderMap::from_iter([(name, HeaderValue::from_static(value))]);
-            let response = serve(&EchoNode, &FixedClock, "/_groupcache/g/k", &request).await;
+            let response = serve(&EchoNode, &CLOCK, "/_groupcache/g/k", &request).await;
             assert_eq!(response.status(), StatusCode::BAD_REQUEST);
         }
     }

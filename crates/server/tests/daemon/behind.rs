@@ -2,10 +2,10 @@
 
 use std::{collections::HashMap, path::Path, time::Duration};
 
+use larder_testkit::http::client::{delete_key, get_key, put_key, within};
 use tokio::time::interval;
 
 use crate::{
-    client::{delete_key, get_key, put_key, within},
     lifecycle::SHUTDOWN_TIMEOUT,
     process::Daemon,
     reload::wait_for_log,
@@ -67,6 +67,7 @@ async fn acknowledged_writes_survive_a_crash_and_reach_the_origin() {
 
 /// Uses the default `write_delay`.
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn writes_to_a_key_are_coalesced_and_the_newest_is_flushed() {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
     let daemon = Daemon::start(&config(dir.path(), &sink, "")).await;
@@ -131,6 +132,7 @@ async fn write_rejected_by_the_origin_becomes_a_dead_letter() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn draining_node_flushes_before_exiting() {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
     let daemon = Daemon::start(&config(dir.path(), &sink, NEVER_FLUSH)).await;

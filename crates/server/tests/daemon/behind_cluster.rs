@@ -2,11 +2,11 @@
 
 use std::{collections::HashMap, process::Output, sync::Arc, time::Duration};
 
+use larder_testkit::http::client::{get_key, put_key};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
 use crate::{
-    client::{get_key, put_key},
     cluster::{Cluster, TransportKind},
     process::{Daemon, POLL_INTERVAL, larder},
     sink::{Sink, SinkMode},

@@ -5,12 +5,12 @@
 use std::{collections::HashMap, path::Path, sync::Arc};
 
 use futures_util::future::join_all;
+use larder_testkit::http::client::{get_key, put_key, within};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::{
     behind_cluster::{get_with_retry, has_all, put_with_retry, run_takeover},
-    client::{get_key, put_key, within},
     cluster::{Cluster, TransportKind},
     gossip::CONVERGENCE_TIMEOUT,
     process::{Daemon, POLL_INTERVAL},

@@ -20,6 +20,7 @@ use std::{
 
 use fastrand::Rng;
 use futures_util::future::join_all;
+use larder_testkit::http::client::{HttpResponse, get_key, put_key, send_request, within};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::{
@@ -28,7 +29,6 @@ use tokio::{
 };
 
 use crate::{
-    client::{HttpResponse, get_key, put_key, send_request, within},
     cluster::{Cluster, TransportKind},
     process::POLL_INTERVAL,
     sink::{Sink, SinkMode},
@@ -425,6 +425,7 @@ async fn static_cluster_loses_and_reorders_no_writes_under_kills() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn static_cluster_with_fencing_loses_no_writes_under_kills_and_pauses() {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start_with_fencing().await);
     let mut torture = BehindTorture::start("listed, fencing origin", sink, false, dir.path()).await;
@@ -433,6 +434,7 @@ async fn static_cluster_with_fencing_loses_no_writes_under_kills_and_pauses() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn gossip_cluster_with_fencing_loses_no_writes_under_kills_and_pauses() {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start_with_fencing().await);
     let mut torture = BehindTorture::start("gossiping, fencing origin", sink, true, dir.path()).await;

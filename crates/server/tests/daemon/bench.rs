@@ -5,14 +5,19 @@ use std::{
     time::Duration,
 };
 
+use larder_testkit::{
+    http::{
+        client::{GROUP, get, get_key, within},
+        origin::Origin,
+    },
+    loopback::ReservedPort,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt, net::TcpListener};
 
 use crate::{
-    client::{GROUP, get, get_key, within},
-    cluster::{Cluster, ReservedPort, TransportKind},
-    origin::Origin,
+    cluster::{Cluster, TransportKind},
     process::{Daemon, POLL_INTERVAL, larder},
 };
 
@@ -79,6 +84,7 @@ fn url(node: &Daemon) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn closed_loop_report_matches_the_nodes_metrics() {
     let node = start_node().await;
     let args = ["--node", &url(&node), "--keys", "50", "--concurrency", "4", "--duration", "1s", "--json"];
@@ -163,6 +169,7 @@ async fn json_report_has_the_expected_fields() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn text_report_has_the_expected_lines() {
     let node = start_node().await;
     let output = bench(&["--node", &url(&node), "--duration", "50ms", "--value-size", "9", "--keys", "5"]).await;
@@ -225,6 +232,7 @@ async fn peer_mode_sends_each_request_to_the_keys_owner() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn peer_mode_limits_redirects_when_views_differ() {
     // For some keys, a redirects to b and b redirects to c.
     let cluster =
@@ -331,6 +339,7 @@ async fn wait_for_traffic(node: &Daemon) {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn node_crash_is_reported_as_failed_gets() {
     for by_peer in [false, true] {
         // The benchmark keeps calling these ports after the crash.

@@ -6,13 +6,14 @@ use std::{
 };
 
 use futures_util::future::{join, join_all};
-use larder::{cluster::testing::RedisServer, core::testing::needs::needs};
+use larder_testkit::{
+    http::client::{delete_key, get_key, within},
+    servers::{RedisServer, postgres::PostgresServer},
+};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    client::{delete_key, get_key, within},
     cluster::{Cluster, TransportKind},
-    postgres::Server,
     redis::{listening_group, wait_for_tracking},
 };
 
@@ -47,11 +48,9 @@ impl CommitTimes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres, an idle machine"]
 async fn external_postgres_update_is_visible_promptly() {
-    if !needs("postgres") {
-        return;
-    }
-    let server = Server::start();
+    let server = PostgresServer::start();
     let admin = server.admin();
     admin.run(TABLE);
     let group = format!(
@@ -69,10 +68,8 @@ async fn external_postgres_update_is_visible_promptly() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs redis, an idle machine"]
 async fn external_redis_update_is_visible_promptly() {
-    if !needs("redis") {
-        return;
-    }
     let server = RedisServer::start();
     let commit = |change: u64| assert_eq!(server.cli(&["SET", "p:k", &change.to_string()]).trim(), "OK");
     commit(0);

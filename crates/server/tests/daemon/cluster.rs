@@ -7,36 +7,16 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tokio::net::TcpSocket;
+use larder_testkit::{
+    http::client::{GROUP, get},
+    loopback::ReservedPort,
+};
 
 use crate::{
-    client::{GROUP, get},
     gossip::{gossip_config, wait_for_members},
     gossip_relays::GossipRelays,
     process::Daemon,
 };
-
-/// Reserves a port until dropped. The socket is bound but not listening, so the OS won't assign the port elsewhere, yet
-/// a daemon can listen on it.
-pub(crate) struct ReservedPort(TcpSocket);
-
-impl ReservedPort {
-    pub(crate) fn reserve() -> Self {
-        Self::reserve_at([127, 0, 0, 1])
-    }
-
-    pub(crate) fn reserve_at(ip: [u8; 4]) -> Self {
-        let socket = TcpSocket::new_v4().unwrap();
-        // The daemon sets `SO_REUSEADDR` too, which lets both sockets bind.
-        socket.set_reuseaddr(true).unwrap();
-        socket.bind(SocketAddr::from((ip, 0))).unwrap();
-        Self(socket)
-    }
-
-    pub(crate) fn address(&self) -> SocketAddr {
-        self.0.local_addr().unwrap()
-    }
-}
 
 /// The transport between the daemons of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,19 +28,20 @@ pub(crate) enum TransportKind {
 
 /// Generates a gRPC test and an HTTP test from each listed function, which takes the transport as its argument.
 macro_rules! over_each_transport {
-    (@ $module:ident $over:ident $($test:ident)+) => {
+    (@ $module:ident $over:ident $($(#[$attribute:meta])? $test:ident)+) => {
         mod $module {
             $(
                 #[tokio::test]
+                $(#[$attribute])?
                 async fn $test() {
                     super::$test($crate::cluster::TransportKind::$over).await;
                 }
             )+
         }
     };
-    ($($test:ident),+ $(,)?) => {
-        over_each_transport!(@ over_grpc Grpc $($test)+);
-        over_each_transport!(@ over_http Http $($test)+);
+    ($($(#[$attribute:meta])? $test:ident),+ $(,)?) => {
+        over_each_transport!(@ over_grpc Grpc $($(#[$attribute])? $test)+);
+        over_each_transport!(@ over_http Http $($(#[$attribute])? $test)+);
     };
 }
 pub(crate) use over_each_transport;

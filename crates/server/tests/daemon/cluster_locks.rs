@@ -3,10 +3,10 @@
 use std::{fs, time::Duration};
 
 use futures_util::future::join_all;
+use larder_testkit::http::client::{get, within};
 use rustix::process::Signal;
 
 use crate::{
-    client::{get, within},
     cluster::{Cluster, TransportKind},
     commands::run,
     gossip::{join_with, start_first_node, wait_for_members},

@@ -5,12 +5,17 @@ use std::{
     time::Duration,
 };
 
+use larder_testkit::{
+    http::{
+        client::{get_key, origin_value, within},
+        origin::Origin,
+    },
+    loopback::ReservedPort,
+};
 use tokio::time::sleep;
 
 use crate::{
-    client::{get_key, origin_value, within},
-    cluster::{Cluster, ReservedPort, TransportKind},
-    origin::Origin,
+    cluster::{Cluster, TransportKind},
     process::{Daemon, larder},
 };
 

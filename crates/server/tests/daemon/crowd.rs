@@ -2,22 +2,16 @@
 
 use std::sync::Arc;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use larder_testkit::http::client::{Connection, GROUP, HttpResponse, RequestError, get, get_key};
 use tokio::{
     sync::{Barrier, Semaphore},
     task::JoinSet,
 };
 
-use crate::{
-    client::{Connection, GROUP, HttpResponse, RequestError, get, get_key},
-    cluster::Cluster,
-};
+use crate::cluster::Cluster;
 
 /// The limit on concurrent connection attempts. Smaller than a listener's backlog.
 const CONNECTING_MAX: usize = 128;
-
-/// The open file limit for this process and the daemons it starts.
-const FILES_MAX: u64 = 8192;
 
 /// The outcome of one caller's get.
 pub(crate) struct CallerResult {
@@ -70,14 +64,5 @@ impl ConcurrentGets {
 pub(crate) async fn wait_for_earlier_requests(cluster: &Cluster, node: usize) {
     for _ in 0..3 {
         cluster[node].send(get(&format!("/v1/cluster/owner/{GROUP}/x"))).await;
-    }
-}
-
-/// Raises the open file limit of this process and its children to allow many connections.
-pub(crate) fn raise_file_limit() {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.map_or(FILES_MAX, |maximum| maximum.min(FILES_MAX));
-    if current.is_some_and(|current| current < wanted) {
-        setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }).unwrap();
     }
 }

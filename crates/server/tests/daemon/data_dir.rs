@@ -10,9 +10,9 @@ use larder::{
     },
 };
 use larder_core::{Clock, version::HybridTime};
+use larder_testkit::http::client::put_key;
 
 use crate::{
-    client::put_key,
     cluster::{Cluster, TransportKind},
     lifecycle::run_failing_serve,
     locks::{LOCK_TIMEOUT, acquire_request, parse_grant, wait_until_granting},

@@ -8,10 +8,10 @@ use larder::{
     core::version::HybridTime,
     origin::journal::{Mark, Record, RecordKey},
 };
+use larder_testkit::http::client::{HttpResponse, get_key, request, send_request};
 use serde_json::json;
 
 use crate::{
-    client::{HttpResponse, get_key, request, send_request},
     data_dir::{config, open_journal},
     process::{Daemon, larder},
 };

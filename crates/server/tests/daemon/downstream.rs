@@ -1,10 +1,11 @@
 //! Tests of how long clients and intermediate HTTP caches may cache a value.
 
-use crate::{
+use larder_testkit::http::{
     client::{HttpResponse, get_key},
-    cluster::{Cluster, TransportKind, over_each_transport},
     origin::Origin,
 };
+
+use crate::cluster::{Cluster, TransportKind, over_each_transport};
 
 over_each_transport!(
     downstream_caching_never_exceeds_the_origins_limit,

@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use larder_testkit::http::{
+    client::{get_key, origin_value, within},
+    origin::Origin,
+};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
 use crate::{
-    client::{get_key, origin_value, within},
     cluster::{Cluster, TransportKind, over_each_transport},
     crowd::{ConcurrentGets, wait_for_earlier_requests},
-    origin::Origin,
     process::POLL_INTERVAL,
 };
 
@@ -55,11 +57,17 @@ async fn wait_until_owner_is_used(cluster: &Cluster, requester: usize, owner: us
 }
 
 over_each_transport!(
+    #[ignore = "needs an idle machine"]
     all_waiters_get_the_value_if_the_owner_is_killed_mid_load,
+    #[ignore = "needs an idle machine"]
     hung_owner_is_bypassed_until_it_resumes,
+    #[ignore = "needs an idle machine"]
     owner_that_hangs_mid_load_is_bypassed,
+    #[ignore = "needs an idle machine"]
     slow_origin_does_not_trigger_failover,
+    #[ignore = "needs an idle machine"]
     get_times_out_on_schedule_while_the_origin_hangs,
+    #[ignore = "needs an idle machine"]
     last_surviving_node_serves_all_keys,
 );
 

@@ -9,12 +9,11 @@ use std::{
     time::Duration,
 };
 
-use larder_core::testing::needs::needs;
+use larder_testkit::http::client::{HttpResponse, get_key, put_key, within};
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 use tempfile::TempDir;
 
 use crate::{
-    client::{HttpResponse, get_key, put_key, within},
     process::{Daemon, POLL_INTERVAL},
     sink::{Sink, SinkMode, wait_for_metric},
 };
@@ -84,10 +83,8 @@ async fn fill(daemon: &Daemon, prefix: &str) -> (Vec<String>, HttpResponse) {
 }
 
 #[tokio::test]
+#[ignore = "needs mount"]
 async fn full_disk_rejects_writes_loses_nothing_and_recovers_with_space() {
-    if !needs("mount") {
-        return;
-    }
     let (disk, sink) = (Tmpfs::mount(DISK_LEN), Sink::start().await);
     fs::write(disk.ballast(), vec![0; BALLAST_LEN]).unwrap();
     sink.set_mode(SinkMode::Failing);
@@ -172,10 +169,8 @@ fn run(command: &mut Command) {
 }
 
 #[tokio::test]
+#[ignore = "needs loop"]
 async fn failed_sync_blocks_writes_until_restart_and_loses_nothing() {
-    if !needs("loop") {
-        return;
-    }
     let (disk, sink) = (ThinFileSystem::mount(), Sink::start().await);
     sink.set_mode(SinkMode::Failing);
     let config = config(disk.dir.path(), &sink);

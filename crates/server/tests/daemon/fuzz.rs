@@ -6,6 +6,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use fastrand::Rng;
+use larder_testkit::http::client::get;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -16,7 +17,6 @@ use tokio::{
 use crate::{
     answer::RawResponse,
     broken::{Script, generate_script},
-    client::get,
     process::Daemon,
 };
 

@@ -1,14 +1,15 @@
 //! Daemons that share a hash ring with golang/groupcache nodes.
 
-use larder_core::testing::needs::needs;
-
-use crate::{
-    client::{GROUP, get, get_key, origin_value},
-    cluster::ReservedPort,
-    go::GoNode,
-    origin::Origin,
-    process::Daemon,
+use larder_testkit::{
+    http::{
+        client::{GROUP, get, get_key, origin_value},
+        origin::Origin,
+    },
+    loopback::ReservedPort,
+    servers::go::GoNode,
 };
+
+use crate::process::Daemon;
 
 /// Two Go nodes and some daemons that share an origin.
 struct MixedCluster {
@@ -83,10 +84,8 @@ impl MixedCluster {
 }
 
 #[tokio::test]
+#[ignore = "needs go"]
 async fn go_nodes_and_daemons_agree_on_owners_and_values() {
-    if !needs("go") {
-        return;
-    }
     for larders in [1, 2] {
         let mixed = MixedCluster::start(larders).await;
         let mut owning = std::collections::HashSet::new();
@@ -103,10 +102,8 @@ async fn go_nodes_and_daemons_agree_on_owners_and_values() {
 }
 
 #[tokio::test]
+#[ignore = "needs go"]
 async fn mixed_cluster_survives_the_loss_of_any_node() {
-    if !needs("go") {
-        return;
-    }
     for (larders, victim) in [(1, 0), (1, 2), (2, 1), (2, 3)] {
         let mut mixed = MixedCluster::start(larders).await;
         for number in 0..10 {
@@ -125,10 +122,8 @@ async fn mixed_cluster_survives_the_loss_of_any_node() {
 }
 
 #[tokio::test]
+#[ignore = "needs go"]
 async fn owner_command_works_on_the_groupcache_ring() {
-    if !needs("go") {
-        return;
-    }
     let mixed = MixedCluster::start(1).await;
     let (_, daemon) = &mixed.larder[0];
     let output = crate::commands::run(daemon, &["owner", GROUP, "user:1"]).await;

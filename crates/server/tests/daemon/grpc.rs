@@ -11,6 +11,11 @@ use larder::peer::grpc::{
     },
     status::ERROR,
 };
+use larder_testkit::http::{
+    channel::Channel,
+    client::{GROUP, get_key, key_path, origin_value, put_key, request, within},
+    origin::Origin,
+};
 use rustix::process::Signal;
 use tonic::{Code, Request, Status};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
@@ -20,10 +25,7 @@ use tonic_reflection::pb::v1::{
 };
 
 use crate::{
-    channel::Channel,
-    client::{GROUP, get_key, key_path, origin_value, put_key, request, within},
     cluster::{Cluster, TransportKind},
-    origin::Origin,
     process::Daemon,
 };
 

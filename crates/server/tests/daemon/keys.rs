@@ -1,10 +1,11 @@
 //! Keys with special bytes must arrive unchanged from the client, through a peer, at the origin.
 
-use crate::{
+use larder_testkit::http::{
     client::{GROUP, get, get_key, origin_value, put_key},
-    cluster::{Cluster, TransportKind, over_each_transport},
     origin::Origin,
 };
+
+use crate::cluster::{Cluster, TransportKind, over_each_transport};
 
 /// Keys and their equivalent encodings in a path.
 const KEY_ENCODINGS: &[(&[u8], &[&str])] = &[

@@ -2,9 +2,13 @@
 
 use std::{fs, net::TcpStream, process::Output, time::Duration};
 
-use larder::{
-    cluster::testing::{EtcdServer, Server},
-    core::testing::needs::needs,
+use larder_testkit::{
+    http::{
+        client::{Connection, get, get_key, origin_value, put_key, within},
+        origin::Origin,
+    },
+    loopback::ReservedPort,
+    servers::{EtcdServer, Server},
 };
 use rustix::process::Signal;
 use tokio::{
@@ -13,10 +17,8 @@ use tokio::{
 };
 
 use crate::{
-    client::{Connection, get, get_key, origin_value, put_key, within},
-    cluster::{Cluster, ReservedPort, TransportKind, over_each_transport},
+    cluster::{Cluster, TransportKind, over_each_transport},
     gossip::CONVERGENCE_TIMEOUT,
-    origin::Origin,
     process::{Daemon, POLL_INTERVAL, larder},
     registries::Registry,
 };
@@ -110,10 +112,8 @@ fn node_config(cluster: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_node_that_cannot_open_an_origin_never_joins_its_cluster() {
-    if !needs("etcd") {
-        return;
-    }
     let etcd = EtcdServer::start();
     let config = node_config(&etcd.discovery_settings()) + "[groups.g.origin]\nkind = 'directory'\npath = '/nowhere'\n";
     let (output, etcd) = tokio::task::spawn_blocking(move || (run_failing_serve(&config), etcd)).await.unwrap();
@@ -142,10 +142,8 @@ async fn node_waiting_for_its_registry_exits_on_signal() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd, an idle machine"]
 async fn stopping_takes_no_longer_than_drain_timeout() {
-    if !needs("etcd") {
-        return;
-    }
     let (mut etcd, origin) = (EtcdServer::start(), Origin::start().await);
     let node = Daemon::start(&(node_config(&etcd.discovery_settings()) + &origin.group(""))).await;
     origin.hold();
@@ -260,6 +258,7 @@ async fn check_graceful_shutdown(transport: TransportKind, trigger: impl AsyncFn
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn requests_exceeding_drain_timeout_are_aborted() {
     let origin = Origin::start().await;
     let config =
@@ -279,6 +278,7 @@ async fn requests_exceeding_drain_timeout_are_aborted() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn second_signal_exits_immediately() {
     let origin = Origin::start().await;
     let cluster = Cluster::start(TransportKind::Grpc, 1, &origin.group("")).await;

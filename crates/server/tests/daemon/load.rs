@@ -2,16 +2,14 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use larder_testkit::http::client::{Connection, get_key, origin_value};
 use tokio::{
     sync::oneshot,
     task::JoinHandle,
     time::{Instant, sleep},
 };
 
-use crate::{
-    client::{Connection, get_key, origin_value},
-    process::Daemon,
-};
+use crate::process::Daemon;
 
 /// The delay between keys. A busy machine can keep up with this rate, and any 100 ms disruption still affects some
 /// gets.

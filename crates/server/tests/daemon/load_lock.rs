@@ -1,13 +1,17 @@
 //! Load locks deduplicate loads even while nodes disagree about key ownership.
 
-use larder::cluster::testing::{ConsulServer, EtcdServer, RedisServer};
+use larder_testkit::{
+    http::{
+        client::{get_key, origin_value, within},
+        origin::Origin,
+    },
+    servers::{ConsulServer, EtcdServer, RedisServer},
+};
 
 use crate::{
-    client::{get_key, origin_value, within},
     cluster::{Cluster, TransportKind},
     crowd::ConcurrentGets,
     locks::{LOCK_TIMEOUT, LockServer, by_each_keeper, wait_until_granting},
-    origin::Origin,
     process::{Daemon, POLL_INTERVAL},
 };
 

@@ -9,9 +9,10 @@ use std::{
     time::Duration,
 };
 
-use larder::{
-    cluster::testing::{ConsulServer, EtcdServer, RedisServer, Server},
-    core::testing::needs::needs,
+use larder_testkit::{
+    http::client::within,
+    loopback::ReservedPort,
+    servers::{ConsulServer, EtcdServer, RedisServer, Server},
 };
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::{
@@ -22,8 +23,6 @@ use tokio::{
 };
 
 use crate::{
-    client::within,
-    cluster::ReservedPort,
     locks::{LOCK_TIMEOUT, LockServer, acquire_request, by_each_keeper, parse_grant, release_request, start_nodes},
     process::{Daemon, POLL_INTERVAL, larder},
 };
@@ -81,14 +80,11 @@ impl Drop for LockProcess {
 /// A script that runs for a minute unless killed.
 const LOOP: &str = "for i in $(seq 1200); do sleep 0.05; done";
 
-/// Starts Redis and a node that uses it for locks. Returns `None` if Redis is not installed.
-async fn with_redis() -> Option<(RedisServer, Daemon)> {
-    if !needs("redis") {
-        return None;
-    }
+/// Starts Redis and a node that uses it for locks.
+async fn with_redis() -> (RedisServer, Daemon) {
     let redis = <RedisServer as LockServer>::start();
     let [node] = start_nodes(&redis).await;
-    Some((redis, node))
+    (redis, node)
 }
 
 async fn assert_lock_is_free(node: &Daemon) {
@@ -97,8 +93,9 @@ async fn assert_lock_is_free(node: &Daemon) {
 }
 
 #[tokio::test]
+#[ignore = "needs redis"]
 async fn command_receives_the_fence_and_its_exit_code_is_propagated() {
-    let Some((_redis, node)) = with_redis().await else { return };
+    let (_redis, node) = with_redis().await;
     let mut last = 0;
     for (script, code) in
         [("true", 0), ("exit 7", 7), ("exit 255", 255), ("kill -KILL $$", 137), ("kill -TERM $$", 143)]
@@ -116,8 +113,9 @@ async fn command_receives_the_fence_and_its_exit_code_is_propagated() {
 }
 
 #[tokio::test]
+#[ignore = "needs redis"]
 async fn arguments_and_stdin_are_passed_through_unchanged() {
-    let Some((_redis, node)) = with_redis().await else { return };
+    let (_redis, node) = with_redis().await;
     let url = format!("http://{}", node.client_address);
     let output = spawn_blocking(move || {
         let mut command = larder();
@@ -141,8 +139,9 @@ async fn arguments_and_stdin_are_passed_through_unchanged() {
 }
 
 #[tokio::test]
+#[ignore = "needs redis"]
 async fn failed_acquisition_prints_the_reason_and_has_a_distinct_exit_code() {
-    let Some((mut redis, node)) = with_redis().await else { return };
+    let (mut redis, node) = with_redis().await;
     let mut holder = LockProcess::start(&node, &[], &format!("echo ready; {LOOP}"));
     assert_eq!(holder.read_line().await, "ready");
     let never = "echo ran";
@@ -172,8 +171,9 @@ async fn failed_acquisition_prints_the_reason_and_has_a_distinct_exit_code() {
 }
 
 #[tokio::test]
+#[ignore = "needs redis"]
 async fn signals_are_forwarded_to_the_command_and_its_children() {
-    let Some((_redis, node)) = with_redis().await else { return };
+    let (_redis, node) = with_redis().await;
     for (signal, name) in [(Signal::HUP, "HUP"), (Signal::INT, "INT"), (Signal::TERM, "TERM"), (Signal::USR1, "USR1")] {
         let trap = format!("trap 'echo {name}; exit 9' {name}; echo ready; {LOOP}");
         let mut locker = LockProcess::start(&node, &[], &trap);
@@ -191,8 +191,9 @@ async fn signals_are_forwarded_to_the_command_and_its_children() {
 }
 
 #[tokio::test]
+#[ignore = "needs redis"]
 async fn interrupted_waiter_does_not_hold_the_lock() {
-    let Some((_redis, node)) = with_redis().await else { return };
+    let (_redis, node) = with_redis().await;
     let (token, _) = parse_grant(&node.send(acquire_request("job", Duration::from_secs(60), Duration::ZERO)).await);
     let waiting = LockProcess::start(&node, &["--wait", "60s"], "echo ran");
     // A later request queues behind the waiting command.
@@ -211,8 +212,9 @@ async fn wait_until_lock_is_free(node: &Daemon) {
 }
 
 #[tokio::test]
+#[ignore = "needs redis"]
 async fn losing_the_lock_terminates_the_command() {
-    let Some((redis, node)) = with_redis().await else { return };
+    let (redis, node) = with_redis().await;
     let flags = ["--ttl", "1s"];
     let lost = |message: &str| message.lines().count() == 1 && message.contains("the lock \"job\" is lost");
     let mut locker = LockProcess::start(&node, &flags, &format!("trap 'echo TERM; exit 0' TERM; echo ready; {LOOP}"));

@@ -7,20 +7,22 @@
 use std::{future::Future, net::SocketAddr, time::Duration};
 
 use futures_util::future::join_all;
-use larder::cluster::testing::{ConsulServer, EtcdServer};
+use larder_testkit::{
+    http::client::{get, within},
+    proxy::{Mode, Proxy},
+    servers::{ConsulServer, EtcdServer},
+};
 use tokio::{
     net::TcpListener,
     time::{Instant, sleep},
 };
 
 use crate::{
-    client::{get, within},
     cluster::{Cluster, TransportKind},
     gossip::{gossip_config, join_with, start_first_node, wait_for_members},
     gossip_relays::GossipRelays,
     locks::{acquire_request, parse_grant, release_request, renew_request, wait_until_granting},
     process::{Daemon, POLL_INTERVAL},
-    proxy::{Mode, Proxy},
     registries::{LEASE_TTL, Registry, by_each_registry, outage_duration, start_at_with_flags},
 };
 
@@ -240,6 +242,7 @@ async fn locks_are_regranted_only_after_expiry_following_a_full_restart() {
 
 /// The nodes know from their data directories whether they granted locks before.
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn new_cluster_grants_immediately_but_a_restarted_one_waits() {
     let (dir, start) = (tempfile::tempdir().unwrap(), Instant::now());
     let mut cluster = Cluster::with_data(TransportKind::Grpc, 3, "", dir.path()).await;

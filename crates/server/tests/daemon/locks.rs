@@ -11,16 +11,18 @@ use std::{
 
 use futures_util::future::join_all;
 use http::Method;
-use larder::{
-    cluster::testing::{ConsulServer, EtcdServer, RedisServer, Server},
-    peer::grpc::api::{AcquireRequest, ReleaseRequest, RenewRequest, lock_client::LockClient},
+use larder::peer::grpc::api::{AcquireRequest, ReleaseRequest, RenewRequest, lock_client::LockClient};
+use larder_testkit::{
+    http::{
+        channel::Channel,
+        client::{Connection, HttpResponse, RequestError, request, within},
+    },
+    servers::{ConsulServer, EtcdServer, RedisServer, Server},
 };
 use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::{
-    channel::Channel,
-    client::{Connection, HttpResponse, RequestError, request, within},
     lock_owners::{acquire, acquire_with_retry},
     process::{Daemon, POLL_INTERVAL},
 };
@@ -30,9 +32,6 @@ pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An external server that stores locks.
 pub(crate) trait LockServer: Server + Sized {
-    /// The program name to pass to `needs`.
-    const PROGRAM: &str;
-
     /// Whether waiters are served in order of arrival.
     const IS_FIFO: bool;
 
@@ -43,7 +42,6 @@ pub(crate) trait LockServer: Server + Sized {
 }
 
 impl LockServer for EtcdServer {
-    const PROGRAM: &str = "etcd";
     const IS_FIFO: bool = true;
 
     fn start() -> Self {
@@ -56,7 +54,6 @@ impl LockServer for EtcdServer {
 }
 
 impl LockServer for ConsulServer {
-    const PROGRAM: &str = "consul";
     const IS_FIFO: bool = false;
 
     fn start() -> Self {
@@ -69,7 +66,6 @@ impl LockServer for ConsulServer {
 }
 
 impl LockServer for RedisServer {
-    const PROGRAM: &str = "redis";
     const IS_FIFO: bool = true;
 
     fn start() -> Self {
@@ -134,26 +130,23 @@ pub(crate) fn parse_grant(response: &HttpResponse) -> (String, u64) {
 
 /// Generates one test per lock server from each listed function, which takes the server as its argument.
 macro_rules! by_each_keeper {
-    (@ $module:ident $server:ident $($test:ident)+) => {
+    (@ $module:ident $server:ident $reason:literal $($test:ident)+) => {
         mod $module {
-            use larder::core::testing::needs::needs;
-
             use super::{$server, LockServer};
 
             $(
                 #[tokio::test]
+                #[ignore = $reason]
                 async fn $test() {
-                    if needs($server::PROGRAM) {
-                        super::$test(<$server as LockServer>::start()).await;
-                    }
+                    super::$test(<$server as LockServer>::start()).await;
                 }
             )+
         }
     };
     ($($test:ident),+ $(,)?) => {
-        by_each_keeper!(@ by_etcd EtcdServer $($test)+);
-        by_each_keeper!(@ by_consul ConsulServer $($test)+);
-        by_each_keeper!(@ by_redis RedisServer $($test)+);
+        by_each_keeper!(@ by_etcd EtcdServer "needs etcd" $($test)+);
+        by_each_keeper!(@ by_consul ConsulServer "needs consul" $($test)+);
+        by_each_keeper!(@ by_redis RedisServer "needs redis" $($test)+);
     };
 }
 pub(crate) use by_each_keeper;

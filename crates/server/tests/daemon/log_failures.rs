@@ -2,11 +2,11 @@
 
 use std::{fs::File, io, process::Stdio};
 
+use larder_testkit::http::client::{get_key, put_key, within};
 use rustix::process::Signal;
 use tokio::net::unix::pipe::Sender;
 
 use crate::{
-    client::{get_key, put_key, within},
     gossip::{CONVERGENCE_TIMEOUT, gossip_config, wait_for_members},
     process::Daemon,
 };

@@ -2,22 +2,16 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail by panicking")]
 
-#[path = "../http/answer.rs"]
-#[expect(dead_code, reason = "shared with the HTTP tests, which use more of it")]
 mod answer;
 mod behind;
 mod behind_cluster;
 mod behind_restarts;
 mod behind_torture;
 mod bench;
-#[path = "../http/broken.rs"]
 mod broken;
 mod changes;
-#[path = "../../../peer/tests/cache/channel.rs"]
-#[expect(dead_code, reason = "these tests send no raw requests")]
-mod channel;
 mod churn;
-mod client;
+mod cli;
 mod cluster;
 mod cluster_locks;
 mod commands;
@@ -30,13 +24,12 @@ mod failing_disk;
 mod faults;
 mod full_disk;
 mod fuzz;
-#[path = "../../../peer/tests/groupcache/go.rs"]
-mod go;
 mod gossip;
 mod gossip_relays;
 mod groupcache_interop;
 mod grpc;
 mod history;
+mod http_api;
 mod keys;
 mod lifecycle;
 mod load;
@@ -45,21 +38,14 @@ mod lock_command;
 mod lock_owners;
 mod locks;
 mod log_failures;
+mod manual;
 mod members;
 mod memory;
 mod monitoring;
-mod moves;
 mod one_load;
-mod origin;
 mod outage;
 mod poison;
-#[path = "../../../origin/tests/postgres/server.rs"]
-#[expect(dead_code, reason = "shared with the origin tests, which use more of it")]
-mod postgres;
 mod process;
-#[path = "../../../peer/tests/shared/proxy.rs"]
-#[expect(dead_code, reason = "these tests never remove a node permanently")]
-mod proxy;
 mod reads;
 mod redis;
 mod registries;
@@ -67,6 +53,5 @@ mod reload;
 mod security;
 mod sink;
 mod traces;
-mod traffic;
 mod upgrade;
 mod writes;

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
-use crate::{
+use futures_util::future::join_all;
+use larder_testkit::http::{
     client::{delete_key, get, get_key, origin_value, put_key, within},
+    origin::Origin,
+};
+
+use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
     crowd::ConcurrentGets,
-    origin::Origin,
     process::Daemon,
 };
 
@@ -104,10 +108,10 @@ async fn differing_member_lists_cause_no_loops_or_wrong_values(transport: Transp
 
 async fn write_that_reaches_no_owner_is_rejected_not_forwarded(transport: TransportKind) {
     let cluster = Cluster::with_member_lists(transport, &["ab", "bc", "ca"], "[groups.g]").await;
-    let mut refused = 0;
     // Use enough keys that some reach no node that considers itself the owner. Each such write is retried for two
-    // thirds of a second.
-    for number in 0..8 {
+    // thirds of a second, so the keys are written concurrently.
+    let count_refusals = async |number| {
+        let mut refused = 0;
         let key = format!("key{number}");
         for node in &cluster.nodes {
             for request in [put_key(&key, "v"), delete_key(&key)] {
@@ -118,7 +122,9 @@ async fn write_that_reaches_no_owner_is_rejected_not_forwarded(transport: Transp
                 }
             }
         }
-    }
+        refused
+    };
+    let refused: usize = join_all((0..8).map(count_refusals)).await.into_iter().sum();
     assert!(refused > 0, "some writes should find no owner");
     assert!(cluster.metric("larder_server_requests_total").await <= 8 * 3 * 2 * 6, "six tries each at most");
 }

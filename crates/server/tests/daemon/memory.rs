@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::time::Instant;
-
-use crate::{
+use larder_testkit::http::{
     client::{Connection, get_key, put_key},
     origin::Origin,
-    process::Daemon,
 };
+use tokio::time::Instant;
+
+use crate::process::Daemon;
 
 const MIB: usize = 1 << 20;
 const CAPACITY: usize = 64 * MIB;

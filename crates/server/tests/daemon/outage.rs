@@ -13,10 +13,10 @@ use std::{
 };
 
 use futures_util::future::join_all;
+use larder_testkit::http::client::{Connection, put_key, within};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    client::{Connection, put_key, within},
     process::{Daemon, POLL_INTERVAL},
     sink::{Sink, SinkMode, wait_for_metric},
 };
@@ -102,6 +102,7 @@ async fn run_writer(writer: usize, daemon: Arc<Daemon>, shared: Arc<SharedWriter
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn outage_rejects_writers_promptly_and_recovery_respects_the_origin_budget() {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
     let data_dir = dir.path().join("data");

@@ -10,11 +10,11 @@ use larder::{
     core::version::HybridTime,
     origin::journal::{Record, RecordKey},
 };
+use larder_testkit::http::client::GROUP;
 use rusqlite::Connection;
 use tempfile::TempDir;
 
 use crate::{
-    client::GROUP,
     data_dir::open_journal,
     process::Daemon,
     sink::{Sink, wait_for_metric},

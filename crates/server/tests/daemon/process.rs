@@ -11,14 +11,16 @@ use std::{
 
 use http::{Method, Request};
 use http_body_util::Full;
+use larder_testkit::{
+    http::client::{HttpResponse, RequestError, get, request, send_request, within},
+    isolation::raise_file_limit,
+};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     net::unix::pipe::Receiver,
 };
-
-use crate::client::{HttpResponse, RequestError, get, request, send_request, within};
 
 /// The startup timeout. Generous, to allow for busy machines.
 const START_TIME_MAX: Duration = Duration::from_secs(30);
@@ -34,6 +36,7 @@ pub(crate) fn larder() -> Command {
 }
 
 fn command_for(binary: &Path) -> Command {
+    raise_file_limit();
     let mut command = Command::new(binary);
     command.env_remove("LARDER_CA").env_remove("LARDER_TOKEN");
     command.env_remove("LARDER_NODE").env_remove("LARDER_ADMIN").env_remove("LARDER_LOG").stdin(Stdio::null());

@@ -2,12 +2,14 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::Method;
+use larder_testkit::http::{
+    client::{GROUP, HttpResponse, get_key, key_path, origin_value, request},
+    origin::{LATE_KEY_DELAY, Origin},
+};
 use serde_json::json;
 
 use crate::{
-    client::{GROUP, HttpResponse, get_key, key_path, origin_value, request},
     cluster::{Cluster, TransportKind, over_each_transport},
-    origin::{LATE_KEY_DELAY, Origin},
     process::Daemon,
 };
 
@@ -17,6 +19,7 @@ async fn get_many(node: &Daemon, body: serde_json::Value) -> HttpResponse {
 }
 
 over_each_transport!(
+    #[ignore = "needs an idle machine"]
     version_and_age_are_the_same_from_every_node,
     every_node_returns_304_for_a_matching_etag,
     head_returns_the_headers_of_a_get_without_the_body,

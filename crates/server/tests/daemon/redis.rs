@@ -1,16 +1,16 @@
 //! Daemons with a real Redis: change notifications from a Redis origin, and locks over TLS.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use http::Method;
-use larder::{
-    cluster::testing::{RedisServer, Server},
-    core::testing::needs::needs,
+use larder_testkit::{
+    certificates::SelfSigned,
+    http::client::{get_key, put_key, request, within},
+    servers::{RedisServer, Server},
 };
 use tokio::time::sleep;
 
 use crate::{
-    client::{get_key, put_key, request, within},
     cluster::{Cluster, TransportKind},
     process::Daemon,
 };
@@ -51,10 +51,8 @@ async fn wait_for_value(cluster: &Cluster, value: Option<&str>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs redis"]
 async fn missed_changes_and_flushall_invalidate_but_keep_pending_writes() {
-    if !needs("redis") {
-        return;
-    }
     let (server, data) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let run = |args: &[&str]| assert_eq!(server.cli(args).trim(), "OK");
     run(&["SET", "p:k", "first"]);
@@ -83,21 +81,12 @@ async fn missed_changes_and_flushall_invalidate_but_keep_pending_writes() {
 }
 
 #[tokio::test]
+#[ignore = "needs redis"]
 async fn locks_use_the_configured_certificates() {
-    if !needs("redis") {
-        return;
-    }
-    let (server, dir) = (RedisServer::start(), tempfile::tempdir().unwrap());
-    let [[server_cert, server_key], [cert, key]] = ["server", "client"].map(|name| {
-        let generated = rcgen::generate_simple_self_signed([server.address().ip().to_string()]).unwrap();
-        [("cert", generated.cert.pem()), ("key", generated.signing_key.serialize_pem())].map(|(part, pem)| {
-            let path = dir.path().join(format!("{name}-{part}.pem"));
-            fs::write(&path, pem).unwrap();
-            path
-        })
-    });
-    let url = server.serve_tls(&cert, &server_cert, &server_key);
-    let [ca, cert, key] = [&server_cert, &cert, &key].map(|path| path.display());
+    let server = RedisServer::start();
+    let [servers, clients] = [(); 2].map(|()| SelfSigned::new(&["127.0.0.1"]));
+    let url = server.serve_tls(&clients.cert_file, &servers.cert_file, &servers.key_file);
+    let [ca, cert, key] = [&servers.cert_file, &clients.cert_file, &clients.key_file].map(|path| path.display());
     let node = Daemon::start(&format!(
         "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n\
          [cluster]\nlocks = 'redis'\nredis = '{url}'\nredis_ca = '{ca}'\nredis_cert = '{cert}'\nredis_key = '{key}'"

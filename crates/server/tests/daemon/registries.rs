@@ -8,20 +8,22 @@ use std::{
 use futures_util::future::join_all;
 use larder::{
     Member, SystemClock,
-    cluster::{
-        Consul, ConsulConfig, Etcd, EtcdConfig,
-        testing::{ConsulServer, EtcdServer, Server},
+    cluster::{Consul, ConsulConfig, Etcd, EtcdConfig},
+    core::Membership,
+};
+use larder_testkit::{
+    http::{
+        client::{GROUP, get, get_key, put_key, within},
+        origin::Origin,
     },
-    core::{Membership, testing::needs::needs},
+    servers::{ConsulServer, EtcdServer, Server},
 };
 use rustix::process::Signal;
 use tokio::time::sleep;
 
 use crate::{
-    client::{GROUP, get, get_key, put_key, within},
     gossip::{CONVERGENCE_TIMEOUT, get_all_keys, keys, wait_for_members, wait_for_members_within, wait_until_settled},
     load::{BackgroundGets, GetReport},
-    origin::Origin,
     process::Daemon,
 };
 
@@ -55,9 +57,6 @@ pub(crate) fn outage_duration() -> Duration {
 
 /// A server that nodes use for member discovery.
 pub(crate) trait Registry: Server + Sized {
-    /// The program name to pass to `needs`.
-    const PROGRAM: &str;
-
     fn start() -> Self;
 
     /// Returns the `[cluster]` settings that select this registry.
@@ -73,8 +72,6 @@ pub(crate) trait Registry: Server + Sized {
 }
 
 impl Registry for EtcdServer {
-    const PROGRAM: &str = "etcd";
-
     fn start() -> Self {
         Self::start()
     }
@@ -89,8 +86,6 @@ impl Registry for EtcdServer {
 }
 
 impl Registry for ConsulServer {
-    const PROGRAM: &str = "consul";
-
     fn start() -> Self {
         Self::start()
     }
@@ -198,25 +193,22 @@ async fn assert_unaffected(nodes: &[&Daemon; 3], changes: [u64; 3], origin: &Ori
 
 /// Generates one test per registry from each listed function, which takes the registry as its argument.
 macro_rules! by_each_registry {
-    (@ $module:ident $server:ident $($test:ident)+) => {
+    (@ $module:ident $server:ident $reason:literal $($test:ident)+) => {
         mod $module {
-            use larder::core::testing::needs::needs;
-
             use super::{$server, Registry};
 
             $(
                 #[tokio::test]
+                #[ignore = $reason]
                 async fn $test() {
-                    if needs($server::PROGRAM) {
-                        super::$test(<$server as Registry>::start()).await;
-                    }
+                    super::$test(<$server as Registry>::start()).await;
                 }
             )+
         }
     };
     ($($test:ident),+ $(,)?) => {
-        $crate::registries::by_each_registry!(@ by_etcd EtcdServer $($test)+);
-        $crate::registries::by_each_registry!(@ by_consul ConsulServer $($test)+);
+        $crate::registries::by_each_registry!(@ by_etcd EtcdServer "needs etcd" $($test)+);
+        $crate::registries::by_each_registry!(@ by_consul ConsulServer "needs consul" $($test)+);
     };
 }
 pub(crate) use by_each_registry;
@@ -225,9 +217,21 @@ by_each_registry!(
     crashed_node_is_removed_when_its_lease_expires,
     departing_node_is_removed_before_its_lease_expires,
     gets_continue_while_the_registry_is_down_or_paused,
-    node_that_crashes_during_an_outage_is_covered_then_removed,
     strong_group_is_served_only_with_a_proof_of_authority,
 );
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn node_that_crashes_during_an_etcd_outage_is_covered_then_removed() {
+    check_crash_during_outage(EtcdServer::start()).await;
+}
+
+/// After an outage, nodes give Consul's agents a fixed 30 s to sync before they remove a member.
+#[tokio::test]
+#[ignore = "needs consul, minutes"]
+async fn node_that_crashes_during_a_consul_outage_is_covered_then_removed() {
+    check_crash_during_outage(ConsulServer::start()).await;
+}
 
 /// Uses three nodes with a strong group that writes through to a directory.
 async fn strong_group_is_served_only_with_a_proof_of_authority(mut registry: impl Registry) {
@@ -321,7 +325,7 @@ async fn gets_continue_while_the_registry_is_down_or_paused(mut registry: impl R
     wait_for_members_within(RESYNC_TIME_MAX, &[nodes[0], nodes[1], nodes[2], &d], &["a", "b", "c", "d"]).await;
 }
 
-async fn node_that_crashes_during_an_outage_is_covered_then_removed(mut registry: impl Registry) {
+async fn check_crash_during_outage(mut registry: impl Registry) {
     let origin = Origin::start().await;
     let [a, b, mut c] = start_three_nodes(&registry.discovery_settings(), &origin).await;
     registry.kill();
@@ -355,10 +359,8 @@ async fn node_that_crashes_during_an_outage_is_covered_then_removed(mut registry
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcd_leader_loss_and_compaction_do_not_affect_the_cluster() {
-    if !needs("etcd") {
-        return;
-    }
     let mut servers = EtcdServer::start_cluster::<3>();
     let cluster = etcd_settings(&servers.each_ref().map(Server::url));
     let origin = Origin::start().await;

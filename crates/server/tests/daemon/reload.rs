@@ -1,14 +1,16 @@
 //! Configuration reloads in running daemons.
 
+use larder_testkit::http::{
+    client::{GROUP, get, get_key, origin_value, within},
+    origin::Origin,
+};
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{
-    client::{GROUP, get, get_key, origin_value, within},
     cluster::{Cluster, TransportKind, over_each_transport},
     gossip::{CONVERGENCE_TIMEOUT, get_all_keys, keys, wait_for_members},
     lifecycle::SHUTDOWN_TIMEOUT,
-    origin::Origin,
     process::{Daemon, POLL_INTERVAL},
 };
 

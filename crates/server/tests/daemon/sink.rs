@@ -16,6 +16,7 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use larder_testkit::http::client::{GROUP, within};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use tokio::{
@@ -24,10 +25,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{
-    client::{GROUP, within},
-    process::{Daemon, POLL_INTERVAL},
-};
+use crate::process::{Daemon, POLL_INTERVAL};
 
 /// How long to wait for an expected write. A failed flush is retried within 30 s.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);

@@ -4,7 +4,10 @@ use std::{process::Stdio, time::Duration};
 
 use http::Method;
 use larder::peer::grpc::api::{GetRequest, cache_client::CacheClient};
-use larder_core::testing::needs::needs;
+use larder_testkit::http::{
+    channel::Channel,
+    client::{GROUP, get_key, key_path, request, within},
+};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::{
@@ -14,8 +17,6 @@ use tokio::{
 };
 
 use crate::{
-    channel::Channel,
-    client::{GROUP, get_key, key_path, request, within},
     cluster::{Cluster, TransportKind, over_each_transport},
     process::{Daemon, POLL_INTERVAL},
 };
@@ -91,12 +92,12 @@ fn outline(spans: &[Value]) -> Vec<String> {
     spans.iter().map(words).collect()
 }
 
-over_each_transport!(get_and_put_across_two_nodes_and_an_origin_each_arrive_as_one_tree);
+over_each_transport!(
+    #[ignore = "needs otlp"]
+    get_and_put_across_two_nodes_and_an_origin_each_arrive_as_one_tree
+);
 
 async fn get_and_put_across_two_nodes_and_an_origin_each_arrive_as_one_tree(transport: TransportKind) {
-    if !needs("otlp") {
-        return;
-    }
     let mut receiver = Receiver::start(&[]).await;
     let cluster = Cluster::start(transport, 2, &receiver.config("sample_ratio = 0.0")).await;
     let path = key_path(cluster.key_owned_by(1, "secret").await);
@@ -137,10 +138,8 @@ async fn get_and_put_across_two_nodes_and_an_origin_each_arrive_as_one_tree(tran
 }
 
 #[tokio::test]
+#[ignore = "needs otlp"]
 async fn failed_grpc_get_shows_in_spans_and_logs_although_the_receiver_was_busy() {
-    if !needs("otlp") {
-        return;
-    }
     let mut receiver = Receiver::start(&["503"]).await;
     let daemon = receiver.standalone_daemon("record_keys = true", &["--log", "info,larder_core=debug"]).await;
     let address = daemon.peer_address.unwrap();
@@ -156,10 +155,8 @@ async fn failed_grpc_get_shows_in_spans_and_logs_although_the_receiver_was_busy(
 }
 
 #[tokio::test]
+#[ignore = "needs otlp"]
 async fn rejected_spans_are_reported_and_the_last_spans_are_sent_at_shutdown() {
-    if !needs("otlp") {
-        return;
-    }
     let mut receiver = Receiver::start(&["400"]).await;
     let daemon = receiver.standalone_daemon("sample_ratio = 1.0", &[]).await;
     assert!(daemon.send(get_key("k")).await.text().ends_with("-01"), "the node starts a trace");

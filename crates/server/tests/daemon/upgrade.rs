@@ -15,6 +15,10 @@ use std::{
 
 use futures_util::future::join_all;
 use http::Method;
+use larder_testkit::{
+    http::client::{HttpResponse, request, send_request, within},
+    loopback::ReservedPort,
+};
 use rustix::process::Signal;
 use serde_json::json;
 use tempfile::TempDir;
@@ -24,8 +28,6 @@ use tokio::{
 };
 
 use crate::{
-    client::{HttpResponse, request, send_request, within},
-    cluster::ReservedPort,
     gossip::{gossip_config, wait_for_members, wait_until_settled},
     gossip_relays::GossipRelays,
     locks::{acquire_request, parse_grant, renew_request},
@@ -50,19 +52,19 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
-#[ignore = "needs an old binary: run `cargo xtask upgrade`"]
+#[ignore = "run by `cargo xtask upgrade`, with an old binary"]
 async fn gossip_cluster_loses_no_more_in_an_upgrade_than_in_a_restart() {
     compare_with_control(&Discovery::Gossip(GossipRelays::start(3).await), Signal::TERM).await;
 }
 
 #[tokio::test]
-#[ignore = "needs an old binary: run `cargo xtask upgrade`"]
+#[ignore = "run by `cargo xtask upgrade`, with an old binary"]
 async fn static_cluster_loses_no_more_in_an_upgrade_than_in_a_restart() {
     compare_with_control(&Discovery::Static(NAMES.map(|_| ReservedPort::reserve())), Signal::TERM).await;
 }
 
 #[tokio::test]
-#[ignore = "needs an old binary: run `cargo xtask upgrade`"]
+#[ignore = "run by `cargo xtask upgrade`, with an old binary"]
 async fn killed_nodes_lose_no_more_in_an_upgrade_than_in_a_restart() {
     compare_with_control(&Discovery::Static(NAMES.map(|_| ReservedPort::reserve())), Signal::KILL).await;
 }

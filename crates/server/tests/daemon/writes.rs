@@ -1,11 +1,13 @@
 //! Writes through any node are visible at every node.
 
 use http::Method;
+use larder_testkit::http::{
+    client::{Connection, HttpResponse, delete_key, get_key, key_path, put_key, request},
+    origin::Origin,
+};
 
 use crate::{
-    client::{Connection, HttpResponse, delete_key, get_key, key_path, put_key, request},
     cluster::{Cluster, TransportKind, over_each_transport},
-    origin::Origin,
     process::Daemon,
 };
 

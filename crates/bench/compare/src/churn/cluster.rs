@@ -6,16 +6,9 @@ use std::{net::SocketAddr, path::Path, process::Command, thread, time::Duration}
 use larder_core::placement::GroupcacheRing;
 use serde_json::Value;
 use tokio::runtime::Runtime;
+use larder_testkit::{http::{client::{self, GROUP, get}, moves::owners, traffic::Traffic}, servers::go};
 
-use crate::{
-    churn::{ChurnOptions, ClusterKind},
-    client::{self, GROUP, get},
-    clock::Stopwatch,
-    go,
-    moves::owners,
-    process::{BenchResult, Process},
-    traffic::Traffic,
-};
+use crate::{churn::{ChurnOptions, ClusterKind}, clock::Stopwatch, process::{BenchResult, Process}};
 
 /// How long the views may take to converge. Generous, to allow for busy machines.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -23,7 +16,6 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval for polling the nodes' views.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-const GO_NODE: &str = "../../peer/tests/groupcache/node.go";
 
 pub(crate) struct Cluster<'a> {
     kind: ClusterKind,
@@ -154,7 +146,7 @@ impl<'a> Cluster<'a> {
         match self.kind {
             ClusterKind::Larder { warms } => self.start_daemon(name, listen, warms),
             ClusterKind::Groupcache => {
-                let mut command = Command::new(go::build(GO_NODE)?);
+                let mut command = Command::new(go::program());
                 let mut process = Process::start(command.args(["-origin", &self.origin, "-listen", listen]))?;
                 let address = process.read_line()?;
                 let client_address = address.trim_start_matches("http://").parse()?;

@@ -10,20 +10,11 @@ use std::{collections::HashSet, error::Error, fmt, path::PathBuf, sync::Arc, tim
 use clap::ValueEnum;
 use larder_bench::Scaled;
 use serde::Serialize;
-use tokio::{
-    runtime::{self, Runtime},
-    time::sleep,
-};
+use tokio::{runtime::{self, Runtime}, time::sleep};
+use larder_testkit::{http::{moves::{ExtraLoads, moved_keys}, origin::Origin, traffic::{Traffic, TrafficPlan, TrafficReport, WindowCounts}}, needs};
 
 use self::cluster::Cluster;
-use crate::{
-    moves::{ExtraLoads, moved_keys},
-    needs,
-    origin::Origin,
-    picture::{self, Line, Panel},
-    process::BenchResult,
-    traffic::{Traffic, TrafficPlan, TrafficReport, WindowCounts},
-};
+use crate::{picture::{self, Line, Panel}, process::BenchResult};
 
 /// The length of the windows in which gets and loads are counted.
 const WINDOW: Duration = Duration::from_millis(500);

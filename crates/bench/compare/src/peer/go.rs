@@ -3,12 +3,10 @@
 use std::process::Command;
 
 use larder_bench::Distribution;
+use larder_testkit::servers::go;
 
 use super::keys::Dataset;
-use crate::{
-    go,
-    process::{BenchResult, Process},
-};
+use crate::process::{BenchResult, Process};
 
 pub(crate) fn start(client_args: &[&str], distribution: Distribution, dataset: Dataset) -> BenchResult<Process> {
     let (keys, value_len) = (dataset.keys.to_string(), dataset.value_len.to_string());
@@ -17,7 +15,7 @@ pub(crate) fn start(client_args: &[&str], distribution: Distribution, dataset: D
         Distribution::Zipf { exponent } => exponent,
     };
     let exponent = exponent.to_string();
-    let mut command = Command::new(go::build("src/peer/groupcache.go")?);
+    let mut command = Command::new(go::build(concat!(env!("CARGO_MANIFEST_DIR"), "/src/peer/groupcache.go").as_ref()));
     Process::start(
         command
             .args(["--keys", &keys, "--value-len", &value_len, "--exponent", &exponent])

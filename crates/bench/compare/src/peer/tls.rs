@@ -3,15 +3,16 @@
 use std::{env, error::Error, fs, path::PathBuf};
 
 use larder::peer::security::{CertificateFiles, Security, SecuritySettings};
+use larder_testkit::certificates::SelfSigned;
 
 const NODE_NAME: &str = "larder";
 
 /// Creates a certificate that is its own authority, for the server at `address`.
 pub(super) fn create(address: &str) -> Result<Security, Box<dyn Error>> {
-    let (dir, created) = (directory(address), rcgen::generate_simple_self_signed([NODE_NAME.to_owned()])?);
+    let (dir, created) = (directory(address), SelfSigned::new(&[NODE_NAME]));
     fs::create_dir_all(&dir)?;
-    fs::write(dir.join("cert.pem"), created.cert.pem())?;
-    fs::write(dir.join("key.pem"), created.signing_key.serialize_pem())?;
+    fs::copy(&created.cert_file, dir.join("cert.pem"))?;
+    fs::copy(&created.key_file, dir.join("key.pem"))?;
     load(address)
 }
 

@@ -391,7 +391,7 @@ fn random_walk(rules: StartModel, seed: u64) -> Result<(), String> {
 const ORDERS: [[usize; NODES]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
 fn nodes_that_start_together_converge_on_one_owner() {
     let worlds = ORDERS.map(|order| explore(StartModel { order, serving: 2, disabled: DisabledStartRule::Nothing }));
     let worlds: usize = worlds.map(|worlds| worlds.unwrap_or_else(|violation| panic!("{violation}"))).iter().sum();
@@ -403,7 +403,7 @@ fn nodes_that_start_together_converge_on_one_owner() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
 fn each_reconciliation_rule_is_needed() {
     for disabled in [DisabledStartRule::Reconcile, DisabledStartRule::ReconcileAgain] {
         let rules = |order, serving| StartModel { order, serving, disabled };

@@ -197,7 +197,7 @@ fn start(network: &FakeNetwork, number: usize, list: &MemberList) -> Group {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
 fn no_order_of_view_changes_loses_a_value() {
     for scope in [LISTS_DIFFER, JOIN_THEN_DRAIN, TWO_JOIN, TWO_DRAIN] {
         let runs = scope.explore().unwrap();
@@ -206,7 +206,7 @@ fn no_order_of_view_changes_loses_a_value() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
 fn each_rule_is_needed() {
     for (rule, scope) in [
         (Rule::C4Refused, LISTS_DIFFER),

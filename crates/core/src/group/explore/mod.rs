@@ -375,7 +375,7 @@ fn two_puts_racing_with_a_load_cause_no_stale_read() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
 fn no_node_serves_a_value_older_than_an_acknowledged_write() {
     for scenario in SCENARIOS {
         explore_and_report(scenario).unwrap_or_else(|violation| panic!("{violation}"));
@@ -383,7 +383,7 @@ fn no_node_serves_a_value_older_than_an_acknowledged_write() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
 fn no_fill_stores_a_value_older_than_an_acknowledged_write() {
     for scenario in [FILLS, FILL_AND_MARK, LATE_FILL, LOSSY_FILL, MOVED_FILL] {
         explore_and_report(scenario).unwrap_or_else(|violation| panic!("{violation}"));
@@ -391,7 +391,7 @@ fn no_fill_stores_a_value_older_than_an_acknowledged_write() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
 fn each_rule_is_needed() {
     for (rule, scenario) in REQUIRED_RULES {
         let violation = without_rule(Some(rule), || explore_and_report(scenario)).err();

@@ -192,7 +192,7 @@ impl Group {
     }
 
     /// Describes the key's ticket and this node's requests for it, for the model checker.
-    #[cfg(all(test, feature = "testing"))]
+    #[cfg(test)]
     pub(in crate::group) fn fill_state_key(&self, key: &Key) -> String {
         let Some(fills) = &self.0.fills else { return String::new() };
         let ticket = self.open_ticket(key).map(|ticket| (ticket.id, ticket.mark_epoch == self.mark_epoch()));

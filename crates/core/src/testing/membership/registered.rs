@@ -293,32 +293,32 @@ pub async fn dropping_a_membership_closes_its_channel(cluster: &impl RegistryFix
 /// use `.await`. Requires tokio's `macros` and `rt` features.
 #[macro_export]
 macro_rules! registered_membership_contract {
-    ($name:ident, $cluster:expr) => {
-        $crate::registered_membership_contract!(
-            @tests $name, $cluster,
-            joiner_appears_on_all_nodes_with_all_fields
-            announced_states_reach_all_nodes
-            last_announced_state_wins
-            leaving_node_is_removed_promptly
-            crashed_node_is_removed_in_time
-            restarted_node_replaces_its_previous_incarnation
-            duplicate_name_is_rejected
-            member_lists_converge_after_churn
-            repeated_announcement_sends_no_notification
-            refresh_completes_within_its_time_limit
-            proofs_contain_the_member_list_and_are_renewed
-            dropping_a_membership_closes_its_channel
-        );
-    };
-    (@tests $name:ident, $cluster:expr, $($behaviour:ident)*) => {
+    ($(#[$attribute:meta])? $name:ident, $cluster:expr) => {
         mod $name {
             use super::*;
-            $(
-                #[tokio::test]
-                async fn $behaviour() {
-                    $crate::testing::membership::registered::$behaviour(&$cluster).await;
-                }
-            )*
+            $crate::registered_membership_contract!(
+                @tests cfg_attr(test, $($attribute,)? tokio::test), $cluster,
+                joiner_appears_on_all_nodes_with_all_fields
+                announced_states_reach_all_nodes
+                last_announced_state_wins
+                leaving_node_is_removed_promptly
+                crashed_node_is_removed_in_time
+                restarted_node_replaces_its_previous_incarnation
+                duplicate_name_is_rejected
+                member_lists_converge_after_churn
+                repeated_announcement_sends_no_notification
+                refresh_completes_within_its_time_limit
+                proofs_contain_the_member_list_and_are_renewed
+                dropping_a_membership_closes_its_channel
+            );
         }
+    };
+    (@tests $attributes:meta, $cluster:expr, $($behaviour:ident)*) => {
+        $(
+            #[$attributes]
+            async fn $behaviour() {
+                $crate::testing::membership::registered::$behaviour(&$cluster).await;
+            }
+        )*
     };
 }

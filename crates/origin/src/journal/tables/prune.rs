@@ -79,7 +79,7 @@ impl Tables<'_> {
     }
 }
 
-#[cfg(all(test, feature = "testing"))]
+#[cfg(test)]
 mod tests {
     use larder_core::{Change, Key, testing::clock::TokioClock, version::HybridTime};
 

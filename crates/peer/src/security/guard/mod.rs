@@ -403,6 +403,7 @@ fn invalid(message: impl Into<Box<str>>) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use larder_testkit::certificates::SelfSigned;
     use tokio::{io::AsyncWriteExt, net::TcpListener};
 
     use super::*;
@@ -410,11 +411,8 @@ mod tests {
     /// A starting node abandons its probe of a member that is starting too.
     #[tokio::test]
     async fn abandoned_handshake_is_no_refusal_but_a_malformed_one_is() {
-        let (dir, issued) = (tempfile::tempdir().unwrap(), rcgen::generate_simple_self_signed(["a".into()]).unwrap());
-        let (cert, key) = (dir.path().join("a.pem"), dir.path().join("a-key.pem"));
-        std::fs::write(&cert, issued.cert.pem()).unwrap();
-        std::fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
-        let files = Some(CertificateFiles::new(&cert, key, &cert));
+        let SelfSigned { cert_file, key_file, .. } = &SelfSigned::new(&["a"]);
+        let files = Some(CertificateFiles::new(cert_file, key_file, cert_file));
         let security = Security::new(SecuritySettings { files, ..SecuritySettings::default() }).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         for (sent, refusals) in [(&b"\x16\x03\x01"[..], 0), (b"\x16\x03\x01\x00\x04\x01\0\0\0", 1)] {

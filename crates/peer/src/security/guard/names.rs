@@ -154,11 +154,13 @@ impl ServerCertVerifier for PeerVerifier {
 
 #[cfg(test)]
 mod tests {
+    use larder_testkit::certificates::SelfSigned;
+
     use super::*;
 
     fn is_node(borne: &str, node_names: &[&str], host: &str) -> bool {
-        let certificate = rcgen::generate_simple_self_signed(["other.test".to_owned(), borne.to_owned()]).unwrap().cert;
-        NodeNames::new(node_names.iter().map(ToString::to_string).collect()).unwrap().is_node(certificate.der(), [host])
+        let certificate = SelfSigned::new(&["other.test", borne]).cert_der;
+        NodeNames::new(node_names.iter().map(ToString::to_string).collect()).unwrap().is_node(&certificate, [host])
     }
 
     #[test]

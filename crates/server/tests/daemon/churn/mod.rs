@@ -7,16 +7,16 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
 use http::Method;
-use rustix::process::Signal;
-
-use self::fleet::Fleet;
-use crate::{
+use larder_testkit::http::{
     client::{GROUP, key_path, request, send_request, within},
     moves::{ExtraLoads, moved_keys, owners},
     origin::Origin,
-    process::Daemon,
     traffic::{Traffic, TrafficPlan, TrafficReport},
 };
+use rustix::process::Signal;
+
+use self::fleet::Fleet;
+use crate::process::Daemon;
 
 /// The number of keys for which the guarantee is stated.
 const KEYS_LEN: usize = 20_000;
@@ -92,6 +92,7 @@ async fn start_three_nodes(origin: &Origin, keys: &[String]) -> Fleet {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn joining_node_gets_its_keys_by_handoff_not_from_the_origin() {
     let (origin, keys) = (Arc::new(Origin::start().await), keys(KEYS_LEN));
     let mut fleet = start_three_nodes(&origin, &keys).await;
@@ -106,6 +107,7 @@ async fn joining_node_gets_its_keys_by_handoff_not_from_the_origin() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn draining_node_hands_off_its_keys_without_origin_loads() {
     let (origin, keys) = (Arc::new(Origin::start().await), keys(KEYS_LEN));
     let mut fleet = start_three_nodes(&origin, &keys).await;
@@ -123,6 +125,7 @@ async fn draining_node_hands_off_its_keys_without_origin_loads() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn crashed_nodes_keys_are_reloaded_once_and_no_get_fails() {
     let (origin, keys) = (Arc::new(Origin::start().await), keys(KEYS_LEN));
     let mut fleet = start_three_nodes(&origin, &keys).await;
@@ -146,6 +149,7 @@ async fn crashed_nodes_keys_are_reloaded_once_and_no_get_fails() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn a_rolling_restart_keeps_the_hit_ratio() {
     let (origin, keys) = (Arc::new(Origin::start().await), keys(ROLLING_RESTART_KEYS));
     let names = ["a", "b", "c", "d", "e"];

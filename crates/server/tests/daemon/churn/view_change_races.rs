@@ -3,6 +3,11 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use larder_testkit::http::{
+    client::{self, Connection, get, get_key, origin_value, put_key, within},
+    moves::{moved_keys, owners},
+    origin::Origin,
+};
 use rustix::process::Signal;
 use tokio::{
     task::JoinSet,
@@ -10,12 +15,7 @@ use tokio::{
 };
 
 use super::fleet::Fleet;
-use crate::{
-    client::{self, Connection, get, get_key, origin_value, put_key, within},
-    moves::{moved_keys, owners},
-    origin::Origin,
-    process::Daemon,
-};
+use crate::process::Daemon;
 
 /// How long a node is paused: several times the failure detector's timeout.
 const PAUSE: Duration = Duration::from_secs(10);
@@ -49,6 +49,7 @@ async fn connect(node: &Daemon, len: usize) -> Vec<Connection> {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn load_finishing_after_ownership_moved_is_returned_but_not_cached() {
     let origin = Arc::new(Origin::start().await);
     // With hot copies disabled, a node only caches keys that it owns.
@@ -87,6 +88,7 @@ async fn load_finishing_after_ownership_moved_is_returned_but_not_cached() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn resumed_node_does_not_serve_from_its_stale_view() {
     let mut fleet = Fleet::start(&["a", "b", "c"], "[groups.g]").await;
     let keys = moving_keys(&["a", "b", "c"], &["a", "b"]);

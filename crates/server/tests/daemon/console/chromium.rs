@@ -2,6 +2,7 @@
 
 use std::{process::Stdio, time::Duration};
 
+use larder_testkit::http::client::within;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -12,7 +13,6 @@ use tokio::{
 };
 
 use super::PATIENCE;
-use crate::client::within;
 
 /// How often a page is checked. Each check costs the browser some work.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);

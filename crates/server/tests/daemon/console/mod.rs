@@ -11,12 +11,12 @@ use larder::{
     core::version::HybridTime,
     origin::journal::{Record, RecordKey},
 };
+use larder_testkit::http::client::{Connection, GROUP, HttpResponse, get_key, put_key, request, send_request, within};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::{
-    client::{Connection, GROUP, HttpResponse, get_key, put_key, request, send_request, within},
     cluster::{Cluster, TransportKind},
     data_dir::open_journal_in,
     process::{Daemon, POLL_INTERVAL, larder},

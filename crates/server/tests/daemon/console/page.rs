@@ -1,7 +1,5 @@
 //! The console's page in a real browser.
 
-use larder_core::testing::needs::needs;
-
 use super::{chromium::Chromium, *};
 use crate::gossip::{self, wait_for_members};
 
@@ -20,10 +18,8 @@ async fn join(name: &str, seed: Option<&Daemon>, dir: &Path) -> Daemon {
 }
 
 #[tokio::test]
+#[ignore = "needs chromium, an idle machine"]
 async fn page_follows_the_members_finds_a_hot_key_and_retries_a_dead_letter() {
-    if !needs("chromium") {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     create_dead_letter(&dir.path().join("c"), "order").await;
     let a = join("a", None, dir.path()).await;
@@ -62,10 +58,8 @@ async fn page_follows_the_members_finds_a_hot_key_and_retries_a_dead_letter() {
 }
 
 #[tokio::test]
+#[ignore = "needs chromium, an idle machine"]
 async fn page_asks_for_a_token_and_shows_only_its_groups() {
-    if !needs("chromium") {
-        return;
-    }
     let (node, mut browser) = (Daemon::start(&config_with_tokens()).await, Chromium::start().await);
     browser.open(&format!("http://{}/", node.admin_address)).await;
     browser.wait_for("#token", |fields| fields.len() == 1).await;

@@ -17,6 +17,7 @@ use std::{
 use fastrand::Rng;
 use http::{Method, Request};
 use http_body_util::Full;
+use larder_testkit::http::client::{Connection, HttpResponse, RequestError, request};
 use parking_lot::Mutex;
 use tokio::{
     task::JoinSet,
@@ -27,7 +28,6 @@ use super::{
     ledger::Ledger,
     record::{History, OpKind, Operation, Outcome, Version, WriteId},
 };
-use crate::client::{Connection, HttpResponse, RequestError, request};
 
 const GET_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -6,7 +6,11 @@
 use std::{net::SocketAddr, time::Duration};
 
 use fastrand::Rng;
-use larder::cluster::testing::{ConsulServer, EtcdServer};
+use larder_testkit::{
+    http::client::within,
+    proxy::{Mode, Proxy},
+    servers::{ConsulServer, EtcdServer},
+};
 use rustix::process::Signal;
 use tokio::{
     net::TcpListener,
@@ -22,11 +26,9 @@ use super::{
 };
 use crate::{
     churn::fleet::Fleet,
-    client::within,
     gossip::wait_for_members,
     gossip_relays::GossipRelays,
     process::Daemon,
-    proxy::{Mode, Proxy},
     registries::{LEASE_TTL, Registry, by_each_registry, start_at},
 };
 

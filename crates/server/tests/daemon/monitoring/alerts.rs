@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, net::SocketAddr, process::Command};
 
 use http::Method;
-use larder::core::testing::needs::needs;
+use larder_testkit::http::client::{put_key, request, send_request};
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -18,16 +18,11 @@ use super::{
     watched_cluster::{GROUPS, WatchedCluster},
     workload::{KeyFaults, Workload},
 };
-use crate::{
-    client::{put_key, request, send_request},
-    sink::{SinkMode, wait_for_metric},
-};
+use crate::sink::{SinkMode, wait_for_metric};
 
 #[tokio::test]
+#[ignore = "needs promtool, minutes"]
 async fn each_alert_fires_for_its_fault_alone_and_every_panel_has_data() {
-    if !needs("promtool") {
-        return;
-    }
     let began = Instant::now();
     let mut cluster = WatchedCluster::start().await;
     let clients: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.client_address).collect();

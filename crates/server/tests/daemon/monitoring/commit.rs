@@ -9,6 +9,7 @@ use std::{fs, process::Command};
 use super::run;
 
 #[test]
+#[ignore = "needs git"]
 fn commit_comes_from_larders_own_checkout_and_follows_it() {
     let dir = tempfile::tempdir().unwrap();
     let git = |arguments: &str| {

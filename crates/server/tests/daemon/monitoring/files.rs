@@ -4,13 +4,11 @@ use std::{collections::BTreeSet, io::Read, process::Command};
 
 use flate2::read::GzDecoder;
 use http::Method;
-use larder::{core::testing::needs::needs, http_api::describe_metrics};
+use larder::http_api::describe_metrics;
+use larder_testkit::http::client::{get_key, put_key, request, send_request};
 
 use super::{between, read_from_repository, repository_path, rule_names, run};
-use crate::{
-    client::{get_key, put_key, request, send_request},
-    process::{Daemon, larder},
-};
+use crate::process::{Daemon, larder};
 
 /// Labels whose values come from the configuration or the build, or are bounds of buckets.
 const OPEN_LABELS: [&str; 7] = ["group", "peer", "member", "token", "version", "commit", "le"];
@@ -69,10 +67,8 @@ fn every_alert_links_to_its_section_of_the_runbook_and_has_a_rule_test() {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn promtool_accepts_the_rules_and_they_fire_after_their_real_durations() {
-    if !needs("promtool") {
-        return;
-    }
     for arguments in [
         "check rules --lint-fatal dashboards/alerts.yaml",
         "test rules dashboards/alerts.test.yaml",

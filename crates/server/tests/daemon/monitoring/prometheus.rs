@@ -9,16 +9,16 @@ use std::{
 };
 
 use larder::{Clock, SystemClock};
+use larder_testkit::{
+    http::client::{get, send_request, within},
+    loopback::ReservedPort,
+};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::read_from_repository;
-use crate::{
-    client::{get, send_request, within},
-    cluster::ReservedPort,
-};
 
 /// The rules' time passes this many times faster. The longest scrape interval that they support, 30 s, becomes 1 s.
 const SPEEDUP: u32 = 30;
@@ -62,7 +62,7 @@ impl Prometheus {
             .stdin(Stdio::null())
             .stderr(File::create(dir.path().join("log")).unwrap())
             .spawn()
-            .expect("install Debian's prometheus, or set LARDER_WITHOUT=promtool");
+            .expect("install Debian's prometheus");
         let prometheus = Self { port, child, dir };
         within(PATIENCE, "the start of Prometheus", async {
             while !send_request(prometheus.port.address(), get("/-/ready")).await.is_ok_and(|it| it.status == 200) {

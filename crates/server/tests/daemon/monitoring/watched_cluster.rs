@@ -3,13 +3,14 @@
 use std::{net::SocketAddr, path::Path, sync::Arc};
 
 use futures_util::future::join_all;
+use larder_testkit::{
+    http::{client::GROUP, origin::Origin},
+    loopback::ReservedPort,
+};
 use tempfile::TempDir;
 
 use super::run;
 use crate::{
-    client::GROUP,
-    cluster::ReservedPort,
-    origin::Origin,
     process::{Daemon, larder},
     sink::Sink,
 };

@@ -1,7 +1,5 @@
 //! TLS and tokens: what each client gets, which callers count as nodes, and how a running cluster changes over.
 
-#[path = "../../../../larder/tests/cluster/authority.rs"]
-mod authority;
 mod certificates;
 mod commands;
 mod http2;
@@ -15,6 +13,10 @@ use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use bytes::Bytes;
 use http::{Method, Request};
 use http_body_util::Full;
+use larder_testkit::{
+    certificates::{Authority, YEAR},
+    http::client::{Connection, HttpResponse, RequestError, get, request, within},
+};
 use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, pem::PemObject},
@@ -22,11 +24,7 @@ use rustls::{
 use tokio::{net::TcpStream, time::sleep};
 use tokio_rustls::TlsConnector;
 
-use self::authority::{Authority, YEAR};
-use crate::{
-    client::{Connection, HttpResponse, RequestError, get, request, within},
-    process::{Daemon, POLL_INTERVAL},
-};
+use crate::process::{Daemon, POLL_INTERVAL};
 
 /// Far longer than anything here takes on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -1,18 +1,19 @@
 //! Which callers count as nodes, over each transport and beside Go peers.
 
-use larder_core::testing::needs::needs;
+use larder_testkit::{
+    http::{
+        client::{get_key, origin_value, put_key},
+        origin::Origin,
+    },
+    loopback::ReservedPort,
+    servers::go::GoNode,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
 };
 
 use super::*;
-use crate::{
-    client::{get_key, origin_value, put_key},
-    cluster::ReservedPort,
-    go::GoNode,
-    origin::Origin,
-};
 
 const KEYS: usize = 40;
 
@@ -229,10 +230,8 @@ async fn silent_member_with_another_authority_does_not_block_a_node_that_others_
 }
 
 #[tokio::test]
+#[ignore = "needs go"]
 async fn go_peer_with_a_token_shares_its_loads_over_tls() {
-    if !needs("go") {
-        return;
-    }
     let ((authority, client), origin, port) = (authority_and_client(), Origin::start().await, ReservedPort::reserve());
     authority.issue("go", &[LOCALHOST], YEAR);
     let mut go =

@@ -6,11 +6,10 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
-use larder_core::testing::needs::needs;
+use larder_testkit::{http::client::put_key, servers::go};
 use tokio::io::AsyncWriteExt;
 
 use super::*;
-use crate::{client::put_key, go};
 
 /// `node` bears a node name. `stranger` is by the same authority without one, and `foreign` by another with one.
 const CERTIFICATES: [&str; 5] = ["node", "stranger", "foreign", "expired", NONE];
@@ -160,10 +159,8 @@ fn python(library: &str) -> Command {
 }
 
 #[tokio::test]
+#[ignore = "needs curl"]
 async fn curl_gets_what_the_table_says_over_http_2() {
-    if !needs("curl") {
-        return;
-    }
     let table = Table::new("http", &HTTP_REQUESTS).await;
     let curl = async |(line, _): &(String, &str)| {
         let [certificate, token, address, method, path, passed_on] = line.split(' ').collect::<Vec<_>>()[..] else {
@@ -186,10 +183,8 @@ async fn curl_gets_what_the_table_says_over_http_2() {
 }
 
 #[tokio::test]
+#[ignore = "needs curl"]
 async fn curl_sees_the_refusal_of_a_large_upload_over_http_2() {
-    if !needs("curl") {
-        return;
-    }
     let Table { authority, node, .. } = Table::new("grpc", &[]).await;
     std::fs::write(authority.dir().join("value"), vec![0; 4 << 20]).unwrap();
     let mut curl = tokio::process::Command::new("curl");
@@ -199,23 +194,20 @@ async fn curl_sees_the_refusal_of_a_large_upload_over_http_2() {
 }
 
 #[tokio::test]
+#[ignore = "needs python-clients"]
 async fn python_requests_gets_what_the_table_says() {
-    if needs("python-clients") {
-        Table::new("http", &HTTP_REQUESTS).await.check_program(python("requests")).await;
-    }
+    Table::new("http", &HTTP_REQUESTS).await.check_program(python("requests")).await;
 }
 
 #[tokio::test]
+#[ignore = "needs python-clients"]
 async fn python_grpcio_gets_what_the_table_says() {
-    if needs("python-clients") {
-        Table::new("grpc", &GRPC_REQUESTS).await.check_program(python("grpc")).await;
-    }
+    Table::new("grpc", &GRPC_REQUESTS).await.check_program(python("grpc")).await;
 }
 
 #[tokio::test]
+#[ignore = "needs go"]
 async fn go_gets_what_the_table_says() {
-    if needs("go") {
-        let program = go::build(&source("client.go"));
-        Table::new("http", &HTTP_REQUESTS).await.check_program(Command::new(program)).await;
-    }
+    let program = go::build(&source("client.go"));
+    Table::new("http", &HTTP_REQUESTS).await.check_program(Command::new(program)).await;
 }

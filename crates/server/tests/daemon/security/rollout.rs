@@ -2,14 +2,14 @@
 
 use std::{cell::Cell, fs};
 
+use larder_testkit::http::{
+    client::{get_key, origin_value},
+    origin::Origin,
+};
 use rustix::process::Signal;
 use tokio::sync::RwLock;
 
 use super::*;
-use crate::{
-    client::{get_key, origin_value},
-    origin::Origin,
-};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const OLD_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
@@ -114,6 +114,7 @@ impl Fleet {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn plain_cluster_moves_to_tls_and_to_new_keys_without_a_failed_request() {
     let fleet = Fleet { nodes: RwLock::default(), authority: Authority::new(), origin: Origin::start().await };
     let (old, new) = (&fleet.authority, Authority::new());

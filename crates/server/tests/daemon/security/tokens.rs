@@ -1,9 +1,9 @@
 //! What tokens permit beyond the table of real clients, and how they change while a node runs.
 
+use larder_testkit::http::client::{get_key, put_key, send_request};
 use tokio::time::Instant;
 
 use super::*;
-use crate::client::{get_key, put_key, send_request};
 
 fn config(tokens: &str) -> String {
     format!("[node]\n{FREE_PORTS}[groups.g]\n[groups.private]\n{}{tokens}", token("all", "may = ['lock', 'admin']"))

@@ -1,0 +1,224 @@
+//! Tests of whole clusters in one process. The network and the origin are in-memory fakes that tests can delay and
+//! partition.
+
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail the test by panicking")]
+
+mod behind;
+mod changes;
+mod duplicate_names;
+mod events;
+mod failures;
+mod fills;
+mod fleet;
+mod forming;
+mod handoff;
+mod insight;
+mod leases;
+mod load_lock;
+mod locks;
+mod marks;
+mod message_filter;
+mod one_load;
+mod overload;
+mod overtaken_loads;
+mod paused_nodes;
+mod poison;
+mod reads;
+mod recovery;
+mod replicated;
+mod rolling;
+mod settings;
+mod stand_ins;
+mod store_model;
+mod strong;
+mod takeovers;
+mod traces;
+mod views;
+mod write_through;
+mod writes;
+mod writes_across_views;
+
+use std::{sync::Arc, time::Duration};
+
+use larder_core::{
+    Answer, Clock, Error, Group, GroupConfig, Loader, Member, Members, Node, NodeConfig, Ring,
+    placement::Slot,
+    stats::Protocol,
+    testing::{clock::TokioClock, fake_peer::FakeNetwork, origin::FakeOrigin, table::FakeTable},
+};
+use tokio::task::AbortHandle;
+
+/// Longer than any operation in these tests. Time is paused, so waiting costs nothing.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+struct Cluster {
+    network: FakeNetwork,
+    origin: FakeOrigin,
+    nodes: Vec<Node>,
+    groups: Vec<Group>,
+    /// The nodes' claim tasks. Empty if the test does not use claims.
+    claim_tasks: Vec<AbortHandle>,
+}
+
+fn names(count: usize) -> Vec<String> {
+    (0..count).map(|index| format!("n{index}")).collect()
+}
+
+fn members(names: &[String]) -> Members {
+    Members::new(names.iter().map(|name| Member::new(name.as_str(), name.as_str()))).unwrap()
+}
+
+impl Cluster {
+    fn new(count: usize) -> Self {
+        Self::with_origin(count, &GroupConfig::default(), FakeOrigin::new(1))
+    }
+
+    fn with_origin(count: usize, config: &GroupConfig, origin: FakeOrigin) -> Self {
+        let loader: Arc<dyn Loader> = Arc::new(origin.clone());
+        Self::start(count, config, origin, Some(&loader))
+    }
+
+    fn without_origin(count: usize) -> Self {
+        Self::start(count, &GroupConfig::default(), FakeOrigin::new(1), None)
+    }
+
+    fn start(count: usize, config: &GroupConfig, origin: FakeOrigin, loader: Option<&Arc<dyn Loader>>) -> Self {
+        Self::on_network(&FakeNetwork::default(), count, config, origin, loader)
+    }
+
+    fn on_network(
+        network: &FakeNetwork,
+        count: usize,
+        config: &GroupConfig,
+        origin: FakeOrigin,
+        loader: Option<&Arc<dyn Loader>>,
+    ) -> Self {
+        Self::with_groups(network, count, origin, |node| node.open_group("g", config.clone(), loader.cloned()))
+    }
+
+    /// Starts a cluster whose group writes through to `table`.
+    fn write_through(network: &FakeNetwork, count: usize, config: &GroupConfig, table: &FakeTable) -> Self {
+        let table = Arc::new(table.clone());
+        Self::with_groups(network, count, FakeOrigin::new(1), |node| {
+            node.open_group_through("g", config.clone(), table.clone(), table.clone())
+        })
+    }
+
+    fn with_groups(
+        network: &FakeNetwork,
+        count: usize,
+        origin: FakeOrigin,
+        open: impl Fn(&Node) -> Result<Group, Error>,
+    ) -> Self {
+        let names = names(count);
+        Self::with_views(network, &names, origin, |_| members(&names), open)
+    }
+
+    /// Starts a cluster in which each node has its own initial view.
+    fn with_views(
+        network: &FakeNetwork,
+        names: &[String],
+        origin: FakeOrigin,
+        first_view: impl Fn(usize) -> Members,
+        open: impl Fn(&Node) -> Result<Group, Error>,
+    ) -> Self {
+        let clock = Arc::new(TokioClock::new());
+        Self::with_clocks(network, names, origin, first_view, open, |_| clock.clone())
+    }
+
+    /// Starts a cluster in which each node has its own initial view and clock.
+    fn with_clocks(
+        network: &FakeNetwork,
+        names: &[String],
+        origin: FakeOrigin,
+        first_view: impl Fn(usize) -> Members,
+        open: impl Fn(&Node) -> Result<Group, Error>,
+        clock: impl Fn(usize) -> Arc<dyn Clock>,
+    ) -> Self {
+        let mut cluster =
+            Self { network: network.clone(), origin, nodes: Vec::new(), groups: Vec::new(), claim_tasks: Vec::new() };
+        for (index, name) in names.iter().enumerate() {
+            let node_config = NodeConfig {
+                name: name.as_str().into(),
+                http: "".into(),
+                ring: Ring::Slots,
+                incarnation: u32::try_from(index).unwrap() + 1,
+                seed: 42 + index as u64,
+                clock: clock(index),
+                transport: Arc::new(network.for_new_node()),
+            };
+            let node = Node::new(node_config, first_view(index)).unwrap();
+            network.add(name.as_str(), node.service(Protocol::Grpc));
+            cluster.groups.push(open(&node).unwrap());
+            cluster.nodes.push(node);
+        }
+        cluster
+    }
+
+    /// Returns the index of the node that owns `key`.
+    fn owner(&self, key: &str) -> usize {
+        let owner = self.nodes[0].place("g", key.as_bytes()).owner.unwrap();
+        self.nodes.iter().position(|node| *node.name() == owner).unwrap()
+    }
+
+    fn stand_in(&self, key: &str) -> usize {
+        let stand_in = self.nodes[0].place("g", key.as_bytes()).stand_in.unwrap();
+        self.nodes.iter().position(|node| *node.name() == stand_in).unwrap()
+    }
+
+    /// Returns the index of a node that is neither the owner nor the stand-in of `key`.
+    fn third_node(&self, key: &str) -> usize {
+        let (owner, stand_in) = (self.owner(key), self.stand_in(key));
+        (0..self.nodes.len()).find(|index| ![owner, stand_in].contains(index)).unwrap()
+    }
+
+    /// Takes a node off the network, as if it had been killed.
+    fn kill(&self, index: usize) {
+        self.network.remove(self.nodes[index].name());
+    }
+
+    /// Replaces a node with a new incarnation that has no groups yet.
+    fn restart(&self, index: usize, members: Members) -> Node {
+        self.claim_tasks[index].abort();
+        let name = self.nodes[index].name();
+        let config = NodeConfig {
+            name: name.clone(),
+            http: "".into(),
+            ring: Ring::Slots,
+            incarnation: 99,
+            seed: 99,
+            clock: Arc::new(TokioClock::new()),
+            transport: Arc::new(self.network.for_new_node()),
+        };
+        let node = Node::new(config, members).unwrap();
+        node.identity().observe(self.nodes[index].identity().reading()).unwrap();
+        self.network.add(name.clone(), node.service(Protocol::Grpc));
+        tokio::spawn(node.clone().claim_slots());
+        node
+    }
+
+    async fn get(&self, index: usize, key: &str) -> Result<Answer, Error> {
+        self.groups[index].get(key, TIMEOUT).await
+    }
+
+    /// Runs a get in a separate task.
+    fn spawn_get(&self, index: usize, key: &str) -> tokio::task::JoinHandle<Result<Answer, Error>> {
+        let (group, key) = (self.groups[index].clone(), key.to_owned());
+        tokio::spawn(async move { group.get(key, TIMEOUT).await })
+    }
+}
+
+fn text(answer: &Answer) -> &str {
+    std::str::from_utf8(answer.value.as_ref().expect("found")).unwrap()
+}
+
+/// Yields so that all runnable tasks make progress, without advancing time.
+async fn run_ready_tasks() {
+    for _ in 0..50 {
+        tokio::task::yield_now().await;
+    }
+}
+
+fn slot(key: &str) -> Slot {
+    Slot::of("g", key.as_bytes())
+}

@@ -1,0 +1,106 @@
+//! Runs the programs in `examples/`, which cargo builds along with the tests.
+
+use std::{env, fs, path::Path, process::Stdio};
+
+use larder_testkit::servers::postgres::PostgresServer;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::TcpStream,
+    process::{Child, Command},
+};
+
+use super::*;
+
+/// An example should fit on two screens.
+const LINES_MAX: usize = 79;
+
+fn example(name: &str) -> Command {
+    let path = env::current_exe().unwrap().with_file_name(format!("../examples/{name}"));
+    assert!(path.exists(), "{name} is not built: run `cargo build --examples --all-features`");
+    let mut command = Command::new(path);
+    command.stdout(Stdio::piped()).kill_on_drop(true);
+    command
+}
+
+async fn output_of(name: &str) -> String {
+    let output = in_time(example(name).output()).await.unwrap();
+    assert!(output.status.success(), "{name} failed: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Starts the axum example, and returns it with its HTTP address and its gossip address.
+async fn start_service(url: &str, name: &str, seed: Option<&str>) -> (Child, String, String) {
+    let variables = [("DATABASE_URL", url), ("NAME", name)].into_iter().chain(seed.map(|seed| ("SEED", seed)));
+    let mut child = example("axum_postgres").env_remove("SEED").envs(variables).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    let mut next = async || in_time(lines.next_line()).await.unwrap().expect("the service prints its addresses");
+    let (http, seed) = (next().await, next().await);
+    (child, http.split('/').nth(2).unwrap().to_owned(), seed.trim_start_matches("SEED=").to_owned())
+}
+
+async fn send(address: &str, request: &str, body: &str) -> String {
+    let (mut stream, mut response) = (TcpStream::connect(address).await.unwrap(), String::new());
+    let head = format!("{request} HTTP/1.1\r\nhost: h\r\nconnection: close\r\ncontent-length: {}", body.len());
+    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
+    in_time(stream.read_to_string(&mut response)).await.unwrap();
+    response
+}
+
+#[test]
+fn every_example_is_short_and_has_a_test() {
+    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples")).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_stem().unwrap().to_str().unwrap();
+        assert!(fs::read_to_string(&path).unwrap().lines().count() <= LINES_MAX, "{name} is too long");
+        assert!(include_str!("examples.rs").contains(&format!("(\"{name}\")")), "no test runs {name}");
+    }
+}
+
+#[tokio::test]
+async fn embedding_examples_share_a_load_and_serve_a_stale_value() {
+    assert!(output_of("embed").await.starts_with("100 callers: 1 load"));
+    assert!(output_of("typed").await.contains("the exchange is down; USD as of"));
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn cluster_example_loads_once() {
+    let output = output_of("cluster").await;
+    assert!(output.lines().count() == 4 && output.lines().all(|line| line.contains(": 1 load")), "{output}");
+}
+
+#[tokio::test]
+async fn write_through_example_keeps_the_database_and_the_cache_in_step() {
+    let output = output_of("write_through").await;
+    assert!(output.starts_with("after a put: Some(12)\nrefused: "), "{output}");
+    assert!(output.ends_with("from the database: Some(12)\n  loading flour\nafter a delete: None\n"), "{output}");
+}
+
+#[tokio::test]
+async fn lock_example_runs_one_job_at_a_time_with_rising_fences() {
+    let output = output_of("lock").await;
+    let lines: Vec<&str> = output.lines().collect();
+    let fence = |job: &[&str]| {
+        let (name, fence) = job[0].split_once(" begins with fence ").expect(&output);
+        assert_eq!(job[1], format!("{name} ends"), "{output}");
+        fence.parse::<u64>().unwrap()
+    };
+    assert!(lines.len() == 8 && lines.chunks(2).map(fence).is_sorted_by(|one, next| one < next), "{output}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres, an idle machine"]
+async fn axum_example_serves_cached_rows_until_any_instance_changes_them() {
+    let database = PostgresServer::start();
+    let admin = database.admin();
+    admin.run("CREATE TABLE users (id bigint PRIMARY KEY, name text NOT NULL); INSERT INTO users VALUES (1, 'Ada')");
+    let (_first, a, seed) = start_service(&database.url(), "a", None).await;
+    let (_second, b, _) = start_service(&database.url(), "b", Some(&seed)).await;
+
+    assert!(send(&a, "GET /users/1", "").await.ends_with(r#"{"id":1,"name":"Ada"}"#));
+    admin.run("UPDATE users SET name = 'changed behind the cache'");
+    assert!(send(&b, "GET /users/1", "").await.ends_with(r#""Ada"}"#));
+    assert!(send(&b, "PUT /users/1", "Grace").await.starts_with("HTTP/1.1 204"));
+    assert!(send(&a, "GET /v1/groups/users/keys/1", "").await.ends_with(r#""Grace"}"#));
+    assert!(send(&a, "GET /users/2", "").await.starts_with("HTTP/1.1 404"));
+}

@@ -1,0 +1,94 @@
+//! A start with incomplete settings fails with an error that names the call to add or change.
+
+use larder::{ErrorKind, peer::http::HttpTransport};
+use larder_testkit::log::LogCapture;
+
+use super::*;
+
+const NO_SEEDS: Option<&str> = None;
+
+fn named() -> NodeBuilder {
+    Node::builder().name("a")
+}
+
+async fn assert_refused(builder: NodeBuilder, advice: &str) {
+    let error = in_time(builder.start()).await.err().unwrap_or_else(|| panic!("should fail with {advice:?}"));
+    assert!(error.kind() == ErrorKind::Invalid && error.message().contains(advice), "{advice:?} is not in: {error}");
+}
+
+/// All of these fail before anything is bound or resolved, so the addresses beyond loopback are never used.
+#[tokio::test]
+async fn incomplete_settings_name_the_missing_call() {
+    let (list, key) = (["a=127.0.0.1:1", "b=127.0.0.1:2"], [7; 32]);
+    let listening = || named().listen(ANY_PORT);
+    let cases = [
+        (named().gossip(ANY_PORT, NO_SEEDS), "call .listen(address), or mount node.peer_service()"),
+        (named().members(list), "call .listen(address), or mount node.peer_service()"),
+        (named().advertise("127.0.0.1").gossip(ANY_PORT, NO_SEEDS), "has no port"),
+        (listening(), "call .gossip(...), .members(...)"),
+        (Node::builder().listen(ANY_PORT).gossip(ANY_PORT, NO_SEEDS), "call .name(...)"),
+        (
+            Node::builder().name("c").advertise("127.0.0.1:3").members(list),
+            r#""c" is not among the members ["a", "b"]"#,
+        ),
+        (named().advertise("127.0.0.1:1").members(["127.0.0.1:1"]), "expected NAME=ADDRESS"),
+        (listening().members(list), "call .listen_on(listener)"),
+        (named().listen("0.0.0.0:0").advertise("127.0.0.1").gossip(ANY_PORT, NO_SEEDS), "call .insecure()"),
+        (named().listen("0.0.0.0:0").insecure().gossip(ANY_PORT, NO_SEEDS), "call .advertise(host)"),
+        (named().listen("5274").gossip(ANY_PORT, NO_SEEDS), r#".listen("5274")"#),
+        (listening().advertise("http://a").gossip(ANY_PORT, NO_SEEDS), r#".advertise("http://a")"#),
+        (listening().advertise("192.0.2.1").gossip(ANY_PORT, NO_SEEDS), r#"call .listen("192.0.2.1:0")"#),
+        (listening().insecure().gossip("0.0.0.0:0", NO_SEEDS), "call .gossip_key(key)"),
+        (listening().gossip("0.0.0.0:0", NO_SEEDS).gossip_key(key), "call .advertise(host)"),
+        (listening().gossip("192.0.2.1:0", NO_SEEDS).gossip_key(key), "serves its peers on loopback"),
+        (named().advertise("192.0.2.1:1").gossip(ANY_PORT, NO_SEEDS), r#"call .gossip("192.0.2.1:0", seeds)"#),
+        (listening().gossip(ANY_PORT, NO_SEEDS).gossip_key("secret"), "takes 32 bytes"),
+        (listening().members(list).gossip_key(key), "no effect without .gossip("),
+        (listening().gossip(ANY_PORT, ["127.0.0.1"]), "is not a member's host:port"),
+        (listening().dns("nodes.larder.test:1"), "leave out .name(...)"),
+        (Node::builder().listen(ANY_PORT).dns("nodes.larder.test"), "expected HOST:PORT"),
+        (listening().gossip(ANY_PORT, NO_SEEDS).transport(HttpTransport::new()), "remove .transport(...)"),
+    ];
+    for (builder, advice) in cases {
+        assert_refused(builder, advice).await;
+    }
+}
+
+#[tokio::test]
+async fn invalid_registry_url_is_reported_without_its_secrets() {
+    let cases = [
+        ("http://me:secret@127.0.0.1:1/v1?token=secret", r#""http://...@127.0.0.1:1/v1?...""#),
+        ("me:secret@127.0.0.1:1", r#""...@127.0.0.1:1""#),
+        ("ftp://me:secret?secret@127.0.0.1:1", r#""ftp://...@?...""#),
+    ];
+    for (url, shown) in cases {
+        assert_refused(named().listen(ANY_PORT).etcd([url]), shown).await;
+        assert_refused(named().listen(ANY_PORT).consul(url), shown).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ready_gives_up_and_names_the_missing_call() {
+    let (log, (_unserved, address)) = (LogCapture::start(), bind().await);
+    let node = named().advertise(address).members([format!("a={address}")]).start().await.unwrap();
+    let error = in_time(node.ready()).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::TimedOut && error.message().contains("mount node.peer_service()"), "{error}");
+    assert!(log.count("mount node.peer_service()") > 0);
+}
+
+#[tokio::test]
+async fn name_or_port_of_a_live_node_is_refused() {
+    let a = gossiping("a", None).start().await.unwrap();
+    assert_refused(gossiping("b", None).listen(a.listen_address().unwrap()), "give .listen(...) another address").await;
+    let same_port = gossiping("b", None).gossip(a.gossip_address().unwrap(), NO_SEEDS);
+    assert_refused(same_port, "give .gossip(...) another address").await;
+    assert_refused(gossiping("a", Some(&a)), "give this node another name").await;
+}
+
+#[tokio::test]
+async fn start_gives_up_on_a_registry_that_does_not_answer() {
+    let (_mute, address) = bind().await;
+    let builder = named().listen(ANY_PORT).etcd([format!("http://{address}")]).join_timeout(Duration::from_millis(50));
+    let error = in_time(builder.start()).await.err().unwrap();
+    assert!(error.kind() == ErrorKind::TimedOut && error.message().contains(".join_timeout("), "{error}");
+}

@@ -1,0 +1,6 @@
+//! Tests of a node inside a program's own web server: the router and the caching layer.
+
+mod layer_cluster;
+mod layer_rules;
+mod router;
+mod server;

@@ -1,0 +1,104 @@
+//! `Node::router` and `Node::metrics_text`.
+
+use axum::{Router, routing::get};
+use larder::Node;
+
+use crate::web::server::{Server, two_nodes};
+
+#[tokio::test]
+async fn keys_arrive_unchanged_and_are_served_by_both_nodes() {
+    let [(a, _), (b, pages)] = two_nodes().await;
+    let (first, second) = (Server::start(a.router()).await, Server::start(b.router()).await);
+    for (path, key) in [("k", &b"k"[..]), ("/", b"/"), ("a//b/../c/", b"a//b/../c/"), ("%ff%252F{x}", b"\xff%2F{x}")] {
+        let put = first.send_body(&format!("PUT /v1/groups/pages/keys/{path}"), path).await;
+        assert_eq!(put.status, 204, "{put:?}");
+        assert_eq!(pages.get(key).await.unwrap().as_deref(), Some(path.as_bytes()));
+        let got = second.send(&format!("GET /v1/groups/pages/keys/{path}")).await;
+        assert_eq!((&*got.body, got.header("etag")), (path, put.header("etag")));
+    }
+}
+
+#[tokio::test]
+async fn every_client_path_is_served_beside_the_programs_routes_and_fallback() {
+    let node = Node::builder().first_start().start().await.unwrap();
+    let mine = get(async || "mine");
+    let app = Router::new().route("/v1/groups/{id}/members", mine.clone()).route("/problems/{id}", mine.clone());
+    let server = Server::start(app.route("/v1/users", mine).fallback(async || "fallback").merge(node.router())).await;
+    // The group is newer than the router.
+    node.plain_group("late").open().unwrap();
+
+    for path in ["/v1/users", "/v1/groups/7/members", "/problems/7"] {
+        assert_eq!(server.send(&format!("GET {path}")).await.body, "mine", "{path}");
+    }
+    for request in ["GET /", "GET /v1/other", "POST /v1/drain", "POST /v1/reload", "GET /v1/dead-letters"] {
+        assert_eq!(server.send(request).await.body, "fallback", "{request}");
+    }
+    for (request, body, status, expected) in [
+        ("GET /healthz", "", 200, "ok\n"),
+        ("POST /healthz", "", 405, "method-not-allowed"),
+        ("GET /v1/groups", "", 200, "\"late\""),
+        ("GET /v1/groups/late/keys/k", "", 404, "/problems/not-found"),
+        ("GET /problems/not-found", "", 200, "no such key"),
+        ("GET /v1/groups/late/keys/", "", 400, "bad-request"),
+        ("GET /v1/groups/other/keys/k", "", 404, "unknown-group"),
+        ("POST /v1/groups/late/get-many", r#"{"keys":["some"]}"#, 200, "some"),
+        ("POST /v1/groups/late/invalidate", r#"{"all":true}"#, 204, ""),
+        ("GET /v1/cluster", "", 200, "members"),
+        ("GET /v1/cluster/owner/late/a/b", "", 200, "stand_in"),
+        ("POST /v1/locks/a/b", "{}", 200, "fence"),
+        ("GET /v1/locks", "", 200, "a/b"),
+    ] {
+        let reply = server.send_body(request, body).await;
+        assert!(reply.status == status && reply.body.contains(expected), "{request}: {reply:?}");
+    }
+}
+
+#[tokio::test]
+async fn metrics_are_served_in_both_formats_and_without_a_server() {
+    let node = Node::builder().start().await.unwrap();
+    let server = Server::start(Router::new().nest("/cache", node.router())).await;
+    node.plain_group("pages").open().unwrap().get("k").await.unwrap();
+    let sample = "\nlarder_gets_total{group=\"pages\"} 1\n";
+
+    let open_metrics = server.send("GET /cache/metrics").await.body;
+    assert!(open_metrics.contains(&format!("# TYPE larder_gets counter{sample}")) && open_metrics.ends_with("# EOF\n"));
+    for text in [server.send("GET /cache/metrics\naccept: text/plain").await.body, node.metrics_text()] {
+        assert!(text.contains(&format!("# TYPE larder_gets_total counter{sample}")), "{text}");
+        assert!(text.contains("\nprocess_cpu_seconds_total ") && !text.contains("# EOF"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn node_that_was_shut_down_or_dropped_is_not_ready() {
+    for is_dropped in [false, true] {
+        let node = Node::builder().start().await.unwrap();
+        let server = Server::start(node.router()).await;
+        assert_eq!(server.send("GET /readyz").await.status, 200);
+        if is_dropped {
+            drop(node);
+        } else {
+            node.shutdown().await;
+        }
+        let ready = server.send("GET /readyz").await;
+        assert!(ready.status == 503 && ready.body.contains("draining"), "{ready:?}");
+        assert_eq!(server.send("GET /healthz").await.status, 200);
+    }
+}
+
+#[tokio::test]
+async fn tokens_guard_everything_but_the_health_checks() {
+    let reader = larder::Token::new("reader", "secret").may([larder::Permission::Read]);
+    let node = Node::builder().token(reader).start().await.unwrap();
+    node.plain_group("pages").open().unwrap().put("k", "v").await.unwrap();
+    let server = Server::start(node.router()).await;
+    for (head, without, with) in [
+        ("GET /v1/groups/pages/keys/k", 401, 200),
+        ("DELETE /v1/groups/pages/keys/k", 401, 403),
+        ("GET /metrics", 401, 403),
+        ("GET /healthz", 200, 200),
+        ("GET /problems/forbidden", 200, 200),
+    ] {
+        let authorized = server.send(&format!("{head}\nauthorization: Bearer secret")).await;
+        assert_eq!((server.send(head).await.status, authorized.status), (without, with), "{head}");
+    }
+}

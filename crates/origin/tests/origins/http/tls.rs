@@ -1,0 +1,89 @@
+//! HTTPS: trusted certificates and client certificates.
+
+use larder_testkit::certificates::SelfSigned;
+use tokio_rustls::{TlsAcceptor, rustls};
+
+use super::*;
+
+/// Starts a TLS server and returns it with its self-signed certificate.
+async fn tls_server() -> (Server, SelfSigned) {
+    let generated = SelfSigned::new(&["127.0.0.1"]);
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(generated.key_der.clone());
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let tls = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(vec![generated.cert_der.clone().into()], key.into())
+        .unwrap();
+    let acceptor = TlsAcceptor::from(Arc::new(tls));
+    (Server::start_with(Some(acceptor), |_| MockResponse::new("200 OK", "over TLS")).await, generated)
+}
+
+#[tokio::test]
+async fn https_trusts_the_given_certificates_and_no_others() {
+    let (server, own) = tls_server().await;
+    let (_other, others) = tls_server().await;
+    let config = HttpConfig::new(format!("https://{}/{{key}}", server.addr()));
+
+    let origin = HttpOrigin::new(config.clone().ca_file(&own.cert_file)).unwrap();
+    assert_eq!(load(&origin, "..").await.unwrap(), Loaded::value("over TLS"));
+    assert_eq!(server.requests()[0].target(), "/%2E%2E");
+
+    let origin = HttpOrigin::new(config.ca_file(&others.cert_file)).unwrap();
+    let error = load(&origin, "k").await.unwrap_err().to_string();
+    assert!(error.contains("can't be reached") && error.contains("certificate"), "{error}");
+    assert_eq!(server.requests().len(), 1);
+}
+
+#[tokio::test]
+async fn client_certificate_is_sent_when_requested() {
+    let generated = SelfSigned::new(&["127.0.0.1"]);
+    let mut trusted = rustls::RootCertStore::empty();
+    trusted.add(generated.cert_der.clone().into()).unwrap();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(trusted), provider.clone());
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(generated.key_der.clone());
+    let tls = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_client_cert_verifier(verifier.build().unwrap())
+        .with_single_cert(vec![generated.cert_der.clone().into()], key.into())
+        .unwrap();
+    let acceptor = TlsAcceptor::from(Arc::new(tls));
+    let server = Server::start_with(Some(acceptor), |_| MockResponse::new("200 OK", "to you")).await;
+
+    let config = HttpConfig::new(format!("https://{}/{{key}}", server.addr())).ca_file(&generated.cert_file);
+    load(&HttpOrigin::new(config.clone()).unwrap(), "k").await.unwrap_err();
+    let origin = HttpOrigin::new(config.cert_file(&generated.cert_file).key_file(&generated.key_file)).unwrap();
+    assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("to you"));
+    assert_eq!(server.requests().len(), 1);
+}
+
+#[test]
+fn invalid_client_certificate_is_rejected() {
+    let [own, other] = [(); 2].map(|()| SelfSigned::new(&["h"]));
+    let empty = tempfile::NamedTempFile::new().unwrap();
+    let (cert, key, others_key, empty) = (own.cert_file, own.key_file, other.key_file, empty.path().to_owned());
+    for (cert, key, setting) in [
+        (Some(&cert), None, "cert_file"),
+        (None, Some(&key), "key_file"),
+        (Some(&empty), Some(&key), "cert_file"),
+        (Some(&cert), Some(&empty), "key_file"),
+        (Some(&cert), Some(&others_key), "cert_file"),
+    ] {
+        let mut config = HttpConfig::new("http://h/{key}");
+        config = if let Some(cert) = cert { config.cert_file(cert) } else { config };
+        config = if let Some(key) = key { config.key_file(key) } else { config };
+        assert_eq!(HttpOrigin::new(config).unwrap_err().setting(), setting);
+    }
+}
+
+#[test]
+fn a_ca_file_without_certificates_is_refused() {
+    let empty = tempfile::NamedTempFile::new().unwrap();
+    for path in [empty.path(), empty.path().with_extension("missing").as_path()] {
+        let error = HttpOrigin::new(HttpConfig::new("https://h/{key}").ca_file(path)).unwrap_err();
+        assert_eq!(error.setting(), "ca_file");
+    }
+}

@@ -1,0 +1,78 @@
+//! Tests the `NOTIFY` change feed.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use larder_core::changes::{ChangeFeed, Changed, Changes, SILENCE_MAX};
+use larder_origin::{PostgresChanges, PostgresConfig};
+use larder_testkit::servers::postgres::PostgresServer;
+use rustix::process::Signal;
+use tokio::time::{Instant, timeout};
+
+use crate::postgres::{SELECT, key, pooled::PgBouncer};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+fn changes(url: String) -> PostgresChanges {
+    PostgresChanges::new(&PostgresConfig::new(url, SELECT), r#"Users "changed""#).unwrap()
+}
+
+async fn next(changes: &mut Changes) -> Result<Changed, String> {
+    let next = timeout(TIMEOUT, changes.next()).await.expect("a change is reported");
+    next.expect("the stream reports an error before it ends").map_err(|error| error.to_string())
+}
+
+/// Uses the trigger from the user guide.
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn trigger_reports_external_row_changes() {
+    let server = PostgresServer::start();
+    let admin = server.admin();
+    admin.run("CREATE TABLE users (id int PRIMARY KEY, body text)");
+    let (_, trigger) =
+        include_str!("../../../../../docs/origins.md").split_once("CREATE FUNCTION users_changed").unwrap();
+    let (trigger, _) = trigger.split_once("```").unwrap();
+    admin.run(&format!("CREATE FUNCTION users_changed{trigger}"));
+    let feed = PostgresChanges::new(&PostgresConfig::new(server.url(), SELECT), "users_changed").unwrap();
+    let mut changes = feed.listen().await.unwrap();
+    admin.run("INSERT INTO users VALUES (1, 'a'), (2, 'b')");
+    admin.run("UPDATE users SET id = 3 WHERE id = 1");
+    admin.run("DELETE FROM users WHERE id = 2");
+    for id in ["1", "2", "1", "3", "2"] {
+        assert_eq!(next(&mut changes).await, Ok(Changed::Key(key(id))));
+    }
+    // The trigger skips Larder's own writes, which are already cached.
+    admin.run("SET application_name = 'larder'; INSERT INTO users VALUES (4, 'd'); RESET application_name");
+    admin.run("TRUNCATE users");
+    assert_eq!(next(&mut changes).await, Ok(Changed::Everything));
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn a_connection_that_breaks_or_goes_silent_is_noticed() {
+    let mut server = PostgresServer::start();
+    let feed = changes(server.url());
+    let mut stream = feed.listen().await.unwrap();
+    server.admin().run(r#"SELECT pg_notify('Users "changed"', '7')"#);
+    assert_eq!(next(&mut stream).await, Ok(Changed::Key(key("7"))));
+    let since = Instant::now();
+    server.signal_all(Signal::STOP);
+    let silent = next(&mut stream).await;
+    server.signal_all(Signal::CONT);
+    assert!(silent.unwrap_err().contains("does not answer"));
+    assert!(since.elapsed() < 2 * SILENCE_MAX, "{:?}", since.elapsed());
+    let mut stream = feed.listen().await.unwrap();
+    server.stop();
+    assert!(next(&mut stream).await.is_err());
+    let Err(error) = feed.listen().await else { panic!("listening on a stopped server must fail") };
+    assert!(error.to_string().contains("can't be reached"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres, pgbouncer"]
+async fn listening_through_a_transaction_pooler_is_rejected() {
+    let server = PostgresServer::start();
+    let pooler = PgBouncer::start(&server, 3);
+    let Err(error) = changes(pooler.url()).listen().await else { panic!("listening through a pooler must fail") };
+    assert!(error.to_string().contains("set listen_url"), "{error}");
+}

@@ -1,0 +1,16 @@
+//! Tests of the gRPC peer transport over real sockets.
+
+mod batches;
+mod contract;
+mod deadlines;
+mod fairness;
+mod faults;
+mod faults_under_load;
+mod forward_compatibility;
+mod hostile;
+mod large_values;
+mod many_callers;
+mod recorded;
+mod sizes;
+mod slots;
+mod views;

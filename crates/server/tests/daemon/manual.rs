@@ -1,0 +1,240 @@
+//! Runs the commands in `docs/guide.md` and validates the manual's configuration examples.
+//!
+//! The guide follows these conventions:
+//!
+//! - In a `console` block, `$ ` starts a command, and the lines below it are its output. Every command must succeed.
+//! - `…` in the output matches any text within a line.
+//! - A command that ends in `&` starts a server, which is listening once it has printed its output.
+//! - The `toml` block is saved as `larder.toml`.
+//! - `rust` blocks run as doc tests of the `larder` crate.
+
+use std::{
+    collections::HashMap,
+    env, fs,
+    io::{BufRead, BufReader, Write},
+    os::unix::process::CommandExt,
+    path::Path,
+    process::{Child, Command, Stdio},
+    sync::mpsc::{self, Receiver},
+    thread,
+    time::Duration,
+};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use tempfile::TempDir;
+
+const LARDER: &str = env!("CARGO_BIN_EXE_larder");
+const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs");
+
+/// How long to wait for a line of output. Generous, to allow for busy machines.
+const LINE_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// Precedes the exit status that the shell prints after each command.
+const STATUS_MARKER: &str = "command finished with status ";
+
+#[test]
+#[ignore = "needs curl, python"]
+fn guide_commands_print_the_output_shown() {
+    let guide = fs::read_to_string(Path::new(DOCS).join("guide.md")).unwrap();
+    let mut ports = PortMap::new(&guide);
+    let mut shell = Shell::start();
+    let mut commands_run = 0;
+    for (language, block) in code_blocks(&guide) {
+        match language {
+            "console" => {
+                for step in steps(block) {
+                    step.run(&mut shell, &mut ports);
+                    commands_run += 1;
+                }
+            }
+            "toml" => fs::write(shell.dir.path().join("larder.toml"), ports.substitute(block)).unwrap(),
+            "rust" => {}
+            _ => panic!("no test runs this block:\n{block}"),
+        }
+    }
+    assert!(commands_run > 20, "found only {commands_run} commands");
+    // This returns only if the guide stopped every server that it started.
+    shell.run("wait");
+}
+
+#[test]
+fn configuration_examples_pass_larder_check() {
+    // A valid gossip key also works as a password or a token.
+    let secret = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+    let dir = tempfile::tempdir().unwrap();
+    let mut check = Command::new(LARDER);
+    check.args(["check", "--config", "larder.toml"]).current_dir(&dir).env("POD_IP", "10.0.0.1");
+    check.envs(
+        ["LARDER_GOSSIP_KEY", "LARDER_ETCD_PASSWORD", "LARDER_CONSUL_TOKEN", "LARDER_WEB_TOKEN"]
+            .map(|name| (name, secret)),
+    );
+
+    let mut checked = 0;
+    let files = fs::read_dir(DOCS).unwrap().map(|entry| entry.unwrap().path());
+    for page in files.filter(|path| path.extension().is_some_and(|extension| extension == "md")) {
+        let text = fs::read_to_string(&page).unwrap();
+        for (_, example) in code_blocks(&text).filter(|(language, _)| *language == "toml") {
+            fs::write(dir.path().join("larder.toml"), example).unwrap();
+            let output = check.output().unwrap();
+            let errors = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success(), "{}:\n{example}\n{errors}", page.display());
+            checked += 1;
+        }
+    }
+    assert!(checked > 10, "found only {checked} examples");
+}
+
+/// Returns the language and content of each fenced block.
+fn code_blocks(markdown: &str) -> impl Iterator<Item = (&str, &str)> {
+    markdown.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap())
+}
+
+/// A command from the guide, with the non-empty lines of its output.
+struct Step<'a> {
+    command: String,
+    shown: Vec<&'a str>,
+}
+
+fn steps(block: &str) -> Vec<Step<'_>> {
+    let mut steps: Vec<Step<'_>> = Vec::new();
+    for line in block.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        match (line.strip_prefix("$ "), steps.last_mut()) {
+            (Some(command), _) => steps.push(Step { command: command.to_owned(), shown: Vec::new() }),
+            (None, Some(step)) if step.command.ends_with('\\') => step.command += &format!("\n{line}"),
+            (None, Some(step)) => step.shown.push(line),
+            (None, None) => panic!("output without a command: {line}"),
+        }
+    }
+    steps
+}
+
+impl Step<'_> {
+    fn run(&self, shell: &mut Shell, ports: &mut PortMap) {
+        // Redirect the default addresses too, so that no command reaches a node outside this test.
+        shell.send(&ports.substitute("export LARDER_NODE=127.0.0.1:5273 LARDER_ADMIN=127.0.0.1:5276"));
+        let command = ports.substitute(&self.command);
+        println!("$ {command}");
+        let printed = if command.ends_with('&') {
+            shell.send(&command);
+            let printed: Vec<String> = self.shown.iter().map(|_| shell.read_line()).collect();
+            self.shown.iter().zip(&printed).for_each(|(shown, printed)| ports.learn(shown, printed));
+            printed
+        } else {
+            shell.run(&command)
+        };
+        let shown: Vec<String> = self.shown.iter().map(|line| ports.substitute(line)).collect();
+        let lines_match = shown.iter().zip(&printed).all(|(shown, printed)| line_matches(shown, printed));
+        assert!(
+            lines_match && shown.len() == printed.len(),
+            "`{command}` printed {printed:#?}, but the guide shows {shown:#?}"
+        );
+    }
+}
+
+fn line_matches(shown: &str, printed: &str) -> bool {
+    match shown.split_once('…') {
+        Some((start, end)) => printed
+            .strip_prefix(start)
+            .and_then(|rest| rest.strip_suffix(end))
+            .is_some_and(|varying| !varying.is_empty()),
+        None => shown == printed,
+    }
+}
+
+/// Maps the guide's ports to the ports in use.
+///
+/// Each port maps to 0 until a server prints the port that the system chose for it. Picking free ports in advance would
+/// race with other tests.
+struct PortMap(HashMap<String, String>);
+
+impl PortMap {
+    fn new(guide: &str) -> Self {
+        let ports = guide.split("127.0.0.1:").skip(1).filter_map(|rest| split_at_numbers(rest).next());
+        Self(ports.map(|port| (port.to_owned(), "0".to_owned())).collect())
+    }
+
+    fn substitute(&self, text: &str) -> String {
+        split_at_numbers(text).map(|part| self.0.get(part).map_or(part, String::as_str)).collect()
+    }
+
+    /// Records the ports that a server printed in place of those that the guide shows.
+    fn learn(&mut self, shown: &str, printed: &str) {
+        for (shown, printed) in split_at_numbers(shown).zip(split_at_numbers(printed)) {
+            if let Some(port) = self.0.get_mut(shown) {
+                printed.clone_into(port);
+            }
+        }
+    }
+}
+
+/// Splits `text` into alternating runs of digits and other characters.
+fn split_at_numbers(text: &str) -> impl Iterator<Item = &str> {
+    text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()).map(|run| str::from_utf8(run).unwrap())
+}
+
+/// A bash process with its own directory and process group. Dropping it kills the whole group.
+struct Shell {
+    bash: Child,
+    output: Receiver<String>,
+    dir: TempDir,
+}
+
+impl Shell {
+    fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let path = format!("{}:{}", Path::new(LARDER).parent().unwrap().display(), env::var("PATH").unwrap());
+        let mut command = Command::new("bash");
+        // Keep the user's proxy, locale and Larder settings out of the test.
+        command.env_clear().env("PATH", path).envs(env::var_os("HOME").map(|home| ("HOME", home)));
+        command.current_dir(&dir).stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
+        let (sender, output) = mpsc::sync_channel(0);
+        let mut shell = Self { bash: command.spawn().unwrap(), output, dir };
+        let stdout = BufReader::new(shell.bash.stdout.take().unwrap());
+        thread::spawn(move || stdout.lines().try_for_each(|line| sender.send(line.unwrap())));
+        // If the test is killed, `drop` does not run. Bash then finds its pipes closed, and the trap kills the group.
+        shell.send("exec 2>&1; set -o pipefail; trap 'kill -KILL -- -$$' EXIT");
+        shell
+    }
+
+    fn send(&mut self, command: &str) {
+        writeln!(self.bash.stdin.as_mut().unwrap(), "{command}").unwrap();
+    }
+
+    /// Runs a command to completion and returns its output. Panics if the command fails.
+    fn run(&mut self, command: &str) -> Vec<String> {
+        self.send(&format!("{{ {command}; }} < /dev/null; printf '\\n{STATUS_MARKER}%s\\n' $?"));
+        let mut printed = Vec::new();
+        loop {
+            let line = self.read_line();
+            match line.strip_prefix(STATUS_MARKER) {
+                Some("0") => return printed,
+                Some(status) => panic!("`{command}` exited with {status} and printed {printed:#?}"),
+                None => printed.push(line),
+            }
+        }
+    }
+
+    /// Returns the next non-empty line of output, trimmed.
+    fn read_line(&self) -> String {
+        loop {
+            match self.output.recv_timeout(LINE_WAIT_MAX) {
+                Ok(line) if line.trim().is_empty() => {}
+                Ok(line) => return line.trim().to_owned(),
+                Err(error) => panic!("expected more output from the shell: {error}"),
+            }
+        }
+    }
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        // Neither can fail in a way that leaves a process behind.
+        let _ = kill_process_group(Pid::from_child(&self.bash), Signal::KILL);
+        let _ = self.bash.wait();
+        if thread::panicking() {
+            for name in ["origin.log", "a.log", "b.log"] {
+                eprintln!("── {name} ──\n{}", fs::read_to_string(self.dir.path().join(name)).unwrap_or_default());
+            }
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! Simulated clients that repeatedly get every key through a list of nodes, and record the results.
+//!
+//! A client retries once on another node if the first is unreachable or returns an error. Each test decides whether
+//! such retries are acceptable.
+
+use std::{
+    collections::HashMap,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use fastrand::Rng;
+use parking_lot::Mutex;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
+};
+
+use super::{
+    client::{Connection, get, origin_value},
+    origin::Origin,
+};
+
+/// A failed get is retried once, on another node.
+const ATTEMPTS_MAX: usize = 2;
+
+/// Longer than a node's default request timeout of ten seconds.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The interval for polling the clients' progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The keys, concurrency and pace of the traffic.
+pub struct TrafficPlan {
+    pub keys: Vec<String>,
+    pub callers: usize,
+    /// The minimum interval between one caller's gets.
+    pub pause: Duration,
+    /// Maps a key to its request path.
+    pub path: fn(&str) -> String,
+    /// The length of the windows in which gets and loads are counted.
+    pub window: Duration,
+}
+
+/// The gets and loads in one time window.
+#[derive(Clone, Copy, Debug)]
+pub struct WindowCounts {
+    pub gets: usize,
+    /// The number of origin requests.
+    pub loads: usize,
+}
+
+impl WindowCounts {
+    /// Returns the fraction of gets that caused no load.
+    pub fn hit_ratio(self) -> f64 {
+        1.0 - self.loads as f64 / self.gets.max(1) as f64
+    }
+}
+
+/// The results of all gets.
+#[derive(Clone, Debug, Default)]
+pub struct TrafficReport {
+    pub gets: usize,
+    /// Attempts that failed to connect or got no response.
+    pub unreached: usize,
+    /// Attempts that got an error or a wrong value.
+    pub refused: Vec<String>,
+    /// Gets that failed on both attempts.
+    pub failed: Vec<String>,
+    pub slowest: Duration,
+    /// The counts per window, oldest first.
+    pub windows: Vec<WindowCounts>,
+}
+
+/// A set of running clients, which stop when this is dropped.
+pub struct Traffic {
+    shared: Arc<TrafficState>,
+    tasks: JoinSet<()>,
+}
+
+struct TrafficState {
+    plan: TrafficPlan,
+    addresses: Mutex<Vec<SocketAddr>>,
+    started: AtomicUsize,
+    /// The number of completed gets per caller.
+    completed: Box<[AtomicUsize]>,
+    stopped: AtomicBool,
+    report: Mutex<TrafficReport>,
+}
+
+/// The reason an attempt failed.
+enum AttemptError {
+    Unreachable(String),
+    BadResponse(String),
+}
+
+impl Traffic {
+    /// Starts clients that cycle through the keys, using the nodes at the given addresses.
+    pub fn start(plan: TrafficPlan, addresses: impl IntoIterator<Item = SocketAddr>, origin: &Arc<Origin>) -> Self {
+        let shared = Arc::new(TrafficState {
+            completed: (0..plan.callers).map(|_| AtomicUsize::new(0)).collect(),
+            plan,
+            addresses: Mutex::new(addresses.into_iter().collect()),
+            started: AtomicUsize::new(0),
+            stopped: AtomicBool::new(false),
+            report: Mutex::default(),
+        });
+        let mut tasks = JoinSet::new();
+        for caller in 0..shared.plan.callers {
+            tasks.spawn(run_caller(shared.clone(), caller));
+        }
+        tasks.spawn(record_windows(shared.clone(), origin.clone()));
+        Self { shared, tasks }
+    }
+
+    /// Adds a node to the clients' address list.
+    pub fn add_node(&self, address: SocketAddr) {
+        self.shared.addresses.lock().push(address);
+    }
+
+    /// Removes a node from the clients' address list.
+    pub fn remove_node(&self, address: SocketAddr) {
+        self.shared.addresses.lock().retain(|known| *known != address);
+    }
+
+    /// Waits until one more get of every key has completed.
+    pub async fn wait_for_full_pass(&self) {
+        let end = self.shared.started.load(Relaxed) + self.shared.plan.keys.len();
+        while self.shared.started.load(Relaxed) < end {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.wait_for_in_flight().await;
+    }
+
+    /// Waits for the gets currently in flight to complete.
+    pub async fn wait_for_in_flight(&self) {
+        let completed = || self.shared.completed.iter().map(|completed| completed.load(Relaxed)).collect::<Vec<_>>();
+        let before = completed();
+        while completed().iter().zip(&before).any(|(now, before)| now == before) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Stops the clients and returns their results.
+    pub async fn stop(mut self) -> TrafficReport {
+        self.shared.stopped.store(true, Relaxed);
+        while let Some(completed) = self.tasks.join_next().await {
+            completed.unwrap();
+        }
+        self.shared.report.lock().clone()
+    }
+}
+
+async fn run_caller(shared: Arc<TrafficState>, caller: usize) {
+    let mut random = Rng::with_seed(caller as u64);
+    let TrafficPlan { keys, pause, .. } = &shared.plan;
+    let mut connections = HashMap::new();
+    let mut ticker = interval(*pause);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    while !shared.stopped.load(Relaxed) {
+        ticker.tick().await;
+        let number = shared.started.fetch_add(1, Relaxed);
+        let first = random.usize(..);
+        let start = Instant::now();
+        shared.get(&keys[number % keys.len()], first, &mut connections).await;
+        shared.completed[caller].fetch_add(1, Relaxed);
+        let mut report = shared.report.lock();
+        report.gets += 1;
+        report.slowest = report.slowest.max(start.elapsed());
+    }
+}
+
+/// Records the number of gets and loads in each window.
+async fn record_windows(shared: Arc<TrafficState>, origin: Arc<Origin>) {
+    let mut ticker = interval(shared.plan.window);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticker.tick().await;
+    let mut before = WindowCounts { gets: shared.report.lock().gets, loads: origin.request_count() };
+    while !shared.stopped.load(Relaxed) {
+        ticker.tick().await;
+        let mut report = shared.report.lock();
+        let now = WindowCounts { gets: report.gets, loads: origin.request_count() };
+        report.windows.push(WindowCounts { gets: now.gets - before.gets, loads: now.loads - before.loads });
+        before = now;
+    }
+}
+
+impl TrafficState {
+    async fn get(&self, key: &str, first: usize, connections: &mut HashMap<SocketAddr, Connection>) {
+        for attempt in 0..ATTEMPTS_MAX {
+            let address = {
+                let addresses = self.addresses.lock();
+                addresses[(first + attempt) % addresses.len()]
+            };
+            let result = timeout(RESPONSE_TIMEOUT, self.try_get(key, address, connections)).await;
+            let error = match result {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => error,
+                Err(_) => AttemptError::Unreachable(format!("no answer in {RESPONSE_TIMEOUT:?}")),
+            };
+            connections.remove(&address);
+            let mut report = self.report.lock();
+            let reason = match error {
+                AttemptError::Unreachable(reason) => {
+                    report.unreached += 1;
+                    reason
+                }
+                AttemptError::BadResponse(reason) => {
+                    report.refused.push(format!("{key} at {address}: {reason}"));
+                    reason
+                }
+            };
+            if attempt + 1 == ATTEMPTS_MAX {
+                report.failed.push(format!("{key} at {address}: {reason}"));
+            }
+        }
+    }
+
+    async fn try_get(
+        &self,
+        key: &str,
+        address: SocketAddr,
+        connections: &mut HashMap<SocketAddr, Connection>,
+    ) -> Result<(), AttemptError> {
+        let unreached = |error: super::client::RequestError| AttemptError::Unreachable(error.to_string());
+        // Reconnect if the node closed the connection while it was idle. That doesn't count as a failure.
+        if connections.get(&address).is_none_or(Connection::is_closed) {
+            connections.insert(address, Connection::open(address).await.map_err(unreached)?);
+        }
+        let Some(connection) = connections.get_mut(&address) else { unreachable!("it was just put there") };
+        let response = connection.send(get(&(self.plan.path)(key))).await.map_err(unreached)?;
+        if response.status == 200 && response.body == origin_value(key) {
+            return Ok(());
+        }
+        Err(AttemptError::BadResponse(format!("{} {}", response.status, String::from_utf8_lossy(&response.body))))
+    }
+}

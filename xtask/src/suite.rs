@@ -1,0 +1,180 @@
+//! Runs the tests, including those that a plain `cargo test` ignores.
+//!
+//! A test's `#[ignore = "…"]` decides when it runs. The reason has one of two forms:
+//!
+//! - `needs A, B`, where each is a [prerequisite](crate::needs), [`IDLE`] or [`MINUTES`];
+//! - `run by …`, for a test that another command or test starts.
+//!
+//! Any other reason is an error, so that no test drops out of all levels unnoticed.
+
+use std::{path::Path, process::Command, thread};
+
+use crate::{
+    TaskResult,
+    command::{WORKSPACE, build_executables, cargo, run_checked, stdout_of, succeeds},
+    needs::{self, SkipList},
+};
+
+/// For a test that asserts a duration, or that a starved process would fail.
+const IDLE: &str = "an idle machine";
+
+/// For a test that only [`Level::Full`] has time for.
+const MINUTES: &str = "minutes";
+
+/// `.config/nextest.toml` says how many of these threads each kind of test takes.
+const THREADS_PER_CPU: usize = 4;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Level {
+    Ordinary,
+    Full,
+}
+
+/// What a run does with an ignored test.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Treatment {
+    Run,
+    RunWhileIdle,
+    Skip,
+}
+
+struct IgnoredTest {
+    name: String,
+    reason: String,
+}
+
+impl IgnoredTest {
+    fn treatment(&self, level: Level, without: &SkipList) -> TaskResult<Treatment> {
+        let Self { name, reason } = self;
+        if reason.starts_with("run by ") {
+            return Ok(Treatment::Skip);
+        }
+        let needs: Vec<&str> = reason.strip_prefix("needs ").unwrap_or_default().split(", ").collect();
+        let known: Vec<&str> = needs::names().chain([IDLE, MINUTES]).collect();
+        if !needs.iter().all(|need| known.contains(need)) {
+            let forms = format!("`run by …`, or `needs` with some of: {}", known.join(", "));
+            return Err(format!("{name} is ignored for the reason `{reason}`. Write {forms}.").into());
+        }
+        Ok(if needs.iter().any(|need| without.has_name(need) || *need == MINUTES && level != Level::Full) {
+            Treatment::Skip
+        } else if needs.contains(&IDLE) {
+            Treatment::RunWhileIdle
+        } else {
+            Treatment::Run
+        })
+    }
+}
+
+/// The names of the ignored tests that don't run with all others.
+#[derive(Default)]
+struct SetApart {
+    skipped: Vec<String>,
+    while_idle: Vec<String>,
+}
+
+impl SetApart {
+    /// Builds the tests that `targets` selects, and prints those that are skipped.
+    fn find(targets: &[&str], level: Level, without: &SkipList) -> TaskResult<Self> {
+        let (mut found, mut build) = (Self::default(), cargo(["test", "--no-run"]));
+        for binary in build_executables(build.args(WORKSPACE).args(targets), |built| built.profile.test)? {
+            for test in ignored_tests(&binary.executable)? {
+                match test.treatment(level, without)? {
+                    Treatment::Run => {}
+                    Treatment::RunWhileIdle => found.while_idle.push(test.name),
+                    Treatment::Skip => {
+                        println!("skipped {}: {}", test.name, test.reason);
+                        found.skipped.push(test.name);
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+}
+
+fn skip_arguments(names: &[String]) -> Vec<String> {
+    names.iter().flat_map(|name| ["--skip".into(), name.clone()]).collect()
+}
+
+/// Returns a command for the daemon's tests, except those that `LARDER_WITHOUT` rules out. Append filters to it.
+pub(crate) fn daemon_tests() -> TaskResult<Command> {
+    let (target, mut command) = (["--test", "daemon"], cargo(["test"]));
+    let skipped = SetApart::find(&target, Level::Full, &SkipList::from_env())?.skipped;
+    command.args(WORKSPACE).args(target).args(["--", "--include-ignored"]).args(skip_arguments(&skipped));
+    Ok(command)
+}
+
+/// Runs the tests of `level`, except the doc tests.
+pub(crate) fn run_tests(level: Level, without: &SkipList) -> TaskResult {
+    let SetApart { skipped, mut while_idle } = SetApart::find(&[], level, without)?;
+    assert!(!while_idle.is_empty(), "an empty list of names would select every test");
+    let run = |runner: &[&str], selection: &[String]| {
+        let mut command = cargo(runner);
+        command.args(WORKSPACE).args(["--no-fail-fast", "--", "--include-ignored", "--exact"]).args(selection);
+        // The command line is too long to repeat.
+        run_checked(&mut command).map_err(|_| "Tests failed.".into())
+    };
+    let others = [skip_arguments(&skipped), skip_arguments(&while_idle)].concat();
+    if succeeds("cargo nextest --version") {
+        let threads = THREADS_PER_CPU * thread::available_parallelism().map_or(1, usize::from);
+        let shared = run(&["nextest", "run", "--profile", "shared", "--test-threads", &threads.to_string()], &others);
+        return shared.and(run(&["nextest", "run", "--profile", "idle"], &while_idle));
+    }
+    println!("With cargo-nextest installed, more tests run at a time.");
+    while_idle.push("--test-threads=1".to_owned());
+    run(&["test", "--tests"], &others).and(run(&["test", "--tests"], &while_idle))
+}
+
+/// A test binary prints the reason of an ignored test only when it is asked to run that test.
+fn ignored_tests(binary: &Path) -> TaskResult<Vec<IgnoredTest>> {
+    let list = stdout_of(Command::new(binary).args(["--list", "--ignored"]))?;
+    let names: Vec<&str> = list.lines().filter_map(|line| line.strip_suffix(": test")).collect();
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    let report = stdout_of(Command::new(binary).args(["--color=never", "--exact"]).args(&names))?;
+    Ok(names.iter().map(|&name| IgnoredTest { name: name.into(), reason: reason_in(&report, name).into() }).collect())
+}
+
+fn reason_in<'a>(report: &'a str, name: &str) -> &'a str {
+    let start = format!("test {name} ... ignored, ");
+    report.lines().find_map(|line| line.strip_prefix(&start)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn treatment(reason: &str, level: Level) -> TaskResult<Treatment> {
+        IgnoredTest { name: "a::b".into(), reason: reason.into() }.treatment(level, &SkipList::parse("go"))
+    }
+
+    #[test]
+    fn ignored_test_runs_once_it_has_all_that_it_needs() {
+        use Treatment::*;
+        for (reason, expected) in [
+            ("needs etcd", [Run, Run]),
+            ("needs etcd, go", [Skip, Skip]),
+            ("needs etcd, an idle machine", [RunWhileIdle, RunWhileIdle]),
+            ("needs etcd, minutes", [Skip, Run]),
+            ("run by `cargo xtask upgrade`", [Skip, Skip]),
+        ] {
+            let treatments = [Level::Ordinary, Level::Full].map(|level| treatment(reason, level).unwrap());
+            assert_eq!(treatments, expected, "{reason}");
+        }
+    }
+
+    #[test]
+    fn unknown_reason_is_an_error_that_names_the_test() {
+        for reason in ["", "flaky", "etcd", "needs ectd", "needs go and etcd"] {
+            let message = treatment(reason, Level::Full).unwrap_err().to_string();
+            assert!(message.starts_with("a::b ") && message.contains("consul"), "{message}");
+        }
+    }
+
+    #[test]
+    fn each_test_gets_its_own_reason() {
+        let report = "running 2 tests\ntest a::bc ... ignored, needs go, etcd\ntest a::b ... ignored\n";
+        assert_eq!(["a::bc", "a::b"].map(|name| reason_in(report, name)), ["needs go, etcd", ""]);
+    }
+}
