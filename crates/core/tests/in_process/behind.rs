@@ -1,6 +1,8 @@
 //! Write-behind on a single node: acknowledged writes are on disk, visible to reads, and flushed to the origin later
 //! (B1 to B3).
 
+use std::cell::RefCell;
+
 use larder_core::{
     Change, Clock, ErrorKind, Key, Value, Version,
     behind::{Record, RecordKey, Records},
@@ -9,7 +11,10 @@ use larder_core::{
     testing::{fake_records::FakeRecords, table::FakeWriteMode},
     version::HybridTime,
 };
-use tokio::time::{advance, sleep};
+use tokio::{
+    task::AbortHandle,
+    time::{advance, sleep},
+};
 
 use super::*;
 
@@ -20,6 +25,8 @@ pub(crate) struct WriteBehindCluster {
     pub(crate) cluster: Cluster,
     pub(crate) table: FakeTable,
     pub(crate) disks: Vec<FakeRecords>,
+    /// The tasks that send replicas, of the nodes that the cluster started with.
+    pub(crate) record_tasks: Vec<AbortHandle>,
 }
 
 impl WriteBehindCluster {
@@ -37,15 +44,14 @@ impl WriteBehindCluster {
         is_fixed: bool,
     ) -> Self {
         let origin = Arc::new(table.clone());
-        let mut remaining = disks.iter();
-        let remaining = std::cell::RefCell::new(&mut remaining);
+        let record_tasks = RefCell::new(Vec::new());
         let cluster = Cluster::with_groups(network, disks.len(), FakeOrigin::new(1), |node| {
-            let disk = remaining.borrow_mut().next().unwrap();
+            let disk = &disks[record_tasks.borrow().len()];
             node.set_records(Arc::new(disk.clone()), is_fixed)?;
-            tokio::spawn(node.clone().keep_records());
+            record_tasks.borrow_mut().push(tokio::spawn(node.clone().keep_records()).abort_handle());
             node.open_group_behind("g", config.clone(), origin.clone(), origin.clone(), Duration::from_secs(1))
         });
-        Self { cluster, table: table.clone(), disks }
+        Self { cluster, table: table.clone(), disks, record_tasks: record_tasks.into_inner() }
     }
 
     /// Starts a single node whose values expire after `TTL`.

@@ -83,6 +83,8 @@ fn resume(fixture: &mut WriteBehindCluster, index: usize) {
     reconnect(fixture, index);
     fixture.cluster.claim_tasks[index] =
         tokio::spawn(fixture.cluster.nodes[index].clone().claim_slots()).abort_handle();
+    fixture.record_tasks[index].abort();
+    fixture.record_tasks[index] = tokio::spawn(fixture.cluster.nodes[index].clone().keep_records()).abort_handle();
 }
 
 /// Pauses the owner with `k = old` unflushed. The other nodes replace it and flush `k = new`.

@@ -70,11 +70,11 @@ impl WriteBehindCluster {
         (0..self.disks.len()).flat_map(records_at).collect()
     }
 
-    /// Removes a node from the network and stops its claim task.
+    /// Makes a node unreachable and stops its tasks.
     pub(super) fn kill(&self, index: usize) {
         self.cluster.kill(index);
-        if let Some(driver) = self.cluster.claim_tasks.get(index) {
-            driver.abort();
+        for task in self.cluster.claim_tasks.get(index).into_iter().chain(self.record_tasks.get(index)) {
+            task.abort();
         }
     }
 

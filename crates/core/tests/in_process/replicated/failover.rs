@@ -136,6 +136,56 @@ async fn slot_is_unavailable_after_a_double_failure_until_takeover() {
     behind.put(third, "k", "newer").await.unwrap();
 }
 
+/// Writes `k` just after its stand-in has become reachable again. The owner still avoids the stand-in, and stores the
+/// replica on the third node (B1). Returns the indexes of the stand-in and the third node.
+async fn write_past_the_stand_in() -> (WriteBehindCluster, usize, usize) {
+    let behind = three_nodes().await;
+    behind.table.set("k", "old");
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    behind.cluster.kill(stand_in);
+    behind.put(owner, "k", "during the outage").await.unwrap();
+    let node = &behind.cluster.nodes[stand_in];
+    behind.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
+    behind.put(owner, "k", "new").await.unwrap();
+    assert_eq!([owner, stand_in, third].map(|index| behind.records(index, "k").len()), [2, 0, 2]);
+    (behind, stand_in, third)
+}
+
+/// Kills the other two nodes, forces a takeover on `survivor`, and returns the value of `k` that it then serves.
+async fn take_over_alone(behind: &WriteBehindCluster, survivor: usize) -> Option<String> {
+    (0..3).filter(|index| *index != survivor).for_each(|index| behind.kill(index));
+    behind.shrink_view_to(&[survivor]);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(behind.cluster.get(survivor, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+    assert_eq!(behind.cluster.nodes[survivor].take_over_records().without.len(), 2);
+    behind.get(survivor, "k").await
+}
+
+#[tokio::test(start_paused = true)]
+async fn takeover_by_the_stand_in_gives_up_a_write_whose_replica_went_elsewhere() {
+    let (behind, stand_in, _) = write_past_the_stand_in().await;
+    assert_eq!(take_over_alone(&behind, stand_in).await, some("old"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn takeover_keeps_a_replica_that_was_stored_in_place_of_the_stand_in() {
+    let (behind, _, third) = write_past_the_stand_in().await;
+    assert_eq!(take_over_alone(&behind, third).await, some("new"));
+    behind.flush_all(&[third]).await;
+    assert_eq!(behind.table.row("k"), some("new"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn takeover_keeps_a_replica_that_reached_the_stand_in_late() {
+    let (behind, stand_in, _) = write_past_the_stand_in().await;
+    // The owner avoids the stand-in for a second, and sends missing replicas once a second.
+    sleep(Duration::from_millis(2_100)).await;
+    assert_eq!(take_over_alone(&behind, stand_in).await, some("new"));
+    behind.flush_all(&[stand_in]).await;
+    assert_eq!(behind.table.row("k"), some("new"));
+}
+
 /// Without a peer to store replicas, a takeover restores reads but writes still fail (B4).
 #[tokio::test(start_paused = true)]
 async fn takeover_restores_reads_even_if_no_peer_can_store_replicas() {
