@@ -5,7 +5,7 @@
 //!
 //! ```console
 //! $ cargo new shop && cd shop
-//! $ cargo add larder --git https://github.com/larder-cache/larder --features gossip
+//! $ cargo add --path ../larder/crates/larder --features gossip    # your checkout of Larder
 //! $ cargo add tokio --features full
 //! $ cargo add serde --features derive
 //! ```

@@ -1,4 +1,4 @@
-//! Runs the commands in `docs/guide.md` and validates the manual's configuration examples.
+//! Runs the commands in `docs/guide.md` and the README, and validates the manual's configuration examples.
 //!
 //! The guide follows these conventions:
 //!
@@ -54,6 +54,21 @@ fn guide_commands_print_the_output_shown() {
     }
     assert!(commands_run > 20, "found only {commands_run} commands");
     // This returns only if the guide stopped every server that it started.
+    shell.run("wait");
+}
+
+#[test]
+#[ignore = "needs curl, python"]
+fn readme_shows_a_miss_and_then_a_hit() {
+    let readme = fs::read_to_string(Path::new(DOCS).join("../README.md")).unwrap();
+    let (_, block) = code_blocks(&readme).find(|(language, _)| *language == "console").unwrap();
+    assert!(block.contains("fwd=uri-miss") && block.contains("; hit"), "{block}");
+    let block =
+        block.replace("larder serve", "larder serve --listen 127.0.0.1:0 --peer 127.0.0.1:0 --admin 127.0.0.1:0");
+    let (mut shell, mut ports) = (Shell::start(), PortMap::new(&readme));
+    for step in steps(&block) {
+        step.run(&mut shell, &mut ports);
+    }
     shell.run("wait");
 }
 
