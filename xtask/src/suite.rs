@@ -114,15 +114,17 @@ pub(crate) fn run_tests(level: Level, without: &SkipList) -> TaskResult {
         // The command line is too long to repeat.
         run_checked(&mut command).map_err(|_| "Tests failed.".into())
     };
-    let others = [skip_arguments(&skipped), skip_arguments(&while_idle)].concat();
+    let set_apart = [skipped, while_idle.clone()].concat();
     if succeeds("cargo nextest --version") {
         let threads = THREADS_PER_CPU * thread::available_parallelism().map_or(1, usize::from);
-        let shared = run(&["nextest", "run", "--profile", "shared", "--test-threads", &threads.to_string()], &others);
+        // Unless tests are also selected by name, nextest ignores `--skip` after `--exact`.
+        let others = Vec::from_iter(set_apart.iter().map(|name| format!("not test(={name})"))).join(" and ");
+        let shared = run(&["nextest", "run", "--profile", "shared", "-j", &threads.to_string(), "-E", &others], &[]);
         return shared.and(run(&["nextest", "run", "--profile", "idle"], &while_idle));
     }
     println!("With cargo-nextest installed, more tests run at a time.");
     while_idle.push("--test-threads=1".to_owned());
-    run(&["test", "--tests"], &others).and(run(&["test", "--tests"], &while_idle))
+    run(&["test", "--tests"], &skip_arguments(&set_apart)).and(run(&["test", "--tests"], &while_idle))
 }
 
 /// A test binary prints the reason of an ignored test only when it is asked to run that test.
