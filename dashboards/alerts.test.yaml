@@ -98,6 +98,40 @@ tests:
           - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderWriteBehindLagging",severity="critical",group="stuck"}'
             value: 1
 
+  - name: a change feed fires once its last listener has gone
+    interval: 1m
+    input_series:
+      - series: 'larder_change_feed_connected{job="larder",instance="a",group="g"}'
+        values: 1 0+0x9
+      - series: 'larder_change_feed_connected{job="larder",instance="b",group="g"}'
+        values: 1+0x4 0+0x5
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 7m
+        exp_samples:
+          - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderChangeFeedDown",severity="critical",group="g"}'
+            value: 1
+
+  - name: retried flushes fire once none succeeds
+    interval: 1m
+    input_series:
+      - series: 'larder_write_behind_flushes_total{job="larder",instance="a",group="g",result="retry"}'
+        values: 0+5x10
+      - series: 'larder_write_behind_flushes_total{job="larder",instance="a",group="g",result="ok"}'
+        values: 0+5x5 25+0x4
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 8m
+        exp_samples:
+          - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderFlushesFailing",severity="warning",group="g"}'
+            value: 1
+
   - name: a dead letter fires until it is retried or dropped
     interval: 1m
     input_series:

@@ -58,6 +58,26 @@ groups:
           summary: "Loads of {{ $labels.group }} are rejected, because too many wait for the origin."
           runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderoriginbudgetexhausted
 
+      - alert: LarderChangeFeedDown
+        expr: max by (job, group) (larder_change_feed_connected) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No node hears of changes at the origin of {{ $labels.group }}."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderchangefeeddown
+
+      - alert: LarderFlushesFailing
+        expr: >-
+          sum by (job, group) (rate(larder_write_behind_flushes_total{result="retry"}[2m])) > 0
+          unless sum by (job, group) (rate(larder_write_behind_flushes_total{result="ok"}[2m])) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The origin of {{ $labels.group }} takes none of the writes that wait for it."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderflushesfailing
+
       - alert: LarderWriteBehindLagging
         expr: max by (job, group) (larder_write_behind_oldest_seconds) > 5 * 60
         for: 2m

@@ -83,6 +83,14 @@ const PGBOUNCER: Prerequisite = Prerequisite {
     used_by: "the tests with a real pooler in front of PostgreSQL",
 };
 
+const NGINX: Prerequisite = Prerequisite {
+    name: "nginx",
+    probe: "nginx -v || /usr/sbin/nginx -v",
+    debian_packages: &["nginx-light"],
+    older_release: None,
+    used_by: "the walk-through with a real web server",
+};
+
 pub(crate) const VALGRIND: Prerequisite = Prerequisite {
     name: "valgrind",
     probe: "valgrind --version",
@@ -220,6 +228,7 @@ const PREREQUISITES: &[Prerequisite] = &[
     PGBOUNCER,
     REDIS,
     RCLONE,
+    NGINX,
     VALGRIND,
     MEMCACHED,
     WRK,
@@ -429,7 +438,7 @@ mod tests {
         assert!(
             message.contains("`og`")
                 && message.contains(
-                    "it can name go, etcd, consul, postgres, pgbouncer, redis, rclone, valgrind, memcached, wrk, promtool, mount, loop"
+                    "it can name go, etcd, consul, postgres, pgbouncer, redis, rclone, nginx, valgrind, memcached, wrk, promtool, mount, loop"
                 ),
             "{message}"
         );

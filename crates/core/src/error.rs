@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use crate::KEY_LEN_MAX;
+use crate::{Excerpt, KEY_LEN_MAX};
 
 /// The error of a failed request. Cheap to clone, because all waiters of a flight share it.
 ///
@@ -25,6 +25,9 @@ struct ErrorInner {
     retry_after: Option<Duration>,
     is_about_one_key: bool,
     is_for_all_keys: bool,
+    is_premature: bool,
+    withdraws_key: bool,
+    reason: Option<Box<str>>,
 }
 
 /// The category of an [`Error`]. Each kind means the same over HTTP and gRPC.
@@ -128,6 +131,9 @@ impl Error {
             message: message.into(),
             retry_after: None,
             is_about_one_key: false,
+            is_premature: false,
+            withdraws_key: false,
+            reason: None,
             is_for_all_keys: false,
         }))
     }
@@ -179,6 +185,37 @@ impl Error {
     #[must_use]
     pub fn about_one_key(self) -> Self {
         Self(Arc::new(ErrorInner { is_about_one_key: true, ..ErrorInner::clone(&self.0) }))
+    }
+
+    /// Marks the error as the origin's answer that it no longer serves the key, such as HTTP's 403.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn withdrawing_key(self) -> Self {
+        Self(Arc::new(ErrorInner { is_about_one_key: true, withdraws_key: true, ..ErrorInner::clone(&self.0) }))
+    }
+
+    pub(crate) fn withdraws_key(&self) -> bool {
+        self.0.withdraws_key
+    }
+
+    /// Adds the origin's own words. The node logs them, but does not send them to clients, because they may quote data.
+    #[must_use]
+    pub fn with_reason(self, reason: impl fmt::Display) -> Self {
+        Self(Arc::new(ErrorInner { reason: Some(Excerpt(reason).to_string().into()), ..ErrorInner::clone(&self.0) }))
+    }
+
+    /// Returns [the origin's own words](Self::with_reason), on the node that asked it.
+    #[must_use]
+    pub fn reason(&self) -> Option<&str> {
+        self.0.reason.as_deref()
+    }
+
+    pub(crate) fn into_premature(self) -> Self {
+        Self(Arc::new(ErrorInner { is_premature: true, ..ErrorInner::clone(&self.0) }))
+    }
+
+    pub(crate) fn is_premature(&self) -> bool {
+        self.0.is_premature
     }
 
     /// Creates an [`ErrorKind::Origin`] error.

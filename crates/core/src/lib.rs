@@ -36,6 +36,7 @@ mod key;
 mod link;
 pub mod loader;
 pub mod lock;
+mod log_limit;
 pub mod membership;
 mod node;
 pub mod peer;
@@ -65,6 +66,8 @@ pub use key::{KEY_LEN_MAX, Key};
 pub use link::{Peer, PeerStats};
 pub use loader::{Found, LoadError, LoadRequest, Loaded, Loader};
 pub use lock::{LockGuard, LockService, Locks};
+#[doc(hidden)]
+pub use log_limit::LogLimit;
 pub use membership::{Member, MemberState, Members, Membership, Proof};
 pub use node::{
     GROUPS_MAX, GroupsExpected, KeyPlace, Node, NodeConfig, QUESTION_LEN_MAX, REPORT_LEN_MAX, Reporter,

@@ -91,6 +91,23 @@ pub trait Loader: Send + Sync + 'static {
     /// Loads one key.
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>>;
 
+    /// Returns the origin's host or file, without credentials, for the log.
+    fn address(&self) -> Option<&str> {
+        None
+    }
+
+    /// Returns whether a key is a path with an optional query. The HTTP API then takes a request's query as part of the
+    /// key.
+    fn has_queries_in_keys(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a `negative_ttl` of zero outranks the TTL of a [`Found::Nothing`] from [`load`](Self::load).
+    /// That suits a TTL which is only the origin's advice, such as HTTP's `max-age`.
+    fn yields_to_zero_negative_ttl(&self) -> bool {
+        false
+    }
+
     /// Returns the maximum batch size for [`load_many`](Self::load_many). The default, 1, disables batching.
     fn batch_len_max(&self) -> usize {
         1

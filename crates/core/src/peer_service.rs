@@ -152,11 +152,11 @@ impl PeerService for NodePeerService {
                 SlotCall::Raise { group, marks, to } => {
                     SlotReply::Raised { known: node.group(&group)?.confirm_invalidation(&marks, to)? }
                 }
-                SlotCall::Marks { group, marks } => {
+                SlotCall::Marks { group, marks, page } => {
                     // The sender may not be a member yet. Note it before replying, so that any later invalidation waits
                     // for it to join.
                     node.note_marks_fetched_by(&from);
-                    SlotReply::Marks { marks: node.group(&group)?.exchange_marks(marks)? }
+                    node.group(&group)?.exchange_marks(&marks, page)?
                 }
                 SlotCall::Copies { view, dropped } => {
                     SlotReply::Copies { slots: node.handle_coverage_poll(&from, view, &dropped) }

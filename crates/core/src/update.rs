@@ -36,8 +36,8 @@ pub struct Update {
 /// The error of a failed origin write. Its text is shown to the writer, so it must not contain secrets.
 #[derive(Debug)]
 pub enum UpdateError {
-    /// The origin rejected the change permanently, for example because of a constraint. Nothing changed, and
-    /// write-behind does not retry.
+    /// The origin rejected the change, for example because of a constraint. Nothing changed. Write-behind retries only
+    /// if the change was [premature](Self::premature).
     Refused(LoadError),
     /// The origin was unreachable, overloaded or denied access. Nothing changed, and a retry may succeed.
     Unreached(LoadError),
@@ -61,6 +61,32 @@ impl UpdateError {
     /// Creates an error for a write whose outcome is unknown.
     pub fn unknown(message: impl fmt::Display) -> Self {
         Self::Unknown(Error::origin(message).into())
+    }
+
+    /// Creates a rejection that depends on other data, such as a row that a foreign key refers to. Write-behind retries
+    /// the change for five minutes before it becomes a dead letter.
+    #[must_use]
+    pub fn premature(error: Error) -> Self {
+        Self::Refused(error.into_premature().into())
+    }
+
+    /// Returns whether this is the rejection of a [premature](Self::premature) change.
+    #[must_use]
+    pub fn is_premature(&self) -> bool {
+        matches!(self, Self::Refused(_)) && self.cause().is_some_and(Error::is_premature)
+    }
+
+    /// Returns [the origin's own words](Error::with_reason), for the log.
+    #[must_use]
+    pub fn reason(&self) -> Option<&str> {
+        self.cause()?.reason()
+    }
+
+    fn cause(&self) -> Option<&Error> {
+        match self {
+            Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error) => error.downcast_ref(),
+            Self::Conflict => None,
+        }
     }
 }
 
@@ -129,6 +155,12 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns whether the origin rejects changes that are older than its current version.
     fn fences(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the origin may store other bytes than it is given, as a database with defaults or triggers does.
+    /// A write-through put then loads the key again, and caches what it finds.
+    fn reads_back(&self) -> bool {
         false
     }
 }

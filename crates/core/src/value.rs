@@ -1,12 +1,12 @@
 //! The [`Value`] type that the cache stores.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
 use crate::{
     Reuse,
-    store::{Entry, Tags},
+    store::{Entry, Tag, Tags},
 };
 
 /// A cached value: bytes plus metadata from the origin or writer. Cheap to clone, and the bytes reach the socket
@@ -34,19 +34,27 @@ enum ValueRepr {
 }
 
 /// A value's optional metadata. Most values have none.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 pub(crate) struct ValueMetadata {
     content_type: Option<Box<str>>,
     validator: Option<Box<str>>,
     /// `None` if the origin gave no caching directives.
     reuse: Option<Box<Reuse>>,
-    tags: Tags,
+    tags: Box<[Tag]>,
+    max_age_seconds: Option<u32>,
+    rare: Option<Box<RareMetadata>>,
+}
+
+/// The metadata that needs a setting or an unusual origin, and should cost other values nothing.
+#[derive(Clone, Default, PartialEq)]
+struct RareMetadata {
+    header_lines: Box<[u8]>,
+    expiry: Option<Duration>,
 }
 
 impl ValueMetadata {
-    /// Returns whether any field other than the tags is set.
-    pub(crate) fn has_more_than_tags(&self) -> bool {
-        self.content_type.is_some() || self.validator.is_some() || self.reuse.is_some()
+    pub(crate) fn tags(&self) -> &[Tag] {
+        &self.tags
     }
 
     /// Returns the origin's caching directives.
@@ -58,8 +66,10 @@ impl ValueMetadata {
     pub(crate) fn cost(&self) -> usize {
         let text_len = |text: &Option<Box<str>>| text.as_ref().map_or(0, |text| text.len());
         let reuse = self.reuse.as_ref().map_or(0, |_| size_of::<Reuse>());
+        let rare = self.rare.as_ref().map_or(0, |rare| size_of::<RareMetadata>() + rare.header_lines.len());
+        let texts = text_len(&self.content_type) + text_len(&self.validator);
         // The 16 bytes are the `Arc`'s two reference counts.
-        size_of::<Self>() + 16 + text_len(&self.content_type) + text_len(&self.validator) + reuse
+        size_of::<Self>() + 16 + texts + reuse + size_of_val(self.tags()) + rare
     }
 }
 
@@ -100,18 +110,55 @@ impl Value {
     /// Sets the tags by which the value can be invalidated together with others.
     #[must_use]
     pub fn with_tags(self, tags: Tags) -> Self {
-        if tags.is_empty() && self.tags().is_empty() {
+        if tags.is_empty() && self.tag_list().is_empty() {
             return self;
         }
-        self.with_metadata(|metadata| metadata.tags = tags)
+        self.with_metadata(|metadata| metadata.tags = tags.iter().collect())
+    }
+
+    /// Sets the HTTP headers to serve with the value, as lines of the form `name: value\n`.
+    #[must_use]
+    pub fn with_header_lines(self, lines: &[u8]) -> Self {
+        if lines == self.header_lines() {
+            return self;
+        }
+        self.with_rare_metadata(|rare| rare.header_lines = lines.into())
+    }
+
+    /// Sets how long the value exists at its origin.
+    ///
+    /// A [`Loader`](crate::Loader) sets it to shorten the group's TTL and stale windows, counted from the start of the
+    /// load. A [`Store`](crate::Store) finds in it what remains of a put's own TTL. Gets do not report it.
+    #[must_use]
+    pub fn with_expiry(self, expiry: Option<Duration>) -> Self {
+        if expiry == self.expiry() {
+            return self;
+        }
+        self.with_rare_metadata(|rare| rare.expiry = expiry)
+    }
+
+    /// Notes the lifetime that an HTTP origin gave the value, for a revalidation that does not repeat it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_max_age_seconds(self, seconds: Option<u32>) -> Self {
+        if seconds == self.max_age_seconds() {
+            return self;
+        }
+        self.with_metadata(|metadata| metadata.max_age_seconds = seconds)
+    }
+
+    fn with_rare_metadata(self, change: impl FnOnce(&mut RareMetadata)) -> Self {
+        self.with_metadata(|metadata| {
+            change(metadata.rare.get_or_insert_default());
+            metadata.rare.take_if(|rare| **rare == RareMetadata::default());
+        })
     }
 
     fn with_metadata(self, change: impl FnOnce(&mut ValueMetadata)) -> Self {
-        let (mut metadata, tags) = (self.metadata().cloned(), self.tags());
-        let fields = Arc::make_mut(metadata.get_or_insert_default());
-        fields.tags = tags;
-        change(fields);
-        Self(ValueRepr::Bytes { bytes: self.into_bytes(), metadata })
+        let (mut metadata, bytes) = (self.metadata().cloned(), self.into_bytes());
+        change(Arc::make_mut(metadata.get_or_insert_default()));
+        metadata.take_if(|metadata| **metadata == ValueMetadata::default());
+        Self(ValueRepr::Bytes { bytes, metadata })
     }
 
     pub(crate) fn metadata(&self) -> Option<&Arc<ValueMetadata>> {
@@ -130,10 +177,40 @@ impl Value {
     /// Returns the value's tags.
     #[must_use]
     pub fn tags(&self) -> Tags {
-        match &self.0 {
-            ValueRepr::Bytes { metadata, .. } => metadata.as_ref().map_or(Tags::NONE, |metadata| metadata.tags),
-            ValueRepr::Entry(entry) => entry.tags().copied().unwrap_or_default(),
-        }
+        self.tag_list().iter().copied().collect()
+    }
+
+    /// Returns the value's tags without copying them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tag_list(&self) -> &[Tag] {
+        self.metadata().map_or(&[], |metadata| metadata.tags())
+    }
+
+    /// Returns the [HTTP headers](Self::with_header_lines) to serve with the value.
+    #[must_use]
+    pub fn header_lines(&self) -> &[u8] {
+        self.metadata().and_then(|metadata| metadata.rare.as_ref()).map_or(&[], |rare| &rare.header_lines)
+    }
+
+    /// Returns the name and the value of each [header line](Self::header_lines).
+    pub fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.header_lines().split(|byte| *byte == b'\n').filter_map(|line| {
+            let (name, value) = line.split_at(line.iter().position(|byte| *byte == b':')?);
+            Some((name, value[1..].trim_ascii()))
+        })
+    }
+
+    /// Returns [how long the value exists](Self::with_expiry) at its origin, if that is limited.
+    #[must_use]
+    pub fn expiry(&self) -> Option<Duration> {
+        self.metadata()?.rare.as_ref()?.expiry
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn max_age_seconds(&self) -> Option<u32> {
+        self.metadata()?.max_age_seconds
     }
 
     /// Returns the origin's validator, if it set one.
@@ -188,7 +265,8 @@ impl PartialEq for Value {
         **self == **other
             && self.content_type() == other.content_type()
             && self.validator() == other.validator()
-            && self.tags() == other.tags()
+            && self.tag_list() == other.tag_list()
+            && self.header_lines() == other.header_lines()
     }
 }
 

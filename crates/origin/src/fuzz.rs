@@ -149,7 +149,7 @@ async fn fuzz_postgres_errors() {
         [b"E", &u32::try_from(fields.len() + 4).unwrap().to_be_bytes()[..], fields.as_bytes()].concat()
     };
     let corpus = [
-        (error("28P01"), "misconfigured"),
+        (error("28P01"), "rejected the login"),
         (error("53300"), "53300"),
         (error(""), "SQLSTATE"),
         (error("5é\n"), "SQLSTATE"),

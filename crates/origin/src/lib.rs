@@ -42,6 +42,8 @@ pub mod object;
 pub mod postgres;
 #[cfg(feature = "redis")]
 pub mod redis;
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+mod sql;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
 #[cfg(feature = "journal")]
@@ -62,6 +64,8 @@ pub use object::{ObjectConfig, ObjectOrigin};
 pub use postgres::{PostgresChanges, PostgresConfig, PostgresOrigin};
 #[cfg(feature = "redis")]
 pub use redis::{RedisChanges, RedisConfig, RedisOrigin};
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+pub use sql::SqlFormat;
 #[cfg(feature = "sqlite")]
 pub use sqlite::{SqliteConfig, SqliteOrigin};
 

@@ -3,14 +3,15 @@
 mod changes;
 mod servers;
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Once, time::Duration};
 
-use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
-use larder_core::{Change, Error, Excerpt, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError};
+use futures_util::future::{BoxFuture, join, join_all};
+use larder_core::{
+    Change, Error, Excerpt, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
+};
 use parking_lot::Mutex;
 use redis::{Cmd, FromRedisValue, RedisError};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 pub use self::changes::RedisChanges;
 use self::servers::{RedisConnection, RedisServers};
@@ -19,6 +20,12 @@ use crate::{ConfigError, root_cause, too_large};
 /// How long a connection may be idle before it is pinged ahead of a write. Servers close idle connections (Redis after
 /// one second at the earliest), and a write that races with the close has an unknown outcome.
 const PING_AFTER_IDLE: Duration = Duration::from_millis(500);
+
+/// How long an idle connection has to answer before it is replaced. A firewall drops such connections silently.
+const WAKE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A longer TTL is written as none, because Redis rejects an expiry that overflows its clock.
+const EXPIRY_MAX: Duration = Duration::from_secs(1 << 40);
 
 /// The maximum number of keys per batch. Their commands are pipelined.
 const BATCH_LEN_MAX: usize = 100;
@@ -38,6 +45,7 @@ pub struct RedisConfig {
     url: String,
     prefix: String,
     is_cluster: bool,
+    writes_ttl: bool,
     sentinel: Option<String>,
     sentinel_password: Option<String>,
     ca_file: Option<PathBuf>,
@@ -56,6 +64,7 @@ impl RedisConfig {
             url: url.into(),
             prefix: String::new(),
             is_cluster: false,
+            writes_ttl: false,
             sentinel: None,
             sentinel_password: None,
             ca_file: None,
@@ -68,6 +77,13 @@ impl RedisConfig {
     #[must_use]
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.prefix = prefix.into();
+        self
+    }
+
+    /// Sets whether a put with a TTL of its own makes the key expire in Redis too. Defaults to `false`.
+    #[must_use]
+    pub const fn write_ttl(mut self, is_on: bool) -> Self {
+        self.writes_ttl = is_on;
         self
     }
 
@@ -132,7 +148,7 @@ impl std::fmt::Debug for RedisConfig {
     }
 }
 
-/// An origin that loads each key from Redis with GET.
+/// An origin that loads each key from Redis with GET, and its [expiry](Value::with_expiry) with PTTL.
 ///
 /// A missing key is reported as not found, and a key of another type than string is an error. Oversized values are
 /// rejected after they are received. Requires a tokio runtime with time and I/O enabled.
@@ -166,6 +182,9 @@ impl std::fmt::Debug for RedisConfig {
 /// ```
 pub struct RedisOrigin {
     prefix: Box<str>,
+    address: Box<str>,
+    writes_ttl: bool,
+    pttl_warning: Once,
     connection: Mutex<SharedRedisConnection>,
     /// Locked while connecting, so that concurrent callers wait for the same attempt.
     servers: tokio::sync::Mutex<RedisServers>,
@@ -196,7 +215,14 @@ impl RedisOrigin {
     /// Returns an error if `url`, `sentinel`, `ca_file`, `cert_file` or `key_file` is invalid.
     pub fn new(config: RedisConfig) -> Result<Self, ConfigError> {
         let servers = tokio::sync::Mutex::new(RedisServers::from_config(&config)?);
-        Ok(Self { servers, prefix: config.prefix.into(), connection: Mutex::default() })
+        Ok(Self {
+            servers,
+            address: servers::describe(&config.url),
+            writes_ttl: config.writes_ttl,
+            pttl_warning: Once::new(),
+            prefix: config.prefix.into(),
+            connection: Mutex::default(),
+        })
     }
 
     /// Returns the shared connection and its generation, connecting if necessary.
@@ -222,19 +248,24 @@ impl RedisOrigin {
 
     /// Sends a read-only command, retrying once if the connection broke or leads to a replica.
     async fn send_read<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, RedisCommandError> {
-        match self.execute(command).await {
-            Err(RedisCommandError::Execute(error)) if !is_server_reply(&error) || is_replica(&error) => {
-                self.execute(command).await
-            }
-            result => result,
+        let first = if self.has_been_idle() {
+            timeout(WAKE_TIME_MAX, self.execute(command)).await
+        } else {
+            Ok(self.execute(command).await)
+        };
+        match first {
+            Ok(Err(RedisCommandError::Execute(error))) if !is_server_reply(&error) || is_replica(&error) => {}
+            Ok(result) => return result,
+            Err(_elapsed) => {}
         }
+        self.execute(command).await
     }
 
     /// Sends a write command. Retries only if a replica rejected it, which proves that it was not applied.
     async fn send_write(&self, command: &Cmd) -> Result<(), RedisCommandError> {
         if self.has_been_idle() {
             // Ignore the result. If the connection is broken, the PING discards it and the write opens a new one.
-            let _ping = self.execute::<redis::Value>(&redis::cmd("PING")).await;
+            let _ping = timeout(WAKE_TIME_MAX, self.execute::<redis::Value>(&redis::cmd("PING"))).await;
         }
         match self.execute::<redis::Value>(command).await {
             Err(RedisCommandError::Execute(error)) if is_replica(&error) => {
@@ -246,8 +277,7 @@ impl RedisOrigin {
 
     fn has_been_idle(&self) -> bool {
         let connection = self.connection.lock();
-        // The cluster client checks and reopens its connections itself.
-        matches!(connection.current, Some(RedisConnection::Single(_)))
+        connection.current.is_some()
             && connection.last_response.is_none_or(|answered| answered.elapsed() >= PING_AFTER_IDLE)
     }
 
@@ -267,29 +297,25 @@ impl RedisOrigin {
     }
 
     async fn get(&self, request: LoadRequest) -> Result<Loaded, Error> {
-        let found: Option<Vec<u8>> =
-            self.send_read(&self.command("GET", &request.key)).await.map_err(|failure| match failure {
-                RedisCommandError::Connect(error) => Error::origin(connect_error_message(&error)),
-                RedisCommandError::Execute(error) => match error.code() {
-                    Some("WRONGTYPE") => {
-                        Error::origin("the key holds no string at the Redis origin (WRONGTYPE): delete it there")
-                            .about_one_key()
-                    }
-                    Some(code) => Error::origin(format_args!(
-                        "the Redis origin answered with an error ({}): see its log",
-                        Excerpt(code)
-                    )),
-                    None => Error::origin(format_args!(
-                        "the Redis origin did not complete its response ({}): see its log",
-                        root_cause(&error)
-                    )),
-                },
-            })?;
-        match found {
-            None => Ok(Loaded::nothing()),
-            Some(value) if value.len() > request.value_len_max => Err(too_large(request.value_len_max)),
-            Some(value) => Ok(Loaded::value(Bytes::from(value.into_boxed_slice()))),
+        let (get, pttl) = (self.command("GET", &request.key), self.command("PTTL", &request.key));
+        let (found, left_ms) = join(self.send_read::<Option<Vec<u8>>>(&get), self.send_read::<i64>(&pttl)).await;
+        let Some(bytes) = found.map_err(load_error)? else { return Ok(Loaded::nothing()) };
+        if bytes.len() > request.value_len_max {
+            return Err(too_large(request.value_len_max));
         }
+        let expiry = match left_ms {
+            Ok(-1) => None,
+            // -2 means that the key has just gone.
+            Ok(left_ms) => Some(Duration::from_millis(left_ms.try_into().unwrap_or(0))),
+            Err(RedisCommandError::Execute(error)) if matches!(error.code(), Some("NOPERM" | "ERR")) => {
+                let (origin, reason) = (&self.address, Excerpt(&error));
+                let message = "Redis refuses PTTL, so keys are cached past their expiry: allow +pttl";
+                self.pttl_warning.call_once(|| tracing::warn!(%origin, %reason, "{message}"));
+                None
+            }
+            Err(failure) => return Err(load_error(failure)),
+        };
+        Ok(Loaded::value(Value::new(bytes.into_boxed_slice()).with_expiry(expiry)))
     }
 
     async fn write(&self, update: Update) -> Result<(), UpdateError> {
@@ -297,6 +323,9 @@ impl RedisOrigin {
             Change::Put(value) => {
                 let mut command = self.command("SET", &update.key);
                 command.arg(&value[..]);
+                if let Some(expiry) = value.expiry().filter(|expiry| self.writes_ttl && *expiry <= EXPIRY_MAX) {
+                    command.arg("PX").arg(expiry.as_millis().max(1).to_string());
+                }
                 command
             }
             Change::Delete => self.command("DEL", &update.key),
@@ -307,10 +336,11 @@ impl RedisOrigin {
                 Some(code) if is_retryable_code(code) => UpdateError::unreached(format_args!(
                     "the Redis origin can't accept writes now ({code}): see its log"
                 )),
-                Some(code) => UpdateError::refused(format_args!(
+                // SET takes any bytes, so the value is hardly at fault.
+                Some(code) => UpdateError::premature(Error::origin(format_args!(
                     "the Redis origin refused the change ({}): see its log",
                     Excerpt(code)
-                )),
+                ))),
                 None => UpdateError::unknown(format_args!(
                     "the Redis origin did not confirm the write, so its outcome is unknown ({}): see its log",
                     root_cause(&error)
@@ -318,6 +348,22 @@ impl RedisOrigin {
             },
         })
     }
+}
+
+fn load_error(failure: RedisCommandError) -> Error {
+    let error = match failure {
+        RedisCommandError::Connect(error) => return Error::origin(connect_error_message(&error)).with_reason(error),
+        RedisCommandError::Execute(error) => error,
+    };
+    let message = match error.code() {
+        Some("WRONGTYPE") => "the key holds no string at the Redis origin (WRONGTYPE): delete it there".to_owned(),
+        Some(code) => format!("the Redis origin answered with an error ({}): see its log", Excerpt(code)),
+        None => format!("the Redis origin did not complete its response ({}): see its log", root_cause(&error)),
+    };
+    let failed = Error::origin(message).with_reason(&error);
+    // NOPERM names either the command or the key.
+    let is_denied_key = error.code() == Some("NOPERM") && error.detail().is_some_and(|text| text.contains("to access"));
+    if error.code() == Some("WRONGTYPE") || is_denied_key { failed.about_one_key() } else { failed }
 }
 
 /// Returns whether the server sent this error, which means that the connection still works.
@@ -357,6 +403,9 @@ fn connect_error_message(error: &RedisError) -> String {
         Some(code) => {
             format!("the Redis origin rejected the connection ({}): check its url and its log", Excerpt(code))
         }
+        None if error.kind() == redis::ErrorKind::AuthenticationFailed => {
+            "the Redis origin rejected the login: check the user and password in its url".to_owned()
+        }
         None => format!(
             "the Redis origin can't be reached ({}): check that it is running and that url is correct",
             root_cause(error)
@@ -394,6 +443,10 @@ impl std::fmt::Debug for RedisOrigin {
 impl Loader for RedisOrigin {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move { Ok(self.get(request).await?) })
+    }
+
+    fn address(&self) -> Option<&str> {
+        Some(&self.address)
     }
 
     fn batch_len_max(&self) -> usize {

@@ -16,7 +16,6 @@ use crate::ConfigError;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TlsUsage {
     Never,
-    #[cfg(feature = "postgres")]
     IfOffered,
     Always,
 }
@@ -61,7 +60,6 @@ pub(crate) fn load_roots(usage: TlsUsage, ca_file: Option<&Path>) -> Result<Root
     match (ca_file, usage) {
         (Some(file), _) => load_ca_file(file),
         (None, TlsUsage::Always) => load_system_roots(),
-        #[cfg(feature = "postgres")]
         (None, TlsUsage::IfOffered) => Ok(load_system_roots().unwrap_or_else(|_| RootCertStore::empty())),
         (None, TlsUsage::Never) => Ok(RootCertStore::empty()),
     }

@@ -238,7 +238,7 @@ async fn assemble_parts(
     // needed first because the node's clock must start above the timestamps in it.
     let seed = rng.u64(..);
     let prepare = async {
-        let (journal, origins) = (open_journal(config).await?, open_origins(config, wrap_loader).await?);
+        let (journal, origins) = (open_journal(config).await?, open_origins(whole, wrap_loader).await?);
         let expiry_file = open_lock_expiry_file(config, &name)?.map(Arc::new);
         let service = lock_service(&config.cluster, seed).map_err(to_failure)?;
         let (membership, list) = membership(config, me, &mut listeners, &gossip_keys, rng.u64(..)).await?;
@@ -345,12 +345,12 @@ async fn assemble_parts(
 
 /// Opens each group's origin and wraps its loader with `wrap_loader`.
 async fn open_origins(
-    config: &Config,
+    whole: &DaemonConfig,
     wrap_loader: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
 ) -> Result<BTreeMap<String, Origin>, Failure> {
     let mut origins = BTreeMap::new();
-    for (name, group) in &config.groups {
-        let opened = origin(&group.origin).await;
+    for (name, group) in &whole.config.groups {
+        let opened = origins::open_origin(&group.origin, whole.origin_options.get(name)).await;
         let Origin { loader, store, changes } =
             opened.map_err(|error| Failure::failed(format!("groups.{name}.origin: {error}")))?;
         if group.write != WriteMode::None && store.is_none() {

@@ -150,7 +150,8 @@ pub struct ServeArgs {
     /// The configuration file. Without one, the node has a single group named `default`.
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     pub config: Option<PathBuf>,
-    /// The origin of the group `default`: http://HOST/PATH/{key}, sqlite:FILE?select=STATEMENT,
+    /// The origin of the group `default`: http://HOST/PATH/{key}, http://HOST/{+key} for whole paths,
+    /// sqlite:FILE?select=STATEMENT,
     /// postgres://USER@HOST/DATABASE?select=STATEMENT, redis://HOST:PORT/DATABASE or directory:PATH.
     #[arg(long, value_name = "URL", value_parser = Override::origin)]
     pub origin: Option<Override>,

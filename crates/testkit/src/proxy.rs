@@ -26,6 +26,8 @@ pub enum Mode {
     Stall,
     /// Discards traffic. A connection that has lost data stays open but never forwards again.
     Swallow,
+    /// Discards the traffic of the connections that are open, as a firewall does. New ones pass.
+    Forget,
     /// Delays each chunk by this duration.
     Delay(Duration),
     /// Resets a connection once it has carried more than this many bytes.
@@ -131,11 +133,11 @@ async fn proxy_connection(mut client: TcpStream, node: SocketAddr, mut mode: wat
 
 async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, mut mode: watch::Receiver<Mode>) {
     let mut buffer = vec![0; READ_BUFFER_LEN];
-    let (mut carried, mut has_lost) = (0, false);
+    let (mut carried, mut has_lost, first_mode) = (0, false, *mode.borrow());
     while let Ok(len @ 1..) = from.read(&mut buffer).await {
         let Ok(current_mode) = mode.wait_for(|mode| *mode != Mode::Stall).await.map(|mode| *mode) else { return };
         carried += len;
-        has_lost |= current_mode == Mode::Swallow;
+        has_lost |= current_mode == Mode::Swallow || current_mode == Mode::Forget && first_mode != Mode::Forget;
         if has_lost {
             continue;
         }

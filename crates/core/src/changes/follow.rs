@@ -69,6 +69,7 @@ impl Group {
     /// Call this on every node; they use `locks` to elect the listener. Dropping the future passes the role to another
     /// node. After a period without a listener the whole group is invalidated, which requires the gRPC transport.
     pub async fn follow_changes(self, feed: Arc<dyn ChangeFeed>, locks: Locks) -> Infallible {
+        let _following = self.feed_state().followers.clone();
         let follower = FeedFollower { group: self, feed, locks, queue: InvalidationQueue::default() };
         tokio::select! {
             never = follower.queue.run(&follower.group) => never,
@@ -147,6 +148,7 @@ impl FeedFollower {
             return Err(format!("the origin did not answer within {SUBSCRIBE_TIMEOUT:?}").into());
         };
         let mut changes = listening?;
+        let _subscribed = self.group.feed_state().subscriptions.clone();
         let primary_lock = match role {
             FeedRole::Primary(primary_lock) => {
                 self.queue.add(Changed::Everything);

@@ -7,7 +7,7 @@
 mod follow;
 mod invalidation_queue;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{future::BoxFuture, stream::BoxStream};
 
@@ -51,4 +51,17 @@ pub trait ChangeFeed: Send + Sync + 'static {
     /// Once this returns, the stream must yield every committed change or end with an error, within [`SILENCE_MAX`] if
     /// the connection hangs. Errors are logged, so they must not contain secrets.
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>>;
+}
+
+/// Counts a group's followers and subscriptions on this node. Each holds a clone of its `Arc` while it lasts.
+#[derive(Default)]
+pub(crate) struct FeedState {
+    followers: Arc<()>,
+    subscriptions: Arc<()>,
+}
+
+impl FeedState {
+    pub(crate) fn is_connected(&self) -> Option<bool> {
+        (Arc::strong_count(&self.followers) > 1).then(|| Arc::strong_count(&self.subscriptions) > 1)
+    }
 }

@@ -24,7 +24,7 @@ pub const PUSH_LEN: usize = 256 * 1024;
 /// The size in bytes of the largest value that is pushed. The new owner fetches larger values on demand.
 pub const PUSH_VALUE_LEN_MAX: usize = 64 * 1024;
 
-/// The maximum number of marks in one [`SlotCall::Marks`], which is all the marks of a group.
+/// The maximum number of marks in one [`SlotCall::Marks`], which fits the group's and one for each tag number.
 pub const MARKS_MAX: usize = TAG_COUNT as usize + 1;
 
 /// The maximum number of write guards in the response to a claim, across all groups. Few nodes have this many origin
@@ -125,12 +125,14 @@ pub enum SlotCall {
     },
     /// A lock operation, sent to the node that owns the lock's slot.
     Lock(LockCall),
-    /// Sends all invalidation marks of a group and requests the receiver's (T2).
+    /// Sends a page of a group's invalidation marks and requests a page of the receiver's (T2).
     Marks {
         /// The group's name.
         group: Arc<str>,
-        /// The marks that were ever raised, with their timestamps. At most [`MARKS_MAX`].
+        /// Marks that were raised, with their timestamps. At most [`MARKS_MAX`].
         marks: Vec<(Mark, HybridTime)>,
+        /// The tag number at which the reply starts. A node that knows no fingerprints sends none.
+        page: Option<u16>,
     },
     /// An operation on a fill ticket, sent to the key's owner (F1).
     Ticket(TicketCall),
@@ -263,6 +265,8 @@ pub enum SlotReply {
     Marks {
         /// The responder's marks, at most [`MARKS_MAX`].
         marks: Vec<(Mark, HybridTime)>,
+        /// The tag number at which the next page starts, if there is one.
+        next_page: Option<u16>,
     },
     /// The ID of the fill ticket that the requester now holds. `None` after an acquisition means that the key is cached
     /// or the wait is over, so the requester gets the key again.

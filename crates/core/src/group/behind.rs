@@ -216,7 +216,7 @@ impl Group {
         };
         // Count the ttl and age from this lookup, not from the write. An invalidation since the write does not apply,
         // because the journal still has the key's true value.
-        let ttl = self.effective_ttl(role, value.is_some(), ttl.filter(|_| value.is_some()));
+        let ttl = self.effective_ttl(value.is_some(), ttl.filter(|_| value.is_some()));
         let fresh_until = ttl.map_or(Moment::NEVER, |ttl| start.moment + ttl);
         let (version, load_start) = (id.version, start.timestamp);
         // A stand-in does not cache the value, because a newer record may arrive at any time.

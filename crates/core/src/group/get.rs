@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::{
     Answer, GET_MANY_MAX, Group, GroupInner, JoinedFlight, Outcome, ROUTE_TRIES_MAX, TIMEOUT_MAX,
-    admission::PendingLoad, load::LoadRole, owner_unstable_error, split_join_outcome,
+    admission::PendingLoad, load::LoadRole, owner_unstable_error, split_join_outcome, wait::Recipient,
 };
 use crate::{
     Error, ErrorKind, Key, Moment,
@@ -123,7 +123,7 @@ impl Group {
                     GetProgress::Done(answer) => return answer,
                 },
             };
-            if let Some(answer) = self.wait_for_flight(key, joined, deadline).await? {
+            if let Some(answer) = self.wait_for_flight(key, joined, deadline, Recipient::Caller).await? {
                 return Ok(answer);
             }
             // The flight had no answer, because the owner may have changed.
@@ -173,19 +173,21 @@ impl Group {
             let key = key.as_ref();
             let answer = match progress {
                 GetProgress::Done(answer) => answer,
-                GetProgress::InFlight(joined) => match self.wait_for_flight(key, joined, deadline).await {
-                    Ok(Some(answer)) => Ok(answer),
-                    Ok(None) => {
-                        // A view change reroutes many keys, which must not wait for one another.
-                        let mut rest = vec![self.finish_get(key, None, deadline)];
-                        for (progress, key) in pending {
-                            rest.push(self.finish_get(key.as_ref(), Some(progress), deadline));
+                GetProgress::InFlight(joined) => {
+                    match self.wait_for_flight(key, joined, deadline, Recipient::Caller).await {
+                        Ok(Some(answer)) => Ok(answer),
+                        Ok(None) => {
+                            // A view change reroutes many keys, which must not wait for one another.
+                            let mut rest = vec![self.finish_get(key, None, deadline)];
+                            for (progress, key) in pending {
+                                rest.push(self.finish_get(key.as_ref(), Some(progress), deadline));
+                            }
+                            answers.extend(join_all(rest).await);
+                            break;
                         }
-                        answers.extend(join_all(rest).await);
-                        break;
+                        Err(error) => Err(error),
                     }
-                    Err(error) => Err(error),
-                },
+                }
             };
             answers.push(self.count_get_result(key, answer));
         }
@@ -252,10 +254,11 @@ impl Group {
         let time = || if now == Moment::default() { self.now() } else { now };
         match hit.meta().tier {
             Tier::Main if self.admit_hit(key, &hit.meta(), purges, time) => {}
-            // Safe to serve: the owner revokes hot copies before it acknowledges a write.
-            Tier::Hot if now < hit.meta().fresh_until => return Some(Answer::from_store(hit, now)),
+            // Safe to serve: the owner revokes hot copies before it acknowledges a write, and the store drops them when
+            // their lease ends.
+            Tier::Hot => return Some(Answer::from_store(hit, now)),
             // A value loaded on behalf of an unreachable owner is served only after the owner fails to answer again.
-            Tier::Main | Tier::Hot | Tier::StandIn => return None,
+            Tier::Main | Tier::StandIn => return None,
         }
         if now < hit.meta().fresh_until {
             if settings.refreshes_ahead() && self.is_refresh_due(&hit, now) {

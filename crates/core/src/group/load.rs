@@ -372,41 +372,48 @@ impl Group {
         outcome: Result<OriginValue, Error>,
         completion: LoadCompletion,
     ) -> FlightResult {
-        let attached = completion.is_attached();
+        let (attached, config, now) = (completion.is_attached(), self.0.settings.get(), self.now());
         let OriginValue { value, ttl } = match outcome {
             Ok(outcome) => outcome,
             Err(error) => {
+                if attached && error.withdraws_key() {
+                    self.0.store.remove_if(key.as_bytes(), |hit| config.is_withdrawn_by_refusal(hit));
+                }
                 return self.fail_flight(error);
             }
         };
         self.0.stats.loads.of(source(role)).add(1);
-        let cached = self.0.store.peek(key.as_bytes(), self.now()).filter(|hit| hit.meta().tier == Tier::Main);
         // A load that returns the same bytes keeps the old version, even if the origin adds metadata (V3).
-        let same = cached.filter(|hit| hit.bytes() == value.as_deref());
-        let version = match same {
-            Some(hit) => hit.meta().version,
+        let version = match self.0.store.version_of(key.as_bytes(), value.as_deref(), now) {
+            Some(version) => version,
             None if attached => self.0.node.next_version(),
             // Use the load's start time, so that a write that superseded the load has the greater version.
             None => Version::new(start.timestamp, self.0.node.identity().incarnation()),
         };
-        let ttl = self.effective_ttl(role, value.is_some(), ttl.map(|ttl| self.jittered(ttl)));
-        let fresh_until = ttl.map_or(Moment::NEVER, |ttl| start.moment + ttl).min(start.valid_until);
+        let ttl = self.effective_ttl(value.is_some(), ttl.map(|ttl| self.jittered(ttl)));
+        let outlasted_ttl = ttl.filter(|ttl| !ttl.is_zero() && start.moment + *ttl <= now);
+        if let (Some(ttl), Some(origin)) = (outlasted_ttl, &self.0.origin) {
+            origin.log.load_outlasted_ttl(now.since(start.moment), ttl);
+        }
+        let (value, ttl) = config.apply_expiry(value, ttl);
+        let expires_at = ttl.map_or(Moment::NEVER, |ttl| start.moment + ttl);
+        let (tier, fresh_until, keep_until) = if role == LoadRole::Owner {
+            (Tier::Main, expires_at.min(start.valid_until), expires_at + config.retention_past_ttl(value.as_ref()))
+        } else {
+            (Tier::StandIn, expires_at, expires_at.min(start.moment + config.hot_lease))
+        };
+        let keep_until = keep_until.min(start.valid_until);
         // A value's tags show whether an invalidation during the load applies to it. "Not found" has no tags, so any
         // invalidation may apply.
         let can_check_marks = value.is_some() || start.mark_epoch == self.mark_epoch();
         let keep = attached
             && can_check_marks
-            && role != LoadRole::NonOwner
+            && (role == LoadRole::Owner || role == LoadRole::StandIn && now < keep_until)
             && (ttl != Some(Duration::ZERO) || role == LoadRole::Owner && must_revalidate(value.as_ref()))
             && self.newest_record_version(key).is_none()
             && start.is_cacheable
             && self.0.uncacheable.is_cacheable(key, || self.now());
         let stored = keep && {
-            let (tier, window) = match role {
-                LoadRole::Owner => (Tier::Main, self.0.settings.get().retention_past_ttl(value.as_ref())),
-                LoadRole::StandIn | LoadRole::NonOwner => (Tier::StandIn, Duration::ZERO),
-            };
-            let keep_until = (fresh_until + window).min(start.valid_until);
             let meta = Meta { slot, tier, version, load_start: start.timestamp, fresh_until, keep_until };
             matches!(self.0.store.insert(key.as_bytes(), value.clone(), meta), Inserted::Stored)
         };
@@ -423,27 +430,18 @@ impl Group {
             load_start: start.timestamp,
             fresh_until,
             source: source(role),
-            stored,
+            stored: stored && now < keep_until && outlasted_ttl.is_none(),
         })
     }
 
     /// Returns how long a value is fresh from the start of its load, or `None` if it never expires. An explicit ttl
     /// overrides the group's and is not jittered here.
-    pub(super) fn effective_ttl(
-        &self,
-        role: LoadRole,
-        found: bool,
-        explicit_ttl: Option<Duration>,
-    ) -> Option<Duration> {
+    pub(super) fn effective_ttl(&self, found: bool, explicit_ttl: Option<Duration>) -> Option<Duration> {
         let config = self.0.settings.get();
-        let ttl = match explicit_ttl {
+        match explicit_ttl {
             Some(ttl) => Some(ttl),
             None if !found => Some(config.negative_ttl),
             None => config.ttl.map(|ttl| self.jittered(ttl)),
-        };
-        match role {
-            LoadRole::Owner | LoadRole::NonOwner => ttl,
-            LoadRole::StandIn => Some(ttl.map_or(config.hot_lease, |ttl| ttl.min(config.hot_lease))),
         }
     }
 }

@@ -29,10 +29,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{Group, GroupInner, TIMEOUT_MAX};
 use crate::{
     Error, ErrorKind, Node, View,
-    claim::{SlotCall, SlotReply},
+    claim::{MARKS_MAX, SlotCall, SlotReply},
     link::Peer,
     peer::PeerError,
-    store::{Mark, TAG_COUNT, Tag},
+    store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag},
     version::HybridTime,
 };
 
@@ -182,7 +182,7 @@ impl Group {
         }
         // This timestamp is later than the start of every load so far, on any member.
         let to = node.next_version().reading();
-        self.raise_local_marks(marks, to);
+        self.raise_local_marks(marks.iter().map(|mark| (*mark, to)));
         let call = || SlotCall::Raise { group: self.name().clone(), marks: marks.to_vec(), to };
         let raise = || self.broadcast(&view, deadline, call, |reply| matches!(reply, SlotReply::Raised { .. }));
         let mut raised = raise().await;
@@ -268,10 +268,10 @@ impl Group {
     fn handle_raise_marks(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
         // Advance the clock first, so that new loads start after the mark.
         self.0.node.identity().observe(to)?;
-        Ok(self.raise_local_marks(marks, to))
+        Ok(self.raise_local_marks(marks.iter().map(|mark| (*mark, to))))
     }
 
-    /// Raises local marks to `to`, which this node's clock must have passed. Loads in flight continue, but a get that
+    /// Raises local marks to times that this node's clock must have passed. Loads in flight continue, but a get that
     /// starts after the acknowledgement never sees an older value:
     ///
     /// 1. A tagged value is invalid if its load started before the mark, even if it is stored later or as a hot copy.
@@ -281,12 +281,12 @@ impl Group {
     ///
     /// A sealed load's value is still cached if it lacks the tag. "Not found" has no tags to check, so it is not
     /// cached.
-    fn raise_local_marks(&self, marks: &[Mark], to: HybridTime) -> HybridTime {
+    fn raise_local_marks(&self, mut marks: impl Iterator<Item = (Mark, HybridTime)> + Clone) -> HybridTime {
         let GroupInner { store, loads, mark_state, .. } = &*self.0;
         mark_state.epoch.fetch_add(1, Ordering::AcqRel);
-        let known = marks.iter().filter_map(|mark| store.raise_mark(*mark, to).err()).max();
+        let known = marks.clone().filter_map(|(mark, to)| store.raise_mark(mark, to).err()).max();
         loads.seal_all();
-        if marks.contains(&Mark::All) {
+        if marks.any(|(mark, _)| mark == Mark::All) {
             // No open ticket can be redeemed any more, so do not let its waiters wait for that.
             self.close_tickets(|_| true);
         }
@@ -300,22 +300,44 @@ impl Group {
         self.0.mark_state.epoch.load(Ordering::Acquire)
     }
 
-    /// Returns every mark that has been raised on this node, with its timestamp.
-    pub(crate) fn marks(&self) -> Vec<(Mark, HybridTime)> {
-        let store = &self.0.store;
-        let tags = (0..TAG_COUNT).filter_map(Tag::new).map(Mark::Tag);
-        let marks = std::iter::once(Mark::All).chain(tags).map(|mark| (mark, store.mark(mark)));
-        marks.filter(|(_, reading)| *reading != HybridTime::default()).collect()
+    /// Returns the group's mark and those of the tags from number `first` on that fit into a message, and the number at
+    /// which the next page starts.
+    fn mark_page(&self, first: u16) -> (Vec<(Mark, HybridTime)>, Option<u16>) {
+        let mut page = Vec::from_iter(self.raised_mark(Mark::All));
+        for number in (first..TAG_COUNT).filter_map(Tag::new) {
+            if page.len() + NAMES_PER_NUMBER_MAX > MARKS_MAX {
+                return (page, Some(number.number()));
+            }
+            page.extend(self.0.store.marks_under(number));
+        }
+        (page, None)
     }
 
-    /// Merges a peer's marks and returns this node's marks.
-    pub(crate) fn exchange_marks(&self, peer_marks: Vec<(Mark, HybridTime)>) -> Result<Vec<(Mark, HybridTime)>, Error> {
-        for (mark, to) in peer_marks {
-            if self.0.store.mark(mark) < to {
-                self.handle_raise_marks(&[mark], to)?;
-            }
+    /// Returns the group's mark and the latest of each tag number, for a peer that knows no fingerprints.
+    fn marks_by_number(&self) -> Vec<(Mark, HybridTime)> {
+        let tags = (0..TAG_COUNT).filter_map(Tag::new).map(Mark::Tag);
+        std::iter::once(Mark::All).chain(tags).filter_map(|mark| self.raised_mark(mark)).collect()
+    }
+
+    fn raised_mark(&self, mark: Mark) -> Option<(Mark, HybridTime)> {
+        Some((mark, self.0.store.mark(mark))).filter(|(_, to)| *to != HybridTime::default())
+    }
+
+    /// Raises those of a peer's marks that are news to this node.
+    fn merge_marks(&self, marks: &[(Mark, HybridTime)]) -> Result<(), Error> {
+        let news: Vec<_> = marks.iter().copied().filter(|(mark, to)| !self.0.store.has_mark(*mark, *to)).collect();
+        if let Some(latest) = news.iter().map(|(_, to)| *to).max() {
+            self.0.node.identity().observe(latest)?;
+            self.raise_local_marks(news.into_iter());
         }
-        Ok(self.marks())
+        Ok(())
+    }
+
+    /// Merges a page of a peer's marks and returns a page of this node's.
+    pub(crate) fn exchange_marks(&self, marks: &[(Mark, HybridTime)], page: Option<u16>) -> Result<SlotReply, Error> {
+        self.merge_marks(marks)?;
+        let (marks, next_page) = page.map_or_else(|| (self.marks_by_number(), None), |first| self.mark_page(first));
+        Ok(SlotReply::Marks { marks, next_page })
     }
 
     /// Returns whether the group has learned of the invalidations on the other members. A joining node must not serve
@@ -326,13 +348,23 @@ impl Group {
 
     /// Exchanges all marks with `member`. Returns whether that succeeded.
     async fn exchange_marks_with(&self, member: &str) -> bool {
-        let call = SlotCall::Marks { group: self.name().clone(), marks: self.marks() };
-        match self.0.node.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
-            Ok(SlotReply::Marks { marks }) => self.exchange_marks(marks).is_ok(),
-            // A peer without this group has no marks for it.
-            Err(PeerError::Remote(error)) => error.kind() == ErrorKind::UnknownGroup,
-            Ok(_) | Err(_) => false,
+        let (mut ours, mut theirs) = (0, 0);
+        while ours < TAG_COUNT || theirs < TAG_COUNT {
+            let (marks, our_next_page) = self.mark_page(ours);
+            let call = SlotCall::Marks { group: self.name().clone(), marks, page: Some(theirs) };
+            match self.0.node.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
+                Ok(SlotReply::Marks { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
+                    if self.merge_marks(&marks).is_err() {
+                        return false;
+                    }
+                    (ours, theirs) = (our_next_page.unwrap_or(TAG_COUNT), next_page.unwrap_or(TAG_COUNT));
+                }
+                // A peer without this group has no marks for it.
+                Err(PeerError::Remote(error)) => return error.kind() == ErrorKind::UnknownGroup,
+                Ok(_) | Err(_) => return false,
+            }
         }
+        true
     }
 }
 

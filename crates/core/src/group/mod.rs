@@ -84,6 +84,7 @@ mod marks;
 mod no_origin;
 mod origin;
 mod origin_limiter;
+mod origin_log;
 mod origin_queue;
 mod owner_write;
 mod remote_get;
@@ -124,6 +125,7 @@ use self::{
 use crate::{
     Error, ErrorKind, Key, Loader, Moment, Node,
     behind::Records,
+    changes::FeedState,
     flight::{Flights, JoinOutcome, Leader, WaitError, Waiter},
     placement::Slot,
     stats::{GroupStats, LoadErrorKind},
@@ -186,6 +188,7 @@ struct GroupInner {
     idempotency: IdempotencyCache,
     load_locks: LoadLocks,
     mark_state: MarkState,
+    feed: FeedState,
     jitter: Jitter,
 }
 
@@ -234,7 +237,10 @@ impl Group {
         })
         .simulating();
         let seed = node.with_rng(|rng| rng.u64(..));
-        let origin = loader.map(|loader| Origin::new(loader, write_store, &config, &node, seed));
+        let origin = loader.map(|loader| Origin::new(name.clone(), loader, write_store, &config, &node, seed));
+        if origin.is_some() {
+            store.remember_expired();
+        }
         let load_locks = LoadLocks::new(node.load_locks());
         Self(Arc::new(GroupInner {
             name,
@@ -261,6 +267,7 @@ impl Group {
             idempotency: IdempotencyCache::default(),
             load_locks,
             mark_state: MarkState::default(),
+            feed: FeedState::default(),
             jitter: Jitter::new(seed),
         }))
     }
@@ -314,6 +321,24 @@ impl Group {
     #[must_use]
     pub fn has_origin(&self) -> bool {
         self.0.origin.is_some()
+    }
+
+    /// Returns whether the origin's keys are [paths with queries](Loader::has_queries_in_keys).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_queries_in_keys(&self) -> bool {
+        self.0.origin.as_ref().is_some_and(Origin::has_queries_in_keys)
+    }
+
+    /// Returns whether this node is subscribed to the origin's change feed, or `None` unless it
+    /// [follows](Self::follow_changes) one. Two nodes of a healthy cluster are subscribed.
+    #[must_use]
+    pub fn is_feed_connected(&self) -> Option<bool> {
+        self.0.feed.is_connected()
+    }
+
+    pub(crate) fn feed_state(&self) -> &FeedState {
+        &self.0.feed
     }
 
     /// Returns whether puts and deletes are written to the origin before they are acknowledged.

@@ -19,6 +19,7 @@ use super::{
     GroupConfig,
     circuit_breaker::{BreakerVerdict, CircuitBreaker},
     origin_limiter::{OriginLimiter, OriginPermit},
+    origin_log::OriginLog,
     origin_queue::PermitKind,
 };
 use crate::{
@@ -43,6 +44,7 @@ pub(super) struct Origin {
     store: Option<Arc<dyn Store>>,
     limiter: OriginLimiter,
     breaker: CircuitBreaker,
+    pub(super) log: OriginLog,
     /// How many batches have served as probes.
     batch_probes: AtomicUsize,
 }
@@ -53,6 +55,13 @@ pub(super) struct LoadPermit {
     /// How many requests the origin had answered when the permit was granted.
     response_count: u64,
     verdict: BreakerVerdict,
+}
+
+impl LoadPermit {
+    /// Returns the deadline that all calls under this permit share.
+    fn deadline(&self, config: &GroupConfig) -> Instant {
+        self.permit.acquired_at() + config.hard_timeout
+    }
 }
 
 /// The configuration, clock and metrics that a load uses.
@@ -74,6 +83,7 @@ pub(super) struct OriginValue {
 impl Origin {
     /// `seed` seeds the backoff jitter.
     pub(super) fn new(
+        group: Arc<str>,
         loader: Arc<dyn Loader>,
         store: Option<Arc<dyn Store>>,
         config: &GroupConfig,
@@ -81,7 +91,8 @@ impl Origin {
         seed: u64,
     ) -> Self {
         let limiter = OriginLimiter::new(in_flight_max(config, node.view().members(), node.name()));
-        Self { loader, store, limiter, breaker: CircuitBreaker::new(seed), batch_probes: AtomicUsize::new(0) }
+        let log = OriginLog::new(group, loader.address());
+        Self { loader, store, limiter, log, breaker: CircuitBreaker::new(seed), batch_probes: AtomicUsize::new(0) }
     }
 
     pub(super) fn is_writable(&self) -> bool {
@@ -139,7 +150,7 @@ impl Origin {
     pub(super) async fn update(
         &self,
         update: Update,
-        mut permit: OriginPermit,
+        permit: &mut OriginPermit,
         clock: &dyn Clock,
         stats: &OriginStats,
     ) -> Result<(), UpdateError> {
@@ -161,12 +172,32 @@ impl Origin {
         };
         stats.duration.observe(clock.now().since(start));
         stats.results.of(label).add(1);
+        if let Err(error) = &result {
+            self.log.failed("write", error, error.reason());
+        }
         match (span, &result) {
             (None, _) => {}
             (Some(span), Ok(())) => span.end(),
             (Some(span), Err(error)) => span.fail(update_error_kind(error), error),
         }
         result
+    }
+
+    pub(super) fn reads_back(&self) -> bool {
+        self.store.as_ref().is_some_and(|store| store.reads_back())
+    }
+
+    /// Loads a key that has just been written, under the write's permit. Returns `None` if that finds no value by
+    /// `deadline`.
+    pub(super) async fn read_back(&self, key: &Key, deadline: Instant, context: LoadContext<'_>) -> Option<Value> {
+        let call = |deadline| self.loader.load(request(key.clone(), None, context.config, deadline));
+        let loaded = self.call(deadline, 1, call, context).await;
+        let found = loaded.and_then(|loaded| validate_loaded(loaded, None, context.config));
+        found.inspect_err(|error| self.log.failed("read after a write", error, error.reason())).ok()?.value
+    }
+
+    pub(super) fn has_queries_in_keys(&self) -> bool {
+        self.loader.has_queries_in_keys()
     }
 
     pub(super) fn batch_len_max(&self) -> usize {
@@ -238,6 +269,7 @@ impl Origin {
         let mut unanswered: Vec<usize> = (0..keys.len()).filter(|&place| !is_answered[place]).collect();
         if let Some(error) = &fatal_error {
             let failed: Vec<&Key> = unanswered.iter().map(|&place| &keys[place]).collect();
+            self.log.failed("load", error, error.reason());
             self.breaker.record_batch_failure(&failed, error, permit.permit.acquired_at(), permit.response_count);
         }
         // Start with the last key, so that a run of bad keys at the front does not look like an outage.
@@ -306,8 +338,14 @@ impl Origin {
         context: LoadContext<'_>,
     ) -> Result<OriginValue, Error> {
         let call = |deadline| self.loader.load(request(key.clone(), previous.clone(), context.config, deadline));
-        let loaded = self.call(permit, 1, call, context).await;
-        let result = loaded.and_then(|loaded| validate_loaded(loaded, previous, context.config));
+        let loaded = self.call(permit.deadline(context.config), 1, call, context).await;
+        let mut result = loaded.and_then(|loaded| validate_loaded(loaded, previous, context.config));
+        if let Ok(OriginValue { value: None, ttl }) = &mut result
+            && context.config.negative_ttl.is_zero()
+            && self.loader.yields_to_zero_negative_ttl()
+        {
+            *ttl = None;
+        }
         self.record_result(permit, key, &result);
         result
     }
@@ -323,7 +361,7 @@ impl Origin {
             let requests = keys.iter().map(|key| request(key.clone(), None, context.config, deadline)).collect();
             self.loader.load_many(requests)
         };
-        let answers = self.call(permit, keys.len(), call, context).await?;
+        let answers = self.call(permit.deadline(context.config), keys.len(), call, context).await?;
         if answers.len() != keys.len() {
             let message = format!("the loader was asked for {} keys and answered {}", keys.len(), answers.len());
             return Err(Error::origin(message));
@@ -336,18 +374,23 @@ impl Origin {
         Ok(answers.collect())
     }
 
-    /// Reports the result of a load to the circuit breaker.
+    /// Reports the result of a load to the circuit breaker, and logs a failure.
     fn record_result(&self, permit: &LoadPermit, key: &Key, result: &Result<OriginValue, Error>) {
         match result {
             Ok(_) => self.breaker.record_success(key),
-            Err(error) => self.breaker.record_failure(key, error, permit.permit.acquired_at(), permit.response_count),
+            // A key that the loader rejects is the client's mistake, and says nothing about the origin.
+            Err(error) if error.is_invalid() => {}
+            Err(error) => {
+                self.log.failed("load", error, error.reason());
+                self.breaker.record_failure(key, error, permit.permit.acquired_at(), permit.response_count);
+            }
         }
     }
 
-    /// Calls the loader, catching panics and recording metrics. All calls under one permit share a deadline.
+    /// Calls the loader, catching panics and recording metrics.
     async fn call<T, F>(
         &self,
-        permit: &LoadPermit,
+        deadline: Instant,
         key_count: usize,
         call: impl FnOnce(Instant) -> F,
         context: LoadContext<'_>,
@@ -355,8 +398,8 @@ impl Origin {
     where
         F: Future<Output = Result<T, LoadError>>,
     {
-        let LoadContext { config, clock, stats } = context;
-        let (start, deadline) = (clock.now(), permit.permit.acquired_at() + config.hard_timeout);
+        let LoadContext { clock, stats, .. } = context;
+        let start = clock.now();
         // A loader may panic before its first await, too.
         let loading = AssertUnwindSafe(async { call(deadline).await }).catch_unwind();
         let span = OpenSpan::child_of_current("larder.origin.load", SpanKind::Client);

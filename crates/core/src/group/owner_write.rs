@@ -16,6 +16,7 @@ use super::{
     Group,
     admission::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, StorePermit, unproven_write_error},
     idempotency::{CompletedWrite, UNPROVEN, WriteFingerprint, WrittenVersion},
+    origin::{LoadContext, Origin},
     unreachable_error,
 };
 use crate::{
@@ -37,8 +38,8 @@ pub(super) type OnSuccess<'a> = &'a (dyn Fn(Version) + Sync);
 
 /// The result of writing a change to the origin.
 enum OriginOutcome {
-    /// The origin applied the change.
-    Done,
+    /// The origin applied the change, and the cache follows it with this operation.
+    Done(WriteOp),
     /// The origin applied the change, but another node may have owned the key by then.
     Unproven,
     /// The origin definitely did not apply the change.
@@ -54,7 +55,9 @@ impl OriginOutcome {
     /// node that the value at the origin is uncertain.
     fn idempotency_key(&self, write: &PeerWrite, version: Version) -> Option<Arc<str>> {
         match self {
-            Self::Done => Some(write.idempotency_key.clone().unwrap_or_else(|| placeholder_idempotency_key(version))),
+            Self::Done(_) => {
+                Some(write.idempotency_key.clone().unwrap_or_else(|| placeholder_idempotency_key(version)))
+            }
             Self::Refused(_) | Self::Unproven => Some(placeholder_idempotency_key(version)),
             Self::Conflict | Self::Unknown(_) => None,
         }
@@ -62,7 +65,7 @@ impl OriginOutcome {
 
     fn into_result(self) -> Result<(), Error> {
         match self {
-            Self::Done => Ok(()),
+            Self::Done(_) => Ok(()),
             Self::Unproven => Err(unproven_write_error()),
             Self::Refused(error) => Err(error),
             Self::Conflict => {
@@ -213,8 +216,12 @@ impl Group {
                 return self.write_behind(write, locked, &on_success).await;
             }
             if !(is_change && self.writes_through()) {
+                // Without a fresh entry, step 3 has asked the origin, which the store cannot repeat.
+                let has_asked =
+                    self.has_origin() && self.peek_main(key).is_none_or(|hit| hit.meta().fresh_until <= self.now());
+                let condition = if has_asked { Condition::Always } else { write.condition };
                 self.end_leases(key, slot, Some(write.deadline)).await?;
-                return self.commit_to_store(write, locked, &on_success).await;
+                return self.commit_to_store(&PeerWrite { condition, ..write.clone() }, locked, &on_success).await;
             }
             let (commit, version, outcome) = self.write_to_origin(write, &locked).await?;
             if matches!(outcome, OriginOutcome::Unproven) {
@@ -227,11 +234,11 @@ impl Group {
             // 6. If this node still owns the key, update the store. Then unblock the key.
             let apply = |permit: &StorePermit| {
                 self.apply_origin_outcome(write, slot, version, &outcome, permit);
-                matches!(outcome, OriginOutcome::Done).then_some(version)
+                matches!(outcome, OriginOutcome::Done(_)).then_some(version)
             };
             // A later claim takes this state to the new owner.
             let on_moved = || match outcome {
-                OriginOutcome::Done => on_success(version),
+                OriginOutcome::Done(_) => on_success(version),
                 OriginOutcome::Refused(_) | OriginOutcome::Unproven => {}
                 OriginOutcome::Conflict | OriginOutcome::Unknown(_) => self.suspend_caching(key),
             };
@@ -299,10 +306,11 @@ impl Group {
         let Self(inner) = self;
         let Some(origin) = &inner.origin else { return Err(not_owner_error()) };
         let change = match &write.op {
-            WriteOp::Put { value, .. } => Change::Put(value.clone()),
+            // A ttl of zero only keeps the value out of the cache.
+            WriteOp::Put { value, ttl } => Change::Put(value.clone().with_expiry(ttl.filter(|ttl| !ttl.is_zero()))),
             WriteOp::Delete | WriteOp::Invalidate { .. } => Change::Delete,
         };
-        let permit = origin.acquire_write_permit(write.deadline).await?;
+        let mut permit = origin.acquire_write_permit(write.deadline).await?;
         let version = inner.node.next_version();
         let covered = inner.node.identity().reserve().covers(version.reading());
         timeout_at(write.deadline, covered)
@@ -313,10 +321,16 @@ impl Group {
         let config = self.config();
         let deadline = Instant::now() + config.hard_timeout;
         let update = Update { key, change, version, idempotency_key, deadline };
-        let outcome = origin.update(update, permit, inner.node.clock(), &inner.stats.origin_write).await;
+        let outcome = origin.update(update, &mut permit, inner.node.clock(), &inner.stats.origin_write).await;
         let origin_outcome = match outcome {
-            Ok(()) if self.may_have_been_overtaken(locked, &commit) => OriginOutcome::Unproven,
-            Ok(()) => OriginOutcome::Done,
+            Ok(()) => {
+                let op = self.read_back(origin, write, deadline).await;
+                if self.may_have_been_overtaken(locked, &commit) {
+                    OriginOutcome::Unproven
+                } else {
+                    OriginOutcome::Done(op)
+                }
+            }
             Err(UpdateError::Refused(error) | UpdateError::Unreached(error)) => {
                 OriginOutcome::Refused(super::origin::into_error(error))
             }
@@ -324,6 +338,27 @@ impl Group {
             Err(UpdateError::Unknown(error)) => OriginOutcome::Unknown(super::origin::into_error(error)),
         };
         Ok((commit, version, origin_outcome))
+    }
+
+    /// Returns the operation that makes the cache agree with an origin that has applied `write`.
+    async fn read_back(&self, origin: &Origin, write: &PeerWrite, deadline: Instant) -> WriteOp {
+        let (WriteOp::Put { value: put, ttl }, true) = (&write.op, origin.reads_back()) else {
+            return write.op.clone();
+        };
+        // The write is committed, so leave time to acknowledge it.
+        let (now, config) = (Instant::now(), self.config());
+        let deadline = now + deadline.min(write.deadline).saturating_duration_since(now) / 2;
+        let context = LoadContext { config: &config, clock: self.0.node.clock(), stats: &self.0.stats.origin_load };
+        let Some(mut value) = Box::pin(origin.read_back(&write.key, deadline, context)).await else {
+            return WriteOp::Invalidate { ends_guard: false };
+        };
+        if let Some(content_type) = put.content_type() {
+            value = value.with_content_type(content_type);
+        }
+        if !put.tag_list().is_empty() {
+            value = value.with_tags(put.tags());
+        }
+        WriteOp::Put { value, ttl: *ttl }
     }
 
     /// Updates the local store to match the outcome at the origin. Called under the key's lock.
@@ -336,11 +371,11 @@ impl Group {
         permit: &StorePermit,
     ) {
         match origin_outcome {
-            OriginOutcome::Refused(_) => {}
-            OriginOutcome::Unproven => self.drop_replaced_entry(&write.key, slot),
-            OriginOutcome::Done => {
+            OriginOutcome::Refused(error) if !error.withdraws_key() => {}
+            OriginOutcome::Refused(_) | OriginOutcome::Unproven => self.drop_replaced_entry(&write.key, slot),
+            OriginOutcome::Done(op) => {
                 // The condition was checked under the write lock, which is still held.
-                let write = PeerWrite { condition: Condition::Always, ..write.clone() };
+                let write = PeerWrite { op: op.clone(), condition: Condition::Always, ..write.clone() };
                 if self.apply_to_store(&write, slot, version, permit).is_err() {
                     self.drop_replaced_entry(&write.key, slot);
                 }
@@ -374,6 +409,15 @@ impl Group {
                 Some(_) => Err(version_mismatch_error()),
                 None => Ok(()),
             },
+            // A value that has only expired keeps its version if the origin still has the same bytes (V3).
+            Condition::IfVersion(version)
+                if !is_known && self.0.store.last_version(write.key.as_bytes(), now) == Some(version) =>
+            {
+                let current =
+                    self.read_uncached(&write.key, write.deadline).await?.ok_or_else(version_mismatch_error)?;
+                let is_unchanged = self.0.store.version_of(write.key.as_bytes(), Some(&current), now) == Some(version);
+                if is_unchanged { Ok(()) } else { Err(version_mismatch_error()) }
+            }
             condition if is_condition_met(condition, held.as_ref(), now) => Ok(()),
             _ => Err(version_mismatch_error()),
         }

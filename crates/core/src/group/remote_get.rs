@@ -9,7 +9,7 @@ use super::{
     split_join_outcome, unreachable_error, wait_error,
 };
 use crate::{
-    Error, Key, Moment, Reuse, Value,
+    Error, Key, Moment, Value,
     clock::Now,
     flight::{Leader, Sealed},
     link::Peer,
@@ -200,7 +200,7 @@ impl Group {
     }
 
     /// Extracts the value from a peer's response. Returns `None` if the peer does not serve the key.
-    fn value_from_response(&self, response: PeerResponse) -> Option<FetchedValue> {
+    pub(super) fn value_from_response(&self, response: PeerResponse) -> Option<FetchedValue> {
         match response {
             PeerResponse::Found { value, meta, lease: _ } => {
                 Some(self.accept_peer_value(value, meta, self.read_clocks()))
@@ -242,16 +242,14 @@ impl Group {
         let (Some(reported), FetchedValue { value, load_start, fresh_until, .. }) = (reported, &fetched) else {
             return fetched;
         };
-        let value = value.clone().map(|value| with_client_ttl(value, *load_start, *fresh_until, now));
         let round_trip = now.moment.since(sent);
-        let fresh_until = lease_expiry.min(*fresh_until);
+        let (fresh_until, keep_until) = (*fresh_until, lease_expiry.min(*fresh_until));
         // The owner measured the age at some point during the round trip. Assume the oldest case, or the copy could
         // look newer than an invalidation that should remove it.
         let load_start =
             reported.load_start_bound(HybridTime::before(load_start.wall_ms(), round_trip + CLOCK_ROUNDING));
-        let keep_until = fresh_until;
         let meta = Meta { slot, tier: Tier::Hot, version: reported.version, load_start, fresh_until, keep_until };
-        let stored = matches!(self.0.store.insert(key.as_bytes(), value, meta), Inserted::Stored);
+        let stored = matches!(self.0.store.insert(key.as_bytes(), value.clone(), meta), Inserted::Stored);
         FetchedValue { stored, ..fetched }
     }
 
@@ -270,18 +268,6 @@ impl Group {
         let jitter = self.0.node.with_rng(|rng| 0.5 + rng.f64() / 2.0);
         sleep(REROUTE_BACKOFF.mul_f64(jitter) * 2_u32.pow(attempt)).await;
     }
-}
-
-/// Records in a hot copy how long clients may cache it. That follows the value's ttl, not the copy's much shorter
-/// lease.
-fn with_client_ttl(value: Value, load_start: HybridTime, fresh_until: Moment, now: Now) -> Value {
-    if fresh_until == Moment::NEVER {
-        return value;
-    }
-    let age = Duration::from_millis(now.wall_ms.saturating_sub(load_start.wall_ms()));
-    let (ttl, reuse) = (age + fresh_until.since(now.moment), value.reuse());
-    let clients_keep = Some(reuse.clients_keep.map_or(ttl, |keep| keep.min(ttl)));
-    value.with_reuse(Reuse { clients_keep, ..reuse })
 }
 
 type PeerGetResult = Result<PeerResponse, PeerError>;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::GroupConfig;
-use crate::{Moment, Value, store::Hit};
+use crate::{Moment, Reuse, Value, store::Hit};
 
 /// How long past its ttl a value with a [validator](Value::validator) is retained, so that reloading it needs no
 /// transfer if it is unchanged. Most repeat requests come within minutes. The value still counts against the capacity
@@ -22,6 +22,33 @@ impl GroupConfig {
     pub(super) fn can_serve_on_error(&self, hit: &Hit, now: Moment) -> bool {
         let window = hit.reuse().stale_if_error.unwrap_or(self.stale_if_error);
         !window.is_zero() && now < hit.meta().fresh_until + window
+    }
+
+    /// Shortens the ttl and the stale windows of a loaded value so that none outlasts its [expiry](Value::expiry).
+    pub(super) fn apply_expiry(
+        &self,
+        value: Option<Value>,
+        ttl: Option<Duration>,
+    ) -> (Option<Value>, Option<Duration>) {
+        let Some((expiry, reuse)) = value.as_ref().and_then(|value| Some((value.expiry()?, value.reuse()))) else {
+            return (value, ttl);
+        };
+        let ttl = ttl.map_or(expiry, |ttl| ttl.min(expiry));
+        let shorten =
+            |own: Option<Duration>, groups| if own.unwrap_or(groups) > expiry - ttl { Some(expiry - ttl) } else { own };
+        let reuse = Reuse {
+            stale_while_revalidate: shorten(reuse.stale_while_revalidate, self.stale_while_revalidate),
+            stale_if_error: shorten(reuse.stale_if_error, self.stale_if_error),
+            ..reuse
+        };
+        (value.map(|value| value.with_expiry(None).with_reuse(reuse)), Some(ttl))
+    }
+
+    /// Returns whether `hit` must go when the origin refuses its key, as with HTTP's 403. The origin's own stale
+    /// windows cover only its failures (RFC 5861, section 4), whereas the group's `stale_if_error` covers any error.
+    pub(super) fn is_withdrawn_by_refusal(&self, hit: &Hit) -> bool {
+        let reuse = hit.reuse();
+        reuse.stale_if_error.is_some() || reuse.stale_while_revalidate.is_some() && self.stale_if_error.is_zero()
     }
 
     /// Returns how long the owner retains `value` past its ttl.

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::{
     Group, GroupInner, JoinedFlight, ROUTE_TRIES_MAX, admission::PendingLoad, load::LoadRole, owner_unstable_error,
-    split_join_outcome,
+    split_join_outcome, wait::Recipient,
 };
 use crate::{
     Error, Key, Members, Moment,
@@ -215,7 +215,7 @@ impl Group {
                     self.join_load(key, slot, role, *deadline)?
                 }
             };
-            if let Some(answer) = self.wait_for_flight(key.as_bytes(), joined, *deadline).await? {
+            if let Some(answer) = self.wait_for_flight(key.as_bytes(), joined, *deadline, Recipient::Peer).await? {
                 return Ok(answer.into_peer_response(self.0.node.clock().wall_ms()));
             }
             self.back_off_before_reroute(attempt, *deadline).await?;

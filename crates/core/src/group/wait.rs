@@ -1,13 +1,32 @@
 //! Waits for a flight until it completes, the deadline passes, or a stale value can be served instead.
 
+use std::time::Duration;
+
 use tokio::time::Instant;
 
 use super::{Answer, FlightResult, Group, GroupInner, JoinedFlight, wait_error};
 use crate::{
-    Error,
+    Error, Key,
     flight::{WaitError, Waiter},
+    peer::ReceiverRole,
+    placement::Slot,
     trace::SpanHandle,
+    view::KeyRoute,
 };
+
+/// How long before a peer's deadline it is sent a stale value, so that the value arrives in time. A short wait loses at
+/// most a quarter.
+const RETURN_TIME_MAX: Duration = Duration::from_millis(250);
+
+/// How long past its deadline a caller waits for the owner's stale value.
+const STALE_GRACE: Duration = Duration::from_millis(100);
+
+/// Who gets the result of a wait.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recipient {
+    Caller,
+    Peer,
+}
 
 impl Group {
     /// The fast path: waits for a flight and, if it succeeds, returns the answer. Otherwise returns `None`, and
@@ -31,18 +50,18 @@ impl Group {
         key: &[u8],
         joined: JoinedFlight,
         deadline: Instant,
+        recipient: Recipient,
     ) -> Result<Option<Answer>, Error> {
-        let GroupInner { stats, settings, .. } = &*self.0;
+        let GroupInner { stats, .. } = &*self.0;
         let JoinedFlight { mut waiter, collapsed } = joined;
         let flight_span = (collapsed && self.0.tracer.is_some()).then(|| waiter.flight_span());
-        let result = if !settings.has_soft_timeout() {
-            waiter.wait_until(deadline).await
-        } else {
+        let result = match self.patience(key, deadline, recipient) {
+            None => waiter.wait_until(deadline).await,
             // Boxed so that this rare path does not enlarge every get's future.
-            match Box::pin(self.wait_with_soft_timeout(key, waiter, deadline)).await {
+            Some(patience) => match Box::pin(self.wait_or_serve_stale(key, waiter, patience, deadline)).await {
                 Ok(result) => result,
                 Err(stale) => return Ok(Some(stale)),
-            }
+            },
         };
         if collapsed {
             stats.loads_deduped.add(1);
@@ -61,18 +80,46 @@ impl Group {
             Err(error) => wait_error(error),
         };
         // A write also removes the stale value, so this is never older than an acknowledged write.
-        self.stale_fallback(key).map(Some).ok_or(error)
+        let mut stale = self.stale_fallback(key);
+        if stale.is_none() && error.is_timeout() && recipient == Recipient::Caller {
+            stale = Box::pin(self.ask_owner_for_stale(key, deadline)).await;
+        }
+        stale.map(Some).ok_or(error)
     }
 
-    /// Waits for a flight. If `soft_timeout` elapses first and a stale value is available, returns that value as `Err`.
-    async fn wait_with_soft_timeout(
+    /// Returns how long to wait before a stale value will do, if that is sooner than `deadline`.
+    fn patience(&self, key: &[u8], deadline: Instant, recipient: Recipient) -> Option<Duration> {
+        let soft_timeout = self.0.settings.has_soft_timeout().then(|| self.0.settings.get().soft_timeout);
+        let for_peer = (recipient == Recipient::Peer && self.stale_fallback(key).is_some()).then(|| {
+            let left = deadline.saturating_duration_since(Instant::now());
+            left - RETURN_TIME_MAX.min(left / 4)
+        });
+        soft_timeout.into_iter().chain(for_peer).min()
+    }
+
+    /// Asks the owner once more for a caller whose deadline has just passed. The owner may not have known that
+    /// deadline, because a shared request carries the latest of its callers'.
+    async fn ask_owner_for_stale(&self, key: &[u8], deadline: Instant) -> Option<Answer> {
+        let grace = deadline..deadline + STALE_GRACE;
+        if self.0.settings.get().stale_if_error.is_zero() || !grace.contains(&Instant::now()) {
+            return None;
+        }
+        let KeyRoute::Remote(owner) = self.locate_owner(Slot::of(self.name(), key), key) else { return None };
+        let request = self.peer_request(&Key::copy_from(key).ok()?, ReceiverRole::Owner, grace.end);
+        let fetched = self.value_from_response(owner.get(request).await.ok()?)?;
+        Some(Answer::from_flight(fetched, false, || self.now()))
+    }
+
+    /// Waits for a flight. If `patience` elapses first and a stale value is available, returns that value as `Err`.
+    async fn wait_or_serve_stale(
         &self,
         key: &[u8],
         mut waiter: Waiter<FlightResult>,
+        patience: Duration,
         deadline: Instant,
     ) -> Result<Result<FlightResult, WaitError>, Answer> {
         let config = self.config();
-        let first_wait = waiter.wait_until(deadline.min(Instant::now() + config.soft_timeout)).await;
+        let first_wait = waiter.wait_until(deadline.min(Instant::now() + patience)).await;
         if !matches!(first_wait, Err(WaitError::TimedOut)) {
             return Ok(first_wait);
         }

@@ -4,10 +4,10 @@
 //! Readers share the allocation, so reads copy nothing and an evicted value stays valid while it is in use.
 //!
 //! Times and versions are stored at full precision. Rarely needed fields take space only when present: value metadata,
-//! a `keep_until` later than `fresh_until`, a `load_start` far from the version's timestamp, and tags.
+//! a `keep_until` other than `fresh_until`, and a `load_start` far from the version's timestamp.
 //!
 //! ```text
-//! header (40) | Arc<About>? (8) | keep_until? (8) | load_start? (8) | tags? (32) | key | value
+//! header (40) | Arc<ValueMetadata>? (8) | keep_until? (8) | load_start? (8) | key | value
 //! ```
 
 #![allow(
@@ -29,7 +29,7 @@ use std::{
     },
 };
 
-use super::{Meta, Tags, Tier};
+use super::{Meta, Tag, Tier};
 use crate::{
     KEY_LEN_MAX, Moment, Value, Version,
     placement::{SLOT_COUNT, Slot},
@@ -59,13 +59,14 @@ const NO_VALUE: u16 = 1 << 11;
 const HAS_VALUE_METADATA: u16 = 1 << 12;
 const HAS_KEEP_UNTIL: u16 = 1 << 13;
 const HAS_LOAD_START: u16 = 1 << 14;
+/// Spares the hits of an untagged value a look at its metadata.
 const HAS_TAGS: u16 = 1 << 15;
-const OPTIONAL_PARTS: u16 = HAS_VALUE_METADATA | HAS_KEEP_UNTIL | HAS_LOAD_START | HAS_TAGS;
+const OPTIONAL_PARTS: u16 = HAS_VALUE_METADATA | HAS_KEEP_UNTIL | HAS_LOAD_START;
 const SLOT_MASK: u16 = SLOT_COUNT - 1;
 const HOT: u16 = 1 << 15;
 const STAND_IN: u16 = 1 << 14;
 
-/// Size of one optional field in bytes. Tags take four words.
+/// Size of one optional field in bytes.
 const WORD: usize = 8;
 
 pub(super) struct EntryHeader {
@@ -85,7 +86,7 @@ pub(super) struct EntryHeader {
 
 const _: () = {
     assert!(size_of::<EntryHeader>() == 40 && align_of::<EntryHeader>() <= WORD);
-    assert!(size_of::<Arc<ValueMetadata>>() <= WORD && size_of::<Tags>() == 4 * WORD && align_of::<Tags>() <= WORD);
+    assert!(size_of::<Arc<ValueMetadata>>() <= WORD);
     assert!(KEY_LEN_MAX <= KEY_LEN_MASK as usize && SLOT_COUNT.is_power_of_two() && SLOT_MASK & (HOT | STAND_IN) == 0);
 };
 
@@ -111,14 +112,11 @@ impl EntryHeader {
         if flag != HAS_VALUE_METADATA && self.has(HAS_VALUE_METADATA) {
             words += 1;
         }
-        if (flag == HAS_LOAD_START || flag == HAS_TAGS || flag == 0) && self.has(HAS_KEEP_UNTIL) {
+        if (flag == HAS_LOAD_START || flag == 0) && self.has(HAS_KEEP_UNTIL) {
             words += 1;
         }
-        if (flag == HAS_TAGS || flag == 0) && self.has(HAS_LOAD_START) {
+        if flag == 0 && self.has(HAS_LOAD_START) {
             words += 1;
-        }
-        if flag == 0 && self.has(HAS_TAGS) {
-            words += size_of::<Tags>() / WORD;
         }
         words * WORD
     }
@@ -174,10 +172,7 @@ unsafe impl Sync for Entry {}
 impl Entry {
     /// Allocates an entry, or returns `None` if the key or value is too long.
     pub(super) fn new(key: &[u8], value: Option<&Value>, meta: &Meta) -> Option<Self> {
-        let (bytes, tags) = (value.map_or(&[][..], |value| value), value.map_or(Tags::NONE, Value::tags));
-        // Tags are stored inline, so keep the value metadata only if it holds more than tags.
-        let value_metadata =
-            value.and_then(Value::metadata).filter(|value_metadata| value_metadata.has_more_than_tags());
+        let (bytes, value_metadata) = (value.map_or(&[][..], |value| value), value.and_then(Value::metadata));
         let value_len = u32::try_from(bytes.len()).ok()?;
         if key.len() > KEY_LEN_MAX {
             return None;
@@ -205,7 +200,7 @@ impl Entry {
                 | flag(value_metadata.is_some(), HAS_VALUE_METADATA)
                 | flag(meta.keep_until != meta.fresh_until, HAS_KEEP_UNTIL)
                 | flag(load_start_delta.is_none(), HAS_LOAD_START)
-                | flag(!tags.is_empty(), HAS_TAGS),
+                | flag(value_metadata.is_some_and(|metadata| !metadata.tags().is_empty()), HAS_TAGS),
         };
         let layout = header.layout()?;
         // SAFETY: The layout includes the header, so its size is nonzero. All writes are in bounds because
@@ -225,9 +220,6 @@ impl Entry {
             }
             if header.has(HAS_LOAD_START) {
                 parts.add(header.offset(HAS_LOAD_START)).cast::<u64>().write(meta.load_start.to_bits());
-            }
-            if header.has(HAS_TAGS) {
-                parts.add(header.offset(HAS_TAGS)).cast::<Tags>().write(tags);
             }
             let start = parts.add(header.offset(0));
             ptr::copy_nonoverlapping(key.as_ptr(), start, key.len());
@@ -329,8 +321,8 @@ impl Entry {
     }
 
     #[inline]
-    pub(crate) fn tags(&self) -> Option<&Tags> {
-        if self.header().has(HAS_TAGS) { self.optional_field(HAS_TAGS) } else { None }
+    pub(crate) fn tags(&self) -> Option<&[Tag]> {
+        if self.header().has(HAS_TAGS) { self.value_metadata().map(|metadata| metadata.tags()) } else { None }
     }
 
     pub(super) fn slot(&self) -> Slot {
@@ -523,11 +515,11 @@ mod tests {
 
     #[test]
     fn tags_and_metadata_round_trip() {
-        let tags: Tags = (0..7).map(|n| Tag::of(&[n])).collect();
+        let tags: Vec<Tag> = (0..7).map(|n| Tag::of(&[n])).collect();
         let stale = Meta { keep_until: Moment::NEVER, ..meta_until(9) };
-        let value = Value::from("v").with_content_type("text/plain").with_tags(tags);
+        let value = Value::from("v").with_content_type("text/plain").with_tags(tags.iter().copied().collect());
         let entry = Entry::new(b"k", Some(&value), &stale).unwrap();
-        assert_eq!(entry.tags(), Some(&tags));
+        assert_eq!(entry.tags(), Some(&tags[..]));
         assert_eq!(entry.meta(), stale);
         assert_eq!(Value::from_entry(entry), value);
     }

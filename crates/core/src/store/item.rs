@@ -27,8 +27,8 @@ pub struct Meta {
     pub load_start: HybridTime,
     /// When the entry becomes stale.
     pub fresh_until: Moment,
-    /// When the entry is removed, at or after `fresh_until`. Between the two, it can only be served as stale or
-    /// revalidated with the origin.
+    /// When the entry is removed. After `fresh_until`, it can only be served as stale or revalidated with the origin.
+    /// A copy of another node's value is usually removed sooner, when its lease ends.
     pub keep_until: Moment,
 }
 

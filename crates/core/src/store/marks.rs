@@ -9,7 +9,9 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use super::{TAG_COUNT, Tag, Tags, entry::Entry};
+use parking_lot::RwLock;
+
+use super::{TAG_COUNT, Tag, entry::Entry};
 use crate::version::HybridTime;
 
 /// Which entries a bulk invalidation applies to.
@@ -21,39 +23,121 @@ pub enum Mark {
     Tag(Tag),
 }
 
+/// How many names of one tag number keep marks of their own. Beyond that, the oldest mark applies to the whole number.
+/// That makes room for about 400,000 tags, in at most 8 MiB.
+pub(crate) const NAMES_PER_NUMBER_MAX: usize = 128;
+
 /// A store's invalidation timestamps. Zero means never invalidated.
 #[derive(Default)]
 pub(super) struct StoreMarks {
     all: AtomicU64,
-    /// Allocated when the first tag is invalidated.
-    tags: OnceLock<Box<[AtomicU64]>>,
+    /// One for each tag number. Allocated when the first tag is invalidated.
+    buckets: OnceLock<Box<[MarkBucket]>>,
+}
+
+/// The marks of the tags that share a number.
+#[derive(Default)]
+struct MarkBucket {
+    /// The highest of the marks. An entry that is newer is checked without the lock.
+    latest: AtomicU64,
+    marks: RwLock<BucketMarks>,
+}
+
+#[derive(Default)]
+struct BucketMarks {
+    /// Applies to every name.
+    floor: HybridTime,
+    /// The marks above the floor, sorted by fingerprint.
+    named: Vec<(u32, HybridTime)>,
+}
+
+impl BucketMarks {
+    fn position(&self, fingerprint: u32) -> Result<usize, usize> {
+        self.named.binary_search_by_key(&fingerprint, |(known, _)| *known)
+    }
+
+    fn get(&self, tag: Tag) -> HybridTime {
+        let position = tag.fingerprint().and_then(|fingerprint| self.position(fingerprint).ok());
+        position.map_or(self.floor, |position| self.named[position].1)
+    }
+
+    /// `to` must be above the tag's mark.
+    fn raise(&mut self, tag: Tag, to: HybridTime) {
+        let Some(fingerprint) = tag.fingerprint() else { return self.raise_floor(to) };
+        match self.position(fingerprint) {
+            Ok(position) => self.named[position].1 = to,
+            Err(position) => self.named.insert(position, (fingerprint, to)),
+        }
+        if self.named.len() == NAMES_PER_NUMBER_MAX {
+            self.raise_floor(self.named.iter().fold(to, |oldest, (_, mark)| oldest.min(*mark)));
+        }
+    }
+
+    fn raise_floor(&mut self, to: HybridTime) {
+        self.floor = to;
+        self.named.retain(|(_, mark)| *mark > to);
+    }
+}
+
+impl MarkBucket {
+    fn latest(&self) -> HybridTime {
+        HybridTime::from_bits(self.latest.load(Ordering::Acquire))
+    }
+
+    fn get(&self, tag: Tag) -> HybridTime {
+        if tag.fingerprint().is_some() { self.marks.read().get(tag) } else { self.latest() }
+    }
+
+    /// Returns the tag's previous mark.
+    fn raise(&self, tag: Tag, to: HybridTime) -> HybridTime {
+        let mut marks = self.marks.write();
+        let before = marks.get(tag);
+        if before < to {
+            marks.raise(tag, to);
+            self.latest.fetch_max(to.to_bits(), Ordering::AcqRel);
+        }
+        before
+    }
 }
 
 impl StoreMarks {
-    fn mark(&self, mark: Mark) -> Option<&AtomicU64> {
-        match mark {
-            Mark::All => Some(&self.all),
-            Mark::Tag(tag) => self
-                .tags
-                .get_or_init(|| std::iter::repeat_with(AtomicU64::default).take(usize::from(TAG_COUNT)).collect())
-                .get(usize::from(tag.number())),
-        }
+    fn bucket(&self, tag: Tag) -> Option<&MarkBucket> {
+        self.buckets.get()?.get(usize::from(tag.number()))
     }
 
     /// Advances the invalidation time of a tag or of the store to `to`. If it is already that late, returns it as an
     /// error.
     pub(super) fn raise(&self, mark: Mark, to: HybridTime) -> Result<(), HybridTime> {
-        let Some(mark) = self.mark(mark) else { return Ok(()) };
-        let before = mark.fetch_max(to.to_bits(), Ordering::AcqRel);
-        if before < to.to_bits() { Ok(()) } else { Err(HybridTime::from_bits(before)) }
+        let before = match mark {
+            Mark::All => HybridTime::from_bits(self.all.fetch_max(to.to_bits(), Ordering::AcqRel)),
+            Mark::Tag(tag) => {
+                let buckets = self.buckets.get_or_init(|| (0..TAG_COUNT).map(|_| MarkBucket::default()).collect());
+                buckets[usize::from(tag.number())].raise(tag, to)
+            }
+        };
+        if before < to { Ok(()) } else { Err(before) }
     }
 
     pub(super) fn get(&self, mark: Mark) -> HybridTime {
-        HybridTime::from_bits(match (mark, self.tags.get()) {
-            (Mark::All, _) => self.all.load(Ordering::Acquire),
-            (Mark::Tag(tag), Some(tags)) => tags[usize::from(tag.number())].load(Ordering::Acquire),
-            (Mark::Tag(_), None) => 0,
-        })
+        match mark {
+            Mark::All => HybridTime::from_bits(self.all.load(Ordering::Acquire)),
+            Mark::Tag(tag) => self.bucket(tag).map(|bucket| bucket.get(tag)).unwrap_or_default(),
+        }
+    }
+
+    /// Returns whether raising `mark` to `to` would change nothing.
+    pub(super) fn contains(&self, mark: Mark, to: HybridTime) -> bool {
+        match mark {
+            Mark::All => to <= self.get(mark),
+            Mark::Tag(tag) => self.bucket(tag).is_some_and(|bucket| to <= bucket.marks.read().get(tag)),
+        }
+    }
+
+    /// Returns the raised marks of all names that `number`, a tag without a fingerprint, stands for.
+    pub(super) fn list(&self, number: Tag) -> Vec<(Mark, HybridTime)> {
+        let Some(marks) = self.bucket(number).map(|bucket| bucket.marks.read()) else { return Vec::new() };
+        let floor = (marks.floor != HybridTime::default()).then_some((Mark::Tag(number), marks.floor));
+        marks.named.iter().map(|(bits, to)| (Mark::Tag(number.with_fingerprint(*bits)), *to)).chain(floor).collect()
     }
 
     /// Returns true if the whole store, or one of the entry's tags, was invalidated since the entry's load started.
@@ -65,17 +149,43 @@ impl StoreMarks {
     }
 
     /// Like [`is_invalidated`](Self::is_invalidated), for a value that is no longer stored.
-    pub(super) fn covers(&self, tags: Option<&Tags>, load_start: HybridTime) -> bool {
+    pub(super) fn covers(&self, tags: Option<&[Tag]>, load_start: HybridTime) -> bool {
         let all = self.all.load(Ordering::Acquire);
         (all != 0 && load_start.to_bits() <= all)
             || tags.is_some_and(|tags| self.is_invalidated_by_tag(tags, load_start))
     }
 
-    fn is_invalidated_by_tag(&self, tags: &Tags, load_start: HybridTime) -> bool {
-        let Some(marks) = self.tags.get() else { return false };
-        tags.iter().any(|tag| {
-            let mark = marks[usize::from(tag.number())].load(Ordering::Acquire);
-            mark != 0 && load_start.to_bits() <= mark
-        })
+    #[inline(never)]
+    fn is_invalidated_by_tag(&self, tags: &[Tag], load_start: HybridTime) -> bool {
+        let covers = |mark| mark != HybridTime::default() && load_start <= mark;
+        tags.iter()
+            .any(|&tag| self.bucket(tag).is_some_and(|bucket| covers(bucket.latest()) && covers(bucket.get(tag))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_bucket_applies_its_oldest_marks_to_every_name() {
+        let (marks, number, time) = (StoreMarks::default(), Tag::new(7).unwrap(), HybridTime::from_bits);
+        let name = |index: u64| number.with_fingerprint(u32::MAX - index as u32);
+        (1..=1_000).for_each(|index| marks.raise(Mark::Tag(name(index)), time(index)).unwrap());
+        assert_eq!(marks.list(number).len(), NAMES_PER_NUMBER_MAX);
+        assert!((1..=1_000).all(|index| marks.covers(Some(&[name(index)]), time(index))));
+        assert_eq!(marks.get(Mark::Tag(name(0))), time(1_001 - NAMES_PER_NUMBER_MAX as u64));
+    }
+
+    #[test]
+    fn tag_without_a_fingerprint_stands_for_every_name_with_its_number() {
+        let (name, time) = (Tag::of(b"user:7"), HybridTime::from_bits(9));
+        let number = Tag::new(name.number()).unwrap();
+        assert_eq!(name, number);
+        for (raised, carried) in [(name, number), (number, name)] {
+            let marks = StoreMarks::default();
+            marks.raise(Mark::Tag(raised), time).unwrap();
+            assert!(marks.covers(Some(&[carried]), time));
+        }
     }
 }

@@ -8,7 +8,7 @@
 //! store's bookkeeping.
 //!
 //! A lookup hashes the key once and neither allocates nor copies the value. With the default policy it takes no lock,
-//! so readers wait neither for each other nor for writers.
+//! so readers wait neither for each other nor for writers. Only a tagged entry may need a read lock on its tags' marks.
 //!
 //! The store does not load values, track slot ownership or assign versions.
 //!
@@ -41,6 +41,7 @@
 mod batch;
 mod budget;
 mod entry;
+mod expired;
 mod hash;
 mod hottest;
 mod index;
@@ -74,6 +75,7 @@ use hash::{KeyHash, KeyHasher};
 pub use hottest::Hottest;
 pub use item::{ConditionalInsert, Hit, Inserted, Meta, Tier};
 pub use marks::Mark;
+pub(crate) use marks::NAMES_PER_NUMBER_MAX;
 use marks::StoreMarks;
 use parking_lot::Mutex;
 use readers::Readers;
@@ -182,6 +184,33 @@ impl MemoryStore {
     pub(crate) fn simulating(self) -> Self {
         self.simulation.start();
         self
+    }
+
+    /// Makes the store remember expired values for [`last_version`](Self::last_version).
+    pub(crate) fn remember_expired(&self) {
+        (0..self.shards.len()).for_each(|shard_index| self.lock(shard_index).remember_expired(self.hasher.clone()));
+    }
+
+    /// Returns the version of the key's main-tier entry, even if it has expired.
+    pub(crate) fn last_version(&self, key: &[u8], now: Moment) -> Option<Version> {
+        match self.peek(key, now) {
+            Some(hit) => (hit.meta().tier == Tier::Main).then(|| hit.meta().version),
+            None => self.expired_value(key).map(|expired| expired.version),
+        }
+    }
+
+    /// Like [`last_version`](Self::last_version), but only if the entry had these bytes.
+    pub(crate) fn version_of(&self, key: &[u8], bytes: Option<&[u8]>, now: Moment) -> Option<Version> {
+        if let Some(hit) = self.peek(key, now) {
+            return (hit.meta().tier == Tier::Main && hit.bytes() == bytes).then(|| hit.meta().version);
+        }
+        let expired = self.expired_value(key)?;
+        (expired.digest == self.hasher.hash(bytes?)).then_some(expired.version)
+    }
+
+    fn expired_value(&self, key: &[u8]) -> Option<expired::ExpiredValue> {
+        let hash = self.hasher.hash(key);
+        self.lock_for(hash).expired()?.get(hash)
     }
 
     /// Reports a miss to the simulation. `timing` returns the time, and for how long an expired value is served.
@@ -401,6 +430,7 @@ impl MemoryStore {
                 return ConditionalInsert::Refused(current);
             }
         }
+        shard.forget_expired(hash);
         let stored = entry.is_some_and(|(cost, entry)| shard.insert(locator, entry, cost));
         self.budget.rebalance(&mut shard, self.shards.len(), had_room);
         if stored { ConditionalInsert::Stored } else { too_large(shard) }
@@ -412,8 +442,9 @@ impl MemoryStore {
         if self.simulation.samples(hash) {
             self.simulation.record_removal(hash);
         }
-        let entry = self.lock_for(hash).remove(hash.locator(), key, Some(EvictionReason::Invalidated))?;
-        Some(Hit::new(entry))
+        let mut shard = self.lock_for(hash);
+        shard.forget_expired(hash);
+        shard.remove(hash.locator(), key, Some(EvictionReason::Invalidated)).map(Hit::new)
     }
 
     /// Removes the key's entry if `predicate` returns true for it, and returns whether it was removed. `predicate` runs
@@ -421,6 +452,7 @@ impl MemoryStore {
     pub fn remove_if(&self, key: &[u8], predicate: impl FnOnce(&Hit) -> bool) -> bool {
         let hash = self.hasher.hash(key);
         let mut shard = self.lock_for(hash);
+        shard.forget_expired(hash);
         let is_match =
             shard.pinned_index().find(hash.locator(), key).is_some_and(|entry| predicate(&Hit::new(entry.clone())));
         is_match && shard.remove(hash.locator(), key, Some(EvictionReason::Invalidated)).is_some()
@@ -445,13 +477,23 @@ impl MemoryStore {
 
     /// Returns whether a mark invalidates a value that is not stored here, and whose load started at `load_start`.
     pub(crate) fn is_invalidated(&self, value: Option<&Value>, load_start: HybridTime) -> bool {
-        self.marks.covers(value.map(Value::tags).as_ref(), load_start)
+        self.marks.covers(value.map(Value::tag_list), load_start)
     }
 
     /// Returns the time up to which the entries selected by `mark` are invalidated, or zero if they never were.
     #[must_use]
     pub fn mark(&self, mark: Mark) -> HybridTime {
         self.marks.get(mark)
+    }
+
+    /// Returns whether raising `mark` to `to` would change nothing.
+    pub(crate) fn has_mark(&self, mark: Mark, to: HybridTime) -> bool {
+        self.marks.contains(mark, to)
+    }
+
+    /// Returns the raised marks of all names that `number`, a tag without a fingerprint, stands for.
+    pub(crate) fn marks_under(&self, number: Tag) -> Vec<(Mark, HybridTime)> {
+        self.marks.list(number)
     }
 
     /// Reports each value that leaves the main tier to `listener` from now on, unless it is overwritten.

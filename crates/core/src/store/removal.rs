@@ -36,23 +36,27 @@ impl MemoryStore {
     /// Like [`drop_slots`](Self::drop_slots), with a predicate that also sees each entry's tier.
     pub(crate) fn drop_where(&self, to_remove: impl Fn(Slot, Tier) -> bool) -> usize {
         self.simulation.record_slot_removal(|slot| to_remove(slot, Tier::Main));
-        self.remove_matching(|entry| to_remove(entry.slot(), entry.tier()).then_some(EvictionReason::Moved))
+        self.purge(to_remove, EvictionReason::Moved)
     }
 
     /// Removes all entries, in bounded steps like [`drop_slots`](Self::drop_slots).
     pub fn clear(&self) {
         self.simulation.record_slot_removal(|_| true);
-        self.remove_matching(|_| Some(EvictionReason::Invalidated));
+        self.purge(|_, _| true, EvictionReason::Invalidated);
     }
 
-    fn remove_matching(&self, reason: impl Fn(&Entry) -> Option<EvictionReason>) -> usize {
+    fn purge(&self, to_remove: impl Fn(Slot, Tier) -> bool, reason: EvictionReason) -> usize {
+        let reason = |entry: &Entry| to_remove(entry.slot(), entry.tier()).then_some(reason);
         let mut total_removed = 0;
         for shard_index in 0..self.shards.len() {
             let mut next = Some(IndexCursor::default());
             while let Some(from) = next {
-                let step = self.remove_matching_step(shard_index, from, TOUCHED_MAX, &reason);
+                let step = self.remove_matching_step(shard_index, from, TOUCHED_MAX, reason);
                 total_removed += step.removed;
                 next = step.next;
+            }
+            if let Some(expired) = self.lock(shard_index).expired() {
+                expired.forget_slots(|slot| to_remove(slot, Tier::Main));
             }
         }
         self.purges.fetch_add(1, Ordering::AcqRel);

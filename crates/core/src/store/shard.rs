@@ -8,7 +8,8 @@ use parking_lot::{Mutex, MutexGuard};
 use super::{
     Policy, StoreStats, Tier,
     entry::{self, Entry},
-    hash::{KeyHasher, Locator},
+    expired::ExpiredVersions,
+    hash::{KeyHash, KeyHasher, Locator},
     index::{self, IndexWriter, OwnedBuckets, PinnedIndex, ShardIndex, TableRebuild},
     policy::{CANDIDATES_MAX, ShardPolicy},
     queue,
@@ -69,6 +70,8 @@ struct StoreShardState {
     writer: IndexWriter,
     /// The listener has no state that the store relies on, so it does not affect unwind safety.
     listener: Option<AssertUnwindSafe<RemovalListener>>,
+    /// `None` unless the values can be loaded again.
+    expired: Option<Box<ExpiredVersions>>,
 }
 
 /// An object removed from a shard, to be freed once no reader can see it.
@@ -97,6 +100,7 @@ impl StoreShard {
             eviction: ShardPolicy::new(policy),
             writer,
             listener: None,
+            expired: None,
         };
         Self { index: CachePadded(index), state: CachePadded(Mutex::new(state)) }
     }
@@ -148,6 +152,21 @@ impl LockedShard<'_> {
 
     pub(super) fn set_listener(&mut self, listener: RemovalListener) {
         self.state.listener = Some(AssertUnwindSafe(listener));
+    }
+
+    pub(super) fn remember_expired(&mut self, hasher: KeyHasher) {
+        self.state.expired = Some(Box::new(ExpiredVersions::new(hasher, self.state.limit)));
+    }
+
+    pub(super) fn expired(&mut self) -> Option<&mut ExpiredVersions> {
+        self.state.expired.as_deref_mut()
+    }
+
+    #[inline]
+    pub(super) fn forget_expired(&mut self, key: KeyHash) {
+        if let Some(expired) = self.expired() {
+            expired.forget(key);
+        }
     }
 
     /// Returns the shard's unused capacity in bytes.
@@ -338,11 +357,17 @@ impl LockedShard<'_> {
         tier.items -= 1;
         if let Some(reason) = reason {
             tier.evictions.count(reason);
+            let is_owned_value = || entry.tier() == Tier::Main && entry.has_value();
             if let Some(AssertUnwindSafe(listener)) = &self.state.listener
-                && entry.tier() == Tier::Main
-                && entry.has_value()
+                && is_owned_value()
             {
                 listener(entry.key(), reason);
+            }
+            if matches!(reason, EvictionReason::Expired)
+                && is_owned_value()
+                && let Some(expired) = self.expired()
+            {
+                expired.remember(&entry);
             }
         }
         self.readers.retire(Garbage::Entry(entry), cost as usize, self.shard_index);

@@ -20,7 +20,7 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 use slab::Slab;
 
-use super::{Entry, Policy, Tags, Tier, hash::KeyHash, marks::StoreMarks, policy::Miniature};
+use super::{Entry, Policy, Tag, Tier, hash::KeyHash, marks::StoreMarks, policy::Miniature};
 use crate::{Moment, placement::Slot, version::HybridTime};
 
 /// The simulated capacities, in halves of the real one.
@@ -90,7 +90,7 @@ struct TrackedKey {
     hash: KeyHash,
     slot: Slot,
     load_start: HybridTime,
-    tags: Option<Box<Tags>>,
+    tags: Option<Box<[Tag]>>,
     /// When the real store missed the key, if it has not stored the key since.
     missed_at: Option<Moment>,
     /// How long the last loaded value was fresh, if known.
@@ -273,7 +273,7 @@ impl CapacitySimulation {
 impl SimulationState {
     /// Records the real store's latest entry for a key, and returns the key's number.
     fn track(&mut self, hash: KeyHash, entry: &Entry) -> u32 {
-        let (slot, load_start, tags) = (entry.slot(), entry.load_start(), entry.tags().copied().map(Box::new));
+        let (slot, load_start, tags) = (entry.slot(), entry.load_start(), entry.tags().map(Box::from));
         if let Some(&number) = self.numbers.get(&hash) {
             let key = &mut self.keys[number as usize];
             (key.load_start, key.tags) = (load_start, tags);

@@ -1,15 +1,22 @@
 //! [`Tag`] and [`Tags`]: labels for invalidating related entries together.
 
-use crate::checksum::crc_32;
+use std::{
+    cmp::Ordering,
+    hash::{Hash, Hasher},
+};
 
-/// Number of distinct tag hashes. A store keeps one invalidation timestamp for each, 32 KiB in total.
+use crate::checksum::{CRC_64, crc_32};
+
+/// Number of distinct [tag numbers](Tag::number).
 pub const TAG_COUNT: u16 = 4_096;
 
-/// Maximum tags per entry, chosen so that the tags and their count fit in four words.
+/// Maximum tags per entry. Each one is checked on every hit.
 pub const TAGS_MAX: usize = 15;
 
-/// A tag name hashed to one of [`TAG_COUNT`] values. Tags that collide are invalidated together, which causes extra
-/// loads but never stale reads.
+/// A hashed tag name: one of [`TAG_COUNT`] numbers, and a fingerprint that tells the names of one number apart.
+///
+/// A tag [without a fingerprint](Self::new) stands for every name with its number. It is invalidated together with each
+/// of them and compares equal to each, so don't mix the two kinds in a set.
 ///
 /// # Examples
 ///
@@ -20,25 +27,78 @@ pub const TAGS_MAX: usize = 15;
 /// assert_eq!(Tag::new(4_096), None);
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
-pub struct Tag(u16);
+pub struct Tag {
+    number: u16,
+    fingerprint: TagFingerprint,
+}
+
+/// 31 more bits of a name's hash, below a top bit that is always set. Zero matches any name.
+#[derive(Clone, Copy, Eq, Default, Debug)]
+struct TagFingerprint(u32);
+
+impl TagFingerprint {
+    const ANY: Self = Self(0);
+    const TOP_BIT: u32 = 1 << 31;
+
+    fn of(name: &[u8]) -> Self {
+        // CRCs are linear, so similar names would collide in whole series without the multiplication.
+        Self((CRC_64.checksum(name).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as u32 | Self::TOP_BIT)
+    }
+}
+
+impl Ord for TagFingerprint {
+    fn cmp(&self, other: &Self) -> Ordering {
+        if self.0 == 0 || other.0 == 0 { Ordering::Equal } else { self.0.cmp(&other.0) }
+    }
+}
+
+impl PartialOrd for TagFingerprint {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for TagFingerprint {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Hash for TagFingerprint {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}
 
 impl Tag {
-    /// Hashes a tag name using the low bits of its CRC-32 (IEEE). The result is the same on every node.
+    /// Hashes a tag name, alike on every node. The number is the low bits of its CRC-32 (IEEE).
     #[must_use]
     pub fn of(name: &[u8]) -> Self {
-        Self((crc_32(name) % u32::from(TAG_COUNT)) as u16)
+        Self { number: (crc_32(name) % u32::from(TAG_COUNT)) as u16, fingerprint: TagFingerprint::of(name) }
     }
 
     /// Returns the tag with this number, or `None` if it is out of range.
     #[must_use]
     pub const fn new(number: u16) -> Option<Self> {
-        if number < TAG_COUNT { Some(Self(number)) } else { None }
+        if number < TAG_COUNT { Some(Self { number, fingerprint: TagFingerprint::ANY }) } else { None }
     }
 
     /// Returns the tag's number, which is less than [`TAG_COUNT`].
     #[must_use]
     pub const fn number(self) -> u16 {
-        self.0
+        self.number
+    }
+
+    /// Returns the fingerprint that travels between nodes. It is at least 2^31.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fingerprint(self) -> Option<u32> {
+        (self.fingerprint.0 != 0).then_some(self.fingerprint.0)
+    }
+
+    /// Adds a fingerprint that a peer sent, unless `bits` is none.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_fingerprint(self, bits: u32) -> Self {
+        if bits & TagFingerprint::TOP_BIT == 0 { self } else { Self { fingerprint: TagFingerprint(bits), ..self } }
     }
 }
 
@@ -62,7 +122,14 @@ pub struct Tags {
 
 impl Tags {
     /// No tags.
-    pub const NONE: Self = Self { len: 0, tags: [Tag(0); TAGS_MAX] };
+    pub const NONE: Self = Self { len: 0, tags: [Tag { number: 0, fingerprint: TagFingerprint::ANY }; TAGS_MAX] };
+
+    /// Hashes tag names, skipping repeated ones. Returns `None` if more than [`TAGS_MAX`] remain.
+    pub fn from_names(names: impl IntoIterator<Item: AsRef<[u8]>>) -> Option<Self> {
+        let mut tags = Self::NONE;
+        let mut hashed = names.into_iter().map(|name| Tag::of(name.as_ref()));
+        hashed.all(|tag| tags.iter().any(|known| known == tag) || tags.push(tag)).then_some(tags)
+    }
 
     /// Adds a tag. Returns false without adding it if there are already [`TAGS_MAX`].
     pub fn push(&mut self, tag: Tag) -> bool {

@@ -114,7 +114,7 @@ impl SlotCallRecorder {
                 SlotCall::Revoke { .. } => SlotReply::Revoked,
                 SlotCall::Clock => SlotReply::Clock { reading: sample_version().reading() },
                 SlotCall::Raise { .. } => SlotReply::Raised { known: HybridTime::default() },
-                SlotCall::Marks { .. } => SlotReply::Marks { marks: Vec::new() },
+                SlotCall::Marks { .. } => SlotReply::Marks { marks: Vec::new(), next_page: None },
                 SlotCall::Ticket(_) => SlotReply::Ticket(None),
                 SlotCall::Report(_) => SlotReply::Report("{}".into()),
                 SlotCall::Records(_) => SlotReply::Records(RecordsReply::Done),
@@ -191,7 +191,7 @@ fn sample_calls() -> [SlotCall; 20] {
         SlotCall::Revoke { group: "users".into(), key: make_key(b"k\xff/") },
         SlotCall::Clock,
         SlotCall::Raise { group: "users".into(), marks: vec![Mark::All], to: sample_version().reading() },
-        SlotCall::Marks { group: "users".into(), marks: sample_marks() },
+        SlotCall::Marks { group: "users".into(), marks: sample_marks(), page: Some(0) },
         records_call(RecordsOp::Forget { slots: sample_slots() }),
         SlotCall::Copies { view: u64::MAX, dropped: sample_slots() },
         SlotCall::Lock(LockCall::Acquire { name: sample_lock_name(), token: sample_token(), ttl, wait }),
@@ -305,7 +305,7 @@ pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
         marks: all.iter().map(|(mark, _)| *mark).collect(),
         to: sample_version().reading(),
     };
-    let marks = [Vec::new(), all].map(|marks| SlotCall::Marks { group: "users".into(), marks });
+    let marks = [Vec::new(), all].map(|marks| SlotCall::Marks { group: "users".into(), marks, page: None });
     for call in claims
         .chain(confirms)
         .chain(pushes)
@@ -437,8 +437,8 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&clock, SlotReply::Clock { reading: sample_version().reading() }),
         (&clock, SlotReply::Clock { reading: HybridTime::default() }),
         (&raise, SlotReply::Raised { known: sample_version().reading() }),
-        (&marks, SlotReply::Marks { marks: Vec::new() }),
-        (&marks, SlotReply::Marks { marks: sample_marks() }),
+        (&marks, SlotReply::Marks { marks: Vec::new(), next_page: None }),
+        (&marks, SlotReply::Marks { marks: sample_marks(), next_page: Some(9) }),
         (&records, SlotReply::Records(RecordsReply::Done)),
         (&records, page(Vec::new(), Vec::new(), Vec::new())),
         (&records, page(sample_records(), Vec::new(), vec!["c d/ü".into()])),

@@ -207,3 +207,14 @@ async fn standby_delivers_an_invalidation_that_never_reached_the_owner() {
     sleep(STANDBY_WARMUP).await;
     assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "new");
 }
+
+#[tokio::test(start_paused = true)]
+async fn nodes_report_whether_they_are_subscribed() {
+    let FeedCluster { cluster, feed, .. } = &FeedCluster::start().await;
+    let count = |state| cluster.groups.iter().filter(|group| group.is_feed_connected() == state).count();
+    sleep(STANDBY_WARMUP).await;
+    assert_eq!([Some(true), Some(false), None].map(count), [2, 1, 1]);
+    feed.changes.send(None).unwrap();
+    crate::run_ready_tasks().await;
+    assert_eq!(count(Some(true)), 0);
+}

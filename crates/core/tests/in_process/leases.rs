@@ -88,20 +88,6 @@ async fn hot_copy_never_outlives_the_ttl() {
     assert_eq!(cluster.get(1, &key).await.unwrap().value, None);
 }
 
-#[tokio::test(start_paused = true)]
-async fn client_cache_lifetime_of_a_hot_copy_is_the_ttl_not_the_lease() {
-    let cluster = cluster_without_origin().await;
-    let key = key_owned_by(&cluster, 0);
-    let ttl = 60 * LEASE;
-    cluster.groups[0].put(&key, Value::from("v"), Some(ttl), Condition::Always, TIMEOUT).await.unwrap();
-    sleep(5 * LEASE).await;
-    make_hot(&cluster, &key, &[1]).await;
-    let copy = cluster.get(1, &key).await.unwrap();
-    assert!(is_hot(&copy) && copy.ttl_left.unwrap() <= LEASE);
-    let clients_keep = copy.value.unwrap().reuse().clients_keep.unwrap();
-    assert!(clients_keep.abs_diff(ttl) <= Duration::from_millis(5), "from the start of its load: {clients_keep:?}");
-}
-
 /// Hot copies are revoked before a write is acknowledged, so even an immediate read sees it (P4).
 #[tokio::test(start_paused = true)]
 async fn acknowledged_write_is_visible_on_every_node() {

@@ -1,14 +1,11 @@
 //! Invalidating a tag or a whole group takes effect on every node, including nodes that join later (T1, T2).
 
-use std::{
-    collections::BTreeSet,
-    sync::atomic::{AtomicUsize, Ordering},
-};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     ErrorKind, Found, LoadError, LoadRequest, Loaded, MemberState, Moment, Outcome, Value,
-    claim::{SlotCall, SlotRequest},
+    claim::{SlotCall, SlotReply, SlotRequest},
     group::MARKS_AT_ONCE_MAX,
     peer::Condition,
     store::{Mark, Tag, Tags, Tier},
@@ -341,8 +338,6 @@ async fn duplicate_tags_are_accepted() {
 async fn concurrent_invalidations_of_the_same_tags_do_not_block_each_other() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let mut tags: Vec<String> = (0..MARKS_AT_ONCE_MAX).map(|number| format!("t{number}")).collect();
-    let marks: BTreeSet<Tag> = tags.iter().map(|tag| Tag::of(tag.as_bytes())).collect();
-    assert!(marks.len() < tags.len());
     for tag in ["t0", "t500", "t999"] {
         put(&cluster, tag, &[tag]).await;
     }
@@ -502,7 +497,7 @@ async fn invalidation_waits_for_a_joining_node() {
     // The joining node fetches node 0's marks before it appears in node 0's view.
     cluster.nodes[0].change_view(members(&rest)).unwrap();
     let service = cluster.nodes[0].service(Protocol::Grpc);
-    let call = larder_core::claim::SlotCall::Marks { group: "g".into(), marks: Vec::new() };
+    let call = larder_core::claim::SlotCall::Marks { group: "g".into(), marks: Vec::new(), page: Some(0) };
     service.slots(larder_core::claim::SlotRequest { from: "n2".into(), incarnation: 3, call }).await.unwrap();
     let group = cluster.groups[0].clone();
     let invalidation = tokio::spawn(async move { group.invalidate_all(TIMEOUT).await });
@@ -538,4 +533,39 @@ async fn entry_in_transit_from_the_previous_owner_is_not_served_after_its_invali
     run_ready_tasks().await;
     cluster.network.release_responses("n0");
     assert_eq!(later.await.unwrap().unwrap().value, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalidations_of_other_tags_remove_nothing_even_after_an_exchange_of_marks() {
+    let cluster = cluster_with_joiner(2, false, &GroupConfig::default()).await;
+    let keys: Vec<String> = (0..1_000).map(|number| format!("user:{number}")).collect();
+    for key in &keys {
+        put(&cluster, key, &[key]).await;
+    }
+    let others: Vec<String> = (0..100_000).map(|number| format!("order:{number}")).collect();
+    for tags in others.chunks(MARKS_AT_ONCE_MAX) {
+        cluster.groups[0].invalidate_tags(tags, TIMEOUT).await.unwrap();
+    }
+    let restarted = cluster.restart(2, cluster.nodes[0].view().members().clone());
+    let _group = restarted.open_group("g", GroupConfig::default(), None).unwrap();
+    sleep(TIMEOUT).await;
+    for key in &keys {
+        assert!(has_value(&cluster, 0, key).await, "{key}");
+    }
+
+    let marks_from = async |page| {
+        let call = SlotCall::Marks { group: "g".into(), marks: Vec::new(), page };
+        let request = SlotRequest { from: cluster.nodes[0].name().clone(), incarnation: 1, call };
+        match restarted.service(larder_core::stats::Protocol::Grpc).slots(request).await.unwrap() {
+            SlotReply::Marks { marks, next_page } => (marks.len(), next_page),
+            other => panic!("{other:?}"),
+        }
+    };
+    let (mut count, mut page) = (0, Some(0));
+    while page.is_some() {
+        let (len, next) = marks_from(page).await;
+        (count, page) = (count + len, next);
+    }
+    assert_eq!(count, others.len());
+    assert_eq!(marks_from(None).await, (4_096, None), "a peer without fingerprints gets one mark per number");
 }

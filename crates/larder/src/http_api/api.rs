@@ -5,6 +5,7 @@ use std::{borrow::Cow, collections::HashMap, sync::Arc, time::Duration};
 use http::{HeaderMap, Request, StatusCode, header, request::Parts};
 use larder_core::{
     ErrorKind, Group, GroupConfig, Key, Locks, Node, PeerService, Value, Version,
+    group::Fill,
     peer::{Condition, WriteOp},
     stats::{GetOutcome, Protocol},
 };
@@ -19,6 +20,7 @@ use super::{
     body::{Body, RequestBody, UploadLimiter},
     conditions::{self, Precondition},
     content,
+    downloads::DownloadBudget,
     exposition::Exporter,
     fill::{self, PresentedTicket},
     get_many::{self, GetManyRequest},
@@ -43,6 +45,7 @@ pub struct NodeApi {
     draining: watch::Receiver<bool>,
     groups: ServedGroups,
     uploads: UploadLimiter,
+    downloads: Arc<DownloadBudget>,
     peers: Arc<dyn PeerService>,
     locks: LockApi,
     security: Security,
@@ -56,7 +59,18 @@ impl NodeApi {
         let peers = node.service(Protocol::Http);
         let locks = LockApi { locks, draining: draining.clone() };
         let (groups, uploads, exporter) = (ServedGroups::All, UploadLimiter::default(), Exporter::default());
-        Self { node, draining, groups, uploads, peers, locks, security, exporter, commit: COMMIT }
+        Self {
+            node,
+            draining,
+            groups,
+            uploads,
+            downloads: DownloadBudget::new(),
+            peers,
+            locks,
+            security,
+            exporter,
+            commit: COMMIT,
+        }
     }
 
     /// Sets the commit that `larder_build_info` reports.
@@ -157,15 +171,15 @@ impl NodeApi {
         }
         match route {
             ClientRoute::Get(target) => self.get(target, parts, remote).await,
-            ClientRoute::Put(target) => self.put(target, &parts.headers, body).await,
-            ClientRoute::Delete(target) => self.delete(target, &parts.headers).await,
+            ClientRoute::Put(target) => self.put(target, parts, body).await,
+            ClientRoute::Delete(target) => self.delete(target, parts).await,
             ClientRoute::GetMany(group) => self.get_many(group, &parts.headers, body).await,
             ClientRoute::Invalidate(group) => self.invalidate(group, &parts.headers, body).await,
             ClientRoute::Groups => Ok(json(&node_info::groups(&self.groups_covered_by(&caller)))),
             ClientRoute::Cluster => Ok(json(&node_info::cluster(node).await)),
             ClientRoute::Owner(target) => {
                 let (group, _) = self.group(target.group)?;
-                let key = route::decode(target.key)?;
+                let key = route::key(&group, target, &parts.uri)?;
                 Key::check(&key)?;
                 // Finding the stand-in may require computing a placement table, so do it off the worker threads.
                 let (task_node, group, key) = (node.clone(), group.name().clone(), key.into_owned());
@@ -202,15 +216,29 @@ impl NodeApi {
         let caller = self.security.authenticate(remote, request).await?;
         access::authorize(&caller, ClientRoute::Get(target), parts)?;
         let (group, max_age) = self.group(target.group)?;
-        let key = route::decode(target.key)?;
+        let key = route::key(&group, target, &parts.uri)?;
         let timeout = headers::timeout(request)?;
-        if fill::wants_ticket(&group, parts) {
-            return Box::pin(fill::get_or_ticket((&group, max_age), &key, request, timeout)).await;
+        let (start, mut left, mut room) = (Instant::now(), timeout, None);
+        loop {
+            let answer = if fill::wants_ticket(&group, parts) {
+                match Box::pin(fill::get_or_ticket(&group, &key, request, left)).await? {
+                    Fill::Ticket(ticket) => return fill::ticket_response(ticket),
+                    Fill::Found(answer) => answer,
+                }
+            } else {
+                let answer = group.get(&key, left).await;
+                group.stats().get_durations.of(GetOutcome::of(&answer)).observe(start.elapsed());
+                answer?
+            };
+            let hold = |bytes| self.downloads.hold(bytes, room);
+            let lack = match get_response::response(answer, (&parts.method, request), max_age, self.node.clock(), hold)
+            {
+                Ok(response) => return Ok(response),
+                Err(lack) => lack,
+            };
+            room = Some(Box::pin(self.downloads.wait(lack, start + timeout)).await?);
+            left = time_remaining(start + timeout);
         }
-        let start = Instant::now();
-        let answer = group.get(&key, timeout).await;
-        group.stats().get_durations.of(GetOutcome::of(&answer)).observe(start.elapsed());
-        Ok(get_response::response(answer?, request, max_age, self.node.clock()))
     }
 
     async fn get_many(
@@ -224,21 +252,24 @@ impl NodeApi {
         self.uploads
             .read(body, get_many::REQUEST_LEN_MAX, deadline, async |body| {
                 let batch = GetManyRequest::parse(&body)?;
-                let answers = group.get_many(&batch.keys()?, time_remaining(deadline)).await?;
-                Ok(json_bytes(batch.encode_response(&answers)))
+                let mut room = None;
+                loop {
+                    let encoded =
+                        batch.encode_response(&group.get_many(&batch.keys()?, time_remaining(deadline)).await?);
+                    match self.downloads.hold(encoded.into(), room) {
+                        Ok(encoded) => return Ok(json_bytes(encoded)),
+                        Err(lack) => room = Some(self.downloads.wait(lack, deadline).await?),
+                    }
+                }
             })
             .await
     }
 
-    async fn put(
-        &self,
-        target: KeyPath<'_>,
-        request: &HeaderMap,
-        body: &mut impl RequestBody,
-    ) -> Result<Response, Problem> {
+    async fn put(&self, target: KeyPath<'_>, parts: &Parts, body: &mut impl RequestBody) -> Result<Response, Problem> {
         let (group, _) = self.group(target.group)?;
+        let request = &parts.headers;
         let deadline = Instant::now() + headers::timeout(request)?;
-        let write = self.prepare_write(&group, target, request, deadline)?;
+        let write = self.prepare_write(&group, target, parts, deadline)?;
         if write.ticket.is_some_and(|ticket| ticket.has_failed) {
             return Err(Problem::bad_request(
                 "Report a failed load with DELETE, or remove ;failed to store the value.",
@@ -275,10 +306,11 @@ impl NodeApi {
         Ok(no_content(version))
     }
 
-    async fn delete(&self, target: KeyPath<'_>, request: &HeaderMap) -> Result<Response, Problem> {
+    async fn delete(&self, target: KeyPath<'_>, parts: &Parts) -> Result<Response, Problem> {
         let (group, _) = self.group(target.group)?;
+        let request = &parts.headers;
         let deadline = Instant::now() + headers::timeout(request)?;
-        let write = self.prepare_write(&group, target, request, deadline)?;
+        let write = self.prepare_write(&group, target, parts, deadline)?;
         if let Some(PresentedTicket { id, has_failed: true }) = write.ticket {
             group.abandon_ticket(write.key.as_bytes(), id, time_remaining(deadline)).await?;
             return Ok(no_content(None));
@@ -308,11 +340,12 @@ impl NodeApi {
         &'a self,
         group: &'a Group,
         target: KeyPath<'_>,
-        request: &HeaderMap,
+        parts: &Parts,
         deadline: Instant,
     ) -> Result<HttpWrite<'a>, Problem> {
+        let request = &parts.headers;
         let idempotency_key = conditions::idempotency_key(request)?;
-        let key = Key::new(route::decode(target.key)?.into_owned())?;
+        let key = Key::new(route::key(group, target, &parts.uri)?.into_owned())?;
         let ticket = fill::presented_ticket(group, request)?;
         let precondition = match ticket {
             Some(ticket) => Precondition::Simple(Condition::IfVersion(ticket.id)),

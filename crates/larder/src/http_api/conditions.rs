@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use larder_core::{
     ErrorKind, Version,
     peer::{Condition, IDEMPOTENCY_KEY_LEN_MAX},
-    store::{TAGS_MAX, Tag, Tags},
+    store::{TAGS_MAX, Tags},
 };
 use larder_peer::http::headers;
 
@@ -201,16 +201,10 @@ pub(super) fn ttl(headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
 
 /// Parses the comma-separated `Larder-Tags` header.
 pub(super) fn tags(headers: &HeaderMap) -> Result<Tags, Problem> {
-    let mut tags = Tags::NONE;
     let values = headers.get_all(headers::TAGS).iter();
     let names = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
-    for name in names.filter(|name| !name.is_empty()) {
-        let tag = Tag::of(name);
-        if !tags.iter().any(|known| known == tag) && !tags.push(tag) {
-            return Err(Problem::bad_request(format!("Larder-Tags has too many tags: the limit is {TAGS_MAX}.")));
-        }
-    }
-    Ok(tags)
+    Tags::from_names(names.filter(|name| !name.is_empty()))
+        .ok_or_else(|| Problem::bad_request(format!("Larder-Tags has too many tags: the limit is {TAGS_MAX}.")))
 }
 
 /// Parses `Idempotency-Key`, which identifies retries of the same write.

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{
     Response,
     conditions::single_header,
-    get_response::{self, CACHE_STATUS},
+    get_response::CACHE_STATUS,
     problem::{Problem, ProblemKind},
 };
 
@@ -35,13 +35,13 @@ pub(super) fn wants_ticket(group: &Group, request: &Parts) -> bool {
     !group.has_origin() && request.headers.contains_key(FILL) && request.method == Method::GET
 }
 
-/// Answers a GET with the value, after waiting for another client if necessary, or with a 404 that carries a ticket.
+/// Gets the value, after waiting for another client if necessary, or else a ticket.
 pub(super) async fn get_or_ticket(
-    (group, max_age): (&Group, Duration),
+    group: &Group,
     key: &[u8],
     request: &HeaderMap,
     timeout: Duration,
-) -> Result<Response, Problem> {
+) -> Result<Fill, Problem> {
     let fill_time = single_header(request, &FILL)?.and_then(|_| headers::parse_millis(request, &FILL));
     let fill_time = fill_time.filter(|fill_time| check_fill_time(*fill_time).is_ok()).ok_or_else(|| {
         Problem::bad_request("On a GET, Larder-Fill takes the milliseconds that a load may take, from 1 to 60000.")
@@ -51,13 +51,13 @@ pub(super) async fn get_or_ticket(
     let answer = match group.get_or_ticket(key, fill_time, timeout).await {
         Ok(Fill::Ticket(ticket)) => {
             observe(GetOutcome::Miss);
-            return ticket_response(ticket);
+            return Ok(Fill::Ticket(ticket));
         }
         Ok(Fill::Found(answer)) => Ok(answer),
         Err(error) => Err(error),
     };
     observe(GetOutcome::of(&answer));
-    Ok(get_response::response(answer?, request, max_age, group.node().clock()))
+    Ok(Fill::Found(answer?))
 }
 
 /// Parses the ticket of a PUT or DELETE, if it has one.
@@ -87,7 +87,7 @@ pub(super) fn closed_ticket() -> Problem {
     Problem::new(ErrorKind::VersionMismatch, detail)
 }
 
-fn ticket_response(ticket: FillTicket) -> Result<Response, Problem> {
+pub(super) fn ticket_response(ticket: FillTicket) -> Result<Response, Problem> {
     let id = HeaderValue::try_from(ticket.into_id().to_string());
     let id = id.map_err(|error| Problem::new(ErrorKind::Overloaded, error.to_string()))?;
     let detail = "Load the key, and PUT it with this response's Larder-Fill header. Other clients are waiting.";

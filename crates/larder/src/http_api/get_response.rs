@@ -1,15 +1,17 @@
 //! Builds the HTTP response to a get, including its caching headers (RFC 9110, RFC 9111, RFC 9211).
 
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, ops::Range, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use larder_core::{Answer, Clock, Outcome, Reuse, store::Tier};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use larder_core::{Answer, Clock, Reuse, Value};
 use larder_peer::http::headers;
 
 use super::{
-    Response, conditions,
+    Response, SHORT_LEN_MAX, conditions,
+    downloads::{NoRoom, SMALL_LEN_MAX},
     problem::{Problem, ProblemKind},
+    range,
 };
 
 /// The header that reports a hit or a miss (RFC 9211).
@@ -30,21 +32,30 @@ const ROUNDING_SLACK: Duration = Duration::from_millis(10);
 /// The maximum number of headers on a value, so that the map is allocated only once.
 const HEADERS_MAX: usize = 8;
 
+/// The most headers that a value brings along. hyper accepts no more from an origin.
+const KEPT_HEADERS_MAX: usize = 100;
+
 /// Converts `answer` into a response and evaluates the request's conditions. `max_age` is the group's limit on
-/// client-side caching.
-pub(super) fn response(answer: Answer, request: &HeaderMap, max_age: Duration, clock: &dyn Clock) -> Response {
+/// client-side caching. `hold` counts the body against the download budget.
+pub(super) fn response(
+    answer: Answer,
+    (method, request): (&Method, &HeaderMap),
+    max_age: Duration,
+    clock: &dyn Clock,
+    hold: impl FnOnce(Bytes) -> Result<Bytes, NoRoom>,
+) -> Result<Response, NoRoom> {
     let status = cache_status(&answer);
     let age = answer.age(clock);
-    let Answer { value: Some(value), version, ttl_left, outcome, .. } = answer else {
+    let Answer { value: Some(value), version, ttl_left, .. } = answer else {
         let mut response = Response::from(Problem::new(ProblemKind::NotFound, "Check the key, or put a value there."));
         response.headers_mut().insert(CACHE_STATUS, status);
-        return response;
+        return Ok(response);
     };
     // A 404 takes precedence over conditions, and If-Match over If-None-Match (RFC 9110, section 13.2).
     if request.contains_key(header::IF_MATCH)
         && let Err(problem) = conditions::check_match(request, version)
     {
-        return problem.into();
+        return Ok(problem.into());
     }
     let mut response = Response::default();
     let outgoing = response.headers_mut();
@@ -56,22 +67,63 @@ pub(super) fn response(answer: Answer, request: &HeaderMap, max_age: Duration, c
     if let Some(remaining) = ttl_left {
         outgoing.insert(headers::TTL_MS, headers::millis(remaining));
     }
-    // A hot copy's `ttl_left` is only its lease. The owner's TTL is already included in `value.reuse()`.
-    let ttl_left = ttl_left.filter(|_| outcome != Outcome::Hit(Tier::Hot));
     outgoing.insert(header::CACHE_CONTROL, cache_control(max_age, age, ttl_left, value.reuse()));
     outgoing.insert(CACHE_STATUS, status);
+    if !value.header_lines().is_empty() {
+        append_kept_headers(outgoing, &value);
+    }
     if request.contains_key(header::IF_NONE_MATCH) && conditions::is_not_modified(request, version) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
-        return response;
+        return Ok(response);
     }
     let content_type = value.content_type().and_then(|text| HeaderValue::from_str(text).ok());
     outgoing.insert(header::CONTENT_TYPE, content_type.unwrap_or(OCTET_STREAM));
-    *response.body_mut() = value.into_bytes().into();
-    response
+    let bytes = value.into_bytes();
+    if bytes.len() > SHORT_LEN_MAX {
+        outgoing.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    }
+    let is_get = method == Method::GET;
+    if is_get
+        && request.contains_key(header::RANGE)
+        && let Some(part) = range::requested(request, version, bytes.len())
+    {
+        return partial(response, bytes, part, hold);
+    }
+    *response.body_mut() = if is_get { hold(bytes)? } else { bytes }.into();
+    Ok(response)
+}
+
+fn append_kept_headers(outgoing: &mut HeaderMap, value: &Value) {
+    for (name, text) in value.headers().take(KEPT_HEADERS_MAX) {
+        if let (Ok(name), Ok(text)) = (HeaderName::from_bytes(name), HeaderValue::from_bytes(text)) {
+            outgoing.append(name, text);
+        }
+    }
+}
+
+/// Completes `response` as a 206 with `part` of the bytes, or returns a 416.
+#[cold]
+fn partial(
+    mut response: Response,
+    bytes: Bytes,
+    part: Range<usize>,
+    hold: impl FnOnce(Bytes) -> Result<Bytes, NoRoom>,
+) -> Result<Response, NoRoom> {
+    if part.is_empty() {
+        return Ok(Problem::unsatisfiable_range(bytes.len()).into());
+    }
+    let range = HeaderValue::try_from(format!("bytes {}-{}/{}", part.start, part.end - 1, bytes.len()));
+    response.headers_mut().extend(range.map(|range| (header::CONTENT_RANGE, range)));
+    *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+    // A slice keeps the whole value in memory.
+    let body =
+        if part.len() <= SMALL_LEN_MAX { Bytes::copy_from_slice(&bytes[part]) } else { hold(bytes)?.slice(part) };
+    *response.body_mut() = body.into();
+    Ok(response)
 }
 
 /// Builds a `Cache-Control` header that allows caching for `max_age` from now, capped by the remaining TTL and the
-/// origin's limit. Like `HorizonPolicy`, the `max-age` directive counts from the start of the load.
+/// origin's limit. Like `Age`, the `max-age` directive counts from the start of the load.
 fn cache_control(max_age: Duration, age: Duration, ttl_left: Option<Duration>, reuse: Reuse) -> HeaderValue {
     if reuse.no_store {
         return NO_STORE;
@@ -98,7 +150,7 @@ fn cache_status(answer: &Answer) -> HeaderValue {
 #[cfg(test)]
 mod tests {
     use http_body_util::BodyExt;
-    use larder_core::{Value, Version, stats::Source, version::HybridTime};
+    use larder_core::{Outcome, Version, stats::Source, store::Tier, version::HybridTime};
     use larder_testkit::clock::FrozenClock;
 
     use super::*;
@@ -113,7 +165,7 @@ mod tests {
     }
 
     fn respond(outcome: Outcome, value: Option<Value>, request: &HeaderMap) -> Response {
-        response(answer(value, outcome), request, Duration::ZERO, &CLOCK)
+        response(answer(value, outcome), (&Method::GET, request), Duration::ZERO, &CLOCK, Ok).unwrap()
     }
 
     #[tokio::test]
@@ -178,7 +230,8 @@ mod tests {
     fn cache_control_of(outcome: Outcome, ttl_left: Option<u64>, reuse: Reuse) -> String {
         let answer = answer(Some(Value::from("x").with_reuse(reuse)), outcome);
         let answer = Answer { ttl_left: ttl_left.map(Duration::from_millis), ..answer };
-        let response = response(answer, &HeaderMap::new(), Duration::from_secs(30), &CLOCK);
+        let response =
+            response(answer, (&Method::GET, &HeaderMap::new()), Duration::from_secs(30), &CLOCK, Ok).unwrap();
         assert_eq!(response.headers()["age"], "7");
         response.headers()["cache-control"].to_str().unwrap().to_owned()
     }
@@ -204,15 +257,5 @@ mod tests {
         }
         let stale = Outcome::Stale { by: Duration::from_secs(1) };
         assert_eq!(cache_control_of(stale, Some(0), Reuse::default()), "no-cache");
-    }
-
-    #[test]
-    fn hot_copy_lease_does_not_limit_max_age() {
-        let for_hot_copy = |reuse| cache_control_of(Outcome::Hit(Tier::Hot), Some(900), reuse);
-        assert_eq!(for_hot_copy(Reuse::default()), "max-age=37");
-        assert_eq!(
-            for_hot_copy(Reuse { clients_keep: Some(Duration::from_secs(20)), ..Reuse::default() }),
-            "max-age=20"
-        );
     }
 }

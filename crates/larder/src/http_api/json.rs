@@ -1,6 +1,5 @@
 //! Parses JSON requests and builds JSON responses.
 
-use bytes::Bytes;
 use http::{HeaderValue, header};
 use serde::de::DeserializeOwned;
 
@@ -61,8 +60,8 @@ pub fn json(value: &serde_json::Value) -> Response {
     json_bytes(value.to_string().into_bytes())
 }
 
-pub(super) fn json_bytes(bytes: Vec<u8>) -> Response {
-    json_response(Bytes::from(bytes).into())
+pub(super) fn json_bytes(body: impl Into<super::Body>) -> Response {
+    json_response(body.into())
 }
 
 /// Wraps a JSON body in an uncacheable response.

@@ -121,7 +121,7 @@ impl ProblemKind {
                 E::TimedOut => (StatusCode::GATEWAY_TIMEOUT, "The deadline passed."),
                 E::Indeterminate => (StatusCode::GATEWAY_TIMEOUT, "A write was sent and its outcome is unknown."),
                 // A kind that this version doesn't know came from upstream, so treat it like an origin error.
-                E::Origin | _ => (StatusCode::BAD_GATEWAY, "The origin answered with an error."),
+                E::Origin | _ => (StatusCode::BAD_GATEWAY, "The origin failed, or can't be reached."),
             },
         }
     }
@@ -149,6 +149,8 @@ pub struct Problem {
     detail: Cow<'static, str>,
     retry_after: Option<Duration>,
     allow: Option<&'static str>,
+    /// The length of the value that a requested range lies outside of.
+    unsatisfied_len: Option<usize>,
 }
 
 impl Problem {
@@ -156,12 +158,20 @@ impl Problem {
     pub fn new(kind: impl Into<ProblemKind>, detail: impl Into<Cow<'static, str>>) -> Self {
         let kind = kind.into();
         let allow = (kind == ErrorKind::ReadOnly.into()).then_some(READ_ONLY_ALLOW);
-        Self { kind, detail: detail.into(), retry_after: None, allow }
+        Self { kind, detail: detail.into(), retry_after: None, allow, unsatisfied_len: None }
     }
 
     /// Creates a 400 for a malformed request.
     pub fn bad_request(detail: impl Into<Cow<'static, str>>) -> Self {
         Self::new(ErrorKind::Invalid, detail)
+    }
+
+    /// Creates a 416 for a range outside a value of `len` bytes.
+    pub(super) fn unsatisfiable_range(len: usize) -> Self {
+        Self {
+            unsatisfied_len: Some(len),
+            ..Self::bad_request(format!("The value has {len} bytes: ask for a range within them."))
+        }
     }
 
     /// Creates a 405. `allow` lists the supported methods, in the format of the `Allow` header.
@@ -243,7 +253,10 @@ impl Problem {
     }
 
     fn into_response_with_type(self, r#type: &'static str) -> Response {
-        let (status, title) = self.kind.status_and_title();
+        let (status, title) = match self.unsatisfied_len {
+            Some(_) => (StatusCode::RANGE_NOT_SATISFIABLE, "The range lies outside the value."),
+            None => self.kind.status_and_title(),
+        };
         let problem_body =
             ProblemBody { r#type, title, status: status.as_u16(), detail: &self.detail, help: HelpLink(r#type) };
         // Serializing strings and a number cannot fail.
@@ -265,6 +278,9 @@ impl Problem {
             // Round up to whole seconds, so that the client never retries too early.
             let seconds = after.as_secs() + u64::from(after.subsec_nanos() > 0);
             headers.insert(header::RETRY_AFTER, seconds.into());
+        }
+        if let Some(Ok(range)) = self.unsatisfied_len.map(|len| format!("bytes */{len}").try_into()) {
+            headers.insert(header::CONTENT_RANGE, range);
         }
         if let Some(allow) = self.allow {
             headers.insert(header::ALLOW, HeaderValue::from_static(allow));

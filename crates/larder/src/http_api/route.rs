@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use http::{Method, Uri};
+use larder_core::Group;
 use larder_peer::http::{groupcache, path};
 
 use super::problem::{PROBLEMS, Problem, ProblemKind};
@@ -151,7 +152,7 @@ pub(super) fn match_client_route<'a>(method: &Method, uri: &'a Uri) -> Result<Cl
         // A group name cannot contain `/`. Everything after `keys/` is the key.
         let (group, rest) = rest.split_once('/').ok_or_else(unknown_path)?;
         if let Some(key) = rest.strip_prefix("keys/") {
-            return match_key_route(method, KeyPath { group, key: reject_query(key, uri)? });
+            return match_key_route(method, KeyPath { group, key });
         }
         return match rest {
             "get-many" => require_post(method, &GET_MANY).map(|()| ClientRoute::GetMany(group)),
@@ -162,7 +163,7 @@ pub(super) fn match_client_route<'a>(method: &Method, uri: &'a Uri) -> Result<Cl
     if let Some(rest) = path.strip_prefix("/v1/cluster/owner/") {
         let (group, key) = rest.split_once('/').ok_or_else(unknown_path)?;
         require_get_or_head(method, &OWNER)?;
-        return Ok(ClientRoute::Owner(KeyPath { group, key: reject_query(key, uri)? }));
+        return Ok(ClientRoute::Owner(KeyPath { group, key }));
     }
     if let Some(name) = path.strip_prefix("/v1/locks/") {
         return match *method {
@@ -222,6 +223,17 @@ pub fn unknown_path() -> Problem {
     )
 }
 
+/// Returns the key of a request: the rest of its path, decoded once, and its raw query if the group's keys have one.
+#[inline]
+pub(super) fn key<'a>(group: &Group, target: KeyPath<'a>, uri: &Uri) -> Result<Cow<'a, [u8]>, Problem> {
+    match uri.query() {
+        Some(query) if group.has_queries_in_keys() => {
+            Ok([&decode(target.key)?, &b"?"[..], query.as_bytes()].concat().into())
+        }
+        _ => decode(reject_query(target.key, uri)?),
+    }
+}
+
 /// Percent-decodes part of a path, exactly once.
 pub(super) fn decode(part: &str) -> Result<Cow<'_, [u8]>, Problem> {
     if !part.contains('%') {
@@ -274,8 +286,8 @@ mod tests {
         for part in ["%", "a%4", "%zz", "%%41"] {
             assert_eq!(decode(part).unwrap_err().kind(), ErrorKind::Invalid.into(), "{part}");
         }
-        for path in ["/v1/groups/g/keys/k?x=1", "/v1/groups/g/keys/k?", "/v1/cluster/owner/g/k?x"] {
-            assert_eq!(route(&Method::GET, path), Err(ErrorKind::Invalid.into()), "{path}");
+        for path in ["/v1/locks/k?x=1", "/v1/locks/k?"] {
+            assert_eq!(route(&Method::POST, path), Err(ErrorKind::Invalid.into()), "{path}");
         }
     }
 

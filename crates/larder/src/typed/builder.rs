@@ -5,8 +5,7 @@ use std::{future::ready, marker::PhantomData, sync::Arc, time::Duration};
 use bytesize::ByteSize;
 use futures_util::{FutureExt, future::BoxFuture};
 use larder_core::{
-    Change, Error, ErrorKind, GroupConfig, Key, LoadError, Loader, Store, Update, UpdateError,
-    store::{Tag, Tags},
+    Change, Error, ErrorKind, GroupConfig, Key, LoadError, Loader, Store, Update, UpdateError, store::Tags,
 };
 
 use super::{
@@ -64,10 +63,7 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     where
         I: IntoIterator<Item: AsRef<[u8]>>,
     {
-        self.hooks.tags_of = Some(Box::new(move |value| {
-            let mut tags = Tags::NONE;
-            tags_of(value).into_iter().all(|name| tags.push(Tag::of(name.as_ref()))).then_some(tags)
-        }));
+        self.hooks.tags_of = Some(Box::new(move |value| Tags::from_names(tags_of(value))));
         self
     }
 

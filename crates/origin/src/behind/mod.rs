@@ -152,7 +152,17 @@ impl Ledger for GroupLedger {
     }
 
     fn records(&self, ids: Vec<RecordId>) -> BoxFuture<'_, Result<Vec<Option<Record>>, Error>> {
-        Ledger::records(&self.journal, ids)
+        Box::pin(async move {
+            let mut records = Ledger::records(&self.journal, ids).await?;
+            // The origin gets what remains of a write's ttl.
+            let now_ms = self.group.node().clock().wall_ms();
+            for Record { id, ttl, .. } in records.iter_mut().flatten() {
+                let age = Duration::from_millis(now_ms.saturating_sub(id.version.reading().wall_ms()));
+                *ttl =
+                    ttl.filter(|ttl| !ttl.is_zero()).map(|ttl| ttl.saturating_sub(age).max(Duration::from_millis(1)));
+            }
+            Ok(records)
+        })
     }
 
     fn settle(&self, _: Arc<str>, settlements: Vec<Settlement>) -> BoxFuture<'_, Result<(), Error>> {

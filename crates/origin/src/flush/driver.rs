@@ -12,7 +12,7 @@ use std::{
 
 use futures_util::{FutureExt, future::BoxFuture};
 use larder_core::{
-    Error, Key, Store, Update, UpdateError, Version,
+    Change, Error, Key, LogLimit, Store, Update, UpdateError, Version,
     placement::{Slot, SlotSet},
 };
 use parking_lot::Mutex;
@@ -38,6 +38,10 @@ const PERSIST_RESULTS_DELAY_MIN: Duration = Duration::from_millis(5);
 /// Results are persisted as soon as this many are waiting. Larger commits are barely cheaper per result and would fall
 /// behind the origin.
 const PERSIST_RESULTS_THRESHOLD: usize = 2_000;
+
+/// How long a [premature](UpdateError::premature) write is retried. The rows that it needs may wait for their own
+/// `write_delay`, a migration and several backoffs.
+const PREMATURE_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Supplies the records to flush and persists the results.
 ///
@@ -202,6 +206,7 @@ struct FlushDriver {
     counters: FlushCounters,
     /// Whether the last batch failed as a whole. Only changes of this are logged.
     is_failing: AtomicBool,
+    log_limit: LogLimit,
 }
 
 #[derive(Default)]
@@ -236,6 +241,7 @@ impl Flush {
             limit,
             in_flight: watch::Sender::default(),
             is_failing: AtomicBool::new(false),
+            log_limit: LogLimit::default(),
             to_settle: Mutex::default(),
             settling: tokio::sync::Mutex::default(),
             counters: FlushCounters::default(),
@@ -432,10 +438,35 @@ impl FlushDriver {
             self.log_origin_state(&results);
         }
         let mut results = results.into_iter();
-        let outcome = |exists| {
-            if exists { results.next().map_or(Outcome::Unknown, to_outcome) } else { Outcome::Gone }
+        let outcome = |(exists, item): (bool, _)| {
+            if exists {
+                self.to_outcome(item, results.next().unwrap_or_else(|| Err(UpdateError::unknown("no response"))))
+            } else {
+                Outcome::Gone
+            }
         };
-        exists.into_iter().map(outcome).collect()
+        exists.into_iter().zip(items).map(outcome).collect()
+    }
+
+    fn to_outcome(&self, (key, version): &(Key, Version), result: Result<(), UpdateError>) -> Outcome {
+        let Err(error) = result else { return Outcome::Flushed };
+        if !error.is_premature() {
+            self.scheduler.lock().restart_premature(key);
+        }
+        let has_time = || self.scheduler.lock().premature_for(Instant::now(), key, *version) < PREMATURE_TIME_MAX;
+        if matches!(error, UpdateError::Refused(_))
+            && let Some(skipped) = self.log_limit.admit(error.to_string())
+        {
+            let (group, reason, may_pass) = (&self.group, error.reason(), error.is_premature());
+            tracing::warn!(%group, %error, reason, may_pass, skipped, "the origin refused a flush");
+        }
+        match &error {
+            UpdateError::Conflict => Outcome::Conflict,
+            UpdateError::Refused(_) if error.is_premature() && has_time() => Outcome::Unreached,
+            UpdateError::Refused(reason) => Outcome::Refused(reason.to_string().into()),
+            UpdateError::Unreached(_) => Outcome::Unreached,
+            UpdateError::Unknown(_) => Outcome::Unknown,
+        }
     }
 
     async fn update(&self, mut updates: Vec<Update>, deadline: Instant) -> Vec<Result<(), UpdateError>> {
@@ -464,8 +495,9 @@ impl FlushDriver {
         match (self.is_failing.swap(is_failing, Relaxed), is_failing) {
             (false, true) => {
                 let error = results.iter().find_map(|result| result.as_ref().err());
+                let reason = error.and_then(UpdateError::reason);
                 let error = error.map_or_else(|| "no response".to_owned(), ToString::to_string);
-                tracing::warn!(group = %self.group, %error, "can't flush to the origin: writes stay in the journal and are retried");
+                tracing::warn!(group = %self.group, %error, reason, "can't flush to the origin: writes stay in the journal and are retried");
             }
             (true, false) => tracing::info!(group = %self.group, "flushes reach the origin again"),
             _ => {}
@@ -530,16 +562,11 @@ impl FlushDriver {
 }
 
 fn to_update(record: Record, deadline: Instant) -> Update {
-    let Record { id, change, idempotency_key, .. } = record;
+    let Record { id, change, idempotency_key, ttl, .. } = record;
+    let change = match change {
+        // A ttl of zero only keeps the value out of the cache.
+        Change::Put(value) => Change::Put(value.with_expiry(ttl.filter(|ttl| !ttl.is_zero()))),
+        Change::Delete => Change::Delete,
+    };
     Update { key: id.place.key, change, version: id.version, idempotency_key, deadline }
-}
-
-fn to_outcome(result: Result<(), UpdateError>) -> Outcome {
-    match result {
-        Ok(()) => Outcome::Flushed,
-        Err(UpdateError::Conflict) => Outcome::Conflict,
-        Err(UpdateError::Refused(reason)) => Outcome::Refused(reason.to_string().into()),
-        Err(UpdateError::Unreached(_)) => Outcome::Unreached,
-        Err(UpdateError::Unknown(_)) => Outcome::Unknown,
-    }
 }

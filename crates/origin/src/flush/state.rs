@@ -129,6 +129,8 @@ struct PendingKey {
     newest: Version,
     /// When the first write newer than the in-flight one arrived.
     newer_since: Option<Instant>,
+    /// The version that the origin has found premature, and since when.
+    premature: Option<(Version, Instant)>,
     /// The number of consecutive failures.
     attempts: u32,
     /// The flusher's success count when this key began to fail. Shows whether other keys have succeeded since.
@@ -209,6 +211,7 @@ impl Flusher {
             slot,
             newest: version,
             newer_since: None,
+            premature: None,
             attempts: 0,
             successes_at_failure: 0,
             is_released: false,
@@ -309,6 +312,18 @@ impl Flusher {
             settlements.push(Settlement { key, version, how });
         }
         settlements
+    }
+
+    /// Notes that the origin finds a write premature, and returns for how long it has.
+    pub(super) fn premature_for(&mut self, now: Instant, key: &Key, version: Version) -> Duration {
+        let Some(pending) = self.keys.get_mut(key) else { return Duration::ZERO };
+        pending.premature.take_if(|(refused, _)| *refused != version);
+        now - pending.premature.get_or_insert((version, now)).1
+    }
+
+    /// Notes another failure, during which the rows that a write waits for could not arrive either.
+    pub(super) fn restart_premature(&mut self, key: &Key) {
+        self.keys.entry(key.clone()).and_modify(|pending| pending.premature = None);
     }
 
     /// Makes `older` the key's next version to flush, unless a newer write has arrived. Call it before reporting the

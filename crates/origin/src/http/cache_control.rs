@@ -7,22 +7,24 @@ use http::{
     header::{AGE, CACHE_CONTROL, DATE, EXPIRES},
 };
 use httpdate::parse_http_date;
-use larder_core::Reuse;
+use larder_core::{Reuse, Value};
 
 /// The longest lifetime, in seconds. Larger values are clamped to it (RFC 9111, section 1.2.2).
 const SECONDS_MAX: u64 = 1 << 31;
 
-/// The caching rules set by a response's `Cache-Control`, `Expires` and `HorizonPolicy` headers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The caching rules set by a response's `Cache-Control`, `Expires` and `Age` headers.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct CachePolicy {
     /// How long Larder may cache the response, or `None` if the headers don't specify it.
     ///
     /// Larder is a shared cache, so `no-store`, `no-cache` and `private` all mean zero. Otherwise this is `s-maxage`,
-    /// `max-age` or `Expires`, in that order of precedence, minus `HorizonPolicy`. An invalid lifetime counts as zero
+    /// `max-age` or `Expires`, in that order of precedence, minus `Age`. An invalid lifetime counts as zero
     /// (section 4.2.1).
     pub(super) ttl: Option<Duration>,
     /// The stale windows and the rules for downstream caches.
     pub(super) reuse: Reuse,
+    /// The `ttl` before `Age` is taken from it.
+    pub(super) max_age_seconds: Option<u32>,
 }
 
 impl CachePolicy {
@@ -63,7 +65,7 @@ impl CachePolicy {
             }
         }
         let max_age = max_age.or_else(|| expires_after(headers));
-        let age = headers.get(AGE).and_then(|age| parse_seconds(age.as_bytes())).unwrap_or(0);
+        let age = age_seconds(headers);
         let remaining = |lifetime: Option<u64>| match lifetime {
             _ if no_store || no_cache => Some(Duration::ZERO),
             lifetime => lifetime.map(|lifetime| Duration::from_secs(lifetime.saturating_sub(age))),
@@ -82,8 +84,31 @@ impl CachePolicy {
             stale_while_revalidate: stale(while_revalidating),
             stale_if_error: stale(if_error),
         };
-        Some(Self { ttl: remaining(shared_max_age.or(max_age)), reuse })
+        let lifetime = if no_store || no_cache { Some(0) } else { shared_max_age.or(max_age) };
+        Some(Self {
+            ttl: remaining(lifetime),
+            reuse,
+            max_age_seconds: lifetime.and_then(|seconds| seconds.try_into().ok()),
+        })
     }
+
+    /// Returns the rules for `cached` after a 304 with these headers. What it does not repeat still holds (section
+    /// 4.3.4).
+    pub(super) fn after_revalidation(cached: &Value, headers: &HeaderMap) -> Self {
+        let (sent, max_age_seconds) = (Self::from_headers(headers).unwrap_or_default(), cached.max_age_seconds());
+        let remaining = |seconds| Duration::from_secs(u64::from(seconds).saturating_sub(age_seconds(headers)));
+        let stored = Self { ttl: max_age_seconds.map(remaining), reuse: cached.reuse(), max_age_seconds };
+        match (headers.contains_key(CACHE_CONTROL), sent.ttl) {
+            (true, Some(_)) => sent,
+            (true, None) => Self { reuse: sent.reuse, ..stored },
+            // `Expires` alone must not outrank a stored `max-age`.
+            (false, expires) => Self { ttl: stored.ttl.into_iter().chain(expires).min(), ..stored },
+        }
+    }
+}
+
+fn age_seconds(headers: &HeaderMap) -> u64 {
+    headers.get(AGE).and_then(|age| parse_seconds(age.as_bytes())).unwrap_or(0)
 }
 
 /// Returns the lifetime set by `Expires`, in seconds. It is relative to the response's `Date`, because the origin's

@@ -1,14 +1,17 @@
 //! An HTTP client with a connection pool, using TLS for `https` origins.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, error::Error as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::Request;
+use http::{Extensions, Request, Response};
 use http_body_util::Full;
-use hyper::body::Body;
+use hyper::body::{Body, Incoming};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
-    client::legacy::{self, ResponseFuture, connect::HttpConnector},
+    client::legacy::{
+        self, ResponseFuture,
+        connect::{HttpConnector, HttpInfo},
+    },
     rt::{TokioExecutor, TokioTimer},
 };
 use parking_lot::Mutex;
@@ -26,7 +29,7 @@ pub(super) type Client = PooledClient<Full<Bytes>>;
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How long an idle connection stays open. Node.js, Apache and uvicorn close theirs after 5 s, and a request that races
-/// with the close fails, so we close first.
+/// with the close must be repeated, so we close first.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// The maximum number of idle connections. Bounds how many stay open after a burst of concurrent loads.
@@ -45,12 +48,16 @@ pub(crate) struct PooledClient<B>(Arc<PooledClientState<B>>);
 struct PooledClientState<B> {
     connector: HttpsConnector<HttpConnector>,
     pool: Mutex<HttpPool<B>>,
+    /// Opens a connection for each request.
+    unpooled: legacy::Client<HttpsConnector<HttpConnector>, B>,
 }
 
 /// One generation of connections, replaced as a whole after [`CONNECTION_AGE_MAX`].
 struct HttpPool<B> {
     client: legacy::Client<HttpsConnector<HttpConnector>, B>,
     created_at: Instant,
+    /// The local ports of the connections that have delivered a response.
+    used_ports: Arc<Mutex<HashSet<u16>>>,
 }
 
 impl<B> Clone for PooledClient<B> {
@@ -61,32 +68,49 @@ impl<B> Clone for PooledClient<B> {
 
 impl<B> PooledClient<B>
 where
-    B: Body + Send + Unpin + 'static,
+    B: Body + Clone + Send + Unpin + 'static,
     B::Data: Send,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     /// Creates a client that uses the CA and client certificates in `files`.
-    pub(crate) fn new(is_https: bool, files: ClientTlsFiles<'_>) -> Result<Self, ConfigError> {
+    pub(crate) fn new(usage: TlsUsage, files: ClientTlsFiles<'_>) -> Result<Self, ConfigError> {
         let mut http = HttpConnector::new();
         http.enforce_http(false);
         http.set_nodelay(true);
         http.set_connect_timeout(Some(CONNECT_TIME_MAX));
-        let tls = tls::client_config(if is_https { TlsUsage::Always } else { TlsUsage::Never }, files)?;
+        let tls = tls::client_config(usage, files)?;
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
         let connector = connector.wrap_connector(http);
         let pool = Mutex::new(HttpPool::new(connector.clone()));
-        Ok(Self(Arc::new(PooledClientState { connector, pool })))
+        let unpooled = build_client(connector.clone(), 0);
+        Ok(Self(Arc::new(PooledClientState { connector, pool, unpooled })))
     }
 
-    /// Sends a request.
-    pub(crate) fn request(&self, request: Request<B>) -> ResponseFuture {
-        let PooledClientState { connector, pool } = &*self.0;
+    /// Sends a request. If a reused connection closes without answering a GET or HEAD, sends that once more on a new
+    /// connection (RFC 9112, section 9.3.1).
+    pub(crate) async fn request(&self, request: Request<B>) -> Result<Response<Incoming>, legacy::Error> {
+        let repeat = request.method().is_safe().then(|| request.clone());
+        let (sending, used_ports) = self.send_pooled(request);
+        match (sending.await, repeat) {
+            (Ok(response), _) => {
+                used_ports.lock().extend(local_port(response.extensions()));
+                Ok(response)
+            }
+            (Err(error), Some(request)) if closed_port(&error).is_some_and(|port| used_ports.lock().remove(&port)) => {
+                self.0.unpooled.request(request).await
+            }
+            (Err(error), _) => Err(error),
+        }
+    }
+
+    fn send_pooled(&self, request: Request<B>) -> (ResponseFuture, Arc<Mutex<HashSet<u16>>>) {
+        let PooledClientState { connector, pool, .. } = &*self.0;
         let mut pool = pool.lock();
         if pool.created_at.elapsed() >= CONNECTION_AGE_MAX {
             // In-flight requests keep their connections until they finish.
             *pool = HttpPool::new(connector.clone());
         }
-        pool.client.request(request)
+        (pool.client.request(request), pool.used_ports.clone())
     }
 }
 
@@ -96,13 +120,35 @@ where
     B::Data: Send,
 {
     fn new(connector: HttpsConnector<HttpConnector>) -> Self {
-        let client = legacy::Client::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIME_MAX)
-            .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
-            .http1_max_buf_size(READ_LEN_MAX)
-            .build(connector);
-        Self { client, created_at: Instant::now() }
+        Self {
+            client: build_client(connector, IDLE_CONNECTIONS_MAX),
+            created_at: Instant::now(),
+            used_ports: Arc::default(),
+        }
     }
+}
+
+fn build_client<B: Body<Data: Send> + Send>(
+    connector: HttpsConnector<HttpConnector>,
+    idle_max: usize,
+) -> legacy::Client<HttpsConnector<HttpConnector>, B> {
+    legacy::Client::builder(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .pool_timer(TokioTimer::new())
+        .pool_idle_timeout(IDLE_TIME_MAX)
+        .pool_max_idle_per_host(idle_max)
+        .http1_max_buf_size(READ_LEN_MAX)
+        .build(connector)
+}
+
+fn local_port(connection: &Extensions) -> Option<u16> {
+    connection.get::<HttpInfo>().map(|info| info.local_addr().port())
+}
+
+/// Returns the local port of the connection, if the request failed because it closed.
+fn closed_port(error: &legacy::Error) -> Option<u16> {
+    let is_malformed = error.source()?.downcast_ref().is_some_and(hyper::Error::is_parse);
+    let mut connection = Extensions::new();
+    error.connect_info()?.get_extras(&mut connection);
+    local_port(&connection).filter(|_| !is_malformed)
 }

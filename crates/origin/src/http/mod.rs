@@ -2,6 +2,11 @@
 
 mod cache_control;
 pub(crate) mod client;
+pub(crate) mod gzip;
+mod load;
+mod metadata;
+mod redirect;
+mod reserved;
 mod retry_after;
 mod store;
 mod url_template;
@@ -10,28 +15,22 @@ mod validator;
 use std::{path::PathBuf, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode,
-    header::{
-        ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING,
-        UPGRADE, USER_AGENT,
-    },
+    HeaderMap, HeaderName, HeaderValue,
+    header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE, USER_AGENT},
 };
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::{Body, Incoming};
-use hyper_util::client::legacy;
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Incoming;
 use larder_core::{
-    Error, Found, LoadError, LoadRequest, Loaded, Loader, Reuse, Value,
+    Error, LogLimit,
     trace::{TRACEPARENT, TraceContext},
 };
 use tokio::time::timeout;
 
-use self::{cache_control::CachePolicy, client::Client, url_template::UrlTemplate};
+use self::{client::Client, metadata::MetadataHeaders, redirect::RedirectRules, url_template::UrlTemplate};
 use crate::{
-    ConfigError, root_cause,
-    tls::{ClientIdentity, ClientTlsFiles},
-    too_large,
+    ConfigError,
+    tls::{ClientIdentity, ClientTlsFiles, TlsUsage},
 };
 
 /// Limits for draining an unwanted response body so that its connection can be reused. Beyond them, a new connection is
@@ -60,6 +59,11 @@ pub struct HttpConfig {
     ca_file: Option<PathBuf>,
     cert_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
+    not_found_statuses: Vec<u16>,
+    follow_redirects: usize,
+    redirect_hosts: Vec<String>,
+    keep_headers: Vec<String>,
+    tags_header: Option<String>,
 }
 
 impl HttpConfig {
@@ -67,6 +71,9 @@ impl HttpConfig {
     ///
     /// Keys are percent-encoded except for RFC 3986's unreserved characters, so arbitrary bytes arrive intact. The keys
     /// `.` and `..` are encoded too. A user and password in the URL are sent as basic authentication.
+    ///
+    /// `{+key}` instead keeps the `/`, `?`, `&`, `=` and `%XX` of a key, so that keys are paths with queries. A key
+    /// that would leave the URL's path is invalid.
     pub fn new(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
@@ -75,10 +82,15 @@ impl HttpConfig {
             ca_file: None,
             cert_file: None,
             key_file: None,
+            not_found_statuses: Vec::new(),
+            follow_redirects: 0,
+            redirect_hosts: Vec::new(),
+            keep_headers: Vec::new(),
+            tags_header: None,
         }
     }
 
-    /// Sets whether the origin's `Cache-Control`, `Expires` and `HorizonPolicy` headers determine how long a value is
+    /// Sets whether the origin's `Cache-Control`, `Expires` and `Age` headers determine how long a value is
     /// cached and served stale (RFC 9111 for shared caches, and RFC 5861). Defaults to `false`.
     ///
     /// The origin's restrictions on caching by clients always apply.
@@ -116,13 +128,52 @@ impl HttpConfig {
         self
     }
 
+    /// Sets the statuses besides 404 and 410 with which a GET means "not found".
+    #[must_use]
+    pub fn not_found_statuses(mut self, statuses: impl IntoIterator<Item = u16>) -> Self {
+        self.not_found_statuses = statuses.into_iter().collect();
+        self
+    }
+
+    /// Sets how many redirects a load follows, up to 20. Defaults to 0.
+    #[must_use]
+    pub const fn follow_redirects(mut self, count: usize) -> Self {
+        self.follow_redirects = count;
+        self
+    }
+
+    /// Lets redirects lead to these other hosts, each with an optional port. They get neither the configured headers
+    /// nor the client certificate.
+    #[must_use]
+    pub fn redirect_hosts(mut self, hosts: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.redirect_hosts = hosts.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Keeps these response headers [with the value](larder_core::Value::headers), up to 8 KiB in all.
+    #[must_use]
+    pub fn keep_headers(mut self, names: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.keep_headers = names.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Takes a value's tags from this response header, separated by commas or spaces, instead of from `Larder-Tags`.
+    #[must_use]
+    pub fn tags_header(mut self, name: impl Into<String>) -> Self {
+        self.tags_header = Some(name.into());
+        self
+    }
+
     /// Validates the settings without reading files or connecting.
     ///
     /// # Errors
     ///
-    /// Returns an error if `url`, `headers`, `cert_file` or `key_file` is invalid.
+    /// Returns an error that names the invalid setting.
     pub fn check(&self) -> Result<(), ConfigError> {
         UrlTemplate::parse(&self.url)?;
+        check_not_found_statuses(&self.not_found_statuses)?;
+        RedirectRules::new(self.follow_redirects, &self.redirect_hosts)?;
+        MetadataHeaders::new(&self.keep_headers, self.tags_header.as_deref())?;
         ClientIdentity::from_settings(self.cert_file.as_deref(), self.key_file.as_deref())?;
         add_headers(&mut HeaderMap::new(), self.headers.clone())
     }
@@ -142,12 +193,12 @@ impl std::fmt::Debug for HttpConfig {
 
 /// An origin that loads each key with an HTTP GET (RFC 9110).
 ///
-/// Status 200 returns the value, and 404 or 410 means not found. Other statuses, including redirects, are errors.
-/// `Retry-After` is honoured on 429 and 503. Compression is not requested, and a response with a `Content-Encoding` is
-/// an error.
+/// Statuses 200, 203 and 204 return the value, and 404 or 410 means not found. Other statuses are errors, unless they
+/// are [configured](HttpConfig). `Retry-After` is honoured on 429 and 503. gzip is unpacked, but requested only by a
+/// configured `Accept-Encoding`. Any other `Content-Encoding` is an error.
 ///
-/// A value keeps its `Content-Type`. Its `ETag`, or else its `Last-Modified`, becomes the [validator](Value::validator)
-/// for later requests with `If-None-Match` or `If-Modified-Since`.
+/// A value keeps its `Content-Type`. Its `ETag`, or else its `Last-Modified`, becomes the
+/// [validator](larder_core::Value::validator) for later requests with `If-None-Match` or `If-Modified-Since`.
 ///
 /// As a [`Store`](larder_core::Store), it sends PUT or DELETE to the key's URL. `Larder-Version` carries the write's
 /// version, and `Idempotency-Key` carries the client's key or else the version. Responses are interpreted as follows:
@@ -157,6 +208,7 @@ impl std::fmt::Debug for HttpConfig {
 /// | 2xx; 404 or 410 for a DELETE | applied |
 /// | 409, 412 | conflict: the origin has a version newer than `Larder-Version` |
 /// | 401, 403, 407, 423, 425, 429; failure to connect | not applied, can be retried |
+/// | 404, 405, 421, 424 | [premature](larder_core::UpdateError::premature): the route or a parent may yet appear |
 /// | other 4xx except 408 | rejected, nothing changed |
 /// | anything else, or no response | unknown |
 ///
@@ -195,6 +247,12 @@ pub struct HttpOrigin {
     url: UrlTemplate,
     headers: HeaderMap,
     respect_cache_control: bool,
+    not_found_statuses: Vec<u16>,
+    redirects: RedirectRules,
+    /// For redirects to other hosts. It has no client certificate.
+    anonymous_client: Option<Client>,
+    metadata: MetadataHeaders,
+    log_limit: LogLimit,
 }
 
 impl HttpOrigin {
@@ -202,101 +260,32 @@ impl HttpOrigin {
     ///
     /// # Errors
     ///
-    /// Returns an error if `url`, `headers`, `ca_file`, `cert_file` or `key_file` is invalid.
+    /// Returns an error that names the invalid setting.
     pub fn new(config: HttpConfig) -> Result<Self, ConfigError> {
         let (url, authorization) = UrlTemplate::parse(&config.url)?;
-        let mut headers = HeaderMap::new();
-        headers.insert(USER_AGENT, HeaderValue::from_static(concat!("larder/", env!("CARGO_PKG_VERSION"))));
-        headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        check_not_found_statuses(&config.not_found_statuses)?;
+        let mut headers = default_headers();
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
         add_headers(&mut headers, config.headers)?;
         let identity = ClientIdentity::from_settings(config.cert_file.as_deref(), config.key_file.as_deref())?;
-        let client = Client::new(url.is_https(), ClientTlsFiles { ca: config.ca_file.as_deref(), identity })?;
-        Ok(Self { client, url, headers, respect_cache_control: config.respect_cache_control })
-    }
-
-    async fn get(&self, request: &LoadRequest) -> Result<Loaded, Error> {
-        let validator = request.previous.as_ref().and_then(Value::validator);
-        let condition = validator.and_then(validator::conditional_header);
-        let mut cached = request.previous.as_ref().filter(|_| condition.is_some());
-
-        let mut response = self.send_get(request, condition).await?;
-        if response.status() == StatusCode::NOT_MODIFIED
-            && validator.is_some_and(|validator| !validator::is_confirmed(validator, response.headers()))
-        {
-            drain(response.into_body()).await;
-            cached = None;
-            response = self.send_get(request, None).await?;
-        }
-        let status = response.status();
-        let policy = CachePolicy::from_headers(response.headers()).map(|policy| self.filter_directives(policy));
-        let ttl = policy.and_then(|policy| policy.ttl);
-        if status == StatusCode::OK {
-            let value = self.read_value(response, request.value_len_max).await?;
-            let value = value.with_reuse(policy.map(|policy| policy.reuse).unwrap_or_default());
-            return Ok(Loaded { found: Found::Value(value), ttl });
-        }
-        let retry_after = retry_after::parse(status, response.headers());
-        drain(response.into_body()).await;
-        if status == StatusCode::NOT_MODIFIED
-            && let Some(cached) = cached
-        {
-            let found = match policy {
-                Some(CachePolicy { reuse, .. }) if reuse != cached.reuse() => {
-                    Found::Value(cached.clone().with_reuse(reuse))
-                }
-                _ => Found::Unchanged,
-            };
-            return Ok(Loaded { found, ttl });
-        }
-        match status {
-            StatusCode::NOT_FOUND | StatusCode::GONE => Ok(Loaded { found: Found::Nothing, ttl }),
-            status if status.is_redirection() => {
-                let hint = "redirects are not followed: set url to the redirect target";
-                Err(self.origin_error(format_args!("answered {status}; {hint}")).about_one_key())
-            }
-            status => {
-                let error = self.origin_error(format_args!("answered {status}: see its log"));
-                if let Some(after) = retry_after {
-                    return Err(error.leave_origin_alone(after));
-                }
-                // Other 4xx statuses concern only this request, so other keys may still load.
-                let is_busy = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
-                Err(if status.is_client_error() && !is_busy { error.about_one_key() } else { error })
-            }
-        }
-    }
-
-    /// Reduces the response's caching directives to those that the configuration honours.
-    fn filter_directives(&self, CachePolicy { ttl, reuse }: CachePolicy) -> CachePolicy {
-        if !self.respect_cache_control {
-            let Reuse { no_store, clients_keep, .. } = reuse;
-            return CachePolicy { ttl: None, reuse: Reuse { no_store, clients_keep, ..Reuse::default() } };
-        }
-        // A client limit equal to the TTL is redundant, because clients never cache past the TTL. Keep a zero limit,
-        // though: such a value is cached only for revalidation.
-        let is_implied = reuse.clients_keep == ttl && ttl != Some(Duration::ZERO);
-        CachePolicy { ttl, reuse: Reuse { clients_keep: reuse.clients_keep.filter(|_| !is_implied), ..reuse } }
-    }
-
-    async fn send_get(
-        &self,
-        request: &LoadRequest,
-        condition: Option<(HeaderName, HeaderValue)>,
-    ) -> Result<Response<Incoming>, Error> {
-        let http_request = self.build_get(request, condition).map_err(Error::origin)?;
-        self.client.request(http_request).await.map_err(|error| self.request_error(&error))
-    }
-
-    fn build_get(
-        &self,
-        request: &LoadRequest,
-        condition: Option<(HeaderName, HeaderValue)>,
-    ) -> Result<Request<Full<Bytes>>, http::Error> {
-        let mut http_request = Request::get(self.url.for_key(&request.key)?).body(Full::default())?;
-        *http_request.headers_mut() = self.request_headers();
-        http_request.headers_mut().extend(condition);
-        Ok(http_request)
+        let redirects = RedirectRules::new(config.follow_redirects, &config.redirect_hosts)?;
+        let tls = match (url.is_https(), redirects.count_max) {
+            (true, _) => TlsUsage::Always,
+            (false, 0) => TlsUsage::Never,
+            (false, _) => TlsUsage::IfOffered,
+        };
+        let client_with = |identity| Client::new(tls, ClientTlsFiles { ca: config.ca_file.as_deref(), identity });
+        Ok(Self {
+            client: client_with(identity)?,
+            anonymous_client: (!redirects.hosts.is_empty()).then(|| client_with(None)).transpose()?,
+            url,
+            headers,
+            respect_cache_control: config.respect_cache_control,
+            not_found_statuses: config.not_found_statuses,
+            redirects,
+            metadata: MetadataHeaders::new(&config.keep_headers, config.tags_header.as_deref())?,
+            log_limit: LogLimit::default(),
+        })
     }
 
     /// Returns the configured headers, and `traceparent` if the call is traced.
@@ -307,63 +296,6 @@ impl HttpOrigin {
         }
         headers
     }
-
-    /// Builds a value from the body and headers of a 200 response.
-    async fn read_value(&self, response: Response<Incoming>, len_max: usize) -> Result<Value, Error> {
-        let (parts, body) = response.into_parts();
-        if let Some(encoding) = parts.headers.get(CONTENT_ENCODING).filter(|encoding| *encoding != "identity") {
-            let error = self.origin_error(format_args!(
-                "answered in the encoding {encoding:?}, which was not requested: make it respect Accept-Encoding"
-            ));
-            return Err(error.about_one_key());
-        }
-        let mut value = Value::new(self.read_body(body, len_max).await?);
-        let text = |name| parts.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-        if let Some(content_type) = text(CONTENT_TYPE) {
-            value = value.with_content_type(content_type);
-        }
-        if let Some(validator) = validator::from_headers(&parts.headers) {
-            value = value.with_validator(validator);
-        }
-        Ok(value)
-    }
-
-    /// Reads a body of at most `len_max` bytes. Copies the data, because hyper's chunks would keep a larger buffer
-    /// alive.
-    async fn read_body(&self, mut body: Incoming, len_max: usize) -> Result<Bytes, Error> {
-        let len_min = body.size_hint().lower();
-        if len_min > len_max as u64 {
-            return Err(too_large(len_max));
-        }
-        let mut bytes = Vec::with_capacity(usize::try_from(len_min).unwrap_or(len_max));
-        while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| self.incomplete_response_error(&error))?;
-            let Ok(data) = frame.into_data() else { continue };
-            if data.len() > len_max - bytes.len() {
-                return Err(too_large(len_max));
-            }
-            bytes.extend_from_slice(&data);
-        }
-        Ok(bytes.into_boxed_slice().into())
-    }
-
-    fn request_error(&self, error: &legacy::Error) -> Error {
-        if error.is_connect() {
-            let cause = root_cause(error);
-            return self.origin_error(format_args!(
-                "can't be reached ({cause}): check that it is running and that url is correct"
-            ));
-        }
-        self.incomplete_response_error(error)
-    }
-
-    fn incomplete_response_error(&self, error: &dyn std::error::Error) -> Error {
-        self.origin_error(format_args!("did not complete its response ({}): see its log", root_cause(error)))
-    }
-
-    fn origin_error(&self, detail: std::fmt::Arguments<'_>) -> Error {
-        Error::origin(format_args!("the origin {} {detail}", self.url))
-    }
 }
 
 /// Omits the headers, which may contain secrets.
@@ -373,9 +305,17 @@ impl std::fmt::Debug for HttpOrigin {
     }
 }
 
-impl Loader for HttpOrigin {
-    fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-        Box::pin(async move { Ok(self.get(&request).await?) })
+fn default_headers() -> HeaderMap {
+    let agent = HeaderValue::from_static(concat!("larder/", env!("CARGO_PKG_VERSION")));
+    HeaderMap::from_iter([(USER_AGENT, agent), (ACCEPT_ENCODING, HeaderValue::from_static("identity"))])
+}
+
+pub(crate) fn check_not_found_statuses(statuses: &[u16]) -> Result<(), ConfigError> {
+    match statuses.iter().find(|status| !(201..600).contains(*status) || **status == 304) {
+        Some(status) => {
+            Err(ConfigError::new("not_found_statuses", format!("{status} can't mean \"not found\": remove it")))
+        }
+        None => Ok(()),
     }
 }
 
@@ -404,11 +344,19 @@ fn add_headers(headers: &mut HeaderMap, configured: Vec<(String, String)>) -> Re
     Ok(())
 }
 
-/// Reads and discards a short body, so that the connection can be reused.
-async fn drain(body: Incoming) {
-    let rest = Limited::new(body, DRAIN_LEN_MAX).collect();
-    // Ignore errors: a connection with an unfinished body is simply closed.
-    let _ = timeout(DRAIN_TIME_MAX, rest).await;
+/// Reads a short body, so that the connection can be reused. Returns nothing of a long or slow one, whose connection
+/// is closed.
+async fn drain(body: Incoming) -> Bytes {
+    let rest = timeout(DRAIN_TIME_MAX, Limited::new(body, DRAIN_LEN_MAX).collect()).await;
+    rest.ok().and_then(Result::ok).map(|rest| rest.to_bytes()).unwrap_or_default()
+}
+
+/// Adds the body of an error response as the origin's reason, if it is text.
+fn with_body(error: Error, body: &[u8]) -> Error {
+    match str::from_utf8(body).map(str::trim) {
+        Ok(text) if !text.is_empty() => error.with_reason(text),
+        _ => error,
+    }
 }
 
 #[cfg(test)]

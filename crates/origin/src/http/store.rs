@@ -5,14 +5,14 @@ use std::fmt::{Arguments, Display};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{
-    HeaderName, HeaderValue, Method, Request, StatusCode,
+    HeaderName, HeaderValue, Method, Request, StatusCode, Uri,
     header::{CONTENT_LENGTH, CONTENT_TYPE},
 };
 use http_body_util::Full;
 use hyper_util::client::legacy;
 use larder_core::{Change, Store, Update, UpdateError};
 
-use super::{HttpOrigin, drain};
+use super::{HttpOrigin, drain, with_body};
 use crate::root_cause;
 
 /// Carries the write's version, so that the origin can reject writes older than its current value.
@@ -30,14 +30,17 @@ impl Store for HttpOrigin {
 impl HttpOrigin {
     async fn write(&self, update: Update) -> Result<(), UpdateError> {
         let is_delete = update.change == Change::Delete;
+        let url = self.url.for_key(&update.key).map_err(|error| UpdateError::Refused(error.into()))?;
         let request = self
-            .build_write_request(update)
+            .build_write_request(url, update)
             .map_err(|reason| self.refused_error(format_args!("can't be sent this request: {reason}")))?;
         // The client retries only if the connection closed before any byte of the request was written. Otherwise a
         // delayed duplicate could overwrite a newer write.
         let response = self.client.request(request).await.map_err(|error| self.no_response_error(&error))?;
         let status = response.status();
-        drain(response.into_body()).await;
+        let text = drain(response.into_body()).await;
+        let refusal =
+            || with_body(self.origin_error(format_args!("refused the change with {status}: see its log")), &text);
         match status {
             status if status.is_success() => Ok(()),
             StatusCode::NOT_FOUND | StatusCode::GONE if is_delete => Ok(()),
@@ -57,9 +60,12 @@ impl HttpOrigin {
                 let detail = format_args!("did not accept the change ({status}): see its log");
                 Err(UpdateError::unreached(format_args!("the origin {} {detail}", self.url)))
             }
-            status if status.is_client_error() => {
-                Err(self.refused_error(format_args!("refused the change with {status}: see its log")))
-            }
+            // A route may be missing during a deploy, and a parent may not have been written yet.
+            StatusCode::NOT_FOUND
+            | StatusCode::METHOD_NOT_ALLOWED
+            | StatusCode::MISDIRECTED_REQUEST
+            | StatusCode::FAILED_DEPENDENCY => Err(UpdateError::premature(refusal())),
+            status if status.is_client_error() => Err(UpdateError::Refused(refusal().into())),
             // A redirect, especially 303, may mean that the write was applied.
             status if status.is_redirection() => Err(self.unknown_outcome_error(format_args!(
                 "answered {status}; redirects are not followed: set url to the redirect's target"
@@ -68,11 +74,11 @@ impl HttpOrigin {
         }
     }
 
-    fn build_write_request(&self, update: Update) -> Result<Request<Full<Bytes>>, http::Error> {
+    fn build_write_request(&self, url: Uri, update: Update) -> Result<Request<Full<Bytes>>, http::Error> {
         let version = update.version.to_string();
         let idempotency_key = update.idempotency_key.as_deref().unwrap_or(&version);
         let mut request = Request::new(Full::default());
-        *request.uri_mut() = self.url.for_key(&update.key)?;
+        *request.uri_mut() = url;
         let headers = request.headers_mut();
         *headers = self.request_headers();
         headers.insert(IDEMPOTENCY_KEY, HeaderValue::from_bytes(idempotency_key.as_bytes())?);

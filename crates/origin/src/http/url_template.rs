@@ -5,9 +5,10 @@ use http::{
     HeaderValue, Uri,
     uri::{Authority, PathAndQuery, Scheme},
 };
-use larder_core::{KEY_LEN_MAX, Key};
+use larder_core::{Error, KEY_LEN_MAX, Key};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
+use super::reserved;
 use crate::ConfigError;
 
 /// Everything but the unreserved characters of RFC 3986, section 2.3.
@@ -15,7 +16,10 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 
 const PLACEHOLDER: &str = "{key}";
 
-/// A parsed URL template with `{key}` in its path or query.
+/// Stands for a path with an optional query (RFC 6570, section 3.2.3).
+const RESERVED_PLACEHOLDER: &str = "{+key}";
+
+/// A parsed URL template with `{key}` or `{+key}` in its path or query.
 ///
 /// URLs are assembled from the parts and never reparsed. WHATWG parsers would treat the key `..` as the parent
 /// directory, even when it is encoded as `%2E%2E`.
@@ -26,6 +30,8 @@ pub(super) struct UrlTemplate {
     authority: Authority,
     /// The path and query, split at each `{key}`. Always has at least two parts.
     parts: Vec<Box<str>>,
+    /// Whether the placeholder is `{+key}`, which appears only once.
+    pub(super) is_reserved: bool,
 }
 
 impl UrlTemplate {
@@ -55,17 +61,24 @@ impl UrlTemplate {
         }
 
         let slash = if path.starts_with('/') { "" } else { "/" };
-        let parts: Vec<Box<str>> = format!("{slash}{path}").split(PLACEHOLDER).map(Box::from).collect();
+        let is_reserved = path.contains(RESERVED_PLACEHOLDER);
+        let placeholder = if is_reserved { RESERVED_PLACEHOLDER } else { PLACEHOLDER };
+        let parts: Vec<Box<str>> = format!("{slash}{path}").split(placeholder).map(Box::from).collect();
+        if is_reserved && (parts.len() > 2 || path.contains(PLACEHOLDER)) {
+            return Err(fail("may have {+key} only once, and then no {key}"));
+        }
         if parts.len() < 2 {
             return Err(fail("has no {key}, so every key would get the same value"));
         }
         if parts.iter().any(|part| part.contains(['{', '}'])) {
             return Err(fail("has braces other than {key}: write them as %7B and %7D"));
         }
-        let template = Self { scheme, authority, parts };
+        let template = Self { scheme, authority, parts, is_reserved };
         // If the URL is valid for the longest encoded key, it is valid for every key.
         let longest = "%FF".repeat(KEY_LEN_MAX);
-        template.substitute(&longest).map_err(|error| fail(&format!("can't be requested: {error}")))?;
+        template
+            .with_target(template.parts.join(&longest))
+            .map_err(|error| fail(&format!("can't be requested: {error}")))?;
         let authorization = match userinfo {
             Some(userinfo) => {
                 Some(basic_auth(userinfo).ok_or_else(|| fail("has a user or password that can't be sent"))?)
@@ -75,22 +88,28 @@ impl UrlTemplate {
         Ok((template, authorization))
     }
 
-    /// Returns the URL for `key`.
-    pub(super) fn for_key(&self, key: &Key) -> Result<Uri, http::Error> {
-        match key.as_bytes() {
+    /// Returns the URL for `key`. Fails if the key would lead out of the template's path.
+    pub(super) fn for_key(&self, key: &Key) -> Result<Uri, Error> {
+        let target = match key.as_bytes() {
+            key if self.is_reserved => reserved::expand(&self.parts[0], key, &self.parts[1])?,
             // Proxies and servers treat `.` and `..` as relative path segments.
-            b"." => self.substitute("%2E"),
-            b".." => self.substitute("%2E%2E"),
-            key => self.substitute(&percent_encode(key, ENCODED).to_string()),
-        }
+            b"." => self.parts.join("%2E"),
+            b".." => self.parts.join("%2E%2E"),
+            key => self.parts.join(&percent_encode(key, ENCODED).to_string()),
+        };
+        self.with_target(target).map_err(Error::origin)
     }
 
-    fn substitute(&self, key: &str) -> Result<Uri, http::Error> {
+    fn with_target(&self, target: String) -> Result<Uri, http::Error> {
         Uri::builder()
             .scheme(self.scheme.clone())
             .authority(self.authority.clone())
-            .path_and_query(PathAndQuery::try_from(self.parts.join(key))?)
+            .path_and_query(PathAndQuery::try_from(target)?)
             .build()
+    }
+
+    pub(super) fn authority(&self) -> &str {
+        self.authority.as_str()
     }
 
     pub(super) fn is_https(&self) -> bool {

@@ -14,7 +14,11 @@ use object_store::{
 };
 
 use super::name::{Signer, restore_empty_segments};
-use crate::{ConfigError, http::client::PooledClient, tls::ClientTlsFiles};
+use crate::{
+    ConfigError,
+    http::client::PooledClient,
+    tls::{ClientTlsFiles, TlsUsage},
+};
 
 #[derive(Clone)]
 pub(super) struct ObjectConnector {
@@ -25,7 +29,8 @@ pub(super) struct ObjectConnector {
 impl ObjectConnector {
     pub(super) fn new(is_https: bool, ca_file: Option<&Path>) -> Result<Self, ConfigError> {
         let files = ClientTlsFiles { ca: ca_file, identity: None };
-        Ok(Self { client: PooledClient::new(is_https, files)?, signer: Signer::default() })
+        let tls = if is_https { TlsUsage::Always } else { TlsUsage::Never };
+        Ok(Self { client: PooledClient::new(tls, files)?, signer: Signer::default() })
     }
 
     pub(super) const fn signer(&self) -> &Signer {

@@ -1,12 +1,9 @@
 //! Decompresses objects according to their `Content-Encoding`.
 
-use std::io::Read;
-
 use bytes::Bytes;
-use flate2::read::MultiGzDecoder;
 use larder_core::Error;
 
-use crate::too_large;
+use crate::http::gzip;
 
 /// The first two bytes of gzip data (RFC 1952, section 2.3.1).
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
@@ -39,22 +36,11 @@ impl ContentEncoding {
             Self::Identity => Ok(bytes),
             // Some uploaders label uncompressed data as gzip.
             Self::Gzip if !bytes.starts_with(&GZIP_MAGIC) => Ok(bytes),
-            // Decompression can take many milliseconds, so run it off the async threads.
-            Self::Gzip => tokio::task::spawn_blocking(move || unzip(&bytes, len_max)).await.map_err(Error::origin)?,
+            Self::Gzip => gzip::unpack(bytes, len_max)
+                .await?
+                .ok_or_else(|| encoding_error(format_args!("is labeled \"gzip\" but can't be decompressed"))),
         }
     }
-}
-
-fn unzip(bytes: &[u8], len_max: usize) -> Result<Bytes, Error> {
-    let mut value = Vec::new();
-    let mut decoder = MultiGzDecoder::new(bytes).take((len_max as u64).saturating_add(1));
-    decoder
-        .read_to_end(&mut value)
-        .map_err(|_| encoding_error(format_args!("is labeled \"gzip\" but can't be decompressed")))?;
-    if value.len() > len_max {
-        return Err(too_large(len_max));
-    }
-    Ok(value.into_boxed_slice().into())
 }
 
 fn encoding_error(problem: std::fmt::Arguments<'_>) -> Error {

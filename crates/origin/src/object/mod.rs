@@ -11,6 +11,7 @@ use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::BoxStream};
+use http::StatusCode;
 use larder_core::{Error, Found, Key, LoadError, LoadRequest, Loaded, Loader, Value};
 use object_store::{Attribute, GetOptions, GetResult, ObjectStore, path::Path};
 use tokio::time::{Instant, sleep};
@@ -21,7 +22,7 @@ use self::{
     name::{NamingScheme, SigningError},
     open::{OpenedStore, TrustRoots},
 };
-use crate::{ConfigError, too_large};
+use crate::{ConfigError, http::check_not_found_statuses, too_large};
 
 /// The maximum number of attempts when the store throttles a request. The backoffs add up to at most 1.5 s.
 const ATTEMPTS_MAX: u32 = 5;
@@ -48,6 +49,7 @@ pub struct ObjectConfig {
     url: String,
     options: Vec<(String, String)>,
     ca_file: Option<PathBuf>,
+    not_found_statuses: Vec<u16>,
 }
 
 impl ObjectConfig {
@@ -55,7 +57,7 @@ impl ObjectConfig {
     /// `az://container/path`, `https://host/path` (WebDAV, unless the host is a known cloud store), `file:///path` or
     /// `memory:///`.
     pub fn new(url: impl Into<String>) -> Self {
-        Self { url: url.into(), options: Vec::new(), ca_file: None }
+        Self { url: url.into(), options: Vec::new(), ca_file: None, not_found_statuses: Vec::new() }
     }
 
     /// Sets an `object_store` option, such as `aws_region`. Environment variables are not read.
@@ -72,12 +74,20 @@ impl ObjectConfig {
         self
     }
 
+    /// Sets the error statuses besides 404 that mean "not found". S3 answers 403 unless the role may list the bucket.
+    #[must_use]
+    pub fn not_found_statuses(mut self, statuses: impl IntoIterator<Item = u16>) -> Self {
+        self.not_found_statuses = statuses.into_iter().collect();
+        self
+    }
+
     /// Validates the settings without accessing files or the network.
     ///
     /// # Errors
     ///
     /// Fails if `url` or `options` is invalid.
     pub fn check(&self) -> Result<(), ConfigError> {
+        check_not_found_statuses(&self.not_found_statuses)?;
         open::check(&self.url, &self.options)
     }
 }
@@ -147,6 +157,9 @@ pub struct ObjectOrigin {
     directory: Option<Arc<std::path::Path>>,
     /// Whether the store supports version metadata and conditional puts.
     has_conditional_put: bool,
+    not_found_statuses: Vec<u16>,
+    /// The bucket or host, for the log.
+    address: Option<Box<str>>,
 }
 
 impl ObjectOrigin {
@@ -156,10 +169,12 @@ impl ObjectOrigin {
     ///
     /// Fails if `url`, `options` or `ca_file` is invalid.
     pub fn open(config: ObjectConfig) -> Result<Self, ConfigError> {
-        let ObjectConfig { url, options, ca_file } = config;
+        let ObjectConfig { url, options, ca_file, not_found_statuses } = config;
+        check_not_found_statuses(&not_found_statuses)?;
         let opened = open::open(&url, &options, TrustRoots::Load(ca_file.as_deref()))?;
         let OpenedStore { store, base, naming, directory, has_conditional_put } = opened;
-        Ok(Self { store, base, naming, directory, has_conditional_put })
+        let address = url::Url::parse(&url).ok().and_then(|url| url.host_str().map(Box::from));
+        Ok(Self { store, base, naming, directory, has_conditional_put, not_found_statuses, address })
     }
 
     /// Returns the object name for `key`, or `None` if the key is not a valid name.
@@ -225,10 +240,16 @@ impl ObjectOrigin {
         Ok(Loaded { found: Found::Value(value), ttl: None })
     }
 
+    fn has_not_found_status(&self, error: &object_store::Error) -> bool {
+        status_of(error)
+            .is_some_and(|status| status == StatusCode::GONE || self.not_found_statuses.contains(&status.as_u16()))
+    }
+
     /// Returns true if the error means only that the object does not exist.
     async fn is_not_found(&self, error: &object_store::Error) -> bool {
         match error {
             object_store::Error::NotFound { .. } => {}
+            _ if self.has_not_found_status(error) => {}
             // The name is not a valid file name, or refers to a directory.
             object_store::Error::InvalidPath { .. } => return true,
             error => match io_kind(error) {
@@ -253,6 +274,10 @@ impl std::fmt::Debug for ObjectOrigin {
 }
 
 impl Loader for ObjectOrigin {
+    fn address(&self) -> Option<&str> {
+        self.address.as_deref()
+    }
+
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move { Ok(self.get(request).await?) })
     }
@@ -289,8 +314,28 @@ async fn read_body(
 /// Converts a store error, omitting its message, which contains object names and URLs.
 fn load_error(problem: &str, error: &object_store::Error) -> Error {
     let failed = Error::origin(format_args!("the object store {problem} ({}): see its log", describe_cause(error)));
-    // A signing failure affects only this key.
-    if find_source::<SigningError>(error).is_some() { failed.about_one_key() } else { failed }
+    // Only the code is safe to log. The rest of a body may repeat the request with its session token.
+    let text = error.to_string();
+    let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<'));
+    let failed = match code {
+        Some((code, _)) => failed.with_reason(code),
+        None => failed,
+    };
+    // A 404 that gets here means that the bucket is missing.
+    let is_refusal = |status: StatusCode| status.is_client_error() && !matches!(status.as_u16(), 404 | 408 | 429);
+    let is_about_one_key = status_of(error).is_some_and(is_refusal)
+        || io_kind(error) == Some(io::ErrorKind::PermissionDenied)
+        || find_source::<SigningError>(error).is_some();
+    if is_about_one_key { failed.about_one_key() } else { failed }
+}
+
+fn status_of(error: &object_store::Error) -> Option<StatusCode> {
+    match error {
+        object_store::Error::Unauthenticated { .. } => Some(StatusCode::UNAUTHORIZED),
+        object_store::Error::PermissionDenied { .. } => Some(StatusCode::FORBIDDEN),
+        object_store::Error::AlreadyExists { .. } => Some(StatusCode::CONFLICT),
+        _ => find_source::<StatusError>(error).map(|error| error.status),
+    }
 }
 
 /// Returns a short description of an error's cause.

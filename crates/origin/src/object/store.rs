@@ -87,6 +87,7 @@ impl ObjectOrigin {
                 Ok(Some(ExistingObject { version, precondition }))
             }
             Err(Error::NotFound { .. }) => Ok(None),
+            Err(error) if self.has_not_found_status(&error) => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -14,21 +14,21 @@ use futures_util::{
     stream,
 };
 use larder_core::{
-    LoadError,
-    changes::{ChangeFeed, Changes, SILENCE_MAX},
+    Error, Excerpt, LoadError, LogLimit,
+    changes::{ChangeFeed, Changed, Changes, SILENCE_MAX},
 };
 use tokio::{
     sync::mpsc,
     task::AbortHandle,
     time::{sleep, timeout},
 };
-use tokio_postgres::{AsyncMessage, Client, Config};
+use tokio_postgres::{AsyncMessage, Client, Config, Notification};
 
 use super::{
-    notification,
-    pool::connect_error,
-    pooler::is_direct_connection,
-    servers::{CONNECT_TIME_MAX, PostgresServers},
+    notification::{self, Notified},
+    pool::{ConnectError, connect_error},
+    pooler::{is_direct_connection, query_text},
+    servers::{PostgresServers, is_still_wanted},
     tls::PostgresTls,
     url::PostgresUrl,
 };
@@ -42,6 +42,12 @@ const _: () = assert!(2 * PING_INTERVAL.as_millis() <= SILENCE_MAX.as_millis());
 /// The error for a transaction pooler, which doesn't forward notifications.
 const POOLER_ERROR: &str =
     "the URL points to a transaction pooler, which does not forward notifications: set listen_url to the server itself";
+
+/// The channel on which the feed tests whether a pooler forwards notifications.
+const PROBE_CHANNEL: &str = "larder_probe";
+
+/// How long that test waits for its notification.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The maximum number of queued notifications. Beyond this, the server buffers them.
 const QUEUED_NOTIFICATIONS_MAX: usize = 4_096;
@@ -131,66 +137,117 @@ impl std::fmt::Debug for PostgresChanges {
 impl ChangeFeed for PostgresChanges {
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
         Box::pin(async move {
-            let open = |address: Config| {
-                let tls = self.servers.tls();
-                async move { address.connect(tls).await.map_err(|error| connect_error(&error)) }.boxed()
-            };
-            let (client, mut connection) =
-                self.servers.connect_to_any(open).await.map_err(|error| error.client_message())?;
-            let (sender, payloads) = mpsc::channel(QUEUED_NOTIFICATIONS_MAX);
-            let reader = tokio::spawn(async move {
-                let close_reason = loop {
-                    match poll_fn(|context| connection.poll_message(context)).await {
-                        Some(Ok(AsyncMessage::Notification(notice))) => {
-                            if sender.send(Ok(notice.payload().to_owned())).await.is_err() {
-                                return;
-                            }
-                        }
-                        Some(Ok(_)) => {}
-                        Some(Err(error)) => break root_cause(&error),
-                        None => break "the server has closed the connection".to_owned(),
-                    }
-                };
-                // Sending fails only if the stream was dropped.
-                drop(sender.send(Err(close_reason)).await);
-            });
-            let reader = ReaderGuard(reader.abort_handle());
-            let subscribe = async {
-                let failed = |error: tokio_postgres::Error| LoadError::from(root_cause(&error));
-                if !is_direct_connection(&client).await.map_err(failed)? {
-                    return Err(POOLER_ERROR.into());
-                }
-                let channel = self.channel.replace('"', "\"\"");
-                client.batch_execute(&format!("LISTEN \"{channel}\"")).await.map_err(failed)
-            };
-            timeout(CONNECT_TIME_MAX, subscribe).await.map_err(|_| "the server does not answer")??;
-            let payloads = stream::unfold((payloads, reader), |(mut payloads, reader)| async move {
-                Some((payloads.recv().await?, (payloads, reader)))
-            });
-            let changes = payloads.flat_map(|notice| match notice {
-                Ok(text) => stream::iter(notification::parse(&text).into_iter().map(Ok).collect::<Vec<_>>()),
-                Err(error) => stream::iter(vec![Err(error.into())]),
-            });
-            Ok(stream::select(changes, stream::once(ping_until_failure(client)).map(Err)).boxed())
+            // A standby refuses LISTEN, so a host counts only once it has accepted that.
+            let subscribed = self.servers.connect_to_any(|address| self.subscribe(address).boxed()).await;
+            subscribed.map_err(|error| {
+                let error = Error::from(error);
+                error.reason().map_or_else(|| error.to_string(), |reason| format!("{error} ({reason})")).into()
+            })
         })
     }
 }
 
-/// Aborts the connection's reader task when dropped.
-struct ReaderGuard(AbortHandle);
+impl PostgresChanges {
+    async fn subscribe(&self, address: Config) -> Result<Changes, ConnectError> {
+        let failed = |error| connect_error(&error);
+        let (client, mut inbox) = self.connect(&address).await.map_err(failed)?;
+        if !is_direct_connection(&client).await.map_err(failed)?
+            && !self.is_notified(&address, &client, &mut inbox).await.map_err(failed)?
+        {
+            return Err(ConnectError::NotReady(Error::origin(POOLER_ERROR)));
+        }
+        client.batch_execute(&format!("LISTEN \"{}\"", self.channel.replace('"', "\"\""))).await.map_err(failed)?;
 
-impl Drop for ReaderGuard {
+        let (channel, log_limit) = (self.channel.clone(), LogLimit::default());
+        let notices = stream::unfold(inbox, |mut inbox| async move { Some((inbox.notices.recv().await?, inbox)) });
+        let changes = notices.flat_map(move |notice| {
+            stream::iter(match notice {
+                Ok(notice) if notice.channel() == channel => {
+                    read_changes(&notice, &log_limit).into_iter().map(Ok).collect()
+                }
+                Ok(_) => Vec::new(),
+                Err(error) => vec![Err(error.into())],
+            })
+        });
+        Ok(stream::select(changes, stream::once(ping_until_failure(client, address)).map(Err)).boxed())
+    }
+
+    async fn connect(&self, address: &Config) -> Result<(Client, NoticeInbox), tokio_postgres::Error> {
+        let (client, mut connection) = address.connect(self.servers.tls()).await?;
+        let (sender, notices) = mpsc::channel(QUEUED_NOTIFICATIONS_MAX);
+        let reader = tokio::spawn(async move {
+            let close_reason = loop {
+                match poll_fn(|context| connection.poll_message(context)).await {
+                    Some(Ok(AsyncMessage::Notification(notice))) => {
+                        if sender.send(Ok(notice)).await.is_err() {
+                            return;
+                        }
+                    }
+                    Some(Ok(_)) => {}
+                    Some(Err(error)) => break root_cause(&error),
+                    None => break "the server has closed the connection".to_owned(),
+                }
+            };
+            // Sending fails only if the stream was dropped.
+            drop(sender.send(Err(close_reason)).await);
+        });
+        Ok((client, NoticeInbox { notices, reader: reader.abort_handle() }))
+    }
+
+    /// Returns whether `client` hears another connection while it is idle. Behind a pooler, only session mode allows
+    /// that.
+    async fn is_notified(
+        &self,
+        address: &Config,
+        client: &Client,
+        inbox: &mut NoticeInbox,
+    ) -> Result<bool, tokio_postgres::Error> {
+        client.batch_execute(&format!("LISTEN {PROBE_CHANNEL}")).await?;
+        let (other, _its_inbox) = self.connect(address).await?;
+        let token =
+            query_text(&other, &format!("SELECT now()::text, pg_notify('{PROBE_CHANNEL}', now()::text)")).await?;
+        let arrival = async {
+            while let Some(Ok(notice)) = inbox.notices.recv().await {
+                if Some(notice.payload()) == token.as_deref() {
+                    return true;
+                }
+            }
+            false
+        };
+        let has_arrived = timeout(PROBE_TIME_MAX, arrival).await.unwrap_or(false);
+        client.batch_execute(&format!("UNLISTEN {PROBE_CHANNEL}")).await?;
+        Ok(has_arrived)
+    }
+}
+
+fn read_changes(notice: &Notification, log_limit: &LogLimit) -> Vec<Changed> {
+    let Notified { changes, is_understood } = notification::parse(notice.payload());
+    if !is_understood && let Some(skipped) = log_limit.admit(()) {
+        let (channel, payload) = (notice.channel(), Excerpt(notice.payload()));
+        tracing::warn!(channel, %payload, skipped, "a notification is not understood: send a key, or an object with keys, tags or all");
+    }
+    changes
+}
+
+/// A connection's notifications, and finally the reason why it closed. Dropping this closes it.
+struct NoticeInbox {
+    notices: mpsc::Receiver<Result<Notification, String>>,
+    reader: AbortHandle,
+}
+
+impl Drop for NoticeInbox {
     fn drop(&mut self) {
-        self.0.abort();
+        self.reader.abort();
     }
 }
 
 /// Pings the server until it stops responding, then returns the error.
-async fn ping_until_failure(client: Client) -> LoadError {
+async fn ping_until_failure(client: Client, address: Config) -> LoadError {
     loop {
         sleep(PING_INTERVAL).await;
-        match timeout(PING_INTERVAL, client.simple_query("")).await {
-            Ok(Ok(_)) => {}
+        match timeout(PING_INTERVAL, is_still_wanted(&client, &address)).await {
+            Ok(Ok(true)) => {}
+            Ok(Ok(false)) => return "the server is no longer the primary".into(),
             Ok(Err(error)) => return root_cause(&error).into(),
             Err(_) => return "the server does not answer any more".into(),
         }

@@ -7,18 +7,20 @@ mod listen;
 mod notification;
 mod pool;
 mod pooler;
+mod rejection;
+mod row;
 mod servers;
 mod statement;
 mod store;
 mod tls;
 mod url;
 
-use std::{borrow::Cow, collections::HashMap, path::PathBuf};
+use std::{collections::HashMap, path::PathBuf};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader};
-use tokio_postgres::{Client, Row, error::DbError};
+use tokio_postgres::{Row, error::DbError};
 
 pub use listen::PostgresChanges;
 
@@ -30,7 +32,7 @@ use self::{
     tls::PostgresTls,
     url::PostgresUrl,
 };
-use crate::{ConfigError, too_large};
+use crate::{ConfigError, SqlFormat};
 
 /// The default pool size. Databases perform better with few connections, and ten nodes with ten each fit PostgreSQL's
 /// default limit.
@@ -64,6 +66,7 @@ pub struct PostgresConfig {
     sql: SqlStatements,
     batch_len_max: usize,
     connections_max: usize,
+    reads_back: bool,
 }
 
 impl PostgresConfig {
@@ -91,9 +94,11 @@ impl PostgresConfig {
                 upsert: None,
                 delete: None,
                 upsert_many: None,
+                format: SqlFormat::Value,
             },
             batch_len_max: BATCH_LEN_MAX,
             connections_max: CONNECTIONS_MAX,
+            reads_back: true,
         }
     }
 
@@ -150,6 +155,21 @@ impl PostgresConfig {
     #[must_use]
     pub fn upsert_many(mut self, statement: impl Into<Box<str>>) -> Self {
         self.sql.upsert_many = Some(statement.into());
+        self
+    }
+
+    /// Sets how a row becomes a value. By default, its only column is the value.
+    #[must_use]
+    pub const fn format(mut self, format: SqlFormat) -> Self {
+        self.sql.format = format;
+        self
+    }
+
+    /// Sets whether a write-through put caches what `select` returns afterwards, instead of the bytes that were put.
+    /// Defaults to `true`.
+    #[must_use]
+    pub const fn read_back(mut self, is_on: bool) -> Self {
+        self.reads_back = is_on;
         self
     }
 
@@ -210,7 +230,7 @@ impl std::fmt::Debug for PostgresConfig {
 ///
 /// With `upsert` or `delete` set, it also works as a [`Store`](larder_core::Store) (see
 /// [`takes_writes`](Self::takes_writes)). Each write is its own transaction. A statement error, such as a constraint
-/// violation, rolls the write back and refuses it. The outcome is unknown if the connection breaks or the server fails
+/// violation, rolls the write back. The outcome is unknown if the connection breaks or the server fails
 /// or stops.
 ///
 /// # Examples
@@ -241,6 +261,8 @@ pub struct PostgresOrigin {
     pool: PostgresPool,
     sql: SqlStatements,
     batch_len_max: usize,
+    reads_back: bool,
+    address: Box<str>,
 }
 
 impl PostgresOrigin {
@@ -252,8 +274,10 @@ impl PostgresOrigin {
     pub fn new(config: PostgresConfig) -> Result<Self, ConfigError> {
         let target = config.parse_url()?;
         let tls = PostgresTls::new(&target.security, config.ca_file.as_deref())?;
-        let PostgresConfig { sql, batch_len_max, connections_max, .. } = config;
+        let PostgresConfig { sql, batch_len_max, connections_max, reads_back, .. } = config;
         Ok(Self {
+            reads_back,
+            address: servers::describe(&target),
             pool: PostgresPool::new(PostgresServers::new(target, tls), sql.clone(), connections_max),
             sql,
             batch_len_max,
@@ -270,7 +294,7 @@ impl PostgresOrigin {
     pub async fn check(&self) -> Result<bool, ConfigError> {
         match self.pool.acquire_verified().await {
             Ok(connection) => connection.release(),
-            Err(ConnectError::Unavailable(_)) => return Ok(false),
+            Err(ConnectError::Unavailable(_) | ConnectError::NotReady(_)) => return Ok(false),
             Err(ConnectError::Misconfigured(error)) => return Err(error),
         }
         Ok(true)
@@ -304,7 +328,7 @@ impl Loader for PostgresOrigin {
             match found {
                 Ok(value) => {
                     connection.release();
-                    Ok(into_loaded(value, request.value_len_max)?)
+                    Ok(self.sql.format.to_loaded(value, request.value_len_max)?)
                 }
                 Err(error) => {
                     connection.release_after_error(&error);
@@ -312,6 +336,10 @@ impl Loader for PostgresOrigin {
                 }
             }
         })
+    }
+
+    fn address(&self) -> Option<&str> {
+        Some(&self.address)
     }
 
     fn batch_len_max(&self) -> usize {
@@ -337,7 +365,9 @@ impl Loader for PostgresOrigin {
                 Ok(found) => {
                     connection.release();
                     let results = requests.iter().zip(found);
-                    Ok(results.map(|(request, value)| Ok(into_loaded(value, request.value_len_max)?)).collect())
+                    Ok(results
+                        .map(|(request, value)| Ok(self.sql.format.to_loaded(value, request.value_len_max)?))
+                        .collect())
                 }
                 Err(error) => {
                     connection.release_after_error(&error);
@@ -370,6 +400,9 @@ async fn select_one(connection: &PooledConnection, key: &Key) -> QueryResult<Opt
         return Ok(None);
     }
     let rows = select.run(connection.client(), key.as_bytes()).await?;
+    if rows.len() > 1 {
+        connection.warn_of_several_rows();
+    }
     rows.first().map_or(Ok(None), |row| copy_column(row, 0))
 }
 
@@ -381,7 +414,7 @@ fn copy_column(row: &Row, index: usize) -> QueryResult<Option<Bytes>> {
 /// Returns the values of `keys`, in order.
 async fn select_all(connection: &PooledConnection, keys: &[&Key]) -> QueryResult<Vec<Option<Bytes>>> {
     let mut found = match &connection.prepared().select_many {
-        Some(select_many) => select_batch(connection.client(), select_many, keys).await?,
+        Some(select_many) => select_batch(connection, select_many, keys).await?,
         None => vec![None; keys.len()],
     };
     // Look up the keys that the batch missed, pipelining the queries.
@@ -396,7 +429,7 @@ async fn select_all(connection: &PooledConnection, keys: &[&Key]) -> QueryResult
 
 /// Runs `select_many` and returns one result per key: `None` for no row, `Some(None)` for NULL.
 async fn select_batch(
-    client: &Client,
+    connection: &PooledConnection,
     select_many: &PreparedSelect,
     keys: &[&Key],
 ) -> QueryResult<Vec<Option<Option<Bytes>>>> {
@@ -408,22 +441,21 @@ async fn select_batch(
         valid_keys.map(|key| (key_type.canonicalize(key), None)).collect();
     if !found.is_empty() {
         let requested: Vec<&[u8]> = found.keys().map(|key| &**key).collect();
-        for row in select_many.run_many(client, &requested).await? {
-            let key = row.try_get::<_, Option<ColumnValue<'_>>>(0)?.map_or(Cow::default(), |ColumnValue(key)| key);
-            if let Some(first @ None) = found.get_mut(&*key) {
-                *first = Some(copy_column(&row, 1)?);
+        for row in select_many.run_many(connection.client(), &requested).await? {
+            let first = copy_column(&row, 0)?.unwrap_or_default();
+            let keyed = match select_many.row_key {
+                None => Some((first, copy_column(&row, 1)?)),
+                Some(row_key) => row_key.split(&first).map(|(key, value)| (key, Some(value))),
+            };
+            let Some((key, value)) = keyed else { continue };
+            match found.get_mut(&*key) {
+                Some(first @ None) => *first = Some(value),
+                Some(Some(_)) => connection.warn_of_several_rows(),
+                None => {}
             }
         }
     }
     Ok(keys.iter().map(|key| found.get(&key_type.canonicalize(key.as_bytes())).cloned().flatten()).collect())
-}
-
-fn into_loaded(value: Option<Bytes>, len_max: usize) -> Result<Loaded, Error> {
-    match value {
-        None => Ok(Loaded::nothing()),
-        Some(value) if value.len() > len_max => Err(too_large(len_max)),
-        Some(value) => Ok(Loaded::value(value)),
-    }
 }
 
 /// Returns an error's SQLSTATE as five ASCII characters. A server or a proxy can send any text in its place.
@@ -432,7 +464,7 @@ fn sqlstate(error: &DbError) -> &str {
     if code.len() == 5 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()) { code } else { "?????" }
 }
 
-/// Converts a query error. Omits the server's message, which may contain sensitive data and is in the server's log.
+/// Converts a query error. The server's message may contain sensitive data, so only the log gets it.
 fn load_error(error: &tokio_postgres::Error) -> Error {
     match error.as_db_error() {
         Some(db_error) => {
@@ -440,8 +472,9 @@ fn load_error(error: &tokio_postgres::Error) -> Error {
             let error = Error::origin(format_args!(
                 "the PostgreSQL origin's query failed (SQLSTATE {code}): see its statements and its log"
             ));
-            // Classes 22 (data exception) and 23 (constraint violation) affect only this row.
-            if ["22", "23"].contains(&&code[..2]) { error.about_one_key() } else { error }
+            let error = error.with_reason(db_error.message());
+            // Too many rows in a subquery, bad data, a constraint, an oversized result or a function's own exception.
+            if ["21", "22", "23", "54", "P0"].contains(&&code[..2]) { error.about_one_key() } else { error }
         }
         None => Error::origin(format_args!(
             "the PostgreSQL origin sent an incomplete response ({}): see its log",

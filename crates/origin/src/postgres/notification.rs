@@ -1,48 +1,55 @@
 //! Parses `NOTIFY` payloads into changed keys and tags.
 
+use std::slice;
+
 use base64::{Engine, prelude::BASE64_STANDARD};
 use larder_core::{Key, changes::Changed};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-/// Parses a payload. An empty one means that everything changed. A JSON object has the same format as `POST
-/// …/invalidate`. Any other text is a key.
-pub(super) fn parse(text: &str) -> Vec<Changed> {
-    if text.is_empty() {
-        return vec![Changed::Everything];
-    }
-    let object = text.starts_with('{').then(|| serde_json::from_str(text).ok()).flatten();
-    // JSON that is not a valid invalidation may still be a key.
-    object.and_then(|object| parse_object(&object)).unwrap_or_else(|| key_change(text.as_bytes()).into_iter().collect())
+/// The changes that a payload reports.
+pub(super) struct Notified {
+    pub(super) changes: Vec<Changed>,
+    /// False if some of the payload means nothing to us.
+    pub(super) is_understood: bool,
 }
 
-/// Parses a JSON invalidation. Returns `None` if it is empty or has an unknown or invalid field.
-fn parse_object(object: &Map<String, Value>) -> Option<Vec<Changed>> {
-    let mut changes = Vec::new();
-    for (name, value) in object {
-        match (name.as_str(), value) {
-            ("all", Value::Bool(true)) => changes.push(Changed::Everything),
-            ("keys", Value::Array(keys)) => {
-                for text in keys {
-                    changes.extend(key_change(text.as_str()?.as_bytes()));
-                }
-            }
-            ("keys_b64", Value::Array(keys)) => {
-                for text in keys {
-                    changes.extend(key_change(&BASE64_STANDARD.decode(text.as_str()?).ok()?));
-                }
-            }
-            ("tags", Value::Array(tags)) => {
-                for text in tags {
-                    changes.push(Changed::Tag(text.as_str()?.as_bytes().into()));
-                }
-            }
-            _ => return None,
-        }
+/// Parses a payload. An empty one means that everything changed. A JSON object has the members of `POST …/invalidate`,
+/// but may also have the integers and nulls that SQL's aggregates give. Any other text is a key.
+pub(super) fn parse(text: &str) -> Notified {
+    let mut parts: Vec<Option<Changed>> = match serde_json::from_str(text) {
+        _ if text.is_empty() => vec![Some(Changed::Everything)],
+        Ok(Value::Object(object)) if !object.is_empty() => object.iter().flat_map(parse_member).collect(),
+        Ok(Value::Object(_) | Value::Array(_)) => vec![None],
+        Err(_) if text.starts_with("{\"") => vec![None],
+        _ => vec![key_change(text.as_bytes())],
+    };
+    let is_understood = !parts.contains(&None);
+    if !is_understood {
+        // JSON that is not a valid invalidation may still be a key.
+        parts.push(key_change(text.as_bytes()));
     }
-    (!object.is_empty()).then_some(changes)
+    Notified { changes: parts.into_iter().flatten().collect(), is_understood }
 }
 
-/// Returns `None` for an invalid key, which can't have been cached.
+/// Returns a member's changes, with `None` for each part that is invalid.
+fn parse_member((name, value): (&String, &Value)) -> Vec<Option<Changed>> {
+    let to_change: fn(&[u8]) -> Option<Changed> = match (name.as_str(), value) {
+        ("all", Value::Bool(true)) => return vec![Some(Changed::Everything)],
+        ("all", Value::Bool(false) | Value::Null) => return Vec::new(),
+        ("keys", _) => key_change,
+        ("keys_b64", _) => |text| key_change(&BASE64_STANDARD.decode(text).ok()?),
+        ("tags", _) => |name| Some(Changed::Tag(name.into())),
+        _ => return vec![None],
+    };
+    let parse_element = |element: &Value| match element {
+        Value::String(text) => to_change(text.as_bytes()),
+        Value::Number(number) if !number.is_f64() => to_change(number.to_string().as_bytes()),
+        _ => None,
+    };
+    let elements = value.as_array().map_or(slice::from_ref(value), Vec::as_slice);
+    elements.iter().filter(|element| !element.is_null()).map(parse_element).collect()
+}
+
 fn key_change(bytes: &[u8]) -> Option<Changed> {
     Key::copy_from(bytes).ok().map(Changed::Key)
 }
@@ -61,13 +68,14 @@ mod tests {
             (r#"{"keys_b64":["/w=="]}"#, vec![key(b"\xff")]),
             (r#"{"tags":["team:red"]}"#, vec![Changed::Tag(b"team:red"[..].into())]),
             (r#"{"all":true}"#, vec![Changed::Everything]),
+            (r#" {"keys":[42,null],"tags":null,"all":false}"#, vec![key(b"42")]),
             // Keys that merely look like JSON.
             ("{42}", vec![key(b"{42}")]),
             (r#"{"id":1}"#, vec![key(br#"{"id":1}"#)]),
             ("{}", vec![key(b"{}")]),
             (&"x".repeat(2_000), vec![]),
         ] {
-            assert_eq!(parse(text), changes, "{text}");
+            assert_eq!(parse(text).changes, changes, "{text}");
         }
     }
 
@@ -76,14 +84,23 @@ mod tests {
         let corpus = [r#"{"keys":["42","a"],"tags":["t"]}"#, r#"{"all":true,"keys_b64":["/w=="]}"#, "user:42"];
         for case in larder_core::testing::fuzz::cases(&corpus, 3_000) {
             let text = String::from_utf8_lossy(&case.bytes);
-            let changes = parse(&text);
+            let changes = parse(&text).changes;
             assert!(changes.len() == [3, 2, 1][case.entry] || !case.is_intact);
             // Text that can't be JSON must invalidate the key that it spells.
-            if !text.starts_with('{')
+            if !text.trim_start().starts_with('{')
                 && let Some(key) = key_change(text.as_bytes())
             {
                 assert_eq!(changes, [key]);
             }
         }
+    }
+
+    #[test]
+    fn payload_with_an_unknown_part_is_reported_and_the_rest_applies() {
+        for text in [r#"{"keys":[42],"table":"jars"}"#, r#"{"keys":[42,true]}"#, r#"{"keys":[42],"all":"yes"}"#] {
+            let Notified { changes, is_understood } = parse(text);
+            assert!(!is_understood && changes.contains(&key_change(b"42").unwrap()), "{text}");
+        }
+        assert!(parse("{user}:42").is_understood && !parse(r#"{"keys":["#).is_understood);
     }
 }

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use larder_core::{Error, Excerpt, UpdateError};
+use larder_core::{Error, Excerpt, LogLimit, UpdateError};
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
@@ -21,9 +21,9 @@ use tokio_postgres::{Client, Config, Error as PostgresError, error::Severity};
 use super::{
     cancel::cancel,
     pooler::is_direct_connection,
-    servers::{CONNECT_TIME_MAX, PostgresServers},
+    servers::{CONNECT_TIME_MAX, PostgresServers, is_still_wanted, wants_primary},
     sqlstate,
-    statement::{PrepareError, PreparedStatements, SqlStatements, is_statement_name_error},
+    statement::{PrepareError, PreparedStatements, SqlStatements, is_read_only, is_statement_name_error},
     tls::PostgresTls,
 };
 use crate::{ConfigError, root_cause};
@@ -38,6 +38,9 @@ const CANCEL_TIME_MAX: Duration = Duration::from_secs(1);
 /// unknown outcome.
 const PING_AFTER_IDLE: Duration = Duration::from_millis(500);
 
+/// How often a busy connection checks that its server is still the primary, if the URL asks for that.
+const PRIMARY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A pool of connections to one database, opened on demand. Clones share the pool.
 #[derive(Clone)]
 pub(super) struct PostgresPool(Arc<PostgresPoolState>);
@@ -49,6 +52,7 @@ struct PostgresPoolState {
     are_names_unreliable: AtomicBool,
     idle: Mutex<Vec<(PreparedConnection, Instant)>>,
     permits: Arc<Semaphore>,
+    log_limit: LogLimit,
 }
 
 /// A connection with its prepared statements. Clones share the connection.
@@ -66,12 +70,15 @@ struct RawConnection {
     /// The server's address, needed for cancel requests.
     address: Config,
     driver: AbortHandle,
+    pinged_at: Mutex<Instant>,
 }
 
 /// A failure to obtain a connection. The caller's query was not sent.
 pub(super) enum ConnectError {
-    /// The server is unreachable or not ready.
+    /// The server is unreachable.
     Unavailable(String),
+    /// The server answers, but is starting, full or blocked by a lock.
+    NotReady(Error),
     /// The server rejected the login, or a statement is invalid.
     Misconfigured(ConfigError),
 }
@@ -84,6 +91,7 @@ impl PostgresPool {
             sql,
             are_names_unreliable: AtomicBool::new(false),
             idle: Mutex::default(),
+            log_limit: LogLimit::default(),
             permits,
         }))
     }
@@ -117,41 +125,65 @@ impl PostgresPool {
             if connection.raw.client.is_closed() {
                 continue;
             }
-            if since.elapsed() < ping_after {
+            let RawConnection { client, address, pinged_at, .. } = &*connection.raw;
+            let is_check_due = wants_primary(address) && pinged_at.lock().elapsed() >= PRIMARY_CHECK_INTERVAL;
+            if since.elapsed() < ping_after && !is_check_due {
                 return Some(connection);
             }
-            if let Ok(Ok(())) = timeout(PING_TIMEOUT, connection.raw.client.check_connection()).await {
+            if let Ok(Ok(true)) = timeout(PING_TIMEOUT, is_still_wanted(client, address)).await {
+                *pinged_at.lock() = Instant::now();
                 return Some(connection);
             }
+            // The others have been idle for longer, so a firewall or a switchover has hit them too.
+            self.0.idle.lock().clear();
         }
     }
 }
 
 impl PostgresPoolState {
     async fn connect(&self) -> Result<PreparedConnection, ConnectError> {
-        self.servers.connect_to_any(|address| Box::pin(async move { self.open(&address).await })).await
+        let is_preparing = &AtomicBool::new(false);
+        let connected = self
+            .servers
+            .connect_to_any(|address| Box::pin(async move { self.open(&address, is_preparing).await }))
+            .await;
+        match connected {
+            Err(ConnectError::Unavailable(_)) if is_preparing.load(Ordering::Relaxed) => {
+                let message = "the PostgreSQL origin is up, but a table seems to be locked: see pg_locks";
+                Err(ConnectError::NotReady(Error::origin(message)))
+            }
+            connected => connected,
+        }
     }
 
-    /// Disables named statements for new connections if `error` shows that the names are unreliable.
+    /// Disables named statements for new connections if `error` shows that the names are unreliable. Closes the idle
+    /// connections if their server has become read-only.
     fn record_error(&self, error: Option<&PostgresError>) {
+        if error.is_some_and(is_read_only) {
+            self.idle.lock().clear();
+        }
         if error.is_some_and(is_statement_name_error) {
             self.are_names_unreliable.store(true, Ordering::Relaxed);
         }
     }
 
-    async fn open(&self, address: &Config) -> Result<PreparedConnection, ConnectError> {
+    /// Leaves `is_preparing` set if it is dropped while the server prepares the statements.
+    async fn open(&self, address: &Config, is_preparing: &AtomicBool) -> Result<PreparedConnection, ConnectError> {
         let connected = address.connect(self.servers.tls()).await;
         let (client, driver) = connected.map_err(|error| connect_error(&error))?;
         // The driver's error can be ignored, because the client's queries fail too.
         let driver = tokio::spawn(async move { driver.await.is_ok() }).abort_handle();
-        let raw = Arc::new(RawConnection { client, address: address.clone(), driver });
+        let raw =
+            Arc::new(RawConnection { client, address: address.clone(), driver, pinged_at: Mutex::new(Instant::now()) });
         // Preparing can block on a table lock, so cancel it on the server if this future is dropped.
         let mut guard = CancelGuard { target: Some((Arc::clone(&raw), self.servers.tls(), None)) };
         let is_session = is_direct_connection(&raw.client).await.map_err(|error| connect_error(&error));
+        is_preparing.store(true, Ordering::Relaxed);
         let connection = match is_session {
             Ok(is_session) => self.prepare(raw, is_session).await,
             Err(error) => Err(error),
         };
+        is_preparing.store(false, Ordering::Relaxed);
         guard.target = None;
         connection
     }
@@ -195,7 +227,10 @@ pub(super) fn connect_error(error: &PostgresError) -> ConnectError {
                 format!("names a pooler that rejected the connection: {}", Excerpt(db_error.message())),
             ))
         }
-        Some(db_error) => ConnectError::Unavailable(format!("SQLSTATE {}", sqlstate(db_error))),
+        Some(db_error) => {
+            let message = format!("the PostgreSQL origin is not ready (SQLSTATE {}): see its log", sqlstate(db_error));
+            ConnectError::NotReady(Error::origin(message).with_reason(db_error.message()))
+        }
         None if error.to_string() == "invalid configuration" || error.to_string() == "authentication error" => {
             ConnectError::Misconfigured(ConfigError::new(
                 "url",
@@ -210,31 +245,29 @@ pub(super) fn connect_error(error: &PostgresError) -> ConnectError {
     }
 }
 
-impl ConnectError {
-    /// Returns the message for clients. It omits the server's own text, which is for operators only.
-    pub(super) fn client_message(&self) -> String {
-        match self {
-            Self::Unavailable(reason) => {
-                format!(
-                    "the PostgreSQL origin can't be reached ({reason}): check that it is running and that url is correct"
-                )
-            }
-            Self::Misconfigured(error) => {
-                format!("the PostgreSQL origin is misconfigured: see its {} and the server's log", error.setting())
+impl From<ConnectError> for Error {
+    fn from(error: ConnectError) -> Self {
+        match error {
+            ConnectError::Unavailable(reason) => Self::origin(format_args!(
+                "the PostgreSQL origin can't be reached ({reason}): check that it is running and that url is correct"
+            )),
+            ConnectError::NotReady(error) => error,
+            ConnectError::Misconfigured(error) => {
+                let message = match error.setting() {
+                    "url" => {
+                        "the PostgreSQL origin rejected the login: check its url, and see the node's log".to_owned()
+                    }
+                    statement => format!("the PostgreSQL origin rejected its {statement}: see the node's log"),
+                };
+                Self::origin(message).with_reason(error)
             }
         }
     }
 }
 
-impl From<ConnectError> for Error {
-    fn from(error: ConnectError) -> Self {
-        Self::origin(error.client_message())
-    }
-}
-
 impl From<ConnectError> for UpdateError {
     fn from(error: ConnectError) -> Self {
-        Self::unreached(error.client_message())
+        Self::Unreached(Error::from(error).into())
     }
 }
 
@@ -258,21 +291,30 @@ impl PooledConnection {
         &self.connection.prepared
     }
 
+    pub(super) fn warn_of_several_rows(&self) {
+        crate::sql::warn_of_several_rows(&self.pool.0.log_limit, &self.pool.0.sql.select);
+    }
+
     /// Prepares the statements again and returns true on success. Call this after a [stale statement
     /// error](super::statement::is_stale_statement), or when a key doesn't fit a column that may have been widened.
     pub(super) async fn reprepare(&mut self, error: Option<&PostgresError>) -> bool {
         let pool = &self.pool.0;
         pool.record_error(error);
         let PreparedConnection { raw, uses_names, .. } = &self.connection;
-        let result = match timeout(CONNECT_TIME_MAX, pool.prepare(Arc::clone(raw), *uses_names)).await {
+        let prepared = match error {
+            // The URL may lead to another server by now.
+            Some(error) if is_read_only(error) => None,
+            _ => timeout(CONNECT_TIME_MAX, pool.prepare(Arc::clone(raw), *uses_names)).await.ok(),
+        };
+        let result = match prepared {
             // tokio-postgres caches type information per connection. It may be stale too, so reconnect.
-            Ok(Err(ConnectError::Unavailable(_))) | Err(_) => {
+            Some(Err(ConnectError::Unavailable(_) | ConnectError::NotReady(_))) | None => {
                 self.is_poisoned = true;
                 let connected = pool.connect().await;
                 self.is_poisoned = connected.is_err();
                 connected
             }
-            Ok(prepared) => prepared,
+            Some(prepared) => prepared,
         };
         result.map(|connection| self.connection = connection).is_ok()
     }

@@ -1,4 +1,4 @@
-//! Detects whether a connection goes directly to the server or through a transaction pooler.
+//! Detects whether a connection goes directly to the server or through a pooler.
 //!
 //! Prepared statements belong to a session, and a pooler may run each query in a different session. The statement's
 //! name may be unknown there, or may refer to another client's statement and return the wrong rows.
@@ -16,12 +16,16 @@ const CANCEL_LEN: usize = 16;
 /// Returns true if the backend's process ID matches the one announced at startup. A pooler doesn't know the backend yet
 /// at startup, so it announces a made-up ID.
 pub(super) async fn is_direct_connection(client: &Client) -> Result<bool, Error> {
-    let messages = client.simple_query("SELECT pg_backend_pid()").await?;
-    let backend_pid = messages.iter().find_map(|message| match message {
-        SimpleQueryMessage::Row(row) => row.get(0)?.parse::<i32>().ok(),
-        _ => None,
-    });
+    let backend_pid = query_text(client, "SELECT pg_backend_pid()").await?.and_then(|pid| pid.parse().ok());
     Ok(backend_pid.is_some() && backend_pid == announced_pid(client).await)
+}
+
+/// Returns the first column of a query's first row, without preparing a statement.
+pub(super) async fn query_text(client: &Client, sql: &str) -> Result<Option<String>, Error> {
+    Ok(client.simple_query(sql).await?.iter().find_map(|message| match message {
+        SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+        _ => None,
+    }))
 }
 
 /// Returns the process ID announced at startup. tokio-postgres exposes it only in cancel requests, so we write one to a

@@ -11,9 +11,12 @@ use tokio::{
     net::lookup_host,
     time::{Instant, timeout_at},
 };
-use tokio_postgres::{Config, config::Host};
+use tokio_postgres::{
+    Client, Config,
+    config::{Host, TargetSessionAttrs},
+};
 
-use super::{pool::ConnectError, tls::PostgresTls, url::PostgresUrl};
+use super::{pool::ConnectError, pooler::query_text, tls::PostgresTls, url::PostgresUrl};
 
 /// The timeout for connecting and preparing statements. It must leave time for the load within a `hard_timeout` of 10
 /// s. It is divided among the hosts, and then among each host's addresses.
@@ -91,4 +94,26 @@ async fn resolve(host: &Config) -> std::io::Result<Vec<Config>> {
     let found = lookup_host((name.as_str(), *port)).await?;
     let at = |address: SocketAddr| host.clone().hostaddr(address.ip()).clone();
     Ok(found.map(at).collect())
+}
+
+/// Lists the hosts and ports, for the log.
+pub(super) fn describe(target: &PostgresUrl) -> Box<str> {
+    let describe = |host: &Config| match (host.get_hosts(), host.get_hostaddrs(), host.get_ports()) {
+        ([Host::Tcp(name)], _, [port]) => format!("{name}:{port}"),
+        (_, [address], [port]) => SocketAddr::new(*address, *port).to_string(),
+        (hosts, ..) => format!("{hosts:?}"),
+    };
+    target.hosts.iter().map(describe).collect::<Vec<_>>().join(",").into()
+}
+
+pub(super) fn wants_primary(address: &Config) -> bool {
+    address.get_target_session_attrs() == TargetSessionAttrs::ReadWrite
+}
+
+/// Pings a server. Returns `false` if it was chosen as the primary and has become read-only.
+pub(super) async fn is_still_wanted(client: &Client, address: &Config) -> Result<bool, tokio_postgres::Error> {
+    if !wants_primary(address) {
+        return client.check_connection().await.map(|()| true);
+    }
+    Ok(query_text(client, "SHOW transaction_read_only").await?.as_deref() != Some("on"))
 }

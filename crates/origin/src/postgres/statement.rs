@@ -5,13 +5,16 @@ use std::future::pending;
 use futures_util::future::{join_all, try_join3};
 use larder_core::{Excerpt, Version};
 use tokio_postgres::{
-    Client, Error, Row, Statement,
-    error::Severity,
+    Client, Column, Error, Row, Statement,
+    error::{Severity, SqlState},
     types::{Kind, ToSql, Type},
 };
 
-use super::column_type::{BindParameter, ColumnType};
-use crate::ConfigError;
+use super::{
+    column_type::{BindParameter, ColumnType},
+    row::{self, RowKey},
+};
+use crate::{ConfigError, SqlFormat, sql::has_extra_key_column};
 
 /// The SQL text of the configured statements.
 #[derive(Clone, Debug)]
@@ -21,6 +24,7 @@ pub(super) struct SqlStatements {
     pub(super) upsert: Option<Box<str>>,
     pub(super) delete: Option<Box<str>>,
     pub(super) upsert_many: Option<Box<str>>,
+    pub(super) format: SqlFormat,
 }
 
 /// Why statements could not be prepared.
@@ -46,6 +50,8 @@ pub(super) struct PreparedStatements {
 pub(super) struct PreparedSelect {
     statement: StatementHandle,
     pub(super) key_type: ColumnType,
+    /// Set for `select_many` in the row format.
+    pub(super) row_key: Option<RowKey>,
 }
 
 /// A prepared statement that writes or deletes values.
@@ -56,6 +62,8 @@ pub(super) struct PreparedWrite {
     pub(super) value_type: ColumnType,
     /// The type of `$3`, if the statement uses the version and therefore fences.
     pub(super) version_type: Option<ColumnType>,
+    /// Whether the statement calls a procedure, which does not report how many rows it changes.
+    pub(super) is_call: bool,
 }
 
 /// How a statement is sent to the server. Both forms take one round trip.
@@ -119,8 +127,8 @@ fn zip_with_types<'all>(
     parameters.iter().copied().zip(types.iter().cloned()).collect()
 }
 
-/// Returns true if the error may be caused by a schema change or a lost statement name. The server has rolled the
-/// statement back, so it is safe to retry.
+/// Returns true if the error may be caused by a schema change, a lost statement name or a switchover. The server has
+/// rolled the statement back, so it is safe to retry.
 pub(super) fn is_stale_statement(error: &Error) -> bool {
     match error.as_db_error() {
         // A pooler also reports 08P01 when it loses the server, and then the outcome is unknown.
@@ -131,9 +139,15 @@ pub(super) fn is_stale_statement(error: &Error) -> bool {
             db_error.code().code().get(..2).is_some_and(|class| ["0A", "26", "42"].contains(&class))
                 || ["08P01", "22P03"].contains(&db_error.code().code())
                 || db_error.routine() == Some("jsonb_recv")
+                || is_read_only(error)
         }
         None => error.to_string().starts_with("error deserializing column"),
     }
+}
+
+/// Returns true if the server takes no writes, as after a switchover.
+pub(super) fn is_read_only(error: &Error) -> bool {
+    error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION)
 }
 
 /// Returns true if the error reports a missing or duplicate prepared statement name.
@@ -158,9 +172,12 @@ impl PreparedStatements {
     /// Prepares and validates all statements. Takes only a few round trips unless they use custom types.
     async fn new(client: &Client, sql: &SqlStatements, use_names: bool) -> Result<Self, PrepareError> {
         let selects = async {
-            let select = PreparedSelect::new(client, "select", &sql.select, false, use_names).await?;
+            let select = PreparedSelect::new(client, "select", &sql.select, sql.format, use_names).await?;
             let many = match &sql.select_many {
-                Some(many) => Some(PreparedSelect::new(client, "select_many", many, true, use_names).await?),
+                Some(many) => {
+                    let prepared = PreparedSelect::new(client, "select_many", many, sql.format, use_names).await?;
+                    Some(PreparedSelect { row_key: find_row_key(client, sql, many).await?, ..prepared })
+                }
                 None => None,
             };
             Ok((select, many))
@@ -258,21 +275,38 @@ fn check_type(setting: &'static str, label: &str, sql_type: &Type, is_array: boo
     )
 }
 
+/// In the row format, compares the columns of `select_many` with those of `select`.
+async fn find_row_key(client: &Client, sql: &SqlStatements, many: &str) -> Result<Option<RowKey>, PrepareError> {
+    fn names(statement: &Statement) -> Vec<&str> {
+        statement.columns().iter().map(Column::name).collect()
+    }
+    if sql.format != SqlFormat::Row {
+        return Ok(None);
+    }
+    let select = prepare(client, "select", &sql.select, &[]).await?;
+    let many = prepare(client, "select_many", many, &[]).await?;
+    let is_extra = has_extra_key_column(&sql.select, &names(&select), &names(&many)).map_err(PrepareError::Invalid)?;
+    let is_bytea = many.columns().first().is_some_and(|key| *key.type_() == Type::BYTEA);
+    Ok(Some(RowKey { is_extra, is_bytea }))
+}
+
 impl PreparedSelect {
     async fn new(
         client: &Client,
         setting: &'static str,
         sql: &str,
-        is_many: bool,
+        format: SqlFormat,
         use_names: bool,
     ) -> Result<Self, PrepareError> {
+        let (is_many, is_row) = (setting == "select_many", format == SqlFormat::Row);
+        let sql = &if is_row { row::as_json(sql) } else { sql.to_owned() };
         let statement = prepare(client, setting, sql, &[]).await?;
         let [key_type] = statement.params() else {
             return invalid_statement(setting, format!("must take one parameter, $1: {sql:?}"));
         };
         let key_type = check_type(setting, "its $1", key_type, is_many)?;
         let expected = if is_many { "the key and the value" } else { "the value" };
-        if statement.columns().len() != if is_many { 2 } else { 1 } {
+        if !is_row && statement.columns().len() != if is_many { 2 } else { 1 } {
             let message =
                 format!("returns {} columns, but should return only {expected}: {sql:?}", statement.columns().len());
             return invalid_statement(setting, message);
@@ -280,7 +314,7 @@ impl PreparedSelect {
         for column in statement.columns() {
             check_type(setting, &format!("its column {}", column.name()), column.type_(), false)?;
         }
-        Ok(Self { statement: StatementHandle::new(sql, statement, use_names), key_type })
+        Ok(Self { statement: StatementHandle::new(sql, statement, use_names), key_type, row_key: None })
     }
 
     /// Runs the statement for one key.
@@ -336,7 +370,14 @@ impl PreparedWrite {
         }
         let new_handle =
             if signature == WriteSignature::KeyAndValue { StatementHandle::for_upsert } else { StatementHandle::new };
-        Ok(Some(Self { statement: new_handle(sql, statement, use_names), key_type, value_type, version_type: version }))
+        let is_call = sql.split_whitespace().next().is_some_and(|word| word.eq_ignore_ascii_case("call"));
+        Ok(Some(Self {
+            is_call,
+            statement: new_handle(sql, statement, use_names),
+            key_type,
+            value_type,
+            version_type: version,
+        }))
     }
 
     /// Runs the statement and returns the number of rows changed.

@@ -133,6 +133,12 @@ impl RedisServers {
     }
 }
 
+/// Lists the servers of a URL, without its credentials.
+pub(super) fn describe(url: &str) -> Box<str> {
+    let servers = split_url(url, None).into_iter().filter_map(|url| url.into_connection_info().ok());
+    servers.map(|server| server.addr().to_string()).collect::<Vec<_>>().join(",").into()
+}
+
 /// Splits a multi-host URL: `redis://user@a:1,b:2/0` becomes `redis://user@a:1/0` and `redis://user@b:2/0`.
 fn split_url(url: &str, default_port: Option<u16>) -> Vec<String> {
     let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| !scheme.ends_with("unix")) else {

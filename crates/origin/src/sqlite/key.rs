@@ -10,6 +10,8 @@ use rusqlite::{
     types::ValueRef,
 };
 
+use crate::sql::find_key_column;
+
 /// The type of the column that keys are compared with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum KeyColumn {
@@ -42,39 +44,6 @@ impl KeyColumn {
         let blob = (self == Self::Blob || !is_text).then_some(ValueRef::Blob(bytes));
         blob.into_iter().chain(is_text.then_some(ValueRef::Text(bytes)))
     }
-}
-
-/// Returns the column name in a simple `column = $1` or `$1 = column` comparison, if there is one.
-fn find_key_column(select: &str) -> Option<&str> {
-    let at = select.find(['$', '?', ':', '@'])?;
-    let (before, rest) = select.split_at(at);
-    let after = rest[1..].trim_start_matches(|char: char| char.is_ascii_digit());
-    if let Some(compared) = before.trim_end().strip_suffix('=') {
-        return trailing_identifier(compared.strip_suffix('=').unwrap_or(compared).trim_end());
-    }
-    let compared = after.trim_start().strip_prefix('=')?;
-    let compared = compared.strip_prefix('=').unwrap_or(compared).trim_start();
-    // Find the end of the possibly qualified and quoted name.
-    let end =
-        compared.find(|char: char| !is_identifier_char(char) && !r#"."`[]"#.contains(char)).unwrap_or(compared.len());
-    let is_call = compared[end..].trim_start().starts_with('(');
-    if is_call { None } else { trailing_identifier(&compared[..end]) }
-}
-
-fn trailing_identifier(text: &str) -> Option<&str> {
-    let quoted = |open| text[..text.len() - 1].rfind(open).map(|at| &text[at + 1..text.len() - 1]);
-    let name = match text.chars().next_back()? {
-        '"' => quoted('"')?,
-        '`' => quoted('`')?,
-        ']' => quoted('[')?,
-        _ => &text[text.trim_end_matches(is_identifier_char).len()..],
-    };
-    (!name.is_empty()).then_some(name)
-}
-
-/// Returns whether `char` can be part of an unquoted name. SQLite allows every non-ASCII character there.
-fn is_identifier_char(char: char) -> bool {
-    char.is_ascii_alphanumeric() || char == '_' || !char.is_ascii()
 }
 
 /// Returns the tables from which `select` reads `column`, as reported by SQLite's authorizer.

@@ -3,31 +3,28 @@
 mod connections;
 mod file;
 mod key;
+mod row;
 mod statement;
 mod store;
 mod writer;
 
 use std::{
-    borrow::Cow,
     collections::{HashMap, hash_map::Entry},
     sync::Arc,
 };
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader};
-use rusqlite::{
-    Connection,
-    types::{ToSqlOutput, ValueRef},
-};
+use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader, LogLimit};
+use rusqlite::{Connection, types::ToSqlOutput};
 
 use self::{
     connections::{QueryError, SqliteReadPool, error_message},
     key::KeyColumn,
-    statement::check_read,
+    row::{column_bytes, read_value},
+    statement::check_reads,
     store::SqliteWriteContext,
 };
-use crate::{ConfigError, too_large};
+use crate::{ConfigError, SqlFormat, sql::warn_of_several_rows};
 
 /// The default batch size. Larger batches barely reduce the per-key cost, and hold more values in memory at once.
 const BATCH_LEN_MAX: usize = 100;
@@ -54,6 +51,8 @@ pub struct SqliteConfig {
     delete: Option<String>,
     upsert_many: Option<String>,
     batch_len_max: usize,
+    format: SqlFormat,
+    reads_back: bool,
 }
 
 impl SqliteConfig {
@@ -74,6 +73,8 @@ impl SqliteConfig {
             delete: None,
             upsert_many: None,
             batch_len_max: BATCH_LEN_MAX,
+            format: SqlFormat::Value,
+            reads_back: true,
         }
     }
 
@@ -138,6 +139,21 @@ impl SqliteConfig {
         self
     }
 
+    /// Sets how a row becomes a value. By default, its only column is the value.
+    #[must_use]
+    pub const fn format(mut self, format: SqlFormat) -> Self {
+        self.format = format;
+        self
+    }
+
+    /// Sets whether a write-through put caches what `select` returns afterwards, instead of the bytes that were put.
+    /// Defaults to `true`.
+    #[must_use]
+    pub const fn read_back(mut self, is_on: bool) -> Self {
+        self.reads_back = is_on;
+        self
+    }
+
     /// Sets the maximum batch size for `select_many` and `upsert_many`. Defaults to 100; must be at least 1.
     #[must_use]
     pub const fn batch_len_max(mut self, len: usize) -> Self {
@@ -165,7 +181,7 @@ impl SqliteConfig {
 ///
 /// With `upsert` or `delete` set, it also works as a [`Store`](larder_core::Store) (see
 /// [`takes_writes`](Self::takes_writes)). Writes run one transaction at a time on an additional connection. A dropped
-/// write is rolled back unless it is already committing. An error before the commit refuses the write. A failed commit
+/// write is rolled back unless it is already committing. An error before the commit changes nothing. A failed commit
 /// or any I/O error leaves the outcome unknown.
 ///
 /// # Examples
@@ -205,12 +221,18 @@ pub struct SqliteOrigin {
     select_many: Option<Box<str>>,
     batch_len_max: usize,
     writes: Option<SqliteWriteContext>,
+    reads_back: bool,
+    path: Box<str>,
 }
 
 /// The statement that loads one value.
 struct SelectStatement {
     sql: Box<str>,
     key_column: KeyColumn,
+    format: SqlFormat,
+    /// Whether the value in a row of `select_many` starts at the second column.
+    has_extra_key_column: bool,
+    log_limit: LogLimit,
 }
 
 impl SqliteOrigin {
@@ -228,19 +250,22 @@ impl SqliteOrigin {
             ConfigError::new("url", format!("{} can't be opened for reading: {message}", config.database()))
         };
         let connections = SqliteReadPool::open(config.database()).map_err(open_error)?;
-        connections
-            .run_blocking(|connection| {
-                check_read(connection, "select", &config.select, &["the value"])?;
-                let many = config.select_many.as_deref();
-                many.map_or(Ok(()), |many| check_read(connection, "select_many", many, &["the key", "the value"]))
-            })
-            .map_err(open_error)??;
+        let has_extra_key_column =
+            connections.run_blocking(|connection| check_reads(connection, &config)).map_err(open_error)??;
         let key_column = connections.run_blocking(|connection| KeyColumn::detect(connection, &config.select));
         let key_column = key_column.and_then(|key_column| key_column).map_err(open_error)?;
-        let select = Arc::new(SelectStatement { key_column, sql: config.select.as_str().into() });
+        let select = Arc::new(SelectStatement {
+            key_column,
+            sql: config.select.as_str().into(),
+            format: config.format,
+            has_extra_key_column,
+            log_limit: LogLimit::default(),
+        });
         let writes = SqliteWriteContext::open(&config, &select)?;
         Ok(Self {
             connections,
+            reads_back: config.reads_back,
+            path: config.database().split('?').next().unwrap_or_default().into(),
             writes,
             select,
             select_many: config.select_many.map(Into::into),
@@ -274,6 +299,10 @@ impl Loader for SqliteOrigin {
         })
     }
 
+    fn address(&self) -> Option<&str> {
+        Some(&self.path)
+    }
+
     fn batch_len_max(&self) -> usize {
         if self.select_many.is_some() { self.batch_len_max } else { 1 }
     }
@@ -288,7 +317,7 @@ impl Loader for SqliteOrigin {
             let value_len_max = requests.iter().map(|request| request.value_len_max).max().unwrap_or(0);
             let work = move |connection: &Connection| {
                 let found = match select_many {
-                    Some(select_many) => load_batch(connection, &select_many, &requests)?,
+                    Some(select_many) => load_batch(connection, &select, &select_many, &requests)?,
                     None => HashMap::new(),
                 };
                 let resolve = |request: &LoadRequest| match found.get(request.key.as_bytes()) {
@@ -314,7 +343,12 @@ fn load(
         let mut rows = statement.query([ToSqlOutput::Borrowed(bound)])?;
         let row = rows.next().map_err(|error| QueryError::while_running(connection, &select.sql, error))?;
         if let Some(row) = row {
-            return Ok(to_loaded(connection, row.get_ref(0)?, value_len_max)?);
+            let value = read_value(connection, select.format, row, 0)?;
+            // A row that fails to be computed is a further row too.
+            if !matches!(rows.next(), Ok(None)) {
+                warn_of_several_rows(&select.log_limit, &select.sql);
+            }
+            return Ok(select.format.to_loaded(value, value_len_max));
         }
     }
     Ok(Ok(Loaded::nothing()))
@@ -323,6 +357,7 @@ fn load(
 /// Runs `select_many` for the UTF-8 keys and returns the rows found.
 fn load_batch<'requests>(
     connection: &Connection,
+    select: &SelectStatement,
     select_many: &str,
     requests: &'requests [LoadRequest],
 ) -> Result<HashMap<&'requests [u8], KeyResult>, QueryError> {
@@ -340,30 +375,28 @@ fn load_batch<'requests>(
         // Skip keys that the database returned in a different form, such as `42` for `042`.
         let Some(request) = key.and_then(|key| requested.get(str::from_utf8(&key).ok()?)) else { continue };
         if let Entry::Vacant(entry) = found.entry(request.key.as_bytes()) {
-            entry.insert(to_loaded(connection, row.get_ref(1)?, request.value_len_max)?);
+            let value = read_value(connection, select.format, row, select.has_extra_key_column.into())?;
+            entry.insert(select.format.to_loaded(value, request.value_len_max));
+        } else {
+            warn_of_several_rows(&select.log_limit, select_many);
         }
     }
     Ok(found)
 }
 
-fn to_loaded(connection: &Connection, value: ValueRef<'_>, len_max: usize) -> rusqlite::Result<KeyResult> {
-    Ok(match column_bytes(connection, value)? {
-        None => Ok(Loaded::nothing()),
-        Some(bytes) if bytes.len() > len_max => Err(too_large(len_max)),
-        Some(bytes) => Ok(Loaded::value(Bytes::copy_from_slice(&bytes))),
-    })
-}
+#[cfg(test)]
+mod tests {
+    use larder_testkit::log::LogCapture;
 
-/// Returns a column's bytes, or `None` for NULL.
-fn column_bytes<'row>(connection: &Connection, column: ValueRef<'row>) -> rusqlite::Result<Option<Cow<'row, [u8]>>> {
-    Ok(match column {
-        ValueRef::Null => None,
-        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => Some(bytes.into()),
-        ValueRef::Integer(number) => Some(number.to_string().into_bytes().into()),
-        ValueRef::Real(number) => {
-            // Let SQLite format the number, because Rust formats floats differently.
-            let text: String = connection.query_row("SELECT CAST(?1 AS TEXT)", [number], |row| row.get(0))?;
-            Some(text.into_bytes().into())
+    use super::*;
+
+    #[test]
+    fn select_with_several_rows_is_reported() {
+        let origin = SqliteOrigin::open(SqliteConfig::new(":memory:", "SELECT value FROM json_each($1)")).unwrap();
+        let (connection, log) = (Connection::open_in_memory().unwrap(), LogCapture::start());
+        for (key, warnings) in [("[7]", 0), ("[7,8]", 1)] {
+            let loaded = load(&connection, &origin.select, &Key::new(key).unwrap(), 1).ok().unwrap();
+            assert_eq!((loaded.unwrap(), log.count("several rows")), (Loaded::value("7"), warnings));
         }
-    })
+    }
 }

@@ -6,15 +6,26 @@ use rusqlite::{
 };
 
 use super::connections::error_message;
-use crate::ConfigError;
+use crate::{ConfigError, SqlFormat, SqliteConfig, sql::has_extra_key_column};
+
+/// Checks `select` and `select_many`. Returns whether the latter has a key column that is no part of the value.
+pub(super) fn check_reads(connection: &Connection, config: &SqliteConfig) -> Result<bool, ConfigError> {
+    let is_row = config.format == SqlFormat::Row;
+    let check = |setting, sql, columns| check_read(connection, setting, sql, (!is_row).then_some(columns));
+    let select = check("select", &config.select, &["the value"][..])?;
+    let Some(many) = &config.select_many else { return Ok(false) };
+    let many = check("select_many", many, &["the key", "the value"][..])?;
+    let [select, many] = [&select, &many].map(|statement| Vec::from_iter(statement.column_names()));
+    if is_row { has_extra_key_column(&config.select, &select, &many) } else { Ok(true) }
+}
 
 /// Checks that `sql` is a valid read-only statement that takes only `$1` and returns the expected number of columns.
-pub(super) fn check_read(
-    connection: &Connection,
+fn check_read<'connection>(
+    connection: &'connection Connection,
     setting: &'static str,
     sql: &str,
-    columns: &[&str],
-) -> Result<(), ConfigError> {
+    columns: Option<&[&str]>,
+) -> Result<Statement<'connection>, ConfigError> {
     let fail = |message: String| Err(ConfigError::new(setting, message));
     let statement = prepare(connection, setting, sql)?;
     if !statement.readonly() {
@@ -25,14 +36,16 @@ pub(super) fn check_read(
     if statement.parameter_count() != 1 || !is_first {
         return fail(format!("must take one parameter, $1: {sql:?}"));
     }
-    if statement.column_count() != columns.len() {
+    if let Some(columns) = columns
+        && statement.column_count() != columns.len()
+    {
         let columns = columns.join(" and ");
         return fail(format!(
             "returns {} columns, but should return only {columns}: {sql:?}",
             statement.column_count()
         ));
     }
-    Ok(())
+    Ok(statement)
 }
 
 fn prepare<'connection>(
@@ -56,7 +69,7 @@ fn prepare<'connection>(
 
 /// A validated statement that writes or deletes values.
 pub(super) struct WriteStatement {
-    sql: Box<str>,
+    pub(super) sql: Box<str>,
     /// Whether the statement uses the version. If so, changing no rows means that a newer version exists.
     pub(super) fences: bool,
 }

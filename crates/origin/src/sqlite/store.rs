@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use larder_core::{Change, Found, Key, Store, Update, UpdateError, halves::Halves};
 use rusqlite::{
-    Connection,
+    Connection, ErrorCode, ffi,
     types::{ToSqlOutput, ValueRef},
 };
 
@@ -16,7 +16,7 @@ use super::{
     statement::{WriteParameters, WriteStatement},
     writer::{SqliteWriter, TransactionError},
 };
-use crate::ConfigError;
+use crate::{ConfigError, sql::no_row_error};
 
 /// The write connection and its statements.
 pub(super) struct SqliteWriteContext {
@@ -37,6 +37,7 @@ struct SqliteStatements {
 enum SqliteWriteOutcome {
     Done,
     Conflict,
+    NoRow,
     NoStatement(&'static str),
 }
 
@@ -45,6 +46,7 @@ impl From<SqliteWriteOutcome> for Result<(), UpdateError> {
         match outcome {
             SqliteWriteOutcome::Done => Ok(()),
             SqliteWriteOutcome::Conflict => Err(UpdateError::Conflict),
+            SqliteWriteOutcome::NoRow => Err(no_row_error("SQLite")),
             SqliteWriteOutcome::NoStatement(setting) => Err(UpdateError::refused(format_args!(
                 "the SQLite origin has no statement for such a change: set its {setting}"
             ))),
@@ -113,7 +115,16 @@ impl SqliteStatements {
         let forms = self.stored_representations(connection, &update.key)?;
         // A delete must remove both the blob row and the text row, or loads would fall back to the other one.
         let len = if update.change == Change::Delete { forms.len() } else { 1 };
+        // Unlike `changed`, this counts what the triggers of a view do.
+        let total_before = connection.total_changes();
         let changed = forms.into_iter().take(len).try_fold(0, |changed, key| run(key).map(|more| changed + more))?;
+        if connection.total_changes() == total_before
+            && !write.fences
+            && update.change != Change::Delete
+            && self.is_absent(connection, &update.key)?
+        {
+            return Ok(SqliteWriteOutcome::NoRow);
+        }
         let is_done = changed > 0
             || !write.fences
             // Deleting a missing row is not a conflict.
@@ -179,7 +190,27 @@ impl SqliteStatements {
         let (keys, values, versions) = (array(keys), array(values), serde_json::Value::from(versions).to_string());
         let (key, value) = (ValueRef::Text(keys.as_bytes()), ValueRef::Text(values.as_bytes()));
         let changed = upsert_many.run(connection, &WriteParameters { key, value, version: &versions })?;
-        Ok((changed == len || !upsert_many.fences).then_some(outcome))
+        Ok((changed == len || !upsert_many.fences && self.has_every_put(connection, updates)?).then_some(outcome))
+    }
+
+    fn has_every_put(&self, connection: &Connection, updates: &[Update]) -> rusqlite::Result<bool> {
+        let mut puts = updates.iter().filter(|update| update.change != Change::Delete);
+        puts.try_fold(true, |has_all, put| Ok(has_all && !self.is_absent(connection, &put.key)?))
+    }
+
+    /// Gives `error` the code of a schema change if a statement no longer compiles. SQLite reports a missing column
+    /// with the same code as malformed JSON.
+    fn blame_schema(&self, connection: &Connection, error: rusqlite::Error) -> rusqlite::Error {
+        let mut statements = self.all().map(|write| &write.sql).chain([&self.select.sql]);
+        if matches!(error.sqlite_error_code(), None | Some(ErrorCode::Unknown))
+            && statements.any(|sql| connection.prepare(sql).is_err())
+        {
+            return rusqlite::Error::SqliteFailure(
+                ffi::Error::new(ffi::SQLITE_SCHEMA),
+                Some(super::connections::error_message(&error)),
+            );
+        }
+        error
     }
 }
 
@@ -207,7 +238,14 @@ impl SqliteOrigin {
         let SqliteWriteContext { writer, statements } = self.writes()?;
         let statements = Arc::clone(statements);
         // A conflict changes nothing, so committing it is harmless.
-        let outcome = writer.transact(move |connection| statements.apply(connection, &update).map(Some)).await?;
+        let outcome = writer
+            .transact(move |connection| {
+                statements
+                    .apply(connection, &update)
+                    .map(Some)
+                    .map_err(|error| statements.blame_schema(connection, error))
+            })
+            .await?;
         outcome.map_or(Ok(()), Result::from)
     }
 
@@ -218,13 +256,16 @@ impl SqliteOrigin {
             && let Some(part) = halves.next()
         {
             let (statements, batch) = (Arc::clone(statements), updates[part.clone()].to_vec());
-            match writer.transact(move |connection| statements.apply_batch(connection, &batch)).await {
+            let apply = move |connection: &Connection| {
+                statements.apply_batch(connection, &batch).map_err(|error| statements.blame_schema(connection, error))
+            };
+            match writer.transact(apply).await {
                 Ok(Some(outcome)) => {
                     let outcome = outcome.into_iter().map(|outcome| Some(outcome.into()));
                     results[part].iter_mut().zip(outcome).for_each(|(result, outcome)| *result = outcome);
                 }
                 // One update was refused or conflicted, and the batch was rolled back. Split it and retry.
-                Ok(None) | Err(TransactionError::Rejected(_)) => halves.failed(part),
+                Ok(None) | Err(TransactionError::Rejected { .. }) => halves.failed(part),
                 // Don't split: either no write can succeed now, or the outcome is unknown and a retry would hide that.
                 Err(failed) => results[part].fill_with(|| Some(Err(failed.clone().into()))),
             }
@@ -252,6 +293,10 @@ impl Store for SqliteOrigin {
 
     fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
         Box::pin(self.write_many(updates))
+    }
+
+    fn reads_back(&self) -> bool {
+        self.reads_back
     }
 
     fn fences(&self) -> bool {

@@ -8,9 +8,9 @@ use std::{
     time::Duration,
 };
 
-use larder_core::UpdateError;
+use larder_core::{Error, UpdateError};
 use parking_lot::Mutex;
-use rusqlite::{Connection, ErrorCode, OpenFlags};
+use rusqlite::{Connection, ErrorCode, OpenFlags, ffi};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -29,6 +29,10 @@ const LOCK_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 /// The delay between attempts, needed for locks that SQLite's busy timeout doesn't cover.
 const LOCK_BACKOFF: Duration = Duration::from_millis(5);
 
+/// The constraints that a write may meet once other rows have changed.
+const OTHER_ROWS_CODES: [i32; 3] =
+    [ffi::SQLITE_CONSTRAINT_FOREIGNKEY, ffi::SQLITE_CONSTRAINT_PRIMARYKEY, ffi::SQLITE_CONSTRAINT_UNIQUE];
+
 /// Owns the write connection and reopens it when needed.
 pub(super) struct SqliteWriter {
     database: SqliteFile,
@@ -43,8 +47,10 @@ pub(super) enum TransactionError {
     Locked(String),
     /// The disk is full, memory is exhausted or the file is not writable. Nothing changed.
     Unavailable(String),
+    /// A statement does not fit the schema. Nothing changed.
+    Schema(String),
     /// The write was rejected and rolled back.
-    Rejected(String),
+    Rejected { detail: String, reason: String, depends_on_other_rows: bool },
     /// The transaction may or may not have committed.
     Unknown(String),
 }
@@ -155,10 +161,20 @@ fn classify_error(error: rusqlite::Error) -> TransactionError {
         Some(ErrorCode::SystemIoFailure | ErrorCode::DatabaseCorrupt | ErrorCode::FileLockingProtocolFailed) => {
             TransactionError::Unknown(detail)
         }
-        Some(ErrorCode::DiskFull | ErrorCode::ReadOnly | ErrorCode::CannotOpen | ErrorCode::OutOfMemory) => {
-            TransactionError::Unavailable(detail)
+        Some(
+            ErrorCode::DiskFull
+            | ErrorCode::ReadOnly
+            | ErrorCode::CannotOpen
+            | ErrorCode::OutOfMemory
+            | ErrorCode::NotADatabase
+            | ErrorCode::PermissionDenied,
+        ) => TransactionError::Unavailable(detail),
+        Some(ErrorCode::SchemaChanged) => TransactionError::Schema(error_message(&error)),
+        _ => {
+            let depends_on_other_rows =
+                error.sqlite_error().is_some_and(|error| OTHER_ROWS_CODES.contains(&error.extended_code));
+            TransactionError::Rejected { detail, reason: error_message(&error), depends_on_other_rows }
         }
-        _ => TransactionError::Rejected(detail),
     }
 }
 
@@ -181,9 +197,15 @@ impl From<TransactionError> for UpdateError {
             TransactionError::Unavailable(detail) => Self::unreached(format!(
                 "the SQLite origin did not accept the change ({detail}): see its file and its disk"
             )),
-            TransactionError::Rejected(detail) => Self::refused(format!(
-                "the SQLite origin refused the change ({detail}): see its statements and constraints"
+            TransactionError::Schema(detail) => Self::unreached(format!(
+                "the SQLite origin's statements don't fit its schema ({detail}): correct either"
             )),
+            TransactionError::Rejected { detail, reason, depends_on_other_rows } => {
+                let message =
+                    format!("the SQLite origin refused the change ({detail}): see its statements and constraints");
+                let error = Error::origin(message).with_reason(reason);
+                if depends_on_other_rows { Self::premature(error) } else { Self::Refused(error.into()) }
+            }
             TransactionError::Unknown(detail) => Self::unknown(format!(
                 "the SQLite origin failed in the middle of a change ({detail}): see its file and its disk"
             )),

@@ -38,6 +38,8 @@ enum Behavior {
     Refusing,
     /// Fails the whole batch if any key starts with `poison`.
     FailingBatch,
+    /// Finds each update whose key starts with `poison` premature.
+    Waiting,
     Conflicting,
     Failing,
     Hanging,
@@ -110,6 +112,9 @@ impl FakeOrigin {
             Behavior::Failing => Err(UpdateError::unknown("down")),
             Behavior::FailingBatch if has_poison => Err(UpdateError::unknown("choked")),
             Behavior::Refusing if is_poison(&update) => Err(UpdateError::refused("too bitter")),
+            Behavior::Waiting if is_poison(&update) => {
+                Err(UpdateError::premature(larder_core::Error::origin("no parent")))
+            }
             Behavior::Conflicting => Err(UpdateError::Conflict),
             _ => {
                 let before = self.values.lock().insert(name(&update.key), update.version);
@@ -462,4 +467,25 @@ async fn journal_is_flushed_and_refused_writes_become_dead_letters() {
     let dead = journal.dead_letters(0, 10).await.unwrap();
     assert!(dead.len() == 3 && dead.iter().all(|letter| letter.record.id.place.key.as_bytes() == b"poison"));
     assert_eq!(journal.mark(id("a", 1).place).await.unwrap().unwrap().version, version(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn premature_write_is_retried_for_five_minutes_and_blocks_no_other() {
+    for (later, expected) in [(Behavior::Healthy, (2, 0)), (Behavior::Waiting, (1, 1))] {
+        let fixture = FlusherHarness::new(10, 1);
+        let counts = || (fixture.flush.stats().flushed, fixture.flush.stats().refused);
+        fixture.origin.set_behavior(Behavior::Waiting);
+        fixture.record("poison", 1);
+        fixture.record("a", 1);
+        sleep(Duration::from_secs(299)).await;
+        // An outage starts the count again.
+        for behavior in [Behavior::Failing, Behavior::Waiting] {
+            fixture.origin.set_behavior(behavior);
+            sleep(Duration::from_secs(299)).await;
+        }
+        assert_eq!(counts(), (1, 0));
+        fixture.origin.set_behavior(later);
+        sleep(Duration::from_secs(70)).await;
+        assert_eq!((counts(), fixture.flush.pending()), (expected, 0));
+    }
 }

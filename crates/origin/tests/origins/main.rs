@@ -9,9 +9,18 @@ mod files;
 mod flush;
 mod http;
 mod journal;
+mod logs;
 mod mock_server;
 mod object;
 mod postgres;
 mod redis;
+mod sql;
 mod sqlite;
 mod webdav;
+
+/// Moves the clock on, so that open connections count as idle.
+async fn let_connections_idle() {
+    tokio::time::pause();
+    tokio::time::advance(std::time::Duration::from_secs(2)).await;
+    tokio::time::resume();
+}

@@ -461,7 +461,7 @@ async fn serve_encoded(head: &'static str, body: &'static [u8]) -> (Server, Obje
 }
 
 /// `hello`, compressed with `gzip -9n`.
-const GZIPPED: &[u8] =
+pub(crate) const GZIPPED: &[u8] =
     b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xcb\x48\xcd\xc9\xc9\x07\x00\x86\xa6\x10\x36\x05\x00\x00\x00";
 
 #[tokio::test]
@@ -556,4 +556,14 @@ fn invalid_settings_are_rejected_and_secrets_are_hidden() {
     let config = s3().option("aws_access_key_id", KEY_ID).option("aws_secret_access_key", SECRET);
     let shown = format!("{config:?} {:?}", ObjectOrigin::open(config.clone()).unwrap());
     assert!(!shown.contains(SECRET), "{shown}");
+}
+
+#[tokio::test]
+async fn denied_object_concerns_one_key_or_counts_as_missing() {
+    let server = Server::start(|_| error_response("403 Forbidden", "AccessDenied")).await;
+    let error = load(&ObjectOrigin::open(config(&server, SECRET)).unwrap(), "k").await.unwrap_err();
+    let error = error.downcast::<larder_core::Error>().unwrap();
+    assert_eq!((error.is_about_one_key(), error.reason()), (true, Some("AccessDenied")));
+    let lenient = ObjectOrigin::open(config(&server, SECRET).not_found_statuses([403])).unwrap();
+    assert_eq!(load(&lenient, "k").await.unwrap(), Loaded::nothing());
 }

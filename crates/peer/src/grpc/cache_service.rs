@@ -10,7 +10,7 @@ use larder_core::{
     group::{GET_MANY_VALUES_LEN_MAX, WriteOptions},
     peer::{Condition, WriteOp},
     stats::GetOutcome,
-    store::{TAGS_MAX, Tag, Tags},
+    store::{TAGS_MAX, Tags},
 };
 use prost::Message;
 use tokio::time::Instant;
@@ -227,14 +227,8 @@ fn trim_tag(tag: &str) -> &[u8] {
 }
 
 fn parse_tags(names: &[String]) -> Result<Tags, Status> {
-    let mut tags = Tags::NONE;
-    for name in names {
-        let tag = Tag::of(trim_tag(name));
-        if !tags.iter().any(|known| known == tag) && !tags.push(tag) {
-            return Err(invalid(&format!("a value can have {TAGS_MAX} tags at most: remove some")));
-        }
-    }
-    Ok(tags)
+    Tags::from_names(names.iter().map(|name| trim_tag(name)))
+        .ok_or_else(|| invalid(&format!("a value can have {TAGS_MAX} tags at most: remove some")))
 }
 
 fn invalid(message: &str) -> Status {

@@ -7,8 +7,8 @@ use std::{
     mem,
     pin::{Pin, pin},
     sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll, ready},
     time::Duration,
@@ -43,8 +43,13 @@ pub(super) struct MessageBudget {
     connection: Arc<Semaphore>,
     /// The part of the connection's flow-control window that waiting requests may fill.
     waiting: Semaphore,
-    /// Whether a request has waited for the overflow in vain. Later ones do not wait, or retries would stall it for good.
+    /// Whether a request has waited for the overflow in vain. Until the connection's budget is free again, later ones
+    /// do not wait for a first sign of progress, or retries would stall it for good.
     has_stalled: AtomicBool,
+    /// Counts the pieces that have arrived of the requests that hold budget.
+    pieces_read: AtomicU64,
+    /// Cloned by each request that holds budget and has arrived whole. Those end without any more window.
+    arrived: Arc<()>,
     global: GlobalBudget,
 }
 
@@ -71,6 +76,8 @@ impl MessageBudget {
             connection,
             waiting: semaphore(limits::WAITING_LEN_MAX),
             has_stalled: AtomicBool::new(false),
+            pieces_read: AtomicU64::new(0),
+            arrived: Arc::default(),
             global,
         })
     }
@@ -93,8 +100,11 @@ impl MessageBudget {
 
     /// Like [`reserve`](Self::reserve), for a request that is still to be read. Its unread bytes use up the
     /// connection's flow-control window while it waits, and with none left, the requests that hold the budget could not
-    /// finish. So if too many are waiting, it turns to the overflow, and gives up early.
+    /// finish. So if too many are waiting, it turns to the overflow, and gives up if the connection stalls.
     async fn reserve_request(self: Arc<Self>, len: usize, deadline: Instant) -> Result<Option<BudgetPermits>, Error> {
+        if self.connection.available_permits() == to_units(limits::CONNECTION_MESSAGES_LEN_MAX) as usize {
+            self.has_stalled.store(false, Ordering::Relaxed);
+        }
         let mut reserving = pin!(self.clone().reserve(len, deadline));
         if let Some(reserved) = poll_immediate(&mut reserving).await {
             return reserved;
@@ -103,17 +113,24 @@ impl MessageBudget {
             return reserving.await;
         }
         let units = to_units(len.min(limits::CONNECTION_MESSAGES_LEN_MAX));
-        let wait_max =
-            if self.has_stalled.load(Ordering::Relaxed) { Duration::ZERO } else { limits::OVERFLOW_WAIT_MAX };
         tokio::select! {
             biased;
             reserved = reserving => reserved,
             Ok(permit) = self.global.overflow.clone().acquire_many_owned(units) => Ok(Some((permit, None))),
-            () = sleep(wait_max) => {
-                self.has_stalled.store(true, Ordering::Relaxed);
-                Err(overloaded())
-            }
+            () = self.stalled() => Err(overloaded()),
         }
+    }
+
+    /// Completes once the requests that hold budget are neither arriving nor being executed.
+    async fn stalled(&self) {
+        let is_executing = || Arc::strong_count(&self.arrived) > 1;
+        let mut is_moving = is_executing() || !self.has_stalled.load(Ordering::Relaxed);
+        while is_moving {
+            let (was_executing, pieces_read) = (is_executing(), self.pieces_read.load(Ordering::Relaxed));
+            sleep(limits::OVERFLOW_WAIT_MAX).await;
+            is_moving = was_executing || pieces_read != self.pieces_read.load(Ordering::Relaxed);
+        }
+        self.has_stalled.store(true, Ordering::Relaxed);
     }
 }
 
@@ -140,6 +157,8 @@ pub(super) struct ClientCall {
     budget: Arc<MessageBudget>,
     /// The budget held for the request, and later for the response.
     permits: Mutex<Option<BudgetPermits>>,
+    /// See [`MessageBudget::arrived`].
+    arrived: OnceLock<Arc<()>>,
     _stream: StreamGuard,
 }
 
@@ -155,7 +174,25 @@ impl ClientCall {
         let (deadline, has_explicit_timeout) =
             (Instant::now() + timeout(headers)?, headers.contains_key(TIMEOUT_HEADER));
         let (delivery, permits) = (Mutex::default(), Mutex::default());
-        Ok(Arc::new(Self { deadline, has_explicit_timeout, delivery, budget, permits, _stream: stream }))
+        Ok(Arc::new(Self {
+            deadline,
+            has_explicit_timeout,
+            delivery,
+            budget,
+            permits,
+            arrived: OnceLock::new(),
+            _stream: stream,
+        }))
+    }
+
+    /// Notes that a piece of the request has arrived, or its end.
+    fn note_progress(&self, is_end: bool) {
+        if self.permits.lock().is_some() {
+            self.budget.pieces_read.fetch_add(1, Ordering::Relaxed);
+            if is_end {
+                self.arrived.get_or_init(|| self.budget.arrived.clone());
+            }
+        }
     }
 
     pub(super) fn time_left(&self) -> Duration {
@@ -244,6 +281,7 @@ impl LimitedRequestBody {
             match &mut self.stage {
                 ReadStage::Streaming => {
                     let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+                    self.call.note_progress(frame.is_none());
                     return Poll::Ready(frame.map(|frame| frame.map_err(|error| interrupted(&error))));
                 }
                 ReadStage::Reserving(buffered, budget) => {
@@ -455,5 +493,23 @@ mod tests {
         assert_eq!(timeout_for("20S").unwrap(), Duration::from_secs(20));
         assert_eq!(timeout_for("5M").unwrap(), TIMEOUT_MAX);
         assert!(timeout_for("soon").unwrap_err().is_invalid());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_beyond_the_overflow_waits_while_others_arrive_or_execute() {
+        let budget = MessageBudget::for_connection(MessageBudget::new_global());
+        let request = || Box::pin(budget.clone().reserve_request(64 * MIB, Instant::now() + TIMEOUT_MAX));
+        let held = request().await.unwrap();
+        let _window = budget.waiting.try_acquire_many(to_units(limits::WAITING_LEN_MAX)).unwrap();
+        let _overflow = budget.global.overflow.try_acquire_many(to_units(limits::OVERFLOW_LEN_MAX)).unwrap();
+        let mut waiting = request();
+        for _ in 0..10 {
+            assert!(timeout_at(Instant::now() + limits::OVERFLOW_WAIT_MAX / 3, &mut waiting).await.is_err());
+            budget.pieces_read.fetch_add(1, Ordering::Relaxed);
+        }
+        let _executing = budget.arrived.clone();
+        assert!(timeout_at(Instant::now() + 5 * limits::OVERFLOW_WAIT_MAX, &mut waiting).await.is_err());
+        drop(held);
+        assert!(waiting.await.unwrap().is_some());
     }
 }

@@ -152,10 +152,11 @@ pub(super) fn parse_found(found: proto::Found) -> PeerResponse {
         ttl_left: found.ttl_left_ms.map(Duration::from_millis),
     });
     let lease = found.lease_ms.map(Duration::from_millis);
-    let value = found.value.map(|bytes| parse_value(bytes, found.content_type));
-    let value = if found.tags.is_empty() { value } else { value.map(|value| value.with_tags(parse_tags(&found.tags))) };
-    let value =
-        if found.reuse.is_none() { value } else { value.map(|value| value.with_reuse(parse_reuse(found.reuse))) };
+    let mut value = found.value.map(|bytes| parse_value(bytes, found.content_type));
+    if !found.tags.is_empty() || found.reuse.is_some() || !found.header_lines.is_empty() {
+        let (tags, reuse) = (parse_tags(&found.tags), parse_reuse(found.reuse));
+        value = value.map(|value| value.with_tags(tags).with_reuse(reuse).with_header_lines(&found.header_lines));
+    }
     PeerResponse::Found { value, meta, lease }
 }
 
@@ -186,13 +187,21 @@ pub(super) fn parse_reuse(reuse: Option<proto::Reuse>) -> Reuse {
     }
 }
 
-pub(super) fn encode_tags(tags: Tags) -> Vec<u32> {
-    tags.iter().map(|tag| u32::from(tag.number())).collect()
+/// Lists the number of each of the value's tags, followed by its fingerprint.
+pub(super) fn encode_tags(value: &Value) -> Vec<u32> {
+    let mut numbers = Vec::new();
+    for tag in value.tag_list() {
+        numbers.push(tag.number().into());
+        numbers.extend(tag.fingerprint());
+    }
+    numbers
 }
 
 /// Converts tag numbers to tags. Ignores invalid numbers and tags beyond the limit per value.
 pub(super) fn parse_tags(numbers: &[u32]) -> Tags {
-    numbers.iter().filter_map(|number| Tag::new(u16::try_from(*number).ok()?)).collect()
+    let followers = numbers.iter().skip(1).chain(&[0]);
+    let tag = |(number, next): (&u32, &u32)| Some(Tag::new(u16::try_from(*number).ok()?)?.with_fingerprint(*next));
+    numbers.iter().zip(followers).filter_map(tag).collect()
 }
 
 /// Returns the error for a value that exceeds the requester's size limit.

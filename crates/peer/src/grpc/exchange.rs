@@ -559,7 +559,9 @@ fn deadline(now: Instant, left_ms: u64) -> Instant {
 /// Returns the variable part of a response's memory use: the value and its media type.
 fn response_len(response: &PeerResponse) -> usize {
     match response {
-        PeerResponse::Found { value: Some(value), .. } => value.len() + value.content_type().map_or(0, str::len),
+        PeerResponse::Found { value: Some(value), .. } => {
+            value.len() + value.content_type().map_or(0, str::len) + value.header_lines().len()
+        }
         _ => 0,
     }
 }

@@ -70,7 +70,7 @@ impl FrameBuilder {
             WriteOp::Delete => Op::Delete(proto::Delete { condition }),
             WriteOp::Invalidate { ends_guard } => Op::Invalidate(proto::Invalidate { ends_guard }),
             WriteOp::Put { value, ttl } => {
-                let tags = convert::encode_tags(value.tags());
+                let tags = convert::encode_tags(&value);
                 let content_type = value.content_type().map(str::to_owned).unwrap_or_default();
                 let (mut value, mut chunked_len) = (value.into_bytes(), 0);
                 if chunks::needs_chunking(value.len()) {

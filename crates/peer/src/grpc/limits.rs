@@ -223,7 +223,7 @@ pub(super) const WAITING_LEN_MAX: usize = CONNECTION_WINDOW as usize - 1024 * 10
 /// all of it.
 pub(super) const OVERFLOW_LEN_MAX: usize = 256 * 1024 * 1024;
 
-/// How long a request waits when the overflow is used up too. Its connection may stand still meanwhile, once.
+/// How long a connection may stand still while a request waits and the overflow is used up too.
 pub(super) const OVERFLOW_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The number of bytes that one semaphore permit represents in the memory budgets.

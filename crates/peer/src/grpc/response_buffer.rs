@@ -111,11 +111,12 @@ impl ResponseBuffer {
             found.age_ms = millis(age);
             found.ttl_left_ms = ttl_left.map(convert::millis_ceil);
         }
-        let (tags, mut is_chunked) = (value.as_ref().map(|value| convert::encode_tags(value.tags())), false);
+        let (tags, mut is_chunked) = (value.as_ref().map(convert::encode_tags), false);
         if let Some(value) = &value {
             found.content_type = value.content_type().unwrap_or_default();
             found.tags = tags.as_deref().unwrap_or_default();
             found.reuse = convert::encode_reuse(value);
+            found.header_lines = value.header_lines();
             is_chunked = chunks::needs_chunking(value.len());
             if is_chunked {
                 found.chunked_len = value.len() as u64;

@@ -306,6 +306,7 @@ fn parse_get_response(
         };
         let media_type = header_str(&head.headers, &headers::VALUE_TYPE);
         let value = Value::new(value).with_reuse(headers::parse_reuse(&head.headers));
+        let value = value.with_header_lines(&headers::parse_header_lines(&head.headers));
         return Ok(found(Some(match media_type {
             Some(media_type) => value.with_content_type(media_type),
             None => value,

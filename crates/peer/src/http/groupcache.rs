@@ -48,6 +48,7 @@ pub async fn serve(
             if let Some(media_type) = value.content_type().and_then(|it| HeaderValue::from_str(it).ok()) {
                 headers.insert(headers::VALUE_TYPE, media_type);
             }
+            headers::put_header_lines(headers, value.header_lines());
             if let Some(reuse) = headers::format_reuse(value.reuse()) {
                 headers.insert(header::CACHE_CONTROL, reuse);
             }

@@ -22,6 +22,9 @@ pub const VALUE_TYPE: HeaderName = HeaderName::from_static("larder-value-type");
 /// Maximum size of [`VALUE_TYPE`], in bytes. It exceeds the longest media type that fits in the headers of a client's
 /// PUT.
 pub(super) const VALUE_TYPE_LEN_MAX: usize = 48 * 1024;
+/// The value's own header lines, percent-encoded.
+const VALUE_HEADERS: HeaderName = HeaderName::from_static("larder-value-headers");
+
 /// The role in which the receiver should serve a get: `owner`, `stand-in` or `owner-by-stand-in`.
 pub const ASKED_AS: HeaderName = HeaderName::from_static("larder-asked-as");
 /// Set to `1` on a write forwarded by another node, so that it is not forwarded again.
@@ -156,6 +159,18 @@ pub(super) fn parse_reuse(headers: &HeaderMap) -> Reuse {
     let directives = headers.get(header::CACHE_CONTROL).map_or(&b""[..], HeaderValue::as_bytes);
     let seconds = directives.strip_prefix(b"max-age=").and_then(|seconds| str::from_utf8(seconds).ok()?.parse().ok());
     Reuse { no_store: directives == b"no-store", clients_keep: seconds.map(Duration::from_secs), ..Reuse::default() }
+}
+
+pub(super) fn put_header_lines(headers: &mut HeaderMap, lines: &[u8]) {
+    if !lines.is_empty() {
+        let mut encoded = String::new();
+        super::path::encode_into(&mut encoded, lines);
+        headers.insert(VALUE_HEADERS, from_ascii(encoded.as_bytes()));
+    }
+}
+
+pub(super) fn parse_header_lines(headers: &HeaderMap) -> Vec<u8> {
+    headers.get(VALUE_HEADERS).and_then(|lines| super::path::decode(lines.to_str().ok()?)).unwrap_or_default()
 }
 
 pub(super) fn put_meta(headers: &mut HeaderMap, meta: &PeerMeta) {

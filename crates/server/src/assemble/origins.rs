@@ -10,7 +10,7 @@ use larder::{
     },
 };
 
-use crate::config::OriginConfig;
+use crate::config::{OriginConfig, OriginOptions};
 
 /// The interfaces through which a group reads, writes and watches its origin.
 #[derive(Clone, Default)]
@@ -36,29 +36,35 @@ impl Origin {
 ///
 /// The error names the invalid setting and the problem with it.
 pub async fn origin(origin: &OriginConfig) -> Result<Origin, ConfigError> {
+    open_origin(origin, None).await
+}
+
+pub(super) async fn open_origin(origin: &OriginConfig, options: Option<&OriginOptions>) -> Result<Origin, ConfigError> {
     Ok(match origin {
         OriginConfig::None => Origin::default(),
-        OriginConfig::Http(origin) => Origin::new(HttpOrigin::new(origin.settings())?, true),
+        OriginConfig::Http(origin) => Origin::new(HttpOrigin::new(origin.settings(options))?, true),
         OriginConfig::Sqlite(origin) => {
-            let sqlite = SqliteOrigin::open(origin.settings())?;
+            let sqlite = SqliteOrigin::open(origin.settings(options))?;
             let is_writable = sqlite.takes_writes();
             Origin::new(sqlite, is_writable)
         }
         OriginConfig::Postgres(origin) => {
-            let postgres = PostgresOrigin::new(origin.settings())?;
+            let postgres = PostgresOrigin::new(origin.settings(options))?;
             if !postgres.check().await? {
-                tracing::warn!("a PostgreSQL origin can't be reached: loads will fail until it is available");
+                tracing::warn!(
+                    "a PostgreSQL origin can't be reached or is not ready: loads will fail until it is available"
+                );
             }
             let is_writable = postgres.takes_writes();
             let changes = origin.changes()?.map(|changes| Arc::new(changes) as Arc<dyn ChangeFeed>);
             Origin { changes, ..Origin::new(postgres, is_writable) }
         }
         OriginConfig::Directory(origin) => Origin::new(DirectoryOrigin::open(&origin.path)?, true),
-        OriginConfig::Object(origin) => Origin::new(ObjectOrigin::open(origin.settings())?, true),
+        OriginConfig::Object(origin) => Origin::new(ObjectOrigin::open(origin.settings(options))?, true),
         OriginConfig::Redis(origin) => {
-            let changes = origin.listen.then(|| RedisChanges::new(&origin.settings())).transpose()?;
+            let changes = origin.listen.then(|| RedisChanges::new(&origin.settings(options))).transpose()?;
             let changes = changes.map(|changes| Arc::new(changes) as Arc<dyn ChangeFeed>);
-            Origin { changes, ..Origin::new(RedisOrigin::new(origin.settings())?, true) }
+            Origin { changes, ..Origin::new(RedisOrigin::new(origin.settings(options))?, true) }
         }
     })
 }
@@ -69,8 +75,8 @@ pub async fn origin(origin: &OriginConfig) -> Result<Origin, ConfigError> {
 pub(crate) fn missing_resource(origin: &OriginConfig) -> Option<String> {
     let result = match origin {
         OriginConfig::None => Ok(()),
-        OriginConfig::Redis(origin) => RedisOrigin::new(origin.settings()).map(drop),
-        OriginConfig::Http(origin) => HttpOrigin::new(origin.settings()).map(drop),
+        OriginConfig::Redis(origin) => RedisOrigin::new(origin.settings(None)).map(drop),
+        OriginConfig::Http(origin) => HttpOrigin::new(origin.settings(None)).map(drop),
         OriginConfig::Sqlite(origin) => {
             let file = origin.database();
             // Skip SQLite URIs and special names such as `:memory:`.
@@ -79,10 +85,10 @@ pub(crate) fn missing_resource(origin: &OriginConfig) -> Option<String> {
             return is_path.then(|| File::open(&file).map_err(read_error).err()).flatten();
         }
         OriginConfig::Postgres(origin) => {
-            PostgresOrigin::new(origin.settings()).and_then(|_| origin.changes()).map(drop)
+            PostgresOrigin::new(origin.settings(None)).and_then(|_| origin.changes()).map(drop)
         }
         OriginConfig::Directory(origin) => DirectoryOrigin::open(&origin.path).map(drop),
-        OriginConfig::Object(origin) => ObjectOrigin::open(origin.settings()).map(drop),
+        OriginConfig::Object(origin) => ObjectOrigin::open(origin.settings(None)).map(drop),
     };
     result.err().map(|error| error.to_string())
 }

@@ -5,13 +5,16 @@ use std::{
     io::{self, Write},
 };
 
-use larder::peer::security::Security;
+use larder::peer::{
+    grpc::limits::{PARTIAL_LEN_MAX, READY_LEN_MAX},
+    security::Security,
+};
 
 use super::{Failure, print};
 use crate::{
     assemble::missing_resource,
     cli::CheckArgs,
-    config::{Config, DaemonConfig, Discovery, LockBackend},
+    config::{Config, DaemonConfig, Discovery, LockBackend, Transport},
     memory, reachability,
 };
 
@@ -33,11 +36,24 @@ pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     let certificates = check_certificates(&whole).err();
     let certificates = certificates.map(|error| format!("serve would not start: security: {error}"));
     let warnings = startup_warnings(config).into_iter().chain(certificates).chain(memory::capacity_warning(config));
-    for warning in warnings.chain(whole.security_warnings()) {
+    let warnings = warnings.chain(whole.security_warnings()).map(|warning| format!("on this machine, {warning}"));
+    for warning in warnings.chain(unforwardable_values(config)) {
         // Drop the warning if stderr is closed.
-        let _ = writeln!(io::stderr(), "larder: warning: on this machine, {warning}");
+        let _ = writeln!(io::stderr(), "larder: warning: {warning}");
     }
     Ok(())
+}
+
+/// Returns a warning for each group that allows larger values than the link between nodes carries.
+fn unforwardable_values(config: &Config) -> impl Iterator<Item = String> {
+    let has_link = config.cluster.discovery != Discovery::None && config.node.transport == Transport::Grpc;
+    let len_max = READY_LEN_MAX.min(PARTIAL_LEN_MAX);
+    config.groups.iter().filter(move |(_, group)| has_link && group.settings().value_len_max > len_max).map(
+        move |(name, _)| {
+            let mib = len_max >> 20;
+            format!("groups.{name}.max_value: nodes can't forward values over {mib} MiB to each other: lower it")
+        },
+    )
 }
 
 /// Loads the certificate files, and checks them as a node with peers does at its start.
@@ -77,4 +93,18 @@ fn startup_warnings(config: &Config) -> Vec<String> {
     let dir = dir.filter(|path| path.exists() && !path.is_dir());
     let dir = dir.map(|path| format!("node.data_dir: {} is not a directory", path.display()));
     origins.chain(files).chain(dir).map(to_warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn max_value_beyond_the_link_is_a_warning_only_in_a_cluster() {
+        for (discovery, size, count) in [("gossip", "65MiB", 1), ("gossip", "64MiB", 0), ("none", "65MiB", 0)] {
+            let text =
+                format!("cluster.discovery = '{discovery}'\n[groups.g]\ncapacity = '1GiB'\nmax_value = '{size}'");
+            assert_eq!(unforwardable_values(&Config::parse(&text, &[]).unwrap()).count(), count, "{text}");
+        }
+    }
 }

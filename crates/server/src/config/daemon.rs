@@ -1,6 +1,7 @@
 //! [`DaemonConfig`]: everything that a configuration file says.
 
 use std::{
+    collections::BTreeMap,
     fs,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
@@ -9,7 +10,7 @@ use std::{
 use larder::peer::security::SecuritySettings;
 
 use super::{
-    Config, Difference, Discovery, Override, ValidationErrors,
+    Config, Difference, Discovery, OriginOptions, Override, ValidationErrors,
     access::{AccessConfig, TOKEN_LEN_ADVISED},
     difference::Differences,
     document::{Document, Entry, Value},
@@ -34,7 +35,8 @@ const URLS: [&str; 3] = ["url", "listen_url", "redis"];
 /// An origin's header, option or URL parameter is taken for a secret if its name contains one of these.
 const SECRET_WORDS: [&str; 6] = ["auth", "cookie", "key", "password", "secret", "token"];
 
-/// A [`Config`] together with the certificates and tokens of `[security]`, and the tables `[console]` and `[tracing]`.
+/// A [`Config`] together with the certificates and tokens of `[security]`, the tables `[console]` and `[tracing]`, and
+/// the keys of origins that [`OriginConfig`](super::OriginConfig) lacks.
 ///
 /// They are not fields of `Config`, because programs construct that struct and a new field would break them.
 ///
@@ -52,6 +54,8 @@ pub struct DaemonConfig {
     pub(crate) config: Config,
     pub(crate) access: AccessConfig,
     pub(crate) observability: ObservabilityConfig,
+    /// By the name of the group.
+    pub(crate) origin_options: BTreeMap<String, OriginOptions>,
     /// The files that hold a secret, each with the key that names the file or stands in it.
     secret_files: Vec<(String, PathBuf)>,
 }
@@ -59,7 +63,13 @@ pub struct DaemonConfig {
 impl From<Config> for DaemonConfig {
     fn from(config: Config) -> Self {
         let access = AccessConfig::open(config.security.insecure);
-        Self { config, access, observability: ObservabilityConfig::default(), secret_files: Vec::new() }
+        Self {
+            config,
+            access,
+            observability: ObservabilityConfig::default(),
+            origin_options: BTreeMap::new(),
+            secret_files: Vec::new(),
+        }
     }
 }
 
@@ -124,6 +134,8 @@ impl DaemonConfig {
             "a Config can't hold certificates and tokens: parse a DaemonConfig instead"
         } else if self.observability != ObservabilityConfig::default() {
             "a Config can't hold [console] and [tracing]: parse a DaemonConfig instead"
+        } else if !self.origin_options.is_empty() {
+            "a Config can't hold all of these origins' keys: parse a DaemonConfig instead"
         } else {
             return Ok(self.config);
         };
@@ -133,6 +145,12 @@ impl DaemonConfig {
     /// Like [`Config::take_live`].
     pub(crate) fn take_live(&mut self, new: &Self) -> Vec<Difference> {
         let mut differences = self.config.take_live(&new.config);
+        for name in self.config.groups.keys().filter(|name| new.config.groups.contains_key(*name)) {
+            let difference = Difference { key: format!("groups.{name}.origin"), live: false };
+            if self.origin_options.get(name) != new.origin_options.get(name) && !differences.contains(&difference) {
+                differences.push(difference);
+            }
+        }
         let observability = &new.observability;
         // The config has already reported this key.
         let new = AccessConfig { insecure: self.access.insecure, ..new.access.clone() };
@@ -171,7 +189,16 @@ fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConf
     let (mut config, observability): (Config, _) = Reader::two_sections(document.root.location, table, errors)?;
     let access = access.unwrap_or_else(|| AccessConfig::open(false));
     config.security.insecure = access.insecure;
-    Some(DaemonConfig { config, access, observability, secret_files: Vec::new() })
+    let origin_options = config.groups.iter().filter_map(|(name, group)| {
+        let entry = child(child(table.get("groups")?, name)?, "origin")?;
+        Some((name.clone(), OriginOptions::read(&group.origin, &format!("groups.{name}.origin"), entry, errors)?))
+    });
+    let origin_options = origin_options.collect();
+    Some(DaemonConfig { config, access, observability, origin_options, secret_files: Vec::new() })
+}
+
+fn child<'a>(entry: &'a Entry, name: &str) -> Option<&'a Entry> {
+    if let Value::Table(table) = &entry.value { table.get(name) } else { None }
 }
 
 /// Collects the files with secrets that `entry`, the value of `key`, names. `source` is the configuration file.
@@ -222,7 +249,7 @@ fn is_secret(key: &str, text: &str) -> bool {
     } else if URLS.contains(&name) {
         let has_password = |(user, _): (&str, _)| user.rsplit("://").next().is_some_and(|user| user.contains(':'));
         let mut parameters = text.split(['?', '&', ' ', '\t', '\n']).filter_map(|parameter| parameter.split_once('='));
-        let has_secret_parameter = parameters.any(|(name, value)| is_secret_name(name) && !value.contains("{key}"));
+        let has_secret_parameter = parameters.any(|(name, value)| is_secret_name(name) && !value.contains("key}"));
         // `file:///…` is the URL of an object store.
         is_in_file && !text.starts_with("file://")
             || has_secret_parameter

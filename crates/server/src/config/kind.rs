@@ -35,7 +35,7 @@ pub(super) struct SubTable {
     /// The origin kind, which distinguishes tables that share a path.
     pub(super) variant: Option<&'static str>,
     pub(super) about: &'static [&'static str],
-    pub(super) keys: &'static [Key],
+    pub(super) keys: Vec<Key>,
 }
 
 /// The type of a configuration value, with its parser.
@@ -419,7 +419,7 @@ impl<S: Section> Describe for Nested<S> {
     }
 
     fn tables(&self) -> Vec<SubTable> {
-        vec![SubTable { suffix: "", variant: None, about: S::ABOUT, keys: S::KEYS }]
+        vec![SubTable { suffix: "", variant: None, about: S::ABOUT, keys: S::KEYS.to_vec() }]
     }
 }
 

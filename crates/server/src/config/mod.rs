@@ -1,6 +1,6 @@
 //! Parses a TOML file and command-line flags into typed structs, and reports every error with its key and line.
 //!
-//! `keys.rs`, `access.rs`, `observability.rs` and `origin.rs` define all keys. The parser, the defaults and
+//! `keys.rs`, `access.rs`, `observability.rs` and `origin*.rs` define all keys. The parser, the defaults and
 //! `docs/configuration.md` are derived from them. `kind.rs` validates individual values, and `rules.rs` checks
 //! constraints between keys. Acting on the settings is left to the `assemble` module.
 
@@ -18,6 +18,7 @@ mod kind;
 mod name;
 mod observability;
 mod origin;
+mod origin_options;
 mod path;
 mod reference;
 mod rules;
@@ -49,6 +50,7 @@ pub use origin::{
     DirectoryOriginConfig, HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig,
     Secret, SqliteOriginConfig,
 };
+pub(crate) use origin_options::OriginOptions;
 pub(crate) use path::expand_home;
 pub use reference::reference;
 pub(crate) use units::{DurationError, parse_duration};

@@ -14,6 +14,7 @@ use super::{
     error::ValidationErrors,
     formats,
     kind::{Boolean, Choice, Describe, IntegerRange, Keyword, NameMap, Scalar, SubTable, Text, ValueError, ValueKind},
+    origin_options::{HttpOptions, ObjectOptions, RedisOptions, SqlOptions},
     path::FilePath,
     section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
 };
@@ -69,14 +70,15 @@ const KIND: Choice<OriginKind> = Choice(&[
 ]);
 
 section! {
-    /// A web server. A load is a GET of `url`: 200 returns the value, 404 and 410 mean "not found", and any other
-    /// status is a failure. Redirects are not followed. Writes are PUT and DELETE requests to the same URL, with
+    /// A web server. A load is a GET of `url`: 200, 203 and 204 return the value, 404 and 410 mean "not found", and
+    /// any other status is a failure. Writes are PUT and DELETE requests to the same URL, with
     /// `Larder-Version` (24 hexadecimal digits, increasing) and `Idempotency-Key`. For a write, 2xx means success, and
     /// 409 and 412 mean that the server has a newer version. Any other 4xx except 408 means that nothing changed; of
     /// these, 401, 403, 407, 423, 425 and 429 may be retried. After any other status, the outcome is unknown.
     pub struct HttpOriginConfig {
         /// The URL template. `{key}` in the path or query is replaced by the percent-encoded key. A user and password
-        /// in the URL are sent as basic authentication.
+        /// in the URL are sent as basic authentication. `{+key}` keeps the key's `/`, `?`, `&` and `=`; see
+        /// [origins.md](origins.md#a-whole-api).
         url: Secret = KeyUrl, Required;
         /// Whether the origin's `Cache-Control` sets the TTL (`max-age`, `no-store`, or else `Expires`) and the stale
         /// windows (`stale-while-revalidate`, `stale-if-error`). `must-revalidate` and `proxy-revalidate` forbid stale
@@ -188,7 +190,7 @@ section! {
 }
 
 section! {
-    /// Redis or Valkey. Uses GET, SET and DEL on strings, so the user needs the permissions `~PREFIX* +get +set +del`.
+    /// Redis or Valkey. Uses strings, and the user needs the permissions `~PREFIX* +get +pttl +set +del`.
     /// Does not support fencing.
     pub struct RedisOriginConfig {
         /// The server's URL; `rediss://` enables TLS. With `cluster` or `sentinel` it may list several hosts, as in
@@ -224,16 +226,16 @@ impl Describe for OriginTable {
     }
 
     fn tables(&self) -> Vec<SubTable> {
-        fn table<S: Section>(kind: &'static str) -> SubTable {
-            SubTable { suffix: "", variant: Some(kind), about: S::ABOUT, keys: S::KEYS }
+        fn table<S: Section>(kind: &'static str, options: &[Key]) -> SubTable {
+            SubTable { suffix: "", variant: Some(kind), about: S::ABOUT, keys: [S::KEYS, options].concat() }
         }
         vec![
-            table::<HttpOriginConfig>("http"),
-            table::<SqliteOriginConfig>("sqlite"),
-            table::<PostgresOriginConfig>("postgres"),
-            table::<DirectoryOriginConfig>("directory"),
-            table::<ObjectOriginConfig>("object"),
-            table::<RedisOriginConfig>("redis"),
+            table::<HttpOriginConfig>("http", HttpOptions::KEYS),
+            table::<SqliteOriginConfig>("sqlite", SqlOptions::KEYS),
+            table::<PostgresOriginConfig>("postgres", SqlOptions::KEYS),
+            table::<DirectoryOriginConfig>("directory", &[]),
+            table::<ObjectOriginConfig>("object", ObjectOptions::KEYS),
+            table::<RedisOriginConfig>("redis", RedisOptions::KEYS),
         ]
     }
 }
@@ -246,7 +248,6 @@ impl ValueKind for OriginTable {
             errors.add_mismatch(entry.location, path, &self.expected(), entry.value.without_text());
             return None;
         };
-        let location_of = |key: &str| table.get(key).map_or(entry.location, |entry| entry.location);
         let mut table = table.clone();
         let kind_path = format!("{path}.kind");
         let Some(kind) = table.remove("kind") else {
@@ -256,26 +257,28 @@ impl ValueKind for OriginTable {
         // The valid keys depend on the kind, so stop if it is invalid.
         let kind = KIND.read(&kind_path, &kind, errors)?;
         let location = entry.location;
-        let origin = match kind {
+        Some(match kind {
             OriginKind::None => {
                 Reader::expect_empty(path, location, &table, errors);
                 OriginConfig::None
             }
-            OriginKind::Http => OriginConfig::Http(Reader::section(path, location, &table, errors)?),
-            OriginKind::Sqlite => OriginConfig::Sqlite(Reader::section(path, location, &table, errors)?),
-            OriginKind::Postgres => OriginConfig::Postgres(Reader::section(path, location, &table, errors)?),
+            OriginKind::Http => {
+                OriginConfig::Http(Reader::section_beside::<_, HttpOptions>(path, location, &table, errors)?)
+            }
+            OriginKind::Sqlite => {
+                OriginConfig::Sqlite(Reader::section_beside::<_, SqlOptions>(path, location, &table, errors)?)
+            }
+            OriginKind::Postgres => {
+                OriginConfig::Postgres(Reader::section_beside::<_, SqlOptions>(path, location, &table, errors)?)
+            }
             OriginKind::Directory => OriginConfig::Directory(Reader::section(path, location, &table, errors)?),
-            OriginKind::Object => OriginConfig::Object(Reader::section(path, location, &table, errors)?),
-            OriginKind::Redis => OriginConfig::Redis(Reader::section(path, location, &table, errors)?),
-        };
-        // Skip this check after a parse error, because it would run on substituted defaults.
-        if !errors.affects(path)
-            && let Err(error) = origin.check()
-        {
-            let key = error.setting();
-            errors.add(location_of(key), format!("{path}.{key}"), error.message());
-        }
-        Some(origin)
+            OriginKind::Object => {
+                OriginConfig::Object(Reader::section_beside::<_, ObjectOptions>(path, location, &table, errors)?)
+            }
+            OriginKind::Redis => {
+                OriginConfig::Redis(Reader::section_beside::<_, RedisOptions>(path, location, &table, errors)?)
+            }
+        })
     }
 }
 
@@ -350,9 +353,10 @@ impl Scalar for KeyUrl {
 
     fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
         let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
-        let uri = text.replace("{key}", "key").parse::<http::Uri>();
+        let template = text.replace("{+key}", "{key}");
+        let uri = template.replace("{key}", "key").parse::<http::Uri>();
         let scheme = uri.is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some());
-        let path_and_query = text.splitn(4, '/').nth(3).unwrap_or_default();
+        let path_and_query = template.splitn(4, '/').nth(3).unwrap_or_default();
         if scheme && path_and_query.contains("{key}") {
             return Ok(Secret::new(text));
         }

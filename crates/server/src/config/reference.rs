@@ -47,7 +47,7 @@ pub(super) fn path_of_key(name: &str) -> Option<String> {
 #[cfg(test)]
 pub(super) fn defaults() -> Vec<(String, &'static str, String)> {
     let tables = tables().into_iter().filter(|table| table.table.variant.is_none());
-    let keys = tables.flat_map(|table| table.table.keys.iter().map(move |key| (table.path.clone(), key)));
+    let keys = tables.flat_map(|table| table.table.keys.into_iter().map(move |key| (table.path.clone(), key)));
     keys.filter_map(|(path, key)| match key.shown {
         DefaultColumn::Default(text) => Some((path, key.name, to_toml(text))),
         _ => None,
@@ -63,14 +63,14 @@ fn tables() -> Vec<ReferenceTable> {
     tables
 }
 
-fn collect_tables(path: &str, keys: &'static [Key], tables: &mut Vec<ReferenceTable>) {
+fn collect_tables(path: &str, keys: &[Key], tables: &mut Vec<ReferenceTable>) {
     for key in keys {
         for table in key.kind.tables() {
             let dot = if path.is_empty() { "" } else { "." };
             let path = format!("{path}{dot}{}{}", key.name, table.suffix);
-            let keys = table.keys;
+            let keys = table.keys.clone();
             tables.push(ReferenceTable { path: path.clone(), table });
-            collect_tables(&path, keys, tables);
+            collect_tables(&path, &keys, tables);
         }
     }
 }

@@ -162,6 +162,26 @@ impl<'a> Reader<'a> {
         A::read(&mut reader).zip(B::read(&mut reader))
     }
 
+    /// Like [`section`](Self::section), but leaves the keys of the section `Rest` to
+    /// [`unless_default`](Self::unless_default).
+    pub(super) fn section_beside<S: Section, Rest: Section>(
+        path: &'a str,
+        location: Location,
+        table: &'a Table,
+        errors: &'a mut ValidationErrors,
+    ) -> Option<S> {
+        let mut reader = Self { path, location, table, errors };
+        reader.reject_unknown_keys(&[S::KEYS, Rest::KEYS].concat());
+        S::read(&mut reader)
+    }
+
+    /// Reads a section's keys from a table that has others too. Returns `None` if all have their defaults.
+    pub(super) fn unless_default<S: Section>(path: &str, table: &Table, errors: &mut ValidationErrors) -> Option<S> {
+        let mut read = |table: &Table| S::read(&mut Reader { path, location: Location::Unwritten, table, errors });
+        let defaults = read(&Table::default())?;
+        read(table).filter(|section| *section != defaults)
+    }
+
     /// Reports every key in `table` as unknown.
     pub(super) fn expect_empty(path: &'a str, location: Location, table: &'a Table, errors: &'a mut ValidationErrors) {
         Self { path, location, table, errors }.reject_unknown_keys(&[]);

@@ -8,6 +8,7 @@ use larder::origin::{
 };
 
 use super::{
+    OriginOptions,
     origin::{
         HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig, SqliteOriginConfig,
     },
@@ -16,27 +17,34 @@ use super::{
 
 impl OriginConfig {
     /// Validates the settings without opening files or contacting servers.
-    pub(super) fn check(&self) -> Result<(), ConfigError> {
+    pub(super) fn check(&self, options: Option<&OriginOptions>) -> Result<(), ConfigError> {
         match self {
             // These origins have nothing to validate without opening files.
             Self::None | Self::Sqlite(_) | Self::Directory(_) => Ok(()),
-            Self::Http(origin) => origin.settings().check(),
+            Self::Http(origin) => origin.settings(options).check(),
             Self::Postgres(origin) => {
-                origin.settings().check()?;
+                origin.settings(options).check()?;
                 let Some(channel) = &origin.listen else { return Ok(()) };
                 PostgresChanges::check(channel, origin.listen_url.as_ref().map(|url| url.reveal()))
             }
-            Self::Object(origin) => origin.settings().check(),
-            Self::Redis(origin) => origin.settings().check(),
+            Self::Object(origin) => origin.settings(options).check(),
+            Self::Redis(origin) => origin.settings(options).check(),
         }
     }
 }
 
 impl HttpOriginConfig {
-    pub(crate) fn settings(&self) -> HttpConfig {
+    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> HttpConfig {
         let mut http = HttpConfig::new(self.url.reveal()).respect_cache_control(self.respect_cache_control);
         for (name, value) in &self.headers {
             http = http.header(name, value.reveal());
+        }
+        if let Some(OriginOptions::Http(options)) = options {
+            http = with_text(http, &options.tags_header, HttpConfig::tags_header)
+                .not_found_statuses(options.not_found_statuses.iter().copied())
+                .follow_redirects(options.follow_redirects)
+                .redirect_hosts(&options.redirect_hosts)
+                .keep_headers(&options.keep_headers);
         }
         http = with_file(http, &self.ca_file, HttpConfig::ca_file);
         http = with_file(http, &self.cert_file, HttpConfig::cert_file);
@@ -52,8 +60,11 @@ impl SqliteOriginConfig {
         path.unwrap_or_else(|| url.to_owned())
     }
 
-    pub(crate) fn settings(&self) -> SqliteConfig {
+    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> SqliteConfig {
         let mut sqlite = SqliteConfig::new(self.database(), &self.select);
+        if let Some(OriginOptions::Sql(options)) = options {
+            sqlite = sqlite.format(options.format).read_back(options.read_back);
+        }
         sqlite = with_text(sqlite, &self.select_many, SqliteConfig::select_many);
         sqlite = with_text(sqlite, &self.upsert, SqliteConfig::upsert);
         sqlite = with_text(sqlite, &self.upsert_many, SqliteConfig::upsert_many);
@@ -62,8 +73,11 @@ impl SqliteOriginConfig {
 }
 
 impl PostgresOriginConfig {
-    pub(crate) fn settings(&self) -> PostgresConfig {
+    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> PostgresConfig {
         let mut postgres = PostgresConfig::new(self.url.reveal(), self.select.as_str());
+        if let Some(OriginOptions::Sql(options)) = options {
+            postgres = postgres.format(options.format).read_back(options.read_back);
+        }
         postgres = with_text(postgres, &self.select_many, PostgresConfig::select_many);
         postgres = with_text(postgres, &self.upsert, PostgresConfig::upsert);
         postgres = with_text(postgres, &self.upsert_many, PostgresConfig::upsert_many);
@@ -74,7 +88,7 @@ impl PostgresOriginConfig {
     /// Creates the change feed if `listen` is configured.
     pub(crate) fn changes(&self) -> Result<Option<PostgresChanges>, ConfigError> {
         let Some(channel) = &self.listen else { return Ok(None) };
-        let changes = PostgresChanges::new(&self.settings(), channel.as_str())?;
+        let changes = PostgresChanges::new(&self.settings(None), channel.as_str())?;
         match &self.listen_url {
             Some(url) => changes.at(url.reveal()).map(Some),
             None => Ok(Some(changes)),
@@ -83,18 +97,24 @@ impl PostgresOriginConfig {
 }
 
 impl ObjectOriginConfig {
-    pub(crate) fn settings(&self) -> ObjectConfig {
+    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> ObjectConfig {
         let mut object = ObjectConfig::new(self.url.reveal());
         for (name, value) in &self.options {
             object = object.option(name, value.reveal());
+        }
+        if let Some(OriginOptions::Object(options)) = options {
+            object = object.not_found_statuses(options.not_found_statuses.iter().copied());
         }
         with_file(object, &self.ca_file, ObjectConfig::ca_file)
     }
 }
 
 impl RedisOriginConfig {
-    pub(crate) fn settings(&self) -> RedisConfig {
+    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> RedisConfig {
         let mut redis = RedisConfig::new(self.url.reveal()).prefix(self.prefix.as_str());
+        if let Some(OriginOptions::Redis(options)) = options {
+            redis = redis.write_ttl(options.write_ttl);
+        }
         if self.cluster {
             redis = redis.cluster();
         }

@@ -20,6 +20,12 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
     ),
     ("`If-None-Match: \"<version>\"`", "GET, HEAD", "Returns 304 without a body if the version matches."),
     (
+        "`Range: bytes=<first>-<last>`",
+        "GET",
+        "Returns 206 with that part, or 416 `bad-request` if it lies outside the value. Several ranges get the whole value.",
+    ),
+    ("`If-Range: \"<version>\"`", "GET", "Ignores `Range` unless the version matches."),
+    (
         "`If-Match: \"<version>\"`",
         "GET, HEAD, PUT, DELETE",
         "Requires that the key has this version, otherwise 412. Also accepts a list of versions, or `*` for any. A read of a missing key is 404.",

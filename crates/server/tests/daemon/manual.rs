@@ -8,6 +8,8 @@
 //! - The `toml` block is saved as `larder.toml`.
 //! - `rust` blocks run as doc tests of the `larder` crate.
 
+mod walk_throughs;
+
 use std::{
     collections::HashMap,
     env, fs,

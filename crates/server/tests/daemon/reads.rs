@@ -3,7 +3,7 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::Method;
 use larder_testkit::http::{
-    client::{GROUP, HttpResponse, get_key, key_path, origin_value, request},
+    client::{GROUP, HttpResponse, get, get_key, key_path, origin_value, request},
     origin::{LATE_KEY_DELAY, Origin},
 };
 use serde_json::json;
@@ -113,4 +113,16 @@ async fn get_many_accepts_at_most_1000_keys(transport: TransportKind) {
     let response = get_many(&cluster[0], json!({ "keys": ["", "k".repeat(1025), "fine"] })).await;
     let results = response.json();
     assert_eq!((results["values"].as_object().unwrap().len(), results["errors"].as_object().unwrap().len()), (1, 2));
+}
+
+#[tokio::test]
+async fn query_belongs_to_the_key_only_if_the_origin_takes_paths() {
+    let origin = Origin::start().await;
+    let group = |name, template| format!("[groups.{name}.origin]\nkind = 'http'\nurl = '{}{template}'\n", origin.url());
+    let cluster = Cluster::start(TransportKind::Grpc, 1, &(group("g", "{key}") + &group("api", "{+key}"))).await;
+    for (name, status) in [("g", 400), ("api", 200)] {
+        for path in [format!("/v1/groups/{name}/keys/k?x=1"), format!("/v1/cluster/owner/{name}/k?")] {
+            assert_eq!(cluster[0].send(get(&path)).await.status, status, "{path}");
+        }
+    }
 }

@@ -31,7 +31,7 @@ const DEBIAN_DIR: &str = "/usr/lib/postgresql";
 const USERS: [&str; 2] = ["postgres", "nobody"];
 
 /// The log message that signals readiness.
-const READY: &str = "database system is ready to accept connections";
+const READY: &str = "database system is ready to accept";
 
 /// A PostgreSQL server with one database and the superuser `larder`. Stopped on drop.
 pub struct PostgresServer {
@@ -73,6 +73,16 @@ impl PostgresServer {
     pub fn start_synced() -> Self {
         let mut server = Self::stopped_in(tempfile::tempdir().unwrap());
         server.settings = ["fsync=on", "full_page_writes=on", "shared_buffers=128MB"].map(str::to_owned).into();
+        server.restart();
+        server
+    }
+
+    /// Starts a read-only server that waits for a primary's changes.
+    pub fn start_standby() -> Self {
+        let mut server = Self::stopped();
+        fs::write(server.data().join("standby.signal"), "").unwrap();
+        // A standby may not have less of these than the server that wrote its files.
+        server.settings = ["wal_level=replica", "max_connections=100", "max_wal_senders=10"].map(str::to_owned).into();
         server.restart();
         server
     }

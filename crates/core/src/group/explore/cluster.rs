@@ -426,7 +426,7 @@ impl WriteSimCluster {
         }
         let now = self.clock.now();
         let Some(hit) = self.groups[1].0.store.peek(self.key.as_bytes(), now) else { return Ok(()) };
-        let until = hit.meta().fresh_until;
+        let until = hit.meta().keep_until;
         if hit.meta().tier != Tier::Hot || now >= until {
             return Ok(());
         }
@@ -448,7 +448,7 @@ impl WriteSimCluster {
             let inner = &self.groups[index].0;
             let cached = inner.store.peek(self.key.as_bytes(), now).map(|hit| {
                 let meta = hit.meta();
-                let left = if meta.fresh_until == Moment::NEVER { 0 } else { 1 + tenths(meta.fresh_until) };
+                let left = if meta.keep_until == Moment::NEVER { 0 } else { 1 + tenths(meta.keep_until) };
                 (text(hit.into_value().as_ref()), meta.tier, meta.version, left)
             });
             let lease = inner.leases.get(&self.key, now).map(|lease| (lease.holders, tenths(lease.expires_at)));

@@ -13,7 +13,6 @@ use crate::{
     group::{
         Group, TIMEOUT_MAX,
         admission::StorePermit,
-        load::LoadRole,
         owner_write::{capacity_error, version_mismatch_error},
     },
     peer::{PeerWrite, WriteOp},
@@ -158,7 +157,7 @@ impl Group {
         if self.fresh_entry(key).is_some_and(|hit| hit.bytes().is_some()) || self.was_invalidated_since(ticket, value) {
             return Err(version_mismatch_error());
         }
-        let ttl = self.effective_ttl(LoadRole::Owner, value.is_some(), ttl);
+        let ttl = self.effective_ttl(value.is_some(), ttl);
         let ttl = if value.is_some() { ttl } else { ttl.max(Some(NOT_FOUND_TTL_MIN)) };
         // Count the ttl from now, as for any put. Counted from the ticket, it could be over before a waiter reads it.
         let fresh_until = ttl.map_or(Moment::NEVER, |ttl| self.now() + ttl);

@@ -13,7 +13,7 @@ async fn content_type_and_etag_are_kept() {
 #[tokio::test]
 async fn etag_is_revalidated_and_304_means_unchanged() {
     let server = Server::start(|received| match received.header("If-None-Match")[..] {
-        [] => MockResponse::new("200 OK\r\nETag: \"1\"", "x"),
+        [] => MockResponse::new("200 OK\r\nETag: \"1\"\r\nCache-Control: max-age=9", "x"),
         [_] => MockResponse::Keep(b"HTTP/1.1 304 Not Modified\r\nCache-Control: max-age=9\r\n\r\n".into()),
         _ => panic!("sent twice"),
     })

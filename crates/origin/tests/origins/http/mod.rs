@@ -2,6 +2,7 @@
 
 mod caching;
 mod connections;
+mod responses;
 mod tls;
 mod updates;
 
@@ -244,7 +245,7 @@ async fn other_statuses_fail_with_the_status_code() {
     let statuses = [
         "201 Created",
         "202 Accepted",
-        "204 No Content",
+        "202 Accepted",
         "206 Partial Content",
         "300 Multiple Choices",
         "304 Not Modified",

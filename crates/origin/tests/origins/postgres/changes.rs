@@ -28,7 +28,11 @@ async fn next(changes: &mut Changes) -> Result<Changed, String> {
 async fn trigger_reports_external_row_changes() {
     let server = PostgresServer::start();
     let admin = server.admin();
-    admin.run("CREATE TABLE users (id int PRIMARY KEY, body text)");
+    admin.run(
+        "CREATE TABLE teams (name text PRIMARY KEY); INSERT INTO teams VALUES ('a'), ('b'), ('d');
+         CREATE TABLE users (id int PRIMARY KEY, body text REFERENCES teams ON DELETE CASCADE) PARTITION BY RANGE (id);
+         CREATE TABLE early_users PARTITION OF users DEFAULT",
+    );
     let (_, trigger) =
         include_str!("../../../../../docs/origins.md").split_once("CREATE FUNCTION users_changed").unwrap();
     let (trigger, _) = trigger.split_once("```").unwrap();
@@ -42,9 +46,18 @@ async fn trigger_reports_external_row_changes() {
         assert_eq!(next(&mut changes).await, Ok(Changed::Key(key(id))));
     }
     // The trigger skips Larder's own writes, which are already cached.
-    admin.run("SET application_name = 'larder'; INSERT INTO users VALUES (4, 'd'); RESET application_name");
-    admin.run("TRUNCATE users");
-    assert_eq!(next(&mut changes).await, Ok(Changed::Everything));
+    admin.run("SET application_name = 'larder'");
+    admin.run("INSERT INTO users VALUES (4, 'd')");
+    admin.run("DELETE FROM teams WHERE name = 'a'");
+    assert_eq!(next(&mut changes).await, Ok(Changed::Key(key("3"))));
+    // Logical replication applies its changes in this role.
+    admin.run("RESET application_name; SET session_replication_role = replica");
+    admin.run("INSERT INTO users VALUES (5, 'd')");
+    assert_eq!(next(&mut changes).await, Ok(Changed::Key(key("5"))));
+    for table in ["early_users", "users"] {
+        admin.run(&format!("TRUNCATE {table}"));
+        assert_eq!(next(&mut changes).await, Ok(Changed::Everything));
+    }
 }
 
 #[tokio::test]
@@ -75,4 +88,17 @@ async fn listening_through_a_transaction_pooler_is_rejected() {
     let pooler = PgBouncer::start(&server, 3);
     let Err(error) = changes(pooler.url()).listen().await else { panic!("listening through a pooler must fail") };
     assert!(error.to_string().contains("set listen_url"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres, pgbouncer"]
+async fn feed_works_through_a_session_pooler_and_past_a_standby() {
+    let (server, standby) = (PostgresServer::start(), PostgresServer::start_standby());
+    let pooler = PgBouncer::in_mode("session", &server, 3);
+    let both = format!("host={},{} user=larder dbname=postgres", standby.folder().display(), server.folder().display());
+    for url in [pooler.url(), both] {
+        let mut stream = changes(url).listen().await.unwrap();
+        server.admin().run(r#"SELECT pg_notify('Users "changed"', '7')"#);
+        assert_eq!(next(&mut stream).await, Ok(Changed::Key(key("7"))));
+    }
 }

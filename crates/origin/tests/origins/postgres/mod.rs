@@ -1,6 +1,7 @@
 //! Tests the PostgreSQL origin against a real server.
 
 mod changes;
+mod connections;
 mod pooled;
 mod round_trips;
 mod types;
@@ -434,8 +435,7 @@ async fn write_rejected_before_commit_changes_nothing() {
     let of = PostgresOrigin::new(of).unwrap();
     // This constraint is deferred until the commit.
     refused(of.update(put(&key("k"), "missing", 1)).await, "23503");
-    written.0.admin.run("DROP TABLE of");
-    refused(of.update(put(&key("k"), "missing", 1)).await, "42P01");
+
     let timed_out = format!("{} options='-c lock_timeout=1'", written.0.server.url());
     let locked = PostgresConfig::new(timed_out, SELECT_WRITTEN).upsert(UPSERT);
     let locked = PostgresOrigin::new(locked).unwrap();

@@ -45,6 +45,10 @@ pub(crate) struct PgBouncer {
 impl PgBouncer {
     /// Starts a pooler that rotates through `connections` connections to `server`.
     pub(crate) fn start(server: &PostgresServer, connections: usize) -> Self {
+        Self::in_mode("transaction", server, connections)
+    }
+
+    pub(crate) fn in_mode(mode: &str, server: &PostgresServer, connections: usize) -> Self {
         let address = free_address();
         let config = format!(
             "[databases]
@@ -54,7 +58,7 @@ impl PgBouncer {
              listen_port = {}
              unix_socket_dir =
              auth_type = any
-             pool_mode = transaction
+             pool_mode = {mode}
              server_round_robin = 1
              default_pool_size = {connections}",
             server.folder().display(),

@@ -3,15 +3,22 @@
 mod changes;
 mod servers;
 
+use std::time::Duration;
+
 use larder_core::{
-    Error, Key, LoadError, Loaded, Loader, Store, UpdateError, loader_contract, store_contract,
+    Change, Error, Found, Key, LoadError, Loaded, Loader, Store, Update, UpdateError, Value, loader_contract,
+    store_contract,
     testing::{
         loader::{LoaderFixture, SECRET, request},
         store::{self, delete, put},
     },
 };
 use larder_origin::{RedisConfig, RedisOrigin};
-use larder_testkit::servers::{RedisServer, Server};
+use larder_testkit::{
+    log::LogCapture,
+    proxy::{Mode, Proxy},
+    servers::{RedisServer, Server},
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
@@ -235,4 +242,40 @@ fn invalid_url_is_rejected_and_the_password_is_hidden() {
     let config = RedisConfig::new(format!("redis://:{SECRET}@h"));
     let shown = format!("{config:?} {:?}", RedisOrigin::new(config.clone()).unwrap());
     assert!(!shown.contains(SECRET), "{shown}");
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn expiry_is_read_if_allowed_and_written_if_wanted() {
+    let (server, log, hour) = (RedisServer::start(), LogCapture::start(), Duration::from_secs(3_600));
+    let round_trip = async |origin: &RedisOrigin| {
+        let change = Change::Put(Value::from("v").with_expiry(Some(hour)));
+        origin.update(Update { change, ..put(&key("k"), "v", 1) }).await.unwrap();
+        let Found::Value(value) = load(origin, "k").await.unwrap().found else { panic!("the key is missing") };
+        value.expiry()
+    };
+    let [plain, expiring] =
+        [false, true].map(|is_on| RedisOrigin::new(RedisConfig::new(server.url()).write_ttl(is_on)).unwrap());
+    assert_eq!(round_trip(&plain).await, None);
+    assert!((hour / 2..=hour).contains(&round_trip(&expiring).await.unwrap()));
+    server.cli(&["ACL", "SETUSER", "default", "-pttl"]);
+    assert_eq!([round_trip(&expiring).await, round_trip(&expiring).await], [None, None]);
+    assert_eq!(log.count("refuses PTTL"), 1);
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn connection_that_a_firewall_forgot_is_replaced() {
+    let server = RedisServer::start();
+    let firewall = Proxy::before(server.address()).await;
+    let config = RedisConfig::new(firewall.url().replace("http", "redis"));
+    let [writer, reader] = [(); 2].map(|()| RedisOrigin::new(config.clone()).unwrap());
+    let write_and_read = async |text: &'static str| {
+        writer.update(put(&key("k"), text, 1)).await.unwrap();
+        assert_eq!(load(&reader, "k").await.unwrap(), Loaded::value(text));
+    };
+    write_and_read("fig").await;
+    firewall.set(Mode::Forget);
+    crate::let_connections_idle().await;
+    tokio::time::timeout(Duration::from_secs(30), write_and_read("plum")).await.unwrap();
 }

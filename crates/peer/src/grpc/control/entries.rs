@@ -41,14 +41,17 @@ fn encode_entry(entry: &PushedEntry) -> proto::Entry {
         age_ms: millis(*age),
         ttl_left_ms: ttl_left.map(millis),
         load_start: load_start.to_bits(),
-        tags: value.as_ref().map(|value| convert::encode_tags(value.tags())).unwrap_or_default(),
+        tags: value.as_ref().map(convert::encode_tags).unwrap_or_default(),
         reuse: value.as_ref().and_then(convert::encode_reuse),
+        header_lines: value.as_ref().map(|value| Bytes::copy_from_slice(value.header_lines())).unwrap_or_default(),
+        max_age_seconds: value.as_ref().and_then(Value::max_age_seconds),
     }
 }
 
 fn parse_entry(entry: proto::Entry) -> Result<PushedEntry, Error> {
-    let proto::Entry { key, value, content_type, validator, version, age_ms, ttl_left_ms, tags, reuse, load_start } =
-        entry;
+    let proto::Entry {
+        key, value, content_type, validator, version, age_ms, ttl_left_ms, tags, reuse, load_start, ..
+    } = entry;
     let key = Key::copy_from(&key).map_err(|error| invalid(error.message()))?;
     if value.as_ref().is_some_and(|value| value.len() > PUSH_VALUE_LEN_MAX) {
         return Err(invalid("a pushed value is too long"));
@@ -57,6 +60,7 @@ fn parse_entry(entry: proto::Entry) -> Result<PushedEntry, Error> {
         let value =
             convert::parse_value(Bytes::copy_from_slice(&bytes), content_type).with_tags(convert::parse_tags(&tags));
         let value = value.with_reuse(convert::parse_reuse(reuse));
+        let value = value.with_header_lines(&entry.header_lines).with_max_age_seconds(entry.max_age_seconds);
         if validator.is_empty() { value } else { value.with_validator(validator) }
     });
     let version = parse_version(version.ok_or_else(|| invalid("a pushed entry has no version"))?);

@@ -108,7 +108,7 @@ fn encode_record(SentRecord { record, large_value_len }: &SentRecord) -> proto::
         version: Some(encode_version(id.version)),
         value: value.filter(|_| *large_value_len == 0).map(Value::to_bytes),
         content_type: value.and_then(Value::content_type).map(str::to_owned).unwrap_or_default(),
-        tags: value.map(|value| convert::encode_tags(value.tags())).unwrap_or_default(),
+        tags: value.map(convert::encode_tags).unwrap_or_default(),
         ttl_ms: ttl.map(millis),
         idempotency_key: idempotency_key.as_ref().map(|key| key.to_string()).unwrap_or_default(),
         written_ms: *written_ms,

@@ -37,7 +37,7 @@ pub(super) fn encode(reply: SlotReply) -> Outcome {
         SlotReply::Revoked => Outcome::Revoked(proto::Revoked {}),
         SlotReply::Clock { reading } => Outcome::Clock(proto::Clock { reading: reading.to_bits() }),
         SlotReply::Raised { known } => Outcome::Raised(proto::Raised { known: known.to_bits() }),
-        SlotReply::Marks { marks } => Outcome::Marks(marks::encode(&marks)),
+        SlotReply::Marks { marks, next_page } => Outcome::Marks(marks::encode(&marks, next_page)),
         SlotReply::Lock(LockReply::Acquired(granted)) => {
             let granted = granted.map(|Granted { fence, ttl }| proto::GrantedLock { fence, ttl_ms: millis(ttl) });
             Outcome::LockAcquired(proto::LockAcquired { granted })
@@ -85,7 +85,9 @@ pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Erro
         (SlotCall::Raise { .. }, Outcome::Raised(reply)) => {
             SlotReply::Raised { known: HybridTime::from_bits(reply.known) }
         }
-        (SlotCall::Marks { .. }, Outcome::Marks(reply)) => SlotReply::Marks { marks: marks::parse(&reply)? },
+        (SlotCall::Marks { .. }, Outcome::Marks(reply)) => {
+            SlotReply::Marks { marks: marks::parse(&reply)?, next_page: marks::parse_page(&reply)? }
+        }
         (SlotCall::Lock(LockCall::Acquire { .. }), Outcome::LockAcquired(reply)) => {
             SlotReply::Lock(LockReply::Acquired(reply.granted.map(locks::parse_granted).transpose()?))
         }

@@ -63,9 +63,10 @@ fn encode_op(call: &SlotCall) -> Op {
         SlotCall::Revoke { .. } => Op::Revoke(proto::Revoke {}),
         SlotCall::Clock => Op::Clock(proto::AskClock {}),
         SlotCall::Raise { marks, to, .. } => {
-            Op::Raise(proto::Raise { marks: marks.iter().copied().map(marks::encode_mark).collect(), to: to.to_bits() })
+            let (marks, fingerprints) = marks::encode_list(marks.iter().copied());
+            Op::Raise(proto::Raise { marks, fingerprints, to: to.to_bits() })
         }
-        SlotCall::Marks { marks, .. } => Op::Marks(marks::encode(marks)),
+        SlotCall::Marks { marks, page, .. } => Op::Marks(marks::encode(marks, *page)),
         SlotCall::Lock(LockCall::Acquire { token, ttl, wait, .. }) => {
             let (ttl_ms, wait_ms) = (millis(*ttl), millis(*wait));
             Op::AcquireLock(proto::AcquireLock { token: token.as_str().into(), ttl_ms, wait_ms })
@@ -134,10 +135,12 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest) -> Result
         }
         Op::Revoke(_) => SlotCall::Revoke { group: group()?, key: Key::copy_from(&key)? },
         Op::Clock(_) => SlotCall::Clock,
-        Op::Raise(op) => {
-            SlotCall::Raise { group: group()?, marks: marks::parse_list(&op.marks)?, to: HybridTime::from_bits(op.to) }
-        }
-        Op::Marks(op) => SlotCall::Marks { group: group()?, marks: marks::parse(&op)? },
+        Op::Raise(op) => SlotCall::Raise {
+            group: group()?,
+            marks: marks::parse_list(&op.marks, &op.fingerprints)?,
+            to: HybridTime::from_bits(op.to),
+        },
+        Op::Marks(op) => SlotCall::Marks { group: group()?, marks: marks::parse(&op)?, page: marks::parse_page(&op)? },
         Op::AcquireLock(op) => {
             let (name, ttl, wait) = (name()?, Duration::from_millis(op.ttl_ms), Duration::from_millis(op.wait_ms));
             LockRequest::new(name.clone(), ttl, wait)?;

@@ -235,9 +235,13 @@ pub struct Raise {
     /// The hybrid timestamp to raise the marks to.
     #[prost(fixed64, tag = "2")]
     pub to: u64,
+    /// The fingerprint of each mark's tag, in the same order. See `Entry.tags`. A mark whose fingerprint is 0 or missing
+    /// applies to every tag with its number.
+    #[prost(fixed32, repeated, tag = "3")]
+    pub fingerprints: ::prost::alloc::vec::Vec<u32>,
 }
-/// The sender's invalidation marks for a group, omitting any that were never raised. The receiver raises its own marks
-/// to match (T2).
+/// A page of the sender's invalidation marks for a group, omitting any that were never raised. The receiver raises its
+/// own marks to match (T2).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Marks {
     /// The mark numbers. See `Raise.marks`.
@@ -246,6 +250,13 @@ pub struct Marks {
     /// The timestamp of each mark, in the same order.
     #[prost(fixed64, repeated, tag = "2")]
     pub readings: ::prost::alloc::vec::Vec<u64>,
+    /// See `Raise.fingerprints`.
+    #[prost(fixed32, repeated, tag = "3")]
+    pub fingerprints: ::prost::alloc::vec::Vec<u32>,
+    /// In a request, the tag number at which the response should start. If it is absent, the response has the latest mark
+    /// of every tag number, without fingerprints. In a response, the start of the next page, if there is one.
+    #[prost(uint32, optional, tag = "4")]
+    pub page: ::core::option::Option<u32>,
 }
 /// Acquires a lock that the receiver manages, waiting if necessary. The requester generates the token, so a retry with
 /// the same token returns the existing grant.
@@ -435,7 +446,9 @@ pub struct Entry {
     /// The remaining TTL in milliseconds. Absent if the entry does not expire.
     #[prost(uint64, optional, tag = "7")]
     pub ttl_left_ms: ::core::option::Option<u64>,
-    /// At most 15 tag numbers. A tag number is the CRC-32 (IEEE) of the tag's name modulo 4,096.
+    /// At most 15 tag numbers. A tag number is the CRC-32 (IEEE) of the tag's name modulo 4,096. Each may be followed
+    /// by the tag's fingerprint, which nodes that don't know fingerprints skip as an invalid number: 2^31 plus the top 31
+    /// bits of the name's CRC-64/XZ times 0x9e3779b97f4a7c15, modulo 2^64.
     #[prost(uint32, repeated, tag = "8")]
     pub tags: ::prost::alloc::vec::Vec<u32>,
     /// The origin's caching directives. Absent if there are none or the sender does not know them.
@@ -444,6 +457,12 @@ pub struct Entry {
     /// The hybrid timestamp at which the load started, for comparison with invalidation marks. 0 if not provided.
     #[prost(fixed64, tag = "10")]
     pub load_start: u64,
+    /// The HTTP headers to serve with the value, as lines of the form `name: value`.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub header_lines: ::prost::bytes::Bytes,
+    /// The lifetime that an HTTP origin gave the value, for a revalidation that does not repeat it.
+    #[prost(uint32, optional, tag = "12")]
+    pub max_age_seconds: ::core::option::Option<u32>,
 }
 /// The origin's caching directives for a value, other than the TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -760,6 +779,9 @@ pub struct Found {
     /// See `Entry.load_start`.
     #[prost(fixed64, tag = "10")]
     pub load_start: u64,
+    /// See `Entry.header_lines`.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub header_lines: ::prost::bytes::Bytes,
 }
 /// The responder does not own the key in its view.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -4,12 +4,13 @@
 //! messages of `proto/larder/peer/v1/peer.proto` directly. Other messages and malformed input fall back to prost.
 //! Property tests check that both paths agree.
 
+mod gets;
 mod responses;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
-pub(super) use self::responses::ResponseFrame;
+pub(super) use self::{gets::GetFrame, responses::ResponseFrame};
 use super::{
     limits::FIELDS_MAX,
     proto::{Answer, Chunk, Found, Frame, Get, Request, Reuse, Version, answer::Outcome, request::Op},
@@ -63,6 +64,7 @@ mod found {
     pub(super) const TAGS: u64 = super::key(8, super::LEN);
     pub(super) const REUSE: u64 = super::key(9, super::LEN);
     pub(super) const LOAD_START: u64 = super::key(10, super::FIXED64);
+    pub(super) const HEADER_LINES: u64 = super::key(11, super::LEN);
 }
 
 mod chunk {
@@ -186,77 +188,6 @@ pub(super) fn read_frame(message: &Bytes, fields: usize) -> Option<Frame> {
         Some(())
     })?;
     Some(frame)
-}
-
-/// A borrowed frame that contains only gets, which is the common case.
-pub(super) struct GetFrame<'a> {
-    message: &'a Bytes,
-    pub(super) clock: u64,
-    pub(super) view: u64,
-    pub(super) groups: Vec<&'a str>,
-    pub(super) count: usize,
-}
-
-/// A get request that borrows its key from the frame.
-pub(super) struct GetRef<'a> {
-    pub(super) id: u64,
-    pub(super) group: u32,
-    pub(super) key: &'a [u8],
-    pub(super) left_ms: u64,
-    pub(super) get: Get,
-}
-
-impl<'a> GetFrame<'a> {
-    /// Scans the top-level fields. Returns `None` if the frame is malformed or carries more than requests.
-    pub(super) fn parse(message: &'a Bytes) -> Option<Self> {
-        let mut get_frame = Self { message, clock: 0, view: 0, groups: Vec::new(), count: 0 };
-        FieldReader::new(message).for_each_field(|key, reader| {
-            match key {
-                frame::REQUESTS => {
-                    reader.length_delimited()?;
-                    get_frame.count += 1;
-                }
-                frame::CLOCK => get_frame.clock = reader.fixed64()?,
-                frame::VIEW => get_frame.view = reader.fixed64()?,
-                frame::GROUPS if get_frame.groups.len() < FIELDS_MAX => {
-                    get_frame.groups.push(str::from_utf8(reader.length_delimited()?).ok()?);
-                }
-                _ => return None,
-            }
-            Some(())
-        })?;
-        (get_frame.count + get_frame.groups.len() <= FIELDS_MAX).then_some(get_frame)
-    }
-
-    /// Passes each get to the callback. Returns `None` if a request is not a simple get or the callback rejects it.
-    pub(super) fn try_for_each(&self, mut visit: impl FnMut(GetRef<'a>) -> Option<()>) -> Option<()> {
-        FieldReader::new(self.message).for_each_field(|key, reader| match key {
-            frame::REQUESTS => visit(read_get_ref(reader.nested()?)?),
-            frame::CLOCK | frame::VIEW => reader.fixed64().map(|_| ()),
-            _ => reader.length_delimited().map(|_| ()),
-        })
-    }
-}
-
-fn read_get_ref(reader: FieldReader<'_>) -> Option<GetRef<'_>> {
-    let mut get_ref = GetRef { id: 0, group: 0, key: &[], left_ms: 0, get: Get::default() };
-    let mut has_get = false;
-    reader.for_each_field(|key, reader| {
-        match key {
-            request::ID => get_ref.id = reader.fixed64()?,
-            // Truncate to 32 bits, as prost does.
-            request::GROUP => get_ref.group = reader.varint()? as u32,
-            request::KEY => get_ref.key = reader.length_delimited()?,
-            request::LEFT_MS => get_ref.left_ms = reader.varint()?,
-            request::GET if !has_get => {
-                read_get(reader.nested()?, &mut get_ref.get)?;
-                has_get = true;
-            }
-            _ => return None,
-        }
-        Some(())
-    })?;
-    has_get.then_some(get_ref)
 }
 
 fn read_request(reader: FieldReader<'_>, request: &mut Request) -> Option<()> {
@@ -394,12 +325,24 @@ pub(super) struct FoundRef<'a> {
     pub(super) tags: &'a [u32],
     pub(super) reuse: Option<Reuse>,
     pub(super) load_start: u64,
+    pub(super) header_lines: &'a [u8],
 }
 
 /// Appends a `Found` response, with or without a value, to an encoded frame.
 pub(super) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
-    let FoundRef { value, chunked_len, content_type, version, age_ms, ttl_left_ms, lease_ms, tags, reuse, load_start } =
-        *found;
+    let FoundRef {
+        value,
+        chunked_len,
+        content_type,
+        version,
+        age_ms,
+        ttl_left_ms,
+        lease_ms,
+        tags,
+        reuse,
+        load_start,
+        header_lines,
+    } = *found;
     // Encode the fields after the value first, because the length prefix depends on their size.
     let mut tail = FieldBuffer::default();
     if let Some(Version { reading, incarnation }) = version {
@@ -430,7 +373,8 @@ pub(super) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
         + tail.len
         + list_len(tags_len)
         + reuse.map_or(0, |reuse| bytes_len(reuse.encoded_len()))
-        + 9 * usize::from(load_start != 0);
+        + 9 * usize::from(load_start != 0)
+        + list_len(header_lines.len());
     let len = 9 * usize::from(id != 0) + bytes_len(found_len);
     out.reserve(bytes_len(len));
     let mut head = FieldBuffer::default();
@@ -472,6 +416,11 @@ pub(super) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
         let mut field = [found::LOAD_START as u8; 9];
         field[1..].copy_from_slice(&load_start.to_le_bytes());
         out.put_slice(&field);
+    }
+    if !header_lines.is_empty() {
+        put_varint(out, found::HEADER_LINES);
+        put_varint(out, header_lines.len() as u64);
+        out.put_slice(header_lines);
     }
 }
 
@@ -688,6 +637,7 @@ mod tests {
             tags: &found.tags,
             reuse: found.reuse,
             load_start: found.load_start,
+            header_lines: &found.header_lines,
         }
     }
 
@@ -775,7 +725,8 @@ mod tests {
             tags in vec(any::<u32>(), 0..16),
         ) {
             let version = version.map(|(reading, incarnation)| Version { reading, incarnation });
-            let found = Found { version, chunked_len, content_type, lease_ms, tags, load_start, ..found };
+            let header_lines = "link: </2>\n".repeat(tags.len()).into();
+            let found = Found { version, chunked_len, content_type, lease_ms, tags, load_start, header_lines, ..found };
             let mut written = BytesMut::new();
             write_found(&mut written, id, &found_ref(&found));
             let answers = vec![Answer { id, outcome: Some(Outcome::Found(found)) }];

@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, fs, net::SocketAddr, process::Command};
 
 use http::Method;
-use larder_testkit::http::client::{put_key, request, send_request};
+use larder_testkit::{
+    http::client::{put_key, request, send_request},
+    servers::Server,
+};
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -21,7 +24,7 @@ use super::{
 use crate::sink::{SinkMode, wait_for_metric};
 
 #[tokio::test]
-#[ignore = "needs promtool, minutes"]
+#[ignore = "needs promtool, redis, minutes"]
 async fn each_alert_fires_for_its_fault_alone_and_every_panel_has_data() {
     let began = Instant::now();
     let mut cluster = WatchedCluster::start().await;
@@ -67,6 +70,12 @@ async fn fail_each_group(cluster: &WatchedCluster, workload: &Workload, watch: &
     watch.expect_firing(cluster, &alerts).await;
     workload.set_faults(KeyFaults::default());
     cluster.scarce_origin.release();
+    cluster.sink.set_mode(SinkMode::Failing);
+    cluster.redis.pause();
+    watch
+        .expect_firing(cluster, &["LarderChangeFeedDown sessions", "LarderFlushesFailing g", "LarderOriginErrors g"])
+        .await;
+    cluster.redis.resume();
     cluster.sink.set_mode(SinkMode::Healthy);
     watch.expect_silence(cluster).await;
 }

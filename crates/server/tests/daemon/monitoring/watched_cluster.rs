@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use larder_testkit::{
     http::{client::GROUP, origin::Origin},
     loopback::ReservedPort,
+    servers::{RedisServer, Server},
 };
 use tempfile::TempDir;
 
@@ -18,7 +19,7 @@ use crate::{
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 /// The groups, sorted. The first writes behind.
-pub(super) const GROUPS: [&str; 4] = [GROUP, "pages", "reports", "users"];
+pub(super) const GROUPS: [&str; 5] = [GROUP, "pages", "reports", "sessions", "users"];
 
 pub(super) struct WatchedCluster {
     pub(super) nodes: Vec<Daemon>,
@@ -28,6 +29,8 @@ pub(super) struct WatchedCluster {
     pub(super) scarce_origin: Origin,
     /// The origin of the write-behind group.
     pub(super) sink: Arc<Sink>,
+    /// The origin of `sessions`, which follows its changes.
+    pub(super) redis: RedisServer,
     peer_ports: [ReservedPort; 3],
     admin_ports: [ReservedPort; 3],
     /// The `[security]` table and Prometheus's token.
@@ -42,6 +45,7 @@ impl WatchedCluster {
             origin: Origin::start().await,
             scarce_origin: Origin::start().await,
             sink: Sink::start().await,
+            redis: RedisServer::start(),
             peer_ports: NAMES.map(|_| ReservedPort::reserve()),
             admin_ports: NAMES.map(|_| ReservedPort::reserve()),
             security: String::new(),
@@ -103,7 +107,9 @@ impl WatchedCluster {
              [groups.pages]\n{plentiful}\n\
              [groups.users]\n{plentiful}\n\
              [groups.reports]\norigin_budget = 3\nhard_timeout = '5m'\n{scarce}\n\
+             [groups.sessions.origin]\nkind = 'redis'\nurl = '{redis}'\nlisten = true\n\
              {behind}{security}",
+            redis = self.redis.url(),
             data = self.dir.path().join(name),
             plentiful = origin(&self.origin),
             scarce = origin(&self.scarce_origin),

@@ -94,7 +94,7 @@ fn released_state() -> ReleasedState {
 }
 
 fn marks() -> Vec<(SlotCall, SlotReply)> {
-    let (tag, time) = (Mark::Tag(Tag::of(b"shoes")), |number| version(number).reading());
+    let (tag, time) = (Mark::Tag(shoes()), |number| version(number).reading());
     vec![
         (SlotCall::Revoke { group: group(), key: key() }, SlotReply::Revoked),
         (SlotCall::Clock, SlotReply::Clock { reading: time(1) }),
@@ -103,8 +103,8 @@ fn marks() -> Vec<(SlotCall, SlotReply)> {
             SlotReply::Raised { known: time(3) },
         ),
         (
-            SlotCall::Marks { group: group(), marks: vec![(tag, time(4))] },
-            SlotReply::Marks { marks: vec![(Mark::All, time(5)), (tag, time(6))] },
+            SlotCall::Marks { group: group(), marks: vec![(tag, time(4))], page: None },
+            SlotReply::Marks { marks: vec![(Mark::All, time(5)), (tag, time(6))], next_page: None },
         ),
     ]
 }
@@ -172,7 +172,7 @@ fn key() -> Key {
 }
 
 fn value() -> Value {
-    Value::from("{}").with_content_type("application/json").with_tags([Tag::of(b"shoes")].into_iter().collect())
+    Value::from("{}").with_content_type("application/json").with_tags([shoes()].into_iter().collect())
 }
 
 fn meta() -> PeerMeta {
@@ -185,4 +185,9 @@ fn lock_name() -> LockName {
 
 fn token() -> LockToken {
     LockToken::new("t-1").unwrap()
+}
+
+/// Returns a tag without a fingerprint, as the recorded release knew it.
+fn shoes() -> Tag {
+    Tag::new(Tag::of(b"shoes").number()).unwrap()
 }

@@ -1,0 +1,68 @@
+//! A write-through to an origin that changes what it is given.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use larder_core::{
+    Group, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
+    peer::Condition,
+    store::Tags,
+    testing::{fake_peer::FakeNetwork, fake_store::FakeStore, origin::FakeOrigin},
+};
+
+use crate::{Cluster, TIMEOUT};
+
+/// Returns what it was given in capitals. It can't return `fail` and `hang`.
+struct ShoutingOrigin(FakeStore);
+
+impl Store for ShoutingOrigin {
+    fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
+        self.0.update(update)
+    }
+
+    fn reads_back(&self) -> bool {
+        true
+    }
+}
+
+impl Loader for ShoutingOrigin {
+    fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
+        Box::pin(async move {
+            match &self.0.value(&request.key).unwrap()[..] {
+                b"fail" => Err("down".into()),
+                b"hang" => pending().await,
+                bytes => Ok(Loaded::value(bytes.to_ascii_uppercase())),
+            }
+        })
+    }
+}
+
+/// Returns a cluster, and the group on the owner of `k` and on another node.
+fn start() -> (Cluster, Group, Group) {
+    let origin = Arc::new(ShoutingOrigin(FakeStore::new(1)));
+    let cluster = Cluster::with_groups(&FakeNetwork::default(), 2, FakeOrigin::new(1), |node| {
+        node.open_group_through("g", GroupConfig::default(), origin.clone(), origin.clone())
+    });
+    let [owner, other] = [cluster.owner("k"), cluster.stand_in("k")].map(|index| cluster.groups[index].clone());
+    (cluster, owner, other)
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_caches_the_origins_bytes_with_its_own_metadata() {
+    let ((_cluster, owner, other), ttl) = (start(), Some(Duration::from_secs(7)));
+    let value = |text: &'static str| {
+        Value::from(text).with_content_type("text/plain").with_tags(Tags::from_names(["t"]).unwrap())
+    };
+    let version = other.put("k", value("fig"), ttl, Condition::Always, TIMEOUT).await.unwrap();
+    let hit = owner.get_now(b"k").unwrap();
+    assert_eq!((hit.value, hit.version, hit.ttl_left), (Some(value("FIG")), version, ttl));
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_that_cannot_be_read_back_is_acknowledged_and_leaves_nothing_cached() {
+    let (_cluster, owner, other) = start();
+    for text in ["fig", "fail", "fig", "hang"] {
+        other.put("k", text.into(), None, Condition::Always, TIMEOUT).await.unwrap();
+        assert_eq!(owner.get_now(b"k").is_some(), text == "fig");
+    }
+}

@@ -1,0 +1,44 @@
+//! The [row format](crate::SqlFormat::Row). The server builds the JSON, so that every column type works.
+
+use bytes::Bytes;
+use serde_json::{Deserializer, Value as Json};
+
+/// Wraps a query so that it returns each row as one JSON column.
+pub(super) fn as_json(sql: &str) -> String {
+    // The line break ends a trailing comment.
+    format!(
+        "WITH larder_row AS ({}\n) SELECT row_to_json(larder_row.*) FROM larder_row",
+        sql.trim_end().trim_end_matches(';')
+    )
+}
+
+/// Describes the first member of a row from `select_many`, which is the key.
+#[derive(Clone, Copy)]
+pub(super) struct RowKey {
+    /// Whether the member is no part of the value.
+    pub(super) is_extra: bool,
+    pub(super) is_bytea: bool,
+}
+
+impl RowKey {
+    /// Returns a row's key and its value. Returns `None` if the first member can't be a key.
+    pub(super) fn split(self, row: &Bytes) -> Option<(Bytes, Bytes)> {
+        let (_name, rest) = take_json(row.strip_prefix(b"{")?)?;
+        let (key, rest) = take_json(rest.strip_prefix(b":")?)?;
+        let key = match key {
+            Json::String(hex) if self.is_bytea => {
+                data_encoding::HEXLOWER.decode(hex.strip_prefix("\\x")?.as_bytes()).ok()?.into()
+            }
+            Json::String(text) => text.into(),
+            Json::Number(number) => number.to_string().into(),
+            _ => return None,
+        };
+        Some((key, if self.is_extra { [b"{", rest.strip_prefix(b",")?].concat().into() } else { row.clone() }))
+    }
+}
+
+/// Parses the JSON value at the start of `text`, and returns it with the rest.
+fn take_json(text: &[u8]) -> Option<(Json, &[u8])> {
+    let mut values = Deserializer::from_slice(text).into_iter();
+    Some((values.next()?.ok()?, &text[values.byte_offset()..]))
+}

@@ -1,0 +1,110 @@
+//! What the SQLite and PostgreSQL origins share.
+
+use bytes::Bytes;
+use larder_core::{Error, Loaded, LogLimit, UpdateError, Value};
+
+use crate::{ConfigError, too_large};
+
+/// How an SQL origin turns the row that `select` returns into a value.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub enum SqlFormat {
+    /// The row's only column is the value.
+    #[default]
+    Value,
+    /// The value is a JSON object with a member for each column.
+    ///
+    /// The first column of `select_many` must be the key. It is either the first column of `select` too, or an extra
+    /// one before those.
+    Row,
+}
+
+impl SqlFormat {
+    pub(crate) fn to_loaded(self, bytes: Option<Bytes>, len_max: usize) -> Result<Loaded, Error> {
+        match (bytes, self) {
+            (None, _) => Ok(Loaded::nothing()),
+            (Some(bytes), _) if bytes.len() > len_max => Err(too_large(len_max)),
+            (Some(bytes), Self::Value) => Ok(Loaded::value(bytes)),
+            (Some(bytes), Self::Row) => Ok(Loaded::value(Value::new(bytes).with_content_type("application/json"))),
+        }
+    }
+}
+
+/// Given the column names of both statements in the row format, returns whether `select_many` has an extra one. Without
+/// one, `sql`, the text of `select`, must show that the first column is the key. Any other would mix up rows.
+pub(crate) fn has_extra_key_column(sql: &str, select: &[&str], select_many: &[&str]) -> Result<bool, ConfigError> {
+    let starts_with_key =
+        find_key_column(sql).zip(select.first()).is_some_and(|(key, first)| key.eq_ignore_ascii_case(first));
+    match select_many.strip_suffix(select) {
+        Some([]) if starts_with_key => Ok(false),
+        Some([_]) => Ok(true),
+        _ => Err(ConfigError::new(
+            "select_many",
+            "must return the key, and then the same columns as select, as in SELECT id, *",
+        )),
+    }
+}
+
+pub(crate) fn warn_of_several_rows(limit: &LogLimit, statement: &str) {
+    if let Some(skipped) = limit.admit(statement) {
+        tracing::warn!(
+            statement,
+            skipped,
+            "a select matched several rows for one key, and the first is served: select by a unique column"
+        );
+    }
+}
+
+/// The error of a put that changed no row and left none. Another writer may yet insert the row.
+pub(crate) fn no_row_error(database: &str) -> UpdateError {
+    let message = format!("the {database} origin's upsert changed no row, and the key has none: insert the row first");
+    UpdateError::premature(Error::origin(message).withdrawing_key())
+}
+
+/// Returns the column name in a simple `column = $1` or `$1 = column` comparison, if there is one.
+pub(crate) fn find_key_column(select: &str) -> Option<&str> {
+    let at = select.find("$1").or_else(|| select.find(['$', '?', ':', '@']))?;
+    let (before, rest) = select.split_at(at);
+    let after = rest[1..].trim_start_matches(|char: char| char.is_ascii_digit());
+    if let Some(compared) = before.trim_end().strip_suffix('=') {
+        return trailing_identifier(compared.strip_suffix('=').unwrap_or(compared).trim_end());
+    }
+    let compared = after.trim_start().strip_prefix('=')?;
+    let compared = compared.strip_prefix('=').unwrap_or(compared).trim_start();
+    // Find the end of the possibly qualified and quoted name.
+    let end =
+        compared.find(|char: char| !is_identifier_char(char) && !r#"."`[]"#.contains(char)).unwrap_or(compared.len());
+    let is_call = compared[end..].trim_start().starts_with('(');
+    if is_call { None } else { trailing_identifier(&compared[..end]) }
+}
+
+fn trailing_identifier(text: &str) -> Option<&str> {
+    let quoted = |open| text[..text.len() - 1].rfind(open).map(|at| &text[at + 1..text.len() - 1]);
+    let name = match text.chars().next_back()? {
+        '"' => quoted('"')?,
+        '`' => quoted('`')?,
+        ']' => quoted('[')?,
+        _ => &text[text.trim_end_matches(is_identifier_char).len()..],
+    };
+    (!name.is_empty()).then_some(name)
+}
+
+/// Returns whether `char` can be part of an unquoted name. SQLite allows every non-ASCII character there.
+fn is_identifier_char(char: char) -> bool {
+    char.is_ascii_alphanumeric() || char == '_' || !char.is_ascii()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn row_that_does_not_start_with_its_key_needs_an_extra_column() {
+        let judge = |key, many: &[&str]| {
+            has_extra_key_column(&format!("SELECT * FROM t WHERE {key} = $1"), &["id", "owner"], many).ok()
+        };
+        assert_eq!(judge("t.id", &["id", "owner"]), Some(false));
+        assert_eq!(judge("owner", &["id", "owner"]), None);
+        assert_eq!(judge("owner", &["owner", "id", "owner"]), Some(true));
+    }
+}

@@ -1,0 +1,108 @@
+//! What SQLite and PostgreSQL must do alike: rows as values, and the judgement of failed writes.
+
+use larder_core::{
+    Key, Loaded, Loader, Store, UpdateError, Value,
+    testing::{loader::request, store::put},
+};
+use larder_origin::{PostgresConfig, PostgresOrigin, SqlFormat, SqliteConfig, SqliteOrigin};
+use larder_testkit::{log::LogCapture, servers::postgres::PostgresServer};
+
+const SCHEMA: &str = "CREATE TABLE shelves (name text PRIMARY KEY);
+    CREATE TABLE jars (id int, shelf text REFERENCES shelves CHECK (shelf <> 'floor'), litres real);
+    INSERT INTO shelves VALUES ('top');
+    INSERT INTO jars VALUES (1, 'top', 0.5), (2, NULL, NULL), (3, NULL, NULL), (3, NULL, NULL)";
+const SELECT: &str = "SELECT * FROM jars WHERE id = $1;";
+const UPDATE: &str = "UPDATE jars SET shelf = $2 WHERE id = $1 AND shelf IS DISTINCT FROM $2";
+
+fn key(id: u8) -> Key {
+    Key::new(id.to_string()).unwrap()
+}
+
+#[tokio::test]
+async fn sqlite_serves_rows_and_judges_writes() {
+    for columns in ["jars.*", "asked.value, jars.*"] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("jars.db");
+        let admin = rusqlite::Connection::open(&path).unwrap();
+        admin.execute_batch(SCHEMA).unwrap();
+        let config = SqliteConfig::new(path.to_str().unwrap(), SELECT)
+            .format(SqlFormat::Row)
+            .upsert(UPDATE)
+            .select_many(format!("SELECT {columns} FROM json_each($1) AS asked JOIN jars ON jars.id = asked.value"))
+            .upsert_many("UPDATE jars SET shelf = $2 ->> put.key FROM json_each($1) AS put WHERE jars.id = put.value");
+        let (origin, run) = (SqliteOrigin::open(config).unwrap(), |sql: &str| admin.execute_batch(sql).unwrap());
+        assert_rows_are_objects(&origin, run).await;
+        assert_only_bad_values_are_condemned(&origin, run).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_serves_rows_and_judges_writes() {
+    for columns in ["*", "id, *"] {
+        let server = PostgresServer::start();
+        let admin = server.admin();
+        admin.run(SCHEMA);
+        let config = PostgresConfig::new(server.url(), SELECT)
+            .format(SqlFormat::Row)
+            .upsert(UPDATE)
+            .select_many(format!("SELECT {columns} FROM jars WHERE id = ANY($1)"))
+            .upsert_many("UPDATE jars SET shelf = v FROM unnest($1::int[], $2::text[]) AS put (k, v) WHERE id = k");
+        let (origin, run) = (PostgresOrigin::new(config).unwrap(), |sql: &str| admin.run(sql));
+        assert_rows_are_objects(&origin, run).await;
+        let log = LogCapture::start();
+        for (id, warnings) in [(1, 0), (3, 1)] {
+            origin.load(request(&key(id))).await.unwrap();
+            assert_eq!(log.count("several rows"), warnings);
+        }
+        assert_only_bad_values_are_condemned(&origin, run).await;
+    }
+}
+
+async fn assert_rows_are_objects(origin: &impl Loader, run: impl Fn(&str)) {
+    let assert_row = async |json: &'static str| {
+        let row = Loaded::value(Value::from(json).with_content_type("application/json"));
+        assert_eq!(origin.load(request(&key(1))).await.unwrap(), row);
+        let batch = origin.load_many(vec![request(&key(9)), request(&key(1))]).await.unwrap();
+        assert_eq!(batch.into_iter().map(Result::unwrap).collect::<Vec<_>>(), [Loaded::nothing(), row]);
+    };
+    assert_row(r#"{"id":1,"shelf":"top","litres":0.5}"#).await;
+    run("ALTER TABLE jars ADD COLUMN lid text");
+    assert_row(r#"{"id":1,"shelf":"top","litres":0.5,"lid":null}"#).await;
+}
+
+fn verdict(result: &Result<(), UpdateError>) -> &'static str {
+    match result {
+        Ok(()) => "done",
+        Err(error) if error.is_premature() => "premature",
+        Err(UpdateError::Refused(_)) => "condemned",
+        Err(UpdateError::Unreached(_)) => "held",
+        Err(error) => panic!("{error:?}"),
+    }
+}
+
+async fn assert_only_bad_values_are_condemned(origin: &impl Store, run: impl Fn(&str)) {
+    assert!(origin.reads_back());
+    // Each put is tried alone, and in a batch with a valid one.
+    let assert_verdict = async |id, shelf: &'static str, expected| {
+        assert_eq!(verdict(&origin.update(put(&key(id), shelf, 1)).await), expected, "{id} {shelf}");
+        let batch = origin.update_many(vec![put(&key(id), shelf, 1), put(&key(2), "top", 1)]).await;
+        assert_eq!(
+            [verdict(&batch[0]), verdict(&batch[1])],
+            [expected, if expected == "held" { "held" } else { "done" }],
+            "{id} {shelf}"
+        );
+    };
+    assert_verdict(1, "top", "done").await;
+    assert_verdict(1, "floor", "condemned").await;
+    assert_verdict(1, "cellar", "premature").await;
+    assert_verdict(9, "top", "premature").await;
+    for (change, undo) in
+        [("jars RENAME shelf TO place", "jars RENAME place TO shelf"), ("jars RENAME TO pots", "pots RENAME TO jars")]
+    {
+        run(&format!("ALTER TABLE {change}"));
+        assert_verdict(1, "top", "held").await;
+        run(&format!("ALTER TABLE {undo}"));
+        assert_verdict(1, "top", "done").await;
+    }
+}
