@@ -36,13 +36,20 @@ pub(crate) fn has_extra_key_column(sql: &str, select: &[&str], select_many: &[&s
     let starts_with_key =
         find_key_column(sql).zip(select.first()).is_some_and(|(key, first)| key.eq_ignore_ascii_case(first));
     match select_many.strip_suffix(select) {
-        Some([]) if starts_with_key => Ok(false),
+        Some([]) if starts_with_key && reads_one_table(sql) => Ok(false),
         Some([_]) => Ok(true),
         _ => Err(ConfigError::new(
             "select_many",
             "must return the key, and then the same columns as select, as in SELECT id, *",
         )),
     }
+}
+
+/// With several tables, the first column may only share its name with the key's.
+fn reads_one_table(select: &str) -> bool {
+    let select = select.to_ascii_lowercase();
+    let tables = select.split_whitespace().skip_while(|word| *word != "from").take_while(|word| *word != "where");
+    select.matches("select").count() == 1 && !tables.into_iter().any(|word| word == "join" || word.contains(','))
 }
 
 pub(crate) fn warn_of_several_rows(limit: &LogLimit, statement: &str) {
@@ -106,5 +113,14 @@ mod tests {
         assert_eq!(judge("t.id", &["id", "owner"]), Some(false));
         assert_eq!(judge("owner", &["id", "owner"]), None);
         assert_eq!(judge("owner", &["owner", "id", "owner"]), Some(true));
+    }
+
+    #[test]
+    fn select_of_several_tables_needs_an_extra_key_column() {
+        for tables in ["p JOIN u ON u.p = p.id WHERE", "p, u WHERE u.p = p.id AND"] {
+            let select = format!("SELECT p.* FROM {tables} u.id = $1");
+            assert!(has_extra_key_column(&select, &["id"], &["id"]).is_err(), "{select}");
+            assert!(has_extra_key_column(&select, &["id"], &["id", "id"]).unwrap());
+        }
     }
 }

@@ -393,8 +393,8 @@ impl Group {
             fresh_until,
             keep_until: fresh_until + window,
         };
-        let value = value.clone().map(|value| with_known_lifetime(value, &transferred.meta));
-        let stored = self.0.store.insert_newer(key.as_bytes(), value, meta, self.now());
+
+        let stored = self.0.store.insert_newer(key.as_bytes(), value.clone(), meta, self.now());
         matches!(stored, crate::store::ConditionalInsert::Stored)
     }
 
@@ -430,15 +430,4 @@ impl Group {
         let owner = || node.view().owner(slot, key).map(|member| member.name.clone());
         node.ownership().likely_holder(slot).or_else(owner).filter(|name| name != node.name())
     }
-}
-
-/// Takes a value's present ttl as its lifetime after a revalidation, if its previous owner did not report one.
-fn with_known_lifetime(value: Value, meta: &PeerMeta) -> Value {
-    if value.validator().is_none() || value.max_age_seconds().is_some() {
-        return value;
-    }
-    value.with_max_age_seconds(
-        meta.ttl_left
-            .and_then(|left| left.saturating_add(meta.age.saturating_sub(PUSH_TIMEOUT)).as_secs().try_into().ok()),
-    )
 }

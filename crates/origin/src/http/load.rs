@@ -110,12 +110,16 @@ impl HttpOrigin {
         }
         response.extensions_mut().insert(Redirected);
         let Loaded { found, ttl } = self.interpret(response, len_max).await.map_err(|error| blame(&url, error))?;
+        let redirects_last = ttls.iter().flatten().min().copied();
         ttls.push(ttl);
         let shortest = ttls.iter().flatten().min().copied();
         Ok(match found {
             // A step without a lifetime has the group's ttl.
             Found::Value(value) if ttls.contains(&None) => Loaded::value(value.with_expiry(shortest)),
-            Found::Nothing if ttls.contains(&None) => Loaded { found, ttl: shortest.filter(Duration::is_zero) },
+            // The stale windows end with the redirects too.
+            Found::Value(value) => Loaded { found: Found::Value(value.with_expiry(redirects_last)), ttl: shortest },
+            // Either this lifetime or `negative_ttl` may be the shorter one.
+            Found::Nothing if ttls.contains(&None) => Loaded { found, ttl: shortest.map(|_| Duration::ZERO) },
             found => Loaded { found, ttl: shortest },
         })
     }

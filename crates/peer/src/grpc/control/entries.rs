@@ -45,6 +45,7 @@ fn encode_entry(entry: &PushedEntry) -> proto::Entry {
         reuse: value.as_ref().and_then(convert::encode_reuse),
         header_lines: value.as_ref().map(|value| Bytes::copy_from_slice(value.header_lines())).unwrap_or_default(),
         max_age_seconds: value.as_ref().and_then(Value::max_age_seconds),
+        knows_max_age: true,
     }
 }
 
@@ -56,11 +57,15 @@ fn parse_entry(entry: proto::Entry) -> Result<PushedEntry, Error> {
     if value.as_ref().is_some_and(|value| value.len() > PUSH_VALUE_LEN_MAX) {
         return Err(invalid("a pushed value is too long"));
     }
+    let max_age_seconds = match entry.knows_max_age || validator.is_empty() {
+        true => entry.max_age_seconds,
+        false => ttl_left_ms.and_then(|left| left.saturating_add(age_ms).div_ceil(1000).try_into().ok()),
+    };
     let value = value.map(|bytes| {
         let value =
             convert::parse_value(Bytes::copy_from_slice(&bytes), content_type).with_tags(convert::parse_tags(&tags));
         let value = value.with_reuse(convert::parse_reuse(reuse));
-        let value = value.with_header_lines(&entry.header_lines).with_max_age_seconds(entry.max_age_seconds);
+        let value = value.with_header_lines(&entry.header_lines).with_max_age_seconds(max_age_seconds);
         if validator.is_empty() { value } else { value.with_validator(validator) }
     });
     let version = parse_version(version.ok_or_else(|| invalid("a pushed entry has no version"))?);
@@ -95,5 +100,23 @@ mod tests {
             assert_eq!(sent.reuse.is_some(), reuse == directives, "default directives are omitted");
             assert_eq!(parse_entry(sent).unwrap().value.unwrap().reuse(), reuse);
         }
+    }
+
+    #[test]
+    fn lifetime_is_inferred_only_for_a_sender_that_reports_none() {
+        let max_age = |knows_max_age| {
+            let entry = proto::Entry {
+                key: "k".into(),
+                value: Some("v".into()),
+                validator: "e".into(),
+                version: Some(encode_version(Version::ZERO)),
+                age_ms: 4_000,
+                ttl_left_ms: Some(5_900),
+                knows_max_age,
+                ..proto::Entry::default()
+            };
+            parse_entry(entry).unwrap().value.unwrap().max_age_seconds()
+        };
+        assert_eq!([true, false].map(max_age), [None, Some(10)]);
     }
 }

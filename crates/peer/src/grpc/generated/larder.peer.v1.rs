@@ -463,6 +463,9 @@ pub struct Entry {
     /// The lifetime that an HTTP origin gave the value, for a revalidation that does not repeat it.
     #[prost(uint32, optional, tag = "12")]
     pub max_age_seconds: ::core::option::Option<u32>,
+    /// Whether the sender knows `max_age_seconds`. If not, the receiver takes the value's present TTL for it.
+    #[prost(bool, tag = "13")]
+    pub knows_max_age: bool,
 }
 /// The origin's caching directives for a value, other than the TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

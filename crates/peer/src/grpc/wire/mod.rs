@@ -537,7 +537,7 @@ fn varint_len(number: u64) -> usize {
 mod tests {
     use proptest::{collection::vec, option, prelude::*};
 
-    use super::*;
+    use super::{gets::GetRef, *};
     use crate::grpc::{
         codec::count_fields,
         proto::{Chunk, Failed, NotHeld, Ping, Push, Recall},
