@@ -70,7 +70,8 @@ cargo xtask COMMAND
   torture  [--seconds N] [--seed S]: check client histories while nodes and links fail, for longer than `test` has
            time for
   outages  [--seconds N]: minute-long outages of etcd, Consul and an origin; `test` uses a few seconds
-  upgrade  restart a cluster of 02def45 node by node into this version; LARDER_OLD_BINARY skips building the old one
+  rollouts restart, replace and scale clusters under load, with gossip, DNS and etcd
+  upgrade  restart clusters of older builds node by node into this one; LARDER_OLD_BINARY names one instead
   explore  check every reachable state of a slot on three nodes, and of small sets of writes
   help     this text
 ";
@@ -117,6 +118,7 @@ fn main() -> ExitCode {
         ["sanitize"] => Steps::new().step("sanitize", sanitize::sanitize).finish(),
         ["torture", arguments @ ..] => Steps::new().step("torture", || torture::torture(arguments)).finish(),
         ["outages", arguments @ ..] => Steps::new().step("outages", || torture::outages(arguments)).finish(),
+        ["rollouts"] => Steps::new().step("rollouts", upgrade::rollouts).finish(),
         ["upgrade"] => Steps::new().step("upgrade", upgrade::upgrade).finish(),
         ["smoke"] => Steps::new().step("smoke", || smoke::smoke(&needs::SkipList::from_env())).finish(),
         ["explore"] => Steps::new().step("explore", explore).finish(),

@@ -1,4 +1,4 @@
-//! `upgrade`: a rolling upgrade from the oldest supported version, with real binaries.
+//! `upgrade`: a rolling upgrade from each supported version, with real binaries. `rollouts`: ordinary deploys.
 
 use std::{env, fs, path::PathBuf, process::Command};
 
@@ -8,29 +8,39 @@ use crate::{
     workspace,
 };
 
-/// The oldest commit whose nodes can share a cluster with current ones.
-const OLD_COMMIT: &str = "02def45";
+/// The commits whose nodes can share a cluster with current ones.
+const OLD_COMMITS: [&str; 2] = ["9b86166b", "02def45"];
 
-/// Names a `larder` binary to upgrade from, instead of building [`OLD_COMMIT`].
+/// Names a `larder` binary to upgrade from, instead of building [`OLD_COMMITS`].
 const OLD_BINARY_ENV: &str = "LARDER_OLD_BINARY";
 
 pub(crate) fn upgrade() -> TaskResult {
-    let old = match env::var_os(OLD_BINARY_ENV) {
-        Some(path) => {
-            fs::canonicalize(&path).map_err(|error| format!("{OLD_BINARY_ENV} names {}: {error}.", path.display()))?
-        }
-        None => build_old_binary()?,
-    };
-    let mut tests = cargo(["test", "--workspace", "--all-features", "--locked", "--test", "daemon"]);
-    run(tests.args(["--", "upgrade::", "--ignored", "--nocapture", "--test-threads=1"]).env(OLD_BINARY_ENV, old))
+    let upgrade_from = |old: PathBuf| run(tests_in("upgrade::").env(OLD_BINARY_ENV, old));
+    match env::var_os(OLD_BINARY_ENV) {
+        Some(path) => upgrade_from(
+            fs::canonicalize(&path).map_err(|error| format!("{OLD_BINARY_ENV} names {}: {error}.", path.display()))?,
+        ),
+        None => OLD_COMMITS.into_iter().try_for_each(|commit| upgrade_from(build_old_binary(commit)?)),
+    }
 }
 
-/// Builds [`OLD_COMMIT`] under `target/`. The extracted files have the commit's time, so later runs rebuild nothing.
-fn build_old_binary() -> TaskResult<PathBuf> {
-    let dir = workspace::root().join("target/upgrade").join(OLD_COMMIT);
+pub(crate) fn rollouts() -> TaskResult {
+    run(&mut tests_in("rollouts::"))
+}
+
+/// Returns a command that runs the ignored tests in one module of the daemon's tests, one at a time.
+fn tests_in(module: &str) -> Command {
+    let mut tests = cargo(["test", "--workspace", "--all-features", "--locked", "--test", "daemon"]);
+    tests.args(["--", module, "--ignored", "--nocapture", "--test-threads=1"]);
+    tests
+}
+
+/// Builds `commit` under `target/`. The extracted files have the commit's time, so later runs rebuild nothing.
+fn build_old_binary(commit: &str) -> TaskResult<PathBuf> {
+    let dir = workspace::root().join("target/upgrade").join(commit);
     let archive = dir.with_extension("tar");
     fs::create_dir_all(&dir)?;
-    run(Command::new("git").args(["archive", OLD_COMMIT, "--output"]).arg(&archive).current_dir(workspace::root()))
+    run(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(workspace::root()))
         .map_err(|error| format!("{error} Fetch the full history, or set {OLD_BINARY_ENV}."))?;
     run(Command::new("tar").arg("-xf").arg(&archive).current_dir(&dir))?;
     let mut build = cargo(["build", "--locked", "--package", "larder-server", "--target-dir", "target"]);

@@ -45,6 +45,8 @@ mod peer_views;
 pub mod placement;
 pub mod reserve;
 mod reuse;
+#[doc(hidden)]
+pub mod roll_call;
 mod rules;
 pub mod standing;
 pub mod stats;

@@ -5,7 +5,7 @@ use std::{fmt, future::ready, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-use crate::{Error, ErrorKind, Moment};
+use crate::{Error, ErrorKind, Moment, roll_call::RollEntry};
 
 /// The maximum number of members in a view.
 pub const MEMBERS_MAX: usize = 4096;
@@ -142,6 +142,12 @@ impl Members {
         Ok(Self { list: members.into(), rank: 0 })
     }
 
+    /// Returns the members for which `state_of` gives a state, each in that state.
+    pub(crate) fn with_states(&self, state_of: impl Fn(&str) -> Option<MemberState>) -> Self {
+        let list = self.iter().filter_map(|member| Some(Member { state: state_of(&member.name)?, ..member.clone() }));
+        Self { list: list.collect(), rank: self.rank }
+    }
+
     /// Sets the registry revision or index at which the list was read.
     #[must_use]
     pub fn ranked(self, rank: u64) -> Self {
@@ -259,6 +265,12 @@ pub trait Membership: Send + Sync + 'static {
     fn is_fixed(&self) -> bool {
         false
     }
+
+    /// Merges a peer's roll and returns this node's, if the members announce themselves over the link (W6).
+    #[doc(hidden)]
+    fn exchange_roll(&self, _entries: Vec<RollEntry>) -> Option<Vec<RollEntry>> {
+        None
+    }
 }
 
 impl<M: Membership + ?Sized> Membership for Arc<M> {
@@ -284,6 +296,10 @@ impl<M: Membership + ?Sized> Membership for Arc<M> {
 
     fn is_fixed(&self) -> bool {
         (**self).is_fixed()
+    }
+
+    fn exchange_roll(&self, entries: Vec<RollEntry>) -> Option<Vec<RollEntry>> {
+        (**self).exchange_roll(entries)
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 use arc_swap::{ArcSwap, Guard};
 use futures_util::{StreamExt, stream};
 use parking_lot::{Mutex, RwLock};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::{
     Clock, Error, ErrorKind, Loader, Locks, Member, Members, Membership, Moment, NodeIdentity, PeerService, Store,
@@ -21,7 +21,6 @@ use crate::{
     group::{Group, GroupConfig, GroupWriteMode},
     link::Peer,
     lock::{EarlierLocks, LockManager},
-    membership::LOOK_TIME_MAX,
     peer_service::NodePeerService,
     placement::{Slot, SlotSet},
     rules::{Rule, is_enabled},
@@ -31,6 +30,7 @@ use crate::{
     view::{KeyRoute, Ring, View},
 };
 
+mod follow;
 mod groups;
 mod known_members;
 mod late_groups;
@@ -60,9 +60,6 @@ const GREETING_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// The maximum number of concurrent greetings. Each uses its own connection.
 const GREETINGS_MAX: usize = 32;
-
-/// The minimum interval between membership refreshes, because peers could report thousands of unknown views.
-const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// The settings and dependencies of a [`Node`].
 pub struct NodeConfig {
@@ -141,6 +138,7 @@ struct NodeInner {
     view_changes: Counter,
     groups: RwLock<GroupRegistry>,
     late_groups: LateGroups,
+    membership: OnceLock<Weak<dyn Membership>>,
     issues_no_tickets: AtomicBool,
     reporter: Mutex<Option<Weak<dyn Reporter>>>,
     /// Weak, because groups and lock services hold the node. The application's handles hold the strong references.
@@ -223,6 +221,7 @@ impl Node {
             view_changes: Counter::default(),
             groups: RwLock::default(),
             late_groups: LateGroups::default(),
+            membership: OnceLock::new(),
             issues_no_tickets: AtomicBool::new(false),
             reporter: Mutex::default(),
             load_locks: Arc::downgrade(&resources.load_locks),
@@ -399,6 +398,9 @@ impl Node {
             return Err(Error::new(ErrorKind::Invalid, format!("{GROUPS_MAX} groups are open, which is the limit")));
         }
         self.0.contact.limit_to_lease(config.hot_lease);
+        if let Some(until) = groups.take_closed_lease(&name).filter(|until| self.clock().now() < *until) {
+            self.0.ownership.inherit_leases(&Slot::all().collect(), until);
+        }
         let group = Group::new(self.clone().without_resources(), name, config, loader, writes);
         self.import_kept_write_state(&group);
         groups.insert(&group);
@@ -522,51 +524,6 @@ impl Node {
     #[must_use]
     pub fn service(&self, protocol: Protocol) -> Arc<dyn PeerService> {
         Arc::new(NodePeerService { node: self.clone(), protocol })
-    }
-
-    /// Applies each member list from `membership` until it closes. Invalid lists are logged and skipped.
-    ///
-    /// Also refreshes the membership whenever a peer reports a view that this node does not know (W1).
-    pub async fn follow(self, membership: Arc<dyn Membership>) {
-        let (proofs, proof_source) = (membership.authority(), membership.clone());
-        let proving = async {
-            match proofs {
-                Some(proofs) => self.clone().follow_authority(proofs, proof_source).await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            () = proving => {}
-            () = self.clone().follow_members(membership) => {}
-        }
-    }
-
-    async fn follow_members(self, membership: Arc<dyn Membership>) {
-        let (mut members, views) = (membership.members(), self.0.identity.peer_views());
-        let mut wanted = Vec::new();
-        loop {
-            let list = members.borrow_and_update().clone();
-            let node = self.clone();
-            let changed = tokio::task::spawn_blocking(move || node.change_view(list)).await;
-            if let Ok(Err(error)) = changed {
-                tracing::error!(%error, "the new member list is not used");
-            }
-            if !wanted.is_empty() {
-                views.mark_refreshed(&wanted);
-                sleep(REFRESH_INTERVAL_MIN).await;
-            }
-            wanted = tokio::select! {
-                changed = members.changed() => match changed {
-                    Ok(()) => Vec::new(),
-                    Err(_) => return,
-                },
-                wanted = views.next_views_to_refresh() => {
-                    // Treat a timeout like a refresh that found no change.
-                    let _in_time = timeout(LOOK_TIME_MAX, membership.look()).await;
-                    wanted
-                }
-            };
-        }
     }
 }
 

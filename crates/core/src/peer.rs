@@ -218,6 +218,11 @@ pub enum PeerError {
 }
 
 impl PeerError {
+    /// Returns whether the peer does not have the request's group.
+    pub(crate) fn is_unknown_group(&self) -> bool {
+        matches!(self, Self::Remote(error) if error.kind() == ErrorKind::UnknownGroup)
+    }
+
     /// Creates an error for a request that was never sent.
     pub fn not_sent(message: impl Into<Box<str>>) -> Self {
         Self::Unreachable { message: message.into(), sent: false, silent: false }

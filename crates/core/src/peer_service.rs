@@ -161,6 +161,10 @@ impl PeerService for NodePeerService {
                 SlotCall::Copies { view, dropped } => {
                     SlotReply::Copies { slots: node.handle_coverage_poll(&from, view, &dropped) }
                 }
+                SlotCall::Roll(entries) => SlotReply::Roll(node.handle_roll(entries)?),
+                SlotCall::Feed { group } => SlotReply::Feed(node.group(&group)?.feed_state().status()),
+                SlotCall::Journals => SlotReply::Journals(node.report_journal_ids().await?),
+                SlotCall::LockSlots => SlotReply::LockSlots(node.slots_with_possible_locks(&from, incarnation)),
                 SlotCall::Report(question) => SlotReply::Report(node.handle_report_call(question).await?),
                 SlotCall::Records(call) => SlotReply::Records(node.handle_records_call(&from, call).await?),
             })

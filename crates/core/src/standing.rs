@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 pub use crate::compat::standing::*;
 use crate::{
-    Clock, Error, ErrorKind, Member, Members, Version,
+    Clock, Error, ErrorKind, Member, Members, Moment, Version,
     clock::Now,
     peer_views::PeerViews,
     reserve::ClockReserve,
@@ -115,6 +115,13 @@ impl NodeIdentity {
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         self.clock.wall_ms()
+    }
+
+    /// Reads the monotonic clock.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn moment(&self) -> Moment {
+        self.clock.now()
     }
 
     /// Reads the monotonic clock and the wall clock.

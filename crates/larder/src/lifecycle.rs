@@ -3,7 +3,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use larder_core::{Error, ErrorKind, Member, MemberState, Membership, NodeIdentity, behind::Records, placement::Slot};
+use futures_util::future::join_all;
+use larder_core::{
+    Error, ErrorKind, Member, MemberState, Members, Membership, NodeIdentity, behind::Records, placement::Slot,
+    roll_call::RollCall,
+};
 use larder_peer::{
     grpc::{GrpcTransport, MemberRefusal},
     security::Security,
@@ -36,6 +40,9 @@ pub struct DrainBudget {
     pub flush: Duration,
     /// Time for handing slots over to their new owners.
     pub hand_over: Duration,
+    /// Time for handing change feeds over, alongside the slots. The default covers the six seconds that it takes at
+    /// most.
+    pub feeds: Duration,
     /// Time for leaving the cluster and finishing admin requests.
     pub leave: Duration,
 }
@@ -47,8 +54,25 @@ impl DrainBudget {
         let part = |applies: bool, divisor: u32| if applies { total / divisor } else { Duration::ZERO };
         // A node that does not register itself cannot announce that it is draining, so it skips these steps.
         let (hand_over, leave) = (part(is_registered, 2), part(is_registered, 10));
-        Self { total, flush: part(writes_behind, 4), hand_over, leave }
+        Self { total, flush: part(writes_behind, 4), hand_over, feeds: total / 20 * 13, leave }
     }
+}
+
+/// Lets the nodes that `dns` lists announce themselves over the link.
+pub fn announced_over_link(
+    dns: Arc<dyn Membership>,
+    identity: NodeIdentity,
+    security: &Security,
+) -> Arc<dyn Membership> {
+    // A node's certificate must be accepted before it can announce itself.
+    security.follow(&dns);
+    Arc::new(RollCall::new(dns, identity, GrpcTransport::with_security(security.clone())))
+}
+
+/// Returns whether the member `name` takes keys.
+#[must_use]
+pub fn is_listed_as_serving(members: &Members, name: &str) -> bool {
+    members.position(name).is_some_and(|index| members[index].takes_keys())
 }
 
 /// Announces that this node is joining, then starts it. On failure, or if `stop` completes first, the node leaves
@@ -139,6 +163,16 @@ pub async fn hand_over(node: &larder_core::Node, within: Duration, flushed_by: I
     }
 }
 
+/// Waits until other nodes follow the change feeds that only this one has followed without a gap (T3).
+pub async fn hand_over_feeds(node: &larder_core::Node, within: Duration) {
+    let groups = node.groups();
+    if timeout(within, join_all(groups.iter().map(larder_core::Group::hand_over_feed))).await.is_err() {
+        tracing::warn!(
+            "no other node took over a change feed in time, so its group may be reloaded: raise the drain timeout"
+        );
+    }
+}
+
 /// Flushes for at most `within` and then starts no more flushes, if a peer may take this node's slots over. Returns
 /// whether that is so.
 ///
@@ -168,6 +202,17 @@ pub async fn end_flushing_before_takeover(
 pub fn warn_of_unflushed(keys: usize) {
     if keys > 0 {
         tracing::warn!(keys, "not all writes reached their origins in time: the journal keeps them");
+    }
+}
+
+/// Logs that a stopping node has this many dead letters, unless there are none.
+pub fn warn_of_dead_letters(count: u64) {
+    if count > 0 {
+        tracing::error!(
+            count,
+            "this node stops with dead letters, which no other node has: keep its data directory, start it again, and \
+             retry or drop them"
+        );
     }
 }
 

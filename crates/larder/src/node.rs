@@ -27,7 +27,7 @@ use larder_peer::{
 use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
 use self::{
-    discovery::{Discovery, MemberSource, Registration},
+    discovery::{Discovery, MemberSource},
     joining::{DeferredAnnouncement, expect_groups},
     reachability::{PeerSetup, ReachabilityCheck},
     settings::ClusterSettings,
@@ -390,6 +390,7 @@ impl NodeBuilder {
         };
         let core = larder_core::Node::new(config, membership.members().borrow().clone())?;
         core.identity().name_cluster(self.cluster);
+        core.pass_rolls_to(&membership);
         if let Some(journal) = &journal {
             core.set_records(journal.clone(), membership.is_fixed())?;
         }
@@ -455,8 +456,7 @@ impl NodeBuilder {
         member_tasks.spawn(core.clone().follow(membership).boxed());
         member_tasks.spawn(core.clone().claim_slots().boxed());
 
-        let budget =
-            DrainBudget::new(settings.drain_timeout, registration != Registration::External, journal.is_some());
+        let budget = DrainBudget::new(settings.drain_timeout, !source.membership.is_fixed(), journal.is_some());
         let supervisor = Supervisor {
             core: core.clone(),
             source,

@@ -1,25 +1,21 @@
 //! Builds a daemon from a configuration. This is the only module that chooses the concrete components.
 
 use std::{
-    collections::{BTreeMap, HashMap},
     future::{Future, pending},
     io,
     net::SocketAddr,
     path::Path,
     pin::pin,
     sync::Arc,
+    time::Duration,
 };
 
+use arc_swap::ArcSwap;
 use larder::{
     Loader, Member, Membership, SystemClock,
-    cluster::{
-        Consul, ConsulConfig, ConsulScope, Etcd, EtcdConfig, Static, TlsFiles,
-        dns::{Dns, DnsConfig},
-        gossip::{Gossip, GossipConfig, GossipKeys, best_address},
-        locks::{ConsulLocks, EtcdLocks, RedisConfig as LocksConfig, RedisLocks},
-    },
-    core::{LockService, Locks, NodeIdentity, changes::ChangeFeed},
-    lifecycle::{DrainBudget, join, wait_until_accepted},
+    cluster::gossip::GossipKeys,
+    core::{Locks, NodeIdentity},
+    lifecycle::{announced_over_link, join, wait_until_accepted},
     origin::{
         behind::Behind,
         journal::{self, Journal, JournalConfig},
@@ -28,25 +24,31 @@ use larder::{
     peer::{accept::listen, grpc::GrpcTransport, http::HttpTransport, security::Security},
 };
 use tokio::{
-    net::{TcpListener, UdpSocket, lookup_host},
+    net::{TcpListener, UdpSocket},
+    runtime::Handle,
     sync::watch,
     time::timeout,
 };
 
 use crate::{
     commands::Failure,
-    config::{self, ClusterConfig, Config, DATA_DIR, DaemonConfig, Discovery, LockBackend, Transport, WriteMode},
+    config::{Config, DATA_DIR, DaemonConfig, Discovery, LockBackend, SecretWatch, Transport, WriteMode},
     console::DaemonParts,
     http::{Api, ApiConfig, HttpLimits},
     lock_note::{ExpiryRecordingLocks, LockExpiryFile},
     otlp::{Exporter, OtlpClient},
-    reload::Reload,
+    reload::{LiveParts, Reload},
 };
 
+mod cluster;
+mod groups;
 mod origins;
+mod replaceable;
 mod run;
 mod waiting;
 
+pub(crate) use cluster::{ClusterClients, static_members};
+pub(crate) use groups::{GroupHost, HostedOrigin};
 pub(crate) use origins::missing_resource;
 pub use origins::{Origin, origin};
 
@@ -114,13 +116,10 @@ pub struct Addresses {
     pub admin: SocketAddr,
 }
 
-/// A group and the feed of external changes to its origin.
-type GroupFeed = (larder::core::Group, Arc<dyn ChangeFeed>);
-
 /// A node with its groups, its API and its sockets, ready to [`run`](Self::run).
 pub struct Daemon {
     node: larder::Node,
-    feeds: Vec<GroupFeed>,
+    groups: Arc<GroupHost>,
     membership: Arc<dyn Membership>,
     addresses: Addresses,
     listeners: Listeners,
@@ -129,13 +128,18 @@ pub struct Daemon {
     console: DaemonParts,
     expiry_file: Option<Arc<LockExpiryFile>>,
     limits: HttpLimits,
+    /// Set when the node is told to stop. It is then not ready.
+    stopping: watch::Sender<bool>,
+    /// Set `shutdown_delay` later.
     draining: watch::Sender<bool>,
-    drain_budget: DrainBudget,
+    shutdown_delay: Duration,
+    /// Whether the membership may ignore that this node drains.
+    may_keep_slots: bool,
+    drain_timeout: Duration,
     reload: Reload,
     /// The node's durable state, if the configuration needs any.
     journal: Option<Journal>,
-    /// Flushes journaled writes to their origins, if any group uses write-behind.
-    behind: Option<Behind>,
+
     /// Sends spans to a receiver, if one is configured.
     exporter: Option<Box<Exporter>>,
 }
@@ -214,7 +218,10 @@ async fn assemble_parts(
     let (config, mut stop) = (whole.config(), pin!(stop));
     let security = Security::new(whole.security_settings());
     let security = security.map_err(|error| Failure::failed(format!("security: {error}")))?;
-    let otlp = OtlpClient::new(&whole.observability.tracing).map_err(Failure::failed)?.map(Box::new);
+    let tracing_secrets = SecretWatch::new(whole, "tracing".into(), &whole.observability.tracing);
+    let otlp = OtlpClient::new(&whole.observability.tracing)
+        .map_err(Failure::failed)?
+        .map(|client| Arc::new(ArcSwap::from_pointee(client)));
     let gossip_keys = GossipKeys::new(config.gossip_keys()).map_err(to_failure)?;
     let addresses = listeners.addresses().map_err(|error| Failure::failed(format!("no address: {error}")))?;
     let http = config.node.advertised(addresses.clients);
@@ -236,20 +243,32 @@ async fn assemble_parts(
 
     // Do everything that can fail before announcing this node, because peers wait for an announced node. The journal is
     // needed first because the node's clock must start above the timestamps in it.
-    let seed = rng.u64(..);
+    let (seed, mut clients) = (rng.u64(..), ClusterClients::new(whole));
+    let gossip = (listeners.gossip.take(), &gossip_keys);
+    let mut probes = Box::pin(waiting::answer_http(&listeners, security.clone()));
     let prepare = async {
-        let (journal, origins) = (open_journal(config).await?, open_origins(whole, wrap_loader).await?);
+        let (journal, origins) = (open_journal(config).await?, open_origins(whole).await?);
         let expiry_file = open_lock_expiry_file(config, &name)?.map(Arc::new);
-        let service = lock_service(&config.cluster, seed).map_err(to_failure)?;
-        let (membership, list) = membership(config, me, &mut listeners, &gossip_keys, rng.u64(..)).await?;
+        let service = clients.lock_service(&config.cluster, seed).map_err(to_failure)?;
+        let (membership, list) = clients.membership(whole, me, gossip, rng.u64(..)).await?;
         Ok::<_, Failure>((journal, origins, expiry_file, service, membership, list))
     };
-    let (journal, origins, expiry_file, service, membership, list) = tokio::select! {
+    let (journal, origins, expiry_file, service, mut membership, list) = tokio::select! {
         prepared = Box::pin(prepare) => prepared?,
         () = &mut stop => return Ok(None),
+        never = &mut probes => match never {},
     };
 
     security.follow(&membership);
+    let new_identity = || {
+        let identity = NodeIdentity::new(name.clone(), incarnation, Arc::new(SystemClock));
+        identity.name_cluster(config.cluster.name.as_str().into());
+        identity
+    };
+    let uses_dns = config.cluster.discovery == Discovery::Dns;
+    if uses_dns && config.node.transport == Transport::Grpc {
+        membership = announced_over_link(membership, new_identity(), &security);
+    }
     let mut builder = larder::Node::builder().name(name.clone()).http(http).ring(config.cluster.ring);
     builder = builder.cluster(config.cluster.name.as_str());
     builder = match config.node.transport {
@@ -280,24 +299,31 @@ async fn assemble_parts(
             let listed = config.cluster.members.iter().find(|member| *member.name == *name);
             security.check_own_certificate(listed.map_or(&address, |me| &me.address))?;
         } else if has_tls_peers {
-            let identity = NodeIdentity::new(name.clone(), incarnation, Arc::new(SystemClock));
-            identity.name_cluster(config.cluster.name.as_str().into());
+            let (identity, transport) = (new_identity(), GrpcTransport::with_security(security.clone()));
             membership.look().await;
             tokio::select! {
                 accepted = wait_until_accepted(&security, (&identity, &address), &*membership) => accepted?,
-                never = Box::pin(waiting::answer_while_waiting(&listeners, &security)) => match never {},
+                never = Box::pin(transport.answer_while_waiting(listeners.peers.as_ref())) => match never {},
             }
         }
         let node = builder.start().await?;
         node.core().limit_handoffs(config.node.handoff);
         let start_exporter =
             |client| Exporter::new(client, node.core(), &whole.observability.tracing, &config.cluster.name);
-        let exporter = otlp.map(start_exporter).transpose()?.map(Box::new);
-        let feeds = open_groups(config, &node, origins)?;
-        Ok((node, feeds, exporter))
+        let exporter = otlp.clone().map(start_exporter).transpose()?.map(Box::new);
+        let groups = Arc::new(GroupHost::new(node.core().clone(), config.cluster.discovery, journal.clone(), behind));
+        for ((name, group), origin) in config.groups.iter().zip(origins) {
+            groups.open(name, group, origin, &wrap_loader)?;
+        }
+        Ok((node, groups, exporter))
     };
-    let joined = Box::pin(join(&*membership, config.node.drain_timeout, start, stop)).await;
-    let Ok(Some((node, feeds, exporter))) = joined else {
+    let mut running = Box::new(whole.clone());
+    let joined = tokio::select! {
+        joined = Box::pin(join(&*membership, config.node.drain_timeout, start, stop)) => joined,
+        never = probes => match never {},
+        never = Box::pin(clients.follow_secrets(&mut running.config.cluster)) => match never {},
+    };
+    let Ok(Some((node, groups, exporter))) = joined else {
         if let Some(journal) = journal {
             // If closing times out, the journal is checked at the next start.
             let _in_time = timeout(config.node.drain_timeout, journal.close()).await;
@@ -306,26 +332,24 @@ async fn assemble_parts(
     };
 
     let (draining, draining_rx) = watch::channel(false);
+    let shutdown_delay = whole.shutdown_delay();
+    let stopping = if shutdown_delay.is_zero() { draining.clone() } else { watch::Sender::new(false) };
     let locks = expiry_file
         .as_ref()
         .map_or_else(|| node.locks().clone(), |expiry_file| locks_with_expiry_file(&node, expiry_file.clone()));
-    let max_ages: HashMap<_, _> =
-        config.groups.iter().map(|(name, group)| (name.clone(), group.downstream_max_age)).collect();
+    let max_ages = config.max_ages();
     let api = ApiConfig { node: node.core().clone(), locks: locks.clone(), max_ages, draining: draining_rx };
-    let api = Api::with_security(api, security);
+    let api = Api::of_daemon(api, security, stopping.subscribe());
     let limits = HttpLimits { drain_time_max: config.node.drain_timeout, ..HttpLimits::default() };
     let gossip_keys = (config.cluster.discovery == Discovery::Gossip).then_some(gossip_keys);
-    let reload = Reload::of_daemon(whole.clone(), list, gossip_keys, api.clone());
-    let is_registered = match config.cluster.discovery {
-        Discovery::Gossip | Discovery::Etcd | Discovery::Consul => true,
-        Discovery::None | Discovery::Static | Discovery::Dns => false,
-    };
-    let drain_budget = DrainBudget::new(config.node.drain_timeout, is_registered, behind.is_some());
+    let tracing = otlp.map(|client| (tracing_secrets, client));
+    let parts = LiveParts { groups: Arc::downgrade(&groups), cluster: clients, tracing, runtime: Handle::current() };
+    let reload = Reload::of_daemon(*running, list, gossip_keys, Some(parts), api.clone());
     let external_locks = (config.cluster.locks != LockBackend::Cluster).then(|| locks.clone());
     let console = DaemonParts { external_locks, masks_keys: whole.observability.console.mask_keys };
     Ok(Some(Daemon {
         node,
-        feeds,
+        groups,
         membership,
         addresses,
         listeners,
@@ -334,55 +358,25 @@ async fn assemble_parts(
         console,
         expiry_file,
         limits,
+        stopping,
         draining,
-        drain_budget,
+        shutdown_delay,
+        may_keep_slots: uses_dns,
+        drain_timeout: config.node.drain_timeout,
         reload,
         journal,
-        behind,
         exporter,
     }))
 }
 
-/// Opens each group's origin and wraps its loader with `wrap_loader`.
-async fn open_origins(
-    whole: &DaemonConfig,
-    wrap_loader: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
-) -> Result<BTreeMap<String, Origin>, Failure> {
-    let mut origins = BTreeMap::new();
-    for (name, group) in &whole.config.groups {
-        let opened = origins::open_origin(&group.origin, whole.origin_options.get(name)).await;
-        let Origin { loader, store, changes } =
-            opened.map_err(|error| Failure::failed(format!("groups.{name}.origin: {error}")))?;
-        if group.write != WriteMode::None && store.is_none() {
-            return Err(Failure::failed(format!("groups.{name}.write: the origin does not support writes")));
-        }
-        origins.insert(name.clone(), Origin { loader: loader.map(&wrap_loader), store, changes });
+/// Opens the origins of all groups, in the order of their names.
+async fn open_origins(whole: &DaemonConfig) -> Result<Vec<HostedOrigin>, Failure> {
+    let mut origins = Vec::new();
+    for name in whole.config.groups.keys() {
+        HostedOrigin::check(whole, name).await?;
+        origins.push(HostedOrigin::new(whole, name)?);
     }
     Ok(origins)
-}
-
-/// Opens all groups and returns those whose origin has a change feed.
-fn open_groups(
-    config: &Config,
-    node: &larder::Node,
-    mut origins: BTreeMap<String, Origin>,
-) -> Result<Vec<GroupFeed>, larder::Error> {
-    let mut feeds = Vec::new();
-    for (name, group) in &config.groups {
-        let Origin { loader, store, changes } = origins.remove(name).unwrap_or_default();
-        let (core, settings) = (node.core(), group.settings());
-        let group = match (group.write, loader, store) {
-            (WriteMode::Through, Some(loader), Some(store)) => {
-                core.open_group_through(name, settings, loader, store)?
-            }
-            (WriteMode::Behind, Some(loader), Some(store)) => {
-                core.open_group_behind(name, settings, loader, store, group.write_delay)?
-            }
-            (_, loader, _) => core.open_group(name, settings, loader)?,
-        };
-        feeds.extend(changes.map(|changes| (group, changes)));
-    }
-    Ok(feeds)
 }
 
 /// Opens the journal in the data directory, if a group writes to its origin or the node manages locks.
@@ -391,68 +385,6 @@ async fn open_journal(config: &Config) -> Result<Option<Journal>, Failure> {
     let storage = DiskStorage::new(journal::path_in(dir));
     let opened = Journal::open(storage, JournalConfig::default(), SystemClock).await;
     opened.map(Some).map_err(|error| Failure::failed(format!("node.data_dir: {error}")))
-}
-
-/// Creates the configured membership. For static discovery, also returns the list so that a reload can update it.
-/// Self-registering backends register `me` on the first announcement.
-async fn membership(
-    config: &Config,
-    me: Member,
-    listeners: &mut Listeners,
-    gossip_keys: &GossipKeys,
-    seed: u64,
-) -> Result<(Arc<dyn Membership>, Option<Static>), Failure> {
-    let to_failure = |error: larder::Error| Failure::failed(error.to_string());
-    let Config { node, cluster, .. } = config;
-    let membership: Arc<dyn Membership> = match cluster.discovery {
-        Discovery::None => {
-            // A standalone node has no peers that need to tell its incarnations apart.
-            Arc::new(Static::new([Member { incarnation: 0, ..me }]).map_err(to_failure)?)
-        }
-        Discovery::Static => {
-            let list = Static::new(static_members(config)).map_err(to_failure)?;
-            return Ok((Arc::new(list.clone()), Some(list)));
-        }
-        Discovery::Dns => {
-            let name = cluster.dns_name.clone().ok_or_else(|| Failure::failed("cluster.dns_name is missing"))?;
-            let dns = DnsConfig { every: cluster.dns_interval, ..DnsConfig::new(name) };
-            Arc::new(Dns::start_as(dns, &*me.name).await.map_err(to_failure)?)
-        }
-        Discovery::Gossip => {
-            let socket = listeners.gossip.take().ok_or_else(|| Failure::failed("there is no socket for gossip"))?;
-            let bound = socket.local_addr().map_err(|error| Failure::failed(format!("no address: {error}")))?;
-            let seeds = cluster.seeds.clone();
-            let advertise = resolve_advertised(&node.advertised(bound), bound).await?;
-            let gossip = GossipConfig { advertise, seeds, seed, ..GossipConfig::new(me, Arc::new(SystemClock)) };
-            let dir = config.data_dir().or_else(|| node.data_dir.clone());
-            Arc::new(Gossip::start_with_keys(gossip, socket, gossip_keys.clone(), dir).await.map_err(to_failure)?)
-        }
-        Discovery::Etcd => Arc::new(Etcd::new(etcd_config(cluster), me, SystemClock, seed).map_err(to_failure)?),
-        Discovery::Consul => {
-            let scope = consul_scope(cluster);
-            Arc::new(Consul::in_scope(consul_config(cluster), &scope, me, SystemClock, seed).map_err(to_failure)?)
-        }
-    };
-    Ok((membership, None))
-}
-
-/// Creates the external lock service, or returns `None` if the cluster manages its own locks.
-fn lock_service(cluster: &ClusterConfig, seed: u64) -> Result<Option<Arc<dyn LockService>>, larder::Error> {
-    let clock = SystemClock;
-    Ok(match cluster.locks {
-        LockBackend::Cluster => None,
-        LockBackend::Etcd => Some(Arc::new(EtcdLocks::new(etcd_config(cluster), clock, seed)?)),
-        LockBackend::Consul => {
-            let session_ttl_min = cluster.consul_session_ttl_min;
-            let scope = consul_scope(cluster);
-            Some(Arc::new(ConsulLocks::in_scope(consul_config(cluster), scope, session_ttl_min, clock, seed)?))
-        }
-        LockBackend::Redis => {
-            let [ca, cert, key] = [&cluster.redis_ca, &cluster.redis_cert, &cluster.redis_key].map(Clone::clone);
-            let config = LocksConfig::new(cluster.redis.reveal());
-            Some(Arc::new(RedisLocks::with_tls(config, TlsFiles { ca, cert, key }, clock, seed)?))
-        }
-    })
 }
 
 /// Opens the lock expiry file if this is a standalone node that manages its own locks.
@@ -471,51 +403,6 @@ fn open_lock_expiry_file(config: &Config, name: &str) -> Result<Option<LockExpir
 fn locks_with_expiry_file(node: &larder::Node, expiry_file: Arc<LockExpiryFile>) -> Locks {
     let service = ExpiryRecordingLocks::new(node.locks().service().clone(), expiry_file);
     Locks::at(node.core().name().clone(), service, SystemClock)
-}
-
-/// Returns the members listed in the configuration.
-pub(crate) fn static_members(config: &Config) -> impl Iterator<Item = Member> {
-    config.cluster.members.iter().map(|it| match config.node.transport {
-        Transport::Grpc => Member::new(it.name.as_str(), it.address.as_str()),
-        Transport::Http => http_member(it),
-    })
-}
-
-fn etcd_config(cluster: &config::ClusterConfig) -> EtcdConfig {
-    let user = (cluster.etcd_user.clone(), cluster.etcd_password.reveal().to_owned());
-    EtcdConfig {
-        endpoints: cluster.etcd.clone(),
-        prefix: cluster.etcd_prefix.clone(),
-        user: Some(user).filter(|(name, _)| !name.is_empty()),
-        tls: TlsFiles { ca: cluster.etcd_ca.clone(), cert: cluster.etcd_cert.clone(), key: cluster.etcd_key.clone() },
-        lease_ttl: cluster.lease_ttl,
-    }
-}
-
-fn consul_config(cluster: &config::ClusterConfig) -> ConsulConfig {
-    let token = Some(cluster.consul_token.reveal().to_owned()).filter(|token| !token.is_empty());
-    let service = cluster.consul_service.clone();
-    let files = [&cluster.consul_ca, &cluster.consul_cert, &cluster.consul_key];
-    let [ca, cert, key] = files.map(Clone::clone);
-    let tls = TlsFiles { ca, cert, key };
-    ConsulConfig { service, token, tls, lease_ttl: cluster.lease_ttl, ..ConsulConfig::new(&cluster.consul) }
-}
-
-fn consul_scope(cluster: &config::ClusterConfig) -> ConsulScope {
-    let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-    ConsulScope {
-        datacenter: non_empty(&cluster.consul_datacenter),
-        partition: non_empty(&cluster.consul_partition),
-        namespace: non_empty(&cluster.consul_namespace),
-    }
-}
-
-/// Resolves `host` to the address that peers should use to reach the socket at `bound`.
-async fn resolve_advertised(host: &str, bound: SocketAddr) -> Result<SocketAddr, Failure> {
-    let not_found =
-        |reason: &str| Failure::failed(format!("can't look up {host}: {reason}; set node.advertise to an IP address"));
-    let found = lookup_host(host).await.map_err(|error| not_found(&error.to_string()))?;
-    best_address(bound, found).ok_or_else(|| not_found("it has no address"))
 }
 
 #[expect(clippy::disallowed_methods, reason = "seeds the daemon's random number generator")]
@@ -547,11 +434,4 @@ impl Daemon {
     pub fn reload(&self) -> Reload {
         self.reload.clone()
     }
-}
-
-/// Creates a static member for the HTTP transport, where peers and clients use the same address.
-fn http_member(config: &config::MemberConfig) -> Member {
-    let address = config.address.as_str();
-    let http = address.split_once("://").map_or(address, |(_, rest)| rest).trim_end_matches('/');
-    Member { http: http.into(), ..Member::new(config.name.as_str(), address) }
 }

@@ -3,11 +3,14 @@
 //!
 //! Reloadable keys are marked `live` in `config/keys.rs`.
 
-use std::sync::Arc;
+mod parts;
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use larder::cluster::{Static, gossip::GossipKeys};
 use parking_lot::Mutex;
 use serde::Serialize;
+use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::{
     assemble::static_members,
@@ -15,6 +18,11 @@ use crate::{
     config::{Config, DaemonConfig, Difference, Discovery, Transport},
     http::Api,
 };
+
+pub(crate) use self::parts::LiveParts;
+
+/// How often the files with secrets are read again.
+pub(crate) const SECRETS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keys that determine how the member list is interpreted. If one of them changes, a new member list needs a restart
 /// too.
@@ -69,6 +77,7 @@ struct ReloadTarget {
     list: Option<Static>,
     /// The keys, if discovery is gossip.
     gossip_keys: Option<GossipKeys>,
+    parts: Option<LiveParts>,
     api: Api,
 }
 
@@ -77,17 +86,18 @@ impl Reload {
     /// a source is set with [`reading`](Self::reading).
     #[must_use]
     pub fn new(config: Config, list: Option<Static>, api: Api) -> Self {
-        Self::of_daemon(config.into(), list, None, api)
+        Self::of_daemon(config.into(), list, None, None, api)
     }
 
     pub(crate) fn of_daemon(
         config: DaemonConfig,
         list: Option<Static>,
         gossip_keys: Option<GossipKeys>,
+        parts: Option<LiveParts>,
         api: Api,
     ) -> Self {
         let unchanged = config.clone();
-        let running = ReloadTarget { config, list, gossip_keys, api };
+        let running = ReloadTarget { config, list, gossip_keys, parts, api };
         Self { read: Arc::new(move || Ok(unchanged.clone())), running: Arc::new(Mutex::new(running)) }
     }
 
@@ -109,16 +119,38 @@ impl Reload {
     pub fn reload(&self) -> Result<Reloaded, Failure> {
         // Lock before reading, so that a concurrent reload cannot overwrite a newer configuration with an older one.
         let mut running = self.running.lock();
-        running.apply(&(self.read)()?)
+        let rotated = running.refresh_secrets();
+        let mut reloaded = running.apply(&(self.read)()?)?;
+        reloaded.changed.extend(rotated);
+        Ok(reloaded)
+    }
+
+    /// Keeps the secrets and certificates of origins, registries and tracing in step with their files.
+    pub(crate) async fn follow_secrets(self) -> Infallible {
+        loop {
+            sleep(SECRETS_INTERVAL).await;
+            let running = self.running.clone();
+            if let Err(error) = spawn_blocking(move || running.lock().refresh_secrets()).await {
+                tracing::error!(%error, "the files with secrets can't be checked");
+            }
+        }
     }
 }
 
 impl ReloadTarget {
+    fn refresh_secrets(&mut self) -> Vec<String> {
+        self.parts.as_mut().map(|parts| parts.refresh_secrets(&mut self.config)).unwrap_or_default()
+    }
+
     fn apply(&mut self, new: &DaemonConfig) -> Result<Reloaded, Failure> {
         let to_failure = |error: larder::Error| Failure::failed(error.to_string());
         self.api.security().reload_files().map_err(|error| Failure::failed(format!("security: {error}")))?;
+        // This goes first, because it is the step that a valid file can fail.
+        let regrouped =
+            self.parts.as_ref().map_or(Ok(Vec::new()), |parts| parts.regroup(&mut self.config, new, &self.api))?;
         let mut daemon = self.config.clone();
         let mut differences = daemon.take_live(new);
+        differences.extend(regrouped.into_iter().map(|name| Difference { key: format!("groups.{name}"), live: true }));
         let (DaemonConfig { config, access, .. }, old) = (&mut daemon, &self.config);
         let moves_gossip = differences.iter().any(|it| it.key == "cluster.discovery" || it.key == "cluster.gossip");
         let mut defer = |key: &str| differences.iter_mut().filter(|it| it.key == key).for_each(|it| it.live = false);

@@ -11,11 +11,15 @@ use hyper_util::{
     rt::{TokioExecutor, TokioTimer},
 };
 use larder_core::{Error, ErrorKind, Excerpt};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::timeout;
 
 use super::{ConsulScope, encode_segment};
-use crate::registry::{RegistryError, connector, format_error_chain, redact_url};
+use crate::{
+    ConsulConfig,
+    registry::{RegistryError, connector, format_error_chain, redact_url, tls_config},
+};
 
 /// The maximum response size in bytes. Fits the health of 4,096 instances with the longest names and zones.
 const RESPONSE_LEN_MAX: usize = 32 << 20;
@@ -36,11 +40,35 @@ const FILTERED_HEADER: &str = "x-consul-results-filtered-by-acls";
 
 /// An HTTP client for one Consul agent.
 pub(crate) struct ConsulClient {
-    http: legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    access: Mutex<AgentAccess>,
     url: String,
-    token: Option<HeaderValue>,
+    connect_time_max: Duration,
     /// The datacenter, partition and namespace query parameters added to every request.
     scope: String,
+}
+
+/// The connections and the token, which are replaced together.
+#[derive(Clone)]
+struct AgentAccess {
+    http: legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    token: Option<HeaderValue>,
+}
+
+impl AgentAccess {
+    fn new(token: Option<&str>, tls: ClientConfig, connect_time_max: Duration) -> Result<Self, Error> {
+        let mut token = token
+            .map(HeaderValue::from_str)
+            .transpose()
+            .map_err(|_| Error::new(ErrorKind::Invalid, "the Consul token contains invalid characters"))?;
+        token.iter_mut().for_each(|token| token.set_sensitive(true));
+        let tls = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
+        let http = legacy::Client::builder(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIME_MAX)
+            .build(tls.wrap_connector(connector(connect_time_max)));
+        Ok(Self { http, token })
+    }
 }
 
 /// A fully buffered response from the agent.
@@ -76,22 +104,19 @@ impl ConsulClient {
                 format!("{url:?} is not a valid Consul agent URL: expected a URL such as \"http://127.0.0.1:8500\"");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let mut token = token
-            .map(HeaderValue::from_str)
-            .transpose()
-            .map_err(|_| Error::new(ErrorKind::Invalid, "the Consul token contains invalid characters"))?;
-        token.iter_mut().for_each(|token| token.set_sensitive(true));
-        let tls = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
-        let http = legacy::Client::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIME_MAX)
-            .build(tls.wrap_connector(connector(connect_time_max)));
+        let access = Mutex::new(AgentAccess::new(token, tls, connect_time_max)?);
         let ConsulScope { datacenter, partition, namespace } = scope;
         let parameters = [("dc", datacenter), ("partition", partition), ("ns", namespace)];
         let scope =
             parameters.iter().filter_map(|(name, value)| Some(format!("{name}={}", encode_segment(value.as_deref()?))));
-        Ok(Self { http, url: base_url.to_owned(), token, scope: scope.collect::<Vec<_>>().join("&") })
+        Ok(Self { access, url: base_url.to_owned(), connect_time_max, scope: scope.collect::<Vec<_>>().join("&") })
+    }
+
+    /// Makes later requests on new connections, with the token and the TLS files of `config`.
+    pub(crate) fn set_credentials(&self, config: &ConsulConfig) -> Result<(), Error> {
+        let tls = tls_config(self.url.starts_with("https:"), &config.tls)?;
+        *self.access.lock() = AgentAccess::new(config.token.as_deref(), tls, self.connect_time_max)?;
+        Ok(())
     }
 
     /// Sends a request and waits up to `time_max` for the complete response.
@@ -110,13 +135,14 @@ impl ConsulClient {
         };
         let uri = format!("{}{path}{separator}{}", self.url, self.scope);
         let mut request = Request::builder().method(method).uri(uri);
-        if let Some(token) = &self.token {
+        let AgentAccess { http, token } = self.access.lock().clone();
+        if let Some(token) = token {
             request = request.header(TOKEN_HEADER, token);
         }
         let request =
             request.body(Full::from(body.unwrap_or_default())).map_err(|error| unavailable(error.to_string()))?;
         let exchange = async {
-            let response = self.http.request(request).await.map_err(|error| unavailable(format_error_chain(&error)))?;
+            let response = http.request(request).await.map_err(|error| unavailable(format_error_chain(&error)))?;
             let index = response.headers().get(INDEX_HEADER).and_then(|index| index.to_str().ok()?.parse().ok());
             let is_filtered = response.headers().get(FILTERED_HEADER).is_some_and(|value| value == "true");
             let (parts, body) = response.into_parts();

@@ -178,6 +178,15 @@ impl Registrant<ConsulRegistry> {
         let registry = ConsulRegistry::new(config, scope, &me)?;
         Self::spawn(registry, "Consul", me, lease_ttl, Arc::new(clock), seed)
     }
+
+    /// Changes to the token of `config`, and reads its TLS files again.
+    ///
+    /// # Errors
+    ///
+    /// Fails, and keeps the present ones, if they are unusable.
+    pub fn set_credentials(&self, config: &ConsulConfig) -> Result<(), Error> {
+        self.registry().client.set_credentials(config)
+    }
 }
 
 /// A registry that stores members as instances of one Consul service.

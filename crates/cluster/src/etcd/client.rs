@@ -22,7 +22,10 @@ use tonic::{Code, Status, body::Body};
 use tower_service::Service;
 
 use super::proto::{AuthenticateRequest, auth_client::AuthClient};
-use crate::registry::{RegistryError, connector, format_error_chain, redact_url};
+use crate::{
+    EtcdConfig,
+    registry::{RegistryError, connector, format_error_chain, redact_url, tls_config},
+};
 
 /// How long a connection may be idle before it is pinged, so that a paused etcd cannot block a watch forever. Must
 /// exceed etcd's `--grpc-keepalive-min-time` (5 s), or etcd closes the connection.
@@ -48,8 +51,6 @@ type BoxError = Box<dyn StdError + Send + Sync>;
 /// An etcd client that uses one endpoint at a time and fails over to the next on error.
 pub(crate) struct EtcdClient {
     endpoints: Vec<Uri>,
-    tls: ClientConfig,
-    user: Option<(String, String)>,
     request_time_max: Duration,
     current: Mutex<ActiveConnection>,
 }
@@ -59,6 +60,8 @@ struct ActiveConnection {
     /// Incremented on each failover. Also selects the endpoint.
     generation: usize,
     connection: EtcdConnection,
+    tls: ClientConfig,
+    user: Option<(String, String)>,
 }
 
 /// An HTTP/2 connection to one endpoint, with its auth token. Connects and reconnects lazily.
@@ -90,8 +93,17 @@ impl EtcdClient {
         }
         let endpoints = endpoints.iter().map(|url| parse_endpoint(url)).collect::<Result<Vec<_>, _>>()?;
         let connection = EtcdConnection::new(endpoints[first % endpoints.len()].clone(), &tls, request_time_max);
-        let current = Mutex::new(ActiveConnection { generation: first, connection });
-        Ok(Self { endpoints, tls, user, request_time_max, current })
+        let current = Mutex::new(ActiveConnection { generation: first, connection, tls, user });
+        Ok(Self { endpoints, request_time_max, current })
+    }
+
+    /// Makes later calls on a new connection, with the user and the TLS files of `config`.
+    pub(crate) fn set_credentials(&self, config: EtcdConfig) -> Result<(), Error> {
+        let (tls, mut current) = (tls_config(is_https(&config.endpoints), &config.tls)?, self.current.lock());
+        let connection = EtcdConnection::new(current.connection.endpoint.clone(), &tls, self.request_time_max);
+        let generation = current.generation.wrapping_add(self.endpoints.len());
+        *current = ActiveConnection { generation, connection, tls, user: config.user };
+        Ok(())
     }
 
     /// Makes an RPC with a timeout, authenticating first if necessary. Retries once if etcd rejects the token as stale.
@@ -112,7 +124,9 @@ impl EtcdClient {
                 with_timeout(self.request_time_max, rpc(connection)).await
             };
             match attempt.await {
-                Err(status) if self.user.is_some() && !was_refreshed && is_stale_token_error(&status) => {
+                Err(status)
+                    if self.current.lock().user.is_some() && !was_refreshed && is_stale_token_error(&status) =>
+                {
                     self.forget_token(generation);
                     was_refreshed = true;
                 }
@@ -132,11 +146,11 @@ impl EtcdClient {
 
     /// Authenticates the connection if a user is configured and there is no token yet.
     async fn with_token(&self, generation: usize, connection: EtcdConnection) -> Result<EtcdConnection, Status> {
-        let Some((name, password)) = &self.user else { return Ok(connection) };
+        let Some((name, password)) = self.current.lock().user.clone() else { return Ok(connection) };
         if connection.token.is_some() || connection.is_auth_disabled {
             return Ok(connection);
         }
-        let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
+        let request = AuthenticateRequest { name: name.clone(), password };
         let token = match AuthClient::new(connection.clone()).authenticate(request).await {
             Ok(response) => {
                 let token = HeaderValue::try_from(response.into_inner().token);
@@ -178,8 +192,8 @@ impl EtcdClient {
             // Tokens are usually valid on all endpoints. If this one is rejected, `call` gets a new one.
             let token = current.connection.token.take();
             let connection =
-                EtcdConnection { token, ..EtcdConnection::new(endpoint, &self.tls, self.request_time_max) };
-            *current = ActiveConnection { generation, connection };
+                EtcdConnection { token, ..EtcdConnection::new(endpoint, &current.tls, self.request_time_max) };
+            (current.generation, current.connection) = (generation, connection);
         }
     }
 }

@@ -160,6 +160,15 @@ impl Registrant<EtcdRegistry> {
         };
         Self::spawn(registry, "etcd", me, lease_ttl, Arc::new(clock), seed)
     }
+
+    /// Changes to the user of `config`, and reads its TLS files again.
+    ///
+    /// # Errors
+    ///
+    /// Fails, and keeps the present ones, if they are unusable.
+    pub fn set_credentials(&self, config: EtcdConfig) -> Result<(), Error> {
+        self.registry().client.set_credentials(config)
+    }
 }
 
 /// A registry that stores one cluster's members in etcd.

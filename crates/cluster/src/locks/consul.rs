@@ -27,8 +27,9 @@
 //! A deposed leader may still acknowledge a renewal, but only for a few seconds, which the doubled TTL covers. A
 //! `consistent` read after each renewal confirms that the session still holds the key.
 
+mod names;
+
 use std::{
-    fmt::Write,
     pin::pin,
     sync::{
         Arc,
@@ -50,6 +51,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{sync::Mutex, time::sleep};
 
+use self::names::{escape_name, is_session_id, parse_session_id};
 use super::{
     Acquisitions, BACKOFF_MAX, LockDriver, REQUEST_TIME_MAX, WaitLimit, keep_alive::renew_until_expired, refused_error,
     unavailable_error,
@@ -155,6 +157,15 @@ impl ConsulLocks {
             note_session: Mutex::default(),
         };
         Ok(Self { consul: Arc::new(consul), acquisitions: Acquisitions::new(ACQUISITIONS_MAX) })
+    }
+
+    /// Changes to the token of `config`, and reads its TLS files again.
+    ///
+    /// # Errors
+    ///
+    /// Fails, and keeps the present ones, if they are unusable.
+    pub fn set_credentials(&self, config: &ConsulConfig) -> Result<(), Error> {
+        self.consul.client.set_credentials(config)
     }
 }
 
@@ -550,32 +561,6 @@ impl ConsulLockDriver {
     }
 }
 
-/// Escapes a lock name for use in a key. Every byte other than letters, digits and `-` becomes `_` and two hex digits.
-fn escape_name(name: &[u8]) -> String {
-    let mut escaped = String::with_capacity(name.len());
-    for byte in name {
-        if byte.is_ascii_alphanumeric() || *byte == b'-' {
-            escaped.push(char::from(*byte));
-        } else {
-            // Writing to a string doesn't fail.
-            let _written = write!(escaped, "_{byte:02X}");
-        }
-    }
-    escaped
-}
-
-fn parse_session_id(token: &LockToken) -> Option<&str> {
-    Some(token.as_str()).filter(|id| is_session_id(id))
-}
-
-/// Returns whether `id` is a UUID. Other text is unsafe to put in a URL path.
-fn is_session_id(id: &str) -> bool {
-    const GROUPS: [usize; 5] = [8, 4, 4, 4, 12];
-    let is_hex = |group: &str| group.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    let groups: Vec<&str> = id.split('-').collect();
-    groups.iter().map(|group| group.len()).eq(GROUPS) && groups.iter().all(|group| is_hex(group))
-}
-
 /// Parses a JSON response. Some endpoints wrap a single object in an array, so this unwraps the first element.
 fn parse_response<T: for<'a> Deserialize<'a>>(response: &ConsulResponse) -> Result<T, RegistryError> {
     let parsed = match serde_json::from_slice(&response.body) {
@@ -591,32 +576,5 @@ fn to_lock_error(failure: RegistryError) -> Error {
     match failure {
         RegistryError::Unavailable(cause) => unavailable_error(CONSUL, cause),
         RegistryError::Refused(cause) => refused_error(CONSUL, cause),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn token_that_is_not_a_session_id_is_rejected() {
-        let session = |text: &str| parse_session_id(&LockToken::new(text).unwrap()).is_some();
-        assert!(session("adf4238a-882b-9ddc-4a9d-5b6758e4159e"));
-        for bad in [
-            "a",
-            "..",
-            "adf4238a-882b-9ddc-4a9d-5b6758e4159e0",
-            "adf4238a-882b-9ddc-4a9d-5b6758e4159",
-            "adf4238g-882b-9ddc-4a9d-5b6758e4159e",
-        ] {
-            assert!(!session(bad), "{bad}");
-        }
-    }
-
-    #[test]
-    fn escaped_names_are_valid_keys_and_do_not_collide() {
-        assert_eq!(escape_name(b"nightly-job"), "nightly-job");
-        assert_eq!(escape_name("a_b/ü %".as_bytes()), "a_5Fb_2F_C3_BC_20_25");
-        assert_ne!(escape_name(b"a/b"), escape_name(b"a_2Fb"));
     }
 }

@@ -123,6 +123,15 @@ impl EtcdLocks {
         };
         Ok(Self { etcd: Arc::new(etcd), acquisitions: Acquisitions::new(ACQUISITIONS_MAX) })
     }
+
+    /// Changes to the user of `config`, and reads its TLS files again.
+    ///
+    /// # Errors
+    ///
+    /// Fails, and keeps the present ones, if they are unusable.
+    pub fn set_credentials(&self, config: EtcdConfig) -> Result<(), Error> {
+        self.etcd.client.set_credentials(config)
+    }
 }
 
 impl LockService for EtcdLocks {

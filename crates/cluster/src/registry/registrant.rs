@@ -82,6 +82,10 @@ pub(super) struct RegistrationStatus {
 }
 
 impl<R: Registry> Registrant<R> {
+    pub(crate) fn registry(&self) -> &R {
+        &self.shared.registry
+    }
+
     /// Spawns the background tasks. `me` is not registered until a state is announced. `seed` seeds the retry jitter.
     pub(crate) fn spawn(
         registry: R,

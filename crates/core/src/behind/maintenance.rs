@@ -15,7 +15,7 @@ use tokio::{
 
 use super::{RecordId, ReplicaTracker, message::RecordsOp, replica_tracker::FinishedRecovery};
 use crate::{
-    Error, Group, Node, View,
+    Error, ErrorKind, Group, Node, View,
     claim::SlotsClaim,
     placement::SlotSet,
     rules::{Rule, is_enabled},
@@ -41,6 +41,7 @@ impl Node {
         let Some(tracker) = self.replica_tracker() else { return };
         tokio::join!(
             self.maintain_records(tracker),
+            self.track_journal_ids(tracker),
             self.poll_coverage(tracker),
             self.repair_coverage(tracker),
             self.drop_abandoned_values(tracker),
@@ -71,6 +72,8 @@ impl Node {
                 // Nothing to do until the next event.
                 Ok(()) if tracker.is_settled(self.view().number()) => None,
                 Ok(()) => Some(RECHECK_DELAY),
+                // The journal closes before this task ends.
+                Err(error) if error.kind() == ErrorKind::Draining => Some(RETRY_DELAY),
                 Err(error) => {
                     tracing::warn!(%error, "write-behind maintenance failed; retrying");
                     Some(RETRY_DELAY)
@@ -110,7 +113,9 @@ impl Node {
             members.extend(tracker.unseen_members());
         } else {
             if missing.is_empty() && self.has_all_records(&view) && tracker.is_startup_recovery_done(&groups) {
-                tracker.mark_members_seen(&view);
+                tracker.mark_members_seen(|name| {
+                    view.members().position(name).is_some() || self.journal_heir(tracker, &view, name).is_some()
+                });
             }
             members.extend(missing);
             members.extend(tracker.records.members().into_iter().flatten());

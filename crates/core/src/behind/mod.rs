@@ -16,6 +16,7 @@ mod drain;
 #[cfg(test)]
 mod explore;
 mod horizon;
+mod journal_ids;
 mod maintenance;
 mod message;
 mod peer_requests;
@@ -34,6 +35,8 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 pub(crate) use coverage::CoverageLease;
+#[doc(hidden)]
+pub use journal_ids::JournalIds;
 pub use message::{FetchCursor, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply, SentRecord};
 pub use record::{Appended, Holder, Mark, Record, RecordId, RecordKey, Settled, Settlement};
 pub use recovery::Takeover;
@@ -81,6 +84,18 @@ pub trait Records: Send + Sync + 'static {
 
     /// Persists the member list.
     fn remember_members(&self, members: Vec<Arc<str>>) -> BoxFuture<'_, Result<(), Error>>;
+
+    /// Returns the IDs that were last stored, if any.
+    #[doc(hidden)]
+    fn ids(&self) -> Option<JournalIds> {
+        None
+    }
+
+    /// Persists the IDs. A journal that does not is recognized only by its node's name.
+    #[doc(hidden)]
+    fn remember_ids(&self, _ids: JournalIds) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(ready(Ok(())))
+    }
 
     /// Returns the groups in which this node owned records when the journal was opened. Each comes with the
     /// [floor](Self::floor) at the end of the last run that [checked](Self::mark_checked) the group. Other runs advance
@@ -189,6 +204,9 @@ pub trait Records: Send + Sync + 'static {
     /// Each flush waits for an [origin permit](Group::origin_turn) and reports its outcome to [`Group::flushed`]. A
     /// record is flushed only after [`take_up`](Self::take_up) or [`recorded`](Self::recorded) has covered it.
     fn open(&self, group: &Group, store: Arc<dyn Store>, write_delay: Duration);
+
+    /// Frees what [`open`](Self::open) has set up for a group. The group has no records left.
+    fn close_group(&self, _group: &str) {}
 
     /// Starts flushing the records that this node owns in `slots`, in all groups.
     fn take_up(&self, slots: Arc<SlotSet>) -> BoxFuture<'_, Result<(), Error>>;

@@ -182,13 +182,20 @@ impl Node {
         let is_trusted_restart = is_startup && trusts_journal && was_listed;
         let has_new_journal = tracker.previous_members.is_none();
         let departed = tracker.departed.lock().clone();
+        // A journal without an ID cannot tell which of the names in it was this node's.
+        let lists_former_name = !tracker.had_id && !was_listed && !tracker.is_static;
         let mut candidates = SourceCandidates {
             present: member_names(view),
             remembered: tracker.records.members().into_iter().flatten().collect(),
+            previous: tracker.unseen_members(),
             departed,
             releasers: self.ownership().releasers(&slots.all()),
             required: BTreeSet::new(),
-            missing_max: if is_trusted_restart { usize::MAX } else { usize::from(!is_startup || has_new_journal) },
+            missing_max: if is_trusted_restart {
+                usize::MAX
+            } else {
+                usize::from(!is_startup || has_new_journal || lists_former_name)
+            },
             is_startup,
             is_static: tracker.is_static,
         };
@@ -203,7 +210,8 @@ impl Node {
             candidates.remembered.extend(earlier.sources.pending().iter().cloned());
             candidates.required.extend(earlier.sources.required().iter().cloned());
         }
-        let sources = RecordSources::new(self.name(), candidates);
+        let mut sources = RecordSources::new(self.name(), candidates);
+        sources.follow_journals(|name| self.journal_heir(tracker, view, name));
         let is_alone = sources.pending().is_empty();
         let own = if is_alone || is_trusted_restart { OwnRecords::PendingAt(pending_at) } else { OwnRecords::InDoubt };
         let mut age_check = AgeCheck::new(own);
@@ -247,6 +255,7 @@ impl Node {
                 if last_view.replace(view.number()) != Some(view.number()) {
                     sources.add_members(member_names(&view));
                 }
+                sources.follow_journals(|name| self.journal_heir(tracker, &view, name));
                 sources.require_only(|name| tracker.is_static || view.peer(name).is_some());
                 (sources.take_members_to_query(), *is_forced || sources.is_complete())
             };
@@ -272,6 +281,7 @@ impl Node {
             }
         }
         drop(fetches);
+        tracker.with_recovery(id, |recovery| tracker.dismissed.lock().extend(recovery.sources.dismissed()));
         let age_check =
             tracker.with_recovery(id, |recovery| std::mem::take(&mut recovery.age_check)).unwrap_or_default();
         while let Err(error) = self.finish_recovery(tracker, id, &age_check).await {

@@ -26,6 +26,7 @@ use tokio::{
 use super::{
     Records,
     coverage::{CoverageReports, ReplicaCoverage},
+    journal_ids::KnownJournals,
     pieces::{OutgoingValues, SendTurns, ValueAssembler},
     recovery::Recovery,
     senders::ReplicaSenders,
@@ -51,6 +52,9 @@ pub(crate) struct ReplicaTracker {
     pub(super) is_static: bool,
     /// The members at the time the previous incarnation stopped (B6).
     pub(super) previous_members: Option<Vec<Arc<str>>>,
+    /// Whether the journal had an ID at startup.
+    pub(super) had_id: bool,
+    pub(super) journals: KnownJournals,
     /// The greatest timestamp in the journal at startup.
     startup_floor: HybridTime,
     /// The groups whose records from earlier runs this run has yet to check, each with the timestamp at which they were
@@ -59,6 +63,8 @@ pub(crate) struct ReplicaTracker {
     /// Members from this node's previous run that may still hold its records. One is removed once it is in a view in
     /// which this node has all records. If it leaves after that, it hands its records over.
     unseen_members: Mutex<BTreeSet<Arc<str>>>,
+    /// Those of them that a recovery did not need, because the cluster had gone on without them.
+    pub(super) dismissed: Mutex<BTreeSet<Arc<str>>>,
     /// The first peer that was the only one in a view. Its records may have no second copy (B1).
     pub(super) lone_member: OnceLock<Arc<str>>,
     progress: Mutex<RecoveryProgress>,
@@ -182,11 +188,14 @@ impl ReplicaTracker {
     pub(crate) fn new(records: Arc<dyn Records>, is_static: bool) -> Self {
         Self {
             previous_members: records.members(),
+            had_id: records.ids().is_some(),
+            journals: KnownJournals::new(records.ids()),
             startup_floor: records.floor(),
             unchecked: records.unchecked_groups().map(Mutex::new),
             unseen_members: Mutex::new(records.members().into_iter().flatten().collect()),
             records,
             is_static,
+            dismissed: Mutex::default(),
             lone_member: OnceLock::new(),
             progress: Mutex::default(),
             settled_view: AtomicU64::new(NO_VIEW),
@@ -341,10 +350,11 @@ impl ReplicaTracker {
         self.unseen_members.lock().clone()
     }
 
-    /// Stops treating the members of `view` as possible holders of records from before the restart. Call this once
-    /// every group has all its records in that view.
-    pub(super) fn mark_members_seen(&self, view: &View) {
-        self.unseen_members.lock().retain(|name| view.members().position(name).is_none());
+    /// Stops treating the members that `is_seen` as possible holders of records from before the restart. Call this once
+    /// every group has all its records.
+    pub(super) fn mark_members_seen(&self, is_seen: impl Fn(&str) -> bool) {
+        let dismissed = self.dismissed.lock().clone();
+        self.unseen_members.lock().retain(|name| !is_seen(name) && !dismissed.contains(name));
     }
 
     /// Returns the counter to pass to [`Self::mark_settled`]. It changes whenever records become under-replicated.

@@ -1,93 +1,123 @@
-//! Elects the nodes that listen to a change feed, and handles failover.
+//! Chooses the nodes that listen to a change feed, and makes sure that no change falls between two of them (T3).
 //!
-//! Two locks decide the roles. The *primary* holds the first; it listens and invalidates each change. The *standby*
-//! holds the second; it listens too and buffers recent changes. When the primary fails, the standby takes its lock and
-//! replays the buffer, so no change is missed. The other nodes poll for a free role.
+//! The members are ranked by a hash of their names, and the first two that can listen do so. Each invalidates every
+//! change, because a duplicate costs at most a load, whereas a missed one leaves a stale value.
 //!
-//! A new primary that may have missed changes invalidates the whole group. A duplicate invalidation only costs a load,
-//! whereas a missed one leaves a stale value. So during a long lock service outage, two nodes act as primary without
-//! locks.
+//! A node that subscribes knows nothing of earlier changes. It needs a peer to *vouch* for those: one that has missed
+//! nothing, and has invalidated everything up to the subscription. Without one, it invalidates the whole group.
 
-use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
-use futures_util::StreamExt;
-use tokio::time::{Instant, sleep, timeout};
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::{ChangeFeed, Changed, Changes, SILENCE_MAX, invalidation_queue::InvalidationQueue};
-use crate::{Error, Group, KeyPlace, LoadError, LockGuard, Locks};
+use super::{
+    ChangeFeed, Changed, FeedStatus,
+    state::{BEAT_INTERVAL, FeedPhase, FollowerState},
+};
+use crate::{
+    Group, LoadError, Locks,
+    claim::{SlotCall, SlotReply},
+    membership::CONCURRENT_CALLS_MAX,
+    placement::Slot,
+};
 
-/// The requested TTL of the role locks. After the primary dies, the standby buffers changes for this long before it can
-/// invalidate them.
-const ROLE_TTL: Duration = Duration::from_secs(5);
+/// How many nodes listen. One may fail without a gap.
+const LISTENERS: usize = 2;
 
-/// How many TTLs it takes to free a dead node's lock, if the service grants a longer TTL than requested. Consul takes
-/// two to expire the lock, and waits one more before granting it again.
-const SLOW_FAILOVER_TTLS: u32 = 3;
+/// How often a node asks its peers about the feed.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The wait time of each attempt to acquire the primary lock. The attempt succeeds as soon as the lock is free.
-const PRIMARY_LOCK_WAIT: Duration = Duration::from_secs(2);
-
-/// How often nodes without a role check for a free one, before jitter.
-const ROLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
-
-/// How long the lock service may be unavailable before nodes without a role listen anyway. Nodes with a role keep
-/// listening.
-const LOCK_OUTAGE_MAX: Duration = Duration::from_secs(15);
+/// How long a peer has to answer. A silent one counts as not listening.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for subscribing to the feed.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the standby must listen after reconnecting before it can take over without invalidating the whole group.
-/// The primary may have been disconnected too, and needs time to invalidate the changes that both missed.
-const RECONNECT_OVERLAP: Duration = Duration::from_secs(60);
-
-/// The maximum number of changes that the standby buffers. After an overflow, a takeover invalidates the whole group.
-const REPLAY_LEN_MAX: usize = 65_536;
-
 /// The initial backoff before reconnecting to the feed, doubled on each failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-
-/// A node's role in following a change feed.
-enum FeedRole {
-    /// Invalidates changes. Holds the primary lock unless the lock service is unavailable.
-    Primary(Option<LockGuard>),
-    Standby(LockGuard),
-}
 
 struct FeedFollower {
     group: Group,
     feed: Arc<dyn ChangeFeed>,
-    locks: Locks,
-    queue: InvalidationQueue,
+    state: Arc<FollowerState>,
+    /// Whether the group follows another feed already. Peers report only on that one, so this node always listens.
+    is_further: bool,
 }
 
 impl Group {
     /// Invalidates the changes that `feed` reports, on all nodes, for as long as this future runs.
     ///
-    /// Call this on every node; they use `locks` to elect the listener. Dropping the future passes the role to another
-    /// node. After a period without a listener the whole group is invalidated, which requires the gRPC transport.
-    pub async fn follow_changes(self, feed: Arc<dyn ChangeFeed>, locks: Locks) -> Infallible {
-        let _following = self.feed_state().followers.clone();
-        let follower = FeedFollower { group: self, feed, locks, queue: InvalidationQueue::default() };
+    /// Call this on every node, and keep it running until the node has shut down. Two nodes listen. After a period
+    /// without a listener the whole group is invalidated, which requires the gRPC transport.
+    pub async fn follow_feed(self, feed: Arc<dyn ChangeFeed>) -> Infallible {
+        let state = Arc::default();
+        let is_further = {
+            let mut first = self.feed_state().follower.lock();
+            let is_further = first.strong_count() > 0;
+            if !is_further {
+                *first = Arc::downgrade(&state);
+            }
+            is_further
+        };
+        let follower = FeedFollower { group: self, feed, state, is_further };
         tokio::select! {
-            never = follower.queue.run(&follower.group) => never,
+            never = follower.state.queue.run(&follower.group) => never,
             never = follower.follow() => never,
+        }
+    }
+
+    /// Like [`follow_feed`](Self::follow_feed). It uses no locks.
+    #[doc(hidden)]
+    pub async fn follow_changes(self, feed: Arc<dyn ChangeFeed>, _locks: Locks) -> Infallible {
+        self.follow_feed(feed).await
+    }
+
+    /// Makes another node listen in place of this one, and waits until the group no longer depends on this one to
+    /// vouch.
+    #[doc(hidden)]
+    pub async fn hand_over_feed(&self) {
+        self.feed_state().is_leaving.store(true, Relaxed);
+        while self.feed_state().status().lag.is_some() {
+            let successors: Vec<_> = self.feed_statuses().await.into_iter().filter(|peer| peer.is_candidate).collect();
+            if successors.is_empty() || successors.iter().any(|peer| peer.lag.is_some()) {
+                return;
+            }
+            sleep(BEAT_INTERVAL).await;
+        }
+    }
+
+    async fn feed_statuses(&self) -> Vec<FeedStatus> {
+        let peers: Vec<_> = self.node().view().peers().map(|peer| peer.member().name.clone()).collect();
+        stream::iter(peers).map(|peer| self.feed_status(peer)).buffer_unordered(CONCURRENT_CALLS_MAX).collect().await
+    }
+
+    async fn feed_status(&self, peer: Arc<str>) -> FeedStatus {
+        let call = SlotCall::Feed { group: self.name().clone() };
+        match self.node().call_peer(&peer, call, Instant::now() + CALL_TIMEOUT).await {
+            Ok(SlotReply::Feed(status)) => status,
+            // The peer is down, lacks the group, or is of a build that elects its listeners.
+            _ => FeedStatus::default(),
         }
     }
 }
 
 impl FeedFollower {
     async fn follow(&self) -> Infallible {
-        let (mut backoff, mut was_disconnected, mut is_first) = (BACKOFF_MIN, false, true);
-        let mut logged = String::new();
+        let (mut backoff, mut logged) = (BACKOFF_MIN, String::new());
         loop {
-            let role = self.acquire_role(is_first || was_disconnected).await;
-            is_first = false;
+            while self.is_outranked_by(|peer| peer.is_candidate).await {
+                *self.state.phase.lock() = FeedPhase::Idle;
+                sleep(POLL_INTERVAL).await;
+            }
             let started = Instant::now();
-            let result = self.listen(role, was_disconnected).await;
-            was_disconnected = result.is_err();
+            let result = self.listen().await;
+            *self.state.phase.lock() = if result.is_ok() { FeedPhase::Idle } else { FeedPhase::Failed };
             if let Err(error) = result {
                 // Also log when the error changes, for example from a closed connection to a missing permission.
                 let error = error.to_string();
@@ -96,185 +126,80 @@ impl FeedFollower {
                     logged = error;
                 }
                 backoff = if started.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
-                sleep(self.jitter(backoff)).await;
+                sleep(backoff.mul_f64(self.group.node().with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
             }
         }
     }
 
-    /// Returns a random 50-100% of `time`, so that nodes do not retry in lockstep.
-    fn jitter(&self, time: Duration) -> Duration {
-        time.mul_f64(self.group.node().with_rng(|rng| 0.5 + rng.f64() / 2.0))
-    }
-
-    /// Waits until this node becomes the primary or the standby listener. `is_urgent` means that no other node may be
-    /// listening. If the lock service is down, the two fallback nodes then start at once, without a lock.
-    async fn acquire_role(&self, is_urgent: bool) -> FeedRole {
-        let mut outage_start = None;
-        loop {
-            match self.try_lock("tells", Duration::ZERO).await {
-                Ok(Some(lock)) => return FeedRole::Primary(Some(lock)),
-                Ok(None) => {
-                    outage_start = None;
-                    if let Ok(Some(lock)) = self.try_lock("stands-by", Duration::ZERO).await {
-                        return FeedRole::Standby(lock);
-                    }
-                }
-                Err(_) => {
-                    let since = *outage_start.get_or_insert_with(Instant::now);
-                    if self.is_fallback_listener() && (is_urgent || since.elapsed() > LOCK_OUTAGE_MAX) {
-                        return FeedRole::Primary(None);
-                    }
-                }
-            }
-            sleep(self.jitter(ROLE_POLL_INTERVAL)).await;
+    /// Returns whether [`LISTENERS`] of the peers that rank before this node have a status that `counts`.
+    async fn is_outranked_by(&self, counts: fn(FeedStatus) -> bool) -> bool {
+        let (node, rank) =
+            (self.group.node(), |name: &Arc<str>| (Slot::of(self.group.name(), name.as_bytes()), name.clone()));
+        let mut ahead: Vec<_> = node
+            .view()
+            .peers()
+            .map(|peer| rank(&peer.member().name))
+            .filter(|peer| *peer < rank(node.name()))
+            .collect();
+        if self.is_further || ahead.len() < LISTENERS {
+            return false;
         }
+        ahead.sort_unstable();
+        let mut found = 0;
+        for (_, peer) in ahead {
+            found += usize::from(counts(self.group.feed_status(peer).await));
+            if found == LISTENERS {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Returns whether this node is one of the two that listen while the lock service is unavailable.
-    fn is_fallback_listener(&self) -> bool {
-        let (node, name) = (self.group.node(), self.group.name());
-        let KeyPlace { owner, stand_in, .. } = node.place(name, name.as_bytes());
-        [owner, stand_in].iter().flatten().any(|candidate| candidate == node.name())
-    }
-
-    async fn try_lock(&self, role: &str, wait: Duration) -> Result<Option<LockGuard>, Error> {
-        let name = format!("{}{}/{role}", crate::lock::CHANGES_LOCK_PREFIX, self.group.name());
-        self.locks.lock(name).ttl(ROLE_TTL).wait(wait).try_acquire().await
-    }
-
-    /// Follows the feed until it fails or this node loses its role.
-    async fn listen(&self, role: FeedRole, was_disconnected: bool) -> Result<(), LoadError> {
+    /// Follows the feed until it fails or other nodes have taken over.
+    async fn listen(&self) -> Result<(), LoadError> {
         let Ok(listening) = timeout(SUBSCRIBE_TIMEOUT, self.feed.listen()).await else {
             return Err(format!("the origin did not answer within {SUBSCRIBE_TIMEOUT:?}").into());
         };
-        let mut changes = listening?;
-        let _subscribed = self.group.feed_state().subscriptions.clone();
-        let primary_lock = match role {
-            FeedRole::Primary(primary_lock) => {
-                self.queue.add(Changed::Everything);
-                primary_lock
-            }
-            FeedRole::Standby(lock) => match self.run_standby(&mut changes, lock, was_disconnected).await? {
-                Some(primary_lock) => primary_lock,
-                None => return Ok(()),
-            },
-        };
+        let (mut changes, since) = (listening?, Instant::now());
         tracing::info!(group = %self.group.name(), "this node now follows the origin's change feed for the cluster");
-        self.run_primary(changes, primary_lock).await
-    }
-
-    /// Buffers changes until the primary fails, then replays them. Returns `None` if this node loses the standby lock
-    /// first.
-    async fn run_standby(
-        &self,
-        changes: &mut Changes,
-        lock: LockGuard,
-        was_disconnected: bool,
-    ) -> Result<Option<Option<LockGuard>>, LoadError> {
-        let gap = missed_changes_time_max(lock.ttl());
-        let overlap = if was_disconnected { RECONNECT_OVERLAP.max(gap) } else { gap };
-        let (since, mut buffer, mut has_overlap) = (Instant::now(), ReplayBuffer::new(2 * gap), false);
-        loop {
-            let primary_lock = self.try_lock("tells", PRIMARY_LOCK_WAIT);
-            tokio::pin!(primary_lock);
-            let primary_lock = loop {
-                tokio::select! {
-                    biased;
-                    changed = changes.next() => buffer.add(fail_if_closed(changed)?),
-                    primary_lock = &mut primary_lock => break primary_lock,
-                    () = lock.lost() => return Ok(None),
-                }
-            };
-            match primary_lock {
-                // The primary still holds its lock.
-                Ok(None) => {
-                    has_overlap = since.elapsed() > overlap;
-                    // While a member is unreachable, the primary may still be retrying changes of any age.
-                    if self.group.node().view().peers().all(|peer| peer.unreached_for().is_none()) {
-                        buffer.remove_expired();
-                    }
-                }
-                primary_lock => {
-                    buffer.replay(has_overlap).for_each(|changed| self.queue.add(changed));
-                    return Ok(Some(primary_lock.ok().flatten()));
-                }
+        *self.state.phase.lock() = FeedPhase::Unvouched;
+        self.state.beats.lock().clear();
+        let replaced = async {
+            if self.is_further || !self.is_vouched_for(since).await {
+                self.state.queue.add(Changed::Everything);
             }
-        }
-    }
-
-    /// Queues each change for invalidation until another node becomes primary or the feed fails.
-    async fn run_primary(&self, mut changes: Changes, primary_lock: Option<LockGuard>) -> Result<(), LoadError> {
-        let replaced = self.wait_until_replaced(primary_lock);
-        tokio::pin!(replaced);
+            *self.state.phase.lock() = FeedPhase::Current;
+            while !self.is_outranked_by(|peer| peer.is_candidate && peer.lag.is_some()).await {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let (mut replaced, mut beats) = (std::pin::pin!(replaced), interval(BEAT_INTERVAL));
+        beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 biased;
-                changed = changes.next() => self.queue.add(fail_if_closed(changed)?),
                 () = &mut replaced => return Ok(()),
+                changed = changes.next() => {
+                    self.state.queue.add(changed.ok_or("the origin has closed the connection")??);
+                }
+                // Only once all changes that have arrived are queued.
+                _ = beats.tick() => self.state.beat(),
             }
         }
     }
 
-    /// Holds or reacquires the primary lock, and returns once another node has it.
-    async fn wait_until_replaced(&self, mut primary_lock: Option<LockGuard>) {
+    /// Waits until a peer has invalidated all changes before `since`. Returns `false` if none is going to.
+    async fn is_vouched_for(&self, since: Instant) -> bool {
+        // A round can miss the moment in which one peer takes over from another.
+        let mut may_ask_again = false;
         loop {
-            match &primary_lock {
-                Some(lock) => lock.lost().await,
-                None => sleep(self.jitter(ROLE_POLL_INTERVAL)).await,
+            let listened = since.elapsed();
+            match self.group.feed_statuses().await.into_iter().filter_map(|peer| peer.lag).min() {
+                Some(lag) if lag <= listened => return true,
+                None if !may_ask_again => return false,
+                lag => may_ask_again = lag.is_some(),
             }
-            // Wait briefly, because the service may still hold a lock that has expired locally.
-            primary_lock = match self.try_lock("tells", PRIMARY_LOCK_WAIT).await {
-                Ok(None) => return,
-                result => result.ok().flatten(),
-            };
+            sleep(BEAT_INTERVAL).await;
         }
-    }
-}
-
-/// Returns how long a failed primary may have been missing changes when its lock becomes free: the time to detect a
-/// dead feed plus the time for the lock to expire.
-fn missed_changes_time_max(ttl: Duration) -> Duration {
-    SILENCE_MAX + if ttl > ROLE_TTL { ttl * SLOW_FAILOVER_TTLS } else { ROLE_TTL }
-}
-
-fn fail_if_closed(changed: Option<Result<Changed, LoadError>>) -> Result<Changed, LoadError> {
-    changed.unwrap_or_else(|| Err("the origin has closed the connection".into()))
-}
-
-/// The recent changes that a standby replays when it takes over.
-struct ReplayBuffer {
-    retention: Duration,
-    changes: VecDeque<(Instant, Changed)>,
-    /// When a change was last dropped because the buffer was full.
-    overflowed_at: Option<Instant>,
-}
-
-impl ReplayBuffer {
-    fn new(time: Duration) -> Self {
-        Self { retention: time, changes: VecDeque::new(), overflowed_at: None }
-    }
-
-    fn remove_expired(&mut self) {
-        while self.changes.front().is_some_and(|(at, _)| at.elapsed() > self.retention) {
-            self.changes.pop_front();
-        }
-        self.overflowed_at.take_if(|at| at.elapsed() > self.retention);
-    }
-
-    fn add(&mut self, changed: Changed) {
-        let now = Instant::now();
-        if self.changes.len() == REPLAY_LEN_MAX {
-            self.changes.pop_front();
-            self.overflowed_at = Some(now);
-        }
-        self.changes.push_back((now, changed));
-    }
-
-    /// Returns the buffered changes, or `Changed::Everything` if some may be missing.
-    fn replay(self, has_overlap: bool) -> Box<dyn Iterator<Item = Changed> + Send> {
-        if has_overlap && self.overflowed_at.is_none() {
-            return Box::new(self.changes.into_iter().map(|(_, changed)| changed));
-        }
-        Box::new([Changed::Everything].into_iter())
     }
 }

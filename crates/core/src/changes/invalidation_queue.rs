@@ -49,6 +49,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct InvalidationQueue {
     queued: Mutex<QueuedChanges>,
     added: Notify,
+    /// When the changes were queued that have left `queued` and are not invalidated yet. Has the oldest time of each
+    /// batch.
+    unfinished: Mutex<Vec<Instant>>,
+    /// The same for the oldest change that has failed, until no failed one is left.
+    failing_since: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -58,6 +63,8 @@ struct QueuedChanges {
     everything: bool,
     /// Whether the queue overflowed, so that `everything` replaced the keys and tags.
     has_overflowed: bool,
+    /// When the queue was last empty, unless it is now.
+    since: Option<Instant>,
 }
 
 /// A FIFO queue that ignores duplicates.
@@ -80,6 +87,33 @@ impl InvalidationQueue {
         self.added.notify_one();
     }
 
+    /// Returns for how long, at most, the oldest change has waited for its invalidation.
+    pub(super) fn backlog_age(&self) -> Duration {
+        // In the order in which a change passes through them, so that none is missed.
+        let queued = self.queued.lock().since;
+        let unfinished = self.unfinished.lock().iter().min().copied();
+        let failing = *self.failing_since.lock();
+        [queued, unfinished, failing].into_iter().flatten().min().map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Takes the next new batch, with a time at which none of its changes was queued yet.
+    fn take_new(&self) -> Option<(InvalidationBatch, Option<Instant>)> {
+        let mut queued = self.queued.lock();
+        let batch = queued.take()?;
+        self.unfinished.lock().extend(queued.since);
+        Some((batch, queued.since))
+    }
+
+    fn finish_new(&self, since: Instant, has_failed: bool) {
+        let (mut unfinished, mut failing) = (self.unfinished.lock(), self.failing_since.lock());
+        if has_failed {
+            *failing = Some(failing.map_or(since, |earlier| earlier.min(since)));
+        }
+        if let Some(index) = unfinished.iter().position(|it| *it == since) {
+            unfinished.swap_remove(index);
+        }
+    }
+
     /// Sends queued invalidations and retries failed ones. Never returns.
     pub(super) async fn run(&self, group: &Group) -> Infallible {
         let (mut batches, mut retry_at, mut warned) = (FuturesUnordered::new(), None, None::<Instant>);
@@ -88,12 +122,16 @@ impl InvalidationQueue {
             while batches.len() < IN_FLIGHT_MAX {
                 let retry = if retried < RETRIES_IN_FLIGHT_MAX { retries.take() } else { None };
                 let quorum = if retry.is_some() { MarkQuorum::All } else { MarkQuorum::Any };
-                let Some(batch) = retry.or_else(|| self.queued.lock().take()) else { break };
+                let Some((batch, since)) = retry.map(|batch| (batch, None)).or_else(|| self.take_new()) else { break };
                 retried += usize::from(quorum == MarkQuorum::All);
-                batches.push(async move { (batch.send(group, quorum).await, batch, quorum) });
+                batches.push(async move { (batch.send(group, quorum).await, batch, quorum, since) });
+            }
+            if failed.is_empty() && retried == 0 && retries.since.is_none() {
+                *self.failing_since.lock() = None;
             }
             tokio::select! {
-                Some((result, batch, quorum)) = batches.next() => {
+                Some((result, batch, quorum, since)) = batches.next() => {
+                    since.into_iter().for_each(|since| self.finish_new(since, result.is_err()));
                     retried -= usize::from(quorum == MarkQuorum::All);
                     let Err(error) = result else { continue };
                     if error.is_invalid() {
@@ -130,13 +168,14 @@ async fn sleep_until_some(at: Option<Instant>) {
 
 impl QueuedChanges {
     fn add(&mut self, changed: Changed) {
+        self.since.get_or_insert_with(Instant::now);
         match changed {
             Changed::Key(key) => self.keys.push(key),
             Changed::Tag(tag) => self.tags.push(tag),
             Changed::Everything => self.everything = true,
         }
         if self.keys.order.len() + self.tags.order.len() > QUEUED_MAX {
-            *self = Self { everything: true, has_overflowed: true, ..Self::default() };
+            *self = Self { everything: true, has_overflowed: true, since: self.since, ..Self::default() };
         }
     }
 
@@ -144,7 +183,7 @@ impl QueuedChanges {
         match batch {
             InvalidationBatch::Key(key) => self.add(Changed::Key(key)),
             InvalidationBatch::Tags(tags) => tags.into_iter().for_each(|tag| self.add(Changed::Tag(tag))),
-            InvalidationBatch::Everything => self.everything = true,
+            InvalidationBatch::Everything => self.add(Changed::Everything),
         }
     }
 
@@ -156,7 +195,9 @@ impl QueuedChanges {
             let others = std::iter::from_fn(|| self.tags.pop()).take(MARKS_AT_ONCE_MAX - 1);
             return Some(InvalidationBatch::Tags([tag].into_iter().chain(others).collect()));
         }
-        self.keys.pop().map(InvalidationBatch::Key)
+        let key = self.keys.pop();
+        self.since.take_if(|_| key.is_none());
+        key.map(InvalidationBatch::Key)
     }
 }
 

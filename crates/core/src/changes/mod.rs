@@ -1,17 +1,22 @@
 //! The [`ChangeFeed`] trait, through which an origin reports changes that bypass the cache.
 //!
-//! One node listens to the feed and invalidates each change cluster-wide, while a second stands by to replace it; see
-//! [`Group::follow_changes`](crate::Group::follow_changes) in `follow.rs`. Pending invalidations are queued in
-//! `invalidation_queue.rs`.
+//! Two nodes listen to the feed, and each invalidates every change cluster-wide; see
+//! [`Group::follow_feed`](crate::Group::follow_feed) in `follow.rs`. Pending invalidations are queued in
+//! `invalidation_queue.rs`, and `state.rs` has what a node reports to its peers.
 
 mod follow;
 mod invalidation_queue;
+mod state;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures_util::{future::BoxFuture, stream::BoxStream};
 
 use crate::{Key, LoadError};
+
+pub(crate) use self::state::FeedState;
+#[doc(hidden)]
+pub use self::state::FeedStatus;
 
 /// The maximum time that a feed may take to detect a dead connection.
 pub const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -51,17 +56,4 @@ pub trait ChangeFeed: Send + Sync + 'static {
     /// Once this returns, the stream must yield every committed change or end with an error, within [`SILENCE_MAX`] if
     /// the connection hangs. Errors are logged, so they must not contain secrets.
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>>;
-}
-
-/// Counts a group's followers and subscriptions on this node. Each holds a clone of its `Arc` while it lasts.
-#[derive(Default)]
-pub(crate) struct FeedState {
-    followers: Arc<()>,
-    subscriptions: Arc<()>,
-}
-
-impl FeedState {
-    pub(crate) fn is_connected(&self) -> Option<bool> {
-        (Arc::strong_count(&self.followers) > 1).then(|| Arc::strong_count(&self.subscriptions) > 1)
-    }
 }

@@ -6,11 +6,13 @@ use bytes::Bytes;
 
 use crate::{
     Key, Value, Version,
-    behind::{RecordsCall, RecordsReply},
+    behind::{JournalIds, RecordsCall, RecordsReply},
+    changes::FeedStatus,
     group::TicketCall,
     lock::{CarriedLocks, LockCall, LockReply},
     peer::PeerMeta,
     placement::SlotSet,
+    roll_call::RollEntry,
     store::{Mark, TAG_COUNT},
     version::HybridTime,
 };
@@ -138,6 +140,17 @@ pub enum SlotCall {
     Ticket(TicketCall),
     /// A question for the receiver's [`Reporter`](crate::Reporter).
     Report(Bytes),
+    /// Sends what this node knows about the nodes that DNS lists, and requests the same (W6).
+    Roll(Vec<RollEntry>),
+    /// Asks what the receiver does about a group's change feed (T3).
+    Feed {
+        /// The group's name.
+        group: Arc<str>,
+    },
+    /// Asks for the IDs of the journals that the receiver knows (B6).
+    Journals,
+    /// Asks a member of a new cluster in which slots it may have granted locks (C4).
+    LockSlots,
     /// An operation on write-behind records.
     Records(RecordsCall),
     /// Asks an owner which of its slots have all their write-behind records replicated on the sender. If the owner
@@ -273,6 +286,14 @@ pub enum SlotReply {
     Ticket(Option<Version>),
     /// The reply to [`SlotCall::Report`].
     Report(Bytes),
+    /// The reply to [`SlotCall::Roll`].
+    Roll(Vec<RollEntry>),
+    /// The reply to [`SlotCall::Feed`].
+    Feed(FeedStatus),
+    /// The reply to [`SlotCall::Journals`].
+    Journals(JournalIds),
+    /// The reply to [`SlotCall::LockSlots`]. It has all slots unless the responder knows that the cluster is new.
+    LockSlots(SlotSet),
     /// The result of an operation on write-behind records.
     Records(RecordsReply),
     /// The reply to [`SlotCall::Copies`].

@@ -264,7 +264,7 @@ impl Group {
             WriteOp::Delete | WriteOp::Invalidate { .. } => (Change::Delete, None),
         };
         self.check_journal_room(&change)?;
-        let (commit, version) = self.begin_journal_write(key, &locked).await?;
+        let (commit, version) = self.begin_journal_write(write, &locked).await?;
         let id = RecordKey { group: self.name().clone(), slot, key: key.clone() }.at(version);
         let record = Record { idempotency_key: write.idempotency_key.clone(), ..Record::new(id.clone(), change) };
         let record = record.with_ttl(ttl);

@@ -132,7 +132,6 @@ impl GroupConfig {
     /// Checks that `new` changes no setting that is fixed while the group is open.
     pub(super) fn check_change(&self, new: &Self) -> Result<(), Error> {
         let fixed = [
-            ("capacity", self.capacity_bytes == new.capacity_bytes),
             ("policy", self.policy == new.policy),
             ("hard_timeout", self.hard_timeout == new.hard_timeout),
             ("hot_lease", self.hot_lease == new.hot_lease),

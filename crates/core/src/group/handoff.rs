@@ -189,9 +189,10 @@ impl Group {
                 continue;
             }
             let PushedEntry { key, value, meta } = &entry;
-            // The age excludes the time in transit. Assume the worst case, or the entry could look newer than an
-            // invalidation that should remove it.
-            let meta = PeerMeta { age: meta.age + PUSH_TIMEOUT, ..*meta };
+            // The age excludes the time in transit. Unless the sender says when the load began, assume the worst case,
+            // or the entry could look newer than an invalidation that should remove it.
+            let transit = if meta.load_start == HybridTime::default() { PUSH_TIMEOUT } else { Duration::ZERO };
+            let meta = PeerMeta { age: meta.age + transit, ..*meta };
             let transferred = TransferredEntry { value: value.clone(), meta, as_of, term };
             // Check again under the key's lock: the slot may have moved, or the key may have been written.
             let store = || {
@@ -279,6 +280,7 @@ impl Group {
                 if self.is_invalidated_here(&entry) { PeekResult::NotHeld } else { PeekResult::Found(entry) }
             }
             Ok(PeerResponse::NotHeld) => PeekResult::NotHeld,
+            Err(error) if error.is_unknown_group() => PeekResult::NotHeld,
             Err(PeerError::Unreachable { .. }) => PeekResult::Unreachable,
             Ok(_) | Err(_) => PeekResult::Unknown,
         }

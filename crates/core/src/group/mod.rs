@@ -62,6 +62,7 @@ mod answer;
 mod batch_load;
 mod behind;
 mod circuit_breaker;
+mod closing;
 mod config;
 mod curve;
 mod demand;
@@ -99,7 +100,10 @@ mod wait;
 mod weak;
 mod write;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 pub(crate) use self::marks::{MarkQuorum, marks_for_tags};
 pub use answer::{Answer, Outcome};
@@ -189,6 +193,7 @@ struct GroupInner {
     load_locks: LoadLocks,
     mark_state: MarkState,
     feed: FeedState,
+    is_closed: AtomicBool,
     jitter: Jitter,
 }
 
@@ -268,6 +273,7 @@ impl Group {
             load_locks,
             mark_state: MarkState::default(),
             feed: FeedState::default(),
+            is_closed: AtomicBool::new(false),
             jitter: Jitter::new(seed),
         }))
     }
@@ -284,16 +290,17 @@ impl Group {
         self.0.settings.to_arc()
     }
 
-    /// Replaces the configuration. The new settings apply to later loads and puts; cached entries are not affected.
+    /// Replaces the configuration. The new settings apply to later loads and puts. Cached entries stay, as far as
+    /// they fit the capacity.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::Invalid`] and changes nothing if `config` is invalid or modifies a setting that is fixed
-    /// while the group is open: `consistency`, `capacity_bytes` and `policy` (the store was built from these two), or
+    /// while the group is open: `consistency`, `policy`, or
     /// `hard_timeout` and `hot_lease` (peers may be waiting for these to elapse).
     pub fn set_config(&self, config: GroupConfig) -> Result<(), Error> {
         let GroupInner { settings, node, origin, .. } = &*self.0;
-        settings.update(config)?;
+        settings.update(config, &self.0.store)?;
         let Some(origin) = origin else { return Ok(()) };
         loop {
             let view = node.view();
@@ -331,7 +338,7 @@ impl Group {
     }
 
     /// Returns whether this node is subscribed to the origin's change feed, or `None` unless it
-    /// [follows](Self::follow_changes) one. Two nodes of a healthy cluster are subscribed.
+    /// [follows](Self::follow_feed) one. Two nodes of a healthy cluster are subscribed.
     #[must_use]
     pub fn is_feed_connected(&self) -> Option<bool> {
         self.0.feed.is_connected()
@@ -422,6 +429,15 @@ impl Group {
     fn locate_owner(&self, slot: Slot, key: &[u8]) -> KeyRoute {
         let node = &self.0.node;
         if self.0.is_strong { node.route_by_view(slot, key) } else { node.route_to_owner(slot, key) }
+    }
+
+    /// Returns the error for a key whose owner lacks this group, as during a rollout that adds or removes it.
+    fn missing_at_owner_error(&self, slot: Slot, key: &Key) -> Error {
+        let view = self.0.node.view();
+        let (owner, group) = (view.owner(slot, key.as_bytes()).map_or("", |owner| &owner.name), self.name());
+        unreachable_error(&format!(
+            "node {owner:?} owns the key but has no group {group:?}: try again once all nodes have it"
+        ))
     }
 
     fn count_failure(&self, error: &Error) {

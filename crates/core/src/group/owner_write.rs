@@ -316,7 +316,7 @@ impl Group {
         timeout_at(write.deadline, covered)
             .await
             .map_err(|_| Error::timed_out("the clock was reserved on the disk"))??;
-        let commit = self.begin_origin_write(&write.key, locked).await?;
+        let commit = self.begin_origin_write(write, locked).await?;
         let (key, idempotency_key) = (write.key.clone(), write.idempotency_key.clone());
         let config = self.config();
         let deadline = Instant::now() + config.hard_timeout;

@@ -9,7 +9,7 @@ use super::{
     split_join_outcome, unreachable_error, wait_error,
 };
 use crate::{
-    Error, Key, Moment, Value,
+    Error, ErrorKind, Key, Moment, Value,
     clock::Now,
     flight::{Leader, Sealed},
     link::Peer,
@@ -106,18 +106,24 @@ impl Group {
                     }
                 }
                 Ok(PeerResponse::NotHeld) => self.back_off(attempt).await,
+                Err(error) if error.is_unknown_group() => {
+                    if self.can_rely_on_stand_in() {
+                        break;
+                    }
+                    return self.fail_flight(self.missing_at_owner_error(slot, key));
+                }
                 Err(PeerError::Remote(error)) => return FlightResult::Failed(error),
                 Err(PeerError::Unexplained(error)) => return self.load_after_peer_error(leader, slot, error).await,
                 Err(PeerError::TimedOut) => return self.fail_flight(Error::timed_out("the owner was asked")),
                 Err(PeerError::Unreachable { .. }) => return self.get_from_stand_in(leader, slot).await,
             }
         }
-        // The views still differ and no node accepts the key as its owner, so try the stand-in.
+        // No node accepts the key as its owner, so try the stand-in.
         self.get_from_stand_in(leader, slot).await
     }
 
     /// Returns whether a stand-in can normally serve this group. With write-behind it may lack unflushed records.
-    fn can_rely_on_stand_in(&self) -> bool {
+    pub(super) fn can_rely_on_stand_in(&self) -> bool {
         self.has_origin() && !self.is_strong() && !self.writes_behind()
     }
 
@@ -142,6 +148,7 @@ impl Group {
                 .map(|response| self.value_from_response(response))
             {
                 Ok(Some(fetched)) => return FlightResult::Fetched(FetchedValue { source: Source::StandIn, ..fetched }),
+                Err(error) if error.is_unknown_group() => {}
                 Err(PeerError::Remote(error)) => return FlightResult::Failed(error),
                 Err(PeerError::TimedOut) => return self.fail_flight(Error::timed_out("the stand-in was asked")),
                 Ok(None) | Err(PeerError::Unreachable { .. } | PeerError::Unexplained(_)) => {}
@@ -340,7 +347,9 @@ impl Requester for FirstOwnerRequest {
                     })
                 });
             }
-            Err(PeerError::Remote(error)) => return leader.deliver(FlightResult::Failed(error)),
+            Err(PeerError::Remote(error)) if error.kind() != ErrorKind::UnknownGroup => {
+                return leader.deliver(FlightResult::Failed(error));
+            }
             other => other,
         };
         group.spawn_remote_get(leader, *slot, Some(result));

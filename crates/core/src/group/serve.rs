@@ -264,6 +264,10 @@ impl Group {
             Ok(PeerResponse::NotOwner { .. } | PeerResponse::NotHeld)
             | Err(PeerError::Unreachable { .. } | PeerError::Unexplained(_)) => Ok(None),
             Err(PeerError::TimedOut) => Err(Error::timed_out("the request was forwarded to the owner")),
+            Err(error) if error.is_unknown_group() && self.can_rely_on_stand_in() => Ok(None),
+            Err(error) if error.is_unknown_group() => {
+                Err(self.missing_at_owner_error(Slot::of(self.name(), key.as_bytes()), key))
+            }
             Err(PeerError::Remote(error)) => Err(error),
         }
     }

@@ -9,7 +9,7 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 
 use super::GroupConfig;
-use crate::Error;
+use crate::{Error, store::MemoryStore};
 
 pub(super) struct LiveConfig {
     current: ArcSwap<GroupConfig>,
@@ -65,11 +65,14 @@ impl LiveConfig {
         self.hot_path.value_len_max.load(Ordering::Relaxed)
     }
 
-    /// Validates `config` and makes it the current configuration.
-    pub(super) fn update(&self, config: GroupConfig) -> Result<(), Error> {
+    /// Validates `config` and makes it the current configuration, of the group and of its `store`.
+    pub(super) fn update(&self, config: GroupConfig, store: &MemoryStore) -> Result<(), Error> {
         config.check()?;
         let _guard = self.update_lock.lock();
         self.get().check_change(&config)?;
+        if config.capacity_bytes != self.get().capacity_bytes {
+            store.set_capacity(config.capacity_bytes);
+        }
         self.hot_path.set(&config);
         self.current.store(Arc::new(config));
         Ok(())

@@ -7,6 +7,10 @@ use super::{Group, GroupInner};
 pub(crate) struct WeakGroup(Weak<GroupInner>);
 
 impl WeakGroup {
+    pub(crate) fn is(&self, group: &Group) -> bool {
+        self.0.as_ptr() == Arc::as_ptr(&group.0)
+    }
+
     /// Returns `None` if the group has been closed.
     pub(crate) fn upgrade(&self) -> Option<Group> {
         self.0.upgrade().map(Group)

@@ -175,7 +175,13 @@ impl Group {
             } else {
                 self.locate_owner(slot, write.key.as_bytes())
             };
-            let result = self.write_at(target, write.clone(), slot).await;
+            let result = match self.write_at(target, write.clone(), slot).await {
+                Err(error) if error.is_unknown_group() && is_refused => Err(PeerError::Remote(not_owner_error())),
+                Err(error) if error.is_unknown_group() => {
+                    Err(PeerError::Remote(self.missing_at_owner_error(slot, &write.key)))
+                }
+                result => result,
+            };
             is_refused = !is_refused && matches!(&result, Err(PeerError::Remote(error)) if is_routing_error(error));
             let error = match result.map_err(into_write_error) {
                 // Nothing was written, and another node may have the slot.

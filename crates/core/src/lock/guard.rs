@@ -195,7 +195,6 @@ impl Acquire<'_> {
 pub struct LockGuard {
     shared: Arc<LockGuardState>,
     fence: u64,
-    ttl: Duration,
     note_before: Bytes,
     /// Dropping this sender makes the renewal task release the lock.
     release_tx: oneshot::Sender<()>,
@@ -218,7 +217,7 @@ impl LockGuard {
         let shared = Arc::new(LockGuardState { name, token, service: locks.service.clone(), expiry });
         let (release_tx, release_rx) = oneshot::channel();
         let renewal_task = tokio::spawn(shared.clone().renew_then_release(hold.sent, hold.ttl, release_rx));
-        Self { shared, fence, ttl: hold.ttl, note_before, release_tx, renewal_task }
+        Self { shared, fence, note_before, release_tx, renewal_task }
     }
 
     /// Returns the lock's name.
@@ -232,11 +231,6 @@ impl LockGuard {
     #[must_use]
     pub fn fence(&self) -> u64 {
         self.fence
-    }
-
-    /// Returns the granted TTL, which may be longer than requested.
-    pub(crate) fn ttl(&self) -> Duration {
-        self.ttl
     }
 
     /// Returns the previous holder's note. Empty if there was none or the service did not pass it on.

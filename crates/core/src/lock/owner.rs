@@ -47,11 +47,17 @@ pub const CARRIED_LOCKS_MAX: usize = 4_096;
 
 /// The locks in this node's slots, and their waiters.
 #[derive(Default)]
-pub(crate) struct LockManager(Mutex<LockManagerState>);
+pub(crate) struct LockManager {
+    state: Mutex<LockManagerState>,
+    /// When the members were last asked where they have granted locks. Held while they are asked.
+    pub(super) last_survey: tokio::sync::Mutex<Option<Instant>>,
+}
 
 #[derive(Default)]
 struct LockManagerState {
     table: LockTable,
+    /// The slots in which this node has ever granted or queued a request.
+    used_slots: SlotSet,
     waiters: HashMap<LockTicket, watch::Sender<LockWaitStatus>>,
 }
 
@@ -84,10 +90,14 @@ pub(crate) fn slot_of(name: &LockName) -> Slot {
 }
 
 impl LockManager {
+    pub(super) fn used_slots(&self) -> SlotSet {
+        self.state.lock().used_slots.clone()
+    }
+
     /// Embeds `rank` in this node's fencing tokens, so that they differ from other nodes' tokens. `rank` is the
     /// position of its name among all members that it has seen.
     pub(crate) fn set_tag(&self, rank: u64) {
-        self.0.lock().table.fences().set_tag(rank);
+        self.state.lock().table.fences().set_tag(rank);
     }
 }
 
@@ -119,6 +129,7 @@ impl Node {
         let wait = if let LockCall::Acquire { wait, .. } = &call { *wait } else { Duration::ZERO };
         let deadline = Instant::now() + wait;
         self.admit_lock_call(slot, call.name(), deadline).await?;
+        self.end_needless_quiet_period(slot).await;
         match call {
             LockCall::Acquire { name, token, ttl, .. } => {
                 let deadline = self.clock().now() + deadline.saturating_duration_since(Instant::now());
@@ -175,7 +186,7 @@ impl Node {
             let now = self.clock().now();
             if now >= deadline {
                 let gate = self.lock_gate(slot, &name, now);
-                let is_held = self.lock_manager().0.lock().table.is_held(&name, now);
+                let is_held = self.lock_manager().state.lock().table.is_held(&name, now);
                 return match gate {
                     GrantGate::Open => Ok(None),
                     _ if is_held => Ok(None),
@@ -209,11 +220,14 @@ impl Node {
 
     /// Tries to acquire a lock, and registers a waiter if the request is queued.
     fn acquire_or_enqueue(&self, request: AcquireRequest) -> (AcquireOutcome, LockQueueGuard<'_>) {
-        let name = request.name.clone();
-        let mut state = self.lock_manager().0.lock();
+        let (name, slot) = (request.name.clone(), request.slot);
+        let mut state = self.lock_manager().state.lock();
         let (time, mut to_notify) = (self.lock_time(), Vec::new());
         let gate = self.lock_gate(request.slot, &request.name, time.now);
         let outcome = state.table.acquire(request, gate, time, &mut to_notify);
+        if matches!(outcome, AcquireOutcome::Granted { .. } | AcquireOutcome::Queued(_)) {
+            state.used_slots.insert(slot);
+        }
         let (status_tx, status) = watch::channel(LockWaitStatus::Pending);
         let ticket = if let AcquireOutcome::Queued(ticket) = outcome { Some(ticket) } else { None };
         if let Some(ticket) = ticket {
@@ -226,7 +240,7 @@ impl Node {
 
     /// Grants the lock to the next waiter if it is free. Returns when the caller should check again.
     fn poll_lock(&self, name: &LockName, slot: Slot, queued: &LockQueueGuard<'_>) -> Option<Moment> {
-        let mut state = self.lock_manager().0.lock();
+        let mut state = self.lock_manager().state.lock();
         let (time, mut to_notify) = (self.lock_time(), Vec::new());
         let gate = self.lock_gate(slot, name, time.now);
         state.table.grant_next(name, gate, time, &mut to_notify);
@@ -237,7 +251,7 @@ impl Node {
     }
 
     fn renew_lock(&self, name: &LockName, slot: Slot, token: &LockToken) -> Result<Option<Duration>, Error> {
-        let mut state = self.lock_manager().0.lock();
+        let mut state = self.lock_manager().state.lock();
         let now = self.clock().now();
         let gate = self.lock_gate(slot, name, now);
         if gate == GrantGate::Closed {
@@ -250,7 +264,7 @@ impl Node {
     }
 
     fn release_lock(&self, name: &LockName, slot: Slot, token: &LockToken) -> Result<bool, Error> {
-        let mut state = self.lock_manager().0.lock();
+        let mut state = self.lock_manager().state.lock();
         let (time, mut to_notify) = (self.lock_time(), Vec::new());
         let gate = self.lock_gate(slot, name, time.now);
         let held = state.table.release(name, token, gate, time, &mut to_notify);
@@ -277,7 +291,7 @@ impl Node {
     /// Lists the held cluster locks in this node's slots, sorted by name.
     #[must_use]
     pub fn kept_locks(&self) -> Vec<HeldLock> {
-        let mut held = self.lock_manager().0.lock().table.held(self.clock().now());
+        let mut held = self.lock_manager().state.lock().table.held(self.clock().now());
         held.sort_by(|a, b| a.name.cmp(&b.name));
         held
     }
@@ -294,12 +308,13 @@ impl Node {
     /// Call this after startup and before the first request. If only this node's history is known, use
     /// [`limit_earlier_locks`](Self::limit_earlier_locks).
     pub fn vouch_for_locks(&self) {
+        self.earlier_locks().lock().is_first_start = true;
         self.ownership().assume_no_locks();
     }
 
     /// Dequeues the lock waiters in matching slots, so that they retry at the new owner.
     pub(crate) fn redirect_lock_waiters(&self, predicate: impl Fn(Slot) -> bool) {
-        let (mut state, mut to_notify) = (self.lock_manager().0.lock(), Vec::new());
+        let (mut state, mut to_notify) = (self.lock_manager().state.lock(), Vec::new());
         state.table.redirect_waiters(predicate, &mut to_notify);
         state.notify_waiters(to_notify);
     }
@@ -313,7 +328,7 @@ impl Node {
 
     /// Discards all locks and waiters in matching slots.
     pub(crate) fn discard_locks(&self, predicate: impl Fn(Slot) -> bool) {
-        let (mut state, mut to_notify) = (self.lock_manager().0.lock(), Vec::new());
+        let (mut state, mut to_notify) = (self.lock_manager().state.lock(), Vec::new());
         state.table.forget(predicate, &mut to_notify);
         state.notify_waiters(to_notify);
     }
@@ -321,7 +336,7 @@ impl Node {
     /// Adds the lock state of released `slots` to `carried`, for the new owner.
     pub(crate) fn export_locks(&self, slots: &SlotSet, bytes_left: &mut usize, carried: &mut CarriedLocks) {
         let now = self.clock().now();
-        let mut state = self.lock_manager().0.lock();
+        let mut state = self.lock_manager().state.lock();
         let len_max = CARRIED_LOCKS_MAX - carried.held.len();
         let (held, omitted, last_expiry) = state.table.export(slots, now, len_max, bytes_left);
         carried.floor = state.table.fences().latest();
@@ -350,7 +365,7 @@ impl Node {
     pub(crate) fn import_locks(&self, slots: &SlotSet, carried: &CarriedLocks, now: Moment) {
         let CarriedLocks { floor, quiet, quiet_left, held } = carried;
         let quiet_until = now + (*quiet_left).min(QUIET_PERIOD * 2);
-        let mut state = self.lock_manager().0.lock();
+        let mut state = self.lock_manager().state.lock();
         state.table.fences().observe(*floor);
         self.ownership().cancel_quiet(slots);
         self.ownership().extend_quiet(&quiet.intersection(slots), quiet_until);
@@ -376,7 +391,7 @@ struct LockQueueGuard<'a> {
 impl Drop for LockQueueGuard<'_> {
     fn drop(&mut self) {
         let Some(ticket) = self.ticket else { return };
-        let (mut state, mut to_notify) = (self.node.lock_manager().0.lock(), Vec::new());
+        let (mut state, mut to_notify) = (self.node.lock_manager().state.lock(), Vec::new());
         state.waiters.remove(&ticket);
         if self.is_accepted {
             return;

@@ -7,11 +7,25 @@
 //! This is safe only with a static member list that names every node that could have granted locks. It also stops being
 //! safe once a member leaves or restarts, because that member's grants are then unknown. Nor may a member that is added
 //! rely on the reports, which omit the locks of the present runs.
+//!
+//! Nodes that were all declared new can do better, with any membership. If they start together, several may hold a slot
+//! for a moment, which starts a quiet period too. It ends once all members say that they granted no lock in that slot.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use futures_util::{StreamExt, stream};
+use tokio::time::Instant;
+
 use super::QUIET_PERIOD;
-use crate::{Moment, Node};
+use crate::{
+    Moment, Node,
+    claim::{SlotCall, SlotReply},
+    membership::CONCURRENT_CALLS_MAX,
+    placement::{Slot, SlotSet},
+};
+
+/// How long the members have to say where they granted locks, and the least time between two such questions.
+const SURVEY_TIME: Duration = Duration::from_millis(250);
 
 /// Expiry times of locks granted before this node started.
 pub(crate) struct EarlierLocks {
@@ -27,6 +41,8 @@ pub(crate) struct EarlierLocks {
     has_restarted: bool,
     /// The members when this node declared its own expiry.
     first_members: Vec<Arc<str>>,
+    /// Whether the cluster was declared new when this node started.
+    pub(super) is_first_start: bool,
 }
 
 impl EarlierLocks {
@@ -39,6 +55,7 @@ impl EarlierLocks {
             incarnations: HashMap::new(),
             has_restarted: false,
             first_members: Vec::new(),
+            is_first_start: false,
         }
     }
 
@@ -94,6 +111,50 @@ impl Node {
         match remaining {
             Some(remaining) => drop(earlier.peer_expiries.insert(from.clone(), now + remaining.min(QUIET_PERIOD))),
             None => drop(earlier.peer_expiries.remove(from)),
+        }
+    }
+
+    /// Returns whether every node that can have granted a lock is still a member, as far as this node knows.
+    fn is_in_first_run(&self) -> bool {
+        let earlier = self.earlier_locks().lock();
+        earlier.is_first_start && self.has_original_members(&earlier)
+    }
+
+    /// Answers [`SlotCall::LockSlots`].
+    pub(crate) fn slots_with_possible_locks(&self, requester: &Arc<str>, incarnation: u32) -> SlotSet {
+        if self.peek_view().peer(requester).is_none() {
+            return Slot::all().collect();
+        }
+        self.earlier_locks().lock().observe_incarnation(requester, incarnation);
+        // In this order, because a slot gets no more locks once it is released.
+        if self.is_in_first_run() {
+            self.ownership().unclaimed().union(&self.lock_manager().used_slots())
+        } else {
+            Slot::all().collect()
+        }
+    }
+
+    /// If `slot` is in a quiet period and the cluster is new, ends that period wherever no member has granted a lock.
+    pub(super) async fn end_needless_quiet_period(&self, slot: Slot) {
+        if self.ownership().quiet_until(slot) <= self.clock().now() || !self.is_in_first_run() {
+            return;
+        }
+        let mut last_survey = self.lock_manager().last_survey.lock().await;
+        if last_survey.is_some_and(|at| at.elapsed() < SURVEY_TIME) {
+            return;
+        }
+        let (view, asked_at, deadline) = (self.view(), self.clock().now(), Instant::now() + SURVEY_TIME);
+        let mut unused = self.ownership().unclaimed().difference(&self.lock_manager().used_slots());
+        let peers: Vec<_> = view.peers().map(|peer| peer.member().name.clone()).collect();
+        let ask = |peer: Arc<str>| async move { self.call_peer(&peer, SlotCall::LockSlots, deadline).await };
+        let mut replies = stream::iter(peers).map(ask).buffer_unordered(CONCURRENT_CALLS_MAX);
+        while let Some(reply) = replies.next().await {
+            unused =
+                if let Ok(SlotReply::LockSlots(used)) = reply { unused.difference(&used) } else { SlotSet::default() };
+        }
+        *last_survey = Some(Instant::now());
+        if self.is_in_first_run() && self.peek_view().number() == view.number() {
+            self.ownership().end_quiet_begun_by(&unused, asked_at);
         }
     }
 

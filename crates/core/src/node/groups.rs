@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 
 use super::Node;
 use crate::{
-    Error, ErrorKind, Locks,
+    Error, ErrorKind, Locks, Moment,
     group::{Group, WeakGroup},
 };
 
@@ -51,9 +51,16 @@ pub(super) struct GroupRegistry {
     write_behind_lease: Option<Duration>,
     /// Groups that may not have fetched their invalidation marks yet.
     awaiting_marks: Vec<WeakGroup>,
+    /// When the last hot copies of recently closed groups expire.
+    closed_leases: BTreeMap<Arc<str>, Moment>,
 }
 
 impl GroupRegistry {
+    /// Returns until when peers may hold copies from an earlier group of this name.
+    pub(super) fn take_closed_lease(&mut self, name: &str) -> Option<Moment> {
+        self.closed_leases.remove(name)
+    }
+
     pub(super) fn remove_closed(&mut self) {
         self.by_name.retain(|_, group| group.is_open());
         self.write_behind.retain(WeakGroup::is_open);
@@ -104,6 +111,33 @@ impl Node {
             None => self.0.groups.read().by_name.get(name).and_then(WeakGroup::upgrade),
         };
         group.ok_or_else(unknown)
+    }
+
+    /// Closes all of the named groups, or none. Their handles must not be used afterwards.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if one of them has unflushed writes.
+    #[doc(hidden)]
+    pub fn close_groups(&self, names: &[Arc<str>]) -> Result<(), Error> {
+        let groups = self.groups_named(names);
+        groups.iter().for_each(|group| group.set_closed(true));
+        if let Err(error) = groups.iter().try_for_each(Group::check_flushed) {
+            groups.iter().for_each(|group| group.set_closed(false));
+            return Err(error);
+        }
+        let (resources, mut registry, now) = (self.resources(), self.0.groups.write(), self.clock().now());
+        registry.closed_leases.retain(|_, until| now < *until);
+        for group in &groups {
+            registry.by_name.remove(group.name());
+            registry.write_behind.retain(|other| !other.is(group));
+            registry.awaiting_marks.retain(|other| !other.is(group));
+            registry.closed_leases.insert(group.name().clone(), now + group.config().hot_lease);
+            resources.iter().for_each(|resources| drop(resources.groups.write().remove(group.name())));
+        }
+        drop(registry);
+        groups.iter().for_each(Group::release_resources);
+        Ok(())
     }
 
     /// Returns all open groups, sorted by name.

@@ -109,6 +109,9 @@ impl Node {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Group, Error>> {
         let (node, name) = (self.clone(), name.clone());
+        // A node with other groups may never open this one. Leave the requester time to turn to the stand-in.
+        let spared = deadline.saturating_duration_since(Instant::now()) / 4;
+        let deadline = if self.0.groups.read().by_name.is_empty() { deadline } else { deadline - spared };
         Box::pin(async move {
             // Subscribe first, so that a group that opens after the lookup ends the wait.
             let mut changes = node.0.late_groups.expectations.subscribe();

@@ -213,6 +213,7 @@ impl MemoryStore {
             self.reserve_capacity_up_to(surplus, &mut reserved, 0);
         }
         self.budget.capacity.store(capacity_bytes, Ordering::Relaxed);
+        self.simulation.set_capacity(capacity_bytes);
         reserved.bytes = reserved.bytes + capacity_bytes.saturating_sub(before) - surplus;
     }
 }

@@ -10,7 +10,6 @@
 //! hits. The group knows the exact number of gets.
 
 use std::{
-    array,
     sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
@@ -264,13 +263,23 @@ impl CapacitySimulation {
         let threshold = threshold(state.shift);
         self.threshold.store(threshold, Ordering::Relaxed);
         state.forget_matching(|key| !key.hash.is_below(threshold));
-        let limits: [u64; MINIATURE_COUNT] =
-            array::from_fn(|index| limit(state.capacity_bytes, CAPACITY_HALVES[index], state.shift));
-        state.miniatures.iter_mut().zip(limits).for_each(|(miniature, limit)| miniature.set_limit(limit));
+        state.resize_miniatures();
+    }
+
+    pub(super) fn set_capacity(&self, capacity_bytes: u64) {
+        let mut state = self.state.lock();
+        state.capacity_bytes = capacity_bytes;
+        state.resize_miniatures();
     }
 }
 
 impl SimulationState {
+    fn resize_miniatures(&mut self) {
+        for (miniature, halves) in self.miniatures.iter_mut().zip(CAPACITY_HALVES) {
+            miniature.set_limit(limit(self.capacity_bytes, halves, self.shift));
+        }
+    }
+
     /// Records the real store's latest entry for a key, and returns the key's number.
     fn track(&mut self, hash: KeyHash, entry: &Entry) -> u32 {
         let (slot, load_start, tags) = (entry.slot(), entry.load_start(), entry.tags().map(Box::from));

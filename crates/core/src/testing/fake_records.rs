@@ -16,7 +16,9 @@ use tokio::{
 
 use crate::{
     Change, Error, Group, Key, Store, Update, UpdateError, Version,
-    behind::{Appended, Holder, Mark, Record, RecordId, RecordKey, RecordStats, Records, Settled, Settlement},
+    behind::{
+        Appended, Holder, JournalIds, Mark, Record, RecordId, RecordKey, RecordStats, Records, Settled, Settlement,
+    },
     placement::SlotSet,
     version::HybridTime,
 };
@@ -55,6 +57,7 @@ struct FakeJournalDisk {
     dead_letters: Vec<(Record, Arc<str>)>,
     horizons: BTreeMap<Arc<str>, Version>,
     members: Option<Vec<Arc<str>>>,
+    ids: Option<JournalIds>,
     unchecked: BTreeMap<Arc<str>, HybridTime>,
 }
 
@@ -319,6 +322,15 @@ impl Records for FakeRecords {
 
     fn members(&self) -> Option<Vec<Arc<str>>> {
         self.disk.lock().members.clone()
+    }
+
+    fn ids(&self) -> Option<JournalIds> {
+        self.disk.lock().ids.clone()
+    }
+
+    fn remember_ids(&self, ids: JournalIds) -> BoxFuture<'_, Result<(), Error>> {
+        self.disk.lock().ids = Some(ids);
+        Box::pin(std::future::ready(Ok(())))
     }
 
     fn remember_members(&self, members: Vec<Arc<str>>) -> BoxFuture<'_, Result<(), Error>> {

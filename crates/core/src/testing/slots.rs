@@ -23,11 +23,12 @@ use super::peer::{
     expect_remote_error, get_request, sample_version, start_and_connect, write,
 };
 use crate::{
-    Change, Error, ErrorKind, Key, Member, Members, PeerClient, PeerService, Value, Version,
+    Change, Error, ErrorKind, Key, Member, MemberState, Members, PeerClient, PeerService, Value, Version,
     behind::{
-        FetchCursor, Mark as RecordMark, PIECE_LEN, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp,
+        FetchCursor, JournalIds, Mark as RecordMark, PIECE_LEN, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp,
         RecordsReply, SentRecord,
     },
+    changes::FeedStatus,
     claim::{
         ClaimResponse, ClaimWaiver, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry,
         ReleasedState, SlotCall, SlotReply, SlotRequest, SlotsClaim,
@@ -36,6 +37,7 @@ use crate::{
     lock::{CarriedLock, CarriedLocks, FENCE_MAX, Granted, LockCall, LockName, LockReply, LockToken},
     peer::{PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole, WriteOp},
     placement::{Slot, SlotSet},
+    roll_call::RollEntry,
     store::{Mark, TAG_COUNT, Tag},
     version::HybridTime,
 };
@@ -118,6 +120,10 @@ impl SlotCallRecorder {
                 SlotCall::Ticket(_) => SlotReply::Ticket(None),
                 SlotCall::Report(_) => SlotReply::Report("{}".into()),
                 SlotCall::Records(_) => SlotReply::Records(RecordsReply::Done),
+                SlotCall::Roll(ref entries) => SlotReply::Roll(entries.clone()),
+                SlotCall::Feed { .. } => SlotReply::Feed(FeedStatus::default()),
+                SlotCall::Journals => SlotReply::Journals(JournalIds { own: sample_version(), members: [].into() }),
+                SlotCall::LockSlots => SlotReply::LockSlots(sample_slots()),
                 SlotCall::Copies { .. } => SlotReply::Copies { slots: SlotSet::default() },
                 SlotCall::Lock(LockCall::Acquire { .. }) => SlotReply::Lock(LockReply::Acquired(None)),
                 SlotCall::Lock(LockCall::Renew { .. }) => SlotReply::Lock(LockReply::Renewed(None)),
@@ -169,7 +175,7 @@ fn sample_token() -> LockToken {
 }
 
 /// Returns one slot call of each kind.
-fn sample_calls() -> [SlotCall; 20] {
+fn sample_calls() -> [SlotCall; 24] {
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
         SlotCall::Claim(claim(sample_slots())),
@@ -200,6 +206,12 @@ fn sample_calls() -> [SlotCall; 20] {
         ticket_call(TicketOp::Acquire { fill_time: ttl, wait }),
         ticket_call(TicketOp::Abandon(sample_version())),
         SlotCall::Report("{}".into()),
+        SlotCall::Roll(
+            [None, Some(MemberState::Serving)].map(|state| RollEntry { name: "a".into(), number: 7, state }).into(),
+        ),
+        SlotCall::Feed { group: "g".into() },
+        SlotCall::Journals,
+        SlotCall::LockSlots,
     ]
 }
 
@@ -363,6 +375,10 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         acquire_ticket,
         abandon_ticket,
         report,
+        roll,
+        feed,
+        journals,
+        lock_slots,
     ] = sample_calls();
     let waiver = ClaimWaiver { until: sample_version(), last_active_term: Version::ZERO };
     let outcomes = vec![
@@ -420,8 +436,13 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
     let page_with_horizon =
         |horizon, records, marks, missing| SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon });
     let page = |records, marks, missing| page_with_horizon(Version::ZERO, records, marks, missing);
+    let ids = JournalIds { own: sample_version(), members: [("b".into(), sample_version())].into() };
     let replies = [
         (&claim, SlotReply::Claimed(Vec::new(), ReleasedState::default())),
+        (&roll, SlotReply::Roll(vec![RollEntry { name: "b".into(), number: 0, state: Some(MemberState::Draining) }])),
+        (&feed, SlotReply::Feed(FeedStatus { is_candidate: true, lag: Some(Duration::from_secs(5)) })),
+        (&journals, SlotReply::Journals(ids)),
+        (&lock_slots, SlotReply::LockSlots(sample_slots())),
         (&claim, SlotReply::Claimed(outcomes.clone(), ReleasedState::default())),
         (&claim, SlotReply::Claimed(outcomes.clone(), no_locks)),
         (&claim, SlotReply::Claimed(outcomes, carried)),

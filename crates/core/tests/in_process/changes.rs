@@ -2,12 +2,9 @@
 
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use larder_core::{
-    Key, LoadError, Locks,
+    Key, LoadError,
     changes::{ChangeFeed, Changed, Changes},
-    testing::{
-        fake_locks::{FakeLocks, LockServiceFault},
-        table::FakeTable,
-    },
+    testing::table::FakeTable,
 };
 use tokio::{
     sync::{broadcast, watch},
@@ -17,11 +14,8 @@ use tokio::{
 
 use super::{handoff::start_with_joiner, *};
 
-/// Long enough for a dead listener's lock to expire.
-const LOCK_EXPIRY_WAIT: Duration = Duration::from_secs(6);
-
-/// Long enough for the standby to be able to take over without missing a change.
-const STANDBY_WARMUP: Duration = Duration::from_secs(15);
+/// Long enough for a new listener to be vouched for, and for the one that it replaces to stop.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
 
 /// A table that publishes its changes and counts its subscriptions.
 #[derive(Clone)]
@@ -58,33 +52,34 @@ impl FakeFeed {
 struct FeedCluster {
     cluster: Cluster,
     feed: FakeFeed,
-    locks: FakeLocks,
+
     followers: Vec<AbortHandle>,
 }
 
 impl FeedCluster {
     /// Starts a cluster in which three nodes follow the change feed.
     async fn start() -> Self {
-        let (feed, locks) = (
-            FakeFeed { table: FakeTable::new(), changes: broadcast::channel(64).0, subscriptions: Arc::default() },
-            FakeLocks::new(TokioClock::new()),
-        );
+        let feed =
+            FakeFeed { table: FakeTable::new(), changes: broadcast::channel(64).0, subscriptions: Arc::default() };
         let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 4, &GroupConfig::default(), &feed.table);
         let cluster = start_with_joiner(cluster).await;
-        let mut fixture = Self { cluster, feed, locks, followers: Vec::new() };
+        let mut fixture = Self { cluster, feed, followers: Vec::new() };
         for index in 0..3 {
             fixture.follow(index);
             run_ready_tasks().await;
         }
-        sleep(STANDBY_WARMUP).await;
+        sleep(SETTLE_TIME).await;
         fixture
     }
 
     fn follow(&mut self, index: usize) {
         let group = self.cluster.groups[index].clone();
-        let follower =
-            group.follow_changes(Arc::new(self.feed.clone()), Locks::new(self.locks.clone(), TokioClock::new()));
+        let follower = group.follow_feed(Arc::new(self.feed.clone()));
         self.followers.push(tokio::spawn(async move { match follower.await {} }).abort_handle());
+    }
+
+    fn listener(&self) -> usize {
+        self.cluster.groups.iter().position(|group| group.is_feed_connected() == Some(true)).unwrap()
     }
 
     async fn get_on_all_nodes(&self, key: &str) -> Vec<String> {
@@ -108,30 +103,44 @@ async fn external_change_invalidates_only_that_key_on_every_node() {
         fixture.get_on_all_nodes("other").await;
     }
     assert_eq!(fixture.feed.table.loads(), 6);
-    assert_eq!(fixture.feed.listeners(), 2, "one active listener and one standby");
+    assert_eq!(fixture.feed.listeners(), 2);
 }
 
-/// The standby knows which keys changed, so other keys stay cached.
 #[tokio::test(start_paused = true)]
-async fn standby_replays_changes_made_after_the_active_listener_died() {
+async fn death_of_a_listener_loses_neither_changes_nor_entries() {
     let fixture = FeedCluster::start().await;
     fixture.feed.table.set("other", "1");
-    fixture.feed.change("k", "old");
-    run_ready_tasks().await;
+    fixture.feed.table.set("k", "old");
     fixture.get_on_all_nodes("k").await;
     fixture.get_on_all_nodes("other").await;
-    // Kill the active listener while it cannot release its lock.
-    fixture.locks.set_fault(LockServiceFault::Unresponsive);
-    fixture.followers[0].abort();
-    run_ready_tasks().await;
+    fixture.followers[fixture.listener()].abort();
     fixture.feed.change("k", "new");
-    fixture.locks.set_fault(LockServiceFault::None);
-    sleep(LOCK_EXPIRY_WAIT).await;
+    run_ready_tasks().await;
     assert_eq!(fixture.get_on_all_nodes("k").await, ["new"; 3]);
+    sleep(SETTLE_TIME).await;
+    assert_eq!(fixture.feed.listeners(), 2, "the third node has stepped in");
     fixture.get_on_all_nodes("other").await;
     assert_eq!(fixture.feed.table.loads(), 3);
-    sleep(LOCK_EXPIRY_WAIT).await;
-    assert_eq!(fixture.feed.listeners(), 2, "the third node becomes the standby");
+}
+
+#[tokio::test(start_paused = true)]
+async fn entries_outlive_both_listeners_only_if_they_hand_the_feed_over() {
+    for (hands_over, loads) in [(true, 1), (false, 2)] {
+        let fixture = FeedCluster::start().await;
+        fixture.feed.table.set("k", "1");
+        fixture.get_on_all_nodes("k").await;
+        let is_listener = |index: &usize| fixture.cluster.groups[*index].is_feed_connected() == Some(true);
+        for index in Vec::from_iter((0..3).filter(is_listener)) {
+            if hands_over {
+                fixture.cluster.groups[index].hand_over_feed().await;
+            }
+            fixture.followers[index].abort();
+            sleep(Duration::from_secs(1)).await;
+        }
+        sleep(SETTLE_TIME).await;
+        fixture.get_on_all_nodes("k").await;
+        assert_eq!((fixture.feed.table.loads(), fixture.feed.listeners()), (loads, 1));
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -150,21 +159,6 @@ async fn gap_in_the_feed_invalidates_everything() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_change_is_missed_while_the_lock_service_is_down() {
-    let fixture = FeedCluster::start().await;
-    fixture.locks.set_fault(LockServiceFault::Unavailable);
-    sleep(2 * LOCK_EXPIRY_WAIT).await;
-    for value in ["1", "2"] {
-        fixture.feed.change("k", value);
-        run_ready_tasks().await;
-        assert_eq!(fixture.get_on_all_nodes("k").await, [value; 3]);
-        fixture.locks.set_fault(LockServiceFault::None);
-        sleep(2 * LOCK_EXPIRY_WAIT).await;
-    }
-    assert_eq!(fixture.feed.listeners(), 2);
-}
-
-#[tokio::test(start_paused = true)]
 async fn while_a_member_is_dead_the_others_invalidate_everything_once() {
     let fixture = FeedCluster::start().await;
     fixture.feed.table.set("k", "old");
@@ -174,37 +168,32 @@ async fn while_a_member_is_dead_the_others_invalidate_everything_once() {
     fixture.feed.changes.send(Some(Changed::Everything)).unwrap();
     run_ready_tasks().await;
     assert_eq!(fixture.get_on_all_nodes("k").await, ["new"; 3]);
-    sleep(STANDBY_WARMUP).await;
+    sleep(SETTLE_TIME).await;
     fixture.get_on_all_nodes("k").await;
     assert_eq!(fixture.feed.table.loads(), 2, "retries drop nothing");
 }
 
 #[tokio::test(start_paused = true)]
-async fn feed_reconnects_promptly_while_the_lock_service_is_down() {
-    let fixture = FeedCluster::start().await;
-    fixture.locks.set_fault(LockServiceFault::Unavailable);
-    sleep(2 * STANDBY_WARMUP).await;
-    fixture.feed.changes.send(None).unwrap();
-    sleep(Duration::from_secs(1)).await;
-    assert_eq!(fixture.feed.listeners(), 2);
-}
-
-#[tokio::test(start_paused = true)]
-async fn standby_delivers_an_invalidation_that_never_reached_the_owner() {
-    let fixture = FeedCluster::start().await;
+async fn listener_does_not_vouch_for_an_invalidation_that_never_reached_the_owner() {
+    let mut fixture = FeedCluster::start().await;
     let FeedCluster { cluster, feed, .. } = &fixture;
     let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 2).unwrap();
     feed.table.set(&key, "old");
     fixture.get_on_all_nodes(&key).await;
     // The owner becomes unreachable but keeps its cached value.
+    fixture.followers[2].abort();
+    sleep(SETTLE_TIME).await;
     cluster.kill(2);
     feed.change(&key, "new");
-    sleep(4 * STANDBY_WARMUP).await;
-    feed.change("other", "1");
+    sleep(SETTLE_TIME).await;
     fixture.followers[0].abort();
-    sleep(LOCK_EXPIRY_WAIT).await;
+    fixture.follow(3);
+    sleep(SETTLE_TIME).await;
+    fixture.followers[1].abort();
+    sleep(SETTLE_TIME).await;
+    let cluster = &fixture.cluster;
     cluster.network.add("n2", cluster.nodes[2].service(Protocol::Grpc));
-    sleep(STANDBY_WARMUP).await;
+    sleep(SETTLE_TIME).await;
     assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "new");
 }
 
@@ -212,9 +201,10 @@ async fn standby_delivers_an_invalidation_that_never_reached_the_owner() {
 async fn nodes_report_whether_they_are_subscribed() {
     let FeedCluster { cluster, feed, .. } = &FeedCluster::start().await;
     let count = |state| cluster.groups.iter().filter(|group| group.is_feed_connected() == state).count();
-    sleep(STANDBY_WARMUP).await;
+    sleep(SETTLE_TIME).await;
     assert_eq!([Some(true), Some(false), None].map(count), [2, 1, 1]);
+    let listeners = Vec::from_iter(cluster.groups.iter().filter(|group| group.is_feed_connected() == Some(true)));
     feed.changes.send(None).unwrap();
     crate::run_ready_tasks().await;
-    assert_eq!(count(Some(true)), 0);
+    assert!(listeners.iter().all(|group| group.is_feed_connected() == Some(false)));
 }

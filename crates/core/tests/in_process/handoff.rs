@@ -791,3 +791,15 @@ async fn claimer_that_finds_no_holder_waits_for_a_silent_member() {
         assert_eq!(inserted.unwrap_err().kind(), ErrorKind::VersionMismatch);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn values_loaded_just_after_an_invalidation_survive_a_handoff() {
+    let cluster = cluster_with_joiner(2, true, &GroupConfig::default()).await;
+    cluster.groups[0].invalidate_all(TIMEOUT).await.unwrap();
+    sleep(Duration::from_millis(100)).await;
+    get_all(&cluster, &[0]).await;
+    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
+    sleep(PAST_HANDOFF_WINDOW).await;
+    get_all(&cluster, &[0]).await;
+    assert_eq!(cluster.origin.requests(), KEYS);
+}

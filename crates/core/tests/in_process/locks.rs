@@ -667,3 +667,27 @@ async fn cluster_locks_require_a_transport_with_claims() {
         assert_eq!(service.acquire(request).await.unwrap_err().kind(), ErrorKind::NoAuthority);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_nodes_that_each_started_alone_wait_only_where_they_granted_locks() {
+    let (names, clock) = (names(2), TokioClock::new());
+    let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
+    let alone = |index: usize| members(&names[index..=index]);
+    let locks = LockCluster::new(
+        Cluster::with_views(&FakeNetwork::with_claims(), &names, FakeOrigin::new(1), alone, open),
+        clock,
+    );
+    for node in &locks.cluster.nodes {
+        node.vouch_for_locks();
+        tokio::spawn(node.clone().claim_slots());
+    }
+    for number in 0..10 {
+        locks.acquire(number % 2, &format!("held {number}"), 60, 1).await.unwrap().unwrap();
+    }
+    locks.cluster.nodes.iter().for_each(|node| node.change_view(members(&names)).unwrap());
+    sleep(Duration::from_secs(2)).await;
+    for number in 0..10 {
+        assert!(locks.acquire(0, &format!("free {number}"), 1, 0).await.unwrap().is_some());
+        assert!(!matches!(locks.acquire(0, &format!("held {number}"), 1, 0).await, Ok(Some(_))));
+    }
+}

@@ -3,6 +3,7 @@
 
 mod failover;
 mod large_values;
+mod renames;
 mod restarts;
 mod transfers;
 mod writes;

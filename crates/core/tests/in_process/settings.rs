@@ -63,7 +63,6 @@ async fn changing_an_immutable_setting_rejects_the_whole_update() {
     let cluster = Cluster::with_origin(1, &config(), FakeOrigin::new(1));
     let longer = GroupConfig { ttl: None, ..config() };
     for (wrong, named) in [
-        (GroupConfig { capacity_bytes: 1 << 20, ..longer.clone() }, "capacity"),
         (GroupConfig { policy: Policy::Lru, ..longer.clone() }, "policy"),
         (GroupConfig { hot_lease: Duration::ZERO, ..longer.clone() }, "hot_lease"),
         (GroupConfig { hard_timeout: Duration::from_secs(1), ..longer.clone() }, "hard_timeout"),

@@ -265,6 +265,20 @@ async fn slot_released_with_a_proof_is_served_after_the_next_proof() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn lock_request_fetches_the_proof_for_a_slot_that_has_just_moved() {
+    let mut strong = StrongCluster::start(&FakeTable::new()).await;
+    strong.cluster.nodes.iter().for_each(Node::vouch_for_locks);
+    strong.prove_for(LEASE_TTL * 2, &[0, 1, 2]).await;
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    strong.prove_on_refresh();
+    let node = &strong.cluster.nodes[2];
+    let mut names = (0..1_000).map(|number| LockName::new(format!("lock {number}")).unwrap());
+    let name = names.find(|name| node.lock_owner(name).as_ref() == Some(node.name())).unwrap();
+    let request = LockRequest::new(name, Duration::from_secs(1), Duration::ZERO).unwrap();
+    assert!(matches!(ClusterLocks::new(node.clone(), || Ok(1)).acquire(request).await.unwrap(), Acquired::Granted(_)));
+}
+
 /// A node that releases a slot has usually received the new view, but no proof of it yet. Its last proof of the old
 /// view counts until it expires. Proofs of a view in which another node owns the slot do not count (C6).
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! [`NodeApi`], which handles a node's client and monitoring requests.
 
-use std::{borrow::Cow, collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use http::{HeaderMap, Request, StatusCode, header, request::Parts};
 use larder_core::{
@@ -58,7 +58,7 @@ impl NodeApi {
     pub fn new(node: Node, locks: Locks, draining: watch::Receiver<bool>, security: Security) -> Self {
         let peers = node.service(Protocol::Http);
         let locks = LockApi { locks, draining: draining.clone() };
-        let (groups, uploads, exporter) = (ServedGroups::All, UploadLimiter::default(), Exporter::default());
+        let (groups, uploads, exporter) = (ServedGroups::default(), UploadLimiter::default(), Exporter::default());
         Self {
             node,
             draining,
@@ -82,7 +82,19 @@ impl NodeApi {
     /// Restricts the API to the groups that are open now. `max_ages` says how long clients may cache their values.
     #[must_use]
     pub fn with_open_groups(self, max_ages: &HashMap<String, Duration>) -> Self {
-        Self { groups: ServedGroups::listed(self.node.groups(), max_ages), ..self }
+        self.serve_open_groups(max_ages);
+        self
+    }
+
+    /// Like [`with_open_groups`](Self::with_open_groups), for an API that is in use.
+    pub fn serve_open_groups(&self, max_ages: &HashMap<String, Duration>) {
+        self.groups.set_list(self.node.groups(), max_ages);
+    }
+
+    /// Reports the node as not ready once `stopping` is set, which may be before it drains.
+    #[must_use]
+    pub fn unready_when(self, stopping: watch::Receiver<bool>) -> Self {
+        Self { draining: stopping, ..self }
     }
 
     /// Returns the node that is served.
@@ -205,7 +217,7 @@ impl NodeApi {
     }
 
     /// Returns the group that a path segment names, and how long clients may cache its values.
-    fn group(&self, part: &str) -> Result<(Cow<'_, Group>, Duration), Problem> {
+    fn group(&self, part: &str) -> Result<(Group, Duration), Problem> {
         let name = route::decode(part)?;
         let found = str::from_utf8(&name).ok().and_then(|name| self.groups.find(&self.node, name));
         found.ok_or_else(|| unknown_group(&name))

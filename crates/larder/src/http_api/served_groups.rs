@@ -1,73 +1,61 @@
 //! [`ServedGroups`]: the groups that the API serves, and how long clients may cache their values.
 
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, HashMap},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::Arc,
     time::Duration,
 };
 
+use arc_swap::ArcSwapOption;
 use larder_core::{Error, Group, GroupConfig, Node};
 
-/// The groups that the API serves.
-pub(super) enum ServedGroups {
-    /// The groups that the node has when a request arrives. Clients must revalidate every value.
-    All,
-    /// A fixed set, which requests read without a lock.
-    Listed(BTreeMap<Arc<str>, ListedGroup>),
-}
+/// The groups that the API serves. Without a list, those are all that the node has when a request arrives, and clients
+/// must revalidate every value.
+#[derive(Default)]
+pub(super) struct ServedGroups(ArcSwapOption<GroupList>);
 
-/// A group and its HTTP-specific settings.
-pub(super) struct ListedGroup {
-    group: Group,
-    /// How long clients may cache the group's values.
-    max_age_ns: AtomicU64,
-}
+/// Each group with the time for which clients may cache its values.
+type GroupList = BTreeMap<Arc<str>, (Group, Duration)>;
 
 impl ServedGroups {
-    pub(super) fn listed(groups: Vec<Group>, max_ages: &HashMap<String, Duration>) -> Self {
+    pub(super) fn set_list(&self, groups: Vec<Group>, max_ages: &HashMap<String, Duration>) {
         let listed = groups.into_iter().map(|group| {
             let max_age = max_ages.get(&**group.name()).copied().unwrap_or_default();
-            (group.name().clone(), ListedGroup { group, max_age_ns: nanos(max_age).into() })
+            (group.name().clone(), (group, max_age))
         });
-        Self::Listed(listed.collect())
+        self.0.store(Some(Arc::new(listed.collect())));
     }
 
     /// Returns the named group and how long clients may cache its values.
     #[inline]
-    pub(super) fn find(&self, node: &Node, name: &str) -> Option<(Cow<'_, Group>, Duration)> {
-        match self {
-            Self::All => Some((Cow::Owned(node.group(name).ok()?), Duration::ZERO)),
-            Self::Listed(groups) => {
-                let ListedGroup { group, max_age_ns } = groups.get(name)?;
-                Some((Cow::Borrowed(group), Duration::from_nanos(max_age_ns.load(Relaxed))))
-            }
+    pub(super) fn find(&self, node: &Node, name: &str) -> Option<(Group, Duration)> {
+        match &*self.0.load() {
+            None => Some((node.group(name).ok()?, Duration::ZERO)),
+            Some(groups) => groups.get(name).cloned(),
         }
     }
 
     /// Returns the groups, sorted by name.
     pub(super) fn list(&self, node: &Node) -> Vec<Group> {
-        match self {
-            Self::All => node.groups(),
-            Self::Listed(groups) => groups.values().map(|listed| listed.group.clone()).collect(),
+        match &*self.0.load() {
+            None => node.groups(),
+            Some(groups) => groups.values().map(|(group, _)| group.clone()).collect(),
         }
     }
 
     /// Changes the settings of a listed group. Does nothing for any other name.
     pub(super) fn update(&self, name: &str, config: GroupConfig, max_age: Duration) -> Result<(), Error> {
-        if let Self::Listed(groups) = self
-            && let Some(listed) = groups.get(name)
-        {
-            listed.group.set_config(config)?;
-            listed.max_age_ns.store(nanos(max_age), Relaxed);
+        let Some((group, old_max_age)) = self.0.load_full().and_then(|groups| groups.get(name).cloned()) else {
+            return Ok(());
+        };
+        group.set_config(config)?;
+        if max_age != old_max_age {
+            self.0.rcu(|groups| {
+                let mut groups = GroupList::clone(groups.as_ref()?);
+                groups.entry(group.name().clone()).and_modify(|listed| listed.1 = max_age);
+                Some(Arc::new(groups))
+            });
         }
         Ok(())
     }
-}
-
-fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }

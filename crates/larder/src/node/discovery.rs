@@ -37,7 +37,7 @@ pub(super) enum Discovery {
 pub(super) enum Registration {
     /// They do: the node registers itself.
     Own,
-    /// They do not: an operator or DNS lists the members.
+    /// An operator or DNS lists the members. With DNS, a node can still announce that it drains.
     External,
     /// They may: the program has supplied the membership.
     Unknown,

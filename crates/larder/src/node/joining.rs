@@ -23,7 +23,7 @@ use super::{
     settings::ClusterSettings,
     shutdown::LEAVE_TIME_MAX,
 };
-use crate::lifecycle::{join, wait_until_accepted};
+use crate::lifecycle::{announced_over_link, is_listed_as_serving, join, wait_until_accepted};
 
 /// How long a node stays a joining member for lack of a group. Once it is listed as serving, peers' requests wait as
 /// long for further groups. Previous owners retry their pushes for the same time.
@@ -70,14 +70,22 @@ impl NodeBuilder {
             has_tls: self.security.has_tls(),
             clock_and_seed,
         };
-        let Discovered { name, source, listener, listen_address, address } = discover(settings, candidate).await?;
+        let Discovered { name, mut source, listener, listen_address, address } = discover(settings, candidate).await?;
+        let (clock, cluster) = (self.clock.clone(), self.cluster.clone());
+        let new_identity = |name| {
+            let identity = NodeIdentity::new(name, incarnation, clock.clone());
+            identity.name_cluster(cluster.clone());
+            identity
+        };
+        if source.registration == Registration::External && !source.membership.is_fixed() {
+            source.membership = announced_over_link(source.membership, new_identity(name.clone()), &self.security);
+        }
         let membership = source.membership.clone();
         source.leave_on_drop.arm(membership.clone());
         // Returns the node, and whether it has been announced as serving.
         let start = async {
             membership.look().await;
-            let identity = NodeIdentity::new(name.clone(), incarnation, self.clock.clone());
-            identity.name_cluster(self.cluster.clone());
+            let identity = new_identity(name.clone());
             let transport = GrpcTransport::with_security(self.security.clone());
             tokio::select! {
                 biased;
@@ -222,10 +230,6 @@ impl Node {
 
 fn has_serving_peer(members: &Members, name: &str) -> bool {
     members.iter().any(|member| member.takes_keys() && *member.name != *name)
-}
-
-pub(super) fn is_listed_as_serving(members: &Members, name: &str) -> bool {
-    members.position(name).is_some_and(|index| members[index].takes_keys())
 }
 
 /// The announcement of a node that joins a running cluster. If it were made during the start:

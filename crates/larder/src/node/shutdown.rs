@@ -18,10 +18,10 @@ use tokio::{
 use super::{
     Node,
     discovery::{MemberSource, Registration},
-    joining::is_listed_as_serving,
 };
 use crate::lifecycle::{
-    DrainBudget, LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, leave, warn_of_unflushed,
+    DrainBudget, LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, hand_over_feeds,
+    is_listed_as_serving, leave, warn_of_dead_letters, warn_of_unflushed,
 };
 
 /// How long a failed start or a dropped node may take to leave the cluster, and then to close its socket. Both take
@@ -135,8 +135,8 @@ impl Supervisor {
             announce(&*source.membership, MemberState::Draining).await;
             // Tell the peers now instead of in the next round of gossip.
             source.membership.look().await;
-            // The program's membership may be a list that ignores announcements. No peer then claims the slots.
-            if source.registration == Registration::Unknown
+            // The membership may have ignored the announcement. No peer then claims the slots.
+            if source.registration != Registration::Own
                 && is_listed_as_serving(&source.membership.members().borrow(), core.name())
             {
                 keeps_slots.notify_one();
@@ -145,7 +145,7 @@ impl Supervisor {
         };
         // The time that is reserved for flushing after the node has left.
         let mut last_flush = budget.flush / 2;
-        let drained = async {
+        let slots = async {
             if let Some(journal) = &journal {
                 // Flushing continues without the write delay until the end.
                 let _in_time = timeout(budget.flush / 2, journal.drain(end)).await;
@@ -155,6 +155,9 @@ impl Supervisor {
                 () = hand_over(&core, budget.hand_over, end) => {}
                 () = keeps_slots.notified() => {}
             }
+        };
+        let drained = async {
+            tokio::join!(slots, hand_over_feeds(&core, budget.feeds));
             drop(late_groups);
             if let Some(journal) = &journal {
                 let (membership, within) = (&*source.membership, budget.flush / 2);
@@ -182,6 +185,7 @@ impl Supervisor {
         source.leave_on_drop.disarm();
         if let Some(journal) = &journal {
             warn_of_unflushed(journal.drain(if last_flush.is_zero() { Instant::now() } else { end }).await);
+            warn_of_dead_letters(core.groups().iter().map(|group| journal.stats(group.name()).dead_letters).sum());
         }
         drop(stop_on_drop);
         member_tasks.shutdown().await;

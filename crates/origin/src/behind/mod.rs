@@ -11,7 +11,7 @@ use std::{any::Any, collections::BTreeMap, fmt, future::ready, path::PathBuf, sy
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Clock, Error, Group, Store, Version,
-    behind::{Appended, Holder, Mark, Record, RecordId, RecordKey, RecordStats, Records, Settlement},
+    behind::{Appended, Holder, JournalIds, Mark, Record, RecordId, RecordKey, RecordStats, Records, Settlement},
     placement::SlotSet,
     version::HybridTime,
 };
@@ -193,6 +193,15 @@ impl Records for Behind {
         Self::box_journal_call(async move { journal.remember_members(members).await })
     }
 
+    fn ids(&self) -> Option<JournalIds> {
+        self.0.journal.ids()
+    }
+
+    fn remember_ids(&self, ids: JournalIds) -> BoxFuture<'_, Result<(), Error>> {
+        let journal = self.0.journal.clone();
+        Self::box_journal_call(async move { journal.remember_ids(ids).await })
+    }
+
     fn unchecked_groups(&self) -> Option<BTreeMap<Arc<str>, HybridTime>> {
         Some(self.0.journal.unchecked_groups())
     }
@@ -313,6 +322,12 @@ impl Records for Behind {
         let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
         let task = tokio::spawn(flush.clone().run(stopped));
         self.0.flushers.lock().insert(group.name().clone(), FlushTask { flush, task });
+    }
+
+    fn close_group(&self, group: &str) {
+        if let Some(flusher) = self.0.flushers.lock().remove(group) {
+            flusher.task.abort();
+        }
     }
 
     fn take_up(&self, slots: Arc<SlotSet>) -> BoxFuture<'_, Result<(), Error>> {

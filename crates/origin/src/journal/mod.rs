@@ -12,6 +12,7 @@
 
 mod database;
 mod error;
+mod ids;
 mod index;
 mod inspect;
 mod ops;
@@ -33,6 +34,7 @@ use std::{
 
 use larder_core::{
     Clock, Key, Version,
+    behind::JournalIds,
     placement::{Slot, SlotSet},
     version::HybridTime,
 };
@@ -184,6 +186,7 @@ pub struct Journal {
     /// The highest timestamp found on open or reserved since.
     floor: Arc<Mutex<HybridTime>>,
     members: Arc<Mutex<Option<Vec<Arc<str>>>>>,
+    ids: Arc<Mutex<Option<JournalIds>>>,
     unchecked: Arc<Mutex<UncheckedGroups>>,
 }
 
@@ -228,7 +231,10 @@ impl Journal {
                 });
                 let writer =
                     JournalWriter::new(Arc::clone(&shared), file, messages, last_commit, contents.unchecked.clone());
-                if sender.send(Ok((shared, contents.clock_floor, contents.members, contents.unchecked))).is_ok() {
+                if sender
+                    .send(Ok((shared, contents.clock_floor, contents.members, contents.ids, contents.unchecked)))
+                    .is_ok()
+                {
                     writer.run();
                 }
             }
@@ -237,7 +243,7 @@ impl Journal {
         if let Err(error) = builder.spawn(thread) {
             return Err(open_error(error.to_string()));
         }
-        let (shared, floor, members, unchecked) =
+        let (shared, floor, members, ids, unchecked) =
             receiver.await.map_err(|_| open_error("the journal thread exited during startup".to_owned()))??;
         Ok(Self {
             shared,
@@ -246,6 +252,7 @@ impl Journal {
             bytes_max: config.bytes_max,
             floor: Arc::new(Mutex::new(floor)),
             members: Arc::new(Mutex::new(members)),
+            ids: Arc::new(Mutex::new(ids)),
             unchecked: Arc::new(Mutex::new(unchecked)),
         })
     }

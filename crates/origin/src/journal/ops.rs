@@ -63,6 +63,7 @@ pub(super) enum JournalOp {
     DropDeadLetter(u64),
     ReserveClock(HybridTime),
     SaveMembers(Vec<Arc<str>>),
+    SaveIds(Vec<u8>),
     /// Removes a group from the unchecked groups.
     MarkChecked(Arc<str>),
     /// Removes up to this many expired or excess flush marks.

@@ -5,7 +5,11 @@ use std::{
     sync::Arc,
 };
 
-use larder_core::{Version, behind::Holder, version::HybridTime};
+use larder_core::{
+    Version,
+    behind::{Holder, JournalIds},
+    version::HybridTime,
+};
 use redb::{ReadableTable, ReadableTableMetadata};
 
 use super::{
@@ -44,6 +48,7 @@ pub(super) struct ScanResult {
     /// The highest timestamp in the journal.
     pub(super) clock_floor: HybridTime,
     pub(super) members: Option<Vec<Arc<str>>>,
+    pub(super) ids: Option<JournalIds>,
     /// Every group with records to flush, as a run that starts now must see it.
     pub(super) unchecked: UncheckedGroups,
 }
@@ -119,7 +124,13 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         (group, since)
     };
     let unchecked = owned_groups.into_iter().map(with_timestamp).collect();
-    Ok(ScanResult { index, clock_floor: newest.max(metadata.clock), members: metadata.members, unchecked })
+    Ok(ScanResult {
+        index,
+        clock_floor: newest.max(metadata.clock),
+        members: metadata.members,
+        ids: metadata.ids,
+        unchecked,
+    })
 }
 
 /// Checks that the scan found as many entries as the table's stored count.

@@ -10,7 +10,7 @@ use std::{collections::HashMap, sync::Arc};
 
 use larder_core::{
     Version,
-    behind::{Appended, Holder, Mark, Record, RecordId, RecordKey},
+    behind::{Appended, Holder, JournalIds, Mark, Record, RecordId, RecordKey},
     version::HybridTime,
 };
 use redb::{ReadTransaction, ReadableTable, Table, TableDefinition, WriteTransaction};
@@ -18,6 +18,7 @@ use redb::{ReadTransaction, ReadableTable, Table, TableDefinition, WriteTransact
 pub(super) use self::unchecked::UncheckedGroups;
 use super::{
     JournalError,
+    ids::{self, IDS},
     index::IndexDelta,
     ops::{EncodedRecord, HorizonPolicy, JournalOp, OpOutcome, cost},
     record::{self, Corruption, DeadLetter, FieldReader, MarkValue, table_keys},
@@ -84,6 +85,7 @@ pub(super) struct JournalMetadata {
     pub(super) horizons: Horizons,
     /// The members of the last view, if any were persisted.
     pub(super) members: Option<Vec<Arc<str>>>,
+    pub(super) ids: Option<JournalIds>,
     pub(super) unchecked: UncheckedGroups,
 }
 
@@ -114,14 +116,16 @@ impl Horizons {
 pub(super) fn read_metadata(
     txn: &ReadTransaction,
 ) -> Result<Result<JournalMetadata, (&'static str, Corruption)>, redb::Error> {
-    let mut read = Vec::with_capacity(5);
-    for name in [CLOCK, MEMBERS, COMMIT, HORIZON, GROUP_HORIZONS_COMMIT] {
+    let mut read = Vec::new();
+    for name in [CLOCK, MEMBERS, IDS, COMMIT, HORIZON, GROUP_HORIZONS_COMMIT] {
         match read_meta_entry(txn, name)? {
             Ok(bytes) => read.push(bytes),
             Err(damage) => return Ok(Err((name, damage))),
         }
     }
-    let [clock, members, commit, highest, as_of] = &read[..] else { return Ok(Err((COMMIT, Corruption::Content))) };
+    let [clock, members, ids, commit, highest, as_of] = &read[..] else {
+        return Ok(Err((COMMIT, Corruption::Content)));
+    };
     let highest = highest.as_ref().and_then(|bytes| FieldReader(bytes).version()).unwrap_or_default();
     let mut horizons = Horizons { highest, is_legacy: as_of != commit, ..Horizons::default() };
     for entry in txn.open_table(META)?.range(GROUP_HORIZON_PREFIX..)? {
@@ -141,6 +145,7 @@ pub(super) fn read_metadata(
         unchecked,
         clock: clock.as_ref().and_then(|bytes| FieldReader(bytes).u64()).map(HybridTime::from_bits).unwrap_or_default(),
         horizons,
+        ids: ids.as_deref().and_then(ids::decode),
         members: members.as_ref().map(|bytes| {
             let mut fields = FieldReader(bytes);
             std::iter::from_fn(|| fields.text().map(Arc::from)).collect()
@@ -230,6 +235,7 @@ impl<'a> Tables<'a> {
             JournalOp::DropDeadLetter(id) => self.drop_dead_letter(*id, context),
             JournalOp::ReserveClock(reading) => self.reserve_clock(*reading, context),
             JournalOp::SaveMembers(members) => self.save_members(members),
+            JournalOp::SaveIds(bytes) => Ok(self.put_meta(IDS, bytes.clone()).map(|()| OpOutcome::default())?),
             JournalOp::MarkChecked(group) => self.mark_checked(group),
             JournalOp::PruneMarks(count) => {
                 self.prune_marks(*count, context)?;

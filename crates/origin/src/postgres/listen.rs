@@ -65,13 +65,13 @@ const CHANNEL_LEN_MAX: usize = 63;
 /// ```no_run
 /// use std::sync::Arc;
 ///
-/// use larder_core::{Group, Locks};
+/// use larder_core::Group;
 /// use larder_origin::{PostgresChanges, PostgresConfig};
 ///
-/// # async fn example(users: Group, locks: Locks) -> Result<(), larder_origin::ConfigError> {
+/// # async fn example(users: Group) -> Result<(), larder_origin::ConfigError> {
 /// let config = PostgresConfig::new("postgres://larder@127.0.0.1/app", "SELECT body FROM users WHERE id = $1");
 /// let changes = PostgresChanges::new(&config, "users_changed")?;
-/// tokio::spawn(users.follow_changes(Arc::new(changes), locks));
+/// tokio::spawn(users.follow_feed(Arc::new(changes)));
 /// # Ok(())
 /// # }
 /// ```

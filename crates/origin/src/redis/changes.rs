@@ -46,12 +46,12 @@ const SERVERS_MAX: usize = 1_000;
 /// ```no_run
 /// use std::sync::Arc;
 ///
-/// use larder_core::{Group, Locks};
+/// use larder_core::Group;
 /// use larder_origin::{RedisChanges, RedisConfig};
 ///
-/// # async fn example(users: Group, locks: Locks) -> Result<(), larder_origin::ConfigError> {
+/// # async fn example(users: Group) -> Result<(), larder_origin::ConfigError> {
 /// let changes = RedisChanges::new(&RedisConfig::new("redis://127.0.0.1").prefix("users:"))?;
-/// tokio::spawn(users.follow_changes(Arc::new(changes), locks));
+/// tokio::spawn(users.follow_feed(Arc::new(changes)));
 /// # Ok(())
 /// # }
 /// ```

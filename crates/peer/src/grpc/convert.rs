@@ -249,12 +249,23 @@ pub(super) fn not_held() -> Outcome {
     Outcome::NotHeld(proto::NotHeld {})
 }
 
-pub(super) fn not_owner(members: &Members, to: Option<Arc<str>>) -> Outcome {
-    let state = |state| match state {
+pub(super) fn encode_state(state: MemberState) -> proto::MemberState {
+    match state {
         MemberState::Serving => proto::MemberState::Serving,
         MemberState::Joining => proto::MemberState::Joining,
         MemberState::Draining => proto::MemberState::Draining,
-    };
+    }
+}
+
+pub(super) fn parse_state(state: proto::MemberState) -> MemberState {
+    match state {
+        proto::MemberState::Serving => MemberState::Serving,
+        proto::MemberState::Joining => MemberState::Joining,
+        proto::MemberState::Draining => MemberState::Draining,
+    }
+}
+
+pub(super) fn not_owner(members: &Members, to: Option<Arc<str>>) -> Outcome {
     let members = members.iter().map(|member| proto::Member {
         name: member.name.to_string(),
         incarnation: member.incarnation,
@@ -262,7 +273,7 @@ pub(super) fn not_owner(members: &Members, to: Option<Arc<str>>) -> Outcome {
         http: member.http.to_string(),
         weight: member.weight,
         zone: member.zone.to_string(),
-        state: state(member.state).into(),
+        state: encode_state(member.state).into(),
     });
     let to = to.map(|to| to.to_string()).unwrap_or_default();
     Outcome::NotOwner(proto::NotOwner { members: members.collect(), to })
@@ -271,11 +282,7 @@ pub(super) fn not_owner(members: &Members, to: Option<Arc<str>>) -> Outcome {
 /// Converts a `NotOwner` response, which carries the peer's view and an optional redirect.
 pub(super) fn parse_not_owner(not_owner: proto::NotOwner) -> Result<PeerResponse, Error> {
     let members = not_owner.members.into_iter().map(|member| Member {
-        state: match member.state() {
-            proto::MemberState::Serving => MemberState::Serving,
-            proto::MemberState::Joining => MemberState::Joining,
-            proto::MemberState::Draining => MemberState::Draining,
-        },
+        state: parse_state(member.state()),
         name: member.name.into(),
         incarnation: member.incarnation,
         address: member.address.into(),

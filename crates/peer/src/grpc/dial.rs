@@ -56,16 +56,17 @@ pub(super) struct PeerConnection {
 
 impl PeerConnection {
     /// Receives the peer's handshake and checks that the peer is `member`. Must be called before reading other frames.
+    /// Returns the time on the peer's clock.
     ///
     /// # Errors
     ///
     /// Returns the reason why the handshake failed.
-    pub(super) async fn receive_hello(&mut self, identity: &NodeIdentity, member: &Member) -> Result<(), String> {
+    pub(super) async fn receive_hello(&mut self, identity: &NodeIdentity, member: &Member) -> Result<u64, String> {
         let first = self.frames.message().await.and_then(|first| first.map(RawFrame::decode).transpose());
         let first = first.map_err(|status| format!("the peer refused: {}", status.message()))?;
         let first = first.ok_or_else(|| "the peer closed the exchange before its hello".to_owned())?;
         convert::check_member(&first, member)?;
-        convert::check_hello(identity, &first).map(drop).map_err(|error| error.to_string())
+        convert::check_hello(identity, &first).map(|_| first.responder_time).map_err(|error| error.to_string())
     }
 }
 
@@ -83,7 +84,8 @@ pub(super) async fn handshake(
     // Keep the request stream open until the peer has replied.
     let hello = convert::hello_frame(identity).encode_to_vec().into();
     let hello = stream::once(ready(hello)).chain(stream::pending());
-    Ok(dial(&member.address, uri, security, hello).await?.receive_hello(identity, member).await?)
+    dial(&member.address, uri, security, hello).await?.receive_hello(identity, member).await?;
+    Ok(())
 }
 
 /// Connects to `address` and opens an exchange that sends the encoded frames from `outgoing`.

@@ -40,6 +40,7 @@ use super::{
     response_budget::{ResponseBudget, ResponseReservation},
     response_buffer::{BufferFull, ResponseBuffer},
     streams::StreamGuard,
+    transit::FrameArrival,
     wire::{self, GetFrame},
 };
 
@@ -62,7 +63,7 @@ pub(super) struct Exchange {
     frames: Streaming<RawFrame>,
     /// A frame with an unknown view, its arrival time, and the membership refresh that it waits for. Later frames wait
     /// behind it.
-    blocked_frame: Option<(Frame, Instant, BoxFuture<'static, ()>)>,
+    blocked_frame: Option<(Frame, FrameArrival, BoxFuture<'static, ()>)>,
     /// Bytes to send before the next frame: first the handshake, later the tail of the previous frame.
     tail: Bytes,
     group_names: Vec<Arc<str>>,
@@ -105,8 +106,9 @@ impl Exchange {
         shutdown: BoxFuture<'static, ()>,
         stream: StreamGuard,
     ) -> Self {
+        let hello = Frame { responder_time: identity.moment().as_nanos(), ..convert::hello_frame(&identity) };
         Self {
-            tail: wire::write_frame(&convert::hello_frame(&identity)),
+            tail: wire::write_frame(&hello),
             service,
             identity,
             requester,
@@ -136,21 +138,21 @@ impl Exchange {
         if frame.hello.is_some() || !frame.answers.is_empty() {
             return Err(protocol_error("a request frame must not contain responses or a second hello"));
         }
-        let (is_view_known, now) = (convert::check_frame(&self.identity, &frame), Instant::now());
-        if is_view_known.map_err(|error| protocol_error(error.message()))? {
-            return self.handle_frame(frame, now);
+        let arrival = FrameArrival::new(frame.responder_time, self.identity.moment());
+        if convert::check_frame(&self.identity, &frame).map_err(|error| protocol_error(error.message()))? {
+            return self.handle_frame(frame, arrival);
         }
         let ignores_view = |request: &Request| request.op.as_ref().is_some_and(control::ignores_view);
         if frame.requests.iter().any(ignores_view) {
             let (requests, others) = frame.requests.into_iter().partition(ignores_view);
-            self.handle_frame(Frame { groups: frame.groups.clone(), requests, ..Frame::default() }, now)?;
+            self.handle_frame(Frame { groups: frame.groups.clone(), requests, ..Frame::default() }, arrival)?;
             frame.requests = others;
             if frame.requests.is_empty() && frame.chunks.is_empty() && frame.given_up.is_empty() {
                 return Ok(());
             }
         }
         let (identity, view) = (self.identity.clone(), frame.view);
-        self.blocked_frame = Some((frame, now, Box::pin(async move { identity.wait_for_view(view).await })));
+        self.blocked_frame = Some((frame, arrival, Box::pin(async move { identity.wait_for_view(view).await })));
         Ok(())
     }
 
@@ -163,16 +165,14 @@ impl Exchange {
         }
         let groups =
             requests.groups.iter().map(|name| self.intern_group_name(name)).collect::<Result<Vec<_>, Status>>()?;
-        let (now, mut incoming) = (Instant::now(), GetBatch::with_capacity(requests.count));
+        let arrival = FrameArrival::new(requests.responder_time, self.identity.moment());
+        let mut incoming = GetBatch::with_capacity(requests.count);
         let read = requests.try_for_each(|request| {
-            if request.left_ms == 0 {
-                return None;
-            }
             let key = match request.key {
                 key if key.len() <= COPIED_KEY_LEN_MAX => Key::copy_from(key),
                 key => Key::new(message.slice_ref(key)),
             };
-            let deadline = deadline(now, request.left_ms);
+            let deadline = arrival.deadline(request.left_ms)?;
             let group = groups.get(request.group as usize)?;
             incoming.add(request.id, &request.get, (&self.requester.0, group), key.ok()?, deadline)
         });
@@ -180,12 +180,12 @@ impl Exchange {
     }
 
     /// Handles the requests and chunks of a decoded frame. Its gets are looked up as one batch.
-    fn handle_frame(&mut self, frame: Frame, now: Instant) -> Result<(), Status> {
+    fn handle_frame(&mut self, frame: Frame, arrival: FrameArrival) -> Result<(), Status> {
         let groups =
             frame.groups.iter().map(|name| self.intern_group_name(name)).collect::<Result<Vec<Arc<str>>, Status>>()?;
         let mut incoming = GetBatch::default();
         for request in frame.requests {
-            self.handle_request(request, &groups, now, &mut incoming)?;
+            self.handle_request(request, &groups, arrival, &mut incoming)?;
         }
         self.handle_gets(incoming);
         for chunk in frame.chunks {
@@ -216,7 +216,7 @@ impl Exchange {
         &mut self,
         request: Request,
         groups: &[Arc<str>],
-        now: Instant,
+        arrival: FrameArrival,
         incoming: &mut GetBatch,
     ) -> Result<(), Status> {
         let Request { id, group, key, left_ms, op, idempotency_key, trace } = request;
@@ -232,11 +232,10 @@ impl Exchange {
                 return Ok(());
             }
         };
-        if left_ms == 0 {
-            self.reject(id, ErrorKind::TimedOut, "the deadline had passed when the request arrived");
+        let Some(deadline) = arrival.deadline(left_ms) else {
+            self.reject_expired(id);
             return Ok(());
-        }
-        let deadline = deadline(now, left_ms);
+        };
         let group = groups.get(group as usize);
         if control::is_control(&op) {
             self.start_control(id, ControlRequest { group: group.cloned(), key, op }, deadline);
@@ -442,6 +441,10 @@ impl Exchange {
         self.respond(id, convert::encode_error(&Error::new(kind, message)));
     }
 
+    fn reject_expired(&mut self, id: u64) {
+        self.reject(id, ErrorKind::TimedOut, "the deadline had passed when the request arrived");
+    }
+
     fn reject_overloaded(&mut self, id: u64) {
         self.respond(id, convert::encode_error(&overloaded()));
     }
@@ -456,8 +459,8 @@ impl Exchange {
                 if view_refresh.as_mut().poll(cx).is_pending() {
                     return Ok(ReadProgress::Paused);
                 }
-                if let Some((frame, received_at, _)) = self.blocked_frame.take() {
-                    self.handle_frame(frame, received_at)?;
+                if let Some((frame, arrival, _)) = self.blocked_frame.take() {
+                    self.handle_frame(frame, arrival)?;
                 }
             }
             match Pin::new(&mut self.frames).poll_next(cx) {
@@ -549,11 +552,6 @@ impl HttpBody for Exchange {
         status.add_header(&mut trailers)?;
         Poll::Ready(Some(Ok(Piece::trailers(trailers))))
     }
-}
-
-/// Converts a request's remaining time to a deadline, capped at [`limits::DEADLINE_MAX`].
-fn deadline(now: Instant, left_ms: u64) -> Instant {
-    now + Duration::from_millis(left_ms).min(limits::DEADLINE_MAX)
 }
 
 /// Returns the variable part of a response's memory use: the value and its media type.

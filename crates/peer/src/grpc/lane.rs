@@ -41,6 +41,7 @@ use super::{
     limits,
     pending::{Completion, LinkFailure, PendingRequest, PendingRequests, RequestKind},
     proto::{Answer, Chunk, Frame},
+    transit::ResponderClock,
     wire::ResponseFrame,
 };
 use crate::security::Security;
@@ -60,6 +61,7 @@ pub(super) struct Lane {
     security: Security,
     /// A histogram of requests per frame, shared by all lanes of the link.
     batch_sizes: Arc<Sizes>,
+    responder_clock: ResponderClock,
     table: Mutex<LaneTable>,
     inbox: Mutex<Inbox>,
     /// Notified when the sweeper must run earlier than scheduled.
@@ -131,6 +133,7 @@ impl Lane {
             identity,
             security,
             batch_sizes,
+            responder_clock: ResponderClock::default(),
             table: Mutex::new(LaneTable {
                 pending: PendingRequests::default(),
                 arrived: Vec::new(),
@@ -271,6 +274,7 @@ impl Lane {
         // Responses are valid regardless of the peer's view, so they need not wait for a membership refresh.
         let _is_view_known = convert::check_frame_header(&self.identity, responses.clock, responses.view)
             .map_err(|error| error.to_string())?;
+        self.responder_clock.observe(responses.responder_time, self.identity.moment());
         let mut next = Vec::new();
         while responses.unread > 0 {
             let count = self.next_batch_len(responses.unread.min(READ_BATCH_LEN), dispatched).await;
@@ -286,6 +290,7 @@ impl Lane {
         if frame.hello.is_some() || !frame.requests.is_empty() {
             return Err("the peer sent requests or a second hello in a response frame".to_owned());
         }
+        self.responder_clock.observe(frame.responder_time, self.identity.moment());
         let mut responses = &mut frame.answers[..];
         while !responses.is_empty() {
             let count = self.next_batch_len(responses.len(), dispatched).await;
@@ -421,11 +426,11 @@ impl FrameStream {
         &mut self,
         requests: &mut FrameBuilder,
         abandoned: &mut Vec<PendingRequest>,
+        now: Now,
         waker: &Waker,
     ) -> Option<FrameExtras> {
         let lane = &*self.lane;
-        // Read the clock before any get is sent, because leases count from this time.
-        let now = lane.identity.now();
+
         let mut table = lane.table.lock();
         loop {
             let inbox = lane.inbox.lock();
@@ -463,7 +468,9 @@ impl Stream for FrameStream {
             return Poll::Ready(Some(hello));
         }
         let (mut requests, mut abandoned) = (FrameBuilder::new(std::mem::take(&mut self.buffer)), Vec::new());
-        let extras = self.fill_frame(&mut requests, &mut abandoned, cx.waker());
+        // Read the clock before any request is sent, because leases and deadlines count from this time.
+        let now = self.lane.identity.now();
+        let extras = self.fill_frame(&mut requests, &mut abandoned, now, cx.waker());
         self.lane.drop_abandoned(abandoned);
         let Some(FrameExtras { chunk, cancelled }) = extras else { return Poll::Ready(None) };
         if requests.is_empty() && chunk.is_none() && cancelled.is_empty() {
@@ -473,6 +480,7 @@ impl Stream for FrameStream {
         let mut frame = convert::empty_frame(&self.lane.identity);
         frame.chunks.extend(chunk);
         frame.given_up = cancelled;
+        frame.responder_time = self.lane.responder_clock.at(now.moment);
         if !requests.is_empty() {
             self.lane.batch_sizes.observe(requests.count());
         }

@@ -45,6 +45,7 @@ mod response_buffer;
 mod serve;
 pub mod status;
 mod streams;
+mod transit;
 mod wire;
 
 pub use acceptance::MemberRefusal;

@@ -192,7 +192,13 @@ impl ResponseBuffer {
             wire::write_chunk_header(&mut frame.message, &chunk);
             chunk.data
         });
-        wire::write_header(&mut frame.message, data.len(), identity.reading().to_bits(), identity.view_digest());
+        wire::write_header(
+            &mut frame.message,
+            data.len(),
+            identity.reading().to_bits(),
+            identity.view_digest(),
+            identity.moment().as_nanos(),
+        );
         Some((frame.message.freeze(), data))
     }
 }

@@ -36,6 +36,7 @@ pub(crate) struct Raw {
 
 /// The next event received on an exchange.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly every event is a frame")]
 pub(crate) enum ExchangeEvent {
     Frame(proto::Frame),
     /// The peer ended the stream with this reason.

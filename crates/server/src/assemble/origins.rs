@@ -36,10 +36,25 @@ impl Origin {
 ///
 /// The error names the invalid setting and the problem with it.
 pub async fn origin(origin: &OriginConfig) -> Result<Origin, ConfigError> {
-    open_origin(origin, None).await
+    check_statements(origin, None).await?;
+    create_origin(origin, None)
 }
 
-pub(super) async fn open_origin(origin: &OriginConfig, options: Option<&OriginOptions>) -> Result<Origin, ConfigError> {
+/// Validates the statements of a PostgreSQL origin, if the database is reachable.
+pub(super) async fn check_statements(
+    origin: &OriginConfig,
+    options: Option<&OriginOptions>,
+) -> Result<(), ConfigError> {
+    if let OriginConfig::Postgres(origin) = origin
+        && !PostgresOrigin::new(origin.settings(options))?.check().await?
+    {
+        tracing::warn!("a PostgreSQL origin can't be reached or is not ready: loads will fail until it is available");
+    }
+    Ok(())
+}
+
+/// Creates an origin without contacting a server.
+pub(super) fn create_origin(origin: &OriginConfig, options: Option<&OriginOptions>) -> Result<Origin, ConfigError> {
     Ok(match origin {
         OriginConfig::None => Origin::default(),
         OriginConfig::Http(origin) => Origin::new(HttpOrigin::new(origin.settings(options))?, true),
@@ -50,11 +65,7 @@ pub(super) async fn open_origin(origin: &OriginConfig, options: Option<&OriginOp
         }
         OriginConfig::Postgres(origin) => {
             let postgres = PostgresOrigin::new(origin.settings(options))?;
-            if !postgres.check().await? {
-                tracing::warn!(
-                    "a PostgreSQL origin can't be reached or is not ready: loads will fail until it is available"
-                );
-            }
+
             let is_writable = postgres.takes_writes();
             let changes = origin.changes()?.map(|changes| Arc::new(changes) as Arc<dyn ChangeFeed>);
             Origin { changes, ..Origin::new(postgres, is_writable) }

@@ -14,13 +14,16 @@ use futures_util::FutureExt;
 use larder::{
     Membership,
     core::{MemberState, behind::Records},
-    lifecycle::{LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, leave, warn_of_unflushed},
+    lifecycle::{
+        DrainBudget, LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, hand_over_feeds,
+        is_listed_as_serving, leave, warn_of_dead_letters, warn_of_unflushed,
+    },
     peer::{grpc, security::Port},
 };
 use tokio::{
-    sync::watch,
+    sync::{Notify, watch},
     task::JoinSet,
-    time::{Instant, sleep_until, timeout, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
 use super::Daemon;
@@ -29,13 +32,14 @@ use crate::http::{self, Operations};
 impl Daemon {
     /// Announces the node as serving and runs until `shutdown` completes or an operator requests a drain.
     ///
-    /// Then, within `drain_timeout`, it reports the drain to peers and on `/readyz`, hands over its slots, stops
+    /// It then fails `/readyz` for `shutdown_delay`. After that, within `drain_timeout`, it tells its peers,
+    /// hands over its slots, stops
     /// accepting clients, finishes in-flight requests and leaves. Returns the number of connections that were closed
     /// forcibly.
     pub async fn run(self, shutdown: impl Future<Output = ()>) -> usize {
         let Self {
             node,
-            feeds,
+            groups,
             membership,
             listeners,
             api,
@@ -43,33 +47,32 @@ impl Daemon {
             console,
             expiry_file,
             limits,
+            stopping,
             draining,
             reload,
             journal,
-            behind,
             exporter,
             ..
         } = self;
-        let budget = self.drain_budget;
+        // Used only once the drain has begun, since a reload may add the first write-behind group until then.
+        let budget = || DrainBudget::new(self.drain_timeout, !membership.is_fixed(), groups.final_flushers().is_some());
         let export = exporter.map(|exporter| exporter.spawn());
-        let mut feed_tasks = JoinSet::new();
-        for (group, changes) in feeds {
-            let locks = node.locks().clone();
-            feed_tasks.spawn(async move { match group.follow_changes(changes, locks).await {} }.boxed());
-        }
+
         let (security, mut watcher) = (api.security().clone(), JoinSet::new());
         watcher.spawn(security.clone().watch_files().boxed());
+        watcher.spawn(reload.clone().follow_secrets().boxed());
         let client_port = if listeners.peers.is_none() { Port::HttpWithNodes } else { Port::Http };
         let (drain_start, has_ended_flushing) = (OnceLock::new(), AtomicBool::new(false));
         // The drain deadline, less the time reserved for later steps.
-        let until = |reserved: Duration| *drain_start.get_or_init(Instant::now) + budget.total.saturating_sub(reserved);
+        let until =
+            |reserved: Duration| *drain_start.get_or_init(Instant::now) + budget().total.saturating_sub(reserved);
         let last_step_until = |reserved: Duration| until(reserved).max(Instant::now() + LAST_STEP_TIME_MIN);
         // The time for the last flush, if there is one, and for closing the journal.
-        let journal_time = || budget.flush / if has_ended_flushing.load(Ordering::Relaxed) { 4 } else { 2 };
+        let journal_time = || budget().flush / if has_ended_flushing.load(Ordering::Relaxed) { 4 } else { 2 };
         // Each channel tells listeners to close and carries the deadline for their requests. `closing` is for clients
         // and peers, `ending` for the admin listener.
         let (closing, ending) = (watch::Sender::new(None), watch::Sender::new(None));
-        let operations = Operations { draining: draining.clone(), reload, journal: journal.clone() };
+        let operations = Operations { draining: stopping.clone(), reload, journal: journal.clone() };
         // The admin listener closes last, so that operators can see the node draining.
         let admin = api.admin(operations);
         watcher.spawn(admin.console().record(console).boxed());
@@ -85,8 +88,15 @@ impl Daemon {
             drop(draining.wait_for(|draining| *draining).await);
         };
         let (closes, ends) = (wait_for_deadline(closing.subscribe()), wait_for_deadline(closing.subscribe()));
-        let drain_requested = drain_started(draining.subscribe());
-        let states = announce_states(&*membership, drain_started(draining.subscribe()));
+        let drain_requested = drain_started(stopping.subscribe());
+        let keeps_slots = Notify::new();
+        let states = async {
+            announce_states(&*membership, drain_started(draining.subscribe())).await;
+            if self.may_keep_slots && is_listed_as_serving(&membership.members().borrow(), node.core().name()) {
+                keeps_slots.notify_one();
+            }
+            pending::<Infallible>().await
+        };
         let peers = async {
             let Some(listener) = listeners.peers else { return };
             let readiness = api.clone();
@@ -106,22 +116,30 @@ impl Daemon {
                     () = shutdown => {}
                     () = drain_requested => {}
                 }
+                stopping.send_replace(true);
+                if !self.shutdown_delay.is_zero() {
+                    sleep(self.shutdown_delay).await;
+                }
                 drain_start.get_or_init(Instant::now);
                 draining.send_replace(true);
-                // Release the change feeds now, so that another node takes them over while this node is still up to
-                // date.
-                feed_tasks.abort_all();
-                if let Some(behind) = &behind {
-                    behind.flush_all(budget.flush / 2).await;
-                }
-                hand_over(node.core(), budget.hand_over, Instant::now()).await;
+                let behind = groups.final_flushers();
+                let slots = async {
+                    if let Some(behind) = &behind {
+                        behind.flush_all(budget().flush / 2).await;
+                    }
+                    tokio::select! {
+                        () = hand_over(node.core(), budget().hand_over, Instant::now()) => {}
+                        () = keeps_slots.notified() => {}
+                    }
+                };
+                tokio::join!(slots, hand_over_feeds(node.core(), budget().feeds));
                 if let Some(behind) = &behind
-                    && end_flushing_before_takeover(node.core(), &*membership, behind, budget.flush / 2).await
+                    && end_flushing_before_takeover(node.core(), &*membership, behind, budget().flush / 2).await
                 {
                     has_ended_flushing.store(true, Ordering::Relaxed);
                 }
                 node.core().stop_issuing_tickets();
-                let until = until(budget.leave + journal_time());
+                let until = until(budget().leave + journal_time());
                 closing.send_replace(Some(until));
                 until
             };
@@ -144,27 +162,29 @@ impl Daemon {
             cut_off
         };
         let (cut_off, _) = tokio::join!(served, admin);
-        if let Some(behind) = behind {
+        if let Some(behind) = groups.final_flushers() {
             // Flush the writes accepted during the drain. The wait is bounded, since unflushed records are safe in the
             // journal.
             let unflushed = match has_ended_flushing.load(Ordering::Relaxed) {
                 true => behind.drain(Instant::now()).await,
-                false => behind.flush_all(budget.flush / 4).await,
+                false => behind.flush_all(budget().flush / 4).await,
             };
             warn_of_unflushed(unflushed);
-            let _in_time = timeout(budget.flush / 4, behind.close()).await;
+            let _in_time = timeout(budget().flush / 4, behind.close()).await;
         }
         if let Some(expiry_file) = expiry_file.filter(|_| node.core().kept_locks().is_empty()) {
             expiry_file.remove();
         }
-        drop(node);
+        warn_of_dead_letters(journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters));
+        let (close_by, end) = (last_step_until(Duration::ZERO), until(Duration::ZERO));
+        drop((groups, node));
         if let Some(journal) = journal
-            && timeout_at(last_step_until(Duration::ZERO), journal.close()).await.is_err()
+            && timeout_at(close_by, journal.close()).await.is_err()
         {
             tracing::warn!("the journal could not be closed in time: the next start checks it");
         }
         if let Some(export) = export {
-            export.finish(until(Duration::ZERO)).await;
+            export.finish(end).await;
         }
         cut_off
     }
@@ -180,12 +200,11 @@ async fn wait_for_deadline(mut ending: watch::Receiver<Option<Instant>>) -> Inst
 }
 
 /// Announces the node as serving, and then as draining once the drain starts.
-async fn announce_states(membership: &dyn Membership, drain_started: impl Future<Output = ()>) -> Infallible {
+async fn announce_states(membership: &dyn Membership, drain_started: impl Future<Output = ()>) {
     tokio::pin!(drain_started);
     tokio::select! {
         () = async { announce(membership, MemberState::Serving).await; pending().await } => {}
         () = &mut drain_started => {}
     }
     announce(membership, MemberState::Draining).await;
-    pending().await
 }

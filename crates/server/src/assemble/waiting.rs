@@ -1,13 +1,10 @@
-//! Answers probes, clients and peers while a starting node waits for the members to accept its certificate.
+//! Answers probes and clients while a starting node waits for its registry, its origins or its peers.
 
 use std::{convert::Infallible, future::pending, time::Duration};
 
 use larder::{
     ErrorKind,
-    peer::{
-        grpc::GrpcTransport,
-        security::{Port, Security},
-    },
+    peer::security::{Port, Security},
 };
 use tokio::time::sleep;
 
@@ -17,21 +14,19 @@ use crate::http::{self, HttpLimits, Problem, Request, Response};
 /// How long connections wait in the kernel's queue first. An ordinary start is over by then, and serves them.
 const QUEUE_TIME: Duration = Duration::from_secs(3);
 
-pub(super) async fn answer_while_waiting(listeners: &Listeners, security: &Security) -> Infallible {
-    let transport = GrpcTransport::with_security(security.clone());
-    tokio::select! {
-        never = transport.answer_while_waiting(listeners.peers.as_ref()) => never,
-        never = answer_http(listeners, security) => never,
-    }
-}
+/// The same on the admin listener, where a probe may give up after a second.
+const PROBE_QUEUE_TIME: Duration = Duration::from_millis(500);
 
 /// Serves `/healthz`, so that an orchestrator does not kill the node, and answers everything else with 503.
-async fn answer_http(listeners: &Listeners, security: &Security) -> Infallible {
-    sleep(QUEUE_TIME).await;
-    let serve = |listener| {
-        http::serve_secured(listener, (security.clone(), Port::Http), |_| answer, HttpLimits::default(), pending())
+pub(super) async fn answer_http(listeners: &Listeners, security: Security) -> Infallible {
+    let serve = |listener, after| {
+        let port = (security.clone(), Port::Http);
+        async move {
+            sleep(after).await;
+            http::serve_secured(listener, port, |_| answer, HttpLimits::default(), pending()).await
+        }
     };
-    tokio::join!(serve(&listeners.admin), serve(&listeners.clients));
+    tokio::join!(serve(&listeners.admin, PROBE_QUEUE_TIME), serve(&listeners.clients, QUEUE_TIME));
     pending().await
 }
 
@@ -39,6 +34,5 @@ async fn answer(request: Request) -> Response {
     if request.uri().path() == "/healthz" {
         return Response::new(String::from("ok\n").into());
     }
-    Problem::new(ErrorKind::NoAuthority, "The node waits for the members to accept its certificate: see its log.")
-        .into()
+    Problem::new(ErrorKind::NoAuthority, "The node is starting: its log says what it waits for.").into()
 }

@@ -3,8 +3,10 @@
 use std::{
     collections::BTreeMap,
     fs,
+    net::SocketAddr,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use larder::peer::security::SecuritySettings;
@@ -17,9 +19,12 @@ use super::{
     error::Location,
     expand_home,
     kind::{Nested, ValueKind},
+    node_options::{ClusterOptions, NodeOptions},
     observability::ObservabilityConfig,
     origin::DEFAULT_GROUP,
-    read_file, rules,
+    read_file,
+    rotation::WrittenConfig,
+    rules,
     section::{Reader, Section},
 };
 
@@ -36,7 +41,7 @@ const URLS: [&str; 3] = ["url", "listen_url", "redis"];
 const SECRET_WORDS: [&str; 6] = ["auth", "cookie", "key", "password", "secret", "token"];
 
 /// A [`Config`] together with the certificates and tokens of `[security]`, the tables `[console]` and `[tracing]`, and
-/// the keys of origins that [`OriginConfig`](super::OriginConfig) lacks.
+/// the keys of other tables that their structs lack.
 ///
 /// They are not fields of `Config`, because programs construct that struct and a new field would break them.
 ///
@@ -56,6 +61,9 @@ pub struct DaemonConfig {
     pub(crate) observability: ObservabilityConfig,
     /// By the name of the group.
     pub(crate) origin_options: BTreeMap<String, OriginOptions>,
+    node_options: Option<NodeOptions>,
+    cluster_options: Option<ClusterOptions>,
+    pub(super) written: WrittenConfig,
     /// The files that hold a secret, each with the key that names the file or stands in it.
     secret_files: Vec<(String, PathBuf)>,
 }
@@ -68,6 +76,9 @@ impl From<Config> for DaemonConfig {
             access,
             observability: ObservabilityConfig::default(),
             origin_options: BTreeMap::new(),
+            node_options: None,
+            cluster_options: None,
+            written: WrittenConfig::default(),
             secret_files: Vec::new(),
         }
     }
@@ -128,12 +139,22 @@ impl DaemonConfig {
         settings
     }
 
+    pub(crate) fn shutdown_delay(&self) -> Duration {
+        self.node_options.as_ref().map_or(Duration::ZERO, |node| node.shutdown_delay)
+    }
+
+    pub(crate) fn dns_server(&self) -> Option<SocketAddr> {
+        self.cluster_options.as_ref()?.dns_server.as_ref()?.parse().ok()
+    }
+
     /// Returns the [`Config`]. Fails instead of dropping certificates or tokens, which would leave the node open.
     pub(crate) fn into_config(self) -> Result<Config, ValidationErrors> {
         let message = if self.access.cert.is_some() || !self.access.tokens.is_empty() {
             "a Config can't hold certificates and tokens: parse a DaemonConfig instead"
         } else if self.observability != ObservabilityConfig::default() {
             "a Config can't hold [console] and [tracing]: parse a DaemonConfig instead"
+        } else if self.node_options.is_some() || self.cluster_options.is_some() {
+            "a Config can't hold node.shutdown_delay and cluster.dns_server: parse a DaemonConfig instead"
         } else if !self.origin_options.is_empty() {
             "a Config can't hold all of these origins' keys: parse a DaemonConfig instead"
         } else {
@@ -151,6 +172,9 @@ impl DaemonConfig {
                 differences.push(difference);
             }
         }
+        let mut found = Differences::new(&mut differences);
+        found.at("node.shutdown_delay", false).compare_and_apply(&mut self.node_options, &new.node_options);
+        found.at("cluster.dns_server", false).compare_and_apply(&mut self.cluster_options, &new.cluster_options);
         let observability = &new.observability;
         // The config has already reported this key.
         let new = AccessConfig { insecure: self.access.insecure, ..new.access.clone() };
@@ -194,10 +218,22 @@ fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConf
         Some((name.clone(), OriginOptions::read(&group.origin, &format!("groups.{name}.origin"), entry, errors)?))
     });
     let origin_options = origin_options.collect();
-    Some(DaemonConfig { config, access, observability, origin_options, secret_files: Vec::new() })
+    let table_of = |name: &str| if let Value::Table(table) = &table.get(name)?.value { Some(table) } else { None };
+    let node_options = table_of("node").and_then(|table| Reader::unless_default("node", table, errors));
+    let cluster_options = table_of("cluster").and_then(|table| Reader::unless_default("cluster", table, errors));
+    Some(DaemonConfig {
+        config,
+        access,
+        observability,
+        origin_options,
+        node_options,
+        cluster_options,
+        written: WrittenConfig::new(document),
+        secret_files: Vec::new(),
+    })
 }
 
-fn child<'a>(entry: &'a Entry, name: &str) -> Option<&'a Entry> {
+pub(super) fn child<'a>(entry: &'a Entry, name: &str) -> Option<&'a Entry> {
     if let Value::Table(table) = &entry.value { table.get(name) } else { None }
 }
 

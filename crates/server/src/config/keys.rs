@@ -2,7 +2,12 @@
 //!
 //! Each key's doc comment is also its description in `docs/configuration.md`.
 
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::SocketAddr,
+    path::PathBuf,
+    time::Duration,
+};
 
 use larder::cluster::{ETCD_ENDPOINTS_MAX, LEASE_TTL_MAX, LEASE_TTL_MIN, dns::DnsName, gossip::KEY_LEN};
 use larder_core::{
@@ -18,6 +23,7 @@ use super::{
     difference::Differences,
     formats::{self, DnsNameText, GossipKey, GossipKeyText, MemberConfig, MemberEntry},
     kind::{Choice, DurationRange, Fraction, IntegerRange, Keyword, List, ListenAddress, NameMap, Nested, SizeRange},
+    node_options::{ClusterOptions, NodeOptions},
     origin::{OriginConfig, OriginTable, RedisUrl, Secret, SecretText},
     path::FilePath,
     section::{Default, Key, Optional, Presence, Reader, Section, section},
@@ -46,9 +52,9 @@ section! {
     /// The complete configuration of a node.
     pub struct Config {
         /// This node's name, listeners and runtime settings.
-        node: NodeConfig = Nested::<NodeConfig>::new(), Default("{}");
+        node: NodeConfig = Nested::<NodeConfig>::beside::<NodeOptions>(), Default("{}");
         /// Cluster membership, key placement and locks.
-        cluster: ClusterConfig = Nested::<ClusterConfig>::new(), Default("{}");
+        cluster: ClusterConfig = Nested::<ClusterConfig>::beside::<ClusterOptions>(), Default("{}");
         /// Access to the listeners.
         security: SecurityConfig = SecurityTable, Default("{}");
         /// The groups by name. If none is configured, the node creates a group `default` with default settings.
@@ -260,7 +266,7 @@ section! {
     pub struct GroupConfig {
         /// The group's memory budget per node for keys, values and bookkeeping, including hot copies. All groups
         /// together must fit in the machine's memory or cgroup limit.
-        capacity: u64 = SizeRange { min: 1024_u64, max: 1 << 44 }, Default("256MiB");
+        capacity: u64 = SizeRange { min: 1024_u64, max: 1 << 44 }, Default("256MiB"), live;
         /// The eviction policy.
         policy: Policy = Choice(&[Keyword("s3-fifo", Policy::S3Fifo), Keyword("lru", Policy::Lru)]), Default("s3-fifo");
         /// How long a value is fresh, counted from when its load began.
@@ -328,6 +334,11 @@ impl Config {
     /// Returns the keys of gossip, of which the first encrypts. `None` stands for no key.
     pub(crate) fn gossip_keys(&self) -> Vec<Option<[u8; KEY_LEN]>> {
         self.cluster.gossip_key.as_ref().map_or_else(|| vec![None], GossipKey::all)
+    }
+
+    /// Returns how long clients may cache the values of each group.
+    pub(crate) fn max_ages(&self) -> HashMap<String, Duration> {
+        self.groups.iter().map(|(name, group)| (name.clone(), group.downstream_max_age)).collect()
     }
 
     /// Returns the journal's directory, or `None` if this configuration uses no journal.

@@ -405,11 +405,19 @@ impl<K: ValueKind> ValueKind for List<K> {
 }
 
 /// A table that is parsed into a [`Section`].
-pub(super) struct Nested<S>(PhantomData<S>);
+pub(super) struct Nested<S> {
+    section: PhantomData<S>,
+    /// The table's other keys, which a section of their own reads.
+    rest: &'static [Key],
+}
 
 impl<S> Nested<S> {
     pub(super) const fn new() -> Self {
-        Self(PhantomData)
+        Self { section: PhantomData, rest: &[] }
+    }
+
+    pub(super) const fn beside<Rest: Section>() -> Self {
+        Self { section: PhantomData, rest: Rest::KEYS }
     }
 }
 
@@ -419,7 +427,7 @@ impl<S: Section> Describe for Nested<S> {
     }
 
     fn tables(&self) -> Vec<SubTable> {
-        vec![SubTable { suffix: "", variant: None, about: S::ABOUT, keys: S::KEYS.to_vec() }]
+        vec![SubTable { suffix: "", variant: None, about: S::ABOUT, keys: [S::KEYS, self.rest].concat() }]
     }
 }
 
@@ -431,7 +439,7 @@ impl<S: Section> ValueKind for Nested<S> {
             errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
             return None;
         };
-        Reader::section(path, entry.location, table, errors)
+        Reader::section_beside(self.rest, path, entry.location, table, errors)
     }
 
     fn take_live(&self, old: &mut S, new: &S, differences: &mut Differences<'_>) {

@@ -1,8 +1,8 @@
 //! Parses a TOML file and command-line flags into typed structs, and reports every error with its key and line.
 //!
-//! `keys.rs`, `access.rs`, `observability.rs` and `origin*.rs` define all keys. The parser, the defaults and
-//! `docs/configuration.md` are derived from them. `kind.rs` validates individual values, and `rules.rs` checks
-//! constraints between keys. Acting on the settings is left to the `assemble` module.
+//! `keys.rs`, `access.rs`, `node_options.rs`, `observability.rs` and `origin*.rs` define all keys. The parser, the
+//! defaults and `docs/configuration.md` are derived from them. `kind.rs` validates individual values, and `rules.rs`
+//! checks constraints between keys. Acting on the settings is left to the `assemble` module.
 
 use std::{fs, io::Read, path::Path};
 
@@ -16,11 +16,13 @@ mod indirect;
 mod keys;
 mod kind;
 mod name;
+mod node_options;
 mod observability;
 mod origin;
 mod origin_options;
 mod path;
 mod reference;
+mod rotation;
 mod rules;
 mod section;
 mod settings;
@@ -46,6 +48,7 @@ pub use keys::{
     ClusterConfig, Config, Discovery, GroupConfig, LockBackend, NodeConfig, SecurityConfig, Transport, WriteMode,
 };
 pub(crate) use observability::TracingConfig;
+pub(crate) use origin::DEFAULT_GROUP;
 pub use origin::{
     DirectoryOriginConfig, HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig,
     Secret, SqliteOriginConfig,
@@ -53,6 +56,7 @@ pub use origin::{
 pub(crate) use origin_options::OriginOptions;
 pub(crate) use path::expand_home;
 pub use reference::reference;
+pub(crate) use rotation::SecretWatch;
 pub(crate) use units::{DurationError, parse_duration};
 
 pub use crate::compat::config::*;

@@ -26,7 +26,7 @@ pub(super) const HEADERS_MAX: usize = 64;
 const OPTIONS_MAX: usize = 64;
 
 /// The group that `--origin` configures.
-pub(super) const DEFAULT_GROUP: &str = "default";
+pub(crate) const DEFAULT_GROUP: &str = "default";
 
 /// The source that a group loads its values from.
 #[derive(Clone, PartialEq, Debug)]
@@ -263,20 +263,20 @@ impl ValueKind for OriginTable {
                 OriginConfig::None
             }
             OriginKind::Http => {
-                OriginConfig::Http(Reader::section_beside::<_, HttpOptions>(path, location, &table, errors)?)
+                OriginConfig::Http(Reader::section_beside(HttpOptions::KEYS, path, location, &table, errors)?)
             }
             OriginKind::Sqlite => {
-                OriginConfig::Sqlite(Reader::section_beside::<_, SqlOptions>(path, location, &table, errors)?)
+                OriginConfig::Sqlite(Reader::section_beside(SqlOptions::KEYS, path, location, &table, errors)?)
             }
             OriginKind::Postgres => {
-                OriginConfig::Postgres(Reader::section_beside::<_, SqlOptions>(path, location, &table, errors)?)
+                OriginConfig::Postgres(Reader::section_beside(SqlOptions::KEYS, path, location, &table, errors)?)
             }
             OriginKind::Directory => OriginConfig::Directory(Reader::section(path, location, &table, errors)?),
             OriginKind::Object => {
-                OriginConfig::Object(Reader::section_beside::<_, ObjectOptions>(path, location, &table, errors)?)
+                OriginConfig::Object(Reader::section_beside(ObjectOptions::KEYS, path, location, &table, errors)?)
             }
             OriginKind::Redis => {
-                OriginConfig::Redis(Reader::section_beside::<_, RedisOptions>(path, location, &table, errors)?)
+                OriginConfig::Redis(Reader::section_beside(RedisOptions::KEYS, path, location, &table, errors)?)
             }
         })
     }

@@ -162,16 +162,17 @@ impl<'a> Reader<'a> {
         A::read(&mut reader).zip(B::read(&mut reader))
     }
 
-    /// Like [`section`](Self::section), but leaves the keys of the section `Rest` to
+    /// Like [`section`](Self::section), but leaves the keys in `rest` to
     /// [`unless_default`](Self::unless_default).
-    pub(super) fn section_beside<S: Section, Rest: Section>(
+    pub(super) fn section_beside<S: Section>(
+        rest: &[Key],
         path: &'a str,
         location: Location,
         table: &'a Table,
         errors: &'a mut ValidationErrors,
     ) -> Option<S> {
         let mut reader = Self { path, location, table, errors };
-        reader.reject_unknown_keys(&[S::KEYS, Rest::KEYS].concat());
+        reader.reject_unknown_keys(&[S::KEYS, rest].concat());
         S::read(&mut reader)
     }
 

@@ -46,13 +46,18 @@ impl Api {
     /// Creates the API for the node's currently open groups.
     #[must_use]
     pub fn new(config: ApiConfig) -> Self {
-        Self::with_security(config, Security::default())
+        let stopping = config.draining.clone();
+        Self::of_daemon(config, Security::default(), stopping)
     }
 
-    pub(crate) fn with_security(config: ApiConfig, security: Security) -> Self {
+    pub(crate) fn of_daemon(config: ApiConfig, security: Security, stopping: watch::Receiver<bool>) -> Self {
         let ApiConfig { node, locks, max_ages, draining } = config;
         let api = NodeApi::new(node, locks, draining, security).with_commit(env!("LARDER_COMMIT"));
-        Self(Arc::new(api.with_open_groups(&max_ages)))
+        Self(Arc::new(api.unready_when(stopping).with_open_groups(&max_ages)))
+    }
+
+    pub(crate) fn serve_open_groups(&self, max_ages: &HashMap<String, Duration>) {
+        self.0.serve_open_groups(max_ages);
     }
 
     /// Returns the handler for clients and for peers that use the HTTP transport.

@@ -6,8 +6,9 @@
 mod client;
 mod messages;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use arc_swap::ArcSwap;
 use larder_core::{
     Error, Node,
     trace::{Span, SpanQueue, TraceConfig},
@@ -41,8 +42,11 @@ const FINISH_TIME_MAX: Duration = Duration::from_secs(2);
 /// The minimum time between two warnings about lost spans.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// A client that is replaced when its secrets change.
+pub(crate) type SharedOtlpClient = Arc<ArcSwap<OtlpClient>>;
+
 pub(crate) struct Exporter {
-    client: Box<OtlpClient>,
+    client: SharedOtlpClient,
     resource: Resource,
     spans: SpanQueue,
     /// When the last warning was logged, and the count of dropped spans that it gave.
@@ -59,7 +63,7 @@ pub(crate) struct ExportTask {
 impl Exporter {
     /// Turns on the tracing of `node`, which must not have groups yet.
     pub(crate) fn new(
-        client: Box<OtlpClient>,
+        client: SharedOtlpClient,
         node: &Node,
         config: &TracingConfig,
         cluster: &str,
@@ -112,7 +116,7 @@ impl Exporter {
         let count = batch.len() as u64;
         let (body, mut retry_delays) = (messages::encode_request(&self.resource, batch), retry_delays.iter());
         let (lost, reason) = loop {
-            match (self.client.send(body.clone()).await, retry_delays.next()) {
+            match (self.client.load_full().send(body.clone()).await, retry_delays.next()) {
                 (Ok(()), _) => break (0, "they ended faster than the receiver took them".to_owned()),
                 (Err(ExportError::Unavailable { retry_after, .. }), Some(delay)) => {
                     sleep(retry_after.unwrap_or_default().clamp(*delay, RETRY_DELAY_MAX)).await;

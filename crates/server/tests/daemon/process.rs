@@ -28,6 +28,9 @@ const START_TIME_MAX: Duration = Duration::from_secs(30);
 /// The interval for polling conditions that have no notification.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The start of a configuration whose listeners pick free ports.
+pub(crate) const FREE_PORTS: &str = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
+
 const CONFIG_FILE_NAME: &str = "larder.toml";
 
 /// Returns a command that runs the `larder` binary.

@@ -1,7 +1,8 @@
 //! Configuration reloads in running daemons.
 
+use http::Method;
 use larder_testkit::http::{
-    client::{GROUP, get, get_key, origin_value, within},
+    client::{GROUP, get, get_key, origin_value, put_key, request, within},
     origin::Origin,
 };
 use rustix::process::Signal;
@@ -11,7 +12,8 @@ use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
     gossip::{CONVERGENCE_TIMEOUT, get_all_keys, keys, wait_for_members},
     lifecycle::SHUTDOWN_TIMEOUT,
-    process::{Daemon, POLL_INTERVAL},
+    process::{Daemon, FREE_PORTS, POLL_INTERVAL},
+    sink::{Sink, SinkMode, wait_for_metric},
 };
 
 /// Waits until `text` appears `times` times in the daemon's log.
@@ -75,8 +77,8 @@ async fn reload_applies_dynamic_settings_and_lists_those_needing_a_restart() {
     assert_eq!((response.header("larder-ttl-ms"), response.header("cache-control")), ("", "no-cache"));
     let group = "ttl = '1h'\nttl_jitter = 0.0\ndownstream_max_age = '5s'\ncapacity = '1MiB'";
     node.rewrite_config(&config("1", group));
-    let changed = json!(["groups.g.ttl", "groups.g.ttl_jitter", "groups.g.downstream_max_age"]);
-    let needs_restart = json!(["node.listen", "groups.g.capacity"]);
+    let changed = json!(["groups.g.capacity", "groups.g.ttl", "groups.g.ttl_jitter", "groups.g.downstream_max_age"]);
+    let needs_restart = json!(["node.listen"]);
     for changed in [changed, json!([])] {
         let response = node.post_admin("/v1/reload").await;
         assert_eq!(response.json(), json!({"changed": changed, "needs_restart": needs_restart}));
@@ -86,7 +88,7 @@ async fn reload_applies_dynamic_settings_and_lists_those_needing_a_restart() {
     assert!((3_500_000..=3_600_000).contains(&ttl_left_ms), "{ttl_left_ms}");
     assert_eq!(response.header("cache-control"), "max-age=5");
     let settings = &node.send(get("/v1/groups")).await.json()["groups"][0]["settings"];
-    assert_eq!((&settings["ttl_ms"], &settings["capacity_bytes"]), (&json!(3_600_000), &json!(256 << 20)));
+    assert_eq!((&settings["ttl_ms"], &settings["capacity_bytes"]), (&json!(3_600_000), &json!(1 << 20)));
 }
 
 #[tokio::test]
@@ -107,4 +109,31 @@ async fn invalid_reload_changes_nothing_and_reports_every_error() {
     assert_eq!(node.send(get("/v1/cluster")).await.json()["members"].as_array().unwrap().len(), 2);
     assert!(node.send(get("/v1/groups")).await.json()["groups"][0]["settings"]["ttl_ms"].is_null());
     assert_eq!(node.send(get_key("k")).await.text(), origin_value("k"));
+}
+
+#[tokio::test]
+async fn reload_adds_and_removes_groups_but_none_with_unflushed_writes() {
+    let sink = Sink::start().await;
+    let without = format!("{FREE_PORTS}data_dir = 'data'\n[groups.kept]\n");
+    let (node, kept) = (Daemon::start(&without).await, "/v1/groups/kept/keys/k");
+    assert_eq!(node.send(request(Method::PUT, kept, &[], "v")).await.status, 204);
+    let regrouped = json!({"changed": ["groups.g"], "needs_restart": []});
+    for value in ["first", "second"] {
+        sink.set_mode(SinkMode::Failing);
+        node.rewrite_config(&format!("{without}{}", sink.group("write_delay = '0s'")));
+        assert_eq!(node.post_admin("/v1/reload").await.json(), regrouped);
+        assert_eq!(node.send(put_key("k", value)).await.status, 204);
+
+        node.rewrite_config(&without);
+        let refusal = node.post_admin("/v1/reload").await;
+        assert!(refusal.status == 400 && refusal.text().contains("1 unflushed"), "{refusal:?}");
+        sink.set_mode(SinkMode::Healthy);
+        wait_for_metric(&node, "larder_write_behind_pending", 0).await;
+        assert_eq!(node.post_admin("/v1/reload").await.json(), regrouped);
+        assert_eq!(node.send(get_key("k")).await.problem(), (404, "unknown-group".to_owned()));
+        assert_eq!(sink.row("k").unwrap(), value);
+    }
+    node.rewrite_config(FREE_PORTS);
+    assert_eq!(node.post_admin("/v1/reload").await.json()["changed"], json!([]));
+    assert_eq!(node.send(get(kept)).await.text(), "v");
 }

@@ -59,6 +59,7 @@ pub(crate) struct AppliedWrite {
 
 #[derive(Default)]
 struct RequestCounters {
+    loads: AtomicUsize,
     /// The number of write requests, including those not applied.
     writes: AtomicUsize,
     in_flight: AtomicUsize,
@@ -104,6 +105,8 @@ pub(crate) struct Sink {
     newest: Option<Mutex<HashMap<String, String>>>,
     fenced_writes: AtomicUsize,
     rng: Mutex<fastrand::Rng>,
+    /// If set, a request needs this `Authorization`.
+    token: Mutex<Option<String>>,
     /// If set, the next write signals its arrival on the sender, then waits on the receiver.
     next_write_gate: Mutex<Option<(oneshot::Sender<()>, oneshot::Receiver<()>)>>,
 }
@@ -153,6 +156,7 @@ impl Sink {
             fenced_writes,
             rng,
             next_write_gate,
+            token: Mutex::default(),
         });
         let serving = sink.clone();
         tokio::spawn(async move {
@@ -181,6 +185,14 @@ impl Sink {
         format!(
             "[groups.{GROUP}]\nwrite = \"behind\"\n{settings}\n[groups.{GROUP}.origin]\nkind = \"http\"\nurl = \"{url}\"\n"
         )
+    }
+
+    pub(crate) fn require_token(&self, token: &str) {
+        *self.token.lock() = Some(token.to_owned());
+    }
+
+    pub(crate) fn loads(&self) -> usize {
+        self.counters.loads.load(Relaxed)
     }
 
     pub(crate) fn set_mode(&self, mode: SinkMode) {
@@ -253,6 +265,9 @@ impl Sink {
             self.counters.writes.fetch_add(1, Relaxed);
         }
         let (head, body) = request.into_parts();
+        if self.token.lock().as_ref().is_some_and(|token| head.headers["authorization"] != token) {
+            return status(StatusCode::UNAUTHORIZED);
+        }
         let key = percent_decode_str(head.uri.path().strip_prefix('/').unwrap()).decode_utf8().unwrap().into_owned();
         let Ok(body) = body.collect().await else { return status(StatusCode::BAD_REQUEST) };
         let mut mode = self.mode.subscribe();
@@ -276,6 +291,7 @@ impl Sink {
         }
         let value = match head.method {
             Method::GET => {
+                self.counters.loads.fetch_add(1, Relaxed);
                 return self
                     .row(&key)
                     .map_or_else(|| status(StatusCode::NOT_FOUND), |row| Response::new(Full::from(row)));

@@ -85,7 +85,14 @@ async fn compare_with_control(discovery: &Discovery, stop: Signal) {
 async fn restart_all(discovery: &Discovery, stop: Signal, from: &Path, to: &Path) -> Losses {
     let storage = Storage::start().await;
     let configs = [0, 1, 2].map(|index| discovery.config(index, &storage));
-    let mut nodes = join_all(configs.iter().map(|config| Daemon::start_binary(from, config, &["--first-start"]))).await;
+    let mut nodes = Vec::new();
+    // Old builds may refuse locks for a minute if gossip merges three nodes at once.
+    for together in configs.chunks(if matches!(discovery, Discovery::Gossip(_)) { 1 } else { 3 }) {
+        nodes.extend(
+            join_all(together.iter().map(|config| Daemon::start_binary(from, config, &["--first-start"]))).await,
+        );
+        wait_until_settled(&Vec::from_iter(&nodes)).await;
+    }
     let mut clients = Workload::default();
     let mut addresses = settle(&nodes).await;
     clients.acquire_locks(addresses[0]).await;

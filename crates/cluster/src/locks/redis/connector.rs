@@ -6,6 +6,7 @@ use larder_core::Error;
 use parking_lot::Mutex;
 use redis::{Client, ClientTlsConfig, ConnectionAddr, TlsCertificates};
 
+use super::{RedisConfig, RedisLocks};
 use crate::tls::{TlsFiles, invalid, load_certified_key, load_roots};
 
 pub(super) struct RedisConnector {
@@ -27,6 +28,25 @@ impl RedisConnector {
             Err(error) => tracing::warn!("can't reload the certificates, using the previous ones: {}", error.message()),
         }
         last.clone()
+    }
+}
+
+impl RedisLocks {
+    /// Changes to the user and password of `config`, from the next connection on. The server stays the same.
+    ///
+    /// # Errors
+    ///
+    /// Fails, and keeps the present ones, if they are unusable.
+    pub fn set_credentials(&self, config: &RedisConfig) -> Result<(), Error> {
+        let (RedisConnector { files, last }, new) = (&self.redis.connector, config.client()?);
+        let mut last = last.lock();
+        if new.get_connection_info().addr().to_string() != last.get_connection_info().addr().to_string() {
+            return Err(invalid(
+                "the Redis URL names another server, which does not know the locks: restart the nodes".into(),
+            ));
+        }
+        *last = with_tls(new, files)?;
+        Ok(())
     }
 }
 

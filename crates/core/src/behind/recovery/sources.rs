@@ -19,6 +19,8 @@ pub(super) struct SourceCandidates {
     pub(super) present: Names,
     /// Members of earlier views that this node's slots may still rely on.
     pub(super) remembered: Names,
+    /// The members at the end of this node's last run.
+    pub(super) previous: Names,
     /// Former members that only other nodes' slots may still rely on.
     pub(super) departed: Names,
     /// The previous owners, if each of the slots has just been released by one.
@@ -47,6 +49,9 @@ pub(super) struct RecordSources {
     releasers: Names,
     /// Former members. They are asked for records only while one of the `releasers` is unreachable.
     departed: Names,
+    /// Members that left while this node was down. They are not needed if the previous owners have all records,
+    /// provided that one of those was a member with them and so has waited for them in turn.
+    bygone: Names,
     missing_max: usize,
     /// Members that may not be skipped, because they may have been alone until now and have the only copies.
     required: Names,
@@ -63,6 +68,7 @@ impl RecordSources {
         let SourceCandidates {
             present,
             remembered,
+            previous,
             mut departed,
             releasers,
             mut required,
@@ -81,8 +87,12 @@ impl RecordSources {
         departed.retain(|name| !pending.contains(name));
         let may_have_been_alone = |name: &&_| !is_static || (present.len() == 2 && present.contains(*name));
         required.extend(releasers.iter().flatten().filter(may_have_been_alone).cloned());
+        let has_witness = !is_static && releasers.as_ref().is_some_and(|releasers| !releasers.is_disjoint(&previous));
+        let is_bygone = |name: &&Arc<str>| has_witness && pending.contains(*name) && !required.contains(*name);
+        let bygone = previous.difference(&present).filter(is_bygone).cloned().collect();
         let mut sources = Self {
             me: me.clone(),
+            bygone,
             to_query: pending.clone(),
             pending,
             unreachable: Names::new(),
@@ -120,7 +130,7 @@ impl RecordSources {
     /// Removes and returns the members to query next.
     pub(super) fn take_members_to_query(&mut self) -> Names {
         if self.releasers.is_subset(&self.responded) {
-            self.pending.retain(|name| !self.departed.contains(name));
+            self.pending.retain(|name| !self.departed.contains(name) && !self.bygone.contains(name));
         } else if self.releasers.iter().any(|name| self.unreachable.contains(name) && self.pending.contains(name)) {
             for name in self.departed.difference(&self.responded) {
                 if self.pending.insert(name.clone()) {
@@ -142,6 +152,7 @@ impl RecordSources {
             self.releasers.extend(missing.iter().filter(|other| **other != self.me).cloned());
             if missing.contains(name) {
                 self.requires_listed = true;
+                self.bygone.clear();
                 self.required.append(&mut self.listed);
             }
         }
@@ -149,6 +160,27 @@ impl RecordSources {
             self.required.extend(missing.iter().cloned());
         }
         missing.into_iter().for_each(|other| self.wait_for(other));
+    }
+
+    /// Returns the members that were not needed because they left while this node was down.
+    pub(super) fn dismissed(&self) -> Names {
+        self.bygone.difference(&self.pending).cloned().collect()
+    }
+
+    /// Replaces each pending member with the node that has its journal now, if `heir_of` knows one.
+    pub(super) fn follow_journals(&mut self, heir_of: impl Fn(&str) -> Option<Arc<str>>) {
+        let heirs: Vec<_> = self.pending.iter().filter_map(|name| Some((name.clone(), heir_of(name)?))).collect();
+        for (name, heir) in heirs {
+            self.pending.remove(&name);
+            self.to_query.remove(&name);
+            self.departed.remove(&name);
+            for names in [&mut self.releasers, &mut self.required] {
+                if names.remove(&name) && heir != self.me {
+                    names.insert(heir.clone());
+                }
+            }
+            self.wait_for(heir);
+        }
     }
 
     pub(super) fn set_unreachable(&mut self, name: &Arc<str>, is_unreachable: bool) {
@@ -181,6 +213,7 @@ impl RecordSources {
     }
 
     fn wait_for(&mut self, name: Arc<str>) {
+        self.bygone.remove(&name);
         self.departed.remove(&name);
         if name != self.me && !self.responded.contains(&name) && self.pending.insert(name.clone()) {
             self.to_query.insert(name);

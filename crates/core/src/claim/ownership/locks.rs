@@ -4,6 +4,7 @@
 use super::SlotOwnership;
 use crate::{
     Moment,
+    lock::QUIET_PERIOD,
     placement::{Slot, SlotSet},
 };
 
@@ -28,6 +29,15 @@ impl SlotOwnership {
     /// [`ClaimTable::shorten_quiet`](crate::claim::table::ClaimTable::shorten_quiet).
     pub(crate) fn shorten_quiet(&self, until: Moment, now: Moment) {
         self.claims.lock().shorten_quiet(until, now);
+    }
+
+    /// Ends the quiet periods of `slots`, except those that began after `time`.
+    pub(crate) fn end_quiet_begun_by(&self, slots: &SlotSet, time: Moment) {
+        self.claims.lock().slots.change_all(slots, |_, entry| {
+            if entry.quiet_until <= time + QUIET_PERIOD && entry.gained_at <= time {
+                (entry.quiet_until, entry.quiet_before) = (Moment::default(), Moment::default());
+            }
+        });
     }
 
     /// Prevents locks in `slots` from being granted before `until`.

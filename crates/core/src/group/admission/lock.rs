@@ -19,7 +19,16 @@ impl Node {
     pub(crate) async fn admit_lock_call(&self, slot: Slot, name: &LockName, deadline: Instant) -> Result<(), Error> {
         self.check_running()?;
         let active = self.wait_until_active(slot, name.as_bytes());
-        match timeout_at(deadline.max(Instant::now() + CLAIM_WAIT_MIN), active).await {
+        let deadline = deadline.max(Instant::now() + CLAIM_WAIT_MIN);
+        match timeout_at(deadline, active).await {
+            // A slot that has just arrived needs a newer proof, which takes one read of the registry.
+            Ok(true) if self.uses_proofs() && self.time_until_provable(slot) < CLAIM_WAIT_MIN => {
+                let proven = self.fetch_proofs_until(slot, name.as_bytes(), || self.has_authority(slot));
+                let until = deadline.min(Instant::now() + CLAIM_WAIT_MIN);
+                // Without a proof the gate stays closed, and the lock table decides what that means for the call.
+                let _in_time = timeout_at(until, proven).await;
+                (self.phase(slot, name.as_bytes()) == SlotPhase::Active).then_some(()).ok_or_else(lock_moved_error)
+            }
             Ok(true) => Ok(()),
             Ok(false) => Err(lock_moved_error()),
             Err(_) => Err(claim_pending_error()),

@@ -103,23 +103,24 @@ impl Group {
     /// Waits until the membership registry confirms that this node owns `slot`. Fails after [`AUTHORITY_WAIT`] or at
     /// `deadline`.
     async fn wait_for_proof(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
-        let node = &self.0.node;
         let until = deadline.min(Instant::now() + AUTHORITY_WAIT);
-        let proven = async {
-            let mut proofs = node.proofs();
-            while node.wait_until_active(slot, key).await && !self.is_proven(slot) {
-                let due_in = node.time_until_provable(slot);
-                if due_in.is_zero() && !node.has_authority(slot) {
-                    node.request_proof();
-                }
-                let wait = if due_in.is_zero() { AUTHORITY_WAIT } else { due_in };
-                // Check again after either a new proof or the timeout.
-                drop(timeout(wait, proofs.changed()).await);
+        let proven = self.0.node.fetch_proofs_until(slot, key, || self.is_proven(slot));
+        timeout_at(until, proven).await.map_err(|_| no_authority_error())
+    }
+}
+
+impl Node {
+    /// Asks the registry for proofs until `is_proven`, or until `slot` has moved away.
+    async fn fetch_proofs_until(&self, slot: Slot, key: &[u8], is_proven: impl Fn() -> bool) {
+        let mut proofs = self.proofs();
+        while self.wait_until_active(slot, key).await && !is_proven() {
+            let due_in = self.time_until_provable(slot);
+            if due_in.is_zero() && !self.has_authority(slot) {
+                self.request_proof();
             }
-        };
-        match timeout_at(until, proven).await {
-            Ok(()) => Ok(()),
-            Err(_) => Err(no_authority_error()),
+            let wait = if due_in.is_zero() { AUTHORITY_WAIT } else { due_in };
+            // Check again after either a new proof or the timeout.
+            drop(timeout(wait, proofs.changed()).await);
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     group::{
         FlightResult, Group,
         idempotency::{CompletedWrite, UNPROVEN},
-        owner_write::{OnSuccess, not_owner_error, version_mismatch_error},
+        owner_write::{DEADLINE_GRACE, OnSuccess, not_owner_error, version_mismatch_error},
         unreachable_error,
     },
     peer::{Condition, PeerWrite, WriteOp},
@@ -179,6 +179,7 @@ impl Group {
         on_success: OnSuccess<'_>,
     ) -> Result<Acknowledgement, Error> {
         self.0.node.confirm_membership().await;
+        check_deadline(write)?;
         let LockedWrite { writer, held } = locked;
         writer.end(|| {
             if !self.is_still_active(&write.key, held) {
@@ -210,22 +211,22 @@ impl Group {
     /// Checks that a write may still be sent to the origin.
     pub(in crate::group) async fn begin_origin_write(
         &self,
-        key: &Key,
+        write: &PeerWrite,
         locked: &LockedWrite,
     ) -> Result<CommitPermit, Error> {
         self.0.node.confirm_membership().await;
-        self.begin_commit(key, locked)
+        self.begin_commit(write, locked)
     }
 
     /// Assigns a write's version and checks that it may still be sent to the journal.
     pub(in crate::group) async fn begin_journal_write(
         &self,
-        key: &Key,
+        write: &PeerWrite,
         locked: &LockedWrite,
     ) -> Result<(CommitPermit, Version), Error> {
         self.0.node.confirm_membership().await;
         let version = self.0.node.next_version();
-        Ok((self.begin_commit(key, locked)?, version))
+        Ok((self.begin_commit(write, locked)?, version))
     }
 
     /// The final check of a write that was sent to the origin or the journal.
@@ -322,9 +323,15 @@ impl Group {
     /// Marks a write as irreversible if this node still owns the slot. The key stays locked for both steps. So if a
     /// peer claims the slot concurrently, either the write fails here, or the peer is told to block the key until the
     /// write ends.
-    fn begin_commit(&self, key: &Key, LockedWrite { writer, held }: &LockedWrite) -> Result<CommitPermit, Error> {
+    fn begin_commit(
+        &self,
+        write: &PeerWrite,
+        LockedWrite { writer, held }: &LockedWrite,
+    ) -> Result<CommitPermit, Error> {
+        check_deadline(write)?;
         let can_commit = || {
-            self.is_still_active(key, *held)
+            self.is_still_active(&write.key, *held)
+                && !self.is_closed()
                 && self.is_proven(held.slot)
                 && (!self.writes_behind() || self.0.node.can_accept_records(self.name(), held.slot))
         };
@@ -359,4 +366,12 @@ impl Group {
 pub(in crate::group) fn unproven_write_error() -> Error {
     let message = "the node's proof of ownership expired during the write: read the key to see whether it was applied";
     Error::new(ErrorKind::Indeterminate, message)
+}
+
+/// Refuses a change whose caller has stopped waiting, and may have written a newer value since (P8).
+fn check_deadline(write: &PeerWrite) -> Result<(), Error> {
+    if matches!(write.op, WriteOp::Invalidate { .. }) || Instant::now() < write.deadline + DEADLINE_GRACE {
+        return Ok(());
+    }
+    Err(Error::new(ErrorKind::TimedOut, "the deadline passed before the write began: nothing was written"))
 }

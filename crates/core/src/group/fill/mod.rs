@@ -284,6 +284,7 @@ impl Group {
         }
         reply.map_err(|error| match error {
             // The arguments were checked here. So the owner runs an older version, or its group has an origin.
+            error if error.is_unknown_group() => self.missing_at_owner_error(slot, key),
             PeerError::Remote(error) if error.is_invalid() => Error::new(
                 ErrorKind::OwnerUnreachable,
                 format!("the owner issues no fill tickets: {}", error.message()),

@@ -54,6 +54,8 @@ async fn truncated_or_malformed_response_is_an_error() {
         MockResponse::Repeat(b"HTTP/1.1 200 OK\r\n".into(), b"X-Filler: 0123456789abcdef0123456789abcdef\r\n");
     let long_head = format!("200 OK\r\nX-Filler: {}", "x".repeat(200_000));
     let responses = Mutex::new(vec![
+        // This one is sent last. Its connection stays usable, and a request that finds it closed is repeated.
+        MockResponse::new("200 OK\r\nContent-Encoding: gzip", "\x1f\u{8}"),
         endless_head,
         MockResponse::new(&long_head, "value"),
         MockResponse::Close(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".into()),
@@ -63,7 +65,6 @@ async fn truncated_or_malformed_response_is_an_error() {
         MockResponse::Close(b"SSH-2.0-hunter2\r\n\r\n".into()),
         MockResponse::Close(b"\x16\x03\x01\x00\x00".into()),
         MockResponse::Close(Vec::new()),
-        MockResponse::new("200 OK\r\nContent-Encoding: gzip", "\x1f\u{8}"),
     ]);
     let len = responses.lock().unwrap().len();
     let server = Server::start(move |_| responses.lock().unwrap().pop().unwrap()).await;

@@ -13,6 +13,7 @@ mod entries;
 mod fields;
 mod locks;
 mod marks;
+mod members;
 mod records;
 mod replies;
 mod requests;

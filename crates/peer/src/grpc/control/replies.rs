@@ -5,6 +5,7 @@ use std::time::Duration;
 use larder_core::{
     Error,
     behind::RecordsReply,
+    changes::FeedStatus,
     claim::{SlotCall, SlotReply},
     lock::{Granted, LockCall, LockReply},
     version::HybridTime,
@@ -13,10 +14,10 @@ use larder_core::{
 use super::{
     claims,
     fields::{encode_optional_slots, encode_slots, invalid, parse_optional_slots, parse_slots},
-    locks, marks, records,
+    locks, marks, members, records,
 };
 use crate::grpc::{
-    convert::{encode_version, millis, parse_version},
+    convert::{encode_version, millis, millis_ceil, parse_version},
     proto::{self, answer::Outcome},
 };
 
@@ -47,6 +48,12 @@ pub(super) fn encode(reply: SlotReply) -> Outcome {
         }
         SlotReply::Lock(LockReply::Released(was_held)) => Outcome::LockReleased(proto::LockReleased { was_held }),
         SlotReply::Ticket(id) => Outcome::Ticket(proto::Ticket { id: id.map(encode_version) }),
+        SlotReply::Roll(entries) => Outcome::Roll(members::encode_roll(&entries)),
+        SlotReply::Feed(FeedStatus { is_candidate, lag }) => {
+            Outcome::Feed(proto::Feed { is_candidate, lag_ms: lag.map(millis_ceil) })
+        }
+        SlotReply::Journals(ids) => Outcome::Journals(members::encode_journals(&ids)),
+        SlotReply::LockSlots(slots) => Outcome::LockSlots(proto::LockSlots { slots: encode_optional_slots(&slots) }),
         SlotReply::Report(json) => Outcome::Report(proto::Report { json }),
         SlotReply::Records(RecordsReply::Done) => Outcome::RecordsDone(proto::RecordsDone {}),
         SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon }) => {
@@ -98,6 +105,12 @@ pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Erro
             SlotReply::Lock(LockReply::Released(reply.was_held))
         }
         (SlotCall::Ticket(_), Outcome::Ticket(reply)) => SlotReply::Ticket(reply.id.map(parse_version)),
+        (SlotCall::Roll(_), Outcome::Roll(reply)) => SlotReply::Roll(members::parse_roll(reply)?),
+        (SlotCall::Feed { .. }, Outcome::Feed(proto::Feed { is_candidate, lag_ms })) => {
+            SlotReply::Feed(FeedStatus { is_candidate, lag: lag_ms.map(Duration::from_millis) })
+        }
+        (SlotCall::Journals, Outcome::Journals(reply)) => SlotReply::Journals(members::parse_journals(reply)?),
+        (SlotCall::LockSlots, Outcome::LockSlots(reply)) => SlotReply::LockSlots(parse_optional_slots(&reply.slots)?),
         (SlotCall::Report(_), Outcome::Report(reply)) => SlotReply::Report(reply.json),
         (SlotCall::Records(_), Outcome::RecordsDone(_)) => SlotReply::Records(RecordsReply::Done),
         (SlotCall::Records(_), Outcome::RecordsTold(reply)) => {

@@ -15,7 +15,7 @@ use larder_core::{
 use super::{
     ControlRequest, claims, entries,
     fields::{encode_optional_slots, encode_slots, invalid, parse_optional_slots, parse_slots, parse_term},
-    marks, records,
+    marks, members, records,
 };
 use crate::grpc::{
     convert::{encode_version, millis, millis_ceil, parse_version},
@@ -27,6 +27,7 @@ pub(super) fn encode(call: &SlotCall) -> ControlRequest {
         SlotCall::Push { group, .. }
         | SlotCall::Raise { group, .. }
         | SlotCall::Marks { group, .. }
+        | SlotCall::Feed { group }
         | SlotCall::Records(RecordsCall { group, .. }) => (Some(group), Bytes::new()),
         SlotCall::Revoke { group, key } | SlotCall::Ticket(TicketCall { group, key, .. }) => {
             (Some(group), key.to_bytes())
@@ -83,6 +84,10 @@ fn encode_op(call: &SlotCall) -> Op {
         SlotCall::Ticket(TicketCall { op: TicketOp::Abandon(id), .. }) => {
             Op::AbandonTicket(proto::AbandonTicket { id: Some(encode_version(*id)) })
         }
+        SlotCall::Roll(entries) => Op::Roll(members::encode_roll(entries)),
+        SlotCall::Feed { .. } => Op::AskFeed(proto::AskFeed {}),
+        SlotCall::Journals => Op::AskJournals(proto::AskJournals {}),
+        SlotCall::LockSlots => Op::AskLockSlots(proto::AskLockSlots {}),
         SlotCall::Report(json) => Op::AskReport(proto::Report { json: json.clone() }),
         SlotCall::Records(call) => encode_records_op(&call.op),
         SlotCall::Copies { view, dropped } => {
@@ -127,6 +132,10 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest) -> Result
             slots: parse_slots(&op.slots)?,
         },
         Op::AskReport(op) => SlotCall::Report(Bytes::copy_from_slice(&op.json)),
+        Op::Roll(op) => SlotCall::Roll(members::parse_roll(op)?),
+        Op::AskFeed(_) => SlotCall::Feed { group: group()? },
+        Op::AskJournals(_) => SlotCall::Journals,
+        Op::AskLockSlots(_) => SlotCall::LockSlots,
         Op::AskHeld(_) => SlotCall::Held,
         Op::TookOver(op) => SlotCall::TookOver { view: op.view, slots: parse_optional_slots(&op.slots)? },
         Op::HandedOver(op) => SlotCall::HandedOver { term: parse_term(op.term)?, slots: parse_slots(&op.slots)? },

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use larder_core::peer::{PeerWrite, WriteOp};
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::{Exchange, RequestResult, TaskOutput, protocol_error};
@@ -46,6 +46,10 @@ impl Exchange {
     }
 
     pub(super) fn start_write(&mut self, id: u64, write: PeerWrite) {
+        // The write may have waited for its last chunk, or for a view.
+        if write.deadline <= Instant::now() {
+            return self.reject_expired(id);
+        }
         if !self.admit_task(id) {
             return;
         }

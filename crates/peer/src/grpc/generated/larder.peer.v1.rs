@@ -30,6 +30,11 @@ pub struct Frame {
     /// their buffer space is available from the next frame on.
     #[prost(fixed64, repeated, tag = "8")]
     pub given_up: ::prost::alloc::vec::Vec<u64>,
+    /// Nanoseconds on the responder's monotonic clock, or 0 if unknown. The responder sends its current time. From those,
+    /// the requester derives a time that is no later than its own sending, and the deadlines of its requests count from
+    /// there. A request that was delayed past its deadline is thus rejected as `timed-out` (P8).
+    #[prost(fixed64, tag = "9")]
+    pub responder_time: u64,
 }
 /// The handshake message, which identifies the sender.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -79,7 +84,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40"
+        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -158,6 +163,15 @@ pub mod request {
         AbandonTicket(super::AbandonTicket),
         #[prost(message, tag = "40")]
         AskReport(super::Report),
+        #[prost(message, tag = "41")]
+        Roll(super::Roll),
+        /// Applies to the request's group.
+        #[prost(message, tag = "42")]
+        AskFeed(super::AskFeed),
+        #[prost(message, tag = "43")]
+        AskJournals(super::AskJournals),
+        #[prost(message, tag = "44")]
+        AskLockSlots(super::AskLockSlots),
     }
 }
 /// Requests the value of a key.
@@ -665,7 +679,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -745,6 +759,18 @@ pub mod answer {
         /// Response to `ask_report`.
         #[prost(message, tag = "26")]
         Report(super::Report),
+        /// Response to `Roll`, with the responder's own.
+        #[prost(message, tag = "27")]
+        Roll(super::Roll),
+        /// Response to `AskFeed`.
+        #[prost(message, tag = "28")]
+        Feed(super::Feed),
+        /// Response to `AskJournals`.
+        #[prost(message, tag = "29")]
+        Journals(super::Journals),
+        /// Response to `AskLockSlots`.
+        #[prost(message, tag = "30")]
+        LockSlots(super::LockSlots),
     }
 }
 /// The result of a successful get: a value, or "not found".
@@ -1143,6 +1169,86 @@ pub struct Chunk {
     /// At most 256 KiB.
     #[prost(bytes = "bytes", tag = "2")]
     pub data: ::prost::bytes::Bytes,
+}
+/// What the sender knows about the nodes that DNS lists (W6). A node with another discovery rejects it as `bad-request`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Roll {
+    /// An encoded `RollEntries`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub entries: ::prost::bytes::Bytes,
+}
+/// The contents of a `Roll`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RollEntries {
+    /// At most 4,096.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<RollEntry>,
+}
+/// The latest announcement of one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RollEntry {
+    /// The node's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// A later announcement has a higher number. 0 if the node is only presumed to serve.
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+    /// Absent if the node has left.
+    #[prost(enumeration = "MemberState", optional, tag = "3")]
+    pub state: ::core::option::Option<i32>,
+}
+/// Asks what the receiver does about its origin's change feed (T3).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskFeed {}
+/// A node's part in following a change feed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Feed {
+    /// Whether the node listens, or would if it were chosen.
+    #[prost(bool, tag = "1")]
+    pub is_candidate: bool,
+    /// Set if the node listens and has missed nothing. It has invalidated all changes older than this many milliseconds.
+    #[prost(uint64, optional, tag = "2")]
+    pub lag_ms: ::core::option::Option<u64>,
+}
+/// Asks for the ID of the receiver's journal (B6).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskJournals {}
+/// The journals that a node knows.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Journals {
+    /// The ID of its own.
+    #[prost(message, optional, tag = "1")]
+    pub own: ::core::option::Option<Version>,
+    /// An encoded `NamedJournals`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub members: ::prost::bytes::Bytes,
+}
+/// The journals of present and former members.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NamedJournals {
+    /// At most 4,096.
+    #[prost(message, repeated, tag = "1")]
+    pub journals: ::prost::alloc::vec::Vec<NamedJournal>,
+}
+/// The journal that was last seen under a member's name.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NamedJournal {
+    /// The member's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The journal's ID.
+    #[prost(message, optional, tag = "2")]
+    pub id: ::core::option::Option<Version>,
+}
+/// Asks a member of a new cluster in which slots it may have granted locks (C4).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskLockSlots {}
+/// The slots in which the responder holds or has granted locks. All slots, unless it knows that the cluster is new.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockSlots {
+    /// A set of slots, as in `Claim`. Empty for none.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub slots: ::prost::bytes::Bytes,
 }
 /// The role in which a node serves a get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

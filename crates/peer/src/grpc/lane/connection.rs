@@ -16,6 +16,7 @@ use crate::grpc::{
     inbox::LanePhase,
     limits,
     pending::LinkFailure,
+    transit::READING_INTERVAL,
 };
 
 /// How a connection ended.
@@ -52,7 +53,9 @@ impl Lane {
         let outgoing = FrameStream { lane: self.clone(), generation, hello: Some(hello), buffer };
         let mut connection =
             dial(&self.member.address, &self.uri, &self.security, outgoing).await.map_err(|error| error.reason)?;
-        connection.receive_hello(&self.identity, &self.member).await?;
+        let responder_time = connection.receive_hello(&self.identity, &self.member).await?;
+        self.responder_clock.reset();
+        self.responder_clock.observe(responder_time, self.identity.moment());
         Ok(connection)
     }
 
@@ -62,6 +65,7 @@ impl Lane {
         self.inbox.lock().phase = LanePhase::Up;
         self.resume_sending_if(true);
         let (mut has_received, mut quiet_ticks, mut dispatched) = (false, 0, 0);
+        let mut idle_time = Duration::ZERO;
         let mut tick = std::pin::pin!(sleep_until(Instant::now() + limits::TICK_IDLE));
         loop {
             tokio::select! {
@@ -69,7 +73,7 @@ impl Lane {
                     let reason = match frame {
                         Ok(Some(frame)) => match self.receive_frame(frame, &mut dispatched).await {
                             Ok(()) => {
-                                (has_received, quiet_ticks) = (true, 0);
+                                (has_received, quiet_ticks, idle_time) = (true, 0, Duration::ZERO);
                                 continue;
                             }
                             Err(error) => error,
@@ -82,7 +86,8 @@ impl Lane {
                 () = &mut tick => {
                     let has_pending = self.load.load(Ordering::Relaxed) > 0;
                     quiet_ticks = if has_pending { quiet_ticks + 1 } else { 0 };
-                    if quiet_ticks == limits::PING_AFTER_TICKS {
+                    idle_time += if has_pending { Duration::ZERO } else { limits::TICK_IDLE };
+                    if quiet_ticks == limits::PING_AFTER_TICKS || !has_pending && idle_time >= READING_INTERVAL {
                         self.ping();
                     } else if quiet_ticks >= limits::GIVE_UP_AFTER_TICKS {
                         let reason = "the peer is not responding".to_owned();

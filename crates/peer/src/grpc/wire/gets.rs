@@ -9,6 +9,7 @@ pub(in crate::grpc) struct GetFrame<'a> {
     message: &'a Bytes,
     pub(in crate::grpc) clock: u64,
     pub(in crate::grpc) view: u64,
+    pub(in crate::grpc) responder_time: u64,
     pub(in crate::grpc) groups: Vec<&'a str>,
     pub(in crate::grpc) count: usize,
 }
@@ -25,7 +26,7 @@ pub(in crate::grpc) struct GetRef<'a> {
 impl<'a> GetFrame<'a> {
     /// Scans the top-level fields. Returns `None` if the frame is malformed or carries more than requests.
     pub(in crate::grpc) fn parse(message: &'a Bytes) -> Option<Self> {
-        let mut get_frame = Self { message, clock: 0, view: 0, groups: Vec::new(), count: 0 };
+        let mut get_frame = Self { message, clock: 0, view: 0, responder_time: 0, groups: Vec::new(), count: 0 };
         FieldReader::new(message).for_each_field(|key, reader| {
             match key {
                 frame::REQUESTS => {
@@ -34,6 +35,7 @@ impl<'a> GetFrame<'a> {
                 }
                 frame::CLOCK => get_frame.clock = reader.fixed64()?,
                 frame::VIEW => get_frame.view = reader.fixed64()?,
+                frame::RESPONDER_TIME => get_frame.responder_time = reader.fixed64()?,
                 frame::GROUPS if get_frame.groups.len() < FIELDS_MAX => {
                     get_frame.groups.push(str::from_utf8(reader.length_delimited()?).ok()?);
                 }
@@ -48,7 +50,7 @@ impl<'a> GetFrame<'a> {
     pub(in crate::grpc) fn try_for_each(&self, mut visit: impl FnMut(GetRef<'a>) -> Option<()>) -> Option<()> {
         FieldReader::new(self.message).for_each_field(|key, reader| match key {
             frame::REQUESTS => visit(read_get_ref(reader.nested()?)?),
-            frame::CLOCK | frame::VIEW => reader.fixed64().map(|_| ()),
+            frame::CLOCK | frame::VIEW | frame::RESPONDER_TIME => reader.fixed64().map(|_| ()),
             _ => reader.length_delimited().map(|_| ()),
         })
     }

@@ -33,6 +33,7 @@ mod frame {
     pub(super) const REQUESTS: u64 = super::key(5, super::LEN);
     pub(super) const ANSWERS: u64 = super::key(6, super::LEN);
     pub(super) const CHUNKS: u64 = super::key(7, super::LEN);
+    pub(super) const RESPONDER_TIME: u64 = super::key(9, super::FIXED64);
 }
 
 mod request {
@@ -180,6 +181,7 @@ pub(super) fn read_frame(message: &Bytes, fields: usize) -> Option<Frame> {
         match key {
             frame::CLOCK => frame.clock = reader.fixed64()?,
             frame::VIEW => frame.view = reader.fixed64()?,
+            frame::RESPONDER_TIME => frame.responder_time = reader.fixed64()?,
             frame::GROUPS => frame.groups.push(str::from_utf8(reader.length_delimited()?).ok()?.to_owned()),
             frame::REQUESTS => reader.push_element(&mut frame.requests, fields, read_request)?,
             frame::ANSWERS => reader.push_element(&mut frame.answers, fields, read_response)?,
@@ -442,12 +444,12 @@ pub(super) fn write_chunk_header(out: &mut BytesMut, Chunk { id, data }: &Chunk)
     put_varint(out, data_len);
 }
 
-/// Bytes reserved at the start of a frame for fields that are filled in when it is sent: the gRPC prefix, the timestamp
-/// and the view digest.
-pub(super) const HEADER_LEN: usize = 5 + 9 + 9;
+/// Bytes reserved at the start of a frame for fields that are filled in when it is sent: the gRPC prefix, the
+/// timestamp, the view digest and the responder's time.
+pub(super) const HEADER_LEN: usize = 5 + 9 + 9 + 9;
 
 /// Fills in the reserved header of an uncompressed frame. The length includes the tail that is sent after `message`.
-pub(super) fn write_header(message: &mut [u8], tail_len: usize, clock: u64, view: u64) {
+pub(super) fn write_header(message: &mut [u8], tail_len: usize, clock: u64, view: u64, now: u64) {
     // Frames are far smaller than `u32::MAX` bytes.
     let len = u32::try_from(message.len() - 5 + tail_len).unwrap_or(u32::MAX);
     let mut buffer = FieldBuffer::default();
@@ -457,6 +459,8 @@ pub(super) fn write_header(message: &mut [u8], tail_len: usize, clock: u64, view
     buffer.fixed(clock.to_le_bytes());
     buffer.varint(frame::VIEW);
     buffer.fixed(view.to_le_bytes());
+    buffer.varint(frame::RESPONDER_TIME);
+    buffer.fixed(now.to_le_bytes());
     message[..HEADER_LEN].copy_from_slice(buffer.bytes());
 }
 
@@ -615,13 +619,14 @@ mod tests {
         fn any_frame()(
             clock: u64,
             view: u64,
+            responder_time: u64,
             groups in vec("[a-zé]{0,9}", 0..3),
             requests in vec(any_request(), 0..5),
             answers in vec(any_answer(), 0..5),
             chunks in vec(any::<u64>(), 0..2),
         ) -> Frame {
             let chunks = chunks.into_iter().map(|id| Chunk { id, data: "piece".into() }).collect();
-            Frame { clock, view, groups, requests, answers, chunks, ..Frame::default() }
+            Frame { clock, view, responder_time, groups, requests, answers, chunks, ..Frame::default() }
         }
     }
 
@@ -645,7 +650,8 @@ mod tests {
     fn read_get_frame(message: &Bytes) -> Option<Frame> {
         let get_frame = GetFrame::parse(message)?;
         let groups = get_frame.groups.iter().map(|name| (*name).to_owned()).collect();
-        let mut frame = Frame { clock: get_frame.clock, view: get_frame.view, groups, ..Frame::default() };
+        let GetFrame { clock, view, responder_time, .. } = get_frame;
+        let mut frame = Frame { clock, view, responder_time, groups, ..Frame::default() };
         get_frame.try_for_each(|GetRef { id, group, key, left_ms, get }| {
             let (key, op) = (Bytes::copy_from_slice(key), Some(Op::Get(get)));
             frame.requests.push(Request { id, group, key, left_ms, op, ..Request::default() });
@@ -658,7 +664,8 @@ mod tests {
     /// Decodes a frame of responses, two at a time.
     fn read_response_frame(message: &Bytes) -> Option<Frame> {
         let (mut answers, mut next) = (ResponseFrame::parse(message)?, Vec::new());
-        let mut frame = Frame { clock: answers.clock, view: answers.view, ..Frame::default() };
+        let ResponseFrame { clock, view, responder_time, .. } = answers;
+        let mut frame = Frame { clock, view, responder_time, ..Frame::default() };
         while answers.unread > 0 {
             answers.read(&mut next, answers.unread.min(2))?;
             frame.answers.extend_from_slice(&next);

@@ -12,6 +12,7 @@ pub(in crate::grpc) struct ResponseFrame<'a> {
     reader: FieldReader<'a>,
     pub(in crate::grpc) clock: u64,
     pub(in crate::grpc) view: u64,
+    pub(in crate::grpc) responder_time: u64,
     /// The number of responses not decoded yet.
     pub(in crate::grpc) unread: usize,
 }
@@ -19,7 +20,8 @@ pub(in crate::grpc) struct ResponseFrame<'a> {
 impl<'a> ResponseFrame<'a> {
     /// Scans the top-level fields. Returns `None` if the frame is malformed or carries more than responses.
     pub(in crate::grpc) fn parse(message: &'a Bytes) -> Option<Self> {
-        let (mut responses, mut fields) = (Self { reader: FieldReader::new(message), clock: 0, view: 0, unread: 0 }, 0);
+        let (mut responses, mut fields) =
+            (Self { reader: FieldReader::new(message), clock: 0, view: 0, responder_time: 0, unread: 0 }, 0);
         FieldReader::new(message).for_each_field(|key, reader| {
             match key {
                 frame::ANSWERS => {
@@ -28,6 +30,7 @@ impl<'a> ResponseFrame<'a> {
                 }
                 frame::CLOCK => responses.clock = reader.fixed64()?,
                 frame::VIEW => responses.view = reader.fixed64()?,
+                frame::RESPONDER_TIME => responses.responder_time = reader.fixed64()?,
                 _ => return None,
             }
             fields += 1;
@@ -45,7 +48,7 @@ impl<'a> ResponseFrame<'a> {
                 self.reader.push_element(list, count, read_response)?;
                 self.unread -= 1;
             } else {
-                // Skip the timestamp or the view digest.
+                // Skip a field of the header.
                 self.reader.fixed64()?;
             }
         }

@@ -9,6 +9,7 @@ mod faults_under_load;
 mod forward_compatibility;
 mod hostile;
 mod large_values;
+mod late;
 mod many_callers;
 mod recorded;
 mod sizes;

@@ -16,7 +16,7 @@ use larder_core::{
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
     testing::peer::{deadline, get_request, write},
 };
-use larder_peer::grpc::proto::Frame;
+use larder_peer::grpc::proto::{Entries, Frame, request::Op};
 use prost::Message;
 use tokio::time::timeout_at;
 
@@ -93,6 +93,12 @@ async fn requests_match_the_recording_and_old_responses_are_understood() {
         // The ID and the remaining time differ from run to run.
         expected.requests[0].id = sent.requests[0].id;
         expected.requests[0].left_ms = sent.requests[0].left_ms;
+        // An old node skips this field.
+        if let Some(Op::Push(push)) = &mut expected.requests[0].op {
+            let mut pushed = Entries::decode(&*push.entries).unwrap();
+            pushed.entries.iter_mut().for_each(|entry| entry.knows_max_age = true);
+            push.entries = pushed.encode_to_vec().into();
+        }
         assert_eq!((sent.groups, sent.requests), (expected.groups, expected.requests), "{case:?}");
     }
 }

@@ -1,0 +1,120 @@
+//! [`Replaceable`]: an origin that is exchanged for another when its secrets change. Requests in flight finish on the
+//! old one.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use larder::core::{
+    LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError,
+    changes::{ChangeFeed, Changes},
+};
+use parking_lot::RwLock;
+
+use super::Origin;
+
+pub(super) struct ReplaceableOrigin {
+    loader: Option<Arc<Replaceable<dyn Loader>>>,
+    store: Option<Arc<Replaceable<dyn Store>>>,
+    changes: Option<Arc<Replaceable<dyn ChangeFeed>>>,
+}
+
+impl ReplaceableOrigin {
+    pub(super) fn new(Origin { loader, store, changes }: Origin) -> Self {
+        let address = loader.as_ref().and_then(|loader| loader.address().map(Box::from));
+        Self {
+            loader: loader.map(|it| Replaceable::new(it, address)),
+            store: store.map(|it| Replaceable::new(it, None)),
+            changes: changes.map(|it| Replaceable::new(it, None)),
+        }
+    }
+
+    /// Returns interfaces that always use the latest origin.
+    pub(super) fn interfaces(&self) -> Origin {
+        Origin {
+            loader: self.loader.clone().map(|it| it as _),
+            store: self.store.clone().map(|it| it as _),
+            changes: self.changes.clone().map(|it| it as _),
+        }
+    }
+
+    pub(super) fn replace(&self, Origin { loader, store, changes }: Origin) {
+        self.loader.iter().zip(loader).for_each(|(it, new)| *it.current.write() = new);
+        self.store.iter().zip(store).for_each(|(it, new)| *it.current.write() = new);
+        self.changes.iter().zip(changes).for_each(|(it, new)| *it.current.write() = new);
+    }
+}
+
+struct Replaceable<T: ?Sized> {
+    current: RwLock<Arc<T>>,
+    address: Option<Box<str>>,
+}
+
+impl<T: ?Sized> Replaceable<T> {
+    fn new(first: Arc<T>, address: Option<Box<str>>) -> Arc<Self> {
+        Arc::new(Self { current: RwLock::new(first), address })
+    }
+
+    fn get(&self) -> Arc<T> {
+        self.current.read().clone()
+    }
+}
+
+#[warn(clippy::missing_trait_methods)]
+impl Loader for Replaceable<dyn Loader> {
+    fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
+        Box::pin(async { self.get().load(request).await })
+    }
+
+    fn load_many(
+        &self,
+        requests: Vec<LoadRequest>,
+    ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
+        Box::pin(async { self.get().load_many(requests).await })
+    }
+
+    fn address(&self) -> Option<&str> {
+        self.address.as_deref()
+    }
+
+    fn has_queries_in_keys(&self) -> bool {
+        self.get().has_queries_in_keys()
+    }
+
+    fn yields_to_zero_negative_ttl(&self) -> bool {
+        self.get().yields_to_zero_negative_ttl()
+    }
+
+    fn batch_len_max(&self) -> usize {
+        self.get().batch_len_max()
+    }
+}
+
+#[warn(clippy::missing_trait_methods)]
+impl Store for Replaceable<dyn Store> {
+    fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
+        Box::pin(async { self.get().update(update).await })
+    }
+
+    fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
+        Box::pin(async { self.get().update_many(updates).await })
+    }
+
+    fn update_batch_len_max(&self) -> usize {
+        self.get().update_batch_len_max()
+    }
+
+    fn fences(&self) -> bool {
+        self.get().fences()
+    }
+
+    fn reads_back(&self) -> bool {
+        self.get().reads_back()
+    }
+}
+
+/// A subscription keeps its connection, since a new one might cost the group's entries.
+impl ChangeFeed for Replaceable<dyn ChangeFeed> {
+    fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
+        Box::pin(async { self.get().listen().await })
+    }
+}

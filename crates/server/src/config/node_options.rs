@@ -1,0 +1,32 @@
+//! The keys of `[node]` and `[cluster]` that only a [`DaemonConfig`](super::DaemonConfig) holds, because a new field
+//! would break the programs that construct a [`Config`](super::Config). Further keys of these tables belong here.
+
+use std::{net::SocketAddr, time::Duration};
+
+use super::{
+    difference::Differences,
+    kind::{DurationRange, Text},
+    section::{Default, Key, Optional, Presence, Reader, Section, section},
+};
+
+const NAME_SERVER: Text = Text {
+    expected: r#"an IP address and a port, such as "127.0.0.1:8600""#,
+    is_valid: |text| text.parse::<SocketAddr>().is_ok(),
+};
+
+section! {
+    /// More keys of `[node]`.
+    pub(crate) struct NodeOptions {
+        /// How long a node that is told to stop keeps serving while `/readyz` fails, so that load balancers can turn
+        /// away from it. `drain_timeout` starts afterwards.
+        shutdown_delay: Duration = DurationRange { min: Duration::ZERO, max: Duration::from_secs(3600) }, Default("0s");
+    }
+}
+
+section! {
+    /// More keys of `[cluster]`.
+    pub(crate) struct ClusterOptions {
+        /// The name server that resolves `dns_name`.
+        dns_server: Option<String> = NAME_SERVER, Optional("the system's name servers");
+    }
+}

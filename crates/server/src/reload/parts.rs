@@ -1,0 +1,109 @@
+//! [`LiveParts`]: the groups and clients of a running daemon, which reloads and rotated secrets change.
+
+use std::{
+    sync::{Arc, Weak},
+    thread,
+};
+
+use larder::core::group::Consistency;
+use tokio::runtime::{Builder, Handle};
+
+use crate::{
+    assemble::{ClusterClients, GroupHost, HostedOrigin},
+    commands::Failure,
+    config::{Config, DEFAULT_GROUP, DaemonConfig, GroupConfig, SecretWatch, WriteMode},
+    http::Api,
+    memory,
+    otlp::{OtlpClient, SharedOtlpClient},
+};
+
+pub(crate) struct LiveParts {
+    /// Weak, so that the groups' tasks end with the daemon.
+    pub(crate) groups: Weak<GroupHost>,
+    pub(crate) cluster: ClusterClients,
+    pub(crate) tracing: Option<(SecretWatch, SharedOtlpClient)>,
+    pub(crate) runtime: Handle,
+}
+
+impl LiveParts {
+    /// Puts the secrets that have changed in their files to use, and returns the keys of their tables.
+    pub(super) fn refresh_secrets(&mut self, running: &mut DaemonConfig) -> Vec<String> {
+        let _context = self.runtime.enter();
+        let mut keys = self.groups.upgrade().map(|groups| groups.refresh_secrets(running)).unwrap_or_default();
+        keys.extend(self.cluster.refresh_secrets(&mut running.config.cluster));
+        if let Some((secrets, client)) = &mut self.tracing {
+            keys.extend(secrets.refresh(&mut running.observability.tracing, |new| {
+                OtlpClient::new(new).map(|new| new.into_iter().for_each(|new| client.store(Arc::new(new))))
+            }));
+        }
+        keys
+    }
+
+    /// Opens and closes groups until `running` has those of `new`, except any that need a restart. Returns their names.
+    pub(super) fn regroup(
+        &self,
+        running: &mut DaemonConfig,
+        new: &DaemonConfig,
+        api: &Api,
+    ) -> Result<Vec<Arc<str>>, Failure> {
+        let Some(host) = self.groups.upgrade() else { return Ok(Vec::new()) };
+        let (_context, old) = (self.runtime.enter(), &running.config);
+        // An empty file, which stands for the default group, must not empty the cache.
+        let keeps_none = !old.groups.keys().any(|name| new.config.groups.contains_key(name));
+        if keeps_none || old.groups.len() > 1 && new.config.groups.keys().eq([DEFAULT_GROUP]) {
+            tracing::warn!("the file names none of the running groups, so they stay: check it before you restart");
+            return Ok(Vec::new());
+        }
+        let removed = old.groups.keys().filter(|name| !new.config.groups.contains_key(*name));
+        let mut changed: Vec<Arc<str>> = removed.map(|name| name.as_str().into()).collect();
+        let mut added = Vec::new();
+        for (name, group) in &new.config.groups {
+            if !old.groups.contains_key(name) && can_open(group, old, &new.config, host.has_journal()) {
+                check_origin(new, name)?;
+                added.push((name, group, HostedOrigin::new(new, name)?));
+            }
+        }
+        host.close(&changed).map_err(|error| Failure::failed(error.to_string()))?;
+        for name in &changed {
+            running.config.groups.remove(&**name);
+            running.origin_options.remove(&**name);
+        }
+        let opened = added.into_iter().try_for_each(|(name, group, origin)| {
+            host.open(name, group, origin, &|loader| loader)
+                .map_err(|error| Failure::failed(format!("groups.{name}: {error}")))?;
+            running.config.groups.insert(name.clone(), group.clone());
+            running.origin_options.extend(new.origin_options.get(name).map(|options| (name.clone(), options.clone())));
+            changed.push(name.as_str().into());
+            Ok(())
+        });
+        if !changed.is_empty() {
+            api.serve_open_groups(&running.config.max_ages());
+        }
+        memory::capacity_warning(&new.config).iter().for_each(|warning| tracing::warn!("{warning}"));
+        opened.map(|()| changed)
+    }
+}
+
+/// Returns whether the running node has what `group` needs. The new file may rely on keys that need a restart.
+fn can_open(group: &GroupConfig, running: &Config, new: &Config, has_journal: bool) -> bool {
+    let has_storage = group.write == WriteMode::None || has_journal || new.data_dir().is_none();
+    let has_registry = group.consistency != Consistency::Strong || running.cluster.discovery == new.cluster.discovery;
+    has_storage
+        && has_registry
+        && running.node.transport == new.node.transport
+        && running.cluster.ring == new.cluster.ring
+}
+
+/// Checks an origin on a runtime of its own, because a reload may block the daemon's.
+fn check_origin(config: &DaemonConfig, name: &str) -> Result<(), Failure> {
+    let failed =
+        |reason: &dyn std::fmt::Display| Failure::failed(format!("groups.{name}.origin can't be checked: {reason}"));
+    let check = || {
+        Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|error| failed(&error))?
+            .block_on(HostedOrigin::check(config, name))
+    };
+    thread::scope(|scope| scope.spawn(check).join()).map_err(|_| failed(&"the check panicked"))?
+}

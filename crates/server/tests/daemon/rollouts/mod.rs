@@ -1,0 +1,143 @@
+//! Ordinary deploys under load: no request fails, no value is lost, and hardly any is loaded again.
+//!
+//! `cargo xtask rollouts` runs all rows, and prints them for `docs/deploys.md`.
+
+mod clients;
+mod deployment;
+mod dns;
+
+use std::time::Duration;
+
+use larder_testkit::http::client::within;
+use tokio::time::Instant;
+
+use self::{
+    clients::{Clients, KEYS_PER_GROUP},
+    deployment::{Deployment, ORIGIN_GROUPS},
+};
+
+/// Far longer than any row takes.
+const ROW_TIME_MAX: Duration = Duration::from_secs(120);
+
+/// How soon a cluster that was stopped as a whole must serve again.
+const RESTART_TIME_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug)]
+enum Discovery {
+    Gossip,
+    Dns,
+    Etcd,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Event {
+    /// Each node stops, and returns with its volume at a new address.
+    Restart,
+    /// Each node stops once a new one with an empty volume is ready.
+    Surge,
+    /// Two nodes join together, and then three stop together.
+    Scale,
+    /// A restart into a release with another group.
+    AddGroup,
+    RotateSecret,
+    /// All nodes stop, and then return at new addresses.
+    StopAll,
+}
+
+macro_rules! rows {
+    ($($name:ident: $discovery:ident, $event:ident;)*) => {$(
+        #[tokio::test]
+        #[ignore = "run by `cargo xtask rollouts`"]
+        async fn $name() {
+            within(ROW_TIME_MAX, "the row", run(Discovery::$discovery, Event::$event)).await;
+        }
+    )*};
+}
+
+rows! {
+    gossip_restart: Gossip, Restart;
+    gossip_surge: Gossip, Surge;
+    gossip_scale: Gossip, Scale;
+    gossip_add_group: Gossip, AddGroup;
+    gossip_rotate_secret: Gossip, RotateSecret;
+    gossip_stop_all: Gossip, StopAll;
+    dns_surge: Dns, Surge;
+    dns_scale: Dns, Scale;
+    dns_add_group: Dns, AddGroup;
+    dns_rotate_secret: Dns, RotateSecret;
+    dns_stop_all: Dns, StopAll;
+    etcd_restart: Etcd, Restart;
+    etcd_surge: Etcd, Surge;
+    etcd_scale: Etcd, Scale;
+    etcd_add_group: Etcd, AddGroup;
+    etcd_rotate_secret: Etcd, RotateSecret;
+    etcd_stop_all: Etcd, StopAll;
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn dns_restart() {
+    within(ROW_TIME_MAX, "the row", run(Discovery::Dns, Event::Restart)).await;
+}
+
+async fn run(discovery: Discovery, event: Event) {
+    let deployment = Deployment::new(discovery).await;
+    let clients = Clients::prepare(&deployment).await;
+    let first_loads = deployment.origin.loads();
+    clients.requests.set(0);
+    deployment.adds_group.set(event == Event::AddGroup);
+    Box::pin(clients.run_during(deploy(event, &deployment, &clients))).await;
+    clients.get_all().await;
+
+    let (requests, reloaded) = (clients.requests.get(), deployment.origin.loads() - first_loads);
+    let (failed, lost) = (clients.failed.take(), clients.lost.take());
+    println!("\n| {discovery:?} | {event:?} | {requests} | {} | {} | {reloaded} |", failed.len(), lost.len());
+    assert!(failed.is_empty() && lost.is_empty(), "failed: {failed:#?}\nlost: {lost:?}");
+    assert!(reloaded * 100 < ORIGIN_GROUPS.len() * KEYS_PER_GROUP, "{reloaded} keys were loaded again");
+    if event == Event::StopAll {
+        restart_all(&deployment, &clients).await;
+    }
+    clients.wait_for_origin().await;
+}
+
+async fn deploy(event: Event, deployment: &Deployment, clients: &Clients<'_>) {
+    match event {
+        Event::Restart | Event::AddGroup => {
+            for volume in 0..3 {
+                deployment.stop(&[volume]).await;
+                deployment.start(&[volume]).await;
+            }
+        }
+        Event::Surge => {
+            for volume in 0..3 {
+                deployment.start(&[volume + 3]).await;
+                deployment.stop(&[volume]).await;
+            }
+        }
+        Event::Scale => {
+            deployment.start(&[3, 4]).await;
+            deployment.stop(&[2, 3, 4]).await;
+        }
+        Event::RotateSecret => {
+            deployment.set_token("tuesday").await;
+            clients.wait_for_requests().await;
+            deployment.origin.require_token("tuesday");
+        }
+        Event::StopAll => {}
+    }
+    clients.wait_for_requests().await;
+}
+
+async fn restart_all(deployment: &Deployment, clients: &Clients<'_>) {
+    deployment.stop(&[0, 1, 2]).await;
+    let began = Instant::now();
+    deployment.start(&[0, 1, 2]).await;
+    loop {
+        clients.get_all_of(&ORIGIN_GROUPS.map(|(group, _)| group)).await;
+        let (failed, lost, time) = (clients.failed.take(), clients.lost.take(), began.elapsed());
+        assert!(lost.is_empty() && time < RESTART_TIME_MAX, "after {time:?}, failed: {failed:#?}\nlost: {lost:?}");
+        if failed.is_empty() {
+            return println!("all keys were served after {time:.1?}");
+        }
+    }
+}
