@@ -15,7 +15,7 @@ const OLD_COMMITS: [&str; 2] = ["9b86166b", "02def45"];
 const OLD_BINARY_ENV: &str = "LARDER_OLD_BINARY";
 
 pub(crate) fn upgrade() -> TaskResult {
-    let upgrade_from = |old: PathBuf| run(tests_in("upgrade::").env(OLD_BINARY_ENV, old));
+    let upgrade_from = |old: PathBuf| run(tests_in("upgrade::", &[]).env(OLD_BINARY_ENV, old));
     match env::var_os(OLD_BINARY_ENV) {
         Some(path) => upgrade_from(
             fs::canonicalize(&path).map_err(|error| format!("{OLD_BINARY_ENV} names {}: {error}.", path.display()))?,
@@ -24,14 +24,15 @@ pub(crate) fn upgrade() -> TaskResult {
     }
 }
 
+/// Optimizes the core. Five unoptimized daemons on two CPUs stall for a second at a time, and take that for a pause.
 pub(crate) fn rollouts() -> TaskResult {
-    run(&mut tests_in("rollouts::"))
+    run(&mut tests_in("rollouts::", &["--config=profile.dev.package.larder-core.opt-level=1"]))
 }
 
 /// Returns a command that runs the ignored tests in one module of the daemon's tests, one at a time.
-fn tests_in(module: &str) -> Command {
+fn tests_in(module: &str, options: &[&str]) -> Command {
     let mut tests = cargo(["test", "--workspace", "--all-features", "--locked", "--test", "daemon"]);
-    tests.args(["--", module, "--ignored", "--nocapture", "--test-threads=1"]);
+    tests.args(options).args(["--", module, "--ignored", "--nocapture", "--test-threads=1"]);
     tests
 }
 

@@ -450,10 +450,16 @@ impl Node {
         let grace = if self.uses_claims() && allows_grace { self.hot_lease() } else { Duration::ZERO };
         self.save_proof_for_lost_slots(|slot| !new.is_mine(slot, &[]));
         let is_member = |name: &str| new.members().position(name).is_some();
+        if allows_grace {
+            ownership.resume(|slot| new.is_mine(slot, &[]), || self.next_version(), self.clock().now());
+        } else {
+            ownership.forbid_resuming();
+        }
         let mut gained =
             ownership.lose_unowned_slots(|slot| new.is_mine(slot, &[]), is_member, self.clock().now(), grace);
         if self.has_group_without_origin() && is_enabled(Rule::H1Back) {
-            gained = gained.difference(&ownership.expect_back(&gained, is_member, self.clock().now()));
+            gained =
+                gained.difference(&ownership.expect_back(&gained, is_member, self.next_version(), self.clock().now()));
         }
         // Fetches that start after this line see the new view. Earlier ones are dealt with per group below.
         self.0.view.store(new.clone());

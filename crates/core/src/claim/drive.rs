@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::join_all};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until},
@@ -19,7 +19,7 @@ use super::{
     handoff,
     message::{ClaimResponse, ClaimWaiver, ReleasedState, SlotCall, SlotReply, SlotRequest, SlotsClaim},
     outcomes::{ClaimProgress, PurgeExemptions},
-    ownership::ContactFailure,
+    ownership::{ContactFailure, SlotOwnership},
     slots::SlotPhase,
 };
 use crate::{
@@ -58,6 +58,9 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to check that a peer has responded recently.
 const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How many scans of the stores may push entries at once, so that a slow claimer does not hold up the next ones.
+const PUSH_PASSES_MAX: usize = 4;
+
 /// The node that a claim is sent to, and whether the claim is polite, meaning that the node may keep the slots. The two
 /// kinds are retried separately, so that polite claims never delay those that requests are waiting for.
 type ClaimTarget = (Arc<str>, bool);
@@ -65,7 +68,7 @@ type ClaimTarget = (Arc<str>, bool);
 /// The response to a claim, for each set of slots.
 type ClaimAnswers = Vec<(SlotSet, ClaimResponse)>;
 
-/// The retry state for one target, which has at most one claim in flight.
+/// The retry state for one target, which has at most one round of claims in flight.
 struct ClaimRetryState {
     /// The number of unanswered attempts.
     failures: u32,
@@ -81,6 +84,25 @@ enum ClaimAttempt {
     Unanswered,
 }
 
+/// Records the slots of a claim as [in flight](super::table::ClaimTable::in_flight) until it is dropped.
+struct ClaimInFlight(Node, usize);
+
+impl ClaimInFlight {
+    fn begin(node: &Node, claim: &SlotsClaim) -> Self {
+        Self(node.clone(), node.ownership().begin_claim(claim.slots.clone()))
+    }
+}
+
+impl Drop for ClaimInFlight {
+    fn drop(&mut self) {
+        self.0.ownership().end_claim(self.1);
+        if !self.0.peek_view().is_serving() {
+            // A drain may be waiting for this claim.
+            self.0.ownership().notify_all();
+        }
+    }
+}
+
 /// Runs the claim driver of `node` until the future is dropped.
 pub(crate) async fn drive(node: Node) {
     let mut claims_in_flight: JoinSet<(ClaimTarget, ClaimAttempt)> = JoinSet::new();
@@ -94,9 +116,9 @@ pub(crate) async fn drive(node: Node) {
     loop {
         let now = Instant::now();
         node.process_claim_timers();
-        let overdue = node.overdue_claims();
-        if giving_up.is_empty() && !overdue.is_empty() {
-            giving_up.spawn(node.clone().take_over_overdue_slots(overdue));
+        let (overdue, misdirected) = (node.overdue_claims(), node.claims_on_drained_members());
+        if giving_up.is_empty() && !(overdue.is_empty() && misdirected.is_empty()) {
+            giving_up.spawn(node.clone().take_over_overdue_slots(overdue, misdirected));
         }
         if announcing.is_empty() && node.has_takeovers_to_announce() {
             announcing.spawn(node.clone().announce_takeovers());
@@ -151,17 +173,24 @@ pub(crate) async fn drive(node: Node) {
         });
         let mut by_target: BTreeMap<ClaimTarget, Vec<SlotsClaim>> = BTreeMap::new();
         asks.into_iter().for_each(|(to, claim)| by_target.entry((to, claim.is_polite)).or_default().push(claim));
-        for (id, mut claims) in by_target {
+        for (id, claims) in by_target {
             let retry = retries.entry(id.clone()).or_insert(ClaimRetryState { failures: 0, retry_at: Some(now) });
             if retry.retry_at.is_some_and(|at| at <= now) {
                 retry.retry_at = None;
-                // Take turns, so that a claim that stays undecided does not hold up the others.
-                let claim = claims.swap_remove(retry.failures as usize % claims.len());
-                let sent = AssertUnwindSafe(claim_from(node.clone(), id.0.clone(), claim)).catch_unwind();
-                claims_in_flight.spawn(async move { (id, sent.await.unwrap_or(ClaimAttempt::Unanswered)) });
+                let send = |claim| {
+                    let in_flight = ClaimInFlight::begin(&node, &claim);
+                    let sent = AssertUnwindSafe(claim_from(node.clone(), id.0.clone(), claim)).catch_unwind();
+                    async move {
+                        let _in_flight = in_flight;
+                        sent.await.unwrap_or(ClaimAttempt::Unanswered)
+                    }
+                };
+                let attempts = join_all(claims.into_iter().map(send));
+                claims_in_flight
+                    .spawn(async move { (id, attempts.await.into_iter().fold(ClaimAttempt::Answered, Ord::max)) });
             }
         }
-        if pushing.is_empty() {
+        if pushing.len() < PUSH_PASSES_MAX {
             let handoffs = node.ownership().take_handoffs(node.clock().now());
             if !handoffs.is_empty() {
                 pushing.spawn(handoff::push(node.clone(), handoffs));
@@ -173,7 +202,7 @@ pub(crate) async fn drive(node: Node) {
             () = node.ownership().work.notified() => {}
             Some(remainder) = pushing.join_next() => {
                 remainder.into_iter().flatten().for_each(|remainder| drop(late.spawn(handoff::deliver_remaining_entries(node.clone(), remainder))));
-                if late.is_empty() {
+                if late.is_empty() && pushing.is_empty() {
                     node.ownership().finish_handoffs();
                 }
             }
@@ -391,7 +420,7 @@ impl Node {
         let answered = answers.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
         self.import_write_state(&answered, carried, now);
         // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
-        let awaited = answered.intersection(&self.ownership().awaiting_response(from, term));
+        let awaited = self.ownership().awaiting_response(&answered, from, term);
         self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.inherit_guard(key));
         let ClaimProgress {
             activated,
@@ -556,14 +585,17 @@ impl Node {
         self.ownership().handoff_len_max.load(Ordering::Relaxed)
     }
 
-    /// Waits until peers have claimed all of this node's slots and received their entries, or no peer is left to take
-    /// them.
+    /// Waits until peers have claimed all of this node's slots and received their entries, including those that
+    /// it relays, or no peer is left to take them.
     pub async fn handed_over(&self) {
         let has_others = || {
             let view = self.view();
             view.members().iter().any(|member| member.takes_keys() && member.name != *self.name())
         };
-        self.ownership().wait_until(|ownership| !has_others() || !ownership.has_slots_to_hand_over()).await;
+        let is_done = |ownership: &SlotOwnership| {
+            !ownership.has_slots_to_hand_over() && !ownership.is_receiving_from(|name| self.view().peer(name).is_some())
+        };
+        self.ownership().wait_until(|ownership| !has_others() || is_done(ownership)).await;
     }
 }
 

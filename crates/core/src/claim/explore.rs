@@ -93,8 +93,9 @@ impl ClaimModelState {
         let members = &self.members;
         self.sent.retain(|message| match *message {
             ClaimModelMessage::Claim { to, .. } => !members[to].is_down,
-            ClaimModelMessage::Response { to, term, .. } => {
+            ClaimModelMessage::Response { from, to, term, .. } => {
                 members[to].slot.pending_request().is_some_and(|(_, request)| request.term == term)
+                    || members[to].slot.has_abandoned(id(from), term)
             }
             ClaimModelMessage::Confirm { claimer, to, term } => {
                 members[to].slot.waits_for_confirmation(id(claimer), term)
@@ -214,7 +215,7 @@ impl ClaimModel {
                     .slot
                     .pending_request()
                     .is_some_and(|(at, request)| node_index(at) == from && request.term == term);
-                if !waits {
+                if !waits && !state.members[to].slot.has_abandoned(id(from), term) {
                     return None;
                 }
                 let mut fresh = Version::ZERO;
@@ -224,7 +225,7 @@ impl ClaimModel {
                     fresh = self.next_term(state, to)?;
                 }
                 let outcome = state.members[to].slot.handle_response(id(to), id(from), term, answer, fresh);
-                if matches!(outcome, ClaimStep::Activate | ClaimStep::Resume) {
+                if matches!(outcome, ClaimStep::Activate | ClaimStep::Resume | ClaimStep::Hold) {
                     state.sent.insert(ClaimModelMessage::Confirm { claimer: to, to: from, term });
                 }
                 self.send_claim(state, to);

@@ -193,10 +193,8 @@ async fn push_groups(node: &Node, handoffs: Vec<Handoff>, filter: impl Fn(&Group
             }
             tokio::task::yield_now().await;
         }
-        for buffer in &mut buffers {
-            buffer.send(node, group).await;
-            buffer.is_refused = false;
-        }
+        join_all(buffers.iter_mut().map(|buffer| buffer.send(node, group))).await;
+        buffers.iter_mut().for_each(|buffer| buffer.is_refused = false);
     }
     buffers.into_iter().map(PushBuffer::into_remainder).collect()
 }

@@ -109,8 +109,16 @@ impl Node {
         self.ownership().overdue(wait, lease, self.clock().now())
     }
 
-    /// Takes over the slots of [overdue](Self::overdue_claims) claims without a release, unless a member holds them.
-    pub(super) async fn take_over_overdue_slots(self, overdue: SlotSet) {
+    /// Returns the slots that this node is claiming from a member that has drained and left. That member has passed them
+    /// on, or never had them.
+    pub(super) fn claims_on_drained_members(&self) -> SlotSet {
+        self.ownership().claimed_from(|name| self.known_members().has_drained(name))
+    }
+
+    /// Searches for the holders of the [overdue](Self::overdue_claims) and the
+    /// [misdirected](Self::claims_on_drained_members) slots. Takes the overdue ones over without a release, unless a
+    /// member holds them.
+    pub(super) async fn take_over_overdue_slots(self, overdue: SlotSet, misdirected: SlotSet) {
         let ownership = self.ownership();
         let is_waited_for = |name: &Arc<str>| {
             self.known_members().claim_failure(name).is_some() && ownership.is_claiming_from(|from| from == &**name)
@@ -119,15 +127,15 @@ impl Node {
         let skipped: Vec<Arc<str>> =
             self.view().peers().map(|peer| peer.member().name.clone()).filter(is_waited_for).collect();
         let is_skipped = |name: &str| skipped.iter().any(|skipped| **skipped == *name);
-        ownership.distrust_after_timeout(&overdue);
-        let HolderSearch { found, undecided } = self.find_holders(&overdue, is_skipped).await;
+        ownership.distrust_after_timeout(&overdue.difference(&misdirected));
+        let HolderSearch { found, undecided } = self.find_holders(&overdue.union(&misdirected), is_skipped).await;
         let waiting = found.union(&if skipped.is_empty() { undecided } else { self.awaiting_silent_members(&overdue) });
         // Check again, since a response or a new view may have arrived during the search.
         let due = overdue.difference(&waiting).intersection(&self.overdue_claims());
         for (holder, slots) in ownership.activate_unanswered_claims(&due) {
             self.known_members().record_takeover(&holder, &slots);
         }
-        if !waiting.is_empty() {
+        if !waiting.is_empty() || !misdirected.is_empty() {
             // The claims may be overdue again at once, so avoid spinning.
             sleep(if found.is_empty() { SEARCH_INTERVAL } else { CLAIM_BACKOFF_MIN }).await;
         }

@@ -224,6 +224,10 @@ impl Node {
         // The member may have taken these slots while it could not reach this node, so no claim ever arrived. Stop
         // flushing their writes to the origin.
         self.stop_flushing_inactive_slots(&slots.intersection(&self.ownership().lost()));
+        if !slots.is_disjoint(&self.ownership().unclaimed()) {
+            self.known_members().record_overlap(from);
+            self.ownership().forbid_resuming();
+        }
         let view = self.view();
         let (mine, others): (Vec<Slot>, Vec<Slot>) = slots.iter().partition(|slot| view.is_mine(*slot, &[]));
         let is_theirs = |slot: &Slot| view.owner(*slot, &[]).is_some_and(|owner| owner.name == *from);

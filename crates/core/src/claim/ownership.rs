@@ -144,6 +144,13 @@ impl SlotOwnership {
         self.notify_all();
     }
 
+    /// Calls [`ClaimTable::resume`], and lets requests see the result.
+    pub(crate) fn resume(&self, is_owned: impl Fn(Slot) -> bool, term: impl FnOnce() -> Version, now: Moment) {
+        let mut claims = self.claims.lock();
+        let resumed = claims.resume(is_owned, term, now);
+        self.publish_locked(&mut claims, &resumed);
+    }
+
     /// Records that the stores keep their entries of `slots`, which this node is about to [gain](Self::gain) back.
     pub(crate) fn keep_intact(&self, slots: SlotSet) {
         self.claims.lock().keep_intact(slots);
@@ -305,11 +312,11 @@ impl SlotOwnership {
         self.claims.lock().is_claiming_from(predicate)
     }
 
-    /// Returns whether this node still holds an unclaimed slot or has an unfinished handoff.
+    /// Returns whether this node still holds an unclaimed slot, may yet receive one, or has an unfinished handoff.
     pub(crate) fn has_slots_to_hand_over(&self) -> bool {
         // Check the slots first. A claim queues its handoff before unlocking `claims`, so once no slot is held, every
         // handoff is visible.
-        if !self.claims.lock().held().is_empty() {
+        if self.claims.lock().holds_or_awaits_slots() {
             return true;
         }
         let handoffs = self.handoffs.lock();
@@ -454,6 +461,15 @@ impl SlotOwnership {
         confirmed
     }
 
+    /// Records that a claim of `slots` is being sent. Returns the number to [end](Self::end_claim) it with.
+    pub(crate) fn begin_claim(&self, slots: SlotSet) -> usize {
+        self.claims.lock().in_flight.insert(slots)
+    }
+
+    pub(crate) fn end_claim(&self, number: usize) {
+        self.claims.lock().in_flight.remove(number);
+    }
+
     /// Returns the claims to send and their recipients.
     pub(crate) fn claims_to_send(&self) -> Vec<(Arc<str>, SlotsClaim)> {
         self.claims.lock().claims_to_send()
@@ -526,6 +542,13 @@ impl SlotOwnership {
         let stopped = claims.expire_grace_periods(now);
         self.publish_locked(&mut claims, &stopped);
         stopped
+    }
+
+    /// Keeps the lost slots from being [resumed](Self::resume), because a peer may have served them.
+    pub(crate) fn forbid_resuming(&self) {
+        let mut claims = self.claims.lock();
+        let lost = claims.lost().clone();
+        claims.slots.change_all(&lost, |_, entry| entry.resumable_until = Moment::default());
     }
 
     /// Closes expired handoff windows. If that closes the last one, calls `all_warm` before another can open.

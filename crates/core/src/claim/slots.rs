@@ -64,6 +64,8 @@ pub(super) struct SlotEntry {
     /// The end of the grace period. Until then this node serves reads of a slot that it lost, or holds requests for a
     /// slot that it [expects back](super::table::ClaimTable::expect_back).
     pub(super) grace_until: Option<Moment>,
+    /// Until when this node serves a lost slot again without a claim, if a view returns it.
+    pub(super) resumable_until: Moment,
     /// When the leases granted by previous owners expire.
     pub(super) leased_until: Moment,
     /// When the previous owner released the slot, if the membership registry had confirmed it as the owner (C6).
@@ -115,6 +117,7 @@ impl SlotEntry {
         distrust_heir: None,
         is_unreleased: false,
         grace_until: None,
+        resumable_until: Moment::from_nanos(0),
         leased_until: Moment::from_nanos(0),
         proven_release_at: None,
         proven_until: Moment::from_nanos(0),
@@ -141,9 +144,9 @@ impl SlotEntry {
         }
     }
 
-    /// Returns the handoff window, if it belongs to the term in which this node holds the slot.
+    /// Returns the handoff window, if it belongs to the term in which this node acquired the slot that it holds.
     pub(super) fn handoff(&self) -> Option<HandoffWindow> {
-        self.handoff_window.filter(|window| self.held_term() == Some(window.term))
+        self.handoff_window.filter(|window| self.held_term().is_some() && self.acquired_term() == window.term)
     }
 
     /// Returns whether this node must not release the slot yet. The previous owner is still sending entries that cannot
@@ -193,6 +196,7 @@ impl SlotEntry {
         (self.leased_until, self.quiet_until, self.quiet_before) =
             (clear_if_past(self.leased_until), clear_if_past(self.quiet_until), clear_if_past(self.quiet_before));
         (self.proven_until, self.renewal) = (clear_if_past(self.proven_until), None);
+        self.resumable_until = Moment::default();
     }
 
     /// Returns the term in which this node holds the slot. A slot lost in a view change counts as held until it is

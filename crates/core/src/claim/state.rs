@@ -149,6 +149,9 @@ pub(crate) enum ClaimStep {
     /// The node is active again and must confirm the release. No other node has served the slot since this one released
     /// it.
     Resume,
+    /// The release arrived after a view had moved the slot on. The node holds it until it is claimed, and must confirm
+    /// the release.
+    Hold,
     /// The node must send the claim to another peer.
     FollowRedirect,
     /// The node must check that its view is current and retry after a delay.
@@ -345,6 +348,12 @@ impl SlotState {
         response: ClaimDecision,
         fresh: Version,
     ) -> ClaimStep {
+        if response == (ClaimDecision::Released { was_active: true }) && self.has_abandoned(from, term) {
+            // The responder has stopped serving and sends its entries here. Hold them for the next owner.
+            self.activate(term, false);
+            self.role = SlotRole::Lost;
+            return ClaimStep::Hold;
+        }
         let SlotRole::Claiming(claim) = &mut self.role else { return ClaimStep::Ignore };
         if term != self.term || from != claim.from {
             return ClaimStep::Ignore;
@@ -391,6 +400,26 @@ impl SlotState {
                 claim.redirected_by = Some((from, waiver));
                 ClaimStep::FollowRedirect
             }
+        }
+    }
+
+    /// Returns whether a view change ended this node's claim on `from` under `term`, and no peer has claimed the slot
+    /// from this node since.
+    pub(crate) fn has_abandoned(&self, from: NodeId, term: Version) -> bool {
+        self.role == (SlotRole::GaveUp { from, to: None }) && self.term == term
+    }
+
+    /// Asks politely for a slot again if a view change has ended the last claim.
+    pub(crate) fn renew_abandoned_claim(&mut self, term: Version) {
+        if let SlotRole::GaveUp { from, to: None } = self.role {
+            self.claim(OutgoingClaim { first: from, from, is_polite: true, ..OutgoingClaim::NEW }, term);
+        }
+    }
+
+    /// Serves a [lost](SlotRole::Lost) slot again, under a new term.
+    pub(crate) fn resume(&mut self, term: Version) {
+        if self.role == SlotRole::Lost {
+            self.activate(term, false);
         }
     }
 

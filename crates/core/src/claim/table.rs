@@ -7,6 +7,8 @@ mod messages;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use slab::Slab;
+
 use super::{
     nodes::NodeNames,
     outcomes::ReconcileOutcome,
@@ -29,6 +31,10 @@ pub(crate) const HANDOFF_TIME: Duration = Duration::from_secs(30);
 /// quarters of the reloads.
 pub(crate) const CLAIM_WAIT: Duration = Duration::from_millis(500);
 
+/// How long after losing a slot a node may [resume](ClaimTable::resume) it. Members that change together are seen in
+/// different orders for a few rounds of gossip.
+const RESUME_TIME: Duration = Duration::from_secs(2);
+
 /// One node's claim state for every slot.
 pub(crate) struct ClaimTable {
     pub(super) nodes: NodeNames,
@@ -36,6 +42,8 @@ pub(crate) struct ClaimTable {
     pub(super) slots: SlotStates,
     /// The peers that must say which slots they served before this node answers requests.
     pub(super) reconciliation: Reconciliation,
+    /// The slots of each claim that has been sent and whose response has not been applied. It may be a release.
+    pub(super) in_flight: Slab<SlotSet>,
     /// Whether it is known that no lock was held when this node started.
     started_without_locks: bool,
     /// The slots that are about to be gained with their entries.
@@ -54,6 +62,7 @@ impl ClaimTable {
             me,
             slots: SlotStates::default(),
             reconciliation: Reconciliation::default(),
+            in_flight: Slab::new(),
             started_without_locks: false,
             returning: SlotSet::default(),
             reserved: SlotSet::default(),
@@ -110,6 +119,11 @@ impl ClaimTable {
     /// Returns the slots that this node is or was active for and that no peer has claimed.
     pub(crate) fn held(&self) -> &SlotSet {
         &self.slots.held
+    }
+
+    /// Returns whether this node holds a slot, or may yet receive one.
+    pub(crate) fn holds_or_awaits_slots(&self) -> bool {
+        !self.slots.held.is_empty() || !self.slots.claims.is_empty() || !self.in_flight.is_empty()
     }
 
     /// Notes that all write-behind records of `slots` have been recovered. This stays true for a slot while the node
@@ -251,8 +265,34 @@ impl ClaimTable {
                 // Stop serving reads at once if the slot's entries are waiting to be purged. They may be older than
                 // writes that the previous owner acknowledged.
                 entry.grace_until = (!grace.is_zero() && entry.pending_purges == 0).then(|| now + grace);
+                entry.resumable_until = entry.grace_until.map_or(Moment::default(), |_| now + RESUME_TIME);
             }
         });
+    }
+
+    /// Serves the lost slots again that a view returns in time and before any claim, and returns them. Their entries and
+    /// locks are as good as if this node had skipped the view in between (W4).
+    ///
+    /// The slots get a new term, because writes and recoveries that saw the loss have stopped halfway.
+    pub(crate) fn resume(
+        &mut self,
+        is_owned: impl Fn(Slot) -> bool,
+        term: impl FnOnce() -> Version,
+        now: Moment,
+    ) -> SlotSet {
+        let clean =
+            self.slots.matching(&self.slots.lost, |entry| now < entry.resumable_until && entry.pending_purges == 0);
+        let resumed: SlotSet = clean.iter().filter(|slot| is_owned(*slot)).collect();
+        if !resumed.is_empty() {
+            let term = term();
+            self.slots.change_all(&resumed, |_, entry| {
+                entry.renewal = Some((term, entry.acquired_term()));
+                entry.state.resume(term);
+                (entry.is_mine, entry.retained, entry.grace_until) = (true, None, None);
+                entry.resumable_until = Moment::default();
+            });
+        }
+        resumed
     }
 
     /// Returns the slots that this node owns in its view but is neither active for nor claiming. The caller must purge

@@ -83,7 +83,7 @@ impl ClaimTable {
     /// under `term`, its time for sending must not be over, and the local stores must be ready.
     pub(crate) fn accepts_handoff(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
         let entry = self.slots.get(slot);
-        entry.published == entry.phase() && self.was_released_by(slot, from, term, now)
+        entry.published == entry.phase() && entry.pending_purges == 0 && self.was_released_by(slot, from, term, now)
     }
 
     /// Returns whether `from` has recently released `slot` to this node under `term`.
@@ -101,6 +101,13 @@ impl ClaimTable {
         });
     }
 
+    /// Returns whether a previous owner that `is_chosen` has yet to report the end of a [pinned](Self::pin) handoff.
+    pub(crate) fn is_receiving_from(&self, is_chosen: impl Fn(&str) -> bool) -> bool {
+        let open = self.slots.handoff_windows.union_where(|_| true);
+        let mut windows = self.slots.entries(&open).filter_map(|(entry, _)| entry.handoff_window);
+        windows.any(|window| window.pinned_until != Moment::default() && is_chosen(self.nodes.name_ref(window.from)))
+    }
+
     /// Records that this node has finished pushing the `slots` that it released under `term`.
     pub(crate) fn end_push(&mut self, slots: &SlotSet, term: Version) {
         self.slots.change_all(slots, |_, entry| {
@@ -112,7 +119,13 @@ impl ClaimTable {
     ///
     /// A node normally drops its entries for a slot that it gains, but the member is waiting for these. So this node
     /// keeps them and [asks for the slots back](Self::claim_back). Requests wait meanwhile.
-    pub(crate) fn expect_back(&mut self, gained: &SlotSet, is_member: impl Fn(&str) -> bool, now: Moment) -> SlotSet {
+    pub(crate) fn expect_back(
+        &mut self,
+        gained: &SlotSet,
+        is_member: impl Fn(&str) -> bool,
+        term: Version,
+        now: Moment,
+    ) -> SlotSet {
         let pinned = self
             .slots
             .retained
@@ -120,9 +133,12 @@ impl ClaimTable {
             .intersection(gained);
         let (names, mut expected) = (&self.nodes, SlotSet::default());
         self.slots.change_all(&pinned, |slots, entry| {
-            if entry.is_pushing
-                && matches!(entry.state.role(), SlotRole::Released { to } if is_member(names.name_ref(*to)))
-            {
+            // A claim-back has been abandoned if the view in between took the slot away.
+            let (SlotRole::Released { to } | SlotRole::GaveUp { from: to, to: None }) = *entry.state.role() else {
+                return;
+            };
+            if entry.is_pushing && is_member(names.name_ref(to)) {
+                entry.state.renew_abandoned_claim(term);
                 (entry.is_mine, entry.grace_until) = (true, Some(now + HANDOFF_HOLD_MAX + CLAIM_WAIT));
                 expected = expected.union(slots);
             }

@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
-use crate::{Members, Moment, View, claim::ContactFailure, link::Peer, membership::MEMBERS_MAX, placement::SlotSet};
+use crate::{
+    MemberState, Members, Moment, View, claim::ContactFailure, link::Peer, membership::MEMBERS_MAX, placement::SlotSet,
+};
 
 /// How long a member's report of its slots is trusted. This outlasts failure detection, after which the slots may have
 /// moved.
@@ -42,8 +44,8 @@ struct MemberRecord {
     marks_fetched_at: Option<Moment>,
     /// When it left the view, and the link over which slots can still be claimed from it.
     departure: Option<(Moment, Arc<Peer>)>,
-    /// When it rejoined after serving on the other side of a partition.
-    reunited_at: Option<Moment>,
+    /// Set if it was already serving when it entered the view, and so may come from the other side of a partition.
+    reunion: Option<Reunion>,
     /// Whether it has just joined or started serving, and must be asked which slots it served (W5).
     is_newcomer: bool,
     /// Whether this node must still ask it which slots it served, because it did not respond or joined first.
@@ -62,6 +64,14 @@ struct MemberRecord {
     taken: Option<TakenSlots>,
 }
 
+#[derive(Clone, Copy)]
+struct Reunion {
+    at: Moment,
+    /// Whether the member has served slots of this node, if that is known. A joiner's first announcement as serving can
+    /// overtake its report that it has not.
+    has_served: Option<bool>,
+}
+
 struct TakenSlots {
     slots: SlotSet,
     /// Whether the member has been listed since. It may then have passed its entries on, even if it is gone again.
@@ -78,6 +88,7 @@ struct OverlapReport {
 struct MemberPresence {
     incarnation: u32,
     takes_keys: bool,
+    is_draining: bool,
     /// When the member entered the view, or `None` if it was removed.
     since: Option<Moment>,
 }
@@ -110,7 +121,7 @@ impl MemberRecord {
                 presence: None,
                 marks_fetched_at: None,
                 departure: None,
-                reunited_at: None,
+                reunion: None,
                 is_newcomer: false,
                 is_unreconciled: false,
                 overlap: None,
@@ -131,7 +142,7 @@ impl KnownMembers {
         let is_full = records.values().filter(|record| record.presence.is_some()).count() > HISTORY_MAX;
         update_all_members(&mut records, |name, record| {
             record.is_notified = false;
-            record.reunited_at.take_if(|at| now.since(*at) >= REPORT_TTL);
+            record.reunion.take_if(|reunion| now.since(reunion.at) >= REPORT_TTL);
             record.presence.take_if(|presence| is_full && presence.since.is_none());
             record.taken.take_if(|_| is_full && record.presence.is_none());
             if members.position(name).is_none() {
@@ -149,6 +160,8 @@ impl KnownMembers {
         for member in members.iter() {
             let (incarnation, takes_keys) = (member.incarnation, member.takes_keys());
             let record = records.entry(member.name.clone()).or_default();
+            let was_removed =
+                record.presence.as_ref().is_some_and(|seen| seen.incarnation == incarnation && seen.since.is_none());
             let has_restarted = record.presence.as_ref().is_some_and(|seen| seen.incarnation != incarnation);
             record.taken.take_if(|taken| has_restarted && !taken.has_returned);
             record.taken.iter_mut().for_each(|taken| taken.has_returned = true);
@@ -166,12 +179,13 @@ impl KnownMembers {
                 if takes_keys && !is_reconciled {
                     joined.unreconciled.push(member.name.clone());
                     if status == ServingStatus::AlreadyServing {
-                        record.reunited_at = Some(now);
+                        record.reunion = Some(Reunion { at: now, has_served: was_removed.then_some(true) });
                     }
                 }
             }
             let since = before.map_or(Some(now), |before| before.since);
-            record.presence = Some(MemberPresence { incarnation, takes_keys, since });
+            let is_draining = member.state == MemberState::Draining;
+            record.presence = Some(MemberPresence { incarnation, takes_keys, is_draining, since });
         }
         joined
     }
@@ -252,6 +266,13 @@ impl KnownMembers {
         self.0.lock().get(name)?.departure.as_ref().map(|(_, peer)| peer.clone())
     }
 
+    /// Returns whether `name` has left the view, and was draining when it did.
+    pub(crate) fn has_drained(&self, name: &str) -> bool {
+        let records = self.0.lock();
+        let presence = records.get(name).and_then(|record| record.presence.as_ref());
+        presence.is_some_and(|presence| presence.since.is_none() && presence.is_draining)
+    }
+
     pub(super) fn departed(&self) -> Vec<Arc<str>> {
         departed_oldest_first(&self.0.lock())
     }
@@ -321,8 +342,20 @@ impl KnownMembers {
             let is_pending =
                 |report: OverlapReport| report.has_served && report.incarnation == incarnation && !is_member;
             let has_served = served_our_slots || record.overlap.is_some_and(is_pending);
-            record.overlap = Some(OverlapReport { incarnation, has_served });
+            let is_first = record.overlap.replace(OverlapReport { incarnation, has_served }).is_none();
+            if let Some(reunion) = &mut record.reunion
+                && (has_served || is_first && reunion.has_served.is_none())
+            {
+                reunion.has_served = Some(has_served);
+            }
         });
+    }
+
+    /// Records that `name` has reported slots that this node holds too.
+    pub(crate) fn record_overlap(&self, name: &str) {
+        if let Some(MemberRecord { reunion: Some(reunion), .. }) = self.0.lock().get_mut(name) {
+            reunion.has_served = Some(true);
+        }
     }
 
     /// Returns whether a member has yet to be notified that this node served its slots.
@@ -350,7 +383,8 @@ impl KnownMembers {
 
     /// Returns whether a member was recently serving on the other side of a partition.
     pub(super) fn was_partitioned(&self, name: &str, now: Moment) -> bool {
-        self.0.lock().get(name).and_then(|record| record.reunited_at).is_some_and(|at| now.since(at) < REPORT_TTL)
+        let reunion = self.0.lock().get(name).and_then(|record| record.reunion);
+        reunion.is_some_and(|reunion| reunion.has_served != Some(false) && now.since(reunion.at) < REPORT_TTL)
     }
 
     /// Returns why the last claim sent to `name` failed, if it did.

@@ -6,7 +6,13 @@ use std::{
     rc::Rc,
 };
 
-use larder_core::MemberState;
+use futures_util::future::BoxFuture;
+use larder_core::{
+    MemberState, PeerService, Version,
+    claim::{SlotReply, SlotRequest},
+    peer::{PeerResponse, PeerWrite, ReceivedGet},
+};
+use parking_lot::Mutex;
 use tokio::{
     task::spawn_local,
     time::{sleep, timeout},
@@ -43,6 +49,8 @@ struct RunningNode {
 /// A cluster with simulated gossip. Must be used inside a `LocalSet`.
 pub(crate) struct Fleet {
     seed: u64,
+    /// The most that a busy node adds to the delay of each update, control message and reply, in milliseconds.
+    stall_ms_max: u64,
     network: FakeNetwork,
     clock: Arc<TokioClock>,
     table: Arc<FakeTable>,
@@ -56,10 +64,15 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Starts one node in each of `states` and waits for their initial claims.
     pub(crate) async fn new(seed: u64, states: &[MemberState]) -> Rc<Self> {
-        let first =
-            |(state, incarnation): (&MemberState, u32)| Announcement { sequence: 0, state: Some(*state), incarnation };
+        Self::busy(seed, &states.iter().copied().map(Some).collect::<Vec<_>>(), 0).await
+    }
+
+    /// Like [`new`](Self::new), with [busy nodes](BusyService). A node without a state can be [started](Self::start) later.
+    pub(crate) async fn busy(seed: u64, states: &[Option<MemberState>], stall_ms_max: u64) -> Rc<Self> {
+        let first = |(&state, incarnation)| Announcement { sequence: 0, state, incarnation };
         let fleet = Rc::new(Self {
             seed,
+            stall_ms_max,
             network: FakeNetwork::with_claims(),
             clock: Arc::new(TokioClock::new()),
             table: Arc::new(FakeTable::new()),
@@ -69,7 +82,9 @@ impl Fleet {
             running: RefCell::new(states.iter().map(|_| None).collect()),
             rng: RefCell::new(fastrand::Rng::with_seed(seed)),
         });
-        (0..states.len()).for_each(|index| fleet.spawn_node(index));
+        for index in (0..states.len()).filter(|index| states[*index].is_some()) {
+            fleet.spawn_node(index).vouch_for_locks();
+        }
         sleep(Duration::from_secs(2)).await;
         fleet
     }
@@ -89,6 +104,11 @@ impl Fleet {
         let running = self.running.borrow();
         let nodes: Vec<&RunningNode> = running.iter().flatten().collect();
         nodes[self.random_below(nodes.len())].node.group(group).unwrap()
+    }
+
+    /// Returns the number of loads from the table.
+    pub(crate) fn loads(&self) -> usize {
+        self.table.loads()
     }
 
     /// Starts a new incarnation of a node in the joining state.
@@ -140,7 +160,8 @@ impl Fleet {
         for (other, running) in self.running.borrow().iter().enumerate() {
             let Some(RunningNode { node, received, .. }) = running else { continue };
             let (node, received) = (node.clone(), received.clone());
-            let delay = if other == index { Duration::ZERO } else { self.random_delay(GOSSIP_DELAY_MS_MAX) };
+            let delay_ms_max = GOSSIP_DELAY_MS_MAX + self.stall_ms_max;
+            let delay = if other == index { Duration::ZERO } else { self.random_delay(delay_ms_max) };
             spawn_local(async move {
                 sleep(delay).await;
                 let mut received = received.borrow_mut();
@@ -152,7 +173,7 @@ impl Fleet {
         }
     }
 
-    fn spawn_node(&self, index: usize) {
+    fn spawn_node(&self, index: usize) -> Node {
         let received = self.announced.borrow().clone();
         let latency = Duration::from_millis(1) + self.random_delay(10);
         let config = NodeConfig {
@@ -168,10 +189,16 @@ impl Fleet {
         node.open_group(NO_ORIGIN_GROUP, GroupConfig::default(), None).unwrap();
         node.open_group_through(WRITE_THROUGH_GROUP, GroupConfig::default(), self.table.clone(), self.table.clone())
             .unwrap();
-        self.network.add(name(index), node.service(Protocol::Grpc));
+        let mut service = node.service(Protocol::Grpc);
+        if self.stall_ms_max > 0 {
+            let rng = Mutex::new(self.rng.borrow_mut().fork());
+            service = Arc::new(BusyService { service, stall_ms_max: self.stall_ms_max, rng });
+        }
+        self.network.add(name(index), service);
         let driver = tokio::spawn(node.clone().claim_slots()).abort_handle();
         self.running.borrow_mut()[index] =
-            Some(RunningNode { node, driver, received: Rc::new(RefCell::new(received)) });
+            Some(RunningNode { node: node.clone(), driver, received: Rc::new(RefCell::new(received)) });
+        node
     }
 }
 
@@ -181,6 +208,33 @@ impl Drop for Fleet {
             driver.abort();
             self.network.remove(node.name());
         }
+    }
+}
+
+/// Delays each control message and its reply, so that they overtake each other and cross with membership updates.
+struct BusyService {
+    service: Arc<dyn PeerService>,
+    stall_ms_max: u64,
+    rng: Mutex<fastrand::Rng>,
+}
+
+impl PeerService for BusyService {
+    fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        self.service.serve_get(request)
+    }
+
+    fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+        self.service.write(request)
+    }
+
+    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+        let stall = || sleep(Duration::from_millis(self.rng.lock().u64(..self.stall_ms_max)));
+        Box::pin(async move {
+            stall().await;
+            let reply = self.service.slots(request).await;
+            stall().await;
+            reply
+        })
     }
 }
 

@@ -9,6 +9,7 @@ use larder_core::{
     Clock, ErrorKind, LockService, Locks, MemberState,
     claim::SlotCall,
     lock::{Acquired, ClusterLocks, Grant, LOCK_TTL_MAX, LOCK_WAIT_MAX, LockName, LockRequest},
+    peer::Condition,
     testing::lock::LockBackend,
     version::HybridTime,
 };
@@ -670,7 +671,7 @@ async fn cluster_locks_require_a_transport_with_claims() {
 
 #[tokio::test(start_paused = true)]
 async fn new_nodes_that_each_started_alone_wait_only_where_they_granted_locks() {
-    let (names, clock) = (names(2), TokioClock::new());
+    let (names, clock) = (names(3), TokioClock::new());
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
     let alone = |index: usize| members(&names[index..=index]);
     let locks = LockCluster::new(
@@ -682,12 +683,37 @@ async fn new_nodes_that_each_started_alone_wait_only_where_they_granted_locks() 
         tokio::spawn(node.clone().claim_slots());
     }
     for number in 0..10 {
-        locks.acquire(number % 2, &format!("held {number}"), 60, 1).await.unwrap().unwrap();
+        locks.acquire(number % 3, &format!("held {number}"), 60, 1).await.unwrap().unwrap();
     }
+    // Each node hears of the next one first, so that slots move on while they are being merged.
+    for (index, node) in locks.cluster.nodes.iter().enumerate() {
+        node.change_view(members(&[names[index].clone(), names[(index + 1) % 3].clone()])).unwrap();
+    }
+    sleep(Duration::from_millis(100)).await;
     locks.cluster.nodes.iter().for_each(|node| node.change_view(members(&names)).unwrap());
     sleep(Duration::from_secs(2)).await;
     for number in 0..10 {
         assert!(locks.acquire(0, &format!("free {number}"), 1, 0).await.unwrap().is_some());
         assert!(!matches!(locks.acquire(0, &format!("held {number}"), 1, 0).await, Ok(Some(_))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slots_that_return_before_any_claim_keep_their_entries_and_locks() {
+    let locks = LockCluster::fresh(1, 1).await;
+    let (cluster, names) = (&locks.cluster, || (0..20).map(|number| number.to_string()));
+    let mut grants = Vec::new();
+    for name in names() {
+        cluster.groups[0].put(&name, "v".into(), None, Condition::Always, TIMEOUT).await.unwrap();
+        grants.push(locks.acquire(0, &name, 60, 5).await.unwrap().unwrap());
+    }
+    // The joiner skips the view in which it serves.
+    for states in [&[][..], &[(1, MemberState::Draining)]] {
+        cluster.nodes[0].change_view(members_with_states(cluster, states)).unwrap();
+        sleep(Duration::from_millis(500)).await;
+    }
+    for (name, grant) in names().zip(grants) {
+        assert!(matches!(cluster.get(0, &name).await.unwrap().outcome, larder_core::Outcome::Hit(_)));
+        assert!(locks.renew(0, &name, &grant).await.unwrap());
     }
 }

@@ -31,6 +31,7 @@ mod recovery;
 mod replicated;
 mod roll_call;
 mod rolling;
+mod scaling;
 mod settings;
 mod stand_ins;
 mod store_model;

@@ -109,15 +109,15 @@ async fn find_violations(fleet: Rc<Fleet>, change: impl AsyncFn(&Fleet)) -> Vec<
     clients.violations.take()
 }
 
-fn seeds() -> Range<u64> {
-    let Ok(rolls) = std::env::var("LARDER_ROLLS") else { return SEEDS };
+pub(crate) fn seeds_or(default: Range<u64>) -> Range<u64> {
+    let Ok(rolls) = std::env::var("LARDER_ROLLS") else { return default };
     let (start, end) = rolls.split_once("..").unwrap_or(("0", &rolls));
     start.parse().expect("a number")..end.parse().expect("a number")
 }
 
 async fn assert_no_stale_reads(states: &[MemberState], change: impl AsyncFn(&Fleet)) {
     let mut failed = Vec::new();
-    for seed in seeds() {
+    for seed in seeds_or(SEEDS) {
         let seen =
             LocalSet::new().run_until(async { find_violations(Fleet::new(seed, states).await, &change).await }).await;
         failed.extend(seen.first().map(|first| format!("seed {seed}: {} gets, such as {first}", seen.len())));

@@ -87,13 +87,19 @@ impl SlotOwnership {
         self.claims.lock().slots.matching(slots, |entry| entry.state.is_out_of_hops())
     }
 
-    /// Returns the slots that this node is claiming from `from` under `term`.
-    pub(crate) fn awaiting_response(&self, from: &str, term: Version) -> SlotSet {
-        let table = self.claims.lock();
-        table
-            .slots
-            .claims
-            .union_where(|claim| claim.request.term == term && **table.nodes.name_ref(claim.from) == *from)
+    /// Returns those of `slots` for which a release by `from` under `term` would take effect.
+    pub(crate) fn awaiting_response(&self, slots: &SlotSet, from: &Arc<str>, term: Version) -> SlotSet {
+        let mut table = self.claims.lock();
+        let from = table.nodes.id(from);
+        table.slots.matching(slots, |entry| {
+            entry.state.pending_request().is_some_and(|(target, request)| (target, request.term) == (from, term))
+                || entry.state.has_abandoned(from, term)
+        })
+    }
+
+    /// Returns the slots whose pending claim goes to a node that `is_chosen`.
+    pub(crate) fn claimed_from(&self, is_chosen: impl Fn(&str) -> bool) -> SlotSet {
+        self.claims.lock().slots_with_claim_where(|_, from| is_chosen(from))
     }
 
     pub(crate) fn overdue(&self, wait: impl Fn(&str) -> Option<Duration>, lease: Duration, now: Moment) -> SlotSet {

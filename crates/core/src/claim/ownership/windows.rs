@@ -44,15 +44,26 @@ impl SlotOwnership {
 
     pub(crate) fn pin(&self, slots: &SlotSet, term: Version, until: Moment) {
         self.claims.lock().pin(slots, term, until);
+        self.changed.send_replace(());
+    }
+
+    pub(crate) fn is_receiving_from(&self, is_chosen: impl Fn(&str) -> bool) -> bool {
+        self.claims.lock().is_receiving_from(is_chosen)
     }
 
     pub(crate) fn end_push(&self, slots: &SlotSet, term: Version) {
         self.claims.lock().end_push(slots, term);
     }
 
-    pub(crate) fn expect_back(&self, gained: &SlotSet, is_member: impl Fn(&str) -> bool, now: Moment) -> SlotSet {
+    pub(crate) fn expect_back(
+        &self,
+        gained: &SlotSet,
+        is_member: impl Fn(&str) -> bool,
+        term: Version,
+        now: Moment,
+    ) -> SlotSet {
         let mut claims = self.claims.lock();
-        let expected = claims.expect_back(gained, is_member, now);
+        let expected = claims.expect_back(gained, is_member, term, now);
         self.publish_locked(&mut claims, &expected);
         expected
     }

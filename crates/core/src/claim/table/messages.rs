@@ -1,8 +1,8 @@
 //! The part of [`ClaimTable`] that builds claims, answers them and applies the responses.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::{ClaimTable, HANDOFF_TIME};
+use super::{ClaimTable, HANDOFF_TIME, RESUME_TIME};
 use crate::{
     Moment, Version,
     claim::{
@@ -15,6 +15,10 @@ use crate::{
     placement::SlotSet,
     rules::{Rule, is_enabled},
 };
+
+/// How long after gaining a slot a node refuses claims of it while its own is in flight. Two nodes may be claiming from
+/// each other, so one must yield in the end.
+const YIELD_DELAY_MAX: Duration = Duration::from_secs(1);
 
 impl ClaimTable {
     /// Returns the claims to send and their recipients. Identical claims to one peer are merged.
@@ -37,12 +41,13 @@ impl ClaimTable {
             ClaimRequest { term: *term, last_active_term: *last_active_term, redirected_by, is_polite: *is_polite };
         let mut answers: BTreeMap<ClaimDecision, SlotSet> = BTreeMap::new();
         let mut claimed = ReleaseOutcome::default();
-        for (entry, slots) in self.slots.entries(&slots.intersection(&self.reserved)) {
+        let postponed = slots.intersection(&self.reserved).union(&self.arriving(slots, now));
+        for (entry, slots) in self.slots.entries(&postponed) {
             let refused = ClaimDecision::Refused { known: entry.state.last_active_term(), owner: None };
             let refused = answers.entry(refused).or_default();
             *refused = refused.union(&slots);
         }
-        self.slots.change_all(&slots.difference(&self.reserved), |slots, entry| {
+        self.slots.change_all(&slots.difference(&postponed), |slots, entry| {
             let is_unready =
                 matches!(entry.state.role(), SlotRole::Active { .. }) && entry.published != SlotPhase::Active;
             if is_unready || (entry.held_term().is_some() && (entry.pending_purges > 0 || entry.is_pinned(now))) {
@@ -94,6 +99,19 @@ impl ClaimTable {
         claimed
     }
 
+    /// Returns those of `slots` whose release may be on its way to this node. Yielding them now could strand them:
+    ///
+    /// 1. `a` releases a slot to this node. Before the response arrives, this node yields to `b`.
+    /// 2. A view takes the slot from `b` before it has asked `a`.
+    /// 3. The next owner's claim is redirected in a circle, and `a` pushes its entries to a node that rejects them.
+    fn arriving(&self, slots: &SlotSet, now: Moment) -> SlotSet {
+        let in_flight = self.in_flight.iter().fold(SlotSet::default(), |all, (_, slots)| all.union(slots));
+        self.slots.matching(&in_flight.intersection(slots), |entry| {
+            matches!(entry.state.role(), SlotRole::Claiming(_) | SlotRole::GaveUp { to: None, .. })
+                && now < entry.gained_at + YIELD_DELAY_MAX
+        })
+    }
+
     /// Handles the response of `from` to the claim with `term`. `fresh` must be greater than every known term,
     /// including those in the response.
     pub(crate) fn handle_response(
@@ -123,7 +141,9 @@ impl ClaimTable {
                 let was_in_transit = entry.state.is_in_transit();
                 match entry.state.handle_response(me, from, term, answer, fresh) {
                     ClaimStep::Ignore | ClaimStep::FollowRedirect => {}
-                    outcome @ (ClaimStep::Activate | ClaimStep::Resume) => {
+                    outcome @ (ClaimStep::Activate | ClaimStep::Resume | ClaimStep::Hold) => {
+                        // An abandoned claim may have been late or polite.
+                        let is_held_over = outcome == ClaimStep::Hold;
                         answered.needs_reconciliation |= was_left;
                         entry.is_split &= entry.distrust_heir.take() != Some(from) || !hands_over;
                         // A peer that served the slot without this node's release may lack its writes and locks (H2).
@@ -141,13 +161,16 @@ impl ClaimTable {
                         }
                         // The peer that kept serving the slot may have granted locks. Grant none here until those have
                         // expired or the peer has sent them.
-                        if was_left && (hands_over || is_unaccounted) {
+                        if is_held_over || was_left && (hands_over || is_unaccounted) {
                             entry.quiet_until = entry.quiet_until.max(now + QUIET_PERIOD);
                         }
                         let window =
                             HandoffWindow { from, term, until: now + HANDOFF_TIME, pinned_until: Moment::default() };
                         entry.handoff_window = hands_over.then_some(window);
-                        (entry.retained, entry.is_pushing, entry.grace_until) = (None, false, None);
+                        (entry.is_pushing, entry.grace_until) = (false, None);
+                        entry.retained = is_held_over.then_some((Version::ZERO, now + HANDOFF_TIME));
+                        entry.resumable_until =
+                            if is_held_over && !entry.is_first { now + RESUME_TIME } else { Moment::default() };
                         answered.activated = answered.activated.union(slots);
                         if hands_over {
                             answered.served_by_responder = answered.served_by_responder.union(slots);
@@ -155,7 +178,7 @@ impl ClaimTable {
                         if entry.is_intact && hands_over {
                             answered.superseded = answered.superseded.union(slots);
                         }
-                        if is_stale || (entry.is_intact && hands_over) {
+                        if is_stale || is_held_over || (entry.is_intact && hands_over) {
                             entry.pending_purges += 1;
                             answered.to_purge = answered.to_purge.union(slots);
                             if entry.is_intact && !hands_over {

@@ -49,7 +49,8 @@ impl Node {
     }
 
     pub(crate) fn gate_closed_error(&self, slot: Slot, name: &LockName) -> Error {
-        if self.phase(slot, name.as_bytes()) != SlotPhase::Active {
+        // The next attempt waits until the membership is confirmed again.
+        if !self.is_active_now(slot, name.as_bytes()) {
             return lock_moved_error();
         }
         let message = "the node can't prove that it owns the lock: the membership registry may be unavailable";

@@ -280,6 +280,8 @@ async fn slow_write_is_indeterminate_if_its_slot_moves_on_without_a_release() {
         table.wait_for_writes(1).await;
         let claims = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Claim(_)));
         strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1]).await;
+        // Too long for the node to resume the slot.
+        sleep(Duration::from_secs(2)).await;
         strong.publish_members(members_with_states(&strong.cluster, &[joining]), &[0]).await;
         claims.disable();
         strong.publish_members(members_with_states(&strong.cluster, &[draining, joining]), &[0, 1, 2]).await;

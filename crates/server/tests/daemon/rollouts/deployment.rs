@@ -74,8 +74,11 @@ impl Deployment {
             stopped: RefCell::default(),
             turn: Cell::new(0),
         };
-        deployment.start_with_flags(&[0, 1, 2], &["--first-start"]).await;
-        deployment.wait_until_settled().await;
+        // In turn, because nodes that served on their own at first distrust each other's entries for half a minute.
+        for volume in 0..3 {
+            deployment.start_with_flags(&[volume], &["--first-start"]).await;
+            deployment.wait_until_settled().await;
+        }
         deployment
     }
 
