@@ -12,7 +12,7 @@ use std::{
 use futures_util::{FutureExt, future::join_all};
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use super::{
@@ -23,7 +23,7 @@ use super::{
     slots::SlotPhase,
 };
 use crate::{
-    Excerpt, Group, Key, Moment, Node, Version,
+    Excerpt, Group, Key, MemberState, Moment, Node, Version,
     peer::PeerError,
     placement::{Slot, SlotSet},
     rules::{Rule, is_enabled},
@@ -57,6 +57,10 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often to check that a peer has responded recently.
 const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a node that has passed its slots on waits for entries that are still on their way to it. The message that
+/// ends a handoff can get lost.
+const RELAY_WAIT: Duration = Duration::from_secs(1);
 
 /// How many scans of the stores may push entries at once, so that a slow claimer does not hold up the next ones.
 const PUSH_PASSES_MAX: usize = 4;
@@ -256,6 +260,9 @@ async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt
     match node.call_peer(&to, SlotCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await {
         Ok(SlotReply::Claimed(answers, carried)) => {
             node.known_members().set_claim_failure(&to, None);
+            if node.view().members().iter().any(|member| member.name == to && member.state == MemberState::Draining) {
+                node.known_members().record_answer_in_drain(&to);
+            }
             tracing::debug!(%to, slots = count, "slots were claimed");
             if !carried.distrusted.is_empty() {
                 // This must precede any redirect, or the holder could hand off its stale entries first (H2).
@@ -592,10 +599,10 @@ impl Node {
             let view = self.view();
             view.members().iter().any(|member| member.takes_keys() && member.name != *self.name())
         };
-        let is_done = |ownership: &SlotOwnership| {
-            !ownership.has_slots_to_hand_over() && !ownership.is_receiving_from(|name| self.view().peer(name).is_some())
-        };
-        self.ownership().wait_until(|ownership| !has_others() || is_done(ownership)).await;
+        self.ownership().wait_until(|ownership| !has_others() || !ownership.has_slots_to_hand_over()).await;
+        let is_relaying =
+            |ownership: &SlotOwnership| ownership.is_receiving_from(|name| self.view().peer(name).is_some());
+        let _in_time = timeout(RELAY_WAIT, self.ownership().wait_until(|ownership| !is_relaying(ownership))).await;
     }
 }
 

@@ -230,6 +230,10 @@ impl Node {
         }
         let view = self.view();
         let (mine, others): (Vec<Slot>, Vec<Slot>) = slots.iter().partition(|slot| view.is_mine(*slot, &[]));
+        // A view change in progress has resumed such a slot, and the next reply is judged under its view.
+        if others.iter().any(|slot| self.ownership().holds(*slot)) {
+            self.reconcile_later(from.clone());
+        }
         let is_theirs = |slot: &Slot| view.owner(*slot, &[]).is_some_and(|owner| owner.name == *from);
         let held = others.into_iter().filter(|slot| !is_theirs(slot)).collect();
         self.known_members().record_held_slots(from, held, self.clock().now());

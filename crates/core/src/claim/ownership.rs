@@ -453,7 +453,7 @@ impl SlotOwnership {
     pub(crate) fn handle_confirm(&self, claimer: &Arc<str>, term: Version, slots: &SlotSet) -> SlotSet {
         let confirmed = self.claims.lock().handle_confirm(claimer, term, slots);
         for handoff in &mut self.handoffs.lock().waiting {
-            if handoff.to == *claimer && handoff.term == term {
+            if handoff.to == *claimer && handoff.term == term && !handoff.slots.is_disjoint(slots) {
                 handoff.starts_at = Moment::default();
             }
         }

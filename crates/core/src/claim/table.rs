@@ -288,6 +288,10 @@ impl ClaimTable {
             self.slots.change_all(&resumed, |_, entry| {
                 entry.renewal = Some((term, entry.acquired_term()));
                 entry.state.resume(term);
+                if entry.proven_until <= now {
+                    // No proof covers the time since the loss, so strong groups and locks wait as for a new slot (C6).
+                    (entry.gained_at, entry.proven_release_at) = (now, None);
+                }
                 (entry.is_mine, entry.retained, entry.grace_until) = (true, None, None);
                 entry.resumable_until = Moment::default();
             });

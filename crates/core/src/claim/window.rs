@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     handoff::HANDOFF_HOLD_MAX,
+    slots::SlotEntry,
     state::SlotRole,
     table::{CLAIM_WAIT, ClaimTable, HANDOFF_TIME},
 };
@@ -47,9 +48,11 @@ impl ClaimTable {
         Some((self.nodes.name(window.from), window.term))
     }
 
-    /// Returns the nodes that handed `slots` to this node, or `None` if any slot came without a handoff.
+    /// Returns the nodes that handed `slots` to this node, or `None` if any slot came without a handoff or has
+    /// been resumed since. Its releaser may have left long ago then.
     pub(crate) fn releasers(&self, slots: &SlotSet) -> Option<BTreeSet<Arc<str>>> {
-        self.slots.entries(slots).map(|(entry, _)| Some(self.nodes.name(entry.handoff()?.from))).collect()
+        let window = |entry: &SlotEntry| entry.handoff().filter(|window| entry.held_term() == Some(window.term));
+        self.slots.entries(slots).map(|(entry, _)| Some(self.nodes.name(window(entry)?.from))).collect()
     }
 
     /// Returns the term (claim version) under which the previous owner may still send entries for `slot`. This node may

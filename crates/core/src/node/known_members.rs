@@ -4,9 +4,7 @@ use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
-use crate::{
-    MemberState, Members, Moment, View, claim::ContactFailure, link::Peer, membership::MEMBERS_MAX, placement::SlotSet,
-};
+use crate::{Members, Moment, View, claim::ContactFailure, link::Peer, membership::MEMBERS_MAX, placement::SlotSet};
 
 /// How long a member's report of its slots is trusted. This outlasts failure detection, after which the slots may have
 /// moved.
@@ -88,7 +86,8 @@ struct OverlapReport {
 struct MemberPresence {
     incarnation: u32,
     takes_keys: bool,
-    is_draining: bool,
+    /// Whether it has answered a claim of this node during its drain, and so released what it held of those slots.
+    has_answered_in_drain: bool,
     /// When the member entered the view, or `None` if it was removed.
     since: Option<Moment>,
 }
@@ -183,9 +182,9 @@ impl KnownMembers {
                     }
                 }
             }
+            let has_answered_in_drain = before.as_ref().is_some_and(|before| before.has_answered_in_drain);
             let since = before.map_or(Some(now), |before| before.since);
-            let is_draining = member.state == MemberState::Draining;
-            record.presence = Some(MemberPresence { incarnation, takes_keys, is_draining, since });
+            record.presence = Some(MemberPresence { incarnation, takes_keys, has_answered_in_drain, since });
         }
         joined
     }
@@ -266,11 +265,19 @@ impl KnownMembers {
         self.0.lock().get(name)?.departure.as_ref().map(|(_, peer)| peer.clone())
     }
 
-    /// Returns whether `name` has left the view, and was draining when it did.
+    /// Records that the draining member `name` has answered a claim.
+    pub(crate) fn record_answer_in_drain(&self, name: &str) {
+        if let Some(MemberRecord { presence: Some(presence), .. }) = self.0.lock().get_mut(name) {
+            presence.has_answered_in_drain = true;
+        }
+    }
+
+    /// Returns whether `name` has left the view after it [took part](Self::record_answer_in_drain) in its drain. One
+    /// that only announced it may have crashed with slots that it had taken from a live member.
     pub(crate) fn has_drained(&self, name: &str) -> bool {
         let records = self.0.lock();
         let presence = records.get(name).and_then(|record| record.presence.as_ref());
-        presence.is_some_and(|presence| presence.since.is_none() && presence.is_draining)
+        presence.is_some_and(|presence| presence.since.is_none() && presence.has_answered_in_drain)
     }
 
     pub(super) fn departed(&self) -> Vec<Arc<str>> {
