@@ -23,7 +23,7 @@ use super::{
     slots::SlotPhase,
 };
 use crate::{
-    Excerpt, Group, Key, MemberState, Moment, Node, Version,
+    Excerpt, Group, MemberState, Node, Version,
     peer::PeerError,
     placement::{Slot, SlotSet},
     rules::{Rule, is_enabled},
@@ -480,57 +480,6 @@ impl Node {
         }
     }
 
-    /// Takes over the previous owner's locks in `slots`, and records whether it had proof that it owned them. If a
-    /// third node claims the slots before this runs, it gets neither and must wait before it grants locks.
-    fn import_locks_and_proofs(
-        &self,
-        slots: &SlotSet,
-        heard: &SlotSet,
-        ReleasedState { proven, locks, .. }: &ReleasedState,
-        now: Moment,
-    ) {
-        if let Some(locks) = locks.as_ref().filter(|locks| self.has_plausible_fences(locks)) {
-            // If a registry confirms owners, trust only a confirmed owner's list of locks. Otherwise another node may
-            // have granted locks after it.
-            let is_trusted = |slot: &Slot| !self.uses_proofs() || proven.contains(*slot);
-            self.import_locks(&heard.iter().filter(is_trusted).collect(), locks, now);
-        }
-        self.ownership().mark_release_proven(&proven.intersection(slots), now);
-    }
-
-    /// Imports the leases and idempotency results of slots that this node is about to hold (C2).
-    fn import_write_state(&self, slots: &SlotSet, carried: &ReleasedState, now: Moment) {
-        let ReleasedState { leased, leases_left, write_outcomes, .. } = carried;
-        self.ownership().inherit_leases(&leased.intersection(slots), now + *leases_left);
-        self.keep_write_state_for_late_groups(slots, carried, now);
-        // The list is newest first. Insert in reverse, so that the newest are evicted last.
-        for write_outcomes in write_outcomes.iter().rev() {
-            if slots.contains(Slot::of(&write_outcomes.group, write_outcomes.key.as_bytes()))
-                && let Ok(group) = self.group(&write_outcomes.group)
-            {
-                group.import_write_outcome(write_outcomes);
-            }
-        }
-    }
-
-    /// Unblocks the keys that the previous owner is still writing, in slots that this node has stopped claiming. The
-    /// previous owner will report the end of those writes to another node.
-    fn cancel_inherited_guards(&self, slots: &SlotSet, carried: &ReleasedState) {
-        if !slots.is_empty() {
-            self.keys_in_slots(slots, &carried.guards).for_each(|(group, key)| group.cancel_inherited_guard(key));
-        }
-    }
-
-    /// Returns the keys that belong to `slots`, each with its group.
-    fn keys_in_slots<'a>(
-        &self,
-        slots: &SlotSet,
-        keys: &'a [(Arc<str>, Key)],
-    ) -> impl Iterator<Item = (Group, &'a Key)> {
-        let keys = keys.iter().filter(|(group, key)| slots.contains(Slot::of(group, key.as_bytes())));
-        keys.filter_map(|(group, key)| Some((self.group(group).ok()?, key)))
-    }
-
     /// Detaches the flights and drops the cached entries of `slots` in all groups.
     pub(super) async fn drop_slots(&self, slots: SlotSet) {
         self.drop_slots_except(slots, PurgeExemptions::default()).await;
@@ -602,7 +551,9 @@ impl Node {
         self.ownership().wait_until(|ownership| !has_others() || !ownership.has_slots_to_hand_over()).await;
         let is_relaying =
             |ownership: &SlotOwnership| ownership.is_receiving_from(|name| self.view().peer(name).is_some());
-        let _in_time = timeout(RELAY_WAIT, self.ownership().wait_until(|ownership| !is_relaying(ownership))).await;
+        if timeout(RELAY_WAIT, self.ownership().wait_until(|ownership| !is_relaying(ownership))).await.is_err() {
+            tracing::warn!("a handoff to this node has not ended: groups without an origin may lose its last values");
+        }
     }
 }
 

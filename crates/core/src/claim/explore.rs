@@ -435,7 +435,7 @@ fn claims_are_exclusive_and_converge_on_the_owner() {
         let explored = OWNERS.map(|owners| explore(ClaimModel { owners, bounds, without: DisabledClaimRule::Nothing }));
         explored.map(|states| states.unwrap_or_else(|violation| panic!("{violation}"))).iter().sum::<usize>()
     });
-    assert_eq!(states, [141_181, 17_976, 27_566], "the number of reachable states has changed");
+    assert_eq!(states, [175_822, 20_020, 28_938], "the number of reachable states has changed");
 }
 
 #[test]

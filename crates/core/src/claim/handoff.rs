@@ -12,7 +12,6 @@ use crate::{
     peer::PeerError,
     placement::{SLOT_COUNT, Slot, SlotSet},
     stats::Direction,
-    store::Hottest,
 };
 
 /// The default for [`Node::limit_handoffs`]: about ten seconds on a gigabit link. Entries beyond the limit are fetched
@@ -166,7 +165,7 @@ async fn push_groups(node: &Node, handoffs: Vec<Handoff>, filter: impl Fn(&Group
     // Groups without an origin cannot reload their entries, so they use the budget first.
     groups.sort_by_key(Group::has_origin);
     for group in groups.iter().filter(|group| filter(group)) {
-        let mut cursor = Hottest::start();
+        let mut cursor = group.start_handoff_scan(len_max);
         let mut more = true;
         while more {
             let mut full = HashSet::new();

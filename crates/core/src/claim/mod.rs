@@ -7,6 +7,7 @@
 //! - `table.rs`, `outcomes.rs`: transitions on sets of slots, and their results.
 //! - `ownership.rs`: the interface that the rest of the node uses.
 //! - `drive.rs`, `release.rs`: sending claims and answering them.
+//! - `inherit.rs`: the locks, leases and running writes that come with a release.
 //! - `handoff.rs`, `window.rs`: transferring cached entries, and how long they are accepted.
 //! - `liveness.rs`: detecting that peers served this node's slots during a pause or partition.
 //! - `reconciliation.rs`: the members that must reply before this node serves requests.
@@ -18,6 +19,7 @@ mod drive;
 mod duplicate_name;
 mod handoff;
 mod holders;
+mod inherit;
 mod liveness;
 mod message;
 mod nodes;

@@ -107,7 +107,14 @@ impl Group {
         self.0.store.drop_slots(|slot| !view.has_slots() || !view.is_mine(slot, &[]));
     }
 
-    /// Visits the entries to hand off, hottest first, like [`hottest`](crate::store::MemoryStore::hottest). A value
+    /// Returns the cursor for a handoff of at most `len_max` bytes. Going hottest first misses entries that are read
+    /// meanwhile, so a group that can't reload them does that only if it may have to leave some behind anyway.
+    pub(crate) fn start_handoff_scan(&self, len_max: usize) -> Hottest {
+        let must_be_complete = !self.has_origin() && self.0.store.stats().bytes() <= len_max as u64;
+        if must_be_complete { Hottest::in_any_order() } else { Hottest::start() }
+    }
+
+    /// Visits the entries to hand off, like [`hottest`](crate::store::MemoryStore::hottest). A value
     /// that is too large to push is reported by key and size, or skipped if the group has an origin.
     pub(crate) fn scan_for_handoff(
         &self,

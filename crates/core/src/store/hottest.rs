@@ -6,6 +6,8 @@ use crate::{Moment, placement::Slot};
 /// A cursor for [`MemoryStore::hottest`].
 #[derive(Clone, Debug)]
 pub struct Hottest {
+    /// Whether one pass visits the entries of every heat.
+    ignores_heat: bool,
     passes_done: u32,
     shard: usize,
     cursor: IndexCursor,
@@ -15,7 +17,12 @@ impl Hottest {
     /// Returns a cursor positioned at the hottest entries.
     #[must_use]
     pub fn start() -> Self {
-        Self { passes_done: 0, shard: 0, cursor: IndexCursor::default() }
+        Self { ignores_heat: false, passes_done: 0, shard: 0, cursor: IndexCursor::default() }
+    }
+
+    /// Returns a cursor that visits the entries in any order, and so misses none whose heat changes.
+    pub(crate) fn in_any_order() -> Self {
+        Self { ignores_heat: true, passes_done: HEAT_MAX, ..Self::start() }
     }
 }
 
@@ -42,7 +49,9 @@ impl MemoryStore {
         {
             let shard = self.lock(position.shard);
             let (touched, next) = shard.pinned_index().walk(position.cursor, entries_max.min(TOUCHED_MAX), |entry| {
-                if shard.heat(&entry) == heat && slot_filter(entry.slot()) && self.removal_reason(&entry, now).is_none()
+                if (position.ignores_heat || shard.heat(&entry) == heat)
+                    && slot_filter(entry.slot())
+                    && self.removal_reason(&entry, now).is_none()
                 {
                     found.push(entry.clone());
                 }

@@ -360,6 +360,24 @@ fn hottest_visits_each_matching_entry_once_in_heat_order() {
 }
 
 #[test]
+fn only_a_scan_in_any_order_finds_entries_that_are_read_meanwhile() {
+    const ITEMS: u64 = 200 / SCALE;
+    let count_visited = |mut from: Hottest| {
+        let store = MemoryStore::new(StoreConfig { shards: Some(1), ..StoreConfig::default() });
+        (0..ITEMS).for_each(|number| _ = store.insert(&key(number), value(10), meta()));
+        let (mut visited, mut read) = (std::collections::HashSet::new(), 0..ITEMS);
+        while store.hottest(&mut from, 8, at(0), |_| true, |key, _| _ = visited.insert(key.to_vec())) {
+            if let Some(number) = read.next() {
+                (0..3).for_each(|_| assert!(store.get(&key(number), at(0)).is_some()));
+            }
+        }
+        visited.len() as u64
+    };
+    assert!(count_visited(Hottest::start()) < ITEMS);
+    assert_eq!(count_visited(Hottest::in_any_order()), ITEMS);
+}
+
+#[test]
 fn an_entry_read_twice_stays_while_others_pass_through_the_small_queue() {
     let store = store(200 * cost(100), Policy::S3Fifo);
     // Fill the store so that further inserts evict.

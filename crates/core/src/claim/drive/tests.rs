@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    GroupConfig, Member, Members, NodeConfig, Ring,
+    GroupConfig, Key, Member, Members, Moment, NodeConfig, Ring,
     claim::{PastWrite, table::HANDOFF_TIME},
     lock::{CarriedLocks, QUIET_PERIOD},
     stats::Protocol,

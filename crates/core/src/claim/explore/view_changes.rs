@@ -37,6 +37,9 @@ const KEYS_LEN: usize = 48;
 /// Key `k` is written after step `k % WRITE_CYCLE`, so each key is overwritten at most once and some never are.
 const WRITE_CYCLE: usize = 8;
 
+/// Large enough for a handoff to take several pushes, so that gets and the next claim can arrive between them.
+const VALUE_LEN: usize = 64 << 10;
+
 const LATENCY: Duration = Duration::from_millis(2);
 
 /// The intervals between steps: shorter than one message, long enough for a claim, and long enough for its handoff too.
@@ -154,7 +157,11 @@ struct CheckingClient {
 impl CheckingClient {
     async fn write(&self, group: &Group, keys: impl Iterator<Item = usize>, number: u8) {
         let write = async |key: usize| {
-            if group.put(key.to_string(), Value::from(vec![number]), None, Condition::Always, TIMEOUT).await.is_ok() {
+            if group
+                .put(key.to_string(), Value::from(vec![number; VALUE_LEN]), None, Condition::Always, TIMEOUT)
+                .await
+                .is_ok()
+            {
                 self.acknowledged.borrow_mut()[key] = number;
             }
         };
