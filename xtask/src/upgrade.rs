@@ -44,7 +44,8 @@ fn build_old_binary(commit: &str) -> TaskResult<PathBuf> {
     run(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(workspace::root()))
         .map_err(|error| format!("{error} Fetch the full history, or set {OLD_BINARY_ENV}."))?;
     run(Command::new("tar").arg("-xf").arg(&archive).current_dir(&dir))?;
-    let mut build = cargo(["build", "--locked", "--package", "larder-server", "--target-dir", "target"]);
-    run(build.current_dir(&dir))?;
+    // Within `dir`, Cargo would merge that commit's configuration with ours, and fail where they differ.
+    let mut build = cargo(["build", "--locked", "--package", "larder-server"]);
+    run(build.arg("--manifest-path").arg(dir.join("Cargo.toml")).arg("--target-dir").arg(dir.join("target")))?;
     Ok(dir.join("target/debug/larder"))
 }
