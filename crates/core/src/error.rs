@@ -1,12 +1,16 @@
 //! The [`Error`] type that is returned to callers and sent to peers.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{error::Error as StdError, fmt, iter, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
-use crate::{Excerpt, KEY_LEN_MAX};
+use crate::{Excerpt, KEY_LEN_MAX, LoadError};
+
+/// How many causes of a loader's error are examined. A chain can be circular.
+const CAUSES_MAX: usize = 16;
 
 /// The error of a failed request. Cheap to clone, because all waiters of a flight share it.
 ///
-/// A missing key is not an error; it is returned as `None`.
+/// A missing key is not an error; it is returned as `None`. On the node that ran a failed loader or writer,
+/// [`source`](std::error::Error::source) returns that function's own error.
 ///
 /// ```
 /// use larder_core::{Error, ErrorKind};
@@ -28,6 +32,8 @@ struct ErrorInner {
     is_premature: bool,
     withdraws_key: bool,
     reason: Option<Box<str>>,
+    /// Only ever read, so a panic cannot leave it half changed.
+    source: Option<Arc<AssertUnwindSafe<LoadError>>>,
 }
 
 /// The category of an [`Error`]. Each kind means the same over HTTP and gRPC.
@@ -134,6 +140,7 @@ impl Error {
             is_premature: false,
             withdraws_key: false,
             reason: None,
+            source: None,
             is_for_all_keys: false,
         }))
     }
@@ -223,6 +230,44 @@ impl Error {
         Self::new(ErrorKind::Origin, message.to_string())
     }
 
+    /// Wraps a loader's error that is [specific to one key](Self::about_one_key), such as "the user is suspended".
+    /// Without this, a few such errors in a row look like an outage, and the loads of all keys back off.
+    ///
+    /// ```
+    /// use larder_core::Error;
+    ///
+    /// let error = "x".parse::<u32>().map_err(Error::for_one_key).unwrap_err();
+    /// assert!(error.is_origin() && error.is_about_one_key());
+    /// ```
+    #[doc(alias = "about_one_key")]
+    pub fn for_one_key(error: impl Into<LoadError>) -> Self {
+        Self::from_origin(error.into()).about_one_key()
+    }
+
+    /// Converts the error of a loader or a writer, and keeps it as the source.
+    pub(crate) fn from_origin(error: LoadError) -> Self {
+        let source = match error.downcast::<Self>() {
+            Ok(error) => return *error,
+            Err(source) => source,
+        };
+        // The program's own error type may wrap a marked error.
+        let is_about_one_key = iter::successors(source.source(), |cause| (*cause).source())
+            .take(CAUSES_MAX)
+            .any(|cause| cause.downcast_ref::<Self>().is_some_and(|cause| cause.0.is_about_one_key));
+        let plain = Self::origin(&source);
+        let source = Some(Arc::new(AssertUnwindSafe(source)));
+        Self(Arc::new(ErrorInner { is_about_one_key, source, ..ErrorInner::clone(&plain.0) }))
+    }
+
+    pub(crate) fn with_source_of(self, other: &Self) -> Self {
+        Self(Arc::new(ErrorInner { source: other.0.source.clone(), ..ErrorInner::clone(&self.0) }))
+    }
+
+    /// Returns a copy that has another message and no source.
+    pub(crate) fn with_message(&self, message: &str) -> Self {
+        Self(Arc::new(ErrorInner { message: message.into(), source: None, ..ErrorInner::clone(&self.0) }))
+    }
+
     pub(crate) fn invalid_key_len(len: usize) -> Self {
         if len == 0 {
             return Self::new(ErrorKind::Invalid, "the key is empty: give it 1 to 1024 bytes");
@@ -302,7 +347,11 @@ impl fmt::Debug for Error {
     }
 }
 
-impl std::error::Error for Error {}
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        Some(&*self.0.source.as_ref()?.0)
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -72,7 +72,7 @@ impl Loaded {
 /// its concurrency limit.
 ///
 /// Errors count against the origin's health and may suspend loads for a while, unless they are an
-/// [`Error`](crate::Error) marked as [specific to one key](crate::Error::about_one_key).
+/// [`Error`](crate::Error) marked as [specific to one key](crate::Error::for_one_key).
 ///
 /// ```
 /// use futures_util::future::BoxFuture;
@@ -106,6 +106,13 @@ pub trait Loader: Send + Sync + 'static {
     /// That suits a TTL which is only the origin's advice, such as HTTP's `max-age`.
     fn yields_to_zero_negative_ttl(&self) -> bool {
         false
+    }
+
+    /// Returns whether this node's program can decode all of a cached value. If a caller can't either, the value is
+    /// loaded again.
+    #[doc(hidden)]
+    fn can_read(&self, _value: &Value) -> bool {
+        true
     }
 
     /// Returns the maximum batch size for [`load_many`](Self::load_many). The default, 1, disables batching.

@@ -35,7 +35,8 @@ pub enum ReceiverRole {
     /// The previous owner, which gave up the key's slot to the claim with this version. It returns its cached entry and
     /// never loads (H1).
     Before(Version),
-    /// A node that may have loaded the key under a different view. It returns its cached entry and never loads.
+    /// The owner, or a node that may have loaded the key under a different view. It returns its cached entry and never
+    /// loads.
     Another,
 }
 

@@ -9,6 +9,9 @@ use crate::{
     store::{Entry, Tag, Tags},
 };
 
+/// Ends the media type of a typed caller's write. As a parameter, it passes through every link and journal format.
+const TYPED_MARK: &str = ";larder=typed";
+
 /// A cached value: bytes plus metadata from the origin or writer. Cheap to clone, and the bytes reach the socket
 /// without being copied.
 ///
@@ -171,6 +174,29 @@ impl Value {
     /// Returns the media type, if the origin or writer set one.
     #[must_use]
     pub fn content_type(&self) -> Option<&str> {
+        let marked = self.marked_content_type()?;
+        Some(marked.strip_suffix(TYPED_MARK).unwrap_or(marked))
+    }
+
+    /// Marks the value as written by a typed caller, so that no writer may drop a part of it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn marked_as_typed(self) -> Self {
+        let marked = [self.content_type().unwrap_or("application/octet-stream"), TYPED_MARK].concat();
+        self.with_content_type(marked)
+    }
+
+    /// Returns whether the value is [marked](Self::marked_as_typed).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_typed(&self) -> bool {
+        self.marked_content_type().is_some_and(|marked| marked.ends_with(TYPED_MARK))
+    }
+
+    /// Returns the media type with the [mark](Self::marked_as_typed), as writes and journals must carry it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn marked_content_type(&self) -> Option<&str> {
         self.metadata()?.content_type.as_deref()
     }
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytesize::ByteSize;
 use larder_core::{
     Answer, Error, ErrorKind, GroupConfig, LoadError, Loader, Store, Value,
-    group::{GroupEvents, LoadLock, TIMEOUT_DEFAULT},
+    group::{GroupEvents, LoadLock},
     peer::Condition,
     store::Policy,
 };
@@ -18,8 +18,8 @@ use crate::typed::TypedGroup;
 pub struct Group(larder_core::Group);
 
 impl Group {
-    /// Returns the value of `key`, or `None` if it does not exist. Times out after 10 s; use [`lookup`](Self::lookup)
-    /// for a different timeout.
+    /// Returns the value of `key`, or `None` if it does not exist. Times out after 10 s, or a second after a longer
+    /// [time limit for loads](GroupBuilder::hard_timeout). Use [`lookup`](Self::lookup) for a different timeout.
     ///
     /// # Errors
     ///
@@ -29,7 +29,7 @@ impl Group {
         if let Some(answer) = self.0.get_now(key) {
             return Ok(answer.value);
         }
-        Ok(self.0.fetch(key, TIMEOUT_DEFAULT).await?.value)
+        Ok(self.0.fetch(key, self.0.default_timeout()).await?.value)
     }
 
     /// Returns the value of `key` with its version, age, remaining TTL and source. Waits at most `timeout`.
@@ -47,6 +47,8 @@ impl Group {
     /// | If | Then |
     /// |---|---|
     /// | `load` fails, panics or is cancelled | Only this caller fails. The next waiter runs its own `load` at once. |
+    /// | `load` keeps failing | The waiters on a node run their own, 16 at a time. |
+    /// | `load` fails within [`stale_if_error`](GroupBuilder::stale_if_error) | This caller gets the expired value. |
     /// | `load` exceeds the [time limit](GroupBuilder::hard_timeout), or its process dies | The next waiter runs its own. |
     /// | a write or an invalidation overtakes `load` | This caller gets the value, but it is not cached. |
     /// | the value can't be cached | After a few attempts, the callers on each node share uncached loads. |
@@ -90,7 +92,7 @@ impl Group {
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Result<Option<Value>, Error>>, Error> {
         let keys: Vec<K> = keys.into_iter().collect();
-        let answers = self.0.get_many(&keys, TIMEOUT_DEFAULT).await?;
+        let answers = self.0.get_many(&keys, self.0.default_timeout()).await?;
         Ok(answers.into_iter().map(|answer| answer.map(|answer| answer.value)).collect())
     }
 
@@ -102,7 +104,7 @@ impl Group {
     /// [`ErrorKind::ReadOnly`] if the group has an origin, does not write to it and is not
     /// [cache-aside](GroupBuilder::cache_aside); see [`Error`].
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Value>) -> Result<(), Error> {
-        self.0.put(key, value.into(), None, Condition::Always, TIMEOUT_DEFAULT).await.map(drop)
+        self.0.put(key, value.into(), None, Condition::Always, self.0.default_timeout()).await.map(drop)
     }
 
     /// Deletes a value, also from the origin if the group [writes to it](GroupBuilder::write_through). With a read-only
@@ -112,7 +114,7 @@ impl Group {
     ///
     /// See [`Error`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
-        self.0.delete(key, Condition::Always, TIMEOUT_DEFAULT).await.map(drop)
+        self.0.delete(key, Condition::Always, self.0.default_timeout()).await.map(drop)
     }
 
     /// Removes `key` from the cache on every node, so that the next get reloads it. In a group without an origin, this
@@ -122,7 +124,7 @@ impl Group {
     ///
     /// See [`Error`].
     pub async fn invalidate(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
-        self.0.invalidate(key, TIMEOUT_DEFAULT).await
+        self.0.invalidate(key, self.0.default_timeout()).await
     }
 
     /// Invalidates all values that have any of these [tags](Value::with_tags), on every node.
@@ -132,7 +134,7 @@ impl Group {
     /// See [`Error`].
     pub async fn invalidate_tags<T: AsRef<[u8]>>(&self, tags: impl IntoIterator<Item = T>) -> Result<(), Error> {
         let tags: Vec<T> = tags.into_iter().collect();
-        self.0.invalidate_tags(&tags, TIMEOUT_DEFAULT).await
+        self.0.invalidate_tags(&tags, self.0.default_timeout()).await
     }
 
     /// Invalidates all values in the group, on every node.
@@ -141,7 +143,7 @@ impl Group {
     ///
     /// See [`Error`].
     pub async fn invalidate_all(&self) -> Result<(), Error> {
-        self.0.invalidate_all(TIMEOUT_DEFAULT).await
+        self.0.invalidate_all(self.0.default_timeout()).await
     }
 
     /// Subscribes to the loads and removals of the keys that this node owns.
@@ -228,7 +230,7 @@ impl<'a> GroupBuilder<'a> {
         self
     }
 
-    /// Sets the time limit for one load.
+    /// Sets the time limit for one load. Above the default of 10 s, requests wait that much longer too, up to 60 s.
     pub fn hard_timeout(mut self, timeout: Duration) -> Self {
         self.config.hard_timeout = timeout;
         self

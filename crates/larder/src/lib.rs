@@ -97,6 +97,11 @@
 //! | watch the cache | [`Node::metrics_text`], [`GroupOf::events`] | |
 //! | serve metrics, health checks and the HTTP API | `Node::router` | `axum` |
 //! | cache a handler's responses | `CacheLayer` | `tower` |
+//! | load many keys with one query, with a pool | [`load_many_with`](GroupOfBuilder::load_many_with) | |
+//! | change a value atomically | [`GroupOf::update`] | |
+//! | change a value's type in a rolling deploy | [`schema_version`](GroupOfBuilder::schema_version) | |
+//! | fail one key without suspecting the origin | [`Error::for_one_key`] | |
+//! | test with a cluster in one process and paused time | `TestCluster` | `test-util` |
 //! | take a cluster-wide lock | [`Node::lock`] | |
 //!
 //! [`Error`] lists the ways a request can fail, and [`larder_core`] has a tour of the internals.
@@ -137,6 +142,7 @@ mod manual {
     #[cfg(all(feature = "gossip", feature = "tls"))]
     #[doc = include_str!("../../../docs/embedding.md")]
     mod embedding {}
+    #[cfg(feature = "test-util")]
     #[doc = include_str!("../../../docs/typed.md")]
     mod typed {}
     #[doc = include_str!("../../../docs/fills.md")]
@@ -179,10 +185,12 @@ pub use larder_peer::security::{Permission, Token};
 #[cfg(feature = "tower")]
 pub use layer::{CacheBody, CacheLayer, CacheService};
 pub use loader::{LoaderFn, loader_fn};
+#[cfg(feature = "test-util")]
+pub use node::TestCluster;
 pub use node::{Node, NodeBuilder};
 pub use store::{StoreFn, store_fn, typed_store_fn};
 #[cfg(feature = "postcard")]
 pub use typed::Postcard;
 pub use typed::{
-    AsKey, Encoding, Events, GroupKey, GroupOf, GroupOfBuilder, Json, KeyBuffer, TypedGroup, typed_loader_fn,
+    AsKey, Encoding, Events, GroupKey, GroupOf, GroupOfBuilder, Json, KeyBuffer, Parts, TypedGroup, typed_loader_fn,
 };

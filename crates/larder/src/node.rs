@@ -5,6 +5,7 @@
 //! sockets, `joining` announces the node, and `shutdown` takes it out again.
 
 use std::{
+    fmt,
     net::SocketAddr,
     sync::{Arc, Mutex, atomic::AtomicBool},
     time::Duration,
@@ -45,6 +46,11 @@ mod reachability;
 mod security;
 mod settings;
 mod shutdown;
+#[cfg(feature = "test-util")]
+mod test_cluster;
+
+#[cfg(feature = "test-util")]
+pub use self::test_cluster::TestCluster;
 
 /// How often expired entries are swept, so that their memory is freed even if they are never read again.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,11 +58,11 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of entries that one sweep examines per group. This takes tens of microseconds.
 const SWEEP_ENTRIES_MAX: usize = 4096;
 
-/// A cluster member or a standalone cache. Nodes in the same process share no state.
+/// A cluster member or a standalone cache. Cheap to clone. Different nodes in the same process share no state.
 ///
 /// Keep a cluster's node alive while its groups are in use: afterwards they fail with [`ErrorKind::Draining`].
 ///
-/// Dropping a node stops its background tasks and closes its listener, which its peers take for a crash. Call
+/// Dropping the last clone stops the node's tasks and closes its listener, which its peers take for a crash. Call
 /// [`shutdown`](Self::shutdown) first to hand its entries over. A node that has announced itself through the program's
 /// own [membership](NodeBuilder::membership) also leaves it, in the background.
 ///
@@ -70,6 +76,7 @@ const SWEEP_ENTRIES_MAX: usize = 4096;
 /// assert_eq!(echoes.get("hello").await?.as_deref(), Some(&b"hello"[..]));
 /// # Ok(()) }
 /// ```
+#[derive(Clone)]
 pub struct Node {
     core: larder_core::Node,
     locks: Locks,
@@ -79,8 +86,8 @@ pub struct Node {
     running: watch::Receiver<()>,
     /// The membership's latest list, which the view follows.
     members: watch::Receiver<Members>,
-    endpoint: OwnedEndpoint,
-    _stop_on_drop: Option<StopOnDrop>,
+    endpoint: Arc<OwnedEndpoint>,
+    _stop_on_drop: Option<Arc<StopOnDrop>>,
     security: Security,
     /// Whether the program has to mount the endpoint.
     is_mounted: bool,
@@ -90,7 +97,13 @@ pub struct Node {
     listen_address: Option<SocketAddr>,
     gossip_address: Option<SocketAddr>,
     /// Background tasks, aborted when the node is dropped.
-    _tasks: JoinSet<()>,
+    _tasks: Arc<JoinSet<()>>,
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node").field("name", self.core.name()).finish_non_exhaustive()
+    }
 }
 
 impl Node {
@@ -440,6 +453,11 @@ impl NodeBuilder {
                 (Some(PeerSetup::Listener), is_deferred)
             }
             ServedBy::Program { is_deferred } => (Some(PeerSetup::Mounted), is_deferred),
+            #[cfg(feature = "test-util")]
+            ServedBy::TestCluster(endpoint) => {
+                member_tasks.spawn(endpoint.serve(&core).boxed());
+                (None, false)
+            }
         };
         let (is_mounted, has_opened_groups) = (setup == Some(PeerSetup::Mounted), Arc::<AtomicBool>::default());
         if is_deferred {
@@ -477,15 +495,15 @@ impl NodeBuilder {
             draining,
             running,
             members,
-            endpoint: OwnedEndpoint(endpoint),
-            _stop_on_drop: node_stops,
+            endpoint: Arc::new(OwnedEndpoint(endpoint)),
+            _stop_on_drop: node_stops.map(Arc::new),
             security,
             is_mounted,
             has_opened_groups,
             join_timeout: settings.join_timeout,
             listen_address: None,
             gossip_address,
-            _tasks: tasks,
+            _tasks: Arc::new(tasks),
         })
     }
 }
@@ -502,6 +520,8 @@ enum ServedBy {
     Program {
         is_deferred: bool,
     },
+    #[cfg(feature = "test-util")]
+    TestCluster(test_cluster::TestEndpoint),
 }
 
 /// Closes the endpoint when the node is dropped.

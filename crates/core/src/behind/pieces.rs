@@ -184,7 +184,7 @@ pub(super) fn with_value(record: Record, bytes: Bytes, large_value_len: u64) -> 
     }
     let Change::Put(metadata) = &record.change else { return Err(invalid("a deletion has a value")) };
     let value = Value::new(bytes).with_tags(metadata.tags());
-    let value = match metadata.content_type() {
+    let value = match metadata.marked_content_type() {
         Some(content_type) => value.with_content_type(content_type),
         None => value,
     };
@@ -196,7 +196,7 @@ pub(super) fn split_for_sending(record: Record) -> (SentRecord, Option<Bytes>) {
     match &record.change {
         Change::Put(value) if value.len() > PIECE_LEN => {
             let (bytes, metadata) = (value.to_bytes(), Value::new(Bytes::new()).with_tags(value.tags()));
-            let metadata = match value.content_type() {
+            let metadata = match value.marked_content_type() {
                 Some(content_type) => metadata.with_content_type(content_type),
                 None => metadata,
             };

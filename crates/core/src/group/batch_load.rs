@@ -2,14 +2,15 @@
 
 use std::pin::pin;
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use tokio::sync::mpsc;
 
 use super::{
     Group,
-    admission::{AdmittedLoad, BatchAdmission, PendingLoad},
+    admission::{AdmittedLoad, BatchAdmission, LoadConditions, PendingLoad},
     circuit_breaker::BreakerVerdict,
-    load::LoadRole,
+    handoff::PeekResult,
+    load::{LoadOutcome, LoadRole},
     origin::{LoadContext, LoadPermit, OriginValue},
 };
 use crate::{
@@ -39,25 +40,19 @@ impl Group {
     async fn run_batch_load(self, batch: Vec<PendingLoad>) {
         let conditions = self.batch_load_conditions().await;
         let (mut ready, mut verdict) = (Vec::with_capacity(batch.len()), BreakerVerdict::Load);
-        for pending in batch {
-            match self.admit_to_batch(pending, &conditions) {
-                BatchAdmission::Completed => {}
-                BatchAdmission::LoadSeparately(pending) => {
-                    tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
-                }
-                // The circuit breaker let an earlier key through to test the origin. One key of the batch does
-                // that, and the others follow if it succeeds.
-                BatchAdmission::Admitted(admitted, pending) if verdict == BreakerVerdict::Probe => {
-                    ready.push((admitted, pending));
-                }
-                BatchAdmission::Admitted(admitted, pending) => match self.check_breaker(&pending.key) {
-                    Ok(key_verdict) => {
-                        verdict = key_verdict;
-                        ready.push((admitted, pending));
+        for (admitted, pending) in self.admit_batch(batch, &conditions).await {
+            // The circuit breaker may let a key through to test the origin. One key of the batch does that, and the
+            // others follow if it succeeds.
+            if verdict != BreakerVerdict::Probe {
+                match self.check_breaker(&pending.key) {
+                    Ok(key_verdict) => verdict = key_verdict,
+                    Err(error) => {
+                        self.fail_load(pending, error);
+                        continue;
                     }
-                    Err(error) => self.fail_load(pending, error),
-                },
+                }
             }
+            ready.push((admitted, pending));
         }
         if ready.is_empty() {
             return;
@@ -95,8 +90,41 @@ impl Group {
                     }
                 }
             }
+            waiting.into_iter().flatten().for_each(|(_, pending)| pending.reroute());
         };
         join(within(span.as_ref(), load), complete).await;
+    }
+
+    /// Returns the loads that can go to the origin together, and takes care of the others.
+    async fn admit_batch(
+        &self,
+        batch: Vec<PendingLoad>,
+        conditions: &LoadConditions,
+    ) -> Vec<(AdmittedLoad, PendingLoad)> {
+        let (mut ready, mut moved) = (Vec::with_capacity(batch.len()), Vec::new());
+        for pending in batch {
+            match self.admit_to_batch(pending, conditions) {
+                BatchAdmission::Completed => {}
+                BatchAdmission::LoadSeparately(pending) => {
+                    tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+                }
+                BatchAdmission::Admitted(admitted, pending) if self.is_handoff_open(pending.slot) => {
+                    moved.push((admitted, pending));
+                }
+                BatchAdmission::Admitted(admitted, pending) => ready.push((admitted, pending)),
+            }
+        }
+        // If a slot moved here recently, its previous owner may have the value (H1).
+        let peeks = moved.into_iter().map(|(admitted, pending)| async move {
+            let PeekResult::Found(entry) = self.peek_previous_owner(&pending.key, pending.slot).await else {
+                return Some((admitted, pending));
+            };
+            let pause = self.check_for_pause(conditions).await;
+            self.complete_load(pending, conditions, pause, LoadOutcome::FromHandoff(admitted, entry));
+            None
+        });
+        ready.extend(join_all(peeks).await.into_iter().flatten());
+        ready
     }
 
     /// Like [`load_from_origin`](Self::load_from_origin), but loads several keys in one request and delivers each

@@ -150,7 +150,11 @@ impl CircuitBreaker {
             return Err(error);
         }
         if state.outage.is_some() {
-            return state.try_probe(hash, now);
+            // A key that has failed is told its own error.
+            return state.try_probe(hash, now).map_err(|error| match (state.keys.get(hash), error.retry_after()) {
+                (Some(own), Some(after)) => backoff_error("the origin is unavailable", &own.error, after),
+                _ => error,
+            });
         }
         if let Some(failed) = state.keys.get(hash)
             && now < failed.until
@@ -304,7 +308,11 @@ impl BreakerState {
         }
         if keys.len() == OUTAGE_KEYS_MIN && now - *since >= OUTAGE_AFTER {
             let next = now + backoff(0, PROBE_BACKOFF_MAX, &mut self.random);
-            tracing::warn!(%error, "the origin is unavailable: probing until it responds");
+            tracing::warn!(
+                %error,
+                "the origin is unavailable: probing until it responds. If the error is about one key, a loader should \
+                 wrap it with Error::for_one_key"
+            );
             let (fresh_keys, failed_keys) = (ProbeSchedule { count: 0, next: now }, ProbeSchedule { count: 1, next });
             self.outage = Some(OriginOutage { fresh_keys, failed_keys, error: error.clone() });
         }
@@ -323,7 +331,7 @@ impl BreakerState {
     /// Returns an error while the origin's retry hint is in effect.
     fn cooldown_error(&self, now: Instant) -> Option<Error> {
         let (until, error) = self.cooldown.as_ref().filter(|(until, _)| now < *until)?;
-        Some(backoff_error("the origin requested a backoff", error, *until - now))
+        Some(backoff_error("the origin requested a backoff", &error_of_others(error), *until - now))
     }
 
     fn end_outage(&mut self) {
@@ -348,7 +356,7 @@ impl OriginOutage {
 
     fn to_error(&self, has_failed: bool, now: Instant) -> Error {
         let next = if has_failed { self.failed_keys.next } else { self.fresh_keys.next };
-        backoff_error("the origin is unavailable", &self.error, next.saturating_duration_since(now))
+        backoff_error("the origin is unavailable", &error_of_others(&self.error), next.saturating_duration_since(now))
     }
 }
 
@@ -362,7 +370,18 @@ fn backoff_error(what: &str, last: &Error, after: Duration) -> Error {
     let message = format!("{what} (next attempt in {} ms): {}", after.as_millis().max(1), last.message());
     // An earlier request timed out, not this one, so report an origin error.
     let kind = if last.is_timeout() { ErrorKind::Origin } else { last.kind() };
-    Error::new(kind, message).with_retry_after(after)
+    let error = Error::new(kind, message).with_retry_after(after).with_source_of(last);
+    last.reason().into_iter().fold(error, Error::with_reason)
+}
+
+/// Returns the error for a key that is not loaded because others have failed with `error`. Its message may be about
+/// their data, so it is only kept as the [reason](Error::reason).
+pub(super) fn error_of_others(error: &Error) -> Error {
+    const MESSAGE: &str = "loads of other keys have failed: the node's log says why";
+    if error.is_timeout() || error.message() == MESSAGE {
+        return error.clone();
+    }
+    error.with_message(MESSAGE).with_reason(error.reason().unwrap_or(error.message()))
 }
 
 #[cfg(test)]
@@ -457,7 +476,7 @@ mod tests {
             fail(1);
             breaker.record_success(&key(3));
             let error = breaker.admit(&key(2)).unwrap_err();
-            assert!(error.message().contains("it restarts") && error.is_origin(), "{error}");
+            assert!(error.reason() == Some("it restarts") && error.is_origin(), "{error}");
             assert_eq!(error.retry_after(), Some(Duration::from_secs(cooldown)), "a success does not end the cooldown");
             advance(Duration::from_secs(cooldown) - MS).await;
             assert!(breaker.would_reject(&key(2)) && breaker.outage_error().is_some(), "queued loads are rejected too");

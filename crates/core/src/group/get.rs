@@ -1,13 +1,17 @@
 //! The caller's side of a get: looks in the local store, and on a miss joins a flight to the origin or the owner.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
 use super::{
     Answer, GET_MANY_MAX, Group, GroupInner, JoinedFlight, Outcome, ROUTE_TRIES_MAX, TIMEOUT_MAX,
-    admission::PendingLoad, load::LoadRole, owner_unstable_error, split_join_outcome, wait::Recipient,
+    admission::PendingLoad,
+    load::LoadRole,
+    nested::{CallPermit, as_request},
+    owner_unstable_error, split_join_outcome,
+    wait::Recipient,
 };
 use crate::{
     Error, ErrorKind, Key, Moment,
@@ -60,6 +64,9 @@ impl Group {
     /// As for [`get`](Self::get).
     pub async fn fetch(&self, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
         Key::check(key)?;
+        if let Some(permit) = CallPermit::current() {
+            return self.fetch_nested(permit, key, timeout).await;
+        }
         if let Some(span) = self.start_span("larder.get", Some(key)) {
             return self.fetch_traced(span, key, timeout).await;
         }
@@ -76,6 +83,23 @@ impl Group {
             return Ok(answer);
         }
         self.count_get_result(key, self.fetch_slowly(key, joined, deadline).await)
+    }
+
+    /// Fetches a key for a loader or a writer.
+    fn fetch_nested<'a>(
+        &'a self,
+        permit: Arc<CallPermit>,
+        key: &'a [u8],
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Answer, Error>> {
+        Box::pin(async move {
+            self.check_not_loading(key)?;
+            if let Some(span) = self.start_span("larder.get", Some(key)) {
+                return permit.free_during(self.fetch_traced(span, key, timeout)).await;
+            }
+            let fetch = self.fetch_with_reroute(key, None, Instant::now() + timeout.min(TIMEOUT_MAX));
+            self.count_get_result(key, permit.free_during(fetch).await)
+        })
     }
 
     /// Boxed, so that the slow path's timers don't enlarge every caller's future, and each crate that calls
@@ -149,7 +173,7 @@ impl Group {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let span = self.start_span("larder.get_many", None);
-        let answers = within(span.as_deref(), pin!(self.get_all(keys, timeout))).await;
+        let answers = as_request(within(span.as_deref(), pin!(self.get_all(keys, timeout)))).await;
         if let Some(span) = span {
             let is_miss = |answer: &&Answer| matches!(answer.outcome, Outcome::Miss { .. });
             span.set("larder.keys", keys.len());
@@ -213,7 +237,7 @@ impl Group {
         if let Some(answer) = self.lookup_local(key) {
             return GetProgress::Done(Ok(answer));
         }
-        let joined = Key::copy_from(key).and_then(|key| {
+        let joined = self.check_not_loading(key).and_then(|()| Key::copy_from(key)).and_then(|key| {
             let slot = Slot::of(self.name(), key.as_bytes());
             let joined = match self.locate_owner(slot, key.as_bytes()) {
                 KeyRoute::Local => {
@@ -266,7 +290,7 @@ impl Group {
             }
             return Some(Answer::from_store(hit, now));
         }
-        if settings.get().can_serve_while_revalidating(&hit, now) {
+        if self.has_origin() && settings.get().can_serve_while_revalidating(&hit, now) {
             self.refresh_in_background(key, &hit);
             return Some(Answer::from_store(hit, now));
         }

@@ -284,17 +284,13 @@ impl Group {
     }
 
     /// Reads `key` from the origin, bypassing the cache. The request runs to completion even if this future is dropped.
-    pub(super) async fn read_uncached(&self, key: &Key, deadline: Instant) -> Result<Option<Value>, Error> {
+    pub(super) async fn read_uncached(&self, key: &Key, deadline: Instant) -> Result<OriginValue, Error> {
         let permit = self.acquire_load_permit(self.check_breaker(key)?, deadline).await?;
         let (group, key) = (self.clone(), key.clone());
         let span = SpanHandle::current();
         let request =
             tokio::spawn(async move { within(span.as_ref(), pin!(group.load_from_origin(permit, &key))).await });
-        request
-            .await
-            .map_err(|_| wait_error(WaitError::LeaderLost))?
-            .map(|outcome| outcome.value)
-            .map_err(Error::without_origin_backoff)
+        request.await.map_err(|_| wait_error(WaitError::LeaderLost))?.map_err(Error::without_origin_backoff)
     }
 
     /// Rejects the load if the key or the origin is backing off after failures.

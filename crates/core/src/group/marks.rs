@@ -286,6 +286,7 @@ impl Group {
         mark_state.epoch.fetch_add(1, Ordering::AcqRel);
         let known = marks.clone().filter_map(|(mark, to)| store.raise_mark(mark, to).err()).max();
         loads.seal_all();
+        self.0.substitutes.seal_all();
         if marks.any(|(mark, _)| mark == Mark::All) {
             // No open ticket can be redeemed any more, so do not let its waiters wait for that.
             self.close_tickets(|_| true);

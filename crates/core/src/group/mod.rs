@@ -54,7 +54,8 @@
 //!
 //! `marks.rs` invalidates tags and whole groups. `origin*.rs`, `circuit_breaker.rs` and `load_lock.rs` protect the
 //! origin from overload. `demand.rs` and `leases.rs` choose and track hot copies. `fill/` lets callers
-//! load the keys of a group without an origin. `events.rs` reports loads and removals to subscribers. `hot_keys.rs`
+//! load the keys of a group without an origin. `nested.rs` lets a loader use the cache, and `unreadable.rs` replaces the
+//! values of another release. `events.rs` reports loads and removals to subscribers. `hot_keys.rs`
 //! and `curve.rs` tell operators which keys are popular and what more memory would gain. `traces.rs` has the spans.
 
 mod admission;
@@ -82,12 +83,14 @@ mod leases;
 mod load;
 mod load_lock;
 mod marks;
+mod nested;
 mod no_origin;
 mod origin;
 mod origin_limiter;
 mod origin_log;
 mod origin_queue;
 mod owner_write;
+mod peek;
 mod remote_get;
 mod retention;
 mod revoke;
@@ -96,6 +99,7 @@ mod settings;
 mod tombstones;
 mod traces;
 mod uncacheable;
+mod unreadable;
 mod wait;
 mod weak;
 mod write;
@@ -116,6 +120,8 @@ pub use hot_keys::{HOT_KEYS_MAX, HotKey};
 pub use load_lock::LoadLock;
 pub(crate) use load_lock::note as load_lock_note;
 pub use marks::MARKS_AT_ONCE_MAX;
+#[doc(hidden)]
+pub use unreadable::IsReadable;
 pub(crate) use weak::WeakGroup;
 pub(crate) use write::GroupWriteMode;
 pub use write::{INVALIDATE_MANY_MAX, WriteOptions};
@@ -132,7 +138,7 @@ use crate::{
     changes::FeedState,
     flight::{Flights, JoinOutcome, Leader, WaitError, Waiter},
     placement::Slot,
-    stats::{GroupStats, LoadErrorKind},
+    stats::{Counter, GroupStats, LoadErrorKind},
     store::{MemoryStore, StoreConfig, StoreStats},
     trace::Tracer,
     version::HybridTime,
@@ -143,6 +149,9 @@ use crate::{
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The maximum timeout of a request.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// The time that a request needs besides a call of the origin.
+const ROUTING_TIME: Duration = Duration::from_secs(1);
 
 /// The maximum number of keys in one [`Group::get_many`].
 pub const GET_MANY_MAX: usize = 1000;
@@ -162,6 +171,7 @@ pub struct Group(Arc<GroupInner>);
 struct GroupInner {
     name: Arc<str>,
     is_strong: bool,
+    default_timeout: Duration,
     settings: LiveConfig,
     /// A node handle that [does not own the groups](Node::without_resources), to avoid a reference cycle.
     node: Node,
@@ -173,6 +183,9 @@ struct GroupInner {
     loads: Flights<FlightResult>,
     /// Flights to peers. Callers can join only until the request is sent (G2).
     remote_gets: Flights<FlightResult>,
+    /// Loads in place of values that this node can't decode, by their versions (G7).
+    substitutes: Flights<Result<FetchedValue, Error>>,
+    undecodable: Counter,
     /// Fill tickets, if the group has no origin.
     fills: Option<Fills>,
     /// Whether puts may change the cache without reaching the origin.
@@ -250,6 +263,11 @@ impl Group {
         Self(Arc::new(GroupInner {
             name,
             is_strong: config.consistency == Consistency::Strong,
+            default_timeout: if config.hard_timeout > TIMEOUT_DEFAULT {
+                config.hard_timeout.saturating_add(ROUTING_TIME).min(TIMEOUT_MAX)
+            } else {
+                TIMEOUT_DEFAULT
+            },
             settings: LiveConfig::new(config),
             tracer: node.tracer().cloned(),
             node,
@@ -261,6 +279,8 @@ impl Group {
             records,
             loads: Flights::superseding_if(FlightResult::supersedes),
             remote_gets: Flights::new(),
+            substitutes: Flights::new(),
+            undecodable: Counter::default(),
             stats: GroupStats::default(),
             hot_keys: HotKeyTracker::default(),
             curve: CurveCounters::default(),
@@ -322,6 +342,13 @@ impl Group {
     #[must_use]
     pub fn is_strong(&self) -> bool {
         self.0.is_strong
+    }
+
+    /// Returns the timeout for a request that has none of its own: [`TIMEOUT_DEFAULT`], or enough for a longer
+    /// `hard_timeout`, up to [`TIMEOUT_MAX`].
+    #[must_use]
+    pub fn default_timeout(&self) -> Duration {
+        self.0.default_timeout
     }
 
     /// Returns whether the group has an origin.

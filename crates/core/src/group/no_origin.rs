@@ -2,7 +2,7 @@
 //! found".
 
 use super::{Answer, Group};
-use crate::{Key, placement::Slot, store::Tier};
+use crate::{Key, Moment, placement::Slot, store::Tier};
 
 impl Group {
     /// Answers from the local store if it holds every value that exists in `slot`. Returns `None` if the key may have
@@ -24,6 +24,16 @@ impl Group {
             self.count_owner_miss(key);
         }
         Some(cached.map_or_else(|| self.not_found_answer(), |hit| Answer::from_store(hit, now)))
+    }
+
+    /// Returns until when a value that was put is kept. Without an origin, [`get_with`](Self::get_with) may fall back on
+    /// it after it has expired.
+    #[inline]
+    pub(super) fn retained_until(&self, fresh_until: Moment) -> Moment {
+        if fresh_until == Moment::NEVER || self.has_origin() {
+            return fresh_until;
+        }
+        fresh_until + self.0.settings.get().stale_if_error
     }
 
     /// Returns the "not found" answer of a group without an origin.

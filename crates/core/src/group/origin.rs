@@ -5,6 +5,7 @@ use std::{
     future::Future,
     panic::AssertUnwindSafe,
     pin::pin,
+    slice,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -17,7 +18,8 @@ use tokio::time::Instant;
 
 use super::{
     GroupConfig,
-    circuit_breaker::{BreakerVerdict, CircuitBreaker},
+    circuit_breaker::{BreakerVerdict, CircuitBreaker, error_of_others},
+    nested::{CallPermit, OriginCall},
     origin_limiter::{OriginLimiter, OriginPermit},
     origin_log::OriginLog,
     origin_queue::PermitKind,
@@ -57,10 +59,21 @@ pub(super) struct LoadPermit {
     verdict: BreakerVerdict,
 }
 
-impl LoadPermit {
+/// A [`LoadPermit`] that is in use.
+struct RunningLoad {
+    permit: Arc<CallPermit>,
+    acquired_at: Instant,
+    response_count: u64,
+}
+
+impl RunningLoad {
+    fn begin(LoadPermit { permit, response_count, .. }: LoadPermit) -> Self {
+        Self { acquired_at: permit.acquired_at(), permit: CallPermit::new(permit), response_count }
+    }
+
     /// Returns the deadline that all calls under this permit share.
     fn deadline(&self, config: &GroupConfig) -> Instant {
-        self.permit.acquired_at() + config.hard_timeout
+        self.acquired_at + config.hard_timeout
     }
 }
 
@@ -106,15 +119,7 @@ impl Origin {
 
     /// Waits without a deadline for a permit to flush. The future does not borrow `self`.
     pub(super) fn acquire_flush_permit(&self) -> impl Future<Output = OriginPermit> + Send + use<> {
-        let limit = self.limiter.clone();
-        async move {
-            loop {
-                // Only a request that has a deadline is refused.
-                if let Ok(permit) = limit.acquire(PermitKind::Write(None)).await {
-                    return permit;
-                }
-            }
-        }
+        self.limiter.clone().acquire_without_deadline()
     }
 
     /// Decides whether `key` may be loaded now.
@@ -150,14 +155,14 @@ impl Origin {
     pub(super) async fn update(
         &self,
         update: Update,
-        permit: &mut OriginPermit,
+        permit: &Arc<CallPermit>,
         clock: &dyn Clock,
         stats: &OriginStats,
     ) -> Result<(), UpdateError> {
         let Some(store) = &self.store else { return Err(UpdateError::refused("the origin takes no writes")) };
-        permit.mark_as_used();
-        let (start, deadline) = (clock.now(), update.deadline);
-        let updating = AssertUnwindSafe(async { store.update(update).await }).catch_unwind();
+        let (start, deadline, running) = (clock.now(), update.deadline, OriginCall::write(self, &update.key, permit));
+        let updating = pin!(AssertUnwindSafe(async { store.update(update).await }).catch_unwind());
+        let updating = running.run(updating);
         let span = OpenSpan::child_of_current("larder.origin.write", SpanKind::Client);
         let updated = within(span.as_deref(), pin!(tokio::time::timeout_at(deadline, updating))).await;
         let (result, label) = match updated {
@@ -189,15 +194,25 @@ impl Origin {
 
     /// Loads a key that has just been written, under the write's permit. Returns `None` if that finds no value by
     /// `deadline`.
-    pub(super) async fn read_back(&self, key: &Key, deadline: Instant, context: LoadContext<'_>) -> Option<Value> {
+    pub(super) async fn read_back(
+        &self,
+        key: &Key,
+        permit: &Arc<CallPermit>,
+        deadline: Instant,
+        context: LoadContext<'_>,
+    ) -> Option<Value> {
         let call = |deadline| self.loader.load(request(key.clone(), None, context.config, deadline));
-        let loaded = self.call(deadline, 1, call, context).await;
+        let loaded = self.call(permit, slice::from_ref(key), deadline, call, context).await;
         let found = loaded.and_then(|loaded| validate_loaded(loaded, None, context.config));
         found.inspect_err(|error| self.log.failed("read after a write", error, error.reason())).ok()?.value
     }
 
     pub(super) fn has_queries_in_keys(&self) -> bool {
         self.loader.has_queries_in_keys()
+    }
+
+    pub(super) fn can_read(&self, value: &Value) -> bool {
+        self.loader.can_read(value)
     }
 
     pub(super) fn batch_len_max(&self) -> usize {
@@ -216,26 +231,26 @@ impl Origin {
     /// Loads a key. Once started, the future must run to completion: see [`OriginPermit`].
     pub(super) async fn load(
         &self,
-        mut permit: LoadPermit,
+        permit: LoadPermit,
         key: &Key,
         previous: Option<Value>,
         context: LoadContext<'_>,
     ) -> Result<OriginValue, Error> {
-        permit.permit.mark_as_used();
-        self.load_one(&permit, key, previous, context).await
+        self.load_one(&RunningLoad::begin(permit), key, previous, context).await
     }
 
     /// Loads several keys in one request. Calls `deliver` once for each key, with its place and result, as soon as the
-    /// result is known. Once started, the future must run to completion.
+    /// result is known. If the loader misses a key of its own group, the rest are left to be loaded separately.
+    /// Once started, the future must run to completion.
     pub(super) async fn load_many(
         &self,
-        mut permit: LoadPermit,
+        permit: LoadPermit,
         keys: &[Key],
         context: LoadContext<'_>,
         mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
     ) {
-        permit.permit.mark_as_used();
-        if permit.verdict == BreakerVerdict::Load || keys.is_empty() {
+        let (verdict, permit) = (permit.verdict, RunningLoad::begin(permit));
+        if verdict == BreakerVerdict::Load || keys.is_empty() {
             return self.load_by_halves(&permit, keys, context, deliver).await;
         }
         // Probe with one key, because a failed batch would be followed by many more requests. The keys take turns, so
@@ -252,7 +267,7 @@ impl Origin {
     /// Loads `keys` as a batch. If that fails, a single key may be at fault, so it tries halves and then single keys.
     async fn load_by_halves(
         &self,
-        permit: &LoadPermit,
+        permit: &RunningLoad,
         keys: &[Key],
         context: LoadContext<'_>,
         mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
@@ -264,13 +279,16 @@ impl Origin {
         };
         let (mut failure_streak, mut fatal_error) = match self.bisect(permit, keys, context, note_and_deliver).await {
             Ok(failure_streak) => (failure_streak, None),
+            Err(_) if permit.permit.has_asked_for_own_key() => return,
             Err(error) => (0, Some(error)),
         };
         let mut unanswered: Vec<usize> = (0..keys.len()).filter(|&place| !is_answered[place]).collect();
-        if let Some(error) = &fatal_error {
+        if let Some(error) = &mut fatal_error {
             let failed: Vec<&Key> = unanswered.iter().map(|&place| &keys[place]).collect();
-            self.log.failed("load", error, error.reason());
-            self.breaker.record_batch_failure(&failed, error, permit.permit.acquired_at(), permit.response_count);
+            self.log.failed("load", &*error, error.reason());
+            // The error may be about any key of the batch.
+            *error = error_of_others(error);
+            self.breaker.record_batch_failure(&failed, error, permit.acquired_at, permit.response_count);
         }
         // Start with the last key, so that a run of bad keys at the front does not look like an outage.
         let count = unanswered.len();
@@ -282,7 +300,7 @@ impl Origin {
             };
             failure_streak = if answer.is_ok() { 0 } else { failure_streak + 1 };
             let is_fatal = |error: &&Error| self.is_unavailable(error, failure_streak);
-            fatal_error = fatal_error.or_else(|| answer.as_ref().err().filter(is_fatal).cloned());
+            fatal_error = fatal_error.or_else(|| answer.as_ref().err().filter(is_fatal).map(error_of_others));
             deliver(place, answer);
         }
     }
@@ -291,7 +309,7 @@ impl Origin {
     /// success. Fails if further requests would probably fail too.
     async fn bisect(
         &self,
-        permit: &LoadPermit,
+        permit: &RunningLoad,
         keys: &[Key],
         context: LoadContext<'_>,
         mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
@@ -306,7 +324,12 @@ impl Origin {
                 if part.is_empty() {
                     continue;
                 }
-                match self.try_load_batch(permit, &keys[part.clone()], context).await {
+                let loaded = self.try_load_batch(permit, &keys[part.clone()], context).await;
+                // The loader may have taken the refusal of its request for a missing value.
+                if permit.permit.has_asked_for_own_key() {
+                    return Err(Error::origin("the batch needs another key of its group"));
+                }
+                match loaded {
                     Ok(found) => {
                         part.zip(found).for_each(|(place, result)| deliver(place, result));
                         failure_streak = 0;
@@ -332,13 +355,14 @@ impl Origin {
 
     async fn load_one(
         &self,
-        permit: &LoadPermit,
+        permit: &RunningLoad,
         key: &Key,
         previous: Option<Value>,
         context: LoadContext<'_>,
     ) -> Result<OriginValue, Error> {
         let call = |deadline| self.loader.load(request(key.clone(), previous.clone(), context.config, deadline));
-        let loaded = self.call(permit.deadline(context.config), 1, call, context).await;
+        let loaded =
+            self.call(&permit.permit, slice::from_ref(key), permit.deadline(context.config), call, context).await;
         let mut result = loaded.and_then(|loaded| validate_loaded(loaded, previous, context.config));
         if let Ok(OriginValue { value: None, ttl }) = &mut result
             && context.config.negative_ttl.is_zero()
@@ -353,7 +377,7 @@ impl Origin {
     /// Sends one batch request. If the whole batch fails, no failure is recorded for its keys yet.
     async fn try_load_batch(
         &self,
-        permit: &LoadPermit,
+        permit: &RunningLoad,
         keys: &[Key],
         context: LoadContext<'_>,
     ) -> Result<Vec<Result<OriginValue, Error>>, Error> {
@@ -361,13 +385,14 @@ impl Origin {
             let requests = keys.iter().map(|key| request(key.clone(), None, context.config, deadline)).collect();
             self.loader.load_many(requests)
         };
-        let answers = self.call(permit.deadline(context.config), keys.len(), call, context).await?;
+        let answers = self.call(&permit.permit, keys, permit.deadline(context.config), call, context).await?;
         if answers.len() != keys.len() {
             let message = format!("the loader was asked for {} keys and answered {}", keys.len(), answers.len());
             return Err(Error::origin(message));
         }
         let answers = answers.into_iter().zip(keys).map(|(answer, key)| {
-            let result = answer.map_err(into_error).and_then(|loaded| validate_loaded(loaded, None, context.config));
+            let result =
+                answer.map_err(Error::from_origin).and_then(|loaded| validate_loaded(loaded, None, context.config));
             self.record_result(permit, key, &result);
             result
         });
@@ -375,14 +400,14 @@ impl Origin {
     }
 
     /// Reports the result of a load to the circuit breaker, and logs a failure.
-    fn record_result(&self, permit: &LoadPermit, key: &Key, result: &Result<OriginValue, Error>) {
+    fn record_result(&self, permit: &RunningLoad, key: &Key, result: &Result<OriginValue, Error>) {
         match result {
             Ok(_) => self.breaker.record_success(key),
             // A key that the loader rejects is the client's mistake, and says nothing about the origin.
             Err(error) if error.is_invalid() => {}
             Err(error) => {
                 self.log.failed("load", error, error.reason());
-                self.breaker.record_failure(key, error, permit.permit.acquired_at(), permit.response_count);
+                self.breaker.record_failure(key, error, permit.acquired_at, permit.response_count);
             }
         }
     }
@@ -390,8 +415,9 @@ impl Origin {
     /// Calls the loader, catching panics and recording metrics.
     async fn call<T, F>(
         &self,
+        permit: &Arc<CallPermit>,
+        keys: &[Key],
         deadline: Instant,
-        key_count: usize,
         call: impl FnOnce(Instant) -> F,
         context: LoadContext<'_>,
     ) -> Result<T, Error>
@@ -401,12 +427,13 @@ impl Origin {
         let LoadContext { clock, stats, .. } = context;
         let start = clock.now();
         // A loader may panic before its first await, too.
-        let loading = AssertUnwindSafe(async { call(deadline).await }).catch_unwind();
+        let loading = pin!(AssertUnwindSafe(async { call(deadline).await }).catch_unwind());
+        let loading = OriginCall::load(self, keys, Some(permit)).run(loading);
         let span = OpenSpan::child_of_current("larder.origin.load", SpanKind::Client);
         let loaded = within(span.as_deref(), pin!(tokio::time::timeout_at(deadline, loading))).await;
         let (result, label) = match loaded {
             Ok(Ok(Ok(loaded))) => (Ok(loaded), RequestResult::Ok),
-            Ok(Ok(Err(error))) => (Err(into_error(error)), RequestResult::Error),
+            Ok(Ok(Err(error))) => (Err(Error::from_origin(error)), RequestResult::Error),
             Ok(Err(_panic)) => {
                 (Err(Error::origin("the loader panicked: see the node's standard error")), RequestResult::Error)
             }
@@ -415,7 +442,7 @@ impl Origin {
         stats.duration.observe(clock.now().since(start));
         stats.results.of(label).add(1);
         if let Some(span) = span {
-            span.set("larder.keys", key_count);
+            span.set("larder.keys", keys.len());
             span.end_as(&result);
         }
         result
@@ -465,11 +492,4 @@ fn validate_loaded(loaded: Loaded, previous: Option<Value>, config: &GroupConfig
         }
     };
     Ok(OriginValue { value, ttl: loaded.ttl })
-}
-
-pub(super) fn into_error(error: LoadError) -> Error {
-    match error.downcast::<Error>() {
-        Ok(error) => *error,
-        Err(other) => Error::origin(other),
-    }
 }

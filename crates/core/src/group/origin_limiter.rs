@@ -79,6 +79,16 @@ impl OriginLimiter {
         grant.map_or_else(|_| Err(origin_busy_error()), |grant| grant.map_err(|_| origin_busy_error()))
     }
 
+    /// Waits for a permit, however long it takes. Such requests share the limit of write-behind flushes.
+    pub(super) async fn acquire_without_deadline(self) -> OriginPermit {
+        loop {
+            // Only a request that has a deadline is refused.
+            if let Ok(permit) = self.acquire(PermitKind::Write(None)).await {
+                return permit;
+            }
+        }
+    }
+
     fn permit(&self, kind: PermitKind, acquired_at: Instant) -> OriginPermit {
         OriginPermit { limiter: self.clone(), kind, acquired_at, is_used: false }
     }
@@ -97,6 +107,10 @@ impl OriginPermit {
     /// Marks the permit as used for a request, so that its latency is measured.
     pub(super) fn mark_as_used(&mut self) {
         self.is_used = true;
+    }
+
+    pub(super) fn limiter(&self) -> &OriginLimiter {
+        &self.limiter
     }
 
     pub(super) fn acquired_at(&self) -> Instant {

@@ -16,6 +16,7 @@ use super::{
     Group,
     admission::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, StorePermit, unproven_write_error},
     idempotency::{CompletedWrite, UNPROVEN, WriteFingerprint, WrittenVersion},
+    nested::CallPermit,
     origin::{LoadContext, Origin},
     unreachable_error,
 };
@@ -74,7 +75,7 @@ impl OriginOutcome {
             }
             Self::Unknown(error) => {
                 let message = format!("the origin may or may not have applied the write: {}", error.message());
-                Err(Error::new(ErrorKind::Indeterminate, message))
+                Err(Error::new(ErrorKind::Indeterminate, message).with_source_of(&error))
             }
         }
     }
@@ -310,7 +311,7 @@ impl Group {
             WriteOp::Put { value, ttl } => Change::Put(value.clone().with_expiry(ttl.filter(|ttl| !ttl.is_zero()))),
             WriteOp::Delete | WriteOp::Invalidate { .. } => Change::Delete,
         };
-        let mut permit = origin.acquire_write_permit(write.deadline).await?;
+        let permit = origin.acquire_write_permit(write.deadline).await?;
         let version = inner.node.next_version();
         let covered = inner.node.identity().reserve().covers(version.reading());
         timeout_at(write.deadline, covered)
@@ -321,10 +322,11 @@ impl Group {
         let config = self.config();
         let deadline = Instant::now() + config.hard_timeout;
         let update = Update { key, change, version, idempotency_key, deadline };
-        let outcome = origin.update(update, &mut permit, inner.node.clock(), &inner.stats.origin_write).await;
+        let permit = CallPermit::new(permit);
+        let outcome = origin.update(update, &permit, inner.node.clock(), &inner.stats.origin_write).await;
         let origin_outcome = match outcome {
             Ok(()) => {
-                let op = self.read_back(origin, write, deadline).await;
+                let op = self.read_back(origin, write, &permit, deadline).await;
                 if self.may_have_been_overtaken(locked, &commit) {
                     OriginOutcome::Unproven
                 } else {
@@ -332,16 +334,22 @@ impl Group {
                 }
             }
             Err(UpdateError::Refused(error) | UpdateError::Unreached(error)) => {
-                OriginOutcome::Refused(super::origin::into_error(error))
+                OriginOutcome::Refused(Error::from_origin(error))
             }
             Err(UpdateError::Conflict) => OriginOutcome::Conflict,
-            Err(UpdateError::Unknown(error)) => OriginOutcome::Unknown(super::origin::into_error(error)),
+            Err(UpdateError::Unknown(error)) => OriginOutcome::Unknown(Error::from_origin(error)),
         };
         Ok((commit, version, origin_outcome))
     }
 
     /// Returns the operation that makes the cache agree with an origin that has applied `write`.
-    async fn read_back(&self, origin: &Origin, write: &PeerWrite, deadline: Instant) -> WriteOp {
+    async fn read_back(
+        &self,
+        origin: &Origin,
+        write: &PeerWrite,
+        permit: &Arc<CallPermit>,
+        deadline: Instant,
+    ) -> WriteOp {
         let (WriteOp::Put { value: put, ttl }, true) = (&write.op, origin.reads_back()) else {
             return write.op.clone();
         };
@@ -349,7 +357,7 @@ impl Group {
         let (now, config) = (Instant::now(), self.config());
         let deadline = now + deadline.min(write.deadline).saturating_duration_since(now) / 2;
         let context = LoadContext { config: &config, clock: self.0.node.clock(), stats: &self.0.stats.origin_load };
-        let Some(mut value) = Box::pin(origin.read_back(&write.key, deadline, context)).await else {
+        let Some(mut value) = Box::pin(origin.read_back(&write.key, permit, deadline, context)).await else {
             return WriteOp::Invalidate { ends_guard: false };
         };
         if let Some(content_type) = put.content_type() {
@@ -405,7 +413,7 @@ impl Group {
         let is_known = !self.has_origin() || held.as_ref().is_some_and(|hit| now < hit.meta().fresh_until);
         match write.condition {
             // A key that is not cached may still exist at the origin.
-            Condition::IfAbsent if !is_known => match self.read_uncached(&write.key, write.deadline).await? {
+            Condition::IfAbsent if !is_known => match self.read_uncached(&write.key, write.deadline).await?.value {
                 Some(_) => Err(version_mismatch_error()),
                 None => Ok(()),
             },
@@ -414,7 +422,7 @@ impl Group {
                 if !is_known && self.0.store.last_version(write.key.as_bytes(), now) == Some(version) =>
             {
                 let current =
-                    self.read_uncached(&write.key, write.deadline).await?.ok_or_else(version_mismatch_error)?;
+                    self.read_uncached(&write.key, write.deadline).await?.value.ok_or_else(version_mismatch_error)?;
                 let is_unchanged = self.0.store.version_of(write.key.as_bytes(), Some(&current), now) == Some(version);
                 if is_unchanged { Ok(()) } else { Err(version_mismatch_error()) }
             }
@@ -455,7 +463,7 @@ impl Group {
             WriteOp::Put { value, ttl } => {
                 let ttl = ttl.or_else(|| inner.settings.get().ttl.map(|ttl| self.jittered(ttl)));
                 let fresh_until = ttl.map_or(Moment::NEVER, |ttl| now + ttl);
-                let keep_until = fresh_until;
+                let keep_until = self.retained_until(fresh_until);
                 let load_start = version.reading();
                 let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
                 // Unlike `insert`, `insert_if` keeps the old entry if the new value is too large.

@@ -46,8 +46,9 @@ impl Group {
         let (now, wall_ms) = (self.now(), self.0.node.clock().wall_ms());
         let (mut found, purges) = (Vec::with_capacity(keys.len()), self.0.store.purge_count());
         self.0.store.get_many(&keys, now, |index, hit| {
-            // Hot copies are only served to local callers.
-            let hit = hit.filter(|hit| hit.meta().tier == Tier::Main);
+            // Hot copies are only served to local callers, and a peek must not start a refresh.
+            let is_peek = matches!(requests[index].asked_as, ReceiverRole::Another);
+            let hit = hit.filter(|hit| hit.meta().tier == Tier::Main && !is_peek);
             let answer = hit.and_then(|hit| self.answer_from_hit(keys[index], hit, purges, now));
             found.push(answer.map(|answer| answer.into_peer_response(wall_ms)));
         });
@@ -163,7 +164,9 @@ impl Group {
             };
         }
         if request.asked_as == ReceiverRole::Another {
-            return ServeResult::Now(Ok(PeerResponse::NotHeld));
+            let wall_ms = self.0.node.clock().wall_ms();
+            let cached = self.cached_answer(key.as_bytes()).map(|answer| answer.into_peer_response(wall_ms));
+            return ServeResult::Now(Ok(cached.unwrap_or(PeerResponse::NotHeld)));
         }
         let first = match self.choose_serve_action(&request, slot, protocol) {
             ServeAction::Redirect(members) => {

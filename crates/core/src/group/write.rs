@@ -3,10 +3,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use tokio::time::{Instant, sleep};
 
-use super::{Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, owner_write::not_owner_error, traces::run_in, unreachable_error};
+use super::{
+    Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, nested::CallPermit, owner_write::not_owner_error, traces::run_in,
+    unreachable_error,
+};
 use crate::{
     Error, ErrorKind, Key, Store, Value, Version,
     behind::Records,
@@ -156,10 +159,24 @@ impl Group {
         let (group, key) = (self.name().clone(), Key::copy_from(key.as_ref())?);
         let write = PeerWrite { group, key, op, condition, idempotency_key, deadline, trace: None };
         self.check_write(&write)?;
+        if let Some(permit) = CallPermit::current() {
+            return self.write_nested(permit, write).await;
+        }
         if let Some(span) = self.start_write_span(&write) {
             return self.route_write_traced(span, write).await;
         }
         self.route_write(write).await
+    }
+
+    /// Writes for a loader or a writer.
+    fn write_nested(&self, permit: Arc<CallPermit>, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+        Box::pin(async move {
+            self.check_not_writing(write.key.as_bytes())?;
+            match self.start_write_span(&write) {
+                Some(span) => permit.free_during(self.route_write_traced(span, write)).await,
+                None => permit.free_during(self.route_write(write)).await,
+            }
+        })
     }
 
     /// Sends a write to the key's owner, retrying while ownership is changing.

@@ -86,6 +86,15 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         },
     },
     MetricFamily {
+        name: "larder_undecodable_values",
+        kind: MetricType::Counter,
+        labels: &["group"],
+        help: "Cached values that a typed call could not decode, or that had another schema version",
+        read: |sources, samples| {
+            sources.each_group(|name, group| samples.count(&[name], group.undecodable_values().sum()))
+        },
+    },
+    MetricFamily {
         name: "larder_load_locks",
         kind: MetricType::Counter,
         labels: &["group", "result"],

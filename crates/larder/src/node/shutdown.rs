@@ -41,7 +41,7 @@ impl Node {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
-    /// let node = std::sync::Arc::new(larder::Node::builder().start().await?);
+    /// let node = larder::Node::builder().start().await?;
     /// node.shutdown().await;
     /// assert!(*node.draining().borrow());
     /// # Ok(()) }

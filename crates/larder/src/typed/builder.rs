@@ -1,25 +1,21 @@
 //! [`GroupOfBuilder`], which configures and opens a [`GroupOf`].
 
-use std::{future::ready, marker::PhantomData, sync::Arc, time::Duration};
+use std::{collections::HashMap, marker::PhantomData, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
-use futures_util::{FutureExt, future::BoxFuture};
-use larder_core::{
-    Change, Error, ErrorKind, GroupConfig, Key, LoadError, Loader, Store, Update, UpdateError, store::Tags,
-};
+use futures_util::FutureExt;
+use larder_core::{Error, ErrorKind, GroupConfig, LoadError, flight::Flights, store::Tags};
 
 use super::{
-    Encoding, GroupKey, GroupOf, Json,
+    Encoding, GroupKey, GroupOf, Json, Shared,
+    codec::{TagsOf, TtlOf, ValueCodec},
     decoded::{CloneFn, DECODED_MAX, DecodedValues},
-    encoding::{TagsOf, ValueCodec},
-    key::parse_exact,
+    origin::{LoadFn, TypedLoader, WriteFn, decoding_store},
 };
-use crate::{GroupBuilder, Node, loader_fn, store_fn};
+use crate::{GroupBuilder, Node};
 
-type LoadFn<K, V> = Box<dyn Fn(K) -> BoxFuture<'static, Result<Option<V>, LoadError>> + Send + Sync>;
-type WriteFn<K, V> = Box<dyn Fn(K, Option<V>) -> BoxFuture<'static, Result<(), LoadError>> + Send + Sync>;
-
-/// Configures and opens a [`GroupOf`]. Every node of a cluster must open the group in the same way.
+/// Configures and opens a [`GroupOf`]. Every node of a cluster must open the group in the same way, apart from
+/// [changes of the value's type](Self::schema_version).
 #[must_use = "a group does nothing until it is opened"]
 pub struct GroupOfBuilder<'a, K, V, C = Json> {
     group: GroupBuilder<'a>,
@@ -33,6 +29,8 @@ struct GroupHooks<K, V> {
     /// The writer, with its delay if it writes behind.
     write: Option<(WriteFn<K, V>, Option<Duration>)>,
     tags_of: Option<TagsOf<V>>,
+    ttl_of: Option<TtlOf<V>>,
+    schema_version: u32,
     keep_decoded: Option<(usize, CloneFn<V>)>,
 }
 
@@ -41,20 +39,89 @@ impl Node {
     ///
     /// Give it a [loader](GroupOfBuilder::load), or fill it with [`GroupOf::get_with`] and [`GroupOf::put`].
     pub fn typed_group<K: GroupKey, V>(&self, name: impl Into<String>) -> GroupOfBuilder<'_, K, V> {
-        let hooks = GroupHooks { load: None, write: None, tags_of: None, keep_decoded: None };
+        let hooks =
+            GroupHooks { load: None, write: None, tags_of: None, ttl_of: None, schema_version: 0, keep_decoded: None };
         GroupOfBuilder { group: self.plain_group(name), encoding: Json, hooks }
     }
 }
 
 impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
-    /// Loads missing keys with `load`, which runs on the key's owner. `Ok(None)` means "not found". An error's message
-    /// is passed on to the callers that requested the key.
+    /// Loads missing keys with `load`, which runs on the key's owner. `Ok(None)` means "not found". It may get other
+    /// keys from the cache, but not its own.
+    ///
+    /// An error's message is passed on to the callers that requested the key. Errors for several keys in a row count as
+    /// an outage, and all loads back off. So wrap an error that says nothing about the origin's health, such as "the
+    /// user is suspended", with [`Error::for_one_key`].
     pub fn load<F, E>(mut self, load: impl Fn(K) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Option<V>, E>> + Send + 'static,
         E: Into<LoadError>,
     {
-        self.hooks.load = Some(Box::new(move |key| load(key).map(|loaded| loaded.map_err(Into::into)).boxed()));
+        self.hooks.load =
+            Some(LoadFn::One(Box::new(move |key| load(key).map(|result| result.map_err(Into::into)).boxed())));
+        self
+    }
+
+    /// Like [`load`](Self::load), and passes each call a clone of `state`, such as a connection pool.
+    pub fn load_with<S, F, E>(self, state: S, load: impl Fn(S, K) -> F + Send + Sync + 'static) -> Self
+    where
+        S: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<Option<V>, E>> + Send + 'static,
+        E: Into<LoadError>,
+    {
+        self.load(move |key| load(state.clone(), key))
+    }
+
+    /// Like [`load`](Self::load), in its place, for up to 500 keys at once: those of a [`GroupOf::get_many`] that one
+    /// node owns. A key that the map lacks is "not found". A batch that fails is tried again in halves.
+    pub fn load_many<F, E>(mut self, load: impl Fn(Vec<K>) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<HashMap<K, V>, E>> + Send + 'static,
+        E: Into<LoadError>,
+    {
+        self.hooks.load =
+            Some(LoadFn::Many(Box::new(move |keys| load(keys).map(|result| result.map_err(Into::into)).boxed())));
+        self
+    }
+
+    /// Like [`load_many`](Self::load_many), and passes each call a clone of `state`.
+    ///
+    /// ```
+    /// use std::{collections::HashMap, sync::Arc};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
+    /// # let node = larder::Node::builder().start().await?;
+    /// let table = Arc::new(HashMap::from([(1, 100), (2, 250)]));
+    /// let prices = node
+    ///     .typed_group::<u32, u64>("prices")
+    ///     .load_many_with(table, async |table, ids: Vec<_>| {
+    ///         Ok::<_, std::io::Error>(ids.into_iter().filter_map(|id| Some((id, *table.get(&id)?))).collect())
+    ///     })
+    ///     .open()?;
+    /// assert_eq!(prices.get(2).await?, Some(250));
+    /// # Ok(()) }
+    /// ```
+    pub fn load_many_with<S, F, E>(self, state: S, load: impl Fn(S, Vec<K>) -> F + Send + Sync + 'static) -> Self
+    where
+        S: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<HashMap<K, V>, E>> + Send + 'static,
+        E: Into<LoadError>,
+    {
+        self.load_many(move |keys| load(state.clone(), keys))
+    }
+
+    /// Marks the meaning of the values. Raise it when a value of the last release would decode but be misread, as after
+    /// a change of unit. The default is 0.
+    ///
+    /// No call returns a value of another version, and no writer gets one. Invalidations reach all versions.
+    pub fn schema_version(mut self, version: u32) -> Self {
+        self.hooks.schema_version = version;
+        self
+    }
+
+    /// Derives a ttl from each value that is loaded, filled or put. `None` leaves the group's [`ttl`](Self::ttl).
+    pub fn ttl_of(mut self, ttl_of: impl Fn(&K, &V) -> Option<Duration> + Send + Sync + 'static) -> Self {
+        self.hooks.ttl_of = Some(Box::new(move |key, value| ttl_of(&K::parse_key(key)?, value)));
         self
     }
 
@@ -70,24 +137,56 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     /// Passes each put and delete to `write` before acknowledging it. The value is `None` for a delete. It runs on the
     /// key's owner, one change of a key at a time. The group also needs a [loader](Self::load).
     ///
-    /// An error counts as an unknown outcome, so the key is reloaded. Return an [`UpdateError`] to say that the origin
+    /// An error counts as an unknown outcome, so the key is reloaded. Return an [`UpdateError`](crate::UpdateError) to say that the origin
     /// is unchanged.
+    ///
+    /// If the owner runs a release that would lose a part of the value, the put fails and may be retried.
     pub fn write_through<F, E>(self, write: impl Fn(K, Option<V>) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<LoadError>,
     {
-        self.write_with(write, None)
+        self.writer(write, None)
+    }
+
+    /// Like [`write_through`](Self::write_through), and passes each call a clone of `state`.
+    pub fn write_through_with<S, F, E>(
+        self,
+        state: S,
+        write: impl Fn(S, K, Option<V>) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        S: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<LoadError>,
+    {
+        self.write_through(move |key, value| write(state.clone(), key, value))
     }
 
     /// Like [`write_through`](Self::write_through), but acknowledges from the journal and calls `write` after `delay`,
-    /// as [`GroupBuilder::write_behind`] describes.
+    /// as [`GroupBuilder::write_behind`] describes. A value that the owner's release would not keep whole waits five
+    /// minutes for another owner, and then becomes a dead letter.
     pub fn write_behind<F, E>(self, write: impl Fn(K, Option<V>) -> F + Send + Sync + 'static, delay: Duration) -> Self
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<LoadError>,
     {
-        self.write_with(write, Some(delay))
+        self.writer(write, Some(delay))
+    }
+
+    /// Like [`write_behind`](Self::write_behind), and passes each call a clone of `state`.
+    pub fn write_behind_with<S, F, E>(
+        self,
+        state: S,
+        write: impl Fn(S, K, Option<V>) -> F + Send + Sync + 'static,
+        delay: Duration,
+    ) -> Self
+    where
+        S: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<LoadError>,
+    {
+        self.write_behind(move |key, value| write(state.clone(), key, value), delay)
     }
 
     /// Sets how values are converted to bytes. The default is [`Json`].
@@ -128,12 +227,13 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
         self.with(|group| group.stale_while_revalidate(window))
     }
 
-    /// Sets how long an expired value may be served if the [loader](Self::load) fails (RFC 5861).
+    /// Sets how long an expired value may be served if the [loader](Self::load) or [`GroupOf::get_with`] fails (RFC 5861).
     pub fn stale_if_error(self, window: Duration) -> Self {
         self.with(|group| group.stale_if_error(window))
     }
 
-    /// Sets the time limit for one load, by the loader or by [`GroupOf::get_with`]. The default is 10 s.
+    /// Sets the time limit for one load, by the loader or by [`GroupOf::get_with`]. The default is 10 s. Above that,
+    /// requests wait longer too, up to 60 s.
     pub fn hard_timeout(self, timeout: Duration) -> Self {
         self.with(|group| group.hard_timeout(timeout))
     }
@@ -159,21 +259,24 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     where
         C: Encoding<V>,
     {
-        let Self { mut group, encoding, hooks: GroupHooks { load, write, tags_of, keep_decoded } } = self;
+        let Self { mut group, encoding, hooks } = self;
+        let GroupHooks { load, write, tags_of, ttl_of, schema_version, keep_decoded } = hooks;
         if keep_decoded.is_some_and(|(len, _)| len > DECODED_MAX) {
             return Err(Error::new(ErrorKind::Invalid, format!("keep_decoded must be at most {DECODED_MAX}")));
         }
-        let codec = Arc::new(ValueCodec { encoding: Box::new(encoding), tags_of });
+        let parses_keys = load.is_some() || ttl_of.is_some();
+        let codec = Arc::new(ValueCodec { encoding: Box::new(encoding), tags_of, ttl_of, schema_version });
         if let Some(load) = load {
-            group = group.loader(encoding_loader(load, codec.clone())).cache_aside();
+            group = group.loader(TypedLoader { load, codec: codec.clone() }).cache_aside();
         }
         group = match write {
             None => group,
             Some((write, None)) => group.write_through(decoding_store(write, codec.clone())),
             Some((write, Some(delay))) => group.write_behind(decoding_store(write, codec.clone()), delay),
         };
-        let decoded = keep_decoded.map(|(len, clone)| Arc::new(DecodedValues::new(len, clone)));
-        Ok(GroupOf { group: group.open()?, codec, decoded, key: PhantomData })
+        let decoded = keep_decoded.map(|(len, clone)| DecodedValues::new(len, clone));
+        let shared = Arc::new(Shared { codec, decoded, updates: Flights::new(), parses_keys });
+        Ok(GroupOf { group: group.open()?, shared, key: PhantomData })
     }
 
     fn with(mut self, change: impl FnOnce(GroupBuilder<'a>) -> GroupBuilder<'a>) -> Self {
@@ -181,7 +284,7 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
         self
     }
 
-    fn write_with<F, E>(
+    fn writer<F, E>(
         mut self,
         write: impl Fn(K, Option<V>) -> F + Send + Sync + 'static,
         delay: Option<Duration>,
@@ -190,30 +293,8 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<LoadError>,
     {
-        let write = move |key, value| write(key, value).map(|written| written.map_err(Into::into)).boxed();
+        let write = move |(key, value)| write(key, value).map(|result| result.map_err(Into::into)).boxed();
         self.hooks.write = Some((Box::new(write), delay));
         self
     }
-}
-
-fn encoding_loader<K: GroupKey, V: Send + 'static>(load: LoadFn<K, V>, codec: Arc<ValueCodec<V>>) -> impl Loader {
-    loader_fn(move |key: Key| {
-        // An HTTP client can ask for any bytes. If they are not a `K`, no such key exists.
-        let loading = parse_exact(key.as_bytes()).map_or_else(|| ready(Ok(None)).boxed(), &load);
-        let codec = codec.clone();
-        async move { codec.encode_loaded(loading.await?) }
-    })
-}
-
-fn decoding_store<K: GroupKey, V: Send + 'static>(write: WriteFn<K, V>, codec: Arc<ValueCodec<V>>) -> impl Store {
-    store_fn(move |update: Update| {
-        let key = parse_exact(update.key.as_bytes());
-        let key = key.ok_or_else(|| UpdateError::refused("the key is not of the group's type"));
-        let value = match &update.change {
-            Change::Put(value) => codec.decode(value).map(Some).map_err(|error| UpdateError::Refused(error.into())),
-            Change::Delete => Ok(None),
-        };
-        let writing = key.and_then(|key| Ok(write(key, value?)));
-        async move { writing?.await.map_err(|error| error.downcast().map_or_else(UpdateError::Unknown, |known| *known)) }
-    })
 }

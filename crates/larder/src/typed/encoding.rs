@@ -1,10 +1,12 @@
 //! [`Encoding`]: how a value of the program's own type becomes bytes, and back.
 
-use larder_core::{
-    Error, ErrorKind, LoadError, Value,
-    store::{TAGS_MAX, Tags},
-};
+use larder_core::{LoadError, Value};
 use serde::{Serialize, de::DeserializeOwned};
+
+use super::{
+    inspect::{Format, check},
+    json_loss,
+};
 
 /// Converts the values of a [`GroupOf`](crate::GroupOf) to and from bytes. Every node must use the same encoding for a
 /// group.
@@ -43,28 +45,55 @@ pub trait Encoding<V>: Send + Sync + 'static {
     ///
     /// Fails if the bytes are not a `V`.
     fn decode(&self, value: &Value) -> Result<V, LoadError>;
+
+    /// Returns whether [`encode`](Self::encode) can succeed for a value that would not come back, as serde's attributes
+    /// allow. The group then decodes each value before it stores it.
+    fn needs_read_back(&self) -> bool {
+        false
+    }
+
+    /// Names a part of `encoded` that `decoded` lacks, such as a field of a later release. The group then does not
+    /// write `decoded` in its place. Implement this if [`decode`](Self::decode) skips what it does not know, as
+    /// protobuf does.
+    fn lost_in_decoding(&self, _encoded: &Value, _decoded: &V) -> Option<String> {
+        None
+    }
 }
 
 /// JSON, the default [`Encoding`]. Any language can read it, and it tolerates added fields during a rolling upgrade.
+///
+/// It refuses NaN and the infinities. It can't tell `Some(None)` or `Some(())` from `None`, nor untagged variants of
+/// the same shape from each other.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Json;
 
 impl<V: Serialize + DeserializeOwned> Encoding<V> for Json {
     fn encode(&self, value: &V) -> Result<Value, LoadError> {
-        Ok(encode_json(value)?)
+        encode_json(value)
     }
 
     fn decode(&self, value: &Value) -> Result<V, LoadError> {
         Ok(serde_json::from_slice(value)?)
     }
+
+    fn needs_read_back(&self) -> bool {
+        true
+    }
+
+    fn lost_in_decoding(&self, encoded: &Value, decoded: &V) -> Option<String> {
+        json_loss::find(encoded, decoded)
+    }
 }
 
-pub(super) fn encode_json<V: Serialize>(value: &V) -> serde_json::Result<Value> {
+pub(super) fn encode_json<V: Serialize>(value: &V) -> Result<Value, LoadError> {
+    check(value, Format::Json)?;
     Ok(Value::new(serde_json::to_vec(value)?).with_content_type("application/json"))
 }
 
-/// A compact binary [`Encoding`] that decodes faster than JSON (feature `postcard`). It stores no field names, so give
-/// the group a new name when the type changes.
+/// A compact binary [`Encoding`] that decodes faster than JSON (feature `postcard`). It stores no field names, so raise
+/// the group's [schema version](crate::GroupOfBuilder::schema_version) whenever the type changes.
+///
+/// It refuses what it could not read back: skipped and flattened fields, and enums with `tag` or `untagged`.
 #[cfg(feature = "postcard")]
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Postcard;
@@ -72,45 +101,22 @@ pub struct Postcard;
 #[cfg(feature = "postcard")]
 impl<V: Serialize + DeserializeOwned> Encoding<V> for Postcard {
     fn encode(&self, value: &V) -> Result<Value, LoadError> {
+        check(value, Format::Positional)?;
         Ok(Value::new(postcard::to_stdvec(value)?))
     }
 
     fn decode(&self, value: &Value) -> Result<V, LoadError> {
-        match postcard::take_from_bytes(value)? {
-            (value, []) => Ok(value),
-            (_, rest) => Err(format!("{} bytes are left over", rest.len()).into()),
+        match postcard::take_from_bytes(value) {
+            Ok((value, [])) => Ok(value),
+            Ok((_, rest)) => Err(format!("{} bytes are left over", rest.len()).into()),
+            Err(postcard::Error::WontImplement) => {
+                Err("postcard can't read enums with `tag` or `untagged`, nor values of any type: use JSON".into())
+            }
+            Err(error) => Err(error.into()),
         }
     }
-}
 
-/// Computes a value's tags, or returns `None` if it has too many.
-pub(super) type TagsOf<V> = Box<dyn Fn(&V) -> Option<Tags> + Send + Sync>;
-
-/// A group's encoding and tags. Loads, fills and puts all pass through it, so no value lacks its tags.
-pub(super) struct ValueCodec<V> {
-    pub(super) encoding: Box<dyn Encoding<V>>,
-    pub(super) tags_of: Option<TagsOf<V>>,
-}
-
-impl<V: 'static> ValueCodec<V> {
-    pub(super) fn encode(&self, value: &V) -> Result<Value, Error> {
-        let invalid = |message: String| Error::new(ErrorKind::Invalid, message).about_one_key();
-        let encoded = self.encoding.encode(value);
-        let encoded = encoded.map_err(|error| invalid(format!("the value can't be encoded: {error}")))?;
-        let Some(tags_of) = &self.tags_of else { return Ok(encoded) };
-        let tags = tags_of(value).ok_or_else(|| invalid(format!("the value has more than {TAGS_MAX} tags")))?;
-        Ok(encoded.with_tags(tags))
-    }
-
-    pub(super) fn encode_loaded(&self, value: Option<V>) -> Result<Option<Value>, LoadError> {
-        Ok(value.map(|value| self.encode(&value)).transpose()?)
-    }
-
-    pub(super) fn decode(&self, value: &Value) -> Result<V, Error> {
-        self.encoding.decode(value).map_err(|error| {
-            Error::origin(format!(
-                "the value is not of the group's type ({error}): invalidate it, or rename the group when its type changes"
-            ))
-        })
+    fn needs_read_back(&self) -> bool {
+        true
     }
 }

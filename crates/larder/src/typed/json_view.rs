@@ -57,6 +57,7 @@ impl<T: Serialize + DeserializeOwned> TypedGroup<T> {
     /// See [`Group::put`]. Also returns [`ErrorKind::Invalid`] if the value cannot be encoded as JSON.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: &T) -> Result<(), Error> {
         let value = encode_json(value)
+            .and_then(|encoded| Ok(serde_json::from_slice::<T>(&encoded).map(|_| encoded)?))
             .map_err(|error| Error::new(ErrorKind::Invalid, format!("the value can't be written as JSON: {error}")))?;
         self.group.put(key, value).await
     }
@@ -89,7 +90,7 @@ where
         let load = load(key);
         async move {
             let value = load.await.map_err(Into::<LoadError>::into)?;
-            value.as_ref().map(encode_json).transpose().map_err(LoadError::from)
+            value.as_ref().map(encode_json).transpose().map_err(Error::for_one_key).map_err(LoadError::from)
         }
     })
 }

@@ -1,23 +1,30 @@
 //! [`GroupOf`]: a group with keys and values of the program's own types.
 //!
-//! The cache holds bytes, so that any node and any language can read them. `key.rs` and `encoding.rs` convert to and
-//! from them, and `decoded.rs` saves the conversion for hot keys.
+//! The cache holds bytes, so that any node and any language can read them. `key.rs` and `codec.rs` convert to and from
+//! them, and `decoded.rs` saves the conversion for hot keys. During a deploy the bytes may come from another release, so
+//! a value that can't be decoded is a miss wherever it can be loaded again.
 
 mod builder;
+mod codec;
 mod decoded;
 mod encoding;
 mod events;
+mod inspect;
+mod json_loss;
 mod json_view;
 mod key;
+mod origin;
+mod parts;
 #[cfg(test)]
 mod tests;
+mod update;
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
-    Answer, Error, LoadError, Outcome, Value,
-    group::{GET_MANY_MAX, TIMEOUT_DEFAULT},
-    peer::Condition,
+    Answer, Error, ErrorKind, Excerpt, LoadError, Outcome, Value, flight::Flights, group::GET_MANY_MAX,
+    peer::Condition, store::Tier,
 };
 
 #[cfg(feature = "postcard")]
@@ -28,8 +35,9 @@ pub use self::{
     events::Events,
     json_view::{TypedGroup, typed_loader_fn},
     key::{AsKey, GroupKey, KeyBuffer},
+    parts::Parts,
 };
-use self::{decoded::DecodedValues, encoding::ValueCodec};
+use self::{codec::ValueCodec, decoded::DecodedValues, key::parse_exact};
 use crate::Group;
 
 /// A [`Group`] with keys of type `K` and values of type `V`, from [`Node::typed_group`](crate::Node::typed_group). Cheap
@@ -60,27 +68,63 @@ use crate::Group;
 /// ```
 pub struct GroupOf<K, V> {
     group: Group,
-    codec: Arc<ValueCodec<V>>,
-    decoded: Option<Arc<DecodedValues<V>>>,
+    shared: Arc<Shared<V>>,
     key: std::marker::PhantomData<fn(K) -> K>,
 }
 
+/// What the clones of a [`GroupOf`] share.
+struct Shared<V> {
+    codec: Arc<ValueCodec<V>>,
+    decoded: Option<DecodedValues<V>>,
+    /// Queues this node's updates of each key.
+    updates: Flights<()>,
+    /// Whether a key's bytes are turned back into a `K`, for the loader or for `ttl_of`.
+    parses_keys: bool,
+}
+
+/// An encoded value with a ttl in the place of the group's.
+type EncodedPut = (Value, Option<Duration>);
+
 impl<K: GroupKey, V: 'static> GroupOf<K, V> {
-    /// Returns the value of `key`, or `None` if it does not exist.
+    /// Returns the value of `key`, or `None` if it does not exist. A cached value that can't be decoded is loaded again.
     ///
     /// # Errors
     ///
-    /// See [`Group::get`]. Also [`ErrorKind::Origin`](crate::ErrorKind::Origin) if the cached bytes are not a `V`.
+    /// See [`Group::get`]. Also:
+    ///
+    /// - [`ErrorKind::Invalid`] if the loader could not restore the key from its bytes.
+    /// - [`ErrorKind::Origin`] if the cached bytes are not a `V` and the group has no loader.
+    /// - [`ErrorKind::OwnerUnreachable`] if they are not a `V`, and are an unflushed write.
     pub async fn get(&self, key: impl AsKey<K>) -> Result<Option<V>, Error> {
         let (key, group) = (KeyBuffer::of(&key), self.group.core());
-        match group.get_now(&key) {
-            Some(answer) => self.decode_answer(&key, &answer),
-            None => self.decode_answer(&key, &group.fetch(&key, TIMEOUT_DEFAULT).await?),
+        let answer = match group.get_now(&key) {
+            Some(answer) => answer,
+            None => {
+                self.check_key(&key)?;
+                group.fetch(&key, group.default_timeout()).await?
+            }
+        };
+        if let Some(result) = self.read(&key, &answer) {
+            return result;
         }
+        let answer = self.reload(&key, answer).await?;
+        self.decode(&key, &answer)
+    }
+
+    /// Returns the value of `key` if the cluster has it cached and it is fresh. It never calls the loader.
+    ///
+    /// # Errors
+    ///
+    /// As for [`get`](Self::get), but no stand-in answers for an unreachable owner.
+    pub async fn peek(&self, key: impl AsKey<K>) -> Result<Option<V>, Error> {
+        let (key, group) = (self.checked_key(&key)?, self.group.core());
+        let answer = group.peek(&key, group.default_timeout()).await?;
+        answer.and_then(|answer| self.read(&key, &answer)).unwrap_or(Ok(None))
     }
 
     /// Returns the value of `key`, and on a miss runs `load` in this task, once in the whole cluster. The group must
     /// have no loader. See [`Group::get_with`] for what happens when `load` fails, hangs or is overtaken by a write.
+    /// A cached value that can't be decoded is replaced.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
@@ -100,22 +144,46 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         F: Future<Output = Result<Option<V>, E>>,
         E: Into<LoadError>,
     {
-        let key = KeyBuffer::of(&key);
-        let load = move || async move { self.codec.encode_loaded(load().await.map_err(Into::into)?) };
-        self.decode_answer(&key, &self.group.core().get_with(&*key, load).await?)
+        let (key, group, codec) = (self.checked_key(&key)?, self.group.core(), &*self.shared.codec);
+        let (mut load, mut is_replacing) = (Some(load), false);
+        loop {
+            let (key, unused) = (&*key, &mut load);
+            let run = move || async move {
+                let load = unused.take().ok_or("the closure has run already")?;
+                let loaded = load().await.map_err(Into::into)?;
+                Ok(codec.encode_loaded(key, loaded)?)
+            };
+            let answer = group.get_with_ttl(key, &|value| codec.can_decode(value), is_replacing, run).await?;
+            // Only a second attempt tests values before it takes them, so that a hit is decoded once.
+            match self.decode(key, &answer) {
+                Err(_) if !is_replacing => group.undecodable_values().add(1),
+                result => return result,
+            }
+            is_replacing = true;
+        }
     }
 
-    /// Gets any number of keys, and returns each with its result, in order. Keys with the same owner share requests.
+    /// Gets any number of keys, and returns each with its result, in order. Keys with the same owner share requests, and
+    /// calls of a [batch loader](GroupOfBuilder::load_many).
     pub async fn get_many<Q: AsKey<K>>(&self, keys: impl IntoIterator<Item = Q>) -> Vec<(Q, Result<Option<V>, Error>)> {
         let keys: Vec<Q> = keys.into_iter().collect();
         let encoded: Vec<KeyBuffer> = keys.iter().map(KeyBuffer::of).collect();
-        let mut results = Vec::with_capacity(keys.len());
+        let (group, mut results) = (self.group.core(), Vec::with_capacity(keys.len()));
         for batch in encoded.chunks(GET_MANY_MAX) {
-            match self.group.core().get_many(batch, TIMEOUT_DEFAULT).await {
-                Ok(answers) => {
-                    results.extend(batch.iter().zip(answers).map(|(key, answer)| self.decode_answer(key, &answer?)));
-                }
-                Err(error) => results.extend(batch.iter().map(|_| Err(error.clone()))),
+            let answers = group.get_many(batch, group.default_timeout()).await;
+            let answers = answers.unwrap_or_else(|error| vec![Err(error); batch.len()]);
+            let mut reloads = Vec::new();
+            for (key, answer) in batch.iter().zip(answers) {
+                let place = results.len();
+                results.push(answer.and_then(|answer| {
+                    self.read(key, &answer).unwrap_or_else(|| {
+                        reloads.push(async move { (place, key, self.reload(key, answer).await) });
+                        Ok(None)
+                    })
+                }));
+            }
+            for (place, key, answer) in join_all(reloads).await {
+                results[place] = answer.and_then(|answer| self.decode(key, &answer));
             }
         }
         keys.into_iter().zip(results).collect()
@@ -128,19 +196,22 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     ///
     /// # Errors
     ///
-    /// See [`Group::put`]. Also [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the value can't be encoded or has
-    /// more than 15 tags.
+    /// See [`Group::put`]. Also [`ErrorKind::Invalid`] if the value would not come back as it is or has more than 15
+    /// tags, and [`ErrorKind::OwnerUnreachable`] if the owner's writer is of a release that would lose a part of it.
     pub async fn put(&self, key: impl AsKey<K>, value: &V) -> Result<(), Error> {
-        self.store(KeyBuffer::of(&key), self.codec.encode(value)?, None).await
+        let key = self.checked_key(&key)?;
+        self.store(&key, self.encode_put(&key, value)?, Condition::Always).await
     }
 
-    /// Like [`put`](Self::put), with a ttl in the place of the group's.
+    /// Like [`put`](Self::put), with a ttl in the place of the group's and of [`ttl_of`](GroupOfBuilder::ttl_of).
     ///
     /// # Errors
     ///
     /// As for [`put`](Self::put).
     pub async fn put_with_ttl(&self, key: impl AsKey<K>, value: &V, ttl: Duration) -> Result<(), Error> {
-        self.store(KeyBuffer::of(&key), self.codec.encode(value)?, Some(ttl)).await
+        let key = self.checked_key(&key)?;
+        let (value, _) = self.encode_put(&key, value)?;
+        self.store(&key, (value, Some(ttl)), Condition::Always).await
     }
 
     /// Deletes a value, also from the origin if the group writes to it.
@@ -149,7 +220,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     ///
     /// See [`Group::delete`].
     pub async fn delete(&self, key: impl AsKey<K>) -> Result<(), Error> {
-        self.group.delete(KeyBuffer::of(&key)).await
+        self.group.delete(self.checked_key(&key)?).await
     }
 
     /// Removes `key` from the cache on every node. A load that is in flight is not cached.
@@ -191,26 +262,72 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         &self.group
     }
 
-    async fn store(&self, key: KeyBuffer, value: Value, ttl: Option<Duration>) -> Result<(), Error> {
-        self.group.core().put(key, value, ttl, Condition::Always, TIMEOUT_DEFAULT).await.map(drop)
+    fn checked_key(&self, key: &impl AsKey<K>) -> Result<KeyBuffer, Error> {
+        let key = KeyBuffer::of(key);
+        self.check_key(&key).map(|()| key)
+    }
+
+    /// Fails for a key that the loader would take for an HTTP client's mistake, and report as "not found".
+    fn check_key(&self, key: &[u8]) -> Result<(), Error> {
+        if !self.shared.parses_keys || parse_exact::<K>(key).is_some() {
+            return Ok(());
+        }
+        let (text, name) = (Excerpt(key.escape_ascii()), std::any::type_name::<K>());
+        let message = format!("the key \"{text}\" does not parse back: make Display and FromStr of {name} agree");
+        Err(Error::new(ErrorKind::Invalid, message))
+    }
+
+    fn encode_put(&self, key: &[u8], value: &V) -> Result<EncodedPut, Error> {
+        let (group, codec) = (self.group.core(), &self.shared.codec);
+        let encoded = codec.encode_put(value)?;
+        let has_writer = group.writes_through() || group.writes_behind();
+        Ok((if has_writer { encoded.marked_as_typed() } else { encoded }, codec.ttl(key, value)))
+    }
+
+    async fn store(&self, key: &[u8], (value, ttl): EncodedPut, condition: Condition) -> Result<(), Error> {
+        let group = self.group.core();
+        group.put(key, value, ttl, condition, group.default_timeout()).await.map(drop)
+    }
+
+    /// Returns the result of a get, or `None` if the value has to be [loaded again](Self::reload).
+    #[inline]
+    fn read(&self, key: &[u8], answer: &Answer) -> Option<Result<Option<V>, Error>> {
+        let error = match self.decode(key, answer) {
+            Ok(None) => return Some(self.check_key(key).map(|()| None)),
+            Ok(value) => return Some(Ok(value)),
+            Err(error) => error,
+        };
+        let group = self.group.core();
+        group.undecodable_values().add(1);
+        // Without a loader, the bytes may be the only copy. A new schema version declares the old values void.
+        let is_void = answer.value.as_ref().is_some_and(|value| !self.shared.codec.has_own_version(value));
+        (!group.has_origin()).then(|| if is_void { Ok(None) } else { Err(error) })
+    }
+
+    /// Replaces an answer that can't be decoded. Boxed, to keep the future of a hit small.
+    fn reload<'a>(&'a self, key: &'a [u8], answer: Answer) -> BoxFuture<'a, Result<Answer, Error>> {
+        let (group, codec) = (self.group.core(), &*self.shared.codec);
+        Box::pin(async move { group.replace_unreadable(key, answer, &|value| codec.can_decode(value), true).await })
     }
 
     /// Decodes an answer. The cache has already decided that it may be served, so a kept value can't be stale.
     #[inline]
-    fn decode_answer(&self, key: &[u8], answer: &Answer) -> Result<Option<V>, Error> {
+    fn decode(&self, key: &[u8], answer: &Answer) -> Result<Option<V>, Error> {
+        let Shared { codec, decoded, .. } = &*self.shared;
         let Some(value) = &answer.value else { return Ok(None) };
-        match (&self.decoded, answer.version, answer.outcome) {
-            (Some(decoded), Some(version), Outcome::Hit(_)) => {
-                decoded.get_or_insert(key, version, || self.codec.decode(value)).map(Some)
+        match (decoded, answer.version, answer.outcome) {
+            // A substitute has the version of the value that it replaces, but expires sooner.
+            (Some(decoded), Some(version), Outcome::Hit(Tier::Main | Tier::Hot)) => {
+                decoded.get_or_insert(key, version, || codec.decode(value)).map(Some)
             }
-            _ => self.codec.decode(value).map(Some),
+            _ => codec.decode(value).map(Some),
         }
     }
 }
 
 impl<K, V> Clone for GroupOf<K, V> {
     fn clone(&self) -> Self {
-        Self { group: self.group.clone(), codec: self.codec.clone(), decoded: self.decoded.clone(), key: self.key }
+        Self { group: self.group.clone(), shared: self.shared.clone(), key: self.key }
     }
 }
 

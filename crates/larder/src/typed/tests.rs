@@ -102,7 +102,7 @@ async fn get_many_takes_more_keys_than_one_request_and_keeps_their_order() {
 
 #[tokio::test]
 async fn bytes_of_another_type_are_an_error_that_names_the_cure() {
-    let (users, _) = open_users(&start().await);
+    let users = start().await.typed_group::<i64, User>("users").open().unwrap();
     users.group().put("1", "[]").await.unwrap();
     assert!(users.get(1).await.unwrap_err().message().contains("invalidate it"));
 }

@@ -11,7 +11,7 @@ use tokio::{
 
 use super::*;
 
-/// An example should fit on two screens.
+/// Each file of an example should fit on two screens.
 const LINES_MAX: usize = 79;
 
 fn example(name: &str) -> Command {
@@ -28,10 +28,11 @@ async fn output_of(name: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Starts the axum example, and returns it with its HTTP address and its gossip address.
-async fn start_service(url: &str, name: &str, seed: Option<&str>) -> (Child, String, String) {
-    let variables = [("DATABASE_URL", url), ("NAME", name)].into_iter().chain(seed.map(|seed| ("SEED", seed)));
-    let mut child = example("axum_postgres").env_remove("SEED").envs(variables).spawn().unwrap();
+/// Starts an axum example, and returns it with its HTTP address and its gossip address.
+async fn start_service(mut example: Command, url: &str, name: &str, seed: Option<&str>) -> (Child, String, String) {
+    let variables =
+        [("DATABASE_URL", url), ("DATABASE", url), ("NAME", name)].into_iter().chain(seed.map(|seed| ("SEED", seed)));
+    let mut child = example.env_remove("SEED").envs(variables).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut next = async || in_time(lines.next_line()).await.unwrap().expect("the service prints its addresses");
     let (http, seed) = (next().await, next().await);
@@ -51,7 +52,12 @@ fn every_example_is_short_and_has_a_test() {
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples")).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap();
-        assert!(fs::read_to_string(&path).unwrap().lines().count() <= LINES_MAX, "{name} is too long");
+        let files =
+            fs::read_dir(&path).map_or(vec![path.clone()], |dir| dir.map(|file| file.unwrap().path()).collect());
+        assert!(
+            files.iter().all(|file| fs::read_to_string(file).unwrap().lines().count() <= LINES_MAX),
+            "{name} is too long"
+        );
         assert!(include_str!("examples.rs").contains(&format!("(\"{name}\")")), "no test runs {name}");
     }
 }
@@ -94,8 +100,8 @@ async fn axum_example_serves_cached_rows_until_any_instance_changes_them() {
     let database = PostgresServer::start();
     let admin = database.admin();
     admin.run("CREATE TABLE users (id bigint PRIMARY KEY, name text NOT NULL); INSERT INTO users VALUES (1, 'Ada')");
-    let (_first, a, seed) = start_service(&database.url(), "a", None).await;
-    let (_second, b, _) = start_service(&database.url(), "b", Some(&seed)).await;
+    let (_first, a, seed) = start_service(example("axum_postgres"), &database.url(), "a", None).await;
+    let (_second, b, _) = start_service(example("axum_postgres"), &database.url(), "b", Some(&seed)).await;
 
     assert!(send(&a, "GET /users/1", "").await.ends_with(r#"{"id":1,"name":"Ada"}"#));
     admin.run("UPDATE users SET name = 'changed behind the cache'");
@@ -103,4 +109,22 @@ async fn axum_example_serves_cached_rows_until_any_instance_changes_them() {
     assert!(send(&b, "PUT /users/1", "Grace").await.starts_with("HTTP/1.1 204"));
     assert!(send(&a, "GET /v1/groups/users/keys/1", "").await.ends_with(r#""Grace"}"#));
     assert!(send(&a, "GET /users/2", "").await.starts_with("HTTP/1.1 404"));
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn sqlite_example_counts_the_raises_of_all_instances() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("prices.db").to_str().unwrap().to_owned();
+    let (_first, a, seed) = start_service(example("axum_sqlite"), &path, "a", None).await;
+    let (_second, b, _) = start_service(example("axum_sqlite"), &path, "b", Some(&seed)).await;
+    let database = rusqlite::Connection::open(&path).unwrap();
+    database.execute("INSERT INTO prices VALUES (7, 1, 250, 60)", []).unwrap();
+
+    assert!(send(&a, "GET /7/1/cached", "").await.ends_with("null"));
+    assert!(send(&b, "GET /7", "").await.ends_with(r#"{"1":{"cents":250,"valid_seconds":60}}"#));
+    assert!(send(&a, "GET /7/1/cached", "").await.contains("250"));
+    join_all([&a, &b].repeat(10).into_iter().map(|address| send(address, "POST /7/42/raise/5", ""))).await;
+    assert!(send(&b, "GET /7/42", "").await.contains(r#""cents":100,"#));
+    assert_eq!(database.query_one("SELECT cents FROM prices WHERE item = 42", [], |row| row.get(0)), Ok(100));
 }

@@ -12,7 +12,9 @@ mod mistakes;
 mod mounting;
 mod old_programs;
 mod processes;
+mod releases;
 mod stopping;
+mod typed;
 mod web;
 
 use std::{

@@ -20,7 +20,7 @@ const CALLERS: usize = 1_000;
 const BRIEF_FILL_TIME: Duration = Duration::from_secs(2);
 
 /// Marks the program's replies among the test harness's own output.
-const REPLY: &str = "reply: ";
+pub(super) const REPLY: &str = "reply: ";
 
 #[derive(serde::Serialize, serde::Deserialize, PartialEq, Debug)]
 struct User {
@@ -123,7 +123,7 @@ async fn program() {
     node.shutdown().await;
 }
 
-struct Program {
+pub(super) struct Program {
     child: Child,
     commands: ChildStdin,
     replies: Lines<BufReader<ChildStdout>>,
@@ -132,29 +132,37 @@ struct Program {
 impl Program {
     /// Starts two programs and waits until they have formed a cluster. Also returns a key of `brief` that the first owns.
     async fn start_two() -> ([Self; 2], String) {
-        let mut a = Self::spawn("a", None);
-        let mut b = Self::spawn("b", Some(&a.reply().await));
+        let mut a = Self::spawn("processes::program", "a", None);
+        let mut b = Self::spawn("processes::program", "b", Some(&a.reply().await));
         b.reply().await;
         b.run("form").await;
         let key = a.run("form").await;
         ([a, b], key)
     }
 
-    fn spawn(name: &str, seed: Option<&str>) -> Self {
+    /// Runs the ignored test `program` as the node `name`.
+    pub(super) fn spawn(program: &str, name: &str, seed: Option<&str>) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
-        command.args(["--exact", "processes::program", "--ignored", "--nocapture"]).env("LARDER_TEST_NAME", name);
+        command.args(["--exact", program, "--ignored", "--nocapture"]).env("LARDER_TEST_NAME", name);
         command.envs(seed.map(|seed| ("LARDER_TEST_SEED", seed)));
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let (commands, replies) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()).lines());
         Self { child, commands, replies }
     }
 
-    async fn run(&mut self, command: &str) -> String {
+    /// Ends the program's input, and waits until it has shut its node down.
+    pub(super) async fn stop(self) {
+        let Self { mut child, commands, replies: _still_open } = self;
+        drop(commands);
+        assert!(in_time(child.wait()).await.unwrap().success());
+    }
+
+    pub(super) async fn run(&mut self, command: &str) -> String {
         self.commands.write_all(format!("{command}\n").as_bytes()).await.unwrap();
         self.reply().await
     }
 
-    async fn reply(&mut self) -> String {
+    pub(super) async fn reply(&mut self) -> String {
         loop {
             let line = in_time(self.replies.next_line()).await.unwrap().expect("the program is running");
             if let Some(reply) = line.strip_prefix(REPLY) {
@@ -176,9 +184,8 @@ async fn a_thousand_callers_in_each_of_two_processes_cost_one_load() {
         loads.sort();
         assert_eq!(loads, ["0", "1"], "{crowd}");
     }
-    for Program { mut child, commands, replies: _still_open } in programs {
-        drop(commands);
-        assert!(in_time(child.wait()).await.unwrap().success());
+    for program in programs {
+        program.stop().await;
     }
 }
 

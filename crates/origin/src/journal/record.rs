@@ -34,7 +34,7 @@ const CHECKSUM_LEN: usize = 4;
 /// Returns the name of the first text field that exceeds [`TEXT_LEN_MAX`], if any.
 pub(super) fn find_oversized_field(record: &Record) -> Option<&'static str> {
     let content_type = match &record.change {
-        Change::Put(value) => value.content_type(),
+        Change::Put(value) => value.marked_content_type(),
         Change::Delete => None,
     };
     let holder = match &record.holder {
@@ -143,7 +143,7 @@ const HAS_TAGS: u8 = 32;
 /// Encodes a record for storage under the given table key.
 pub(super) fn encode(place: &[u8], record: &Record) -> Vec<u8> {
     let (value, content_type) = match &record.change {
-        Change::Put(value) => (Some(value), value.content_type()),
+        Change::Put(value) => (Some(value), value.marked_content_type()),
         Change::Delete => (None, None),
     };
     let holder = match &record.holder {

@@ -71,7 +71,7 @@ impl FrameBuilder {
             WriteOp::Invalidate { ends_guard } => Op::Invalidate(proto::Invalidate { ends_guard }),
             WriteOp::Put { value, ttl } => {
                 let tags = convert::encode_tags(&value);
-                let content_type = value.content_type().map(str::to_owned).unwrap_or_default();
+                let content_type = value.marked_content_type().map(str::to_owned).unwrap_or_default();
                 let (mut value, mut chunked_len) = (value.into_bytes(), 0);
                 if chunks::needs_chunking(value.len()) {
                     chunked_len = value.len() as u64;
@@ -130,7 +130,7 @@ pub(super) fn write_len(write: &PeerWrite) -> usize {
     let value_len = match &write.op {
         WriteOp::Put { value, .. } => {
             let inline_len = if chunks::needs_chunking(value.len()) { 0 } else { value.len() };
-            inline_len + value.content_type().map_or(0, str::len)
+            inline_len + value.marked_content_type().map_or(0, str::len)
         }
         WriteOp::Delete | WriteOp::Invalidate { .. } => 0,
     };

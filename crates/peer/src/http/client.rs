@@ -282,7 +282,7 @@ impl<C: Connect> HttpLink<C> {
                 head.headers.insert(headers::TTL_MS, headers::millis(ttl));
             }
         }
-        if let Some(media_type) = value.content_type().and_then(|it| HeaderValue::from_str(it).ok()) {
+        if let Some(media_type) = value.marked_content_type().and_then(|it| HeaderValue::from_str(it).ok()) {
             head.headers.insert(header::CONTENT_TYPE, media_type);
         }
         Request::from_parts(head, Full::new(value.into_bytes()))

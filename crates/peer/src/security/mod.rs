@@ -211,6 +211,7 @@ async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
 }
 
 /// Returns the host of a member's address, which is a `host:port` or a URL.
+#[cfg(any(feature = "tls", test))]
 pub(crate) fn host_of(address: &str) -> &str {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     let host = match rest.strip_prefix('[') {

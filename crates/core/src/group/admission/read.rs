@@ -358,7 +358,7 @@ impl Group {
         let needs_lock = self.0.settings.get().load_lock != LoadLock::Off;
         // Check the guard first: a write that arrives after that detaches the flight, so the other checks stay valid.
         let is_ready = load.leader.cleared().now_or_never().is_some()
-            && self.0.node.is_settled_at(load.slot)
+            && self.0.node.phase(load.slot, load.key.as_bytes()) == SlotPhase::Active
             && self.is_proven(load.slot)
             && self.has_no_record(&load.key, load.slot)
             && self.0.uncacheable.is_cacheable(&load.key, || self.now())

@@ -362,6 +362,7 @@ impl PeerClient for WireLink {
             SlotCall::Revoke { .. } => Some("revoke".to_owned()),
             SlotCall::Raise { .. } => Some("raise".to_owned()),
             SlotCall::Ticket(call) => Some(match call.op {
+                TicketOp::Reject(_) => unreachable!("these clients can read every value"),
                 TicketOp::Acquire { .. } => "acquire".to_owned(),
                 TicketOp::Abandon(id) => format!("abandon {id:?}"),
             }),

@@ -33,6 +33,9 @@ pub enum TicketOp {
     },
     /// Closes the ticket with this ID, because its holder's load failed.
     Abandon(Version),
+    /// Reports that the caller can't decode the value with this version, in a group with an origin. The owner replies
+    /// with the version if the caller should load the key itself (G7).
+    Reject(Version),
 }
 
 /// Validates the lifetime of a ticket.

@@ -1,7 +1,7 @@
 //! Fill tickets: one load for the whole cluster in a group without an origin, where only the callers know how to load
 //! a key (F1, F2). They do the job of memcached's leases (Nishtala et al., "Scaling Memcache at Facebook", NSDI 2013).
 //!
-//! 1. A caller that misses asks the key's owner for a ticket (this file).
+//! 1. A caller that misses asks the key's owner for a ticket (this file, for `get_with.rs` and the HTTP API).
 //! 2. The owner gives a ticket to the first caller, and makes the others wait (`owner.rs`, `table.rs`).
 //! 3. The holder loads the value and puts it, with the ticket as the put's condition (`ticket.rs`).
 //! 4. The owner stores the value if the ticket is still open. Any write of the key closes it, as does a change of owner.
@@ -11,46 +11,39 @@
 //! A ticket is a [`Version`] that no value ever has. A node that does not know the ticket, such as a new owner,
 //! therefore rejects the put like any other whose condition fails.
 
+mod get_with;
 mod message;
 mod owner;
 mod table;
 mod ticket;
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
-use self::table::TicketTable;
+use self::{get_with::UncachedLoads, table::TicketTable};
 pub use self::{
     message::{FILL_TIME_MAX, TicketCall, TicketOp, check_fill_time},
     ticket::FillTicket,
 };
 use super::{
-    Answer, Group, ROUTE_TRIES_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX,
-    origin::into_error,
+    Answer, Group, IsReadable, ROUTE_TRIES_MAX, TIMEOUT_MAX,
+    nested::as_request,
     owner_write::DEADLINE_GRACE,
     too_many_flights,
     traces::{describe_answer, run_in},
     unreachable_error, wait_error,
 };
 use crate::{
-    Error, ErrorKind, Key, LoadError, Value, Version,
+    Error, ErrorKind, Key, Version,
     claim::{SlotCall, SlotReply},
     flight::{Flights, JoinOutcome, Leader, WaitError},
-    peer::PeerError,
+    peer::{Condition, PeerError},
     placement::Slot,
     trace::SpanHandle,
     view::{KeyRoute, no_owner_error},
 };
-
-/// How many other callers on its node a [`Group::get_with`] lets load in vain before it stops waiting for a ticket.
-/// Otherwise the callers of a key that can't be cached, because it is too large or keeps changing, would load one after
-/// another until they time out.
-const TICKET_PASSES_MAX: u32 = 3;
-
-/// How often a group warns that it can't cache what its callers load.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The result of [`Group::get_or_ticket`].
 #[derive(Debug)]
@@ -68,10 +61,7 @@ pub(super) struct Fills {
     pub(super) tickets: TicketTable,
     /// Requests for a ticket. The callers of one node share them, so an owner has one waiter per key and node.
     requests: Flights<Result<Option<TicketOffer>, Error>>,
-    /// Loads that this node's callers share when they can't get a ticket.
-    local_loads: Flights<Option<Value>>,
-    /// When the group last warned of uncached loads.
-    warned_at: Mutex<Option<Instant>>,
+    uncached: UncachedLoads,
 }
 
 /// A ticket for the callers that shared a request. Only one takes it (F1). If none does, it is dropped, which frees the
@@ -80,11 +70,19 @@ type TicketOffer = Arc<Mutex<Option<FillTicket>>>;
 
 /// The limits of one caller's wait.
 #[derive(Clone, Copy)]
-struct FillRequest {
+struct FillRequest<'a> {
     fill_time: Duration,
     timeout: Duration,
     /// How many tickets may go to other callers on this node before the caller stops waiting.
     passes_max: u32,
+    /// If set, a value that fails this test is deleted, so that the caller can fill the key.
+    is_readable: Option<IsReadable<'a>>,
+}
+
+impl FillRequest<'_> {
+    fn rejects(&self, answer: &Answer) -> bool {
+        self.is_readable.zip(answer.value.as_ref()).is_some_and(|(is_readable, value)| !is_readable(value))
+    }
 }
 
 impl Group {
@@ -101,63 +99,13 @@ impl Group {
         fill_time: Duration,
         timeout: Duration,
     ) -> Result<Fill, Error> {
-        let fill =
-            self.try_get_or_ticket(key.as_ref(), FillRequest { fill_time, timeout, passes_max: u32::MAX }).await?;
+        let fill = self
+            .try_get_or_ticket(
+                key.as_ref(),
+                FillRequest { fill_time, timeout, passes_max: u32::MAX, is_readable: None },
+            )
+            .await?;
         fill.ok_or_else(slow_holder_error)
-    }
-
-    /// Gets `key`, and on a miss runs `load` in the caller's task, once in the whole cluster. Other callers wait for
-    /// its value. If `load` fails, is cancelled or exceeds the group's `hard_timeout`, the next caller runs its own.
-    ///
-    /// The answer of a caller that loaded has no version or ttl.
-    ///
-    /// If a write or invalidation overtakes the load, the caller still gets the value, but it is not cached. The callers
-    /// on a node share uncached loads if several fills in a row leave the key missing, or if the owner of an eventually
-    /// consistent key is unreachable.
-    ///
-    /// # Errors
-    ///
-    /// The error of this caller's own `load`, or as for [`get_or_ticket`](Self::get_or_ticket).
-    pub async fn get_with<F>(&self, key: impl AsRef<[u8]>, load: impl FnOnce() -> F) -> Result<Answer, Error>
-    where
-        F: Future<Output = Result<Option<Value>, LoadError>>,
-    {
-        // A waiter must outlast a holder that hangs, or it would time out just before its turn.
-        let fill_time = self.0.settings.get().hard_timeout.clamp(message::FILL_TIME_MIN, TIMEOUT_MAX - TIMEOUT_DEFAULT);
-        let request = FillRequest { fill_time, timeout: fill_time + TIMEOUT_DEFAULT, passes_max: TICKET_PASSES_MAX };
-        let ticket = match self.try_get_or_ticket(key.as_ref(), request).await {
-            Ok(Some(Fill::Found(answer))) => return Ok(answer),
-            Ok(Some(Fill::Ticket(ticket))) => ticket,
-            Err(error) if !is_owner_unavailable(&error) || self.is_strong() => return Err(error),
-            missed => {
-                if let Err(error) = missed {
-                    self.count_failure(&error);
-                    self.warn_of_uncached_loads(&error);
-                }
-                let value = Box::pin(self.load_without_ticket(Key::copy_from(key.as_ref())?, request, load)).await?;
-                return Ok(Answer { value, ..self.not_found_answer() });
-            }
-        };
-        let began = Instant::now();
-        let value = load().await.map_err(|error| self.fill_load_error(error))?;
-        if began.elapsed() >= fill_time {
-            self.warn_of_uncached_loads(&"a load took longer than the group's hard_timeout: raise it");
-        }
-        if let Err(error) = Box::pin(ticket.complete(value.clone(), None)).await {
-            // The caller has its value, so only later callers are affected: they load it again.
-            self.count_failure(&error);
-            self.warn_of_uncached_loads(&error);
-        }
-        Ok(Answer { value, ..self.not_found_answer() })
-    }
-
-    /// Logs why `get_with` does not cache. Its callers get their values, so nothing else would tell.
-    fn warn_of_uncached_loads(&self, reason: &dyn std::fmt::Display) {
-        let Some(mut warned_at) = self.0.fills.as_ref().map(|fills| fills.warned_at.lock()) else { return };
-        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-            *warned_at = Some(Instant::now());
-            tracing::warn!(group = %self.name(), "get_with does not cache what it loads: {reason}");
-        }
     }
 
     /// Gives up the ticket with this [ID](FillTicket::into_id), so that the next waiter loads at once. Does nothing if
@@ -174,17 +122,22 @@ impl Group {
 
     /// Like [`get_or_ticket`](Self::get_or_ticket), but returns `None` once more than `passes_max` tickets have gone to
     /// other callers on this node.
-    async fn try_get_or_ticket(&self, key: &[u8], request: FillRequest) -> Result<Option<Fill>, Error> {
+    async fn try_get_or_ticket(&self, key: &[u8], request: FillRequest<'_>) -> Result<Option<Fill>, Error> {
         let fills = self.fills()?;
         check_fill_time(request.fill_time)?;
-        let fill = match self.lookup_local(key).filter(|answer| self.ends_fill_wait(answer, false)) {
+        let fill = match self
+            .lookup_local(key)
+            .filter(|answer| self.ends_fill_wait(answer, false) && !request.rejects(answer))
+        {
             Some(answer) => {
                 self.trace_hit(key, &answer);
                 Ok(Some(Fill::Found(answer)))
             }
             None => {
+                self.check_not_filling(key)?;
                 let key = Key::copy_from(key)?;
-                let fill = Box::pin(self.wait_for_fill(fills, &key, request));
+                let waiting = Box::pin(self.wait_for_fill(fills, &key, request));
+                let fill = Box::pin(as_request(waiting));
                 match self.start_span("larder.get", Some(key.as_bytes())) {
                     None => fill.await,
                     Some(span) => run_in(span, fill, describe_fill).await,
@@ -199,8 +152,8 @@ impl Group {
     }
 
     /// Alternates between getting the key and waiting at its owner, until there is a value or a ticket.
-    async fn wait_for_fill(&self, fills: &Fills, key: &Key, request: FillRequest) -> Result<Option<Fill>, Error> {
-        let FillRequest { fill_time, timeout, passes_max } = request;
+    async fn wait_for_fill(&self, fills: &Fills, key: &Key, request: FillRequest<'_>) -> Result<Option<Fill>, Error> {
+        let FillRequest { fill_time, timeout, passes_max, .. } = request;
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let (mut reroutes, mut passes, mut has_waited) = (0, 0, false);
         loop {
@@ -208,11 +161,18 @@ impl Group {
                 Some(answer) => answer,
                 None => self.fetch_with_reroute(key.as_bytes(), None, deadline).await?,
             };
-            if self.ends_fill_wait(&answer, has_waited) {
+            let is_rejected = request.rejects(&answer);
+            if self.ends_fill_wait(&answer, has_waited) && !is_rejected {
                 return Ok(Some(Fill::Found(answer)));
             }
             if passes > passes_max {
                 return Ok(None);
+            }
+            if is_rejected {
+                // Callers of another release may keep filling the key.
+                passes += 1;
+                self.delete_rejected(key, &answer, deadline).await?;
+                continue;
             }
             // The reply says nothing about the value, so a caller may share a request that was already sent.
             let waiter = match fills.requests.join(key, deadline) {
@@ -246,6 +206,17 @@ impl Group {
         }
     }
 
+    /// Deletes the value in `answer`, unless it has been replaced.
+    async fn delete_rejected(&self, key: &Key, answer: &Answer, deadline: Instant) -> Result<(), Error> {
+        let Some(version) = answer.version else { return Ok(()) };
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        match self.delete(key.as_bytes(), Condition::IfVersion(version), timeout).await {
+            // The next get shows what has happened.
+            Err(error) if !matches!(error.kind(), ErrorKind::VersionMismatch | ErrorKind::Indeterminate) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns whether `answer` makes a load unnecessary. A cached "not found" has a version, and a mere miss has none.
     #[inline]
     fn ends_fill_wait(&self, answer: &Answer, has_waited: bool) -> bool {
@@ -270,7 +241,12 @@ impl Group {
     }
 
     /// Sends a ticket operation to the node that serves `key`. Returns the ID of the ticket, if one was granted.
-    async fn call_ticket_owner(&self, key: &Key, op: TicketOp, deadline: Instant) -> Result<Option<Version>, Error> {
+    pub(super) async fn call_ticket_owner(
+        &self,
+        key: &Key,
+        op: TicketOp,
+        deadline: Instant,
+    ) -> Result<Option<Version>, Error> {
         let (node, slot) = (&self.0.node, Slot::of(self.name(), key.as_bytes()));
         if !node.can_broadcast_marks() {
             let message = "fill tickets don't work over the HTTP peer transport: set node.transport to \"grpc\"";
@@ -316,47 +292,6 @@ impl Group {
         }
     }
 
-    /// Runs one caller's `load` for the callers on this node, and caches nothing. This node sees no writes of the key,
-    /// so a caller never joins a load that has started (G2). At most two run at once, and later callers share the next.
-    async fn load_without_ticket<F>(
-        &self,
-        key: Key,
-        FillRequest { fill_time, timeout, .. }: FillRequest,
-        load: impl FnOnce() -> F,
-    ) -> Result<Option<Value>, Error>
-    where
-        F: Future<Output = Result<Option<Value>, LoadError>>,
-    {
-        let deadline = Instant::now() + timeout;
-        let (leader, _waiter) = loop {
-            match self.fills()?.local_loads.join(&key, deadline) {
-                JoinOutcome::Full => return Err(too_many_flights()),
-                JoinOutcome::Leads(leader, waiter) => break (leader, waiter),
-                JoinOutcome::Joined(waiter) => match waiter.wait().await {
-                    Ok(value) => return Ok(value),
-                    // The other caller's load failed, was cancelled or took too long.
-                    Err(WaitError::LeaderLost) => {}
-                    Err(_) => return Err(slow_holder_error()),
-                },
-            }
-        };
-        timeout_at(deadline, leader.cleared()).await.map_err(|_| slow_holder_error())?;
-        leader.seal();
-        let mut loading = pin!(async { load().await.map_err(|error| self.fill_load_error(error)) });
-        let Ok(loaded) = tokio::time::timeout(fill_time, &mut loading).await else {
-            // Let the next caller load, as an expired ticket would.
-            drop(leader);
-            return loading.await;
-        };
-        loaded.inspect(|value| leader.deliver(value.clone()))
-    }
-
-    fn fill_load_error(&self, error: LoadError) -> Error {
-        let error = into_error(error);
-        self.count_failure(&error);
-        error
-    }
-
     fn fills(&self) -> Result<&Fills, Error> {
         self.0.fills.as_ref().ok_or_else(|| {
             let message = "the group has an origin, which loads each key once already: use a plain get";
@@ -368,11 +303,6 @@ impl Group {
 /// Returns whether another attempt to find the owner may succeed. An owner that issues no tickets gives no retry hint.
 fn is_owner_changing(error: &Error) -> bool {
     error.kind() == ErrorKind::OwnerUnreachable && error.retry_after().is_some()
-}
-
-/// Returns whether the owner can't serve the group. During a rolling upgrade, it may not have the group yet.
-fn is_owner_unavailable(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::OwnerUnreachable | ErrorKind::UnknownGroup | ErrorKind::Draining)
 }
 
 fn slow_holder_error() -> Error {

@@ -34,6 +34,7 @@ impl Group {
                 check_fill_time(fill_time)?;
                 self.issue_ticket(key, slot, fill_time, Instant::now() + wait.min(TIMEOUT_MAX)).await
             }
+            TicketOp::Reject(version) => Box::pin(self.serve_rejection(key, version)).await,
             TicketOp::Abandon(id) if self.is_open_ticket(key, id) => {
                 self.fills()?.tickets.close_by_id(key, id);
                 Ok(None)
@@ -162,7 +163,8 @@ impl Group {
         // Count the ttl from now, as for any put. Counted from the ticket, it could be over before a waiter reads it.
         let fresh_until = ttl.map_or(Moment::NEVER, |ttl| self.now() + ttl);
         let (version, load_start) = (ticket.version, ticket.version.reading());
-        let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until: fresh_until };
+        let keep_until = if value.is_some() { self.retained_until(fresh_until) } else { fresh_until };
+        let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
         if self.0.store.insert(key.as_bytes(), value.cloned(), meta) == Inserted::TooLarge {
             return Err(capacity_error());
         }
@@ -195,6 +197,6 @@ impl Group {
     pub(in crate::group) fn fill_state_key(&self, key: &Key) -> String {
         let Some(fills) = &self.0.fills else { return String::new() };
         let ticket = self.open_ticket(key).map(|ticket| (ticket.id, ticket.mark_epoch == self.mark_epoch()));
-        format!("{ticket:?}{:?}{:?}", fills.requests.state_key(key), fills.local_loads.state_key(key))
+        format!("{ticket:?}{:?}{:?}", fills.requests.state_key(key), fills.uncached.flights.state_key(key))
     }
 }

@@ -84,5 +84,9 @@ pub(super) fn is_control(op: &Op) -> bool {
 /// seen the claimer's view (C2). The owner of a lock or ticket depends on the view, so those operations wait for a
 /// refresh (W1).
 pub(super) fn ignores_view(op: &Op) -> bool {
-    is_control(op) && !matches!(op, Op::AcquireLock(_) | Op::RenewLock(_) | Op::ReleaseLock(_) | Op::AcquireTicket(_))
+    is_control(op)
+        && !matches!(
+            op,
+            Op::AcquireLock(_) | Op::RenewLock(_) | Op::ReleaseLock(_) | Op::AcquireTicket(_) | Op::RejectValue(_)
+        )
 }

@@ -107,7 +107,7 @@ fn encode_record(SentRecord { record, large_value_len }: &SentRecord) -> proto::
         key: id.place.key.to_bytes(),
         version: Some(encode_version(id.version)),
         value: value.filter(|_| *large_value_len == 0).map(Value::to_bytes),
-        content_type: value.and_then(Value::content_type).map(str::to_owned).unwrap_or_default(),
+        content_type: value.and_then(Value::marked_content_type).map(str::to_owned).unwrap_or_default(),
         tags: value.map(convert::encode_tags).unwrap_or_default(),
         ttl_ms: ttl.map(millis),
         idempotency_key: idempotency_key.as_ref().map(|key| key.to_string()).unwrap_or_default(),

@@ -81,6 +81,9 @@ fn encode_op(call: &SlotCall) -> Op {
         SlotCall::Ticket(TicketCall { op: TicketOp::Acquire { fill_time, wait }, .. }) => {
             Op::AcquireTicket(proto::AcquireTicket { fill_ms: millis(*fill_time), wait_ms: millis_ceil(*wait) })
         }
+        SlotCall::Ticket(TicketCall { op: TicketOp::Reject(version), .. }) => {
+            Op::RejectValue(proto::RejectValue { version: Some(encode_version(*version)) })
+        }
         SlotCall::Ticket(TicketCall { op: TicketOp::Abandon(id), .. }) => {
             Op::AbandonTicket(proto::AbandonTicket { id: Some(encode_version(*id)) })
         }
@@ -161,6 +164,10 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest) -> Result
             let (fill_time, wait) = (Duration::from_millis(op.fill_ms), Duration::from_millis(op.wait_ms));
             check_fill_time(fill_time)?;
             ticket_call(TicketOp::Acquire { fill_time, wait })?
+        }
+        Op::RejectValue(op) => {
+            let version = op.version.ok_or_else(|| invalid("the value's version is missing"))?;
+            ticket_call(TicketOp::Reject(parse_version(version)))?
         }
         Op::AbandonTicket(op) => {
             let id = op.id.ok_or_else(|| invalid("the ticket's ID is missing"))?;

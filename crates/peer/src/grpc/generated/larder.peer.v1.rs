@@ -84,7 +84,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44"
+        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 45"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -172,6 +172,9 @@ pub mod request {
         AskJournals(super::AskJournals),
         #[prost(message, tag = "44")]
         AskLockSlots(super::AskLockSlots),
+        /// Applies to the request's group and key.
+        #[prost(message, tag = "45")]
+        RejectValue(super::RejectValue),
     }
 }
 /// Requests the value of a key.
@@ -317,6 +320,14 @@ pub struct AbandonTicket {
     /// The ticket's ID. Required.
     #[prost(message, optional, tag = "1")]
     pub id: ::core::option::Option<Version>,
+}
+/// Tells the key's owner that the requester can't decode its value (G7). The owner invalidates the value unless it can
+/// decode it itself. It fails if the key may have an unflushed write.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RejectValue {
+    /// The value's version. Required.
+    #[prost(message, optional, tag = "1")]
+    pub version: ::core::option::Option<Version>,
 }
 /// A question of the console, or the reply to it. A node without a console rejects the question as `bad-request`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -753,7 +764,7 @@ pub mod answer {
         /// Response to `AskHeld`.
         #[prost(message, tag = "24")]
         Held(super::Held),
-        /// Response to `AcquireTicket` and `AbandonTicket`.
+        /// Response to `AcquireTicket`, `AbandonTicket` and `RejectValue`.
         #[prost(message, tag = "25")]
         Ticket(super::Ticket),
         /// Response to `ask_report`.
@@ -968,7 +979,7 @@ pub struct LockReleased {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ticket {
     /// The ID of the ticket that the requester now holds. If it is absent after `AcquireTicket`, the requester gets the key
-    /// again.
+    /// again. After `RejectValue` it is the value's version if the owner keeps the value, and otherwise absent.
     #[prost(message, optional, tag = "1")]
     pub id: ::core::option::Option<Version>,
 }

@@ -1,0 +1,207 @@
+//! [`Group::get_with`]: fills a key from the caller's closure, and still answers if no ticket can be had.
+
+use std::{pin::pin, slice, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout_at},
+};
+
+use super::{Fill, FillRequest, message::FILL_TIME_MIN, slow_holder_error};
+use crate::{
+    Error, ErrorKind, Key, LoadError, Value,
+    flight::{Flights, JoinOutcome, WaitError},
+    group::{
+        Answer, Group, IsReadable, TIMEOUT_DEFAULT, TIMEOUT_MAX,
+        nested::{CallPermit, OriginCall},
+        too_many_flights,
+    },
+};
+
+/// How many other callers on its node a [`Group::get_with`] lets load in vain before it stops waiting for a ticket.
+/// Otherwise the callers of a key that can't be cached, because it fails, is too large or keeps changing, would load one
+/// after another until they time out.
+const TICKET_PASSES_MAX: u32 = 2;
+
+/// How many callers of a group run their own closures at once on a node, after a load that they shared has failed.
+const RETRIES_MAX: usize = 16;
+
+/// How long a caller whose load has failed waits for the owner's stale value.
+const STALE_WAIT: Duration = Duration::from_secs(1);
+
+/// How often a group warns that it can't cache what its callers load.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What a caller's closure has loaded, with a ttl in the place of the group's.
+type Filled = (Option<Value>, Option<Duration>);
+
+/// The loads of callers that have no ticket.
+pub(super) struct UncachedLoads {
+    /// A flight's result is `None` if its load failed.
+    pub(super) flights: Flights<Option<Option<Value>>>,
+    retries: Semaphore,
+    /// When the group last warned of such loads.
+    warned_at: Mutex<Option<Instant>>,
+}
+
+impl Default for UncachedLoads {
+    fn default() -> Self {
+        Self { flights: Flights::new(), retries: Semaphore::new(RETRIES_MAX), warned_at: Mutex::default() }
+    }
+}
+
+impl Group {
+    /// Gets `key`, and on a miss runs `load` in the caller's task, once in the whole cluster. Other callers wait for
+    /// its value. If `load` fails, is cancelled or exceeds the group's `hard_timeout`, the next caller runs its own.
+    ///
+    /// The answer of a caller that loaded has no version or ttl.
+    ///
+    /// If a write or invalidation overtakes the load, the caller still gets the value, but it is not cached. The callers
+    /// on a node share uncached loads if several fills in a row leave the key missing, or if the owner of an eventually
+    /// consistent key is unreachable. If such a load fails, up to 16 of them run their own at once.
+    ///
+    /// # Errors
+    ///
+    /// The error of this caller's own `load`, or as for [`get_or_ticket`](Self::get_or_ticket). A value within
+    /// `stale_if_error` is returned instead.
+    pub async fn get_with<F>(&self, key: impl AsRef<[u8]>, load: impl FnOnce() -> F) -> Result<Answer, Error>
+    where
+        F: Future<Output = Result<Option<Value>, LoadError>>,
+    {
+        self.get_with_ttl(key.as_ref(), &|_| true, false, move || async move { Ok((load().await?, None)) }).await
+    }
+
+    /// Like [`get_with`](Self::get_with), but `load` also returns a ttl, and a stale value must be readable. With
+    /// `replaces_unreadable`, a cached value that is not readable counts as a miss.
+    ///
+    /// # Errors
+    ///
+    /// As for [`get_with`](Self::get_with).
+    #[doc(hidden)]
+    pub async fn get_with_ttl<F>(
+        &self,
+        key: &[u8],
+        is_readable: IsReadable<'_>,
+        replaces_unreadable: bool,
+        load: impl FnOnce() -> F,
+    ) -> Result<Answer, Error>
+    where
+        F: Future<Output = Result<Filled, LoadError>>,
+    {
+        // A waiter must outlast a holder that hangs, or it would time out just before its turn.
+        let fill_time = self.0.settings.get().hard_timeout.clamp(FILL_TIME_MIN, TIMEOUT_MAX - TIMEOUT_DEFAULT);
+        let request = FillRequest {
+            fill_time,
+            timeout: fill_time + TIMEOUT_DEFAULT,
+            passes_max: TICKET_PASSES_MAX,
+            is_readable: replaces_unreadable.then_some(is_readable),
+        };
+        let error = match self.fill_from(key, request, load).await {
+            Err(error) if !self.has_origin() && !self.0.settings.get().stale_if_error.is_zero() => error,
+            result => return result,
+        };
+        // The caller's own error says more than one of this last attempt.
+        let stale = Box::pin(self.ask_for_cached(key, Instant::now() + STALE_WAIT)).await.ok().flatten();
+        stale.filter(|answer| answer.value.as_ref().is_some_and(is_readable)).ok_or(error)
+    }
+
+    async fn fill_from<F>(
+        &self,
+        key: &[u8],
+        request: FillRequest<'_>,
+        load: impl FnOnce() -> F,
+    ) -> Result<Answer, Error>
+    where
+        F: Future<Output = Result<Filled, LoadError>>,
+    {
+        let ticket = match self.try_get_or_ticket(key, request).await {
+            Ok(Some(Fill::Found(answer))) => return Ok(answer),
+            Ok(Some(Fill::Ticket(ticket))) => ticket,
+            Err(error) if !is_owner_unavailable(&error) || self.is_strong() => return Err(error),
+            missed => {
+                if let Err(error) = missed {
+                    self.count_failure(&error);
+                    self.warn_of_uncached_loads(&error);
+                }
+                let value = Box::pin(self.load_without_ticket(Key::copy_from(key)?, request, load)).await?;
+                return Ok(Answer { value, ..self.not_found_answer() });
+            }
+        };
+        let began = Instant::now();
+        let (value, ttl) = self.run_closure(&Key::copy_from(key)?, load).await?;
+        if began.elapsed() >= request.fill_time {
+            self.warn_of_uncached_loads(&"a load took longer than the group's hard_timeout: raise it");
+        }
+        if let Err(error) = Box::pin(ticket.complete(value.clone(), ttl)).await {
+            // The caller has its value, so only later callers are affected: they load it again.
+            self.count_failure(&error);
+            self.warn_of_uncached_loads(&error);
+        }
+        Ok(Answer { value, ..self.not_found_answer() })
+    }
+
+    /// Runs one caller's `load` for the callers on this node, and caches nothing. This node sees no writes of the key,
+    /// so a caller never joins a load that has started (G2). At most two run at once, and later callers share the next.
+    async fn load_without_ticket<F>(
+        &self,
+        key: Key,
+        FillRequest { fill_time, timeout, .. }: FillRequest<'_>,
+        load: impl FnOnce() -> F,
+    ) -> Result<Option<Value>, Error>
+    where
+        F: Future<Output = Result<Filled, LoadError>>,
+    {
+        let (uncached, deadline) = (&self.fills()?.uncached, Instant::now() + timeout);
+        let mut loading = pin!(async { self.run_closure(&key, load).await.map(|(value, _)| value) });
+        let (leader, _waiter) = loop {
+            match uncached.flights.join(&key, deadline) {
+                JoinOutcome::Full => return Err(too_many_flights()),
+                JoinOutcome::Leads(leader, waiter) => break (leader, waiter),
+                JoinOutcome::Joined(waiter) => match waiter.wait().await {
+                    Ok(Some(value)) => return Ok(value),
+                    // No caller sees another's error, so each has to run its own closure.
+                    Ok(None) => {
+                        let permit = timeout_at(deadline, uncached.retries.acquire()).await;
+                        let _permit = permit.map_err(|_| slow_holder_error())?;
+                        return loading.await;
+                    }
+                    // The other caller's load was cancelled or took too long.
+                    Err(WaitError::LeaderLost) => {}
+                    Err(_) => return Err(slow_holder_error()),
+                },
+            }
+        };
+        timeout_at(deadline, leader.cleared()).await.map_err(|_| slow_holder_error())?;
+        leader.seal();
+        let Ok(loaded) = tokio::time::timeout(fill_time, &mut loading).await else {
+            // Let the next caller load, as an expired ticket would.
+            drop(leader);
+            return loading.await;
+        };
+        leader.deliver(loaded.as_ref().ok().cloned());
+        loaded
+    }
+
+    async fn run_closure<F>(&self, key: &Key, load: impl FnOnce() -> F) -> Result<Filled, Error>
+    where
+        F: Future<Output = Result<Filled, LoadError>>,
+    {
+        let call = OriginCall::load(self.fills()?, slice::from_ref(key), CallPermit::current().as_ref());
+        call.run(pin!(load())).await.map_err(Error::from_origin).inspect_err(|error| self.count_failure(error))
+    }
+
+    /// Logs why `get_with` does not cache. Its callers get their values, so nothing else would tell.
+    fn warn_of_uncached_loads(&self, reason: &dyn std::fmt::Display) {
+        let Some(mut warned_at) = self.0.fills.as_ref().map(|fills| fills.uncached.warned_at.lock()) else { return };
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!(group = %self.name(), "get_with does not cache what it loads: {reason}");
+        }
+    }
+}
+
+/// Returns whether the owner can't serve the group. During a rolling upgrade, it may not have the group yet.
+fn is_owner_unavailable(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::OwnerUnreachable | ErrorKind::UnknownGroup | ErrorKind::Draining)
+}

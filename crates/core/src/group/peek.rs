@@ -1,0 +1,66 @@
+//! Reads what the cluster has cached, and never loads.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{Answer, Group, Outcome, TIMEOUT_MAX, unreachable_error};
+use crate::{
+    Error, ErrorKind, Key,
+    peer::{PeerError, ReceiverRole},
+    placement::Slot,
+    store::Tier,
+    view::{KeyRoute, no_owner_error},
+};
+
+impl Group {
+    /// Returns the fresh entry that the key's owner has cached, if any. Unlike [`get`](Self::get), it never calls the
+    /// origin, not even for a refresh.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key is malformed or its owner is unreachable, and with [`ErrorKind::Invalid`] over the HTTP peer
+    /// transport.
+    pub async fn peek(&self, key: &[u8], timeout: Duration) -> Result<Option<Answer>, Error> {
+        if !self.has_origin() {
+            return self.get(key, timeout).await.map(Some);
+        }
+        let answer = self.ask_for_cached(key, Instant::now() + timeout.min(TIMEOUT_MAX)).await?;
+        Ok(answer.filter(|answer| !matches!(answer.outcome, Outcome::Stale { .. })))
+    }
+
+    /// Returns the owner's [cached answer](Self::cached_answer).
+    pub(super) async fn ask_for_cached(&self, key: &[u8], deadline: Instant) -> Result<Option<Answer>, Error> {
+        let (key, slot) = (Key::copy_from(key)?, Slot::of(self.name(), key));
+        let owner = match self.locate_owner(slot, key.as_bytes()) {
+            KeyRoute::Remote(owner) => owner,
+            KeyRoute::NoOwner => return Err(no_owner_error()),
+            KeyRoute::Local => {
+                self.0.node.check_running()?;
+                return Ok(self.cached_answer(key.as_bytes()));
+            }
+        };
+        match owner.get(self.peer_request(&key, ReceiverRole::Another, deadline)).await {
+            Ok(response) => {
+                Ok(self.value_from_response(response).map(|fetched| Answer::from_flight(fetched, false, || self.now())))
+            }
+            Err(error) if error.is_unknown_group() => Ok(None),
+            Err(PeerError::Remote(error)) if error.is_invalid() => {
+                Err(Error::new(ErrorKind::Invalid, "peek doesn't work over the HTTP peer transport: use gRPC"))
+            }
+            Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
+            Err(PeerError::TimedOut) => Err(Error::timed_out("the owner was asked")),
+            Err(PeerError::Unreachable { .. }) => Err(unreachable_error("the owner of the key can't be reached")),
+        }
+    }
+
+    /// Returns the entry that this node has as the key's owner, if it is fresh or within `stale_if_error`.
+    pub(super) fn cached_answer(&self, key: &[u8]) -> Option<Answer> {
+        let (now, purges) = (self.now(), self.0.store.purge_count());
+        let hit = self.0.store.peek(key, now).filter(|hit| hit.meta().tier == Tier::Main)?;
+        // With an origin, the requester is a peek or another loader, and neither wants a stale value.
+        let is_usable =
+            now < hit.meta().fresh_until || !self.has_origin() && self.0.settings.get().can_serve_on_error(&hit, now);
+        (is_usable && self.admit_hit(key, &hit.meta(), purges, || self.now())).then(|| Answer::from_store(hit, now))
+    }
+}

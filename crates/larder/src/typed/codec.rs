@@ -1,0 +1,140 @@
+//! [`ValueCodec`]: all that a typed group derives from its values. Loads, fills and puts pass through it, so no value
+//! lacks its tags, its ttl or its schema version.
+
+use std::time::Duration;
+
+use larder_core::{
+    Error, ErrorKind, Excerpt, UpdateError, Value,
+    store::{TAGS_MAX, Tags},
+};
+
+use super::{Encoding, json_loss::adds_field};
+
+/// The media type's last parameter, which holds the schema version unless that is 0.
+const SCHEMA_PARAMETER: &str = "larder-schema=";
+
+/// How long a caller should wait for a deploy to get further.
+const OTHER_RELEASE_RETRY: Duration = Duration::from_secs(1);
+
+/// Computes a value's tags, or returns `None` if it has too many.
+pub(super) type TagsOf<V> = Box<dyn Fn(&V) -> Option<Tags> + Send + Sync>;
+
+/// Computes a value's ttl from it and its key's bytes.
+pub(super) type TtlOf<V> = Box<dyn Fn(&[u8], &V) -> Option<Duration> + Send + Sync>;
+
+pub(super) struct ValueCodec<V> {
+    pub(super) encoding: Box<dyn Encoding<V>>,
+    pub(super) tags_of: Option<TagsOf<V>>,
+    pub(super) ttl_of: Option<TtlOf<V>>,
+    pub(super) schema_version: u32,
+}
+
+impl<V: 'static> ValueCodec<V> {
+    /// Encodes a loaded value, and returns it with its own ttl.
+    pub(super) fn encode_loaded(
+        &self,
+        key: &[u8],
+        value: Option<V>,
+    ) -> Result<(Option<Value>, Option<Duration>), Error> {
+        let Some(value) = value else { return Ok((None, None)) };
+        Ok((Some(self.encode(&value)?.0), self.ttl(key, &value)))
+    }
+
+    /// Encodes a value for a put, unless it would not come back whole.
+    pub(super) fn encode_put(&self, value: &V) -> Result<Value, Error> {
+        let (encoded, decoded) = self.encode(value)?;
+        match decoded.and_then(|decoded| self.encoding.lost_in_decoding(&encoded, &decoded)) {
+            None => Ok(encoded),
+            Some(part) => Err(invalid(format!("{} would not be read back as it was put", Excerpt(part)))),
+        }
+    }
+
+    pub(super) fn ttl(&self, key: &[u8], value: &V) -> Option<Duration> {
+        self.ttl_of.as_ref()?(key, value)
+    }
+
+    /// Returns the encoded value, and what a get would make of it if that needs checking.
+    fn encode(&self, value: &V) -> Result<(Value, Option<V>), Error> {
+        let encoded = self.encoding.encode(value);
+        let mut encoded = encoded.map_err(|error| invalid(format!("the value can't be encoded: {error}")))?;
+        let decoded = self.encoding.needs_read_back().then(|| self.encoding.decode(&encoded)).transpose();
+        let decoded = decoded.map_err(|error| invalid(format!("the value could not be read back: {error}")))?;
+        if self.schema_version != 0 {
+            let media_type = encoded.content_type().unwrap_or("application/octet-stream");
+            let versioned = format!("{media_type}; {SCHEMA_PARAMETER}{}", self.schema_version);
+            encoded = encoded.with_content_type(versioned);
+        }
+        if let Some(tags_of) = &self.tags_of {
+            let tags = tags_of(value).ok_or_else(|| invalid(format!("the value has more than {TAGS_MAX} tags")))?;
+            encoded = encoded.with_tags(tags);
+        }
+        Ok((encoded, decoded))
+    }
+
+    #[inline]
+    pub(super) fn decode(&self, value: &Value) -> Result<V, Error> {
+        if !self.has_own_version(value) {
+            let (theirs, own) = (schema_version_of(value), self.schema_version);
+            return Err(Error::origin(format!(
+                "the value has schema version {theirs} and this node has {own}: HTTP clients end the content type with \
+                 \"; {SCHEMA_PARAMETER}{own}\""
+            )));
+        }
+        self.encoding.decode(value).map_err(|error| {
+            Error::origin(format!(
+                "the value is not of the group's type ({error}): invalidate it, or raise the schema version"
+            ))
+        })
+    }
+
+    #[inline]
+    pub(super) fn has_own_version(&self, value: &Value) -> bool {
+        schema_version_of(value) == self.schema_version
+    }
+
+    pub(super) fn can_decode(&self, value: &Value) -> bool {
+        self.decode(value).is_ok()
+    }
+
+    /// Decodes a value that will be written again, and so must lose nothing. A later attempt may succeed.
+    pub(super) fn decode_whole(&self, value: &Value) -> Result<V, Error> {
+        let problem = match self.decode(value) {
+            Ok(decoded) => match self.encoding.lost_in_decoding(value, &decoded) {
+                None => return Ok(decoded),
+                Some(part) => format!("lose {}", Excerpt(part)),
+            },
+            Err(_) if !self.has_own_version(value) => format!("misread schema version {}", schema_version_of(value)),
+            Err(_) => "fail to decode the value".to_owned(),
+        };
+        let message = format!("a node's release would {problem}: nothing was written, try again after the deploy");
+        Err(Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(OTHER_RELEASE_RETRY))
+    }
+
+    /// Returns whether this release could have loaded `value` itself. If decoding adds a field, another release has
+    /// left it out, and the origin may have more than its default.
+    pub(super) fn is_own(&self, value: &Value) -> bool {
+        let again = self.decode_whole(value).ok().and_then(|decoded| self.encoding.encode(&decoded).ok());
+        again.is_some_and(|again| again[..] == value[..] || !adds_field(value, &again))
+    }
+
+    /// Decodes a value for the writer. What another release's typed caller wrote waits for a node that understands it.
+    pub(super) fn decode_written(&self, value: &Value) -> Result<V, UpdateError> {
+        if value.is_typed() {
+            self.decode_whole(value).map_err(UpdateError::premature)
+        } else {
+            self.decode(value).map_err(|error| UpdateError::Refused(error.into()))
+        }
+    }
+}
+
+#[inline]
+fn schema_version_of(value: &Value) -> u32 {
+    let media_type = value.content_type().unwrap_or_default();
+    let digits = media_type.bytes().rev().take_while(u8::is_ascii_digit).count();
+    let (rest, number) = media_type.split_at(media_type.len() - digits);
+    if digits > 0 && rest.ends_with(SCHEMA_PARAMETER) { number.parse().unwrap_or(u32::MAX) } else { 0 }
+}
+
+fn invalid(message: String) -> Error {
+    Error::new(ErrorKind::Invalid, message).about_one_key()
+}

@@ -1,0 +1,93 @@
+//! [`GroupOf::update`]: an atomic change of one value, by compare-and-set.
+
+use std::time::Duration;
+
+use larder_core::{Error, ErrorKind, Key, group::TIMEOUT_MAX, peer::Condition};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{AsKey, GroupKey, GroupOf};
+
+/// The pause before the next attempt grows by this with each conflict, up to [`CONFLICT_BACKOFF_MAX`].
+const CONFLICT_BACKOFF_STEP: Duration = Duration::from_millis(1);
+
+/// The longest pause between attempts. Each node has only one contender per key, so this can be short.
+const CONFLICT_BACKOFF_MAX: Duration = Duration::from_millis(50);
+
+impl<K: GroupKey, V: 'static> GroupOf<K, V> {
+    /// Replaces the value of `key` with what `change` makes of it, atomically, and returns the new value. `None` stands
+    /// for a missing value, so returning it deletes the key. The write goes wherever a [`put`](Self::put) would, and
+    /// starts the ttl anew.
+    ///
+    /// If another writer comes first, `change` is called again with that writer's value. A write whose outcome is unknown
+    /// is never repeated.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
+    /// # let node = larder::Node::builder().start().await?;
+    /// let counts = node.typed_group::<String, u64>("counts").open()?;
+    /// counts.update("a", |old| Some(old.unwrap_or(0) + 1)).await?;
+    /// assert_eq!(counts.update("a", |old| Some(old.unwrap_or(0) + 1)).await?, Some(2));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// As for [`get`](Self::get) and [`put`](Self::put). Only [`ErrorKind::Indeterminate`] may have changed the value.
+    ///
+    /// - [`ErrorKind::OwnerUnreachable`] if the old value is from a release with other fields.
+    /// - [`ErrorKind::Overloaded`] if 1,024 updates of the key are waiting on this node.
+    /// - [`ErrorKind::TimedOut`] after a minute of conflicts. The owner can only compare values that it caches.
+    pub async fn update(
+        &self,
+        key: impl AsKey<K>,
+        mut change: impl FnMut(Option<V>) -> Option<V>,
+    ) -> Result<Option<V>, Error> {
+        let (key, group, deadline) = (self.checked_key(&key)?, self.group.core(), Instant::now() + TIMEOUT_MAX);
+        // The callers on a node take turns. Otherwise all but one of them would lose each round.
+        let mut turn = self.shared.updates.write(&Key::copy_from(&key)?).ok_or_else(|| {
+            Error::new(ErrorKind::Overloaded, "too many updates of the key are waiting: nothing was written, try again")
+        })?;
+        timeout_at(deadline, turn.turn()).await.map_err(|_| contended_error())?;
+        let mut backoff = Duration::ZERO;
+        while Instant::now() < deadline {
+            let (old, condition) = self.read_for_update(&key).await?;
+            let new = change(old);
+            let written = match &new {
+                Some(value) => self.store(&key, self.encode_put(&key, value)?, condition).await,
+                None if condition == Condition::IfAbsent => Ok(()),
+                None => group.delete(&*key, condition, group.default_timeout()).await.map(drop),
+            };
+            match written {
+                Err(error) if error.kind() == ErrorKind::VersionMismatch => {}
+                written => return written.map(|()| new),
+            }
+            if !backoff.is_zero() {
+                sleep(backoff).await;
+            }
+            backoff = (backoff + CONFLICT_BACKOFF_STEP).min(CONFLICT_BACKOFF_MAX);
+        }
+        Err(contended_error())
+    }
+
+    /// Returns the current value, and the condition that it is still current.
+    async fn read_for_update(&self, key: &[u8]) -> Result<(Option<V>, Condition), Error> {
+        let (group, codec) = (self.group.core(), &*self.shared.codec);
+        let is_own = |value: &_| codec.is_own(value);
+        let mut answer = group.get(key, group.default_timeout()).await?;
+        if group.has_origin() && !answer.value.as_ref().is_none_or(is_own) {
+            group.undecodable_values().add(1);
+            answer = group.replace_unreadable(key, answer, &is_own, false).await?;
+        }
+        let Some(value) = &answer.value else { return Ok((None, Condition::IfAbsent)) };
+        let version = answer.version.ok_or_else(|| {
+            Error::new(ErrorKind::Invalid, "the key's owner reports no versions, which an update needs: use gRPC")
+        })?;
+        let old = codec.has_own_version(value).then(|| codec.decode_whole(value)).transpose()?;
+        Ok((old, Condition::IfVersion(version)))
+    }
+}
+
+fn contended_error() -> Error {
+    let message = "the key kept changing for a minute, or its value can't be cached: nothing was written";
+    Error::new(ErrorKind::TimedOut, message)
+}
