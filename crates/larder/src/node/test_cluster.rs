@@ -118,7 +118,7 @@ impl TestEndpoint {
         self.network.add(self.address.clone(), core.service(Protocol::Grpc));
         async move {
             let _reachable = self;
-            pending().await
+            pending::<()>().await;
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use larder::core::{
-    LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError,
+    LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
     changes::{ChangeFeed, Changes},
 };
 use parking_lot::RwLock;
@@ -86,6 +86,10 @@ impl Loader for Replaceable<dyn Loader> {
 
     fn batch_len_max(&self) -> usize {
         self.get().batch_len_max()
+    }
+
+    fn can_read(&self, value: &Value) -> bool {
+        self.get().can_read(value)
     }
 }
 
