@@ -313,7 +313,7 @@ impl Group {
         self.sample_get(key, self.0.stats.misses.increment());
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn count_get_result(&self, key: &[u8], answer: Result<Answer, Error>) -> Result<Answer, Error> {
         match &answer {
             Ok(answer) => self.count_answer(key, answer),
