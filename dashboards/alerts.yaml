@@ -1,4 +1,4 @@
-# Prometheus rules for Larder. docs/runbook.md says what to do about each alert.
+# Prometheus rules for Larder. docs/operating/runbook.md says what to do about each alert.
 #
 # The rules expect one job for each cluster, scraped at least every 30 s. Test them with
 # `promtool test rules alerts.test.yaml`.
@@ -38,7 +38,7 @@ groups:
           severity: warning
         annotations:
           summary: "The hit ratio of {{ $labels.group }} has dropped to {{ $value | humanizePercentage }}."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderhitratiodropped
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderhitratiodropped
 
       - alert: LarderOriginErrors
         expr: job_group:larder_origin_error_ratio:rate2m > 0.05
@@ -47,7 +47,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to the origin of {{ $labels.group }} fail."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderoriginerrors
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderoriginerrors
 
       - alert: LarderOriginBudgetExhausted
         expr: sum by (job, group) (rate(larder_load_errors_total{kind="overload"}[2m])) > 0
@@ -56,7 +56,7 @@ groups:
           severity: warning
         annotations:
           summary: "Loads of {{ $labels.group }} are rejected, because too many wait for the origin."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderoriginbudgetexhausted
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderoriginbudgetexhausted
 
       - alert: LarderChangeFeedDown
         expr: max by (job, group) (larder_change_feed_connected) == 0
@@ -65,7 +65,7 @@ groups:
           severity: critical
         annotations:
           summary: "No node hears of changes at the origin of {{ $labels.group }}."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderchangefeeddown
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderchangefeeddown
 
       - alert: LarderFlushesFailing
         expr: >-
@@ -76,7 +76,7 @@ groups:
           severity: warning
         annotations:
           summary: "The origin of {{ $labels.group }} takes none of the writes that wait for it."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderflushesfailing
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderflushesfailing
 
       - alert: LarderWriteBehindLagging
         expr: max by (job, group) (larder_write_behind_oldest_seconds) > 5 * 60
@@ -85,7 +85,7 @@ groups:
           severity: critical
         annotations:
           summary: "A write to {{ $labels.group }} has waited {{ $value | humanizeDuration }} for the origin."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderwritebehindlagging
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderwritebehindlagging
 
       - alert: LarderDeadLetters
         expr: larder_write_behind_dead_letters > 0
@@ -93,7 +93,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} holds writes to {{ $labels.group }} that it gave up on: {{ $value }}."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#larderdeadletters
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderdeadletters
 
       - alert: LarderSplitViews
         expr: count by (job) (count_values by (job) ("digest", larder_view_digest)) > 1
@@ -102,7 +102,7 @@ groups:
           severity: critical
         annotations:
           summary: "The nodes of {{ $labels.job }} have {{ $value }} different member lists."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#lardersplitviews
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#lardersplitviews
 
       - alert: LarderNodeUnreachable
         expr: count by (job, member) (larder_member_reached == 0)
@@ -111,7 +111,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} of its peers cannot reach the member {{ $labels.member }}."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#lardernodeunreachable
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#lardernodeunreachable
 
       # A node that is down exports nothing, so only the job's name says that the target is Larder.
       - alert: LarderNodeDown
@@ -121,7 +121,7 @@ groups:
           severity: warning
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#lardernodedown
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#lardernodedown
 
       - alert: LarderNodeNotReady
         expr: larder_ready == 0
@@ -130,7 +130,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} runs, but is not ready."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#lardernodenotready
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#lardernodenotready
 
       - alert: LarderCertificateExpiring
         expr: larder_certificate_expiry_seconds < 7 * 86400
@@ -139,4 +139,4 @@ groups:
           severity: warning
         annotations:
           summary: "The certificate of {{ $labels.instance }} has {{ $value | humanizeDuration }} left."
-          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/runbook.md#lardercertificateexpiring
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#lardercertificateexpiring

@@ -140,19 +140,19 @@ mod manual {
     #[doc = include_str!("../../../docs/guide.md")]
     mod guide {}
     #[cfg(all(feature = "gossip", feature = "tls"))]
-    #[doc = include_str!("../../../docs/embedding.md")]
+    #[doc = include_str!("../../../docs/library/embedding.md")]
     mod embedding {}
     #[cfg(feature = "test-util")]
-    #[doc = include_str!("../../../docs/typed.md")]
+    #[doc = include_str!("../../../docs/library/typed.md")]
     mod typed {}
-    #[doc = include_str!("../../../docs/fills.md")]
+    #[doc = include_str!("../../../docs/concepts/fills.md")]
     mod fills {}
-    #[doc = include_str!("../../../docs/migrating.md")]
+    #[doc = include_str!("../../../docs/library/migrating.md")]
     mod migrating {}
-    #[doc = include_str!("../../../docs/locks.md")]
+    #[doc = include_str!("../../../docs/concepts/locks.md")]
     mod locks {}
     #[cfg(feature = "axum")]
-    #[doc = include_str!("../../../docs/axum.md")]
+    #[doc = include_str!("../../../docs/library/axum.md")]
     mod axum {}
 }
 

@@ -8,7 +8,7 @@ use pulldown_cmark::Event;
 use super::{Violation, documents, rust};
 use crate::workspace::Workspace;
 
-const PROTOCOL_PAGE: &str = "docs/protocol.md";
+const PROTOCOL_PAGE: &str = "docs/internals/protocol.md";
 
 pub(super) fn check_citations(workspace: &Workspace) -> Vec<Violation> {
     // If the page is missing, the links to it are reported.
@@ -74,7 +74,7 @@ mod tests {
         for cited in
             ["lease_expires", "old_name", "leases.rs::old_name", "eases.rs", "peer/leases.rs", "core/lock", "lock/"]
         {
-            assert_eq!(locations(&violations(cited)), ["docs/protocol.md:3"], "{cited}");
+            assert_eq!(locations(&violations(cited)), ["docs/internals/protocol.md:3"], "{cited}");
         }
     }
 

@@ -5,7 +5,7 @@
 //! same key share one fetch, called a *flight*. A *detached* flight keeps running, but no caller can join it and its
 //! value is not cached. A *sealed* flight takes no new callers either, but may cache its value. A *strong* group is
 //! linearizable, and fails a request rather than risk a stale value. Codes such as (G6) name rules in
-//! `docs/protocol.md`.
+//! `docs/internals/protocol.md`.
 //!
 //! To follow the code, read `load` in `load.rs`, `write_queued` in `owner_write.rs`, and the top of `admission/mod.rs`.
 //!

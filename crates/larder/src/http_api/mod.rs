@@ -42,7 +42,7 @@ pub use problem::{PROBLEMS, Problem, ProblemKind, help_page};
 /// An HTTP response whose body is fully in memory.
 pub type Response = http::Response<Body>;
 
-/// Returns the name, type and description of each metric, which `docs/metrics.md` is tested against.
+/// Returns the name, type and description of each metric, which `docs/reference/metrics.md` is tested against.
 pub fn describe_metrics() -> impl Iterator<Item = [String; 3]> {
     crate::metrics::families().map(|family| {
         let labels = family.labels.join(",");

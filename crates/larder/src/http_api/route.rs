@@ -219,7 +219,7 @@ fn reject_query<'a>(key: &'a str, uri: &Uri) -> Result<&'a str, Problem> {
 pub fn unknown_path() -> Problem {
     Problem::new(
         ProblemKind::UnknownPath,
-        "See docs/http.md for the valid paths. Metrics and health are on node.admin.",
+        "See docs/reference/http.md for the valid paths. Metrics and health are on node.admin.",
     )
 }
 

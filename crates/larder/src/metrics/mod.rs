@@ -49,7 +49,7 @@ impl Node {
     }
 }
 
-/// The definition of a metric, used both for scraping and for checking `docs/metrics.md`.
+/// The definition of a metric, used both for scraping and for checking `docs/reference/metrics.md`.
 pub(crate) struct MetricFamily {
     /// The metric's name, without a counter's `_total` suffix.
     pub(crate) name: &'static str,

@@ -7,7 +7,7 @@ use larder_peer::security::{CertificateFiles, Security, SecuritySettings, Token}
 
 use super::{NodeBuilder, invalid};
 
-/// Certificates and tokens (feature `tls`). The page `docs/tls.md` explains both.
+/// Certificates and tokens (feature `tls`). The page `docs/operating/tls.md` explains both.
 impl NodeBuilder {
     /// Protects the calls between nodes with mutual TLS. The arguments are the paths of PEM files: this node's
     /// certificate with its chain, its private key, and the authorities that sign nodes. The node reloads the files when

@@ -8,7 +8,7 @@
 //! and `writer` for integrity checks and disk failures, and `reserve` for recovery from a full disk.
 //!
 //! **The journal knows nothing about group settings, nodes or the network.** Higher layers decide how records are
-//! replicated, flushed and read (B1 to B7 in docs/protocol.md).
+//! replicated, flushed and read (B1 to B7 in docs/internals/protocol.md).
 
 mod database;
 mod error;

@@ -1,4 +1,4 @@
-//! Generates the tables in `docs/grpc.md` from the code. Each table follows a marker such as `<!-- errors -->`. The
+//! Generates the tables in `docs/reference/grpc.md` from the code. Each table follows a marker such as `<!-- errors -->`. The
 //! rest of the page is edited directly.
 
 use std::{fs, path::Path, time::Duration};
@@ -93,7 +93,7 @@ fn write_table<const N: usize>(text: &mut String, headings: [&str; N], rows: imp
 /// Run `cargo xtask docs` to regenerate the tables.
 #[test]
 fn committed_docs_tables_are_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/grpc.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/grpc.md");
     let committed = fs::read_to_string(&path).unwrap();
     let expected = with_tables(&committed);
     assert!(
@@ -103,6 +103,6 @@ fn committed_docs_tables_are_up_to_date() {
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, expected).unwrap();
     } else {
-        assert!(committed == expected, "docs/grpc.md is stale: run cargo xtask docs");
+        assert!(committed == expected, "docs/reference/grpc.md is stale: run cargo xtask docs");
     }
 }

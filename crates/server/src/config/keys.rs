@@ -1,6 +1,6 @@
 //! Defines the configuration keys.
 //!
-//! Each key's doc comment is also its description in `docs/configuration.md`.
+//! Each key's doc comment is also its description in `docs/reference/configuration.md`.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -294,7 +294,7 @@ section! {
         /// error when it cannot guarantee that; it requires discovery `"etcd"` or `"consul"`.
         consistency: Consistency = Choice(&[Keyword("eventual", Consistency::Eventual), Keyword("strong", Consistency::Strong)]), Default("eventual");
         /// Whether puts and deletes are written to the origin. `"through"` writes before acknowledging. `"behind"`
-        /// acknowledges once two nodes have the write on disk and flushes it later (docs/journal.md); it requires
+        /// acknowledges once two nodes have the write on disk and flushes it later (docs/concepts/journal.md); it requires
         /// eventual consistency and `transport = "grpc"`.
         write: WriteMode = Choice(&[
             Keyword("none", WriteMode::None),

@@ -1,7 +1,7 @@
 //! Parses a TOML file and command-line flags into typed structs, and reports every error with its key and line.
 //!
 //! `keys.rs`, `access.rs`, `node_options.rs`, `observability.rs` and `origin*.rs` define all keys. The parser, the
-//! defaults and `docs/configuration.md` are derived from them. `kind.rs` validates individual values, and `rules.rs`
+//! defaults and `docs/reference/configuration.md` are derived from them. `kind.rs` validates individual values, and `rules.rs`
 //! checks constraints between keys. Acting on the settings is left to the `assemble` module.
 
 use std::{fs, io::Read, path::Path};

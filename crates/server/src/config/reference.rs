@@ -1,4 +1,4 @@
-//! Generates `docs/configuration.md` from the key definitions. `reference.md` is the template, in which each `<!--
+//! Generates `docs/reference/configuration.md` from the key definitions. `reference.md` is the template, in which each `<!--
 //! keys: PATH -->` line is replaced by the tables for that path.
 
 use super::document::Value;
@@ -17,7 +17,7 @@ struct ReferenceTable {
     table: SubTable,
 }
 
-/// Generates the contents of `docs/configuration.md`.
+/// Generates the contents of `docs/reference/configuration.md`.
 #[must_use]
 pub fn reference() -> String {
     let tables = tables();

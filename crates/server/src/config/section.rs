@@ -1,6 +1,6 @@
 //! The [`section!`] macro, which defines a table of configuration keys.
 //!
-//! One definition generates the struct, its parser, its defaults and its entry in `docs/configuration.md`. Each key's
+//! One definition generates the struct, its parser, its defaults and its entry in `docs/reference/configuration.md`. Each key's
 //! type is a [`ValueKind`].
 
 use super::{
@@ -216,7 +216,7 @@ fn no_such_key(path: &str, name: &str, keys: &[Key]) -> String {
     match suggestion {
         Some(suggestion) => format!("there is no such key; did you mean {suggestion}?"),
         None if keys.is_empty() => "there is no such key; this table has none".to_owned(),
-        None => format!("there is no such key; see docs/configuration.md for those that {} has", table_label(path)),
+        None => format!("there is no such key; see docs/reference/configuration.md for those that {} has", table_label(path)),
     }
 }
 

@@ -14,7 +14,7 @@ use crate::console::{ConsoleRoute, PageFile};
 const PAGE: Endpoint = Endpoint {
     path: "/",
     methods: READ_METHODS,
-    description: "The console (`docs/console.md`): a page that shows the whole cluster. Its other files are under `/console/`.",
+    description: "The console (`docs/operating/console.md`): a page that shows the whole cluster. Its other files are under `/console/`.",
 };
 const OVERVIEW: Endpoint = Endpoint {
     path: "/v1/overview",

@@ -1,4 +1,4 @@
-//! Generates `docs/http.md` from the tables that the server uses. `reference.md` holds the prose, and each marker line
+//! Generates `docs/reference/http.md` from the tables that the server uses. `reference.md` holds the prose, and each marker line
 //! in it, such as `<!-- errors -->`, is replaced by a table.
 
 use larder::http_api::{
@@ -57,7 +57,7 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
     (
         "`Larder-Fill: <milliseconds>`",
         "GET",
-        "In a group without an origin, a miss gives one client a ticket and this much time to load the key, while others wait. See `docs/fills.md`.",
+        "In a group without an origin, a miss gives one client a ticket and this much time to load the key, while others wait. See `docs/concepts/fills.md`.",
     ),
     (
         "`Larder-Fill: <ticket>`",
@@ -97,7 +97,7 @@ const RESPONSE_HEADERS: &[(&str, &str)] = &[
     ("`Cache-Status`", "How the value was obtained; see below. Also on a 404."),
 ];
 
-/// Renders `docs/http.md`.
+/// Renders `docs/reference/http.md`.
 #[must_use]
 pub fn reference() -> String {
     let mut text = String::new();
@@ -182,14 +182,14 @@ mod tests {
     /// Regenerate the file with `UPDATE_DOCS=1 cargo test -p larder-server --lib docs`.
     #[test]
     fn committed_http_docs_are_up_to_date() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/http.md");
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/http.md");
         if std::env::var_os("UPDATE_DOCS").is_some() {
             fs::write(&path, reference()).unwrap();
         }
         let committed = fs::read_to_string(&path).unwrap_or_default();
         assert!(
             committed == reference(),
-            "docs/http.md is stale: run UPDATE_DOCS=1 cargo test -p larder-server --lib docs"
+            "docs/reference/http.md is stale: run UPDATE_DOCS=1 cargo test -p larder-server --lib docs"
         );
     }
 }

@@ -40,13 +40,13 @@ fn reference_lists_every_key_and_has_valid_examples() {
 /// Run `UPDATE_DOCS=1 cargo test -p larder-server --lib` to regenerate the file.
 #[test]
 fn committed_docs_match_the_key_definitions() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, reference()).unwrap();
     }
     let committed = fs::read_to_string(&path).unwrap();
     assert!(
         committed == reference(),
-        "docs/configuration.md is stale: run UPDATE_DOCS=1 cargo test -p larder-server --lib"
+        "docs/reference/configuration.md is stale: run UPDATE_DOCS=1 cargo test -p larder-server --lib"
     );
 }

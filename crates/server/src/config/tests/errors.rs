@@ -12,7 +12,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         // Unknown keys, with suggestions.
         (
             "[node]\nport = 1",
-            "line 2: node.port: there is no such key; see docs/configuration.md for those that [node] has",
+            "line 2: node.port: there is no such key; see docs/reference/configuration.md for those that [node] has",
         ),
         ("[node]\nlistn = 1", "line 2: node.listn: there is no such key; did you mean node.listen?"),
         ("[nod]\nx = 1", "line 1: nod: there is no such key; did you mean node?"),

@@ -1,7 +1,7 @@
 //! Strong groups must stay linearizable under node and registry faults.
 //!
 //! The groups write through to an origin with fencing, because a node that is paused mid-write may resume long after
-//! its keys have moved (see `docs/consistency.md`).
+//! its keys have moved (see `docs/concepts/consistency.md`).
 
 use std::{net::SocketAddr, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Runs `docs/walk-throughs.md` on three nodes.
+//! Runs `docs/operating/walk-throughs.md` on three nodes.
 
 use std::{fs, path::Path};
 

@@ -13,9 +13,9 @@ use crate::process::{Daemon, larder};
 /// Labels whose values come from the configuration or the build, or are bounds of buckets.
 const OPEN_LABELS: [&str; 7] = ["group", "peer", "member", "token", "version", "commit", "le"];
 
-/// Returns the cells of each metric's row in `docs/metrics.md`.
+/// Returns the cells of each metric's row in `docs/reference/metrics.md`.
 fn documented_metrics() -> Vec<Vec<String>> {
-    let page = read_from_repository("docs/metrics.md");
+    let page = read_from_repository("docs/reference/metrics.md");
     let rows = page.lines().filter(|line| line.starts_with("| `"));
     rows.map(|row| row.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect()).collect()
 }
@@ -34,7 +34,7 @@ fn metrics_docs_explain_exactly_the_metrics_of_the_code() {
     let documented: BTreeSet<_> = rows.iter().map(|row| (row[0].clone(), row[1].clone())).collect();
     let defined: BTreeSet<_> = describe_metrics().map(|[name, kind, _]| (name, kind)).collect();
     let (missing, surplus) = (&defined - &documented, &documented - &defined);
-    assert!(missing.is_empty() && surplus.is_empty(), "docs/metrics.md lacks {missing:?}; the code lacks {surplus:?}");
+    assert!(missing.is_empty() && surplus.is_empty(), "docs/reference/metrics.md lacks {missing:?}; the code lacks {surplus:?}");
     assert_eq!(rows.len(), defined.len(), "a metric has two rows");
 }
 
@@ -49,7 +49,7 @@ pub(super) fn assert_scrape_matches_the_docs(scrape: &str) {
         for pair in samples.iter().flat_map(|sample| between(sample, "{", "}")).flat_map(|labels| labels.split(',')) {
             let (label, value) = pair.split_once('=').unwrap();
             let is_explained = OPEN_LABELS.contains(&label) || row[2].contains(&value.replace('"', "`"));
-            assert!(is_explained, "docs/metrics.md does not explain {pair} of {name}");
+            assert!(is_explained, "docs/reference/metrics.md does not explain {pair} of {name}");
         }
     }
 }
@@ -57,11 +57,11 @@ pub(super) fn assert_scrape_matches_the_docs(scrape: &str) {
 #[test]
 fn every_alert_links_to_its_section_of_the_runbook_and_has_a_rule_test() {
     let [rules, tests, runbook] =
-        ["dashboards/alerts.yaml", "dashboards/alerts.test.yaml", "docs/runbook.md"].map(read_from_repository);
+        ["dashboards/alerts.yaml", "dashboards/alerts.test.yaml", "docs/operating/runbook.md"].map(read_from_repository);
     let alerts = rule_names("alert");
     assert_eq!(between(&runbook, "\n## ", "\n").collect::<Vec<_>>(), alerts);
     let anchors: Vec<String> = alerts.iter().map(|alert| alert.to_lowercase()).collect();
-    assert_eq!(between(&rules, "/docs/runbook.md#", "\n").collect::<Vec<_>>(), anchors);
+    assert_eq!(between(&rules, "/docs/operating/runbook.md#", "\n").collect::<Vec<_>>(), anchors);
     let tested: BTreeSet<&str> = between(&tests, "alertname=\"", "\"").collect();
     assert_eq!(tested, alerts.iter().map(String::as_str).collect());
 }

@@ -1,6 +1,6 @@
 //! Ordinary deploys under load: no request fails, no value is lost, and hardly any is loaded again.
 //!
-//! `cargo xtask rollouts` runs all rows, and prints them for `docs/deploys.md`.
+//! `cargo xtask rollouts` runs all rows, and prints them for `docs/operating/deploys.md`.
 
 mod clients;
 mod deployment;
