@@ -1,6 +1,4 @@
-//! Former names of public items, hidden from the docs. They exist only to keep existing programs compiling.
-//!
-//! Each module here is re-exported by the public module of the same name. `cargo xtask api` fails if a name is lost.
+//! Former names of public methods, hidden from the docs. `cargo xtask api` fails if one is lost.
 
 use std::sync::Arc;
 
@@ -10,38 +8,6 @@ use crate::{
     Key, Member, Node, NodeIdentity,
     flight::{Flights, JoinOutcome, Leader, Writer},
 };
-
-pub(crate) mod behind {
-    #[doc(hidden)]
-    pub use crate::behind::RecordKey as Place;
-}
-
-pub(crate) mod flight {
-    #[doc(hidden)]
-    pub use crate::flight::JoinOutcome as Boarding;
-}
-
-pub(crate) mod peer {
-    #[doc(hidden)]
-    pub use crate::peer::{
-        PeerResponse as PeerAnswer, ReceivedGet as PeerQuestion, ReceiverRole as AskedAs, ServeResult as Reply,
-    };
-}
-
-pub(crate) mod standing {
-    #[doc(hidden)]
-    pub use crate::standing::NodeIdentity as Standing;
-}
-
-pub(crate) mod store {
-    #[doc(hidden)]
-    pub use crate::store::{ConditionalInsert as Judged, MemoryStore as Store};
-}
-
-pub(crate) mod version {
-    #[doc(hidden)]
-    pub use crate::version::HybridTime as Reading;
-}
 
 #[doc(hidden)]
 impl<T: Clone + Send + Sync + 'static> Flights<T> {

@@ -18,67 +18,49 @@
 // `tracing`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-mod authority;
-pub mod behind;
-pub mod changes;
-mod checksum;
-pub mod claim;
-pub mod clock;
+mod cluster;
 mod compat;
-mod error;
-mod excerpt;
-mod expiring_set;
+mod facade;
 pub mod flight;
 pub mod group;
-pub mod halves;
-pub mod health;
-mod key;
-mod link;
-pub mod loader;
-pub mod lock;
-mod log_limit;
-pub mod membership;
+mod identity;
+mod locks;
+mod message;
 mod node;
-pub mod peer;
-mod peer_service;
-mod peer_views;
+mod ownership;
 pub mod placement;
-pub mod reserve;
-mod reuse;
-#[doc(hidden)]
-pub mod roll_call;
-mod rules;
-pub mod standing;
+mod ports;
+mod replication;
 pub mod stats;
 pub mod store;
+mod support;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod trace;
-pub mod update;
-mod value;
-pub mod version;
-pub mod view;
+mod transfer;
+mod types;
 
-pub use clock::{Clock, Moment};
-pub use compat::standing::*;
-pub use error::{Error, ErrorKind};
-pub use excerpt::Excerpt;
-pub use group::{Answer, Group, GroupConfig, Outcome};
-pub use key::{KEY_LEN_MAX, Key};
-pub use link::{Peer, PeerStats};
-pub use loader::{Found, LoadError, LoadRequest, Loaded, Loader};
-pub use lock::{LockGuard, LockService, Locks};
-#[doc(hidden)]
-pub use log_limit::LogLimit;
-pub use membership::{Member, MemberState, Members, Membership, Proof};
-pub use node::{
-    GROUPS_MAX, GroupsExpected, KeyPlace, Node, NodeConfig, QUESTION_LEN_MAX, REPORT_LEN_MAX, Reporter,
-    check_group_name,
+pub use cluster::{NodeConfig, Peer, PeerStats, Ring, View, health, view};
+pub use facade::*;
+pub use group::{
+    Answer, Group, GroupConfig, Outcome,
+    registry::{GROUPS_MAX, check_group_name, late_groups::GroupsExpected},
 };
-pub use peer::{PeerClient, PeerService, Transport};
-pub use reuse::Reuse;
-pub use standing::NodeIdentity;
-pub use update::{Change, Store, Update, UpdateError};
-pub use value::Value;
-pub use version::{HybridClock, Version};
-pub use view::{Ring, View};
+pub use identity::{NodeIdentity, clock_reserve as reserve};
+pub use locks::{LockGuard, LockService, Locks};
+pub use message::Change;
+pub use node::{KeyPlace, Node, QUESTION_LEN_MAX, REPORT_LEN_MAX, Reporter};
+pub use ports::{
+    loader::{Found, LoadRequest, Loaded, Loader},
+    membership::{Membership, Proof},
+    origin_store::{Store, Update, UpdateError},
+    transport::{PeerClient, PeerService, Transport},
+};
+pub use store::value::{Value, directives::Reuse};
+pub use support::{Excerpt, bisection as halves};
+pub use types::{
+    Clock, Error, ErrorKind, HybridClock, KEY_LEN_MAX, Key, LoadError, Member, MemberState, Members, Moment, Version,
+    clock,
+};
+#[doc(hidden)]
+pub use {identity::NodeIdentity as Standing, support::LogLimit};

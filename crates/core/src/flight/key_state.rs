@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::rules::{Rule, is_enabled};
+use crate::support::{Rule, is_enabled};
 
 /// The maximum number of running flights per key: one that callers can join, and an earlier one that they no longer can
 /// (G2, I1). If the later flight completes first, the earlier one's result is not cached.

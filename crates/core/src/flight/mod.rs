@@ -71,7 +71,8 @@ pub use waiter::Waiter;
 use waker_list::WakerList;
 pub use writer::Writer;
 
-pub use crate::compat::flight::*;
+#[doc(hidden)]
+pub use self::JoinOutcome as Boarding;
 use crate::{Key, trace::OpenSpan};
 
 /// The approximate capacity of a flight table, which is enforced per shard. Each flight belongs to an open request and

@@ -3,11 +3,11 @@
 use std::{borrow::Cow, time::Duration};
 
 use crate::{
-    Clock, Moment, Value, Version,
-    peer::{PeerMeta, PeerResponse},
-    stats::Source,
+    Clock, Error, Moment, Value, Version,
+    message::{PeerMeta, PeerResponse},
+    stats::{GetOutcome, Source},
     store::{Hit, Tier},
-    version::HybridTime,
+    types::HybridTime,
 };
 
 /// Whether a get was a hit, a stale hit or a miss.
@@ -155,4 +155,20 @@ pub(super) struct FetchedValue {
 impl FetchedValue {
     /// The `fresh_until` of a value that a peer served stale. Only that peer knows the real expiry.
     pub(super) const STALE: Moment = Moment::from_nanos(0);
+}
+
+impl GetOutcome {
+    /// Returns the label for the result of a get.
+    #[must_use]
+    pub const fn of(answer: &Result<Answer, Error>) -> Self {
+        match answer {
+            Err(_) => Self::Error,
+            Ok(answer) => match answer.outcome {
+                Outcome::Hit(Tier::Main) => Self::Hit,
+                Outcome::Hit(Tier::Hot | Tier::StandIn) => Self::Hot,
+                Outcome::Stale { .. } => Self::Stale,
+                Outcome::Miss { .. } => Self::Miss,
+            },
+        }
+    }
 }

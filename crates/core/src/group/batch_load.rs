@@ -141,7 +141,7 @@ impl Group {
             (Ok(permit), [key]) => deliver(0, self.load_from_origin(permit, key).await),
             (Ok(permit), _) => {
                 let (config, stats) = (self.config(), &self.0.stats.origin_load_many);
-                let context = LoadContext { config: &config, clock: self.0.node.clock(), stats };
+                let context = LoadContext { config: &config, clock: self.0.cluster.clock(), stats };
                 origin.load_many(permit, keys, context, deliver).await;
             }
         }

@@ -13,23 +13,20 @@ use super::{
     FetchedValue, FlightResult, Group, GroupInner,
     admission::{Acknowledgement, LoadCompletion, LockedWrite, MovedWrite, StorePermit},
     idempotency::{CompletedWrite, WriteFingerprint},
+    journal::{CoverageLease, RecordDurability, RecordStats, UNFLUSHED_PART, unconfirmed_replica_error},
     load::LoadStart,
     owner_write::{OnSuccess, not_owner_error, placeholder_idempotency_key},
     unreachable_error,
 };
 use crate::{
     Change, Error, ErrorKind, Key, Moment, Store, Update, UpdateError, Version,
-    behind::{
-        CoverageLease, Holder, Mark, Record, RecordDurability, RecordId, RecordKey, RecordStats, Settled, Settlement,
-        UNFLUSHED_PART, unconfirmed_replica_error,
-    },
-    claim::SlotPhase,
     group::load::LoadRole,
-    peer::{Condition, PeerWrite, WriteOp},
+    message::{Condition, Holder, Mark, PeerWrite, Record, RecordId, RecordKey, Settled, Settlement, WriteOp},
+    ownership::SlotPhase,
     placement::Slot,
-    rules::{Rule, is_enabled},
     stats::RequestResult,
     store::{Inserted, Meta, Tier},
+    support::{Rule, is_enabled},
 };
 
 /// How long a request waits for records to be recovered from peers. A healthy peer replies within milliseconds.
@@ -42,7 +39,7 @@ impl Group {
     /// Returns the group's journal statistics, or `None` if it does not use write-behind.
     #[must_use]
     pub fn record_stats(&self) -> Option<RecordStats> {
-        self.0.records.as_ref().map(|records| records.stats(self.name()))
+        self.0.replicas.as_ref().map(|replicas| replicas.records().stats(self.name()))
     }
 
     /// Acquires a permit for one origin request, from the same limit as loads. Dropping the returned value releases it.
@@ -51,14 +48,14 @@ impl Group {
     /// to flush only after acquiring the permit. A node that has stopped never gets one.
     pub fn origin_turn(&self) -> BoxFuture<'static, Box<dyn Any + Send>> {
         let permit = self.0.origin.as_ref().map(super::Origin::acquire_flush_permit);
-        let node = self.0.node.clone();
+        let group = self.clone();
         Box::pin(async move {
             let permit = match permit {
                 Some(permit) => Box::new(permit.await) as Box<dyn Any + Send>,
                 None => Box::new(()),
             };
-            node.confirm_membership().await;
-            if node.check_running().is_err() {
+            group.0.gate.confirm_membership().await;
+            if group.0.cluster.check_running().is_err() {
                 // A peer may have taken over the key and flushed a newer write. The journal keeps the record.
                 drop(permit);
                 return std::future::pending().await;
@@ -74,7 +71,7 @@ impl Group {
     ///
     /// Returns an [`Error`] if the outcomes did not reach enough disks. The caller must report them again.
     pub async fn flushed(&self, settlements: Vec<Settlement>) -> Result<(), Error> {
-        let GroupInner { records: Some(records), stats, node, .. } = &*self.0 else { return Ok(()) };
+        let GroupInner { replicas: Some(replicas), stats, .. } = &*self.0 else { return Ok(()) };
         let (mut marks, mut dead_letters, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
         for Settlement { key, version, how } in settlements {
             if how != Settled::Flushed {
@@ -90,17 +87,17 @@ impl Group {
         // Every step is safe to retry. Record the finished writes first, because that frees space on a full disk.
         if !marks.is_empty() {
             if is_enabled(Rule::B5) {
-                node.replicate_flush_marks(self.name(), &marks).await?;
+                replicas.replicate_flush_marks(self.name(), &marks).await?;
             }
-            records.settle(marks).await?;
+            replicas.records().settle(marks).await?;
         }
         if !dead_letters.is_empty() {
             let refused: Vec<Mark> =
                 dead_letters.iter().map(|(id, _)| Mark::new(id.place.clone(), id.version)).collect();
             // Save the rejected writes for the operator first. The next step makes the peer delete its copies.
-            records.bury(dead_letters).await?;
+            replicas.records().bury(dead_letters).await?;
             if is_enabled(Rule::B5) {
-                node.replicate_flush_marks(self.name(), &refused).await?;
+                replicas.replicate_flush_marks(self.name(), &refused).await?;
             }
         }
         stats.dead_letters.add(letter_count);
@@ -135,16 +132,16 @@ impl Group {
     /// Waits until this node has fetched all unflushed writes of `slot` from its peers, or no longer serves it (B4,
     /// B6).
     pub(super) async fn wait_for_records(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
-        let node = &self.0.node;
-        let has_all = || node.has_recovered_slot(self.name(), slot);
+        let has_all =
+            || self.0.replicas.as_ref().is_some_and(|replicas| replicas.has_recovered_slot(self.name(), slot));
         let is_ready = || has_all() || self.is_served_elsewhere(slot, key);
         self.wait_for_journal_state(deadline, is_ready, has_all()).await
     }
 
     /// Waits until this node has all unflushed writes of `slot` and can copy new ones to a peer (B1).
     pub(super) async fn wait_until_appendable(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
-        let node = &self.0.node;
-        let can_append = || node.can_accept_records(self.name(), slot);
+        let can_append =
+            || self.0.replicas.as_ref().is_some_and(|replicas| replicas.can_accept_records(self.name(), slot));
         let is_ready = || can_append() || self.is_served_elsewhere(slot, key);
         self.wait_for_journal_state(deadline, is_ready, can_append()).await
     }
@@ -152,14 +149,12 @@ impl Group {
     async fn wait_for_journal_state(
         &self,
         deadline: Instant,
-        is_ready: impl Fn() -> bool,
+        is_ready: impl Fn() -> bool + Sync,
         is_ready_now: bool,
     ) -> Result<(), Error> {
-        if !self.writes_behind() || is_ready_now {
-            return Ok(());
-        }
+        let Some(replicas) = self.0.replicas.as_ref().filter(|_| !is_ready_now) else { return Ok(()) };
         let until = deadline.min(Instant::now() + RECOVERY_WAIT);
-        timeout_at(until, self.0.node.wait_for_records(is_ready)).await.map_err(|_| {
+        timeout_at(until, replicas.wait_for_records(&is_ready)).await.map_err(|_| {
             unreachable_error(
                 "writes of the key may be on members that do not answer: start those again, or let this node take over without them",
             )
@@ -167,26 +162,27 @@ impl Group {
     }
 
     fn is_served_elsewhere(&self, slot: Slot, key: &[u8]) -> bool {
-        self.0.node.phase(slot, key) == SlotPhase::Inactive
+        self.0.gate.phase(slot, key) == SlotPhase::Inactive
     }
 
     /// Returns the version of the newest local record for `key`.
     pub(super) fn newest_record_version(&self, key: &Key) -> Option<Version> {
-        let records = self.0.records.as_ref()?;
-        records.newest_version(&RecordKey::new(self.name().clone(), key.clone()))
+        let replicas = self.0.replicas.as_ref()?;
+        replicas.records().newest_version(&RecordKey::new(self.name().clone(), key.clone()))
     }
 
     /// Returns whether `key` is known to have no unflushed record, so that it can be loaded from the origin.
     pub(super) fn has_no_record(&self, key: &Key, slot: Slot) -> bool {
         !self.writes_behind()
-            || (self.0.node.has_recovered_slot(self.name(), slot) && self.newest_record_version(key).is_none())
+            || (self.0.replicas.as_ref().is_some_and(|replicas| replicas.has_recovered_slot(self.name(), slot))
+                && self.newest_record_version(key).is_none())
     }
 
     /// Reads the newest local record for `key`.
     pub(super) async fn read_record(&self, key: &Key) -> Result<Option<Record>, Error> {
-        match &self.0.records {
-            Some(records) if is_enabled(Rule::B3) && self.newest_record_version(key).is_some() => {
-                records.newest(RecordKey::new(self.name().clone(), key.clone())).await
+        match &self.0.replicas {
+            Some(replicas) if is_enabled(Rule::B3) && self.newest_record_version(key).is_some() => {
+                replicas.records().newest(RecordKey::new(self.name().clone(), key.clone())).await
             }
             _ => Ok(None),
         }
@@ -196,7 +192,7 @@ impl Group {
     /// not answer for the unreachable owner, because it could miss a write (S1).
     pub(super) fn replica_coverage(&self, slot: Slot, role: LoadRole) -> Option<CoverageLease> {
         (role == LoadRole::StandIn)
-            .then(|| self.0.node.coverage_lease(self.name(), slot, self.config().hot_lease))
+            .then(|| self.0.replicas.as_ref()?.coverage_lease(self.name(), slot, self.config().hot_lease))
             .flatten()
     }
 
@@ -257,7 +253,7 @@ impl Group {
         locked: LockedWrite,
         on_success: OnSuccess<'_>,
     ) -> Result<Acknowledgement, Error> {
-        let GroupInner { records: Some(_), node, .. } = &*self.0 else { return Err(not_owner_error()) };
+        let GroupInner { replicas: Some(replicas), .. } = &*self.0 else { return Err(not_owner_error()) };
         let (key, slot) = (&write.key, locked.slot());
         let (change, ttl) = match &write.op {
             WriteOp::Put { value, ttl } => (Change::Put(value.clone()), *ttl),
@@ -268,7 +264,7 @@ impl Group {
         let id = RecordKey { group: self.name().clone(), slot, key: key.clone() }.at(version);
         let record = Record { idempotency_key: write.idempotency_key.clone(), ..Record::new(id.clone(), change) };
         let record = record.with_ttl(ttl);
-        let appended = match node.persist_record(&record, write.deadline).await {
+        let appended = match replicas.persist_record(&record, write.deadline).await {
             // The new owner may have fetched the record before it was taken back, so "nothing was written" may be
             // wrong.
             Err(_) if !self.has_kept_slot(key, &locked).await => {
@@ -291,7 +287,7 @@ impl Group {
             Ok(permit) => permit,
             Err(moved) => return self.redo_on_new_owner(write, moved, id).await,
         };
-        node.schedule_flush(&id);
+        replicas.schedule_flush(&id);
         if appended == RecordDurability::Unknown {
             Err(unconfirmed_replica_error())
         } else {
@@ -328,14 +324,14 @@ impl Group {
 
     /// Discards the record of a repeated write, unless this node has the slot again or keeps it for the new owner.
     async fn retire_record(&self, id: RecordId, is_replaced: bool) -> Result<(), Error> {
-        let GroupInner { records: Some(records), node, .. } = &*self.0 else { return Ok(()) };
+        let GroupInner { replicas: Some(replicas), .. } = &*self.0 else { return Ok(()) };
         if is_replaced {
-            return records.discard(vec![id]).await;
+            return replicas.records().discard(vec![id]).await;
         }
         if self.is_served_elsewhere(id.place.slot, id.place.key.as_bytes()) {
-            return records.discard_if_held(vec![(id, Holder::Owner)]).await;
+            return replicas.records().discard_if_held(vec![(id, Holder::Owner)]).await;
         }
-        node.schedule_flush(&id);
+        replicas.schedule_flush(&id);
         Ok(())
     }
 
@@ -363,8 +359,8 @@ impl Group {
 
     /// Rejects a write if the journal has failed or the group's limit on unflushed bytes would be exceeded (B3).
     fn check_journal_room(&self, change: &Change) -> Result<(), Error> {
-        let GroupInner { records: Some(records), settings, .. } = &*self.0 else { return Ok(()) };
-        if let Some(failure) = records.failure() {
+        let GroupInner { replicas: Some(replicas), settings, .. } = &*self.0 else { return Ok(()) };
+        if let Some(failure) = replicas.records().failure() {
             return Err(failure);
         }
         let len = match change {
@@ -372,7 +368,7 @@ impl Group {
             Change::Delete => 0,
         };
         let max = settings.get().capacity_bytes / UNFLUSHED_PART;
-        if records.stats(self.name()).pending_bytes + len <= max {
+        if replicas.records().stats(self.name()).pending_bytes + len <= max {
             return Ok(());
         }
         let message = "too much data is waiting to be written to the origin for the group's capacity: try again later";

@@ -17,9 +17,10 @@ impl Group {
 
     /// Fails if this node has write-behind records of the group, or is about to.
     pub(crate) fn check_flushed(&self) -> Result<(), Error> {
-        let Some(records) = &self.0.records else { return Ok(()) };
+        let Some(replicas) = &self.0.replicas else { return Ok(()) };
         // In the order in which a write passes through them.
-        let (committing, stats) = (self.0.loads.committing_keys(|_| true).len() as u64, records.stats(self.name()));
+        let (committing, stats) =
+            (self.0.loads.committing_keys(|_| true).len() as u64, replicas.records().stats(self.name()));
         match committing + stats.pending + stats.copies {
             0 => Ok(()),
             count => {
@@ -36,6 +37,6 @@ impl Group {
     pub(crate) fn release_resources(&self) {
         self.detach_all_flights();
         self.clear_store();
-        self.0.records.iter().for_each(|records| records.close_group(self.name()));
+        self.0.replicas.iter().for_each(|replicas| replicas.records().close_group(self.name()));
     }
 }

@@ -15,10 +15,10 @@ use super::{
 };
 use crate::{
     Error, ErrorKind, Key, Moment,
+    cluster::{KeyRoute, no_owner_error},
     placement::Slot,
     store::{Hit, PurgeCount, Tier},
     trace::within,
-    view::{KeyRoute, no_owner_error},
 };
 
 /// The state of a get after the steps that need no waiting.

@@ -13,14 +13,13 @@ use super::{
     unreachable_error,
 };
 use crate::{
-    Error, ErrorKind, Key, Moment, Value, Version,
-    claim::{PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PurgeExemptions, PushedEntry},
-    peer::{PeerError, PeerMeta, PeerResponse, ReceiverRole},
+    Error, ErrorKind, Key, Moment, Value, Version, View,
+    message::{PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PeerError, PeerMeta, PeerResponse, PushedEntry, ReceiverRole},
+    ownership::PurgeExemptions,
     placement::{Slot, SlotSet},
     stats::{Direction, Source},
     store::{Hottest, Meta, Tier},
-    version::HybridTime,
-    view::View,
+    types::HybridTime,
 };
 
 /// How long a miss waits for the previous owner, which only has to check its store.
@@ -149,9 +148,9 @@ impl Group {
     pub(crate) async fn make_owner_pull_value(&self, owner: &str, key: &Key) -> bool {
         let (mut owner, deadline) = (Arc::from(owner), Instant::now() + PULL_TIMEOUT);
         for _ in 0..ROUTE_TRIES_MAX {
-            let Some(peer) = self.0.node.link_to(&owner) else { return false };
+            let Some(peer) = self.0.cluster.link_to(&owner) else { return false };
             match peer.get(self.peer_request(key, ReceiverRole::Owner, deadline)).await {
-                Ok(PeerResponse::NotOwner { to: Some(to), .. }) if to != *self.0.node.name() => owner = to,
+                Ok(PeerResponse::NotOwner { to: Some(to), .. }) if to != *self.0.cluster.name() => owner = to,
                 Ok(_) => return true,
                 Err(PeerError::Unreachable { .. } | PeerError::TimedOut) => return false,
                 // Retry if the new owner did not get the value in time or has not opened the group yet.
@@ -185,12 +184,12 @@ impl Group {
 
     /// Stores pushed entries. Returns the entries whose slots this node does not currently accept.
     fn store_pushed_entries(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> Vec<PushedEntry> {
-        let GroupInner { node, loads, stats, .. } = &*self.0;
+        let GroupInner { loads, stats, .. } = &*self.0;
         let as_of = self.now();
         let mut unaccepted = Vec::new();
         for entry in entries {
             let slot = Slot::of(self.name(), entry.key.as_bytes());
-            let accepts = || node.ownership().accepts_handoff(slot, from, term, as_of) && self.accepts_handoff(slot);
+            let accepts = || self.0.ownership.accepts_handoff(slot, from, term, as_of) && self.accepts_handoff(slot);
             if !accepts() {
                 unaccepted.push(entry);
                 continue;
@@ -226,9 +225,8 @@ impl Group {
     /// registry must have confirmed that node as the owner when it released the slot. If both nodes served the slot at
     /// once, only the origin knows the latest values (H2).
     pub(super) fn accepts_handoff(&self, slot: Slot) -> bool {
-        let node = &self.0.node;
-        (!self.is_strong() || node.has_current_release(slot, self.has_origin()))
-            && !(self.has_origin() && node.ownership().is_split(slot))
+        (!self.is_strong() || self.0.authority.has_current_release(slot, self.has_origin()))
+            && !(self.has_origin() && self.0.ownership.is_split(slot))
     }
 
     /// Looks up `key` in the local store for the new owner, which claimed `slot` from this node under `term`.
@@ -238,11 +236,11 @@ impl Group {
             let hit = self.0.store.peek(key.as_bytes(), now)?;
             (hit.meta().tier == Tier::Main && now < hit.meta().fresh_until).then_some(hit)
         };
-        match self.0.node.ownership().was_released_under(slot, term).then(cached).flatten() {
+        match self.0.ownership.was_released_under(slot, term).then(cached).flatten() {
             None => PeerResponse::NotHeld,
             Some(hit) => {
                 self.0.stats.handoffs.of(Direction::Out).add(1);
-                super::Answer::from_store(hit, now).into_peer_response(self.0.node.clock().wall_ms())
+                super::Answer::from_store(hit, now).into_peer_response(self.0.cluster.clock().wall_ms())
             }
         }
     }
@@ -264,22 +262,21 @@ impl Group {
     }
 
     async fn peek_previous_owner_once(&self, key: &Key, slot: Slot, deadline: Instant) -> PeekResult {
-        let node = &self.0.node;
         let as_of = self.now();
-        let Some((previous_owner, term)) = node.ownership().handoff_source(slot, as_of) else {
+        let Some((previous_owner, term)) = self.0.ownership.handoff_source(slot, as_of) else {
             return PeekResult::Closed;
         };
         if !self.accepts_handoff(slot) {
             return PeekResult::Closed;
         }
-        if node.handoff_len_max() == 0 {
+        if self.0.ownership.handoff_len_max() == 0 {
             // The previous owner has a limit of its own, and may still push the entry.
             return PeekResult::NotHeld;
         }
         if self.is_superseded(key, slot, term) {
             return PeekResult::Closed;
         }
-        let Some(peer) = node.link_to_previous_owner(&previous_owner) else { return PeekResult::Departed };
+        let Some(peer) = self.0.cluster.link_to_previous_owner(&previous_owner) else { return PeekResult::Departed };
         let request = self.peer_request(key, ReceiverRole::Before(term), deadline);
         match peer.get(request).await {
             Ok(PeerResponse::Found { value, meta: Some(meta), .. }) => {
@@ -302,7 +299,7 @@ impl Group {
     /// Returns whether the previous owner's entry is obsolete, because the key was written here or the handoff window
     /// has closed. The tombstone must be checked first, since closing the window clears it.
     pub(super) fn is_superseded(&self, key: &Key, slot: Slot, term: Version) -> bool {
-        self.0.tombstones.contains(key, term) || self.0.node.ownership().open_term(slot, self.now()) != Some(term)
+        self.0.tombstones.contains(key, term) || self.0.ownership.open_term(slot, self.now()) != Some(term)
     }
 
     /// Fetches `key` from the previous owner if needed, so that a conditional write sees the same value as a get (P7).
@@ -381,7 +378,7 @@ impl Group {
     /// Returns a lower bound on when the entry's load started, allowing for time in transit. Without an origin the
     /// entry came from a put or a fill, so its version gives the exact time.
     fn estimate_load_start(&self, meta: &PeerMeta, as_of: Moment) -> HybridTime {
-        let loaded = || meta.load_start_bound(self.0.node.timestamp_before(meta.age + self.now().since(as_of)));
+        let loaded = || meta.load_start_bound(self.0.cluster.timestamp_before(meta.age + self.now().since(as_of)));
         if self.has_origin() { loaded() } else { meta.version.reading() }
     }
 
@@ -410,22 +407,18 @@ impl Group {
     /// Records that `key` was written here, so that the handoff cannot restore an older value. Called under the key's
     /// lock in the flight table.
     pub(super) fn add_tombstone(&self, key: &Key, slot: Slot) {
-        let GroupInner { node, tombstones, .. } = &*self.0;
+        let GroupInner { tombstones, .. } = &*self.0;
         // Needed even if this node has just released the slot, because it relays late entries to the new owner.
-        if let Some(term) = node.ownership().open_term(slot, self.now())
-            && !tombstones.add(key, term, || node.ownership().open_terms())
+        if let Some(term) = self.0.ownership.open_term(slot, self.now())
+            && !tombstones.add(key, term, || self.0.ownership.open_terms())
         {
-            node.ownership().close_window(slot);
+            self.0.ownership.close_window(slot);
         }
     }
 
     #[cfg(test)]
     pub(super) fn has_tombstone(&self, key: &Key, slot: Slot) -> bool {
-        self.0
-            .node
-            .ownership()
-            .handoff_source(slot, self.now())
-            .is_some_and(|(_, term)| self.0.tombstones.contains(key, term))
+        self.0.ownership.handoff_source(slot, self.now()).is_some_and(|(_, term)| self.0.tombstones.contains(key, term))
     }
 
     /// Clears the tombstones. Called once all handoff windows have closed.
@@ -435,8 +428,7 @@ impl Group {
 
     /// Returns the node to redirect to for a slot that this node does not serve.
     pub(super) fn redirect_target(&self, slot: Slot, key: &[u8]) -> Option<Arc<str>> {
-        let GroupInner { node, .. } = &*self.0;
-        let owner = || node.view().owner(slot, key).map(|member| member.name.clone());
-        node.ownership().likely_holder(slot).or_else(owner).filter(|name| name != node.name())
+        let owner = || self.0.cluster.view().owner(slot, key).map(|member| member.name.clone());
+        self.0.ownership.likely_holder(slot).or_else(owner).filter(|name| name != self.0.cluster.name())
     }
 }

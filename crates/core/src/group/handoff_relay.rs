@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use super::Group;
 use crate::{
     Error, Version,
-    claim::{PushedEntry, RelayRoute, SlotCall, SlotReply},
-    peer::{PeerError, PeerResponse, ReceivedGet, ReceiverRole},
+    message::{PeerError, PeerResponse, PushedEntry, ReceivedGet, ReceiverRole, SlotCall, SlotReply},
+    ownership::RelayRoute,
     placement::Slot,
 };
 
@@ -25,13 +25,13 @@ impl Group {
         if self.has_origin() || !self.accepts_handoff(slot) {
             return None;
         }
-        self.0.node.ownership().relay_route(slot, self.now())
+        self.0.ownership.relay_route(slot, self.now())
     }
 
     /// Forwards entries pushed by `from` to their slots' new owners. Returns whether all were accepted.
     pub(super) async fn relay_push(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> bool {
         let (mut all_accepted, mut by_owner) = (true, BTreeMap::<_, Vec<PushedEntry>>::new());
-        let ownership = self.0.node.ownership();
+        let ownership = &self.0.ownership;
         for entry in entries {
             let slot = Slot::of(self.name(), entry.key.as_bytes());
             if ownership.holds(slot) && ownership.open_term(slot, self.now()).is_none() {
@@ -50,7 +50,7 @@ impl Group {
         }
         for ((to, term), entries) in by_owner {
             let call = SlotCall::Push { term, group: self.name().clone(), entries };
-            let reply = self.0.node.call_peer(&to, call, Instant::now() + RELAY_TIMEOUT).await;
+            let reply = self.0.cluster.call_peer(&to, call, Instant::now() + RELAY_TIMEOUT).await;
             all_accepted &= matches!(reply, Ok(SlotReply::Pushed { wants_more: true }));
         }
         all_accepted
@@ -69,7 +69,7 @@ impl Group {
         if self.is_superseded(&request.key, slot, inbound_term) {
             return Ok(PeerResponse::NotHeld);
         }
-        let Some(peer) = self.0.node.link_to_previous_owner(&from) else { return Ok(PeerResponse::NotHeld) };
+        let Some(peer) = self.0.cluster.link_to_previous_owner(&from) else { return Ok(PeerResponse::NotHeld) };
         match peer.get(self.peer_request(&request.key, ReceiverRole::Before(inbound_term), request.deadline)).await {
             Ok(answer @ (PeerResponse::Found { .. } | PeerResponse::NotHeld)) => Ok(answer),
             Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),

@@ -9,7 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::{Change, Key, Moment, Version, checksum::CRC_64, peer::WriteOp};
+use crate::{Change, Key, Moment, Version, message::WriteOp, support::CRC_64};
 
 /// How long an outcome is stored. Long enough to cover manual and automatic retries.
 const OUTCOME_TTL: Duration = Duration::from_secs(600);
@@ -144,7 +144,7 @@ impl IdempotencyCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::version::HybridTime;
+    use crate::types::HybridTime;
 
     fn at(seconds: u64) -> Moment {
         Moment::default() + Duration::from_secs(seconds)

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     Key, Version,
-    claim::{CARRIED_LEN_MAX, GUARDS_MAX, PastWrite, REMEMBERED_MAX, ReleasedState},
+    message::{CARRIED_LEN_MAX, GUARDS_MAX, PastWrite, REMEMBERED_MAX, ReleasedState},
     placement::{Slot, SlotSet},
 };
 
@@ -161,12 +161,12 @@ impl Group {
     /// which is stored to recognize retries. `None` means that the result is unknown, so the key is not cached for a
     /// while (P3).
     pub(super) fn finish_inherited_write(&self, key: &Key, outcome_key: Option<Arc<str>>) {
-        let GroupInner { inherited_guards, idempotency, node, .. } = &*self.0;
+        let GroupInner { inherited_guards, idempotency, .. } = &*self.0;
         // Record the outcome before releasing the guard, because the waiting requests depend on it.
         match outcome_key {
             Some(outcome_key) if idempotency.get(key, &outcome_key, self.now()).is_some() => {}
             Some(outcome_key) => {
-                let done = CompletedWrite { version: Some(node.next_version()), fingerprint: None };
+                let done = CompletedWrite { version: Some(self.0.cluster.next_version()), fingerprint: None };
                 idempotency.insert(key, &outcome_key, done, self.now());
             }
             None => self.suspend_caching(key),

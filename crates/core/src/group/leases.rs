@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use crate::{
     Key, Moment,
-    claim::ReleasedState,
+    message::ReleasedState,
     placement::{Slot, SlotSet},
 };
 

@@ -21,14 +21,14 @@ use super::{
 };
 use crate::{
     Error, ErrorKind, Key, Moment, Value, Version,
-    behind::Record,
-    claim::SlotPhase,
     flight::{Leader, WaitError},
+    message::Record,
+    ownership::SlotPhase,
     placement::Slot,
     stats::Source,
     store::{Hit, Inserted, Meta, Tier},
     trace::{SpanHandle, within},
-    version::HybridTime,
+    types::HybridTime,
 };
 
 /// The role in which a node loads a key. It determines how long the value is cached.
@@ -278,7 +278,7 @@ impl Group {
 
     /// Returns the "not found" result of a group without an origin.
     pub(super) fn not_found_value(&self) -> FetchedValue {
-        let load_start = self.0.node.next_version().reading();
+        let load_start = self.0.cluster.next_version().reading();
         let (value, version, fresh_until) = (None, None, Moment::NEVER);
         FetchedValue { value, version, load_start, fresh_until, source: Source::Origin, stored: false }
     }
@@ -325,7 +325,7 @@ impl Group {
     pub(super) async fn load_from_origin(&self, permit: LoadPermit, key: &Key) -> Result<OriginValue, Error> {
         let Some(origin) = &self.0.origin else { return Ok(OriginValue { value: None, ttl: None }) };
         let (config, stats) = (self.config(), &self.0.stats.origin_load);
-        let context = LoadContext { config: &config, clock: self.0.node.clock(), stats };
+        let context = LoadContext { config: &config, clock: self.0.cluster.clock(), stats };
         origin.load(permit, key, self.value_to_revalidate(key), context).await
     }
 
@@ -333,7 +333,7 @@ impl Group {
         let mark_epoch = self.mark_epoch();
         LoadStart {
             moment: self.now(),
-            timestamp: self.0.node.next_version().reading(),
+            timestamp: self.0.cluster.next_version().reading(),
             valid_until: Moment::NEVER,
             mark_epoch,
             is_cacheable: true,
@@ -342,11 +342,11 @@ impl Group {
 
     /// Like [`stamp_load_start`](Self::stamp_load_start), with the limits on caching that apply to a single key now.
     fn stamp_origin_load(&self, load: &PendingLoad, role: LoadRole, conditions: &LoadConditions) -> LoadStart {
-        let (node, start) = (&self.0.node, self.stamp_load_start());
+        let start = self.stamp_load_start();
         // During a late claim, an entry is served until it is a lease old (C4). A clock that is ahead hides its age.
         let is_ageless = role == LoadRole::Owner
-            && node.phase(load.slot, load.key.as_bytes()) == SlotPhase::ReadOnly
-            && start.timestamp.wall_ms() > node.clock().wall_ms();
+            && self.0.gate.phase(load.slot, load.key.as_bytes()) == SlotPhase::ReadOnly
+            && start.timestamp.wall_ms() > self.0.cluster.clock().wall_ms();
         let valid_until = if is_ageless { start.moment + self.config().hot_lease } else { conditions.valid_until() };
         LoadStart { valid_until, is_cacheable: self.0.uncacheable.is_cacheable(&load.key, || self.now()), ..start }
     }
@@ -382,9 +382,9 @@ impl Group {
         // A load that returns the same bytes keeps the old version, even if the origin adds metadata (V3).
         let version = match self.0.store.version_of(key.as_bytes(), value.as_deref(), now) {
             Some(version) => version,
-            None if attached => self.0.node.next_version(),
+            None if attached => self.0.cluster.next_version(),
             // Use the load's start time, so that a write that superseded the load has the greater version.
-            None => Version::new(start.timestamp, self.0.node.identity().incarnation()),
+            None => Version::new(start.timestamp, self.0.cluster.identity().incarnation()),
         };
         let ttl = self.effective_ttl(value.is_some(), ttl.map(|ttl| self.jittered(ttl)));
         let outlasted_ttl = ttl.filter(|ttl| !ttl.is_zero() && start.moment + *ttl <= now);

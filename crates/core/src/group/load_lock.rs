@@ -26,12 +26,12 @@ use super::{
     FetchedValue, FlightResult, Group, GroupInner, admission::LoadCompletion, handoff::TransferredEntry, load::LoadRole,
 };
 use crate::{
-    Error, ErrorKind, Key, LockGuard, Locks, Moment, Version,
-    link::Peer,
-    lock::{LOCK_NAME_LEN_MAX, LOCK_WAIT_MAX},
-    peer::{PeerResponse, ReceiverRole},
+    Error, ErrorKind, Key, LockGuard, Locks, Moment, Peer, Version,
+    locks::LOCK_WAIT_MAX,
+    message::{PeerResponse, ReceiverRole},
     placement::Slot,
     stats::{LoadLockResult, Source},
+    types::LOCK_NAME_LEN_MAX,
 };
 
 /// How long a load lock outlives a crashed holder. This is Consul's minimum.
@@ -134,7 +134,7 @@ impl Group {
     async fn request_lock(&self, key: &Key, hard_timeout: Duration) -> Result<LockGuard, Option<Error>> {
         let Some(locks) = self.0.load_locks.locks.get() else { return Err(None) };
         let acquire = async |wait| {
-            let note = self.0.node.own_load_lock_note();
+            let note = self.0.cluster.peek_view().me().map_or_else(Bytes::new, |me| note(&me.name, &me.address));
             let lock = locks.lock(lock_name(self.name(), key)).ttl(LOAD_LOCK_TTL).wait(wait).note(note);
             let timeout_error = |_| Error::new(ErrorKind::OwnerUnreachable, "the lock service does not answer");
             timeout(wait + RESPONSE_TIMEOUT, lock.try_acquire()).await.map_err(timeout_error)?
@@ -182,13 +182,12 @@ impl Group {
 
     /// Returns the peers to query and the timeout: the lock's previous holder if it is known, otherwise a few members.
     async fn likely_loaders(&self, key: &Key, slot: Slot, previous_note: &Bytes) -> (Vec<Arc<Peer>>, Duration) {
-        let node = &self.0.node;
         if let Some((name, address)) = parse_note(previous_note) {
-            let is_other = name != &**node.name();
-            let holder = if is_other { node.link_to_address(name, address) } else { None };
+            let is_other = name != &**self.0.cluster.name();
+            let holder = if is_other { self.0.cluster.link_to_address(name, address) } else { None };
             return (holder.into_iter().collect(), HOLDER_PEEK_TIMEOUT);
         }
-        let view = node.view();
+        let view = self.0.cluster.view();
         let stand_in = view.stand_in(slot, key.as_bytes()).map(|member| member.name.clone());
         let mut peers: Vec<Arc<Peer>> = view.peers().filter(|peer| peer.is_admitted()).cloned().collect();
         // Put the stand-in first: it owns the key in a view that lacks this node.
@@ -207,7 +206,7 @@ impl Group {
         completion: LoadCompletion,
     ) -> FlightResult {
         let attached = completion.is_attached();
-        let GroupInner { stats, node, uncacheable, .. } = &*self.0;
+        let GroupInner { stats, uncacheable, .. } = &*self.0;
         stats.loads.of(Source::Peer).add(1);
         let can_cache = attached && role == LoadRole::Owner && uncacheable.is_cacheable(key, || self.now());
         let stored = can_cache && self.install(key, slot, &found);
@@ -215,7 +214,7 @@ impl Group {
         FlightResult::Fetched(FetchedValue {
             value,
             version: Some(meta.version),
-            load_start: node.timestamp_before(meta.age),
+            load_start: self.0.cluster.timestamp_before(meta.age),
             fresh_until: meta.ttl_left.map_or(Moment::NEVER, |left| as_of + left),
             source: Source::Peer,
             stored,
@@ -226,9 +225,9 @@ impl Group {
 /// Returns the name of a key's load lock. A name that is too long is truncated and ends in a checksum. The leading zero
 /// byte separates it from ordinary user locks.
 fn lock_name(group: &str, key: &Key) -> Vec<u8> {
-    let mut name = [crate::lock::LOAD_LOCK_PREFIX, group.as_bytes(), b"\0", key.as_bytes()].concat();
+    let mut name = [crate::locks::LOAD_LOCK_PREFIX, group.as_bytes(), b"\0", key.as_bytes()].concat();
     if name.len() > LOCK_NAME_LEN_MAX {
-        let checksum = crate::checksum::CRC_64.checksum(&name).to_be_bytes();
+        let checksum = crate::support::CRC_64.checksum(&name).to_be_bytes();
         name.truncate(LOCK_NAME_LEN_MAX - checksum.len());
         name.extend(checksum);
     }

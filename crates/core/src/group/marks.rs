@@ -14,7 +14,6 @@
 
 use std::{
     collections::BTreeSet,
-    future::ready,
     mem,
     sync::{
         Arc,
@@ -28,25 +27,20 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Group, GroupInner, TIMEOUT_MAX};
 use crate::{
-    Error, ErrorKind, Node, View,
-    claim::{MARKS_MAX, SlotCall, SlotReply},
-    link::Peer,
-    peer::PeerError,
+    Error, ErrorKind, Peer, View,
+    message::{MARKS_MAX, PeerError, SlotCall, SlotReply},
     store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag},
-    version::HybridTime,
+    types::HybridTime,
 };
 
 /// The maximum number of tags in one [`Group::invalidate_tags`].
 pub const MARKS_AT_ONCE_MAX: usize = 1_000;
 
 /// The maximum number of members contacted concurrently.
-const FAN_OUT_MAX: usize = 64;
+pub(crate) const FAN_OUT_MAX: usize = 64;
 
 /// How long to wait for a member's reply before retrying.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The maximum number of attempts to exchange marks with a member.
-const EXCHANGE_TRIES_MAX: usize = 5;
 
 /// The delay before retrying members that did not reply. Jitter shortens it by up to half.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
@@ -106,13 +100,13 @@ impl Group {
     }
 
     async fn invalidate_marks(&self, marks: &[Mark], timeout: Duration) -> Result<(), Error> {
-        self.0.node.check_running()?;
+        self.0.cluster.check_running()?;
         let (deadline, mut quorum) = (Instant::now() + timeout.min(TIMEOUT_MAX), MarkQuorum::Any);
         loop {
             match self.try_invalidate_marks(mem::replace(&mut quorum, MarkQuorum::All), marks, deadline).await {
                 // Retry, since the unresponsive node may soon be removed from the view.
                 Err(error) if !error.is_invalid() && Instant::now() + RETRY_BACKOFF < deadline => {
-                    self.0.node.back_off_mark_retry().await;
+                    self.back_off_mark_retry().await;
                 }
                 done => return done,
             }
@@ -126,18 +120,17 @@ impl Group {
         marks: &[Mark],
         deadline: Instant,
     ) -> Result<(), Error> {
-        let node = &self.0.node;
         if marks.is_empty() {
             return Ok(());
         }
-        if !node.can_broadcast_marks() {
+        if !self.0.cluster.can_broadcast_marks() {
             let message = "tags and whole groups can't be invalidated over the HTTP peer transport: \
                            invalidate keys, or set node.transport to \"grpc\"";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let message = match self.raise_marks_on_all_members(quorum, marks, deadline).await {
             Ok(()) => return Ok(()),
-            Err(UnresponsiveMember(unheard)) if unheard == *node.name() => {
+            Err(UnresponsiveMember(unheard)) if unheard == *self.0.cluster.name() => {
                 "the registry did not confirm this node's member list, so other nodes may still cache the values: \
                  try again, or on another node"
                     .to_owned()
@@ -156,23 +149,22 @@ impl Group {
         marks: &[Mark],
         deadline: Instant,
     ) -> Result<(), UnresponsiveMember> {
-        let node = &self.0.node;
         let is_first = quorum == MarkQuorum::Any;
         // A joining node that has already fetched past invalidations would miss this one. Retry once it is a member.
-        if let Some(joiner) = node.pending_joiner().filter(|_| !is_first) {
+        if let Some(joiner) = self.0.cluster.pending_joiner().filter(|_| !is_first) {
             return Err(UnresponsiveMember(joiner));
         }
         // Reserve half the time for raising the marks, in case a member does not respond.
         let clock_deadline =
             if is_first { deadline - deadline.saturating_duration_since(Instant::now()) / 2 } else { deadline };
-        let (view, started_at) = (node.view(), self.now());
+        let (view, started_at) = (self.0.cluster.view(), self.now());
         let clocks = self
             .broadcast(
                 &view,
                 clock_deadline,
                 || SlotCall::Clock,
                 |reply| match reply {
-                    SlotReply::Clock { reading } => node.identity().observe(reading).is_ok(),
+                    SlotReply::Clock { reading } => self.0.cluster.identity().observe(reading).is_ok(),
                     _ => false,
                 },
             )
@@ -181,7 +173,7 @@ impl Group {
             return clocks;
         }
         // This timestamp is later than the start of every load so far, on any member.
-        let to = node.next_version().reading();
+        let to = self.0.cluster.next_version().reading();
         self.raise_local_marks(marks.iter().map(|mark| (*mark, to)));
         let call = || SlotCall::Raise { group: self.name().clone(), marks: marks.to_vec(), to };
         let raise = || self.broadcast(&view, deadline, call, |reply| matches!(reply, SlotReply::Raised { .. }));
@@ -196,30 +188,30 @@ impl Group {
         while self.is_strong()
             && raised.is_err()
             && clocks.is_ok()
-            && node.view().number() == view.number()
+            && self.0.cluster.view().number() == view.number()
             && Instant::now() + RETRY_BACKOFF < deadline
         {
-            node.back_off_mark_retry().await;
+            self.back_off_mark_retry().await;
             raised = raise().await;
         }
         raised.and(clocks)?;
         let confirmed = async {
-            node.confirm_view(started_at).await;
-            node.outwait_predecessors().await;
+            self.0.authority.confirm_view(started_at).await;
+            self.0.authority.outwait_predecessors().await;
         };
         if self.is_strong() && timeout_at(deadline, confirmed).await.is_err() {
-            return Err(UnresponsiveMember(node.name().clone()));
+            return Err(UnresponsiveMember(self.0.cluster.name().clone()));
         }
         // A member that joined meanwhile may have fetched the old marks and received entries that are now invalid.
         let is_new = |peer: &&Arc<Peer>| view.peer(&peer.member().name).is_none();
-        let newcomer = node.view().peers().find(is_new).map(|peer| peer.member().name.clone());
-        newcomer.or_else(|| node.pending_joiner()).map_or(Ok(()), |name| Err(UnresponsiveMember(name)))
+        let newcomer = self.0.cluster.view().peers().find(is_new).map(|peer| peer.member().name.clone());
+        newcomer.or_else(|| self.0.cluster.pending_joiner()).map_or(Ok(()), |name| Err(UnresponsiveMember(name)))
     }
 
     /// In a strong group, returns a removed member that may still serve its keys, and for how long. No invalidation
     /// reaches it, so none may be acknowledged meanwhile.
     fn removed_owner(&self) -> Option<(Arc<str>, Duration)> {
-        self.is_strong().then(|| self.0.node.removed_member_with_proof()).flatten()
+        self.is_strong().then(|| self.0.authority.removed_member_with_proof()).flatten()
     }
 
     /// Raises marks for a peer's invalidation, and confirms it. The peer may have started too recently to know of a
@@ -238,12 +230,11 @@ impl Group {
         call: impl Fn() -> SlotCall,
         accept: impl Fn(SlotReply) -> bool,
     ) -> Result<(), UnresponsiveMember> {
-        let node = &self.0.node;
         let members: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
         let replies = stream::iter(members).map(|member| {
             let call = call();
             async move {
-                let reply = node.call_peer(&member, call, deadline.min(Instant::now() + CALL_TIMEOUT)).await;
+                let reply = self.0.cluster.call_peer(&member, call, deadline.min(Instant::now() + CALL_TIMEOUT)).await;
                 (member, reply)
             }
         });
@@ -267,7 +258,7 @@ impl Group {
     /// versions use to retry with a greater timestamp.
     fn handle_raise_marks(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
         // Advance the clock first, so that new loads start after the mark.
-        self.0.node.identity().observe(to)?;
+        self.0.cluster.identity().observe(to)?;
         Ok(self.raise_local_marks(marks.iter().map(|mark| (*mark, to))))
     }
 
@@ -328,7 +319,7 @@ impl Group {
     fn merge_marks(&self, marks: &[(Mark, HybridTime)]) -> Result<(), Error> {
         let news: Vec<_> = marks.iter().copied().filter(|(mark, to)| !self.0.store.has_mark(*mark, *to)).collect();
         if let Some(latest) = news.iter().map(|(_, to)| *to).max() {
-            self.0.node.identity().observe(latest)?;
+            self.0.cluster.identity().observe(latest)?;
             self.raise_local_marks(news.into_iter());
         }
         Ok(())
@@ -348,12 +339,12 @@ impl Group {
     }
 
     /// Exchanges all marks with `member`. Returns whether that succeeded.
-    async fn exchange_marks_with(&self, member: &str) -> bool {
+    pub(crate) async fn exchange_marks_with(&self, member: &str) -> bool {
         let (mut ours, mut theirs) = (0, 0);
         while ours < TAG_COUNT || theirs < TAG_COUNT {
             let (marks, our_next_page) = self.mark_page(ours);
             let call = SlotCall::Marks { group: self.name().clone(), marks, page: Some(theirs) };
-            match self.0.node.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
+            match self.0.cluster.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
                 Ok(SlotReply::Marks { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
                     if self.merge_marks(&marks).is_err() {
                         return false;
@@ -367,44 +358,13 @@ impl Group {
         }
         true
     }
-}
-
-impl Node {
-    /// Exchanges the invalidation timestamps of all groups with new members. A member that does not reply catches up
-    /// the next time it reconciles with its peers.
-    pub(crate) async fn sync_marks_with(&self, members: Vec<Arc<str>>) {
-        self.exchange_group_marks(&self.groups(), members).await;
-    }
-
-    /// Fetches all members' marks for newly opened groups. A member that stays unreachable is skipped, and reconciled
-    /// when it returns.
-    pub(crate) async fn fetch_initial_marks(self) {
-        let groups: Vec<Group> = self.groups().into_iter().filter(|group| !group.has_synced_marks()).collect();
-        let members = self.view().peers().map(|peer| peer.member().name.clone()).collect();
-        self.exchange_group_marks(&groups, members).await;
-        for group in groups {
-            group.0.mark_state.is_synced.store(true, Ordering::Release);
-        }
-        self.ownership().work.notify_one();
-    }
 
     /// Sleeps before a retry, with jitter so that nodes waiting for the same member do not retry in lockstep.
-    async fn back_off_mark_retry(&self) {
-        sleep(RETRY_BACKOFF.mul_f64(self.with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
+    pub(crate) async fn back_off_mark_retry(&self) {
+        sleep(RETRY_BACKOFF.mul_f64(self.0.cluster.with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
     }
 
-    async fn exchange_group_marks(&self, groups: &[Group], members: Vec<Arc<str>>) {
-        let pairs = groups.iter().flat_map(|group| members.iter().map(|member| (group.clone(), member.clone())));
-        let exchanges = pairs.map(|(group, member)| async move {
-            for _ in 0..EXCHANGE_TRIES_MAX {
-                if group.exchange_marks_with(&member).await {
-                    return;
-                }
-                self.back_off_mark_retry().await;
-            }
-            tracing::debug!(%member, group = %group.name(), "failed to exchange invalidation marks with a member");
-        });
-        let exchanges: Vec<_> = exchanges.collect();
-        stream::iter(exchanges).buffer_unordered(FAN_OUT_MAX).for_each(|()| ready(())).await;
+    pub(crate) fn set_marks_synced(&self) {
+        self.0.mark_state.is_synced.store(true, Ordering::Release);
     }
 }

@@ -68,8 +68,7 @@ mod config;
 mod curve;
 mod demand;
 mod events;
-#[cfg(test)]
-mod explore;
+mod feed;
 mod fill;
 mod get;
 mod handoff;
@@ -79,6 +78,7 @@ mod idempotency;
 mod inherited;
 mod inspect;
 mod jitter;
+pub(crate) mod journal;
 mod leases;
 mod load;
 mod load_lock;
@@ -91,11 +91,14 @@ mod origin_log;
 mod origin_queue;
 mod owner_write;
 mod peek;
+pub(crate) mod registry;
 mod remote_get;
 mod retention;
 mod revoke;
 mod serve;
 mod settings;
+#[cfg(test)]
+mod tests;
 mod tombstones;
 mod traces;
 mod uncacheable;
@@ -105,45 +108,50 @@ mod weak;
 mod write;
 
 use std::{
-    sync::{Arc, atomic::AtomicBool},
+    any::Any,
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
 pub(crate) use self::marks::{MarkQuorum, marks_for_tags};
+use self::{
+    answer::FetchedValue, curve::CurveCounters, demand::HotKeySketch, events::EventSource, feed::state::FeedState,
+    fill::Fills, hot_keys::HotKeyTracker, idempotency::IdempotencyCache, inherited::InheritedGuards, jitter::Jitter,
+    leases::LeaseTable, load_lock::LoadLocks, marks::MarkState, origin::Origin, settings::LiveConfig,
+    tombstones::Tombstones, uncacheable::UncacheableKeys,
+};
+pub(crate) use self::{
+    journal::{CoverageLease, RecordDurability, Records, Replicas, unconfirmed_replica_error},
+    marks::FAN_OUT_MAX,
+    registry::{GroupRegistry, unknown_group_error},
+};
+
+pub use crate::message::{TicketCall, TicketOp};
+use crate::{
+    Error, ErrorKind, Key, Loader, Locks, Moment, View,
+    cluster::{Cluster, KeyRoute},
+    flight::{Flights, JoinOutcome, Leader, WaitError, Waiter},
+    ownership::{Authority, SlotGate, SlotOwnership},
+    placement::Slot,
+    stats::{Counter, GroupStats, LoadErrorKind},
+    store::{MemoryStore, StoreConfig, StoreStats},
+    trace::Tracer,
+    types::HybridTime,
+};
 pub use answer::{Answer, Outcome};
 pub use config::{Consistency, GroupConfig, HOT_LEASE_MAX};
 pub use curve::{CurvePoint, MissRatioCurve};
 pub use events::{EVENTS_MAX, Event, GroupEvents};
-pub use fill::{FILL_TIME_MAX, Fill, FillTicket, TicketCall, TicketOp, check_fill_time};
+pub use fill::{FILL_TIME_MAX, Fill, FillTicket, check_fill_time};
 pub(crate) use handoff::HandoffItem;
 pub use hot_keys::{HOT_KEYS_MAX, HotKey};
 pub use load_lock::LoadLock;
-pub(crate) use load_lock::note as load_lock_note;
 pub use marks::MARKS_AT_ONCE_MAX;
 #[doc(hidden)]
 pub use unreadable::IsReadable;
 pub(crate) use weak::WeakGroup;
 pub(crate) use write::GroupWriteMode;
 pub use write::{INVALIDATE_MANY_MAX, WriteOptions};
-
-use self::{
-    answer::FetchedValue, curve::CurveCounters, demand::HotKeySketch, events::EventSource, fill::Fills,
-    hot_keys::HotKeyTracker, idempotency::IdempotencyCache, inherited::InheritedGuards, jitter::Jitter,
-    leases::LeaseTable, load_lock::LoadLocks, marks::MarkState, origin::Origin, settings::LiveConfig,
-    tombstones::Tombstones, uncacheable::UncacheableKeys,
-};
-use crate::{
-    Error, ErrorKind, Key, Loader, Moment, Node,
-    behind::Records,
-    changes::FeedState,
-    flight::{Flights, JoinOutcome, Leader, WaitError, Waiter},
-    placement::Slot,
-    stats::{Counter, GroupStats, LoadErrorKind},
-    store::{MemoryStore, StoreConfig, StoreStats},
-    trace::Tracer,
-    version::HybridTime,
-    view::{KeyRoute, View},
-};
 
 /// The timeout of a get whose caller does not specify one.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -168,17 +176,32 @@ const ROUTE_TRIES_MAX: u32 = 9;
 #[derive(Clone)]
 pub struct Group(Arc<GroupInner>);
 
+/// What a group needs from its node.
+pub(crate) struct GroupHost {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) ownership: Arc<SlotOwnership>,
+    pub(crate) authority: Arc<Authority>,
+    pub(crate) gate: Arc<SlotGate>,
+    pub(crate) tracer: Option<Tracer>,
+    pub(crate) load_locks: Arc<OnceLock<Locks>>,
+    /// Keeps the node alive for [`Group::node`]. It is opaque, so that a group cannot call the layers above it.
+    pub(crate) node: Box<dyn Any + Send + Sync>,
+}
+
 struct GroupInner {
     name: Arc<str>,
     is_strong: bool,
     default_timeout: Duration,
     settings: LiveConfig,
-    /// A node handle that [does not own the groups](Node::without_resources), to avoid a reference cycle.
-    node: Node,
+    cluster: Arc<Cluster>,
+    ownership: Arc<SlotOwnership>,
+    authority: Arc<Authority>,
+    gate: Arc<SlotGate>,
+    host: Box<dyn Any + Send + Sync>,
     store: MemoryStore,
     origin: Option<Origin>,
     /// The journal, if the group uses write-behind.
-    records: Option<Arc<dyn Records>>,
+    replicas: Option<Arc<dyn Replicas>>,
     /// Flights to the origin, shared by all callers that miss the same key on this node.
     loads: Flights<FlightResult>,
     /// Flights to peers. Callers can join only until the request is sent (G2).
@@ -235,31 +258,31 @@ struct JoinedFlight {
 
 impl Group {
     pub(crate) fn new(
-        node: Node,
+        GroupHost { cluster, ownership, authority, gate, tracer, load_locks, node }: GroupHost,
         name: Arc<str>,
         config: GroupConfig,
         loader: Option<Arc<dyn Loader>>,
         writes: GroupWriteMode,
     ) -> Self {
         let is_cache_aside = matches!(writes, GroupWriteMode::Aside);
-        let (write_store, records) = match writes {
+        let (write_store, replicas) = match writes {
             GroupWriteMode::None | GroupWriteMode::Aside => (None, None),
             GroupWriteMode::Through(store) => (Some(store), None),
-            GroupWriteMode::Behind(records) => (None, Some(records)),
+            GroupWriteMode::Behind(replicas) => (None, Some(replicas)),
         };
         let store = MemoryStore::new(StoreConfig {
             capacity_bytes: config.capacity_bytes,
             policy: config.policy,
             shards: None,
-            hash_seed: node.with_rng(|rng| rng.u64(..)),
+            hash_seed: cluster.with_rng(|rng| rng.u64(..)),
         })
         .simulating();
-        let seed = node.with_rng(|rng| rng.u64(..));
-        let origin = loader.map(|loader| Origin::new(name.clone(), loader, write_store, &config, &node, seed));
+        let seed = cluster.with_rng(|rng| rng.u64(..));
+        let origin = loader.map(|loader| Origin::new(name.clone(), loader, write_store, &config, &cluster, seed));
         if origin.is_some() {
             store.remember_expired();
         }
-        let load_locks = LoadLocks::new(node.load_locks());
+        let load_locks = LoadLocks::new(load_locks);
         Self(Arc::new(GroupInner {
             name,
             is_strong: config.consistency == Consistency::Strong,
@@ -269,14 +292,18 @@ impl Group {
                 TIMEOUT_DEFAULT
             },
             settings: LiveConfig::new(config),
-            tracer: node.tracer().cloned(),
-            node,
+            tracer,
+            cluster,
+            ownership,
+            authority,
+            gate,
+            host: node,
             store,
             fills: origin.is_none().then(Fills::default),
             is_cache_aside,
             events: EventSource::default(),
             origin,
-            records,
+            replicas,
             loads: Flights::superseding_if(FlightResult::supersedes),
             remote_gets: Flights::new(),
             substitutes: Flights::new(),
@@ -319,23 +346,21 @@ impl Group {
     /// while the group is open: `consistency`, `policy`, or
     /// `hard_timeout` and `hot_lease` (peers may be waiting for these to elapse).
     pub fn set_config(&self, config: GroupConfig) -> Result<(), Error> {
-        let GroupInner { settings, node, origin, .. } = &*self.0;
+        let GroupInner { settings, origin, .. } = &*self.0;
         settings.update(config, &self.0.store)?;
         let Some(origin) = origin else { return Ok(()) };
         loop {
-            let view = node.view();
-            origin.resize_limit(&settings.get(), view.members(), node.name());
+            let view = self.0.cluster.view();
+            origin.resize_limit(&settings.get(), view.members(), self.0.cluster.name());
             // Retry if the view changed, or we could overwrite the limit that was computed for the newer view.
-            if node.peek_view().number() == view.number() {
+            if self.0.cluster.peek_view().number() == view.number() {
                 return Ok(());
             }
         }
     }
 
-    /// Returns the node that hosts this group. A clone of the node keeps all its groups open.
-    #[must_use]
-    pub fn node(&self) -> &Node {
-        &self.0.node
+    pub(crate) fn host(&self) -> &dyn Any {
+        &*self.0.host
     }
 
     /// Returns whether the group uses strong consistency.
@@ -384,7 +409,7 @@ impl Group {
     /// Returns whether puts and deletes are journaled first and flushed to the origin later.
     #[must_use]
     pub fn writes_behind(&self) -> bool {
-        self.0.records.is_some()
+        self.0.replicas.is_some()
     }
 
     /// Returns the group's counters and histograms.
@@ -417,11 +442,11 @@ impl Group {
     }
 
     fn age_of(&self, load_start: HybridTime) -> Duration {
-        Duration::from_millis(self.0.node.clock().wall_ms().saturating_sub(load_start.wall_ms()))
+        Duration::from_millis(self.0.cluster.clock().wall_ms().saturating_sub(load_start.wall_ms()))
     }
 
     fn now(&self) -> Moment {
-        self.0.node.clock().now()
+        self.0.cluster.now()
     }
 
     /// Handles a new member list. Running fetches of keys that this node lost or gained may no longer cache their
@@ -436,7 +461,7 @@ impl Group {
         remote_gets.detach_all(moved);
         self.close_tickets(moved);
         if let Some(origin) = origin {
-            origin.resize_limit(&self.config(), new.members(), self.0.node.name());
+            origin.resize_limit(&self.config(), new.members(), self.0.cluster.name());
         }
     }
 
@@ -454,13 +479,12 @@ impl Group {
 
     /// Returns where requests for `key` should be sent.
     fn locate_owner(&self, slot: Slot, key: &[u8]) -> KeyRoute {
-        let node = &self.0.node;
-        if self.0.is_strong { node.route_by_view(slot, key) } else { node.route_to_owner(slot, key) }
+        if self.0.is_strong { self.0.gate.route_by_view(slot, key) } else { self.0.gate.route_to_owner(slot, key) }
     }
 
     /// Returns the error for a key whose owner lacks this group, as during a rollout that adds or removes it.
     fn missing_at_owner_error(&self, slot: Slot, key: &Key) -> Error {
-        let view = self.0.node.view();
+        let view = self.0.cluster.view();
         let (owner, group) = (view.owner(slot, key.as_bytes()).map_or("", |owner| &owner.name), self.name());
         unreachable_error(&format!(
             "node {owner:?} owns the key but has no group {group:?}: try again once all nodes have it"

@@ -38,6 +38,6 @@ impl Group {
 
     /// Returns the "not found" answer of a group without an origin.
     pub(super) fn not_found_answer(&self) -> Answer {
-        Answer::not_found(self.0.node.next_version().reading())
+        Answer::not_found(self.0.cluster.next_version().reading())
     }
 }

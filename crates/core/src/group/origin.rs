@@ -25,10 +25,11 @@ use super::{
     origin_queue::PermitKind,
 };
 use crate::{
-    Clock, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Members, Node, Store, Update,
-    UpdateError, Value,
-    halves::Halves,
+    Clock, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Members, Store, Update, UpdateError,
+    Value,
+    cluster::Cluster,
     stats::{OriginStats, RequestResult},
+    support::Halves,
     trace::{OpenSpan, SpanKind, within},
 };
 
@@ -100,10 +101,10 @@ impl Origin {
         loader: Arc<dyn Loader>,
         store: Option<Arc<dyn Store>>,
         config: &GroupConfig,
-        node: &Node,
+        cluster: &Cluster,
         seed: u64,
     ) -> Self {
-        let limiter = OriginLimiter::new(in_flight_max(config, node.view().members(), node.name()));
+        let limiter = OriginLimiter::new(in_flight_max(config, cluster.view().members(), cluster.name()));
         let log = OriginLog::new(group, loader.address());
         Self { loader, store, limiter, log, breaker: CircuitBreaker::new(seed), batch_probes: AtomicUsize::new(0) }
     }

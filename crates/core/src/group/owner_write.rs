@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     Change, Error, ErrorKind, Key, Moment, Update, UpdateError, Version,
-    peer::{Condition, PeerWrite, WriteOp},
+    message::{Condition, PeerWrite, WriteOp},
     placement::Slot,
     stats::WriteResult,
     store::{ConditionalInsert, Hit, Meta, Tier},
@@ -312,8 +312,8 @@ impl Group {
             WriteOp::Delete | WriteOp::Invalidate { .. } => Change::Delete,
         };
         let permit = origin.acquire_write_permit(write.deadline).await?;
-        let version = inner.node.next_version();
-        let covered = inner.node.identity().reserve().covers(version.reading());
+        let version = inner.cluster.next_version();
+        let covered = inner.cluster.identity().reserve().covers(version.reading());
         timeout_at(write.deadline, covered)
             .await
             .map_err(|_| Error::timed_out("the clock was reserved on the disk"))??;
@@ -323,7 +323,7 @@ impl Group {
         let deadline = Instant::now() + config.hard_timeout;
         let update = Update { key, change, version, idempotency_key, deadline };
         let permit = CallPermit::new(permit);
-        let outcome = origin.update(update, &permit, inner.node.clock(), &inner.stats.origin_write).await;
+        let outcome = origin.update(update, &permit, inner.cluster.clock(), &inner.stats.origin_write).await;
         let origin_outcome = match outcome {
             Ok(()) => {
                 let op = self.read_back(origin, write, &permit, deadline).await;
@@ -356,7 +356,7 @@ impl Group {
         // The write is committed, so leave time to acknowledge it.
         let (now, config) = (Instant::now(), self.config());
         let deadline = now + deadline.min(write.deadline).saturating_duration_since(now) / 2;
-        let context = LoadContext { config: &config, clock: self.0.node.clock(), stats: &self.0.stats.origin_load };
+        let context = LoadContext { config: &config, clock: self.0.cluster.clock(), stats: &self.0.stats.origin_load };
         let Some(mut value) = Box::pin(origin.read_back(&write.key, permit, deadline, context)).await else {
             return WriteOp::Invalidate { ends_guard: false };
         };

@@ -7,10 +7,10 @@ use tokio::time::Instant;
 use super::{Answer, Group, Outcome, TIMEOUT_MAX, unreachable_error};
 use crate::{
     Error, ErrorKind, Key,
-    peer::{PeerError, ReceiverRole},
+    cluster::{KeyRoute, no_owner_error},
+    message::{PeerError, ReceiverRole},
     placement::Slot,
     store::Tier,
-    view::{KeyRoute, no_owner_error},
 };
 
 impl Group {
@@ -36,7 +36,7 @@ impl Group {
             KeyRoute::Remote(owner) => owner,
             KeyRoute::NoOwner => return Err(no_owner_error()),
             KeyRoute::Local => {
-                self.0.node.check_running()?;
+                self.0.cluster.check_running()?;
                 return Ok(self.cached_answer(key.as_bytes()));
             }
         };

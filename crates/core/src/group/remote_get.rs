@@ -9,18 +9,17 @@ use super::{
     split_join_outcome, unreachable_error, wait_error,
 };
 use crate::{
-    Error, ErrorKind, Key, Moment, Value,
-    clock::Now,
+    Error, ErrorKind, Key, Moment, Peer, Value,
+    cluster::KeyRoute,
     flight::{Leader, Sealed},
-    link::Peer,
-    peer::{PeerError, PeerGet, PeerMeta, PeerResponse, ReceiverRole, Requester, SendDecision, oneshot_requester},
+    message::{PeerError, PeerGet, PeerMeta, PeerResponse, ReceiverRole},
     placement::Slot,
-    rules::{Rule, is_enabled},
+    ports::transport::{Requester, SendDecision, oneshot_requester},
     stats::Source,
     store::{Inserted, Meta, Tier},
+    support::{Rule, is_enabled},
     trace::within,
-    version::HybridTime,
-    view::KeyRoute,
+    types::{HybridTime, Now},
 };
 
 /// How many peers may reply `NotOwner` before a get falls back to the stand-in.
@@ -82,7 +81,7 @@ impl Group {
         slot: Slot,
         mut first: Option<PeerGetResult>,
     ) -> FlightResult {
-        let (node, key) = (&self.0.node, leader.key());
+        let key = leader.key();
         let mut reported = None;
         let tries_max = if self.can_rely_on_stand_in() { OWNER_TRIES_MAX } else { ROUTE_TRIES_MAX };
         for attempt in 0..tries_max {
@@ -100,7 +99,7 @@ impl Group {
                 }
                 Ok(PeerResponse::NotOwner { to, .. }) => {
                     // Follow the first redirect immediately. After that, back off so that the views can converge.
-                    reported = to.and_then(|to| node.view().peer(&to).cloned());
+                    reported = to.and_then(|to| self.0.cluster.view().peer(&to).cloned());
                     if reported.is_none() || attempt > 0 {
                         self.back_off(attempt).await;
                     }
@@ -140,7 +139,7 @@ impl Group {
             ));
         }
         let key = leader.key();
-        let place = self.0.node.view().route_to_stand_in(slot, key).await;
+        let place = self.0.cluster.view().route_to_stand_in(slot, key).await;
         if let KeyRoute::Remote(stand_in) = place {
             match self
                 .get_from_peer(leader, &stand_in, ReceiverRole::StandIn)
@@ -217,7 +216,7 @@ impl Group {
     }
 
     fn read_clocks(&self) -> Now {
-        Now::read(self.0.node.clock())
+        Now::read(self.0.cluster.clock())
     }
 
     /// Counts a value received from a peer at `now` and converts its age and ttl to local time.
@@ -272,7 +271,7 @@ impl Group {
     }
 
     async fn back_off(&self, attempt: u32) {
-        let jitter = self.0.node.with_rng(|rng| 0.5 + rng.f64() / 2.0);
+        let jitter = self.0.cluster.with_rng(|rng| 0.5 + rng.f64() / 2.0);
         sleep(REROUTE_BACKOFF.mul_f64(jitter) * 2_u32.pow(attempt)).await;
     }
 }
@@ -339,7 +338,7 @@ impl Requester for FirstOwnerRequest {
                 let fetched = group.accept_peer_value(value, meta, now);
                 let Some(lease) = lease else { return leader.deliver(FlightResult::Fetched(fetched)) };
                 return leader.complete(|attached| {
-                    let receives_revocations = || !group.0.node.peek_view().has_duplicate_name();
+                    let receives_revocations = || !group.0.cluster.peek_view().has_duplicate_name();
                     FlightResult::Fetched(if attached && *mark_epoch == group.mark_epoch() && receives_revocations() {
                         group.store_hot_copy(&request.key, *slot, (*sent_at, now), lease_start + lease, meta, fetched)
                     } else {

@@ -8,10 +8,10 @@ use tokio::time::{Instant, sleep};
 use super::{Group, leases::KeyLease, owner_write::DEADLINE_GRACE, unreachable_error};
 use crate::{
     Error, Key, Moment,
-    claim::{SlotCall, SlotReply},
+    message::{SlotCall, SlotReply},
     placement::Slot,
-    rules::{Rule, is_enabled},
     store::Tier,
+    support::{Rule, is_enabled},
 };
 
 /// How long to wait for a holder to confirm a revocation before retrying. Even a busy node needs only milliseconds.
@@ -27,7 +27,7 @@ impl Group {
             return false;
         }
         let now = self.now();
-        self.0.leases.is_leased(key, now) || now < self.0.node.ownership().inherited_lease_expiry(slot, now)
+        self.0.leases.is_leased(key, now) || now < self.0.ownership.inherited_lease_expiry(slot, now)
     }
 
     /// Revokes all hot copies of `key`, or waits for their leases to expire (P4). Without a deadline this can take up
@@ -39,12 +39,12 @@ impl Group {
         }
         let deadline = deadline.unwrap_or_else(|| Instant::now() + super::HOT_LEASE_MAX + DEADLINE_GRACE);
         // Leases granted by a previous owner have unknown holders, so wait for them to expire.
-        self.wait_for_lease_expiry(inner.node.ownership().inherited_lease_expiry(slot, self.now()), deadline).await?;
+        self.wait_for_lease_expiry(inner.ownership.inherited_lease_expiry(slot, self.now()), deadline).await?;
         let Some(KeyLease { holders, expires_at, departures, .. }) = inner.leases.get(key, self.now()) else {
             return Ok(());
         };
         // A departed member cannot confirm a revocation.
-        if departures != inner.node.departures() || !self.revoke(key, holders.as_deref(), expires_at).await {
+        if departures != inner.cluster.departures() || !self.revoke(key, holders.as_deref(), expires_at).await {
             self.wait_for_lease_expiry(expires_at, deadline).await?;
         }
         inner.leases.remove(key);
@@ -67,10 +67,9 @@ impl Group {
 
     /// Sends a revocation to every holder. Returns whether all confirmed it before the lease expired.
     async fn revoke(&self, key: &Key, holders: Option<&[Arc<str>]>, expires_at: Moment) -> bool {
-        let node = &self.0.node;
         let holders: Vec<Arc<str>> = match holders {
             Some(holders) => holders.to_vec(),
-            None => node.view().peers().map(|peer| peer.member().name.clone()).collect(),
+            None => self.0.cluster.view().peers().map(|peer| peer.member().name.clone()).collect(),
         };
         let revoke_from = async |holder: Arc<str>| {
             loop {
@@ -80,7 +79,7 @@ impl Group {
                 }
                 let call = SlotCall::Revoke { group: self.name().clone(), key: key.clone() };
                 if let Ok(SlotReply::Revoked) =
-                    node.call_peer(&holder, call, Instant::now() + REVOKE_TIMEOUT.min(left)).await
+                    self.0.cluster.call_peer(&holder, call, Instant::now() + REVOKE_TIMEOUT.min(left)).await
                 {
                     return true;
                 }

@@ -9,15 +9,15 @@ use super::{
     split_join_outcome, wait::Recipient,
 };
 use crate::{
-    Error, Key, Members, Moment,
-    link::Peer,
-    peer::{PeerError, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole, ServeResult},
+    Error, Key, Members, Moment, Peer,
+    cluster::KeyRoute,
+    message::{PeerError, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole},
     placement::Slot,
+    ports::transport::ServeResult,
     stats::Protocol,
     store::{HOT_SHARE, Tier},
     trace::TraceContext,
-    version::HybridTime,
-    view::KeyRoute,
+    types::HybridTime,
 };
 
 impl Group {
@@ -43,7 +43,7 @@ impl Group {
         self.0.stats.server_requests.of(protocol).add(requests.len() as u64);
         self.count_gets_as_owner(requests.len());
         let keys: Vec<&[u8]> = requests.iter().map(|request| request.key.as_bytes()).collect();
-        let (now, wall_ms) = (self.now(), self.0.node.clock().wall_ms());
+        let (now, wall_ms) = (self.now(), self.0.cluster.clock().wall_ms());
         let (mut found, purges) = (Vec::with_capacity(keys.len()), self.0.store.purge_count());
         self.0.store.get_many(&keys, now, |index, hit| {
             // Hot copies are only served to local callers, and a peek must not start a refresh.
@@ -87,7 +87,7 @@ impl Group {
 
     /// Counts the requests and adds a lease to each response for a hot key (L1).
     fn lease_hot_keys(&self, requests: &[ReceivedGet], found: &mut [Option<PeerResponse>], now: Moment) {
-        let GroupInner { node, settings, demand, .. } = &*self.0;
+        let GroupInner { settings, demand, .. } = &*self.0;
         let (hot_lease, capacity_bytes) = {
             let config = settings.get();
             (config.hot_lease, config.capacity_bytes)
@@ -95,7 +95,7 @@ impl Group {
         if hot_lease.is_zero() || self.is_strong() {
             return;
         }
-        let peer_count = node.peek_view().members().len().saturating_sub(1);
+        let peer_count = self.0.cluster.peek_view().members().len().saturating_sub(1);
         // Each node reserves an eighth of its capacity for copies of other nodes' keys. On average a node hands out as
         // much as it receives, so use the same limit for what this node hands out.
         let window = demand.advance_window(now, hot_lease, capacity_bytes / HOT_SHARE);
@@ -122,7 +122,7 @@ impl Group {
         meta: &PeerMeta,
         now: Moment,
     ) -> Option<Duration> {
-        let GroupInner { node, settings, demand, leases, store, loads, stats, .. } = &*self.0;
+        let GroupInner { settings, demand, leases, store, loads, stats, .. } = &*self.0;
         let hot_lease = settings.get().hot_lease;
         let lease = meta.ttl_left.map_or(hot_lease, |left| left.min(hot_lease));
         if lease.is_zero() {
@@ -134,7 +134,7 @@ impl Group {
             let is_current = store.peek(key.as_bytes(), now).is_some_and(|hit| hit.meta().version == meta.version);
             // If a peer claims the slot concurrently, either this check fails or that peer is told of the lease.
             let is_active = || self.admit_lease(key, slot);
-            is_current && leases.grant(key, requester, (now, now + lease), node.departures(), is_active)
+            is_current && leases.grant(key, requester, (now, now + lease), self.0.cluster.departures(), is_active)
         });
         if is_granted != Some(true) {
             return None;
@@ -164,7 +164,7 @@ impl Group {
             };
         }
         if request.asked_as == ReceiverRole::Another {
-            let wall_ms = self.0.node.clock().wall_ms();
+            let wall_ms = self.0.cluster.clock().wall_ms();
             let cached = self.cached_answer(key.as_bytes()).map(|answer| answer.into_peer_response(wall_ms));
             return ServeResult::Now(Ok(cached.unwrap_or(PeerResponse::NotHeld)));
         }
@@ -219,7 +219,7 @@ impl Group {
                 }
             };
             if let Some(answer) = self.wait_for_flight(key.as_bytes(), joined, *deadline, Recipient::Peer).await? {
-                return Ok(answer.into_peer_response(self.0.node.clock().wall_ms()));
+                return Ok(answer.into_peer_response(self.0.cluster.clock().wall_ms()));
             }
             self.back_off_before_reroute(attempt, *deadline).await?;
         }
@@ -228,13 +228,12 @@ impl Group {
 
     /// Decides how to handle a peer's request under the current view.
     fn choose_serve_action(&self, request: &ReceivedGet, slot: Slot, protocol: Protocol) -> ServeAction {
-        let node = &self.0.node;
         match (self.locate_owner(slot, request.key.as_bytes()), request.asked_as) {
             (KeyRoute::Local, _) => ServeAction::Load(LoadRole::Owner),
-            _ if self.is_strong() => ServeAction::Redirect(node.peek_view().members().clone()),
+            _ if self.is_strong() => ServeAction::Redirect(self.0.cluster.peek_view().members().clone()),
             (KeyRoute::Remote(owner), ReceiverRole::StandIn) => ServeAction::Forward(owner),
             (KeyRoute::NoOwner, ReceiverRole::StandIn) => ServeAction::Load(LoadRole::StandIn),
-            _ if protocol.can_redirect() => ServeAction::Redirect(node.peek_view().members().clone()),
+            _ if protocol.can_redirect() => ServeAction::Redirect(self.0.cluster.peek_view().members().clone()),
             _ => ServeAction::Load(LoadRole::NonOwner),
         }
     }
@@ -244,11 +243,11 @@ impl Group {
     }
 
     fn authoritative_peer_response(&self, key: &Key, slot: Slot) -> Option<PeerResponse> {
-        Some(self.authoritative_answer(key, slot)?.into_peer_response(self.0.node.clock().wall_ms()))
+        Some(self.authoritative_answer(key, slot)?.into_peer_response(self.0.cluster.clock().wall_ms()))
     }
 
     fn not_found_peer_response(&self) -> PeerResponse {
-        self.not_found_answer().into_peer_response(self.0.node.clock().wall_ms())
+        self.not_found_answer().into_peer_response(self.0.cluster.clock().wall_ms())
     }
 
     /// Forwards a request to the owner for a peer that cannot reach it. Returns `None` if this node should load the key

@@ -73,7 +73,7 @@ impl TombstoneTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::version::HybridTime;
+    use crate::types::HybridTime;
 
     #[test]
     fn full_table_purges_tombstones_of_closed_windows() {

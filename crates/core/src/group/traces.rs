@@ -9,8 +9,9 @@ use super::{Answer, FlightResult, Group, Outcome, TIMEOUT_MAX, admission::Pendin
 use crate::{
     Error, Key, Version,
     flight::Leader,
-    peer::{PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
+    message::{PeerResponse, PeerWrite, ReceivedGet, WriteOp},
     placement::Slot,
+    ports::transport::ServeResult,
     stats::Protocol,
     store::Tier,
     trace::{OpenSpan, SpanHandle, SpanKind, TraceContext},

@@ -10,7 +10,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::{Key, Moment, expiring_set::ExpiringSet};
+use crate::{Key, Moment, types::ExpiringSet};
 
 /// The maximum number of uncacheable keys per group. Beyond this the origin is clearly failing, and the whole group
 /// becomes uncacheable for the same period.

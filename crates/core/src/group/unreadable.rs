@@ -13,10 +13,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::{Answer, FetchedValue, Group, TicketOp, origin::OriginValue, unreachable_error, wait_error};
+use super::{Answer, FetchedValue, Group, origin::OriginValue, unreachable_error, wait_error};
 use crate::{
     Error, ErrorKind, Key, Value, Version,
-    peer::{Condition, PeerWrite, WriteOp},
+    message::{Condition, PeerWrite, TicketOp, WriteOp},
     placement::Slot,
     stats::{Counter, Source},
     store::{Inserted, Meta, Tier},
@@ -114,7 +114,7 @@ impl Group {
     /// Loads `key` on this node, once for all callers that the owner has given the same version.
     async fn load_substitute(&self, key: Key, replaced: &Answer, deadline: Instant) -> Result<Answer, Error> {
         // An owner that reports no version shares nothing.
-        let version = replaced.version.unwrap_or_else(|| self.0.node.next_version());
+        let version = replaced.version.unwrap_or_else(|| self.0.cluster.next_version());
         let ttl_max = replaced.ttl_left.map_or(SUBSTITUTE_TTL_MAX, |left| left.min(SUBSTITUTE_TTL_MAX));
         let (group, name) = (self.clone(), Key::new(substitute_key(version))?);
         let load = async move {

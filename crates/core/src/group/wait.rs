@@ -7,11 +7,11 @@ use tokio::time::Instant;
 use super::{Answer, FlightResult, Group, GroupInner, JoinedFlight, wait_error};
 use crate::{
     Error, Key,
+    cluster::KeyRoute,
     flight::{WaitError, Waiter},
-    peer::ReceiverRole,
+    message::ReceiverRole,
     placement::Slot,
     trace::SpanHandle,
-    view::KeyRoute,
 };
 
 /// How long before a peer's deadline it is sent a stale value, so that the value arrives in time. A short wait loses at

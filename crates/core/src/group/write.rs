@@ -7,16 +7,15 @@ use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, nested::CallPermit, owner_write::not_owner_error, traces::run_in,
-    unreachable_error,
+    Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, journal::Replicas, nested::CallPermit, owner_write::not_owner_error,
+    traces::run_in, unreachable_error,
 };
 use crate::{
     Error, ErrorKind, Key, Store, Value, Version,
-    behind::Records,
-    peer::{Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerWrite, WriteOp},
+    cluster::{KeyRoute, no_owner_error},
+    message::{Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerWrite, WriteOp},
     placement::Slot,
     stats::Protocol,
-    view::{KeyRoute, no_owner_error},
 };
 
 /// The initial backoff when no node accepts a write as the owner. It doubles each time.
@@ -45,7 +44,7 @@ pub(crate) enum GroupWriteMode {
     /// Writes reach the origin before they are acknowledged.
     Through(Arc<dyn Store>),
     /// Writes are journaled and flushed to the origin later.
-    Behind(Arc<dyn Records>),
+    Behind(Arc<dyn Replicas>),
 }
 
 /// The condition, idempotency key and timeout of a write.
@@ -188,7 +187,7 @@ impl Group {
             // Until every static member list includes a new owner, the next member in line keeps the key (C4). So try
             // that member after a refusal. This is safe: it rejects the write unless it really serves the key.
             let target = if is_refused {
-                self.0.node.view().route_to_stand_in(slot, &write.key).await
+                self.0.cluster.view().route_to_stand_in(slot, &write.key).await
             } else {
                 self.locate_owner(slot, write.key.as_bytes())
             };
@@ -211,7 +210,7 @@ impl Group {
                 return Err(error);
             }
             owner_error = (is_refused && error.message() != not_owner_error().message()).then_some(error);
-            sleep(backoff.mul_f64(self.0.node.with_rng(|rng| 1.0 - WRITE_JITTER * rng.f64()))).await;
+            sleep(backoff.mul_f64(self.0.cluster.with_rng(|rng| 1.0 - WRITE_JITTER * rng.f64()))).await;
             (tries, backoff) = (tries + 1, backoff * 2);
         }
     }

@@ -12,19 +12,15 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, OnceLock},
-    time::Duration,
 };
 
 use parking_lot::RwLock;
 
-use super::Node;
+use super::{Node, NodeInner};
 use crate::{
-    Error, ErrorKind, Locks, Moment,
-    group::{Group, WeakGroup},
+    Error, GroupsExpected, Loader, Locks, Store,
+    group::{Group, GroupConfig, GroupHost, GroupWriteMode, unknown_group_error},
 };
-
-/// The hot lease assumed until a group is opened.
-const DEFAULT_HOT_LEASE: Duration = Duration::from_secs(1);
 
 /// The groups and lock service that a node's handles keep alive.
 #[derive(Default)]
@@ -37,45 +33,6 @@ pub(super) struct NodeResources {
 impl NodeResources {
     pub(super) fn insert(&self, group: Group) {
         self.groups.write().insert(group.name().clone(), group);
-    }
-}
-
-/// Weak references to a node's groups, with summary values that are updated as groups open.
-#[derive(Default)]
-pub(super) struct GroupRegistry {
-    pub(super) by_name: BTreeMap<Arc<str>, WeakGroup>,
-    write_behind: Vec<WeakGroup>,
-    /// The longest hot lease of any group. A group's lease never changes.
-    hot_lease: Option<Duration>,
-    /// The shortest non-zero hot lease of any write-behind group.
-    write_behind_lease: Option<Duration>,
-    /// Groups that may not have fetched their invalidation marks yet.
-    awaiting_marks: Vec<WeakGroup>,
-    /// When the last hot copies of recently closed groups expire.
-    closed_leases: BTreeMap<Arc<str>, Moment>,
-}
-
-impl GroupRegistry {
-    /// Returns until when peers may hold copies from an earlier group of this name.
-    pub(super) fn take_closed_lease(&mut self, name: &str) -> Option<Moment> {
-        self.closed_leases.remove(name)
-    }
-
-    pub(super) fn remove_closed(&mut self) {
-        self.by_name.retain(|_, group| group.is_open());
-        self.write_behind.retain(WeakGroup::is_open);
-    }
-
-    pub(super) fn insert(&mut self, group: &Group) {
-        let hot_lease = group.config().hot_lease;
-        self.hot_lease = self.hot_lease.max(Some(hot_lease));
-        if group.writes_behind() {
-            let known = self.write_behind_lease.into_iter();
-            self.write_behind_lease = known.chain([hot_lease]).filter(|lease| !lease.is_zero()).min();
-            self.write_behind.push(group.downgrade());
-        }
-        self.awaiting_marks.push(group.downgrade());
-        self.by_name.insert(group.name().clone(), group.downgrade());
     }
 }
 
@@ -104,13 +61,68 @@ impl Node {
     ///
     /// [`ErrorKind::UnknownGroup`] if no such group is open.
     pub fn group(&self, name: &str) -> Result<Group, Error> {
-        let unknown =
-            || Error::new(ErrorKind::UnknownGroup, format!("there is no group {name:?}: open or configure it"));
-        let group = match &self.1 {
-            Some(resources) => resources.groups.read().get(name).cloned(),
-            None => self.0.groups.read().by_name.get(name).and_then(WeakGroup::upgrade),
+        let Some(resources) = &self.1 else { return self.0.groups.get(name) };
+        let group = resources.groups.read().get(name).cloned();
+        group.ok_or_else(|| unknown_group_error(name))
+    }
+
+    /// Opens a group. Without a loader, the group contains only the values put into it.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the name is in use or does not match `[a-z0-9][a-z0-9_-]{0,63}`, a setting is invalid,
+    /// or [`GROUPS_MAX`] groups are already open.
+    pub fn open_group(&self, name: &str, config: GroupConfig, loader: Option<Arc<dyn Loader>>) -> Result<Group, Error> {
+        self.open_group_with(name, config, loader, GroupWriteMode::None)
+    }
+
+    /// Opens a group whose puts and deletes are written to `store` before they are acknowledged.
+    ///
+    /// # Errors
+    ///
+    /// As for [`open_group`](Self::open_group).
+    pub fn open_group_through(
+        &self,
+        name: &str,
+        config: GroupConfig,
+        loader: Arc<dyn Loader>,
+        store: Arc<dyn Store>,
+    ) -> Result<Group, Error> {
+        self.open_group_with(name, config, Some(loader), GroupWriteMode::Through(store))
+    }
+
+    /// Opens a group whose puts change only the cache, for an application that writes to the origin itself. A value
+    /// that was put can be evicted and loaded again like any other.
+    ///
+    /// # Errors
+    ///
+    /// As for [`open_group`](Self::open_group).
+    pub fn open_group_aside(&self, name: &str, config: GroupConfig, loader: Arc<dyn Loader>) -> Result<Group, Error> {
+        self.open_group_with(name, config, Some(loader), GroupWriteMode::Aside)
+    }
+
+    pub(super) fn open_group_with(
+        &self,
+        name: &str,
+        config: GroupConfig,
+        loader: Option<Arc<dyn Loader>>,
+        writes: GroupWriteMode,
+    ) -> Result<Group, Error> {
+        let NodeInner { cluster, ownership, authority, gate, groups, tracer, .. } = &*self.0;
+        let create = |name, config| {
+            let host = GroupHost {
+                cluster: cluster.clone(),
+                ownership: ownership.clone(),
+                authority: authority.clone(),
+                gate: gate.clone(),
+                tracer: tracer.get().cloned(),
+                load_locks: self.load_locks(),
+                node: Box::new(self.clone().without_resources()),
+            };
+            Group::new(host, name, config, loader, writes)
         };
-        group.ok_or_else(unknown)
+        let resources = self.resources();
+        groups.open(name, config, create, |group| resources.iter().for_each(|kept| kept.insert(group.clone())))
     }
 
     /// Closes all of the named groups, or none. Their handles must not be used afterwards.
@@ -120,72 +132,34 @@ impl Node {
     /// [`ErrorKind::Invalid`] if one of them has unflushed writes.
     #[doc(hidden)]
     pub fn close_groups(&self, names: &[Arc<str>]) -> Result<(), Error> {
-        let groups = self.groups_named(names);
-        groups.iter().for_each(|group| group.set_closed(true));
-        if let Err(error) = groups.iter().try_for_each(Group::check_flushed) {
-            groups.iter().for_each(|group| group.set_closed(false));
-            return Err(error);
-        }
-        let (resources, mut registry, now) = (self.resources(), self.0.groups.write(), self.clock().now());
-        registry.closed_leases.retain(|_, until| now < *until);
-        for group in &groups {
-            registry.by_name.remove(group.name());
-            registry.write_behind.retain(|other| !other.is(group));
-            registry.awaiting_marks.retain(|other| !other.is(group));
-            registry.closed_leases.insert(group.name().clone(), now + group.config().hot_lease);
-            resources.iter().for_each(|resources| drop(resources.groups.write().remove(group.name())));
-        }
-        drop(registry);
-        groups.iter().for_each(Group::release_resources);
-        Ok(())
+        let resources = self.resources();
+        self.0.groups.close(names, |name| resources.iter().for_each(|kept| drop(kept.groups.write().remove(name))))
     }
 
     /// Returns all open groups, sorted by name.
     #[must_use]
     pub fn groups(&self) -> Vec<Group> {
-        self.0.groups.read().by_name.values().filter_map(WeakGroup::upgrade).collect()
+        self.0.groups.all()
     }
 
-    /// Returns the open groups among `names`.
-    pub(crate) fn groups_named(&self, names: &[Arc<str>]) -> Vec<Group> {
-        names.iter().filter_map(|name| self.group(name).ok()).collect()
+    /// Declares that groups are about to be opened. Until the guard is dropped, a peer's request for an unknown group
+    /// waits for the group, within the request's deadline.
+    pub fn expect_groups(&self) -> GroupsExpected {
+        self.0.groups.expect_groups()
     }
 
-    /// Returns whether any group has no origin, so that this node may hold the only copy of a value.
-    pub(crate) fn has_group_without_origin(&self) -> bool {
-        !self.groups().iter().all(Group::has_origin)
+    /// Returns whether a peer's request is waiting for an [expected](Self::expect_groups) group.
+    #[must_use]
+    pub fn has_requests_waiting_for_groups(&self) -> bool {
+        self.0.groups.has_requests_waiting_for_groups()
     }
+}
 
-    pub(crate) fn write_behind_groups(&self) -> Vec<Group> {
-        self.0.groups.read().write_behind.iter().filter_map(WeakGroup::upgrade).collect()
-    }
-
-    /// Returns the longest hot lease of any group.
-    pub(crate) fn hot_lease(&self) -> Duration {
-        self.0.groups.read().hot_lease.unwrap_or(DEFAULT_HOT_LEASE)
-    }
-
-    /// Returns the shortest time for which a peer may serve a write-behind group in place of an unreachable owner, or
-    /// `None` if no such group allows that.
-    pub(crate) fn write_behind_lease(&self) -> Option<Duration> {
-        self.0.groups.read().write_behind_lease
-    }
-
-    /// Returns whether any group has yet to learn from its peers what was invalidated before it was opened (T2).
-    pub(crate) fn is_awaiting_marks(&self) -> bool {
-        if self.0.groups.read().awaiting_marks.is_empty() {
-            return false;
-        }
-        // Drop the upgraded groups only after unlocking. One may be the last reference, and its loader's destructor may
-        // call into the node.
-        let mut upgraded = Vec::new();
-        let mut groups = self.0.groups.write();
-        groups.awaiting_marks.retain(|group| {
-            let Some(group) = group.upgrade() else { return false };
-            let lacks_marks = !group.has_synced_marks();
-            upgraded.push(group);
-            lacks_marks
-        });
-        !groups.awaiting_marks.is_empty()
+impl Group {
+    /// Returns the node that hosts this group. A clone of the node keeps all its groups open.
+    #[must_use]
+    #[expect(clippy::expect_used, reason = "only `open_group_with` creates groups")]
+    pub fn node(&self) -> &Node {
+        self.host().downcast_ref().expect("a group's host is a node")
     }
 }

@@ -2,11 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::Node;
+use tokio::time::Instant;
+
+use super::{Node, NodeInner};
 use crate::{
     Error, ErrorKind, Loader, Ring, Store,
-    behind::{Records, ReplicaTracker},
-    group::{Consistency, Group, GroupConfig, GroupWriteMode, WeakGroup},
+    group::{Consistency, Group, GroupConfig, GroupWriteMode, Records, Replicas},
+    replication::{Replication, Takeover},
 };
 
 impl Node {
@@ -19,20 +21,16 @@ impl Node {
     ///
     /// [`ErrorKind::Invalid`] if the node already has a journal.
     pub fn set_records(&self, records: Arc<dyn Records>, is_fixed: bool) -> Result<(), Error> {
-        self.0.identity.start_above(records.floor());
-        let already_set = |_| Error::new(ErrorKind::Invalid, "the node has a journal already: it can have only one");
-        self.0.replica_tracker.set(ReplicaTracker::new(records, is_fixed)).map_err(already_set)
+        self.identity().start_above(records.floor());
+        let NodeInner { cluster, ownership, groups, write_behind, .. } = &*self.0;
+        write_behind.set(Replication::new(cluster.clone(), ownership.clone(), groups.clone(), records, is_fixed))
     }
 
     /// Returns the journal failure that stopped this node from accepting write-behind writes, if any. Fix the cause and
     /// restart the node (B7).
     #[must_use]
     pub fn records_failure(&self) -> Option<Error> {
-        self.replica_tracker()?.records().failure()
-    }
-
-    pub(crate) fn replica_tracker(&self) -> Option<&ReplicaTracker> {
-        self.0.replica_tracker.get()
+        self.0.write_behind.get()?.records().failure()
     }
 
     /// Opens a write-behind group. Puts and deletes are acknowledged once they are in the [journal](Self::set_records).
@@ -51,7 +49,7 @@ impl Node {
         write_delay: Duration,
     ) -> Result<Group, Error> {
         let invalid = |message: &str| Err(Error::new(ErrorKind::Invalid, message));
-        let Some(tracker) = self.replica_tracker() else {
+        let Some(replication) = self.0.write_behind.get() else {
             return invalid("a group that writes behind needs a journal: give the node one");
         };
         if config.consistency == Consistency::Strong {
@@ -60,21 +58,43 @@ impl Node {
             );
         }
         let is_alone = self.view().peers().next().is_none();
-        if self.0.config.ring != Ring::Slots || !(is_alone || self.uses_claims()) {
+        if self.0.cluster.ring() != Ring::Slots || !(is_alone || self.0.cluster.uses_claims()) {
             return invalid("a group that writes behind needs slot handoff: use the slot ring and gRPC between nodes");
         }
-        // Check the name first. Restarting recovery for an open group would make this node suspect that its pending
-        // writes were already flushed.
-        let _opening = tracker.opening.lock();
-        if self.0.groups.read().by_name.get(name).is_some_and(WeakGroup::is_open) {
-            return invalid(&format!("group {name:?} is open already"));
+        replication.open_group(name, || {
+            let group =
+                self.open_group_with(name, config, Some(loader), GroupWriteMode::Behind(replication.clone()))?;
+            replication.records().open(&group, group.metered_store(store), write_delay);
+            Ok(group)
+        })
+    }
+
+    /// Forces recovery to finish without the members that have not responded, and returns a summary (B4, B6).
+    ///
+    /// Acknowledged writes stored only on those members are given up, so use this only if they will not come back.
+    pub fn take_over_records(&self) -> Takeover {
+        self.0.write_behind.get().map(|replication| replication.force_takeover()).unwrap_or_default()
+    }
+
+    /// Runs write-behind maintenance: recovers the records of newly active slots and keeps each record on two disks.
+    ///
+    /// Poll this for as long as the node is in the cluster. Returns immediately if the node has no journal.
+    pub async fn keep_records(self) {
+        if let Some(replication) = self.0.write_behind.get() {
+            replication.keep_records().await;
         }
-        let records = tracker.records().clone();
-        // Reset recovery twice: before the group can receive requests, and again once recovery can see it.
-        tracker.on_group_opened(name, self.ownership());
-        let group = self.open_group_with(name, config, Some(loader), GroupWriteMode::Behind(records.clone()))?;
-        records.open(&group, group.metered_store(store), write_delay);
-        tracker.on_group_opened(group.name(), self.ownership());
-        Ok(group)
+    }
+
+    /// Flushes records without delay until `flushed_by`, then waits up to `until` for peers to take over the rest (H3).
+    /// Returns the number of writes still pending on this node.
+    pub async fn drain_records(&self, flushed_by: Instant, until: Instant) -> u64 {
+        let Some(replication) = self.0.write_behind.get() else { return 0 };
+        replication.drain_records(flushed_by, until).await
+    }
+
+    /// Returns the replication for a peer's request, or an error of this `kind` if the node has no journal.
+    pub(super) fn replication(&self, kind: ErrorKind) -> Result<&Replication, Error> {
+        let message = "this node has no journal: configure one on every node of a write-behind group";
+        Ok(self.0.write_behind.get().ok_or_else(|| Error::new(kind, message))?)
     }
 }

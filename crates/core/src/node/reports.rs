@@ -11,8 +11,7 @@ use tokio::time::Instant;
 use super::Node;
 use crate::{
     Error, ErrorKind,
-    claim::{SlotCall, SlotReply, SlotRequest},
-    peer::PeerError,
+    message::{PeerError, SlotCall, SlotReply, SlotRequest},
 };
 
 /// The maximum size of a question in bytes, enough for the longest key in any escaped form.
@@ -54,7 +53,7 @@ impl Node {
     /// [`PeerError::Remote`] with [`ErrorKind::Invalid`] if the peer has no reporter, runs an older version, or is
     /// reached over a transport without control messages. Otherwise, the error of the link or of the reporter.
     pub async fn ask_for_report(&self, member: &str, question: Bytes, deadline: Instant) -> Result<Bytes, PeerError> {
-        let peer = self.peek_view().peer(member).cloned();
+        let peer = self.0.cluster.peek_view().peer(member).cloned();
         let peer = peer.ok_or_else(|| PeerError::not_sent(format!("node {member:?} is not a member")))?;
         let (from, incarnation) = (Arc::clone(self.name()), self.identity().incarnation());
         let request = SlotRequest { from, incarnation, call: SlotCall::Report(question) };

@@ -14,9 +14,10 @@ impl Node {
     /// [`ErrorKind::Invalid`] if `config` is invalid, a group is open, or tracing is already on.
     pub fn start_tracing(&self, config: TraceConfig) -> Result<SpanQueue, Error> {
         // Nodes that share a seed must still issue different IDs.
-        let seed =
-            self.with_rng(|rng| rng.u64(..)) ^ u64::from(self.0.config.incarnation) << 32 ^ self.clock().wall_ms();
-        let (tracer, spans) = Tracer::new(config, self.0.config.clock.clone(), seed)?;
+        let seed = self.0.cluster.with_rng(|rng| rng.u64(..))
+            ^ u64::from(self.identity().incarnation()) << 32
+            ^ self.clock().wall_ms();
+        let (tracer, spans) = Tracer::new(config, self.0.cluster.clock().clone(), seed)?;
         if !self.groups().is_empty() || self.0.tracer.set(tracer).is_err() {
             return Err(Error::new(ErrorKind::Invalid, "call start_tracing once, before the first group is opened"));
         }
@@ -27,11 +28,6 @@ impl Node {
     #[inline]
     #[must_use]
     pub fn trace_stats(&self) -> Option<&TraceStats> {
-        self.tracer().map(Tracer::stats)
-    }
-
-    #[inline]
-    pub(crate) fn tracer(&self) -> Option<&Tracer> {
-        self.0.tracer.get()
+        self.0.tracer.get().map(Tracer::stats)
     }
 }

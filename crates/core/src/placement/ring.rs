@@ -6,7 +6,7 @@
 //! The ring spreads keys unevenly: the busiest node gets about 1.15 times its share with three nodes, and 1.7 times
 //! with a hundred. Clusters without Go nodes should use [`SlotTable`](super::SlotTable).
 
-use crate::checksum::crc_32;
+use crate::support::crc_32;
 
 /// Number of ring points per peer (groupcache's `defaultReplicas`).
 pub const RING_POINTS: u16 = 50;

@@ -9,7 +9,7 @@
 //! between platforms and library hashes between releases.
 
 use super::Slot;
-use crate::checksum::CRC_64;
+use crate::support::CRC_64;
 
 /// The cost of assigning a slot to a member. Lower is better.
 pub(super) type Cost = u64;

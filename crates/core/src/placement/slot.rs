@@ -5,7 +5,7 @@
 
 use std::{fmt, ops::Range};
 
-use crate::checksum::extend_crc_16;
+use crate::support::extend_crc_16;
 
 /// The number of slots, the same as in Redis Cluster.
 pub const SLOT_COUNT: u16 = 16_384;

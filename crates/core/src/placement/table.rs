@@ -17,7 +17,7 @@ use super::{
     SLOT_COUNT, Slot,
     score::{Cost, MemberScorer},
 };
-use crate::membership::MEMBERS_MAX;
+use crate::types::MEMBERS_MAX;
 
 /// Cap on a member's slots, as a percentage of its fair share (rounded up to whole slots). A lower cap moves more slots
 /// on membership changes; a higher one spreads load less evenly.

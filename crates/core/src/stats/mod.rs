@@ -10,7 +10,7 @@ pub use histogram::{BOUNDS_SECONDS, Histogram, HistogramSnapshot};
 pub use sizes::{BOUNDS as SIZE_BOUNDS, Sizes, SizesSnapshot};
 pub use striped::Striped;
 
-use crate::{Answer, Error, ErrorKind, Outcome, store::Tier};
+use crate::{ErrorKind, store::Tier};
 
 /// A simple atomic counter. The cache hit path uses [`Striped`] instead.
 #[derive(Default, Debug)]
@@ -180,22 +180,6 @@ labelled! {
         Miss = "miss",
         /// The get failed.
         Error = "error",
-    }
-}
-
-impl GetOutcome {
-    /// Returns the label for the result of a get.
-    #[must_use]
-    pub const fn of(answer: &Result<Answer, Error>) -> Self {
-        match answer {
-            Err(_) => Self::Error,
-            Ok(answer) => match answer.outcome {
-                Outcome::Hit(Tier::Main) => Self::Hit,
-                Outcome::Hit(Tier::Hot | Tier::StandIn) => Self::Hot,
-                Outcome::Stale { .. } => Self::Stale,
-                Outcome::Miss { .. } => Self::Miss,
-            },
-        }
     }
 }
 

@@ -29,12 +29,14 @@ use std::{
     },
 };
 
-use super::{Meta, Tag, Tier};
+use super::{
+    Meta, Tier,
+    value::{ValueMetadata, tag::Tag},
+};
 use crate::{
     KEY_LEN_MAX, Moment, Value, Version,
     placement::{SLOT_COUNT, Slot},
-    value::ValueMetadata,
-    version::HybridTime,
+    types::HybridTime,
 };
 
 /// The low bits of `refs` hold the entry's *heat*: a count of recent reads, from 0 to 3, that guides eviction.
@@ -500,10 +502,8 @@ const fn size_class(len: usize) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{
-        super::{Tag, tests::meta_until},
-        *,
-    };
+    use super::{super::tests::meta_until, *};
+    use crate::store::value::tag::Tag;
 
     #[test]
     fn sizes_round_up_to_allocator_size_classes() {

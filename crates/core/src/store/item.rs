@@ -1,7 +1,7 @@
 //! The store's public entry types: [`Meta`], [`Hit`] and the outcomes of an insert.
 
 use super::Entry;
-use crate::{Moment, Reuse, Value, Version, placement::Slot, version::HybridTime};
+use crate::{Moment, Reuse, Value, Version, placement::Slot, types::HybridTime};
 
 /// Why a node caches an entry. All tiers share one capacity. Statistics count `StandIn` entries as `Hot`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

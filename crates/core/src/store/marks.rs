@@ -11,8 +11,11 @@ use std::sync::{
 
 use parking_lot::RwLock;
 
-use super::{TAG_COUNT, Tag, entry::Entry};
-use crate::version::HybridTime;
+use super::{
+    entry::Entry,
+    value::tag::{TAG_COUNT, Tag},
+};
+use crate::types::HybridTime;
 
 /// Which entries a bulk invalidation applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

@@ -57,9 +57,9 @@ mod simulation;
 mod stats;
 mod sync;
 mod table;
-mod tag;
 #[cfg(test)]
 mod tests;
+pub(crate) mod value;
 
 use std::{
     sync::{
@@ -69,6 +69,13 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
+
+use self::value::Value;
+pub use self::value::tag::{TAG_COUNT, TAGS_MAX, Tag, Tags};
+#[doc(hidden)]
+pub use self::{ConditionalInsert as Judged, MemoryStore as Store};
+use crate::{Moment, Version, types::HybridTime};
 use budget::CapacityBudget;
 pub(crate) use entry::Entry;
 use hash::{KeyHash, KeyHasher};
@@ -77,7 +84,6 @@ pub use item::{ConditionalInsert, Hit, Inserted, Meta, Tier};
 pub use marks::Mark;
 pub(crate) use marks::NAMES_PER_NUMBER_MAX;
 use marks::StoreMarks;
-use parking_lot::Mutex;
 use readers::Readers;
 pub(crate) use removal::PurgeCount;
 use removal::SweepPosition;
@@ -87,10 +93,6 @@ use simulation::CapacitySimulation;
 pub(crate) use simulation::{CAPACITY_HALVES, REAL_CAPACITY_INDEX, SimulatedMisses};
 pub(crate) use stats::EvictionReason;
 pub use stats::{Evictions, StoreStats, TierStats};
-pub use tag::{TAG_COUNT, TAGS_MAX, Tag, Tags};
-
-pub use crate::compat::store::*;
-use crate::{Moment, Value, Version, version::HybridTime};
 
 /// Enough shards per core that two cores rarely contend for the same one.
 const SHARDS_PER_CORE: usize = 16;

@@ -19,8 +19,8 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 use slab::Slab;
 
-use super::{Entry, Policy, Tag, Tier, hash::KeyHash, marks::StoreMarks, policy::Miniature};
-use crate::{Moment, placement::Slot, version::HybridTime};
+use super::{Entry, Policy, Tier, hash::KeyHash, marks::StoreMarks, policy::Miniature, value::tag::Tag};
+use crate::{Moment, placement::Slot, types::HybridTime};
 
 /// The simulated capacities, in halves of the real one.
 pub(crate) const CAPACITY_HALVES: [u64; 4] = [1, 2, 4, 8];

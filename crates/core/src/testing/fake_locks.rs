@@ -15,8 +15,9 @@ use tokio::{
 };
 
 use crate::{
-    Clock, Error, ErrorKind, Moment,
-    lock::{Acquired, Grant, Hold, LockName, LockRequest, LockService, LockToken},
+    Clock, Error, ErrorKind, LockService, Moment,
+    locks::{Acquired, Grant, Hold, LockRequest},
+    types::{LockName, LockToken},
 };
 
 /// A fault that [`FakeLocks`] can simulate.

@@ -16,11 +16,10 @@ use tokio::{
 
 use crate::{
     Change, Error, Group, Key, Store, Update, UpdateError, Version,
-    behind::{
-        Appended, Holder, JournalIds, Mark, Record, RecordId, RecordKey, RecordStats, Records, Settled, Settlement,
-    },
+    group::journal::{RecordStats, Records},
+    message::{Appended, Holder, JournalIds, Mark, Record, RecordId, RecordKey, Settled, Settlement},
     placement::SlotSet,
-    version::HybridTime,
+    types::HybridTime,
 };
 
 /// Records or flush marks per page. Kept small so that tests exercise paging.

@@ -19,11 +19,9 @@ use tokio::{
 };
 
 use crate::{
-    Clock,
-    lock::{
-        Acquired, FENCE_MAX, Grant, LOCK_NAME_LEN_MAX, LOCK_TTL_MAX, LOCK_WAIT_MAX, LockName, LockRequest, LockService,
-        LockToken,
-    },
+    Clock, LockService,
+    locks::{Acquired, FENCE_MAX, Grant, LOCK_WAIT_MAX, LockRequest},
+    types::{LOCK_NAME_LEN_MAX, LOCK_TTL_MAX, LockName, LockToken},
 };
 
 /// Timeout for operations that should take milliseconds. Generous for busy machines, but shorter than [`LOCK_TTL_MAX`]

@@ -21,10 +21,8 @@ use tokio::{
 
 use crate::{
     Error, ErrorKind, KEY_LEN_MAX, Key, Member, PeerClient, PeerService, Transport, Value, Version,
-    peer::{
-        Condition, PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole, SendDecision,
-        WriteOp, oneshot_requester,
-    },
+    message::{Condition, PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole, WriteOp},
+    ports::transport::{SendDecision, oneshot_requester},
 };
 
 /// Timeout for operations that should complete immediately.

@@ -24,22 +24,17 @@ use super::peer::{
 };
 use crate::{
     Change, Error, ErrorKind, Key, Member, MemberState, Members, PeerClient, PeerService, Value, Version,
-    behind::{
-        FetchCursor, JournalIds, Mark as RecordMark, PIECE_LEN, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp,
-        RecordsReply, SentRecord,
+    locks::FENCE_MAX,
+    message::{
+        CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, FeedStatus, FetchCursor, Granted, JournalIds, LockCall,
+        LockReply, Mark as RecordMark, PIECE_LEN, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PeerError,
+        PeerGet, PeerMeta, PeerResponse, PeerWrite, PushedEntry, RECORDS_MAX, ReceivedGet, ReceiverRole, Record,
+        RecordKey, RecordsCall, RecordsOp, RecordsReply, ReleasedState, RollEntry, SentRecord, SlotCall, SlotReply,
+        SlotRequest, SlotsClaim, TicketCall, TicketOp, WriteOp,
     },
-    changes::FeedStatus,
-    claim::{
-        ClaimResponse, ClaimWaiver, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry,
-        ReleasedState, SlotCall, SlotReply, SlotRequest, SlotsClaim,
-    },
-    group::{TicketCall, TicketOp},
-    lock::{CarriedLock, CarriedLocks, FENCE_MAX, Granted, LockCall, LockName, LockReply, LockToken},
-    peer::{PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole, WriteOp},
     placement::{Slot, SlotSet},
-    roll_call::RollEntry,
     store::{Mark, TAG_COUNT, Tag},
-    version::HybridTime,
+    types::{HybridTime, LockName, LockToken},
 };
 
 /// Generates the slot transport contract tests. `$bench` creates each test's [`TransportFixture`].

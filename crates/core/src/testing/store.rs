@@ -6,14 +6,17 @@
 
 use std::pin::pin;
 
-use futures_util::{future::join_all, stream::FuturesUnordered, stream::StreamExt};
+use futures_util::{
+    future::join_all,
+    stream::{FuturesUnordered, StreamExt},
+};
 use tokio::time::{Instant, timeout_at};
 
 use super::loader::{
     CANCEL_AFTER, CANCELLED_COUNT, HANGING_COUNT, RESPONSE_TIMEOUT, SECRET, VALUE_LEN_MAX, bytes, edge_case_keys, key,
     request,
 };
-use crate::{Change, Key, Loader, Store, Update, UpdateError, Value, Version, version::HybridTime};
+use crate::{Change, Key, Loader, Store, Update, UpdateError, Value, Version, types::HybridTime};
 
 /// Lets the tests inject write faults from outside the [`Store`].
 pub trait StoreFixture {

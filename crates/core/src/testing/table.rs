@@ -8,7 +8,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::{
     Change, Found, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value, Version,
-    version::HybridTime,
+    types::HybridTime,
 };
 
 /// How a [`FakeTable`] handles writes.

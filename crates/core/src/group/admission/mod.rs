@@ -31,97 +31,46 @@
 //! Each check returns a token that the next step requires. Only this module can create the tokens for loads and writes,
 //! so a path that skips a check does not compile.
 
-mod lock;
 mod read;
 mod ticket;
 mod write;
 
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 pub(super) use self::{
     read::{AdmittedLoad, BatchAdmission, LoadCompletion, LoadConditions, PendingLoad},
     write::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, MovedWrite, StorePermit, unproven_write_error},
 };
 use super::Group;
-use crate::{Error, ErrorKind, Node, Ring, claim::SlotPhase, placement::Slot};
-
-/// How long a request waits for the membership registry to confirm this node as the owner. Confirmations normally
-/// arrive once per second.
-const AUTHORITY_WAIT: Duration = Duration::from_secs(2);
-
-impl Node {
-    /// Returns whether this node is active for a key and is sure that it was not paused and replaced (A1).
-    fn is_active_now(&self, slot: Slot, key: &[u8]) -> bool {
-        self.phase(slot, key) == SlotPhase::Active && self.contact().is_confirmed(|| self.clock().now())
-    }
-
-    /// Returns whether this node serves `slot` and expects no more entries from its previous owner.
-    #[inline]
-    fn is_settled_at(&self, slot: Slot) -> bool {
-        self.ring() == Ring::Groupcache || self.ownership().is_settled_at(slot)
-    }
-
-    /// Waits until it is decided whether this node serves `slot`.
-    async fn wait_until_claimed(&self, slot: Slot) {
-        self.confirm_membership().await;
-        if self.ring() == Ring::Slots {
-            self.ownership().wait_until_claimed(slot, self.clock()).await;
-        }
-    }
-
-    /// Waits until this node is active for a key. Returns `false` if the key belongs to another node.
-    async fn wait_until_active(&self, slot: Slot, key: &[u8]) -> bool {
-        self.confirm_membership().await;
-        match self.ring() {
-            Ring::Slots => self.ownership().wait_until_active(slot).await,
-            Ring::Groupcache => self.phase(slot, key) == SlotPhase::Active,
-        }
-    }
-}
+use crate::{Error, ErrorKind, ownership::AUTHORITY_WAIT, placement::Slot};
 
 impl Group {
     /// Returns whether the previous owner of `slot` may still have entries that this node lacks.
     #[inline]
     pub(super) fn is_handoff_open(&self, slot: Slot) -> bool {
-        !self.0.node.is_settled_at(slot)
+        !self.0.gate.is_settled_at(slot)
     }
 
     /// Returns whether the membership registry has recently confirmed this node as the owner of `slot`. Always true
     /// unless the group is strongly consistent. Call this after reading the value.
     #[inline]
     fn is_proven(&self, slot: Slot) -> bool {
-        !self.0.is_strong || (self.0.node.has_authority(slot) && !self.is_in_doubt())
+        !self.0.is_strong || (self.0.authority.has_authority(slot) && !self.is_in_doubt())
     }
 
     /// Returns whether the cached entries may be outdated, with no origin to reload them from.
     fn is_in_doubt(&self) -> bool {
-        !self.has_origin() && self.0.node.is_in_doubt()
+        !self.has_origin() && self.0.authority.is_in_doubt()
     }
 
     /// Waits until the membership registry confirms that this node owns `slot`. Fails after [`AUTHORITY_WAIT`] or at
     /// `deadline`.
     async fn wait_for_proof(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
         let until = deadline.min(Instant::now() + AUTHORITY_WAIT);
-        let proven = self.0.node.fetch_proofs_until(slot, key, || self.is_proven(slot));
+        let proven = self.0.gate.fetch_proofs_until(slot, key, || self.is_proven(slot));
         timeout_at(until, proven).await.map_err(|_| no_authority_error())
-    }
-}
-
-impl Node {
-    /// Asks the registry for proofs until `is_proven`, or until `slot` has moved away.
-    async fn fetch_proofs_until(&self, slot: Slot, key: &[u8], is_proven: impl Fn() -> bool) {
-        let mut proofs = self.proofs();
-        while self.wait_until_active(slot, key).await && !is_proven() {
-            let due_in = self.time_until_provable(slot);
-            if due_in.is_zero() && !self.has_authority(slot) {
-                self.request_proof();
-            }
-            let wait = if due_in.is_zero() { AUTHORITY_WAIT } else { due_in };
-            // Check again after either a new proof or the timeout.
-            drop(timeout(wait, proofs.changed()).await);
-        }
     }
 }
 

@@ -8,19 +8,20 @@ use tokio::time::Instant;
 use super::no_authority_error;
 use crate::{
     Error, Key, Moment,
-    behind::{CoverageLease, Record},
-    claim::SlotPhase,
+    cluster::KeyRoute,
     flight::Leader,
     group::{
         FetchedValue, FlightResult, Group, LoadLock,
         behind::incomplete_replica_error,
+        journal::CoverageLease,
         load::{LoadOutcome, LoadRole, LoadStart, source},
         origin::OriginValue,
     },
+    message::Record,
+    ownership::SlotPhase,
     placement::Slot,
     store::{Meta, PurgeCount, Tier},
-    version::HybridTime,
-    view::KeyRoute,
+    types::HybridTime,
 };
 
 /// The minimum time that a load stays open to new callers while its slot is being claimed, so that a burst shares one
@@ -53,7 +54,7 @@ impl PendingLoad {
 /// The conditions under which a load started. The final check verifies that they still hold.
 pub(in crate::group) struct LoadConditions {
     role: LoadRole,
-    /// See [`Node::doubt_count`](crate::Node::doubt_count).
+    /// See `Authority::doubt_count`.
     doubt_count: u64,
     /// See [`Group::mark_epoch`].
     mark_epoch: u64,
@@ -133,22 +134,26 @@ impl Group {
 
     /// Returns whether the local store holds every value that exists in `slot`.
     pub(in crate::group) fn is_store_authoritative(&self, slot: Slot) -> bool {
-        let node = &self.0.node;
         self.0.origin.is_none()
-            && node.is_settled_at(slot)
-            && node.contact().is_confirmed(|| self.now())
+            && self.0.gate.is_settled_at(slot)
+            && self.0.cluster.contact().is_confirmed(|| self.now())
             && self.is_proven(slot)
     }
 
     /// Returns whether this node may lease a hot copy of `key` to a peer.
     pub(in crate::group) fn admit_lease(&self, key: &Key, slot: Slot) -> bool {
-        self.0.node.phase(slot, key.as_bytes()) == SlotPhase::Active
+        self.0.gate.phase(slot, key.as_bytes()) == SlotPhase::Active
     }
 
     /// Records the current conditions. A load must call this before it waits for anything.
     #[inline]
     pub(in crate::group) fn load_conditions(&self, role: LoadRole) -> LoadConditions {
-        LoadConditions { role, mark_epoch: self.mark_epoch(), doubt_count: self.0.node.doubt_count(), coverage: None }
+        LoadConditions {
+            role,
+            mark_epoch: self.mark_epoch(),
+            doubt_count: self.0.authority.doubt_count(),
+            coverage: None,
+        }
     }
 
     /// Returns when a load must stop accepting new callers, if ever. A node that is not the active owner can miss
@@ -159,7 +164,7 @@ impl Group {
         if role != LoadRole::Owner {
             return Some(Instant::now() + lease());
         }
-        match self.0.node.phase(load.slot, load.key.as_bytes()) {
+        match self.0.gate.phase(load.slot, load.key.as_bytes()) {
             SlotPhase::Active | SlotPhase::GracePeriod => None,
             _ => Some(Instant::now() + lease().max(JOIN_WINDOW_MIN)),
         }
@@ -173,17 +178,17 @@ impl Group {
         conditions: &mut LoadConditions,
         replaces: Option<HybridTime>,
     ) -> Result<AdmittedLoad, FlightResult> {
-        let (node, slot, key) = (&self.0.node, load.slot, load.key.as_bytes());
+        let (slot, key) = (load.slot, load.key.as_bytes());
         if conditions.role == LoadRole::Owner {
-            node.check_running().map_err(|error| self.fail_flight(error))?;
+            self.0.cluster.check_running().map_err(|error| self.fail_flight(error))?;
             if self.is_strong() {
                 let proven = until_last_deadline(load, |deadline| self.wait_for_proof(slot, key, deadline));
                 proven.await.map_err(|error| self.fail_flight(error))?;
             }
-            node.wait_until_claimed(slot).await;
+            self.0.gate.wait_until_claimed(slot).await;
             // Wait for the claim instead of reporting "not found": the previous owner may have the value.
-            if !self.has_origin() && node.phase(slot, key) == SlotPhase::ReadOnly {
-                node.wait_until_active(slot, key).await;
+            if !self.has_origin() && self.0.gate.phase(slot, key) == SlotPhase::ReadOnly {
+                self.0.gate.wait_until_active(slot, key).await;
             }
             if self.writes_behind() {
                 let recovered = until_last_deadline(load, |deadline| self.wait_for_records(slot, key, deadline));
@@ -218,7 +223,7 @@ impl Group {
         let has_role = match role {
             LoadRole::Owner => {
                 matches!(
-                    self.0.node.phase(slot, key.as_bytes()),
+                    self.0.gate.phase(slot, key.as_bytes()),
                     SlotPhase::Active | SlotPhase::ReadOnly | SlotPhase::GracePeriod
                 )
             }
@@ -281,12 +286,11 @@ impl Group {
         if conditions.role != LoadRole::Owner {
             return PauseCheck { was_paused: false };
         }
-        let node = &self.0.node;
-        let is_confirmed = node.contact().is_confirmed(|| self.now());
+        let is_confirmed = self.0.cluster.contact().is_confirmed(|| self.now());
         if !is_confirmed {
-            node.confirm_membership().await;
+            self.0.gate.confirm_membership().await;
         }
-        PauseCheck { was_paused: !is_confirmed || node.doubt_count() != conditions.doubt_count }
+        PauseCheck { was_paused: !is_confirmed || self.0.authority.doubt_count() != conditions.doubt_count }
     }
 
     /// The final check of a load. Under the key's lock, caches the value if the flight is still attached, and decides
@@ -349,7 +353,7 @@ impl Group {
 
     /// Records the conditions for a batch of loads. Confirms this node's membership first, once for all keys.
     pub(in crate::group) async fn batch_load_conditions(&self) -> LoadConditions {
-        self.0.node.confirm_membership().await;
+        self.0.gate.confirm_membership().await;
         self.load_conditions(LoadRole::Owner)
     }
 
@@ -358,12 +362,12 @@ impl Group {
         let needs_lock = self.0.settings.get().load_lock != LoadLock::Off;
         // Check the guard first: a write that arrives after that detaches the flight, so the other checks stay valid.
         let is_ready = load.leader.cleared().now_or_never().is_some()
-            && self.0.node.phase(load.slot, load.key.as_bytes()) == SlotPhase::Active
+            && self.0.gate.phase(load.slot, load.key.as_bytes()) == SlotPhase::Active
             && self.is_proven(load.slot)
             && self.has_no_record(&load.key, load.slot)
             && self.0.uncacheable.is_cacheable(&load.key, || self.now())
             && !needs_lock
-            && self.0.node.check_running().is_ok();
+            && self.0.cluster.check_running().is_ok();
         if !is_ready {
             return BatchAdmission::LoadSeparately(load);
         }
@@ -405,10 +409,10 @@ impl Group {
     #[inline]
     fn can_serve(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
         // A paused node may have been removed from the cluster, so it must check with a peer first (A1).
-        if !self.0.node.contact().is_confirmed(now) {
+        if !self.0.cluster.contact().is_confirmed(now) {
             return false;
         }
-        match self.0.node.phase(meta.slot, key) {
+        match self.0.gate.phase(meta.slot, key) {
             SlotPhase::Active | SlotPhase::GracePeriod => true,
             // The previous owner has not released the slot yet and may still be accepting writes.
             SlotPhase::ReadOnly => self.age_of(meta.load_start) < self.0.settings.get().hot_lease,
@@ -423,7 +427,7 @@ impl Group {
         let coverage = conditions.coverage.as_ref();
         // No view change detaches the flight of a stopped node, so callers may have joined after a peer's write.
         if conditions.role == LoadRole::Owner
-            && let Err(error) = self.0.node.check_running()
+            && let Err(error) = self.0.cluster.check_running()
         {
             return self.fail_flight(error);
         }
@@ -431,7 +435,11 @@ impl Group {
             FlightResult::Fetched(_) if conditions.role == LoadRole::Owner && !self.is_proven(slot) => {
                 self.fail_flight(no_authority_error())
             }
-            FlightResult::Fetched(_) if coverage.is_some_and(|coverage| !self.0.node.is_coverage_valid(coverage)) => {
+            FlightResult::Fetched(_)
+                if coverage
+                    .zip(self.0.replicas.as_ref())
+                    .is_some_and(|(coverage, replicas)| !replicas.is_coverage_valid(coverage)) =>
+            {
                 self.fail_flight(incomplete_replica_error())
             }
             result => result,

@@ -12,22 +12,21 @@ use crate::{
 impl Group {
     /// Waits until this node could accept a write of `key`, so that the holder's time is not spent waiting for that.
     pub(in crate::group) async fn admit_ticket(&self, key: &Key, slot: Slot, deadline: Instant) -> Result<(), Error> {
-        let node = &self.0.node;
-        node.check_issues_tickets()?;
-        if timeout_at(deadline, node.wait_until_active(slot, key.as_bytes())).await != Ok(true) {
+        self.0.gate.check_issues_tickets()?;
+        if timeout_at(deadline, self.0.gate.wait_until_active(slot, key.as_bytes())).await != Ok(true) {
             return Err(not_ticket_owner_error());
         }
         if self.is_strong() {
             return self.wait_for_proof(slot, key.as_bytes(), deadline).await;
         }
         let lease = self.0.settings.get().hot_lease;
-        self.wait_for_lease_expiry(node.startup_lease_expiry(lease), deadline).await
+        self.wait_for_lease_expiry(self.0.cluster.startup_lease_expiry(lease), deadline).await
     }
 
     /// The final check of a ticket. Its holder learns that the key is missing, so this counts as a read.
     pub(in crate::group) fn confirm_ticket(&self, key: &Key, slot: Slot) -> Result<(), Error> {
-        self.0.node.check_issues_tickets()?;
-        if !self.0.node.is_active_now(slot, key.as_bytes()) {
+        self.0.gate.check_issues_tickets()?;
+        if !self.0.gate.is_active_now(slot, key.as_bytes()) {
             return Err(not_ticket_owner_error());
         }
         if self.is_proven(slot) { Ok(()) } else { Err(no_authority_error()) }

@@ -22,9 +22,9 @@ use crate::{
         owner_write::{DEADLINE_GRACE, OnSuccess, not_owner_error, version_mismatch_error},
         unreachable_error,
     },
-    peer::{Condition, PeerWrite, WriteOp},
+    message::{Condition, PeerWrite, WriteOp},
     placement::Slot,
-    rules::{Rule, is_enabled},
+    support::{Rule, is_enabled},
 };
 
 /// Shows that a write was admitted for a slot.
@@ -109,9 +109,8 @@ impl Acknowledgement {
 impl Group {
     /// Waits until this node may write a key. Fails without effect if another node serves it or time runs out.
     pub(in crate::group) async fn admit_write(&self, write: &PeerWrite, slot: Slot) -> Result<AdmittedWrite, Error> {
-        let node = &self.0.node;
-        node.check_running()?;
-        match timeout_at(write.deadline, node.wait_until_active(slot, write.key.as_bytes())).await {
+        self.0.cluster.check_running()?;
+        match timeout_at(write.deadline, self.0.gate.wait_until_active(slot, write.key.as_bytes())).await {
             Ok(true) => {}
             Ok(false) => return Err(not_owner_error()),
             Err(_) => {
@@ -129,7 +128,7 @@ impl Group {
         }
         // Peers may still serve copies that this node leased to them before it restarted (C4).
         let lease = self.0.settings.get().hot_lease;
-        self.wait_for_lease_expiry(node.startup_lease_expiry(lease), write.deadline).await?;
+        self.wait_for_lease_expiry(self.0.cluster.startup_lease_expiry(lease), write.deadline).await?;
         Ok(AdmittedWrite(slot))
     }
 
@@ -142,7 +141,7 @@ impl Group {
         AdmittedWrite(slot): AdmittedWrite,
     ) -> Option<Result<Acknowledgement, Error>> {
         let try_apply = || {
-            if !self.0.node.is_active_now(slot, write.key.as_bytes()) {
+            if !self.0.gate.is_active_now(slot, write.key.as_bytes()) {
                 return Some(Err(not_owner_error()));
             }
             if self.is_leased(&write.key, slot) {
@@ -166,9 +165,8 @@ impl Group {
     }
 
     fn slot_term(&self, slot: Slot) -> SlotTerm {
-        let node = &self.0.node;
-        let proof_gaps = if self.is_strong() { node.proof_gap_count() } else { 0 };
-        SlotTerm { slot, term: node.ownership().held_term(slot), proof_gaps }
+        let proof_gaps = if self.is_strong() { self.0.authority.proof_gap_count() } else { 0 };
+        SlotTerm { slot, term: self.0.ownership.held_term(slot), proof_gaps }
     }
 
     /// The final check of a queued write that changes only the cache. Applies it if this node has kept the slot.
@@ -178,7 +176,7 @@ impl Group {
         locked: LockedWrite,
         on_success: OnSuccess<'_>,
     ) -> Result<Acknowledgement, Error> {
-        self.0.node.confirm_membership().await;
+        self.0.gate.confirm_membership().await;
         check_deadline(write)?;
         let LockedWrite { writer, held } = locked;
         writer.end(|| {
@@ -192,7 +190,7 @@ impl Group {
     /// Returns whether this node has kept the slot since the write joined the queue. If not, what it
     /// knows of the key may be outdated, and only the new owner can answer the write.
     pub(in crate::group) async fn has_kept_slot(&self, key: &Key, locked: &LockedWrite) -> bool {
-        self.0.node.wait_until_claimed(locked.slot()).await;
+        self.0.gate.wait_until_claimed(locked.slot()).await;
         self.is_still_active(key, locked.held) && self.is_proven(locked.slot())
     }
 
@@ -200,12 +198,12 @@ impl Group {
     /// without inheriting its guard. That peer may have judged conditions without knowing of the write, so it must not
     /// be reported as a success (A2).
     pub(in crate::group) fn may_have_been_overtaken(&self, locked: &LockedWrite, commit: &CommitPermit) -> bool {
-        let (node, SlotTerm { slot, term, proof_gaps }) = (&self.0.node, locked.held);
-        let had_gap = || !node.has_unexpired_proof() || node.proof_gap_count() != proof_gaps;
+        let SlotTerm { slot, term, proof_gaps } = locked.held;
+        let had_gap = || !self.0.authority.has_unexpired_proof() || self.0.authority.proof_gap_count() != proof_gaps;
         // Only a release is sure to pass the guard on, and the node that inherited it may have died with it.
-        let has_heir = || node.ownership().is_released(slot) && node.departures() == commit.departures;
-        let has_lost_heir = || node.ownership().held_term(slot) != term && !has_heir();
-        commit.exclusive_until <= self.now() && (had_gap() || node.ownership().lost().contains(slot) || has_lost_heir())
+        let has_heir = || self.0.ownership.is_released(slot) && self.0.cluster.departures() == commit.departures;
+        let has_lost_heir = || self.0.ownership.held_term(slot) != term && !has_heir();
+        commit.exclusive_until <= self.now() && (had_gap() || self.0.ownership.lost().contains(slot) || has_lost_heir())
     }
 
     /// Checks that a write may still be sent to the origin.
@@ -214,7 +212,7 @@ impl Group {
         write: &PeerWrite,
         locked: &LockedWrite,
     ) -> Result<CommitPermit, Error> {
-        self.0.node.confirm_membership().await;
+        self.0.gate.confirm_membership().await;
         self.begin_commit(write, locked)
     }
 
@@ -224,8 +222,8 @@ impl Group {
         write: &PeerWrite,
         locked: &LockedWrite,
     ) -> Result<(CommitPermit, Version), Error> {
-        self.0.node.confirm_membership().await;
-        let version = self.0.node.next_version();
+        self.0.gate.confirm_membership().await;
+        let version = self.0.cluster.next_version();
         Ok((self.begin_commit(write, locked)?, version))
     }
 
@@ -247,7 +245,7 @@ impl Group {
         on_moved: impl FnOnce(),
     ) -> Result<AckPermit, MovedWrite> {
         // This node may have been paused and replaced while it waited. A new member only blocks the slot briefly (W5).
-        self.0.node.wait_until_claimed(locked.slot()).await;
+        self.0.gate.wait_until_claimed(locked.slot()).await;
         let LockedWrite { writer, held } = locked;
         let moved = writer.end(|| {
             let has_slot = self.is_still_active(key, held);
@@ -272,7 +270,7 @@ impl Group {
 
     /// Called under the key's lock, as the write ends.
     fn moved_write(&self, held: SlotTerm) -> MovedWrite {
-        MovedWrite { is_unclaimed: self.0.node.ownership().held_term(held.slot) == held.term }
+        MovedWrite { is_unclaimed: self.0.ownership.held_term(held.slot) == held.term }
     }
 
     /// Invalidates the key on its new owner after the slot moved during a write (W3). The
@@ -333,29 +331,32 @@ impl Group {
             self.is_still_active(&write.key, *held)
                 && !self.is_closed()
                 && self.is_proven(held.slot)
-                && (!self.writes_behind() || self.0.node.can_accept_records(self.name(), held.slot))
+                && self.0.replicas.as_ref().is_none_or(|replicas| replicas.can_accept_records(self.name(), held.slot))
         };
-        let exclusive_until =
-            if self.is_strong() { self.0.node.authority_until(held.slot).unwrap_or_default() } else { Moment::NEVER };
-        let permit = CommitPermit { exclusive_until, departures: self.0.node.departures() };
+        let exclusive_until = if self.is_strong() {
+            self.0.authority.authority_until(held.slot).unwrap_or_default()
+        } else {
+            Moment::NEVER
+        };
+        let permit = CommitPermit { exclusive_until, departures: self.0.cluster.departures() };
         if writer.begin_commit(can_commit) { Ok(permit) } else { Err(not_owner_error()) }
     }
 
     /// Returns whether this node is still active for `key` under the same term.
     fn is_still_active(&self, key: &Key, held: SlotTerm) -> bool {
-        self.0.node.is_active_now(held.slot, key.as_bytes()) && self.slot_term(held.slot) == held
+        self.0.gate.is_active_now(held.slot, key.as_bytes()) && self.slot_term(held.slot) == held
     }
 
     /// Applies a write to the store. In a strong group, the registry's confirmation that this node owns the slot must
     /// be valid both before and after. Called under the key's lock.
     #[inline]
     fn apply_with_proof(&self, write: &PeerWrite, slot: Slot) -> Result<Acknowledgement, Error> {
-        let node = &self.0.node;
-        let apply = || self.apply_to_store(write, slot, node.next_version(), &StorePermit(())).map(Acknowledgement);
+        let apply =
+            || self.apply_to_store(write, slot, self.0.cluster.next_version(), &StorePermit(())).map(Acknowledgement);
         if !self.is_strong() {
             return apply();
         }
-        let until = node.authority_until(slot).filter(|until| self.now() < *until && !self.is_in_doubt());
+        let until = self.0.authority.authority_until(slot).filter(|until| self.now() < *until && !self.is_in_doubt());
         let Some(until) = until else { return Err(no_authority_error()) };
         // A concurrent claim is answered only after this step, so the claimer sees the write.
         let ack = apply()?;

@@ -8,7 +8,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{Fill, FillRequest, message::FILL_TIME_MIN, slow_holder_error};
+use super::{Fill, FillRequest, slow_holder_error, ticket::FILL_TIME_MIN};
 use crate::{
     Error, ErrorKind, Key, LoadError, Value,
     flight::{Flights, JoinOutcome, WaitError},

@@ -12,7 +12,6 @@
 //! therefore rejects the put like any other whose condition fails.
 
 mod get_with;
-mod message;
 mod owner;
 mod table;
 mod ticket;
@@ -22,11 +21,8 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+pub use self::ticket::{FILL_TIME_MAX, FillTicket, check_fill_time};
 use self::{get_with::UncachedLoads, table::TicketTable};
-pub use self::{
-    message::{FILL_TIME_MAX, TicketCall, TicketOp, check_fill_time},
-    ticket::FillTicket,
-};
 use super::{
     Answer, Group, IsReadable, ROUTE_TRIES_MAX, TIMEOUT_MAX,
     nested::as_request,
@@ -35,14 +31,14 @@ use super::{
     traces::{describe_answer, run_in},
     unreachable_error, wait_error,
 };
+
 use crate::{
     Error, ErrorKind, Key, Version,
-    claim::{SlotCall, SlotReply},
+    cluster::{KeyRoute, no_owner_error},
     flight::{Flights, JoinOutcome, Leader, WaitError},
-    peer::{Condition, PeerError},
+    message::{Condition, PeerError, SlotCall, SlotReply, TicketCall, TicketOp},
     placement::Slot,
     trace::SpanHandle,
-    view::{KeyRoute, no_owner_error},
 };
 
 /// The result of [`Group::get_or_ticket`].
@@ -247,15 +243,15 @@ impl Group {
         op: TicketOp,
         deadline: Instant,
     ) -> Result<Option<Version>, Error> {
-        let (node, slot) = (&self.0.node, Slot::of(self.name(), key.as_bytes()));
-        if !node.can_broadcast_marks() {
+        let slot = Slot::of(self.name(), key.as_bytes());
+        if !self.0.cluster.can_broadcast_marks() {
             let message = "fill tickets don't work over the HTTP peer transport: set node.transport to \"grpc\"";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let mut reply = self.call_ticket_node(self.locate_owner(slot, key.as_bytes()), key, op, deadline).await;
         // Until every static member list includes a new owner, the next member in line keeps the key (C4).
         if matches!(&reply, Err(PeerError::Remote(error)) if is_owner_changing(error)) {
-            let next = node.view().route_to_stand_in(slot, key).await;
+            let next = self.0.cluster.view().route_to_stand_in(slot, key).await;
             reply = self.call_ticket_node(next, key, op, deadline).await;
         }
         reply.map_err(|error| match error {
@@ -286,7 +282,7 @@ impl Group {
             KeyRoute::Remote(peer) => peer,
         };
         let call = SlotCall::Ticket(TicketCall { group: self.name().clone(), key: key.clone(), op });
-        match self.0.node.call_peer(&peer.member().name, call, deadline).await? {
+        match self.0.cluster.call_peer(&peer.member().name, call, deadline).await? {
             SlotReply::Ticket(granted) => Ok(granted),
             _ => Err(PeerError::interrupted("the response does not match the request")),
         }

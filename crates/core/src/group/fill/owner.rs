@@ -5,8 +5,8 @@ use std::{iter, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    TicketOp, check_fill_time,
     table::{Issue, OpenTicket},
+    ticket::check_fill_time,
 };
 use crate::{
     Error, ErrorKind, Key, Moment, Value, Version,
@@ -15,11 +15,11 @@ use crate::{
         admission::StorePermit,
         owner_write::{capacity_error, version_mismatch_error},
     },
-    peer::{PeerWrite, WriteOp},
+    message::{PeerWrite, TicketOp, WriteOp},
     placement::Slot,
-    rules::{Rule, is_enabled},
     stats::Source,
     store::{Hit, Inserted, Mark, Meta, Tier},
+    support::{Rule, is_enabled},
 };
 
 /// How long "not found" is kept at least, so that the ticket's waiters on other nodes can still get it.
@@ -53,9 +53,10 @@ impl Group {
         fill_time: Duration,
         deadline: Instant,
     ) -> Result<Option<Version>, Error> {
-        let (node, tickets, mut has_waited) = (&self.0.node, &self.fills()?.tickets, false);
+        let (tickets, mut has_waited) = (&self.fills()?.tickets, false);
         let create = |now: Moment| {
-            let (mark_epoch, id, version) = (self.mark_epoch(), node.next_version(), node.next_version());
+            let (mark_epoch, id, version) =
+                (self.mark_epoch(), self.0.cluster.next_version(), self.0.cluster.next_version());
             OpenTicket { id, version, expires_at: now + fill_time, mark_epoch }
         };
         loop {

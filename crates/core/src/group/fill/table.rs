@@ -144,7 +144,7 @@ impl TicketTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::version::HybridTime;
+    use crate::types::HybridTime;
 
     fn issue(table: &TicketTable, number: usize, now: u64) -> Issue {
         let (now, id) = (Moment::from_nanos(now), Version::new(HybridTime::from_bits(number as u64), 1));

@@ -6,8 +6,8 @@ use tokio::runtime::Handle;
 
 use crate::{
     Error, ErrorKind, Group, Key, Value, Version,
-    group::{TIMEOUT_DEFAULT, WriteOptions},
-    peer::{Condition, WriteOp},
+    group::{TIMEOUT_DEFAULT, TIMEOUT_MAX, WriteOptions},
+    message::{Condition, WriteOp},
 };
 
 /// The right to load a missing key, from [`Group::get_or_ticket`]. Dropping it lets the next waiter load.
@@ -106,4 +106,22 @@ impl fmt::Debug for FillTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FillTicket").field("key", &self.key).field("id", &self.id).finish_non_exhaustive()
     }
+}
+
+/// The shortest lifetime of a ticket, which travels in whole milliseconds.
+pub(super) const FILL_TIME_MIN: Duration = Duration::from_millis(1);
+
+/// The longest lifetime of a ticket. No caller can wait longer for its holder.
+pub const FILL_TIME_MAX: Duration = TIMEOUT_MAX;
+
+/// Validates the lifetime of a ticket.
+///
+/// # Errors
+///
+/// [`ErrorKind::Invalid`] unless it is between 1 ms and [`FILL_TIME_MAX`].
+pub fn check_fill_time(fill_time: Duration) -> Result<(), Error> {
+    if (FILL_TIME_MIN..=FILL_TIME_MAX).contains(&fill_time) {
+        return Ok(());
+    }
+    Err(Error::new(ErrorKind::Invalid, "the time for a fill must be from 1 to 60000 ms"))
 }

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use super::{PROPAGATION_TIMEOUT, sorted, wait_for_members};
-use crate::{Error, Member, MemberState, Members, Membership, membership::LOOK_TIME_MAX};
+use crate::{Error, Member, MemberState, Members, Membership, types::LOOK_TIME_MAX};
 
 /// Time allowed for a refresh beyond [`LOOK_TIME_MAX`], so that tests pass on a busy machine.
 const REFRESH_SLACK: Duration = Duration::from_secs(5);

@@ -1,0 +1,405 @@
+//! [`Cluster`]: who this node is, who the other members are, and how to reach them. It does not know which slots
+//! this node serves.
+
+mod contact;
+pub mod health;
+mod known_members;
+mod peer;
+mod roll_call;
+pub mod view;
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use arc_swap::{ArcSwap, Guard};
+use futures_util::{StreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::{Instant, timeout};
+
+use self::{contact::PeerContact, known_members::KnownMembers};
+pub(crate) use self::{
+    known_members::{ContactFailure, NewMembers, REPORT_TTL, ServingStatus},
+    view::{KeyRoute, no_owner_error},
+};
+pub use self::{
+    peer::{Peer, PeerStats},
+    roll_call::RollCall,
+    view::{Ring, View},
+};
+use crate::{
+    Clock, Error, ErrorKind, Member, Members, Moment, NodeIdentity, Transport, Version,
+    message::{PeerError, RecordsCall, RecordsOp, RecordsReply, SlotCall, SlotReply, SlotRequest},
+    stats::Counter,
+    support::{Rule, is_enabled},
+    types::HybridTime,
+};
+
+/// The timeout for a round of greetings. A live member responds within milliseconds.
+const GREETING_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The minimum interval between rounds of greetings.
+const GREETING_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// The maximum number of concurrent greetings. Each uses its own connection.
+const GREETINGS_MAX: usize = 32;
+
+/// The maximum number of links to non-members. Static member lists differ in only a few entries.
+const NON_MEMBER_LINKS_MAX: usize = 64;
+
+/// The settings and dependencies of a [`Node`](crate::Node).
+pub struct NodeConfig {
+    /// The node's name in the member list.
+    pub name: Arc<str>,
+    /// The `host:port` of the node's HTTP API, as advertised to peers. Empty if it has none.
+    pub http: Arc<str>,
+    /// The key placement algorithm. Must be the same on every node.
+    pub ring: Ring,
+    /// Distinguishes this run from the node's earlier runs and from all other nodes, which makes versions unique (V1).
+    pub incarnation: u32,
+    /// The seed for all of the node's random decisions.
+    pub seed: u64,
+    /// The source of monotonic and wall clock time.
+    pub clock: Arc<dyn Clock>,
+    /// The transport used to reach peers.
+    pub transport: Arc<dyn Transport>,
+}
+
+impl NodeConfig {
+    fn uses_claims(&self) -> bool {
+        self.ring == Ring::Slots && self.transport.supports_claims()
+    }
+
+    fn link(&self, member: &Member, contact: &Arc<PeerContact>, seed: u64) -> Result<Arc<Peer>, Error> {
+        let client = self.transport.link(member)?;
+        Ok(Arc::new(Peer::new(member.clone(), client, self.clock.clone(), contact.clone(), seed)))
+    }
+}
+
+/// A node's view, links, clocks and random numbers. Every other part has a handle to it.
+pub(crate) struct Cluster {
+    config: NodeConfig,
+    identity: Arc<NodeIdentity>,
+    view: ArcSwap<View>,
+    /// Serializes view changes.
+    view_change_lock: Mutex<()>,
+    view_changes: Counter,
+    known_members: KnownMembers,
+    /// The address that this incarnation had when it was removed from the member list, if it ever was.
+    former_address: Mutex<Option<Arc<str>>>,
+    /// Links to non-members, by address.
+    non_member_links: Mutex<HashMap<Arc<str>, Arc<Peer>>>,
+    /// Tracks when a peer last responded, to detect that this node was paused.
+    contact: Arc<PeerContact>,
+    /// The number of members that have left or restarted.
+    departures: Counter,
+    /// When this incarnation started; peers may still hold leases from the previous one. [`Moment::NEVER`] if there
+    /// were no peers.
+    started_at: Moment,
+    /// When the last round of greetings ended. Locked for the duration of a round.
+    last_greeting: tokio::sync::Mutex<Option<Instant>>,
+    rng: Mutex<fastrand::Rng>,
+}
+
+impl Cluster {
+    pub(crate) fn new(config: NodeConfig, members: Members) -> Result<Self, Error> {
+        let mut rng = fastrand::Rng::with_seed(config.seed);
+        let identity = NodeIdentity::new(config.name.clone(), config.incarnation, config.clock.clone());
+        let identity = Arc::new(identity.with_http(config.http.clone()));
+        config.transport.set_identity(identity.clone());
+        let contact = Arc::new(PeerContact::new());
+        let link = |member: &Member| config.link(member, &contact, rng.u64(..));
+        let view = View::new(members, (&config.name, config.incarnation), config.ring, 0, link)?;
+        identity.set_view(view.digest(), view.members());
+        let (now, has_peers) = (config.clock.now(), view.peers().next().is_some());
+        contact.set_has_peers(config.uses_claims() && has_peers, now);
+        Ok(Self {
+            config,
+            identity,
+            view: ArcSwap::from_pointee(view),
+            view_change_lock: Mutex::default(),
+            view_changes: Counter::default(),
+            known_members: KnownMembers::default(),
+            former_address: Mutex::default(),
+            non_member_links: Mutex::default(),
+            contact,
+            departures: Counter::default(),
+            started_at: if has_peers { now } else { Moment::NEVER },
+            last_greeting: tokio::sync::Mutex::default(),
+            rng: Mutex::new(rng),
+        })
+    }
+
+    #[inline]
+    pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
+        &self.config.clock
+    }
+
+    #[inline]
+    pub(crate) fn now(&self) -> Moment {
+        self.config.clock.now()
+    }
+
+    #[inline]
+    pub(crate) fn name(&self) -> &Arc<str> {
+        &self.config.name
+    }
+
+    #[inline]
+    pub(crate) fn identity(&self) -> &Arc<NodeIdentity> {
+        &self.identity
+    }
+
+    #[inline]
+    pub(crate) fn ring(&self) -> Ring {
+        self.config.ring
+    }
+
+    /// Returns whether a slot must be claimed before it is served.
+    pub(crate) fn uses_claims(&self) -> bool {
+        self.config.uses_claims()
+    }
+
+    pub(crate) fn next_version(&self) -> Version {
+        self.identity.next_version()
+    }
+
+    /// Returns the start timestamp of a load that began `age` ago.
+    pub(crate) fn timestamp_before(&self, age: Duration) -> HybridTime {
+        HybridTime::before(self.clock().wall_ms(), age)
+    }
+
+    pub(crate) fn with_rng<R>(&self, draw: impl FnOnce(&mut fastrand::Rng) -> R) -> R {
+        draw(&mut self.rng.lock())
+    }
+
+    pub(crate) fn known_members(&self) -> &KnownMembers {
+        &self.known_members
+    }
+
+    #[inline]
+    pub(crate) fn contact(&self) -> &PeerContact {
+        &self.contact
+    }
+
+    /// Fails once the node has stopped serving.
+    #[inline]
+    pub(crate) fn check_running(&self) -> Result<(), Error> {
+        if self.contact().has_ended() { Err(stopped_error()) } else { Ok(()) }
+    }
+
+    pub(crate) fn view(&self) -> Arc<View> {
+        self.view.load_full()
+    }
+
+    pub(crate) fn view_changes(&self) -> u64 {
+        self.view_changes.sum()
+    }
+
+    #[inline]
+    pub(crate) fn peek_view(&self) -> Guard<Arc<View>> {
+        self.view.load()
+    }
+
+    /// Returns whether a view change is in progress.
+    pub(crate) fn is_changing_view(&self) -> bool {
+        self.view_change_lock.try_lock().is_none()
+    }
+
+    /// Waits for any other view change. This one lasts until the guard is dropped.
+    pub(crate) fn begin_view_change(&self) -> MutexGuard<'_, ()> {
+        self.view_change_lock.lock()
+    }
+
+    /// Computes the view that follows `old`. Unchanged members keep their links.
+    pub(crate) fn next_view(&self, old: &View, members: Members) -> Result<View, Error> {
+        let Self { config, contact, .. } = self;
+        View::new(members, (&config.name, config.incarnation), config.ring, old.number() + 1, |member| {
+            match old.peer(&member.name).filter(|peer| peer.is_link_to(member)) {
+                Some(peer) => Ok(peer.clone()),
+                None => config.link(member, contact, self.with_rng(|rng| rng.u64(..))),
+            }
+        })
+    }
+
+    /// Makes `view` the one that requests and peers see.
+    pub(crate) fn publish_view(&self, view: &Arc<View>) {
+        self.view.store(view.clone());
+        self.identity.set_view(view.digest(), view.members());
+        self.view_changes.add(1);
+    }
+
+    /// Counts and remembers the members that a view change removed or restarted, and calls `on_removal` for each.
+    pub(crate) fn record_departures(&self, old: &View, new: &View, now: Moment, on_removal: impl Fn(&Member)) {
+        if let Some(me) = old.me().filter(|_| !new.contains_self()) {
+            *self.former_address.lock() = Some(me.address.clone());
+        }
+        let is_unchanged = |member: &&Member| {
+            let now = new.members().position(&member.name).map(|index| &new.members()[index]);
+            now.is_some_and(|now| now.incarnation == member.incarnation)
+        };
+        for member in old.members().iter().filter(|member| !is_unchanged(member)) {
+            self.departures.add(1);
+            on_removal(member);
+        }
+        self.known_members.record_departures(old, new, now);
+    }
+
+    /// Returns the number of members that have left or restarted so far.
+    pub(crate) fn departures(&self) -> u64 {
+        self.departures.sum()
+    }
+
+    /// Returns the names of recently departed members.
+    pub(crate) fn departed(&self) -> Vec<Arc<str>> {
+        self.known_members().departed().into_iter().filter(|name| name != self.name()).collect()
+    }
+
+    /// Returns the address that this incarnation had when it was removed from the member list, if it ever was.
+    pub(crate) fn former_address(&self) -> Option<Arc<str>> {
+        self.former_address.lock().clone()
+    }
+
+    /// Returns whether a member was recently serving on the other side of a partition.
+    pub(crate) fn was_partitioned_from(&self, name: &str) -> bool {
+        self.known_members().was_partitioned(name, self.now())
+    }
+
+    /// Removes and returns the members queued for reconciliation. Departed members are skipped; they are reconciled if
+    /// they return.
+    pub(crate) fn take_unreconciled(&self) -> Vec<Arc<str>> {
+        let (unreconciled, view) = (self.known_members().take_unreconciled(), self.peek_view());
+        unreconciled.into_iter().filter(|name| view.members().position(name).is_some()).collect()
+    }
+
+    /// Returns when peers stop serving the copies that this node let them cache before it restarted. `lease` is how
+    /// long such a copy lasts (C4).
+    pub(crate) fn startup_lease_expiry(&self, lease: Duration) -> Moment {
+        if self.started_at == Moment::NEVER || !is_enabled(Rule::C4) {
+            Moment::default()
+        } else {
+            self.started_at + lease
+        }
+    }
+
+    /// Returns whether invalidation marks can be sent to all members.
+    pub(crate) fn can_broadcast_marks(&self) -> bool {
+        self.uses_claims() || self.peek_view().peers().next().is_none()
+    }
+
+    /// Records that node `name` fetched the invalidation marks, if it is not a member yet.
+    pub(crate) fn note_marks_fetched_by(&self, name: &Arc<str>) {
+        if self.peek_view().peer(name).is_none() {
+            self.known_members().record_joiner(name, self.now());
+        }
+    }
+
+    /// Returns a joining node that has fetched the past invalidations but is not in the view yet. It would miss a new
+    /// invalidation, because those are sent only to members.
+    pub(crate) fn pending_joiner(&self) -> Option<Arc<str>> {
+        let (now, view) = (self.now(), self.view());
+        self.known_members().pending_joiner(&view, now)
+    }
+
+    /// Returns the link to a current or recently departed member.
+    pub(crate) fn link_to(&self, name: &str) -> Option<Arc<Peer>> {
+        self.peek_view().peer(name).cloned().or_else(|| self.known_members().link_to_departed(name))
+    }
+
+    /// Returns a link to the node `name` at `address`, whether or not it is a member.
+    pub(crate) fn link_to_address(&self, name: &str, address: &str) -> Option<Arc<Peer>> {
+        if let Some(peer) = self.peek_view().peer(name).filter(|peer| *peer.member().address == *address) {
+            return Some(peer.clone());
+        }
+        let mut unknown = self.non_member_links.lock();
+        if let Some(known) = unknown.get(address).filter(|known| *known.member().name == *name) {
+            return Some(known.clone());
+        }
+        let seed = self.with_rng(|rng| rng.u64(..));
+        let peer = self.config.link(&Member::new(name, address), &self.contact, seed).ok()?;
+        if unknown.len() >= NON_MEMBER_LINKS_MAX {
+            unknown.clear();
+        }
+        unknown.insert(address.into(), peer.clone());
+        Some(peer)
+    }
+
+    /// Returns the link to a previous owner, which is a member or another incarnation of this node.
+    pub(crate) fn link_to_previous_owner(&self, name: &str) -> Option<Arc<Peer>> {
+        if name == &**self.name() { self.link_to(name) } else { self.view().peer(name).cloned() }
+    }
+
+    /// Makes calls to this node's own name go to the other process with that name, at `address`. The link expires like
+    /// one to a departed member. Returns `false` if no link can be created.
+    pub(crate) fn link_other_incarnation(&self, address: &str) -> bool {
+        let Some(peer) = self.link_to_address(self.name(), address) else { return false };
+        self.known_members().keep_link_as_departed(&peer, self.now());
+        true
+    }
+
+    /// Sends a control message to a current or recently departed member, and waits for the reply.
+    pub(crate) async fn call_peer(&self, to: &str, call: SlotCall, deadline: Instant) -> Result<SlotReply, PeerError> {
+        let Some(peer) = self.link_to(to) else {
+            return Err(PeerError::not_sent(format!("node {to:?} is not a member")));
+        };
+        let request = SlotRequest { from: self.name().clone(), incarnation: self.identity().incarnation(), call };
+        peer.send_slot_request(request, deadline).await
+    }
+
+    /// Greets the members whose HTTP address is unknown.
+    pub(crate) async fn discover_http_addresses(&self) {
+        let unknown = || {
+            let view = self.view();
+            let members = view.members().iter().filter(|member| member.name != *self.name());
+            let unknown = members.filter(|member| self.identity.http_of(member).is_empty());
+            unknown.cloned().collect::<Vec<Member>>()
+        };
+        if unknown().is_empty() {
+            return;
+        }
+        let mut last = self.last_greeting.lock().await;
+        if last.is_some_and(|last| last.elapsed() < GREETING_INTERVAL_MIN) {
+            return;
+        }
+        let transport = &self.config.transport;
+        let greetings =
+            stream::iter(unknown()).for_each_concurrent(GREETINGS_MAX, async |member| transport.greet(&member).await);
+        // Members that time out are greeted again on the next call.
+        let _in_time = timeout(GREETING_TIMEOUT, greetings).await;
+        *last = Some(Instant::now());
+    }
+
+    /// Returns whether all peers answer a ping by `deadline`.
+    pub(crate) async fn probe_peers(&self, deadline: Instant) -> bool {
+        let peers: Vec<_> = self.view().peers().cloned().collect();
+        let probes: Vec<_> = peers.into_iter().map(|peer| async move { peer.probe_afresh(deadline).await }).collect();
+        let answers: Vec<bool> = stream::iter(probes).buffer_unordered(GREETINGS_MAX).collect().await;
+        !answers.contains(&false)
+    }
+
+    pub(crate) fn needs_confirmation(&self) -> bool {
+        !self.contact().is_confirmed(|| self.now()) && !self.contact().has_ended()
+    }
+
+    pub(super) async fn send_records_op(
+        &self,
+        to: &str,
+        group: &Arc<str>,
+        op: RecordsOp,
+        deadline: Instant,
+    ) -> Result<RecordsReply, PeerError> {
+        let call = SlotCall::Records(RecordsCall { group: group.clone(), op });
+        match self.call_peer(to, call, deadline).await? {
+            SlotReply::Records(reply) => Ok(reply),
+            _ => Err(PeerError::interrupted("unexpected reply type")),
+        }
+    }
+
+    pub(crate) fn serving_peers(&self, view: &View) -> Vec<Arc<str>> {
+        let serving = view.members().iter().filter(|member| member.takes_keys() && member.name != *self.name());
+        serving.map(|member| member.name.clone()).collect()
+    }
+}
+
+#[cold]
+fn stopped_error() -> Error {
+    Error::new(ErrorKind::Draining, "the node was shut down or dropped: keep it alive while its groups are in use")
+}

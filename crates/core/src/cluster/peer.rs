@@ -1,0 +1,333 @@
+//! [`Peer`] wraps the transport's link to another member with health tracking and statistics.
+//!
+//! After a few failures or one unanswered ping, requests to the member fail fast for a while instead of each waiting
+//! for its deadline ([`Health`]).
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{sync::Mutex, time::Instant};
+
+use super::{
+    contact::PeerContact,
+    health::{Admission, Health, Permit},
+};
+use crate::{
+    Clock, ErrorKind, Member, Moment, PeerClient, Version,
+    message::{PeerError, PeerGet, PeerResponse, PeerWrite, SlotReply, SlotRequest},
+    ports::transport::{Requester, SendDecision, oneshot_requester},
+    stats::{Histogram, RequestResult, Results, Sizes, SizesSnapshot},
+    trace::{OpenSpan, SpanKind, TraceContext},
+    types::Now,
+};
+
+/// How long the result of a probe is cached.
+const PROBE_CACHE_TTL: Duration = Duration::from_millis(500);
+
+/// A member that does not respond to a probe within this time is considered dead.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const GET_SPAN: &str = "larder.peer.get";
+
+/// Statistics of the requests sent to one member.
+#[derive(Default, Debug)]
+pub struct PeerStats {
+    /// Request counts by outcome.
+    pub results: Results,
+    /// Request latencies.
+    pub duration: Histogram,
+}
+
+/// This node's link to another member.
+pub struct Peer {
+    member: Member,
+    client: Arc<dyn PeerClient>,
+    health: Health,
+    last_probe: Mutex<Option<(Instant, bool)>>,
+    clock: Arc<dyn Clock>,
+    contact: Arc<PeerContact>,
+    stats: PeerStats,
+}
+
+impl Peer {
+    pub(crate) fn new(
+        member: Member,
+        client: Arc<dyn PeerClient>,
+        clock: Arc<dyn Clock>,
+        contact: Arc<PeerContact>,
+        seed: u64,
+    ) -> Self {
+        let health = Health::named(member.name.clone(), seed);
+        Self { member, client, health, last_probe: Mutex::new(None), clock, contact, stats: PeerStats::default() }
+    }
+
+    /// Returns the member as it was when the link was made. Only the view has its current state and weight.
+    #[must_use]
+    pub fn member(&self) -> &Member {
+        &self.member
+    }
+
+    /// Returns the statistics of requests sent to this peer.
+    #[must_use]
+    pub fn stats(&self) -> &PeerStats {
+        &self.stats
+    }
+
+    /// Returns the distribution of request batch sizes, or `None` if the transport does not batch.
+    #[must_use]
+    pub fn batch_sizes(&self) -> Option<SizesSnapshot> {
+        self.client.batch_sizes().map(Sizes::snapshot)
+    }
+
+    /// Returns whether requests to this peer are allowed, that is, it is not in backoff after failures.
+    #[must_use]
+    pub fn is_admitted(&self) -> bool {
+        self.health.is_admitting(Instant::now())
+    }
+
+    /// Returns how long the peer has been unreachable, or `None` if it was up at the last contact.
+    #[must_use]
+    pub fn unreached_for(&self) -> Option<Duration> {
+        self.health.away_since().map(|since| since.elapsed())
+    }
+
+    /// Returns whether this link matches the name, address and incarnation of `member`.
+    pub(crate) fn is_link_to(&self, member: &Member) -> bool {
+        let Member { name, address, incarnation, .. } = &self.member;
+        *name == member.name && *address == member.address && *incarnation == member.incarnation
+    }
+
+    /// Sends a get request and delivers the result to the requester.
+    #[inline]
+    pub(crate) fn send_get(self: Arc<Self>, mut requester: impl Requester) {
+        match self.admit(GET_SPAN) {
+            Err(error) => requester.on_response(Err(error)),
+            Ok(admitted) => admitted.send(requester),
+        }
+    }
+
+    /// Reads the clock, for requests that are not part of a batch.
+    fn now(&self) -> Moment {
+        self.clock.now()
+    }
+
+    /// Sends a get request only if the peer answers a probe. For callers that have already lost time on an unresponsive
+    /// member.
+    pub(crate) async fn get_if_alive(self: &Arc<Self>, request: PeerGet) -> Result<PeerResponse, PeerError> {
+        let admitted = self.clone().admit(GET_SPAN)?;
+        if !self.is_alive().await {
+            let silent = PeerError::unresponsive(format!("node {:?} gives no sign of life", self.member.name));
+            admitted.finish(Some(&silent), self.now());
+            return Err(silent);
+        }
+        admitted.get(request).await
+    }
+
+    pub(crate) async fn write(self: &Arc<Self>, mut request: PeerWrite) -> Result<Option<Version>, PeerError> {
+        let mut admitted = self.clone().admit("larder.peer.write")?;
+        request.trace = admitted.span.as_ref().map(|span| span.context());
+        admitted.sent = Some(self.now());
+        let result = self.client.write(request).await;
+        admitted.finish(result.as_ref().err(), self.now());
+        result
+    }
+
+    /// Sends a get request and waits for the response.
+    pub(crate) async fn get(self: &Arc<Self>, request: PeerGet) -> Result<PeerResponse, PeerError> {
+        let admitted = self.clone().admit(GET_SPAN)?;
+        admitted.get(request).await
+    }
+
+    /// Returns whether the peer answers a probe before `deadline`.
+    pub(crate) async fn probe(&self, deadline: Instant) -> bool {
+        let is_alive = self.client.probe(deadline).await.is_ok();
+        if is_alive {
+            self.health.mark_up();
+        }
+        is_alive
+    }
+
+    /// Like [`probe`](Self::probe), but an answer also replaces the cached result of an earlier probe. A cached failure
+    /// would put the peer back into backoff.
+    pub(crate) async fn probe_afresh(&self, deadline: Instant) -> bool {
+        let is_alive = self.client.probe(deadline).await.is_ok();
+        if is_alive {
+            *self.last_probe.lock().await = Some((Instant::now(), true));
+            self.health.mark_up();
+        }
+        is_alive
+    }
+
+    /// Probes the peer and updates its health, so that no request has to discover a failure.
+    pub(crate) async fn check_health(&self) {
+        if self.is_alive().await {
+            self.health.mark_up();
+        } else {
+            self.health.silent(Instant::now());
+        }
+    }
+
+    /// Sends a slot request. Ignores the backoff, because claimers handle their own retries.
+    pub(crate) async fn send_slot_request(
+        &self,
+        request: SlotRequest,
+        deadline: Instant,
+    ) -> Result<SlotReply, PeerError> {
+        self.client.slots(request, deadline).await
+    }
+
+    #[inline]
+    fn admit(self: Arc<Self>, span_name: &'static str) -> Result<AdmittedRequest, PeerError> {
+        let span = OpenSpan::child_of_current(span_name, SpanKind::Client);
+        span.iter().for_each(|span| self.describe_span(span));
+        match self.health.admit(Instant::now) {
+            Admission::Go(permit) => Ok(AdmittedRequest { peer: self, permit, sent: None, span }),
+            Admission::BackOff { .. } => {
+                let error = PeerError::not_sent(format!("node {:?} is in backoff after failures", self.member.name));
+                span.iter().for_each(|span| Self::end_span(span, Some(&error)));
+                Err(error)
+            }
+        }
+    }
+
+    #[cold]
+    fn describe_span(&self, span: &OpenSpan) {
+        span.set("larder.peer", self.member.name.to_string());
+    }
+
+    #[cold]
+    fn end_span(span: &OpenSpan, error: Option<&PeerError>) {
+        match error {
+            None => span.end(),
+            Some(error @ PeerError::Unreachable { .. }) => span.fail("unreachable", error),
+            Some(error @ PeerError::TimedOut) => span.fail(ErrorKind::TimedOut.slug(), error),
+            Some(PeerError::Remote(error) | PeerError::Unexplained(error)) => span.fail(error.kind().slug(), error),
+        }
+    }
+
+    /// Probes the peer unless a recent result is cached. Concurrent callers share one probe.
+    async fn is_alive(&self) -> bool {
+        let mut last = self.last_probe.lock().await;
+        let now = Instant::now();
+        match *last {
+            Some((at, alive)) if now < at + PROBE_CACHE_TTL => alive,
+            _ => {
+                let alive = self.client.probe(now + PROBE_TIMEOUT).await.is_ok();
+                *last = Some((Instant::now(), alive));
+                alive
+            }
+        }
+    }
+}
+
+/// A request that the peer's circuit breaker has admitted.
+struct AdmittedRequest {
+    peer: Arc<Peer>,
+    permit: Permit,
+    /// When the request was sent, or `None` if it is still queued.
+    sent: Option<Moment>,
+    span: Option<OpenSpan>,
+}
+
+impl AdmittedRequest {
+    /// Hands the request to the transport.
+    #[inline]
+    fn send(self, requester: impl Requester) {
+        self.peer.client.clone().send_get(Box::new(TrackedRequester { admitted: Some(self), requester }));
+    }
+
+    /// Sends the request and waits for the response.
+    async fn get(self, request: PeerGet) -> Result<PeerResponse, PeerError> {
+        let deadline = request.deadline;
+        let (requester, response) = oneshot_requester(request, move || SendDecision::Send(deadline));
+        self.send(requester);
+        response.await
+    }
+
+    /// Records the outcome in the peer's statistics and health.
+    fn finish(self, error: Option<&PeerError>, now: Moment) {
+        let Self { peer, permit, sent, span } = self;
+        if let Some(span) = span {
+            Peer::end_span(&span, error);
+        }
+        if let Some(sent) = sent {
+            peer.stats.duration.observe(now.since(sent));
+        }
+        let label = match error {
+            None => RequestResult::Ok,
+            Some(PeerError::TimedOut) => RequestResult::Timeout,
+            Some(PeerError::Remote(error) | PeerError::Unexplained(error)) => RequestResult::of_answer(error.kind()),
+            Some(PeerError::Unreachable { .. }) => RequestResult::Error,
+        };
+        peer.stats.results.of(label).add(1);
+        match error {
+            // A timeout may be due to a short deadline or a slow origin. The transport reports unresponsive peers
+            // separately.
+            Some(PeerError::TimedOut) => drop(permit),
+            Some(PeerError::Unreachable { message, silent, .. }) => {
+                tracing::debug!(peer = %peer.member.name, %message, "peer request failed");
+                if *silent {
+                    peer.health.silent(Instant::now());
+                } else {
+                    permit.failed(Instant::now());
+                }
+            }
+            None | Some(PeerError::Remote(_) | PeerError::Unexplained(_)) => {
+                if let Some(sent) = sent {
+                    peer.contact.record_response(sent);
+                }
+                permit.succeeded();
+            }
+        }
+    }
+}
+
+/// Wraps a requester to record the latency and outcome of its request.
+struct TrackedRequester<A> {
+    /// `None` once the request has finished.
+    admitted: Option<AdmittedRequest>,
+    requester: A,
+}
+
+impl<A> TrackedRequester<A> {
+    /// Reads the clocks, or returns `None` if the request has finished.
+    fn now(&self) -> Option<Now> {
+        self.admitted.as_ref().map(|admitted| Now::read(&*admitted.peer.clock))
+    }
+}
+
+impl<A: Requester> Requester for TrackedRequester<A> {
+    fn request(&self) -> &PeerGet {
+        self.requester.request()
+    }
+
+    fn trace(&self) -> Option<TraceContext> {
+        Some(self.admitted.as_ref()?.span.as_ref()?.context())
+    }
+
+    fn before_send(&mut self) -> SendDecision {
+        match self.now() {
+            Some(now) => self.before_send_at(now),
+            None => SendDecision::Cancel,
+        }
+    }
+
+    fn before_send_at(&mut self, now: Now) -> SendDecision {
+        if let Some(admitted) = &mut self.admitted {
+            admitted.sent = Some(now.moment);
+        }
+        self.requester.before_send_at(now)
+    }
+
+    fn on_response(&mut self, response: Result<PeerResponse, PeerError>) {
+        if let Some(now) = self.now() {
+            self.on_response_at(response, now);
+        }
+    }
+
+    fn on_response_at(&mut self, response: Result<PeerResponse, PeerError>, now: Now) {
+        if let Some(admitted) = self.admitted.take() {
+            admitted.finish(response.as_ref().err(), now.moment);
+        }
+        self.requester.on_response_at(response, now);
+    }
+}

@@ -1,0 +1,127 @@
+//! The public modules that gather one subject from several layers. Former names of their items are hidden.
+
+pub mod behind {
+    //! Write-behind: a write is acknowledged once it is in a journal, and is flushed to the origin later.
+
+    #[doc(hidden)]
+    pub use self::RecordKey as Place;
+    #[doc(hidden)]
+    pub use crate::message::JournalIds;
+    pub use crate::{
+        group::journal::{RecordStats, Records, UNFLUSHED_PART},
+        message::{
+            Appended, FetchCursor, Holder, Mark, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordKey,
+            RecordsCall, RecordsOp, RecordsReply, SentRecord, Settled, Settlement,
+        },
+        replication::Takeover,
+    };
+}
+
+pub mod changes {
+    //! Change feeds, through which an origin reports changes that bypass the cache.
+
+    #[doc(hidden)]
+    pub use crate::message::FeedStatus;
+    pub use crate::ports::change_feed::{ChangeFeed, Changed, Changes, SILENCE_MAX};
+}
+
+pub mod claim {
+    //! The control messages between nodes, for implementations of a transport.
+
+    pub use crate::message::{
+        CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, MARKS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN,
+        PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, SlotCall, SlotReply, SlotRequest,
+        SlotsClaim,
+    };
+}
+
+pub mod loader {
+    //! Reading from an origin.
+
+    pub use crate::{
+        ports::loader::{Found, LoadRequest, Loaded, Loader},
+        types::LoadError,
+    };
+}
+
+pub mod lock {
+    //! Distributed locks. Backends implement [`LockService`]; applications use [`Locks`] and [`LockGuard`].
+    //!
+    //! A lock is a lease on a name, granted with a fencing token, its *fence*. The lease expires, so a dead holder cannot
+    //! block others forever. But it can also expire while a paused or partitioned holder still believes that it has the
+    //! lock. Two mechanisms guard against that, and both are needed:
+    //!
+    //! - The holder counts the lease on its own clock from when it *sent* the request, so it gives up the lock before the
+    //!   service frees it ([`Hold::until`]). This helps only if the holder checks.
+    //! - Fences increase with each grant of a name. The protected resource rejects a fence lower than one it has seen, and
+    //!   with it a previous holder's late writes. Without this check a lock avoids duplicate work but does not guarantee
+    //!   safety.
+    //!
+    //! See Martin Kleppmann, "How to do distributed locking" (2016), and Gray and Cheriton, "Leases: an efficient
+    //! fault-tolerant mechanism for distributed file cache consistency" (1989).
+
+    pub use crate::{
+        locks::{
+            Acquire, Acquired, DEFAULT_TTL, DEFAULT_WAIT, Delivery, FENCE_MAX, Grant, HeldLock, Hold, LOCK_TTL_MIN,
+            LOCK_WAIT_MAX, LockGuard, LockRequest, LockService, LockStats, Locks, is_reserved_name,
+        },
+        message::{CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockReply},
+        node::ClusterLocks,
+        types::{LOCK_NAME_LEN_MAX, LOCK_TOKEN_LEN_MAX, LOCK_TTL_MAX, LockName, LockToken},
+    };
+}
+
+pub mod membership {
+    //! The cluster's member list, and its sources.
+
+    pub use crate::{
+        ports::membership::{Membership, Proof},
+        types::{LOOK_TIME_MAX, MEMBERS_MAX, Member, MemberState, Members},
+    };
+}
+
+pub mod peer {
+    //! The traits and messages for talking to other nodes, starting with [`PeerClient`].
+
+    #[doc(hidden)]
+    pub use self::{
+        PeerResponse as PeerAnswer, ReceivedGet as PeerQuestion, ReceiverRole as AskedAs, ServeResult as Reply,
+    };
+    pub use crate::{
+        message::{
+            Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet,
+            ReceiverRole, WriteOp,
+        },
+        ports::transport::{PeerClient, PeerService, Requester, SILENCE_MAX, SendDecision, ServeResult, Transport},
+    };
+}
+
+#[doc(hidden)]
+pub mod roll_call {
+    pub use crate::{cluster::RollCall, message::RollEntry};
+}
+
+pub mod standing {
+    //! What a node tells its peers about itself.
+
+    #[doc(hidden)]
+    pub use self::NodeIdentity as Standing;
+    pub use crate::identity::{NodeIdentity, READING_AHEAD_MS_MAX, WALL_APART_MS_MAX};
+}
+
+pub mod update {
+    //! Writing to an origin.
+
+    pub use crate::{
+        message::Change,
+        ports::origin_store::{Store, Update, UpdateError},
+    };
+}
+
+pub mod version {
+    //! Versions, and the hybrid clock that issues them.
+
+    #[doc(hidden)]
+    pub use self::HybridTime as Reading;
+    pub use crate::types::{HybridClock, HybridTime, ParseVersionError, Version};
+}

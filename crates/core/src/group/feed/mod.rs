@@ -1,0 +1,207 @@
+//! Chooses the nodes that listen to a change feed, and makes sure that no change falls between two of them (T3).
+//!
+//! The members are ranked by a hash of their names, and the first two that can listen do so. Each invalidates every
+//! change, because a duplicate costs at most a load, whereas a missed one leaves a stale value.
+//!
+//! A node that subscribes knows nothing of earlier changes. It needs a peer to *vouch* for those: one that has missed
+//! nothing, and has invalidated everything up to the subscription. Without one, it invalidates the whole group.
+
+mod invalidation_queue;
+pub(super) mod state;
+
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+
+use self::state::{BEAT_INTERVAL, FeedPhase, FollowerState};
+use super::Group;
+use crate::{
+    LoadError, Locks,
+    message::{FeedStatus, SlotCall, SlotReply},
+    placement::Slot,
+    ports::change_feed::{ChangeFeed, Changed},
+    types::CONCURRENT_CALLS_MAX,
+};
+
+/// How many nodes listen. One may fail without a gap.
+const LISTENERS: usize = 2;
+
+/// How often a node asks its peers about the feed.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a peer has to answer. A silent one counts as not listening.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The timeout for subscribing to the feed.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The initial backoff before reconnecting to the feed, doubled on each failure.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+struct FeedFollower {
+    group: Group,
+    feed: Arc<dyn ChangeFeed>,
+    state: Arc<FollowerState>,
+    /// Whether the group follows another feed already. Peers report only on that one, so this node always listens.
+    is_further: bool,
+}
+
+impl Group {
+    /// Invalidates the changes that `feed` reports, on all nodes, for as long as this future runs.
+    ///
+    /// Call this on every node, and keep it running until the node has shut down. Two nodes listen. After a period
+    /// without a listener the whole group is invalidated, which requires the gRPC transport.
+    pub async fn follow_feed(self, feed: Arc<dyn ChangeFeed>) -> Infallible {
+        let state = Arc::default();
+        let is_further = {
+            let mut first = self.feed_state().follower.lock();
+            let is_further = first.strong_count() > 0;
+            if !is_further {
+                *first = Arc::downgrade(&state);
+            }
+            is_further
+        };
+        let follower = FeedFollower { group: self, feed, state, is_further };
+        tokio::select! {
+            never = follower.state.queue.run(&follower.group) => never,
+            never = follower.follow() => never,
+        }
+    }
+
+    /// Like [`follow_feed`](Self::follow_feed). It uses no locks.
+    #[doc(hidden)]
+    pub async fn follow_changes(self, feed: Arc<dyn ChangeFeed>, _locks: Locks) -> Infallible {
+        self.follow_feed(feed).await
+    }
+
+    /// Makes another node listen in place of this one, and waits until the group no longer depends on this one to
+    /// vouch.
+    #[doc(hidden)]
+    pub async fn hand_over_feed(&self) {
+        self.feed_state().is_leaving.store(true, Relaxed);
+        while self.feed_state().status().lag.is_some() {
+            let successors: Vec<_> = self.feed_statuses().await.into_iter().filter(|peer| peer.is_candidate).collect();
+            if successors.is_empty() || successors.iter().any(|peer| peer.lag.is_some()) {
+                return;
+            }
+            sleep(BEAT_INTERVAL).await;
+        }
+    }
+
+    async fn feed_statuses(&self) -> Vec<FeedStatus> {
+        let peers: Vec<_> = self.0.cluster.view().peers().map(|peer| peer.member().name.clone()).collect();
+        stream::iter(peers).map(|peer| self.feed_status(peer)).buffer_unordered(CONCURRENT_CALLS_MAX).collect().await
+    }
+
+    async fn feed_status(&self, peer: Arc<str>) -> FeedStatus {
+        let call = SlotCall::Feed { group: self.name().clone() };
+        match self.0.cluster.call_peer(&peer, call, Instant::now() + CALL_TIMEOUT).await {
+            Ok(SlotReply::Feed(status)) => status,
+            // The peer is down, lacks the group, or is of a build that elects its listeners.
+            _ => FeedStatus::default(),
+        }
+    }
+}
+
+impl FeedFollower {
+    async fn follow(&self) -> Infallible {
+        let (mut backoff, mut logged) = (BACKOFF_MIN, String::new());
+        loop {
+            while self.is_outranked_by(|peer| peer.is_candidate).await {
+                *self.state.phase.lock() = FeedPhase::Idle;
+                sleep(POLL_INTERVAL).await;
+            }
+            let started = Instant::now();
+            let result = self.listen().await;
+            *self.state.phase.lock() = if result.is_ok() { FeedPhase::Idle } else { FeedPhase::Failed };
+            if let Err(error) = result {
+                // Also log when the error changes, for example from a closed connection to a missing permission.
+                let error = error.to_string();
+                if backoff == BACKOFF_MIN || started.elapsed() > BACKOFF_MAX || error != logged {
+                    tracing::warn!(group = %self.group.name(), %error, "the origin's change feed is unavailable");
+                    logged = error;
+                }
+                backoff = if started.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
+                sleep(backoff.mul_f64(self.group.0.cluster.with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
+            }
+        }
+    }
+
+    /// Returns whether [`LISTENERS`] of the peers that rank before this node have a status that `counts`.
+    async fn is_outranked_by(&self, counts: fn(FeedStatus) -> bool) -> bool {
+        let (cluster, rank) =
+            (&self.group.0.cluster, |name: &Arc<str>| (Slot::of(self.group.name(), name.as_bytes()), name.clone()));
+        let mut ahead: Vec<_> = cluster
+            .view()
+            .peers()
+            .map(|peer| rank(&peer.member().name))
+            .filter(|peer| *peer < rank(cluster.name()))
+            .collect();
+        if self.is_further || ahead.len() < LISTENERS {
+            return false;
+        }
+        ahead.sort_unstable();
+        let mut found = 0;
+        for (_, peer) in ahead {
+            found += usize::from(counts(self.group.feed_status(peer).await));
+            if found == LISTENERS {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Follows the feed until it fails or other nodes have taken over.
+    async fn listen(&self) -> Result<(), LoadError> {
+        let Ok(listening) = timeout(SUBSCRIBE_TIMEOUT, self.feed.listen()).await else {
+            return Err(format!("the origin did not answer within {SUBSCRIBE_TIMEOUT:?}").into());
+        };
+        let (mut changes, since) = (listening?, Instant::now());
+        tracing::info!(group = %self.group.name(), "this node now follows the origin's change feed for the cluster");
+        *self.state.phase.lock() = FeedPhase::Unvouched;
+        self.state.beats.lock().clear();
+        let replaced = async {
+            if self.is_further || !self.is_vouched_for(since).await {
+                self.state.queue.add(Changed::Everything);
+            }
+            *self.state.phase.lock() = FeedPhase::Current;
+            while !self.is_outranked_by(|peer| peer.is_candidate && peer.lag.is_some()).await {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let (mut replaced, mut beats) = (std::pin::pin!(replaced), interval(BEAT_INTERVAL));
+        beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut replaced => return Ok(()),
+                changed = changes.next() => {
+                    self.state.queue.add(changed.ok_or("the origin has closed the connection")??);
+                }
+                // Only once all changes that have arrived are queued.
+                _ = beats.tick() => self.state.beat(),
+            }
+        }
+    }
+
+    /// Waits until a peer has invalidated all changes before `since`. Returns `false` if none is going to.
+    async fn is_vouched_for(&self, since: Instant) -> bool {
+        // A round can miss the moment in which one peer takes over from another.
+        let mut may_ask_again = false;
+        loop {
+            let listened = since.elapsed();
+            match self.group.feed_statuses().await.into_iter().filter_map(|peer| peer.lag).min() {
+                Some(lag) if lag <= listened => return true,
+                None if !may_ask_again => return false,
+                lag => may_ask_again = lag.is_some(),
+            }
+            sleep(BEAT_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,3 @@
+//! The model checker of the write path.
+
+mod explore;

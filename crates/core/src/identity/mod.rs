@@ -1,0 +1,303 @@
+//! [`NodeIdentity`] holds the identity, clock and view digest that a node sends in every exchange with a peer.
+//!
+//! The node updates it; transports read it and report what they receive. It depends on neither.
+
+pub mod clock_reserve;
+mod peer_views;
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use parking_lot::Mutex;
+
+use self::{clock_reserve::ClockReserve, peer_views::PeerViews};
+use crate::{
+    Clock, Error, ErrorKind, HybridClock, Member, Members, Moment, Version,
+    types::{HybridTime, Now},
+};
+
+/// The maximum difference between a peer's wall clock and this node's, in milliseconds (V2).
+pub const WALL_APART_MS_MAX: u64 = 10_000;
+
+/// How far a received timestamp may be ahead of this node's wall clock, in milliseconds (V2).
+pub const READING_AHEAD_MS_MAX: u64 = 60_000;
+
+/// The maximum length of a member's HTTP address, in bytes. Ample for a DNS name and a port.
+const HTTP_LEN_MAX: usize = 512;
+
+/// A node's name, incarnation, hybrid clock and view digest, plus the HTTP addresses of the node and its peers.
+///
+/// HTTP addresses are for operators and clients only. They are not part of the view, so nodes agree on ownership even
+/// if they know different addresses.
+///
+/// # Examples
+///
+/// ```
+/// # #[cfg(feature = "testing")] {
+/// use std::sync::Arc;
+/// use larder_core::{standing::NodeIdentity, testing::clock::TokioClock};
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
+/// let identity = NodeIdentity::new("a", 1, Arc::new(TokioClock::new()));
+/// let earlier = identity.next_version();
+/// assert!(identity.next_version() > earlier);
+/// assert!(identity.check_wall(identity.wall_ms() + 11_000).is_err());
+/// # });
+/// # }
+/// ```
+pub struct NodeIdentity {
+    name: Arc<str>,
+    incarnation: u32,
+    clock: Arc<dyn Clock>,
+    versions: HybridClock,
+    reserve: ClockReserve,
+    view_digest: AtomicU64,
+    views: PeerViews,
+    http: Arc<str>,
+    cluster: OnceLock<Arc<str>>,
+    /// The HTTP address of each peer in the current view. Empty until the peer reports it.
+    peer_http: Mutex<HashMap<Arc<str>, Arc<str>>>,
+}
+
+impl NodeIdentity {
+    /// Creates the identity of a node that has no view yet.
+    pub fn new(name: impl Into<Arc<str>>, incarnation: u32, clock: Arc<dyn Clock>) -> Self {
+        let versions = HybridClock::new(incarnation);
+        Self {
+            name: name.into(),
+            incarnation,
+            clock,
+            versions,
+            reserve: ClockReserve::default(),
+            view_digest: AtomicU64::new(0),
+            views: PeerViews::default(),
+            http: Arc::from(""),
+            cluster: OnceLock::new(),
+            peer_http: Mutex::default(),
+        }
+    }
+
+    /// Sets the `host:port` at which clients reach the node's HTTP API.
+    #[must_use]
+    pub fn with_http(self, http: impl Into<Arc<str>>) -> Self {
+        Self { http: http.into(), ..self }
+    }
+
+    /// Returns the node's name in the member list.
+    #[must_use]
+    pub fn name(&self) -> &Arc<str> {
+        &self.name
+    }
+
+    /// Sets the cluster name. Call this before contacting peers; only the first call has an effect.
+    pub fn name_cluster(&self, name: Arc<str>) {
+        self.cluster.get_or_init(|| name);
+    }
+
+    /// Returns the cluster name, or an empty string if none is set.
+    #[must_use]
+    pub fn cluster(&self) -> &str {
+        self.cluster.get().map_or("", |name| name)
+    }
+
+    /// Returns the number that distinguishes this run of the node from earlier ones.
+    #[must_use]
+    pub fn incarnation(&self) -> u32 {
+        self.incarnation
+    }
+
+    /// Returns the wall clock time in milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn wall_ms(&self) -> u64 {
+        self.clock.wall_ms()
+    }
+
+    /// Reads the monotonic clock.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn moment(&self) -> Moment {
+        self.clock.now()
+    }
+
+    /// Reads the monotonic clock and the wall clock.
+    #[must_use]
+    pub fn now(&self) -> Now {
+        Now::read(&*self.clock)
+    }
+
+    /// Returns the latest hybrid timestamp issued or observed.
+    #[must_use]
+    pub fn reading(&self) -> HybridTime {
+        self.versions.latest()
+    }
+
+    /// Issues a new version, greater than all issued or observed so far.
+    pub fn next_version(&self) -> Version {
+        self.versions.next(self.wall_ms())
+    }
+
+    /// Returns the persisted clock limit that keeps versions increasing across restarts (V2).
+    #[must_use]
+    pub fn reserve(&self) -> &ClockReserve {
+        &self.reserve
+    }
+
+    /// Returns the digest of the current view, or 0 if there is none yet.
+    #[must_use]
+    pub fn view_digest(&self) -> u64 {
+        self.view_digest.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_view(&self, digest: u64, members: &Members) {
+        self.view_digest.store(digest, Ordering::Relaxed);
+        self.views.adopt(digest);
+        let mut peer_http = self.peer_http.lock();
+        let known = std::mem::take(&mut *peer_http);
+        let peers = members.iter().filter(|member| member.name != self.name);
+        peer_http.extend(peers.map(|member| {
+            let http = known.get(&member.name).cloned().unwrap_or_default();
+            (member.name.clone(), http)
+        }));
+    }
+
+    /// Records a peer's view digest (0 for none). An unknown view triggers a membership refresh.
+    ///
+    /// Returns whether the peer's request can be handled now, because the view is known or a refresh was already tried
+    /// (W1).
+    pub fn observe_view(&self, digest: u64) -> bool {
+        digest == 0 || digest == self.view_digest() || self.views.observe(digest)
+    }
+
+    /// Waits until requests made under the given view can be handled. Waits only once per view, for at most
+    /// [`LOOK_TIME_MAX`](crate::membership::LOOK_TIME_MAX).
+    pub async fn wait_for_view(&self, digest: u64) {
+        self.views.wait_for_refresh(digest).await;
+    }
+
+    pub(crate) fn peer_views(&self) -> &PeerViews {
+        &self.views
+    }
+
+    /// Returns the `host:port` of the node's HTTP API, or an empty string if it has none.
+    #[must_use]
+    pub fn http(&self) -> &Arc<str> {
+        &self.http
+    }
+
+    /// Stores the HTTP address that a peer reported. Ignores non-members and invalid addresses.
+    pub fn set_peer_http(&self, name: &str, http: &str) {
+        let is_valid = (1..=HTTP_LEN_MAX).contains(&http.len()) && http.bytes().all(|byte| byte.is_ascii_graphic());
+        if is_valid && let Some(known) = self.peer_http.lock().get_mut(name) {
+            *known = http.into();
+        }
+    }
+
+    /// Returns the `host:port` of a member's HTTP API, or an empty string if unknown. The member list takes precedence
+    /// over the address that the member reported.
+    #[must_use]
+    pub fn http_of(&self, member: &Member) -> Arc<str> {
+        if !member.http.is_empty() {
+            return member.http.clone();
+        }
+        if member.name == self.name {
+            return self.http.clone();
+        }
+        self.peer_http.lock().get(&member.name).cloned().unwrap_or_default()
+    }
+
+    /// Advances the clock past a timestamp received from a peer (V1).
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the timestamp is more than [`READING_AHEAD_MS_MAX`] ahead of this node's wall clock
+    /// (V2). The clock is left unchanged.
+    pub fn observe(&self, timestamp: HybridTime) -> Result<(), Error> {
+        // Fast path: most timestamps are not ahead, and need no wall clock read.
+        if timestamp <= self.reading() {
+            return Ok(());
+        }
+        let ahead_ms = timestamp.wall_ms().saturating_sub(self.wall_ms());
+        if ahead_ms > READING_AHEAD_MS_MAX {
+            let message = format!("a clock reading is {ahead_ms} ms ahead of this node's wall clock");
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        self.versions.observe(timestamp);
+        Ok(())
+    }
+
+    /// Advances the clock past a timestamp from an earlier incarnation, however far it is ahead of the wall clock (V2).
+    pub fn start_above(&self, timestamp: HybridTime) {
+        self.versions.observe(timestamp);
+    }
+
+    /// Checks that a peer's wall clock is close enough to this node's (V2).
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if they differ by more than [`WALL_APART_MS_MAX`].
+    pub fn check_wall(&self, other_ms: u64) -> Result<(), Error> {
+        let skew_ms = self.wall_ms().abs_diff(other_ms);
+        if skew_ms > WALL_APART_MS_MAX {
+            let message = format!(
+                "the nodes' wall clocks are {skew_ms} ms apart, and the limit is {WALL_APART_MS_MAX}: set the clocks"
+            );
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        Ok(())
+    }
+}
+
+impl std::fmt::Debug for NodeIdentity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NodeIdentity").field("name", &self.name).field("incarnation", &self.incarnation).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::clock::TokioClock;
+
+    fn view(identity: &NodeIdentity, names: &[&str]) {
+        identity.set_view(1, &Members::new(names.iter().map(|name| member(name))).unwrap());
+    }
+
+    fn member(name: &str) -> Member {
+        Member::new(name, format!("{name}:5274"))
+    }
+
+    #[test]
+    fn only_valid_http_addresses_from_members_are_stored() {
+        let identity = NodeIdentity::new("a", 1, Arc::new(TokioClock::new())).with_http("a:5273");
+        view(&identity, &["a", "b"]);
+        let http_of = |name| identity.http_of(&member(name));
+        assert_eq!((&*http_of("a"), &*http_of("b")), ("a:5273", ""));
+        for (name, http) in [("b", "b:1"), ("b", "b:5273"), ("c", "c:5273"), ("a", "elsewhere:1")] {
+            identity.set_peer_http(name, http);
+        }
+        assert_eq!([&*http_of("a"), &*http_of("b"), &*http_of("c")], ["a:5273", "b:5273", ""]);
+        for invalid in ["", "b 1", "b\n", "b\u{7f}", "ä:1", &"b".repeat(HTTP_LEN_MAX + 1)] {
+            identity.set_peer_http("b", invalid);
+        }
+        assert_eq!(&*http_of("b"), "b:5273");
+        let listed = Member { http: "told:1".into(), ..member("b") };
+        assert_eq!(&*identity.http_of(&listed), "told:1", "the member list takes precedence");
+    }
+
+    #[test]
+    fn http_address_is_forgotten_when_the_member_leaves() {
+        let identity = NodeIdentity::new("a", 1, Arc::new(TokioClock::new()));
+        view(&identity, &["a", "b"]);
+        identity.set_peer_http("b", "b:5273");
+        view(&identity, &["a", "b", "c"]);
+        assert_eq!(&*identity.http_of(&member("b")), "b:5273");
+        view(&identity, &["a", "c"]);
+        view(&identity, &["a", "b", "c"]);
+        assert_eq!(&*identity.http_of(&member("b")), "");
+    }
+}

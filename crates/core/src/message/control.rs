@@ -1,0 +1,269 @@
+//! The control messages and their replies. `node/peer_service.rs` passes each to the part that handles it.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+
+use super::{
+    claim::{ClaimResponse, PushedEntry, ReleasedState, SlotsClaim},
+    lock::{LockCall, LockReply},
+    replication::{JournalIds, RecordsCall, RecordsReply},
+};
+use crate::{
+    Key, MemberState, Version,
+    placement::SlotSet,
+    store::{Mark, TAG_COUNT},
+    types::HybridTime,
+};
+
+/// The maximum number of marks in one [`SlotCall::Marks`], which fits the group's and one for each tag number.
+pub const MARKS_MAX: usize = TAG_COUNT as usize + 1;
+
+/// A control message and its sender.
+#[derive(Clone, Debug)]
+pub struct SlotRequest {
+    /// The sender's name.
+    pub from: Arc<str>,
+    /// Distinguishes this run of the sender from earlier ones.
+    pub incarnation: u32,
+    /// The requested operation.
+    pub call: SlotCall,
+}
+
+/// The operation that a control message requests.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum SlotCall {
+    /// Asks the receiver to release slots to the sender (C1).
+    Claim(SlotsClaim),
+    /// Confirms that the claimer stored the state sent with a release, so the receiver can discard it (C2).
+    Confirm {
+        /// The term of the claim.
+        term: Version,
+        /// Some or all of the slots released under that term.
+        slots: SlotSet,
+    },
+    /// Asks which slots the receiver served, and how long the sender has continuously been in its view (W5, A1).
+    Reconcile {
+        /// Whether the sender served slots that its view now assigns to the receiver, and that are still unclaimed. If
+        /// so, the receiver must reconcile with the sender too.
+        served_your_slots: bool,
+        /// Whether the sender took its slots without a claim and has not served them yet.
+        is_starting: bool,
+    },
+    /// Sent by a process whose place in the member list went to another process with the same node name. Asks that
+    /// process to claim the slots that the sender was serving.
+    GiveBack {
+        /// The sender's address, which is no longer in the member list.
+        address: Arc<str>,
+        /// The last term in which the sender served the slots.
+        last_active_term: Version,
+        /// The slots that have not been claimed from the sender.
+        slots: SlotSet,
+    },
+    /// Asks which slots the receiver holds. A node sends this before it takes slots that nobody released to it (W5).
+    Held,
+    /// Reports slots that the sender took from a member that was unreachable and has returned. Both may have served
+    /// them, so the receiver must not trust its entries and locks in them (W5).
+    TookOver {
+        /// The digest of the sender's view. The call fails unless the receiver is settled under the same view.
+        view: u64,
+        /// Empty if the sender only wants to compare the views.
+        slots: SlotSet,
+    },
+    /// Signals the end of a handoff, after which the slots may move again.
+    HandedOver {
+        /// The term of the claim.
+        term: Version,
+        /// Some or all of the slots released under that term.
+        slots: SlotSet,
+    },
+    /// Transfers cached entries of released slots to their new owner (H1).
+    Push {
+        /// The term of the claim.
+        term: Version,
+        /// The group that the entries belong to.
+        group: Arc<str>,
+        /// At most [`PUSH_ENTRIES_MAX`], the hottest first.
+        entries: Vec<PushedEntry>,
+    },
+    /// Revokes a lease. The receiver drops its hot copy and does not cache one that is still in flight (P5).
+    Revoke {
+        /// The key's group.
+        group: Arc<str>,
+        /// The leased key.
+        key: Key,
+    },
+    /// Requests a timestamp from the receiver's hybrid clock.
+    Clock,
+    /// Invalidates tags or a whole group by raising their marks (T1).
+    Raise {
+        /// The group's name.
+        group: Arc<str>,
+        /// The marks to raise, at most [`MARKS_MAX`].
+        marks: Vec<Mark>,
+        /// The marks' new timestamp.
+        to: HybridTime,
+    },
+    /// A lock operation, sent to the node that owns the lock's slot.
+    Lock(LockCall),
+    /// Sends a page of a group's invalidation marks and requests a page of the receiver's (T2).
+    Marks {
+        /// The group's name.
+        group: Arc<str>,
+        /// Marks that were raised, with their timestamps. At most [`MARKS_MAX`].
+        marks: Vec<(Mark, HybridTime)>,
+        /// The tag number at which the reply starts. A node that knows no fingerprints sends none.
+        page: Option<u16>,
+    },
+    /// An operation on a fill ticket, sent to the key's owner (F1).
+    Ticket(TicketCall),
+    /// A question for the receiver's [`Reporter`](crate::Reporter).
+    Report(Bytes),
+    /// Sends what this node knows about the nodes that DNS lists, and requests the same (W6).
+    Roll(Vec<RollEntry>),
+    /// Asks what the receiver does about a group's change feed (T3).
+    Feed {
+        /// The group's name.
+        group: Arc<str>,
+    },
+    /// Asks for the IDs of the journals that the receiver knows (B6).
+    Journals,
+    /// Asks a member of a new cluster in which slots it may have granted locks (C4).
+    LockSlots,
+    /// An operation on write-behind records.
+    Records(RecordsCall),
+    /// Asks an owner which of its slots have all their write-behind records replicated on the sender. If the owner
+    /// becomes unreachable, the sender may serve only those slots in its place (S1).
+    Copies {
+        /// The digest of the sender's view, which must match the receiver's.
+        view: u64,
+        /// Slots whose replicas the sender may have dropped. The receiver must stop counting them as replicated.
+        dropped: SlotSet,
+    },
+}
+
+/// The reply to a [`SlotCall`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum SlotReply {
+    /// The response for each subset of the claimed slots, and the state that moves with the released ones.
+    Claimed(Vec<(SlotSet, ClaimResponse)>, ReleasedState),
+    /// Acknowledges [`SlotCall::Confirm`], [`SlotCall::HandedOver`], [`SlotCall::GiveBack`] or
+    /// [`SlotCall::TookOver`].
+    Confirmed,
+    /// The reply to [`SlotCall::Held`].
+    Held {
+        /// Slots that the responder serves or served and has not released.
+        slots: SlotSet,
+        /// Slots whose release is very recent or unconfirmed.
+        in_transit: SlotSet,
+    },
+    /// The reply to a reconciliation request.
+    Reconciled {
+        /// How long the requester has continuously been in the responder's view, or `None` if it was removed. The
+        /// maximum duration means that it was never listed, which can happen with static member lists.
+        member_for: Option<Duration>,
+        /// Slots that the responder serves or served, and that no node is known to have claimed from it.
+        slots: SlotSet,
+        /// The subset of `slots` to ignore if they were released to the requester. For a starting requester, the
+        /// responder is still claiming them. For one that was partitioned, it has released them without a confirmation.
+        claimed: SlotSet,
+        /// How much longer locks granted by the responder's earlier incarnations may be held, or `None` if unknown.
+        earlier_locks: Option<Duration>,
+        /// The responder's incarnation, or 0 if it is not reported.
+        incarnation: u32,
+    },
+    /// The reply to [`SlotCall::Push`].
+    Pushed {
+        /// Whether the responder accepts more entries of this handoff.
+        wants_more: bool,
+    },
+    /// Confirms that the hot copy was dropped.
+    Revoked,
+    /// The reply to [`SlotCall::Clock`].
+    Clock {
+        /// A timestamp later than any that the responder has issued or seen, and not behind its wall clock.
+        reading: HybridTime,
+    },
+    /// The reply to [`SlotCall::Raise`].
+    Raised {
+        /// The highest mark that was already at or above the requested timestamp and so did not change, or zero.
+        known: HybridTime,
+    },
+    /// The result of a lock operation.
+    Lock(LockReply),
+    /// The reply to [`SlotCall::Marks`].
+    Marks {
+        /// The responder's marks, at most [`MARKS_MAX`].
+        marks: Vec<(Mark, HybridTime)>,
+        /// The tag number at which the next page starts, if there is one.
+        next_page: Option<u16>,
+    },
+    /// The ID of the fill ticket that the requester now holds. `None` after an acquisition means that the key is cached
+    /// or the wait is over, so the requester gets the key again.
+    Ticket(Option<Version>),
+    /// The reply to [`SlotCall::Report`].
+    Report(Bytes),
+    /// The reply to [`SlotCall::Roll`].
+    Roll(Vec<RollEntry>),
+    /// The reply to [`SlotCall::Feed`].
+    Feed(FeedStatus),
+    /// The reply to [`SlotCall::Journals`].
+    Journals(JournalIds),
+    /// The reply to [`SlotCall::LockSlots`]. It has all slots unless the responder knows that the cluster is new.
+    LockSlots(SlotSet),
+    /// The result of an operation on write-behind records.
+    Records(RecordsReply),
+    /// The reply to [`SlotCall::Copies`].
+    Copies {
+        /// The slots for which the requester has a replica of every record.
+        slots: SlotSet,
+    },
+}
+
+/// A request about the fill ticket of a key, sent to the key's owner.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TicketCall {
+    /// The key's group.
+    pub group: Arc<str>,
+    /// The missing key.
+    pub key: Key,
+    /// The requested operation.
+    pub op: TicketOp,
+}
+
+/// The operation that a [`TicketCall`] requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TicketOp {
+    /// Asks for a ticket. If another caller holds one, waits until that ticket is closed.
+    Acquire {
+        /// How long the ticket stays open.
+        fill_time: Duration,
+        /// How long to wait for another holder.
+        wait: Duration,
+    },
+    /// Closes the ticket with this ID, because its holder's load failed.
+    Abandon(Version),
+    /// Reports that the caller can't decode the value with this version, in a group with an origin. The owner replies
+    /// with the version if the caller should load the key itself (G7).
+    Reject(Version),
+}
+
+/// A node's part in following a change feed.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct FeedStatus {
+    /// Whether the node listens, or would if it were chosen.
+    pub is_candidate: bool,
+    /// Set if the node listens and has missed nothing. It has invalidated all changes that are older than this.
+    pub lag: Option<Duration>,
+}
+
+/// The latest announcement of one node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RollEntry {
+    /// The node's name.
+    pub name: Arc<str>,
+    /// A later announcement has a higher number. 0 if the node is only presumed to serve.
+    pub number: u64,
+    /// `None` if the node has left.
+    pub state: Option<MemberState>,
+}

@@ -1,0 +1,28 @@
+//! What nodes send each other, whatever the transport. This is plain data: the layers above act on it.
+//!
+//! `request.rs` has gets and writes. Everything else is a *control message*, listed in `control.rs`.
+
+mod claim;
+mod control;
+mod lock;
+mod record;
+mod replication;
+mod request;
+
+pub(crate) use self::claim::PUSH_TIMEOUT;
+pub use self::{
+    claim::{
+        CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX,
+        PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, SlotsClaim,
+    },
+    control::{FeedStatus, MARKS_MAX, RollEntry, SlotCall, SlotReply, SlotRequest, TicketCall, TicketOp},
+    lock::{CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockReply},
+    record::{Appended, Change, Holder, Mark, Record, RecordId, RecordKey, Settled, Settlement},
+    replication::{
+        FetchCursor, JournalIds, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply, SentRecord,
+    },
+    request::{
+        Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet,
+        ReceiverRole, WriteOp,
+    },
+};

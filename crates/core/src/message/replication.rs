@@ -1,0 +1,134 @@
+//! Node-to-node messages for replicating and recovering write-behind records.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+
+use super::record::{Mark, Record, RecordId, RecordKey};
+use crate::{Version, placement::SlotSet};
+
+/// The maximum number of records in one message. The same limit applies to flush marks.
+pub const RECORDS_MAX: usize = 512;
+
+/// The key and value bytes at which a message is full. A gigabit link carries this in 2 ms.
+pub const RECORDS_LEN: usize = 256 * 1024;
+
+/// The largest value sent inline with its record, in bytes. Larger values are split into pieces of this size.
+pub const PIECE_LEN: usize = 256 * 1024;
+
+/// A record as sent between nodes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SentRecord {
+    /// The record. The receiver sets its holder.
+    pub record: Record,
+    /// The length of a value that is sent separately in pieces, or 0 if it is inline. Replication pushes the pieces
+    /// before the record; recovery fetches them afterwards.
+    pub large_value_len: u64,
+}
+
+/// A request concerning the records of one group.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RecordsCall {
+    /// The group's name.
+    pub group: Arc<str>,
+    /// The operation to perform.
+    pub op: RecordsOp,
+}
+
+/// An operation on a peer's journal.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RecordsOp {
+    /// Stores the records as replicas for the sender and persists the flush marks (B1, B5).
+    Replicate {
+        /// At most [`RECORDS_MAX`] records. Only a single record may exceed [`RECORDS_LEN`] bytes.
+        records: Vec<SentRecord>,
+        /// At most [`RECORDS_MAX`] flush marks.
+        marks: Vec<Mark>,
+        /// The version up to which the sender may have dropped flush marks, or `Version::ZERO` if not reported.
+        horizon: Version,
+    },
+    /// Delivers a piece of a large value ahead of its record.
+    Piece {
+        /// The record that the value belongs to.
+        id: RecordId,
+        /// The byte offset of the piece in the value.
+        offset: u64,
+        /// At most [`PIECE_LEN`] bytes.
+        bytes: Bytes,
+    },
+    /// Requests the next page of the receiver's records and flush marks. The receiver must not be active for the slots
+    /// (B4).
+    ///
+    /// With an empty slot set, asks instead which members the receiver relies on for its own records in any group. The
+    /// reply lists them in `missing`.
+    Fetch {
+        /// The slots to fetch.
+        slots: SlotSet,
+        /// The last item received. Records come before marks.
+        after: FetchCursor,
+    },
+    /// Requests a piece of a fetched record's large value.
+    FetchPiece {
+        /// The record that the value belongs to.
+        id: RecordId,
+        /// The byte offset of the piece in the value.
+        offset: u64,
+    },
+    /// Reports that the sender has recovered and replicated these slots. The receiver drops their records, except
+    /// replicas that it stores for the sender.
+    Forget {
+        /// The recovered slots.
+        slots: SlotSet,
+    },
+    /// Drops a replica because the sender failed to append the record to its own journal.
+    RollBack {
+        /// The record to drop.
+        id: RecordId,
+    },
+    /// Asks whether the sender, which is draining, may leave. Succeeds once the receiver knows of the drain and has the
+    /// records of all its slots, in every group. Fails as overloaded if that takes a while.
+    AwaitRecovery,
+}
+
+/// The position at which a paged fetch of records and flush marks continues.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub enum FetchCursor {
+    /// At the beginning.
+    #[default]
+    Start,
+    /// After this record.
+    Record(RecordId),
+    /// After this key's flush mark.
+    Mark(RecordKey),
+}
+
+/// The reply to a [`RecordsCall`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RecordsReply {
+    /// The operation succeeded, and its journal changes are durable.
+    Done,
+    /// One page of records or flush marks, in order. An empty page signals the end.
+    Page {
+        /// The records, with the same limits as in [`RecordsOp::Replicate`].
+        records: Vec<SentRecord>,
+        /// At most [`RECORDS_MAX`] flush marks, sent after the last record.
+        marks: Vec<Mark>,
+        /// The members from which the responder still lacks records of these slots. It lists itself if it cannot tell
+        /// whether the page's records were already flushed: they are replicas, or it had not recovered their slots.
+        /// On the last page, that means that it last held some of the slots without having recovered them.
+        missing: Vec<Arc<str>>,
+        /// The version up to which the responder may have dropped flush marks, or `Version::ZERO` if not reported.
+        horizon: Version,
+    },
+    /// A piece of a value. Empty if the value has ended or the record no longer exists.
+    Piece(Bytes),
+}
+
+/// The IDs of a journal and of its members' journals. An ID is a version that the journal's first node issued.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct JournalIds {
+    /// The journal's own ID.
+    pub own: Version,
+    /// The journal that each present or former member had last.
+    pub members: BTreeMap<Arc<str>, Version>,
+}

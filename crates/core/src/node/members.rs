@@ -1,0 +1,111 @@
+//! Connects a node to its membership, and tells a program about the members.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Node;
+use crate::{Error, ErrorKind, Members, Membership, View, message::RollEntry, types::LOOK_TIME_MAX};
+
+/// The minimum interval between membership refreshes, because peers could report thousands of unknown views.
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+impl Node {
+    /// Applies each member list from `membership` until it closes. Invalid lists are logged and skipped.
+    ///
+    /// Also refreshes the membership whenever a peer reports a view that this node does not know (W1).
+    pub async fn follow(self, membership: Arc<dyn Membership>) {
+        let (proofs, proof_source) = (membership.authority(), membership.clone());
+        let proving = async {
+            match proofs {
+                Some(proofs) => self.0.proofs.follow(proofs, proof_source).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = proving => {}
+            () = self.clone().follow_members(membership) => {}
+        }
+    }
+
+    async fn follow_members(self, membership: Arc<dyn Membership>) {
+        let (mut members, views) = (membership.members(), self.identity().peer_views());
+        let mut wanted = Vec::new();
+        loop {
+            let list = members.borrow_and_update().clone();
+            let node = self.clone();
+            let changed = tokio::task::spawn_blocking(move || node.change_view(list)).await;
+            if let Ok(Err(error)) = changed {
+                tracing::error!(%error, "the new member list is not used");
+            }
+            if !wanted.is_empty() {
+                views.mark_refreshed(&wanted);
+                sleep(REFRESH_INTERVAL_MIN).await;
+            }
+            wanted = tokio::select! {
+                changed = members.changed() => match changed {
+                    Ok(()) => Vec::new(),
+                    Err(_) => return,
+                },
+                wanted = views.next_views_to_refresh() => {
+                    // Treat a timeout like a refresh that found no change.
+                    let _in_time = timeout(LOOK_TIME_MAX, membership.look()).await;
+                    wanted
+                }
+            };
+        }
+    }
+
+    /// Passes the announcements of peers to `membership`. Call this before the node answers its peers.
+    #[doc(hidden)]
+    pub fn pass_rolls_to(&self, membership: &Arc<dyn Membership>) {
+        self.0.membership.get_or_init(|| Arc::downgrade(membership));
+    }
+
+    pub(crate) fn handle_roll(&self, entries: Vec<RollEntry>) -> Result<Vec<RollEntry>, Error> {
+        let membership = self.0.membership.get().and_then(Weak::upgrade);
+        membership
+            .and_then(|membership| membership.exchange_roll(entries))
+            .ok_or_else(|| Error::new(ErrorKind::Invalid, "this node takes no announcements over the link"))
+    }
+
+    /// Returns the current view.
+    #[must_use]
+    pub fn view(&self) -> Arc<View> {
+        self.0.cluster.view()
+    }
+
+    /// Returns the number of view changes so far.
+    #[must_use]
+    pub fn view_changes(&self) -> u64 {
+        self.0.cluster.view_changes()
+    }
+
+    /// Greets the members whose HTTP address is unknown, so that [`NodeIdentity::http_of`] can return it.
+    ///
+    /// Takes at most 250 ms, and returns immediately once all addresses are known.
+    pub async fn discover_http_addresses(&self) {
+        self.0.cluster.discover_http_addresses().await;
+    }
+
+    /// Pings all peers, and returns whether all of them answered by `deadline`. A peer that answers is no longer
+    /// avoided for its earlier failures.
+    pub async fn probe_peers(&self, deadline: Instant) -> bool {
+        self.0.cluster.probe_peers(deadline).await
+    }
+
+    /// Replaces the current view with one of `members`. Does nothing if the members are unchanged.
+    ///
+    /// Computing the owner table takes milliseconds, more with hundreds of members, so do not call this on a thread
+    /// that serves requests.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if a member's address is invalid. The current view is kept.
+    pub fn change_view(&self, members: Members) -> Result<(), Error> {
+        self.0.views.change_view(members)
+    }
+}

@@ -1,0 +1,210 @@
+//! [`NodePeerService`] dispatches incoming peer requests to a node and its groups.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::Node;
+use crate::{
+    Error, ErrorKind, Moment, PeerService, Version,
+    group::TIMEOUT_MAX,
+    message::{
+        ClaimResponse, PeerResponse, PeerWrite, ReceivedGet, RecordsOp, ReleasedState, SlotCall, SlotReply, SlotRequest,
+    },
+    placement::SlotSet,
+    ports::transport::ServeResult,
+    stats::Protocol,
+    trace::TraceContext,
+};
+
+/// A node's implementation of [`PeerService`].
+pub(crate) struct NodePeerService {
+    pub(crate) node: Node,
+    pub(crate) protocol: Protocol,
+}
+
+impl NodePeerService {
+    /// Serves a batch of requests that all belong to one group.
+    fn serve_group_batch(&self, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
+        let Some(first) = requests.first() else { return Vec::new() };
+        match self.node.group(&first.group) {
+            Ok(group) => group.serve_all(requests, self.protocol),
+            Err(_) if self.node.0.groups.is_expecting_groups() => {
+                requests.into_iter().map(|request| ServeResult::Later(self.serve_once_open(request))).collect()
+            }
+            Err(error) => requests.iter().map(|_| ServeResult::Now(Err(error.clone()))).collect(),
+        }
+    }
+
+    /// Serves a get whose group may be about to open.
+    #[cold]
+    fn serve_once_open(&self, request: ReceivedGet) -> BoxFuture<'static, Result<PeerResponse, Error>> {
+        let (group, protocol) = (self.node.0.groups.wait_for_group(&request.group, request.deadline), self.protocol);
+        Box::pin(async move { group.await?.serve(request, protocol).await })
+    }
+
+    /// Returns a rejection if the sender is not the incarnation that this node's view lists under its name. Returns
+    /// `None` if it is, or if the call does not depend on the incarnation.
+    fn reject_wrong_incarnation(
+        &self,
+        from: &str,
+        incarnation: u32,
+        call: &SlotCall,
+    ) -> Option<Result<SlotReply, Error>> {
+        let view = self.node.0.cluster.peek_view();
+        let is_wrong_incarnation =
+            view.members().position(from).is_some_and(|index| !view.members()[index].matches_incarnation(incarnation));
+        if !is_wrong_incarnation {
+            return None;
+        }
+        match call {
+            SlotCall::Claim(claim) => {
+                let refused = ClaimResponse::Refused { known: self.node.0.cluster.next_version(), owner: None };
+                Some(Ok(SlotReply::Claimed(vec![(claim.slots.clone(), refused)], ReleasedState::default())))
+            }
+            SlotCall::Copies { .. } => Some(Ok(SlotReply::Copies { slots: SlotSet::default() })),
+            // Replicas are stored by owner name, so the wrong incarnation must not modify them.
+            SlotCall::Records(call) if !matches!(call.op, RecordsOp::Fetch { .. } | RecordsOp::FetchPiece { .. }) => {
+                let message = format!("another run of node {from:?} is the member: records from this run are rejected");
+                Some(Err(Error::new(ErrorKind::OwnerUnreachable, message)))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl PeerService for NodePeerService {
+    fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        match self.node.group(&request.group) {
+            Ok(group) => Box::pin(async move { group.serve(request, self.protocol).await }),
+            Err(_) => self.serve_once_open(request),
+        }
+    }
+
+    fn serve_batch(self: Arc<Self>, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
+        let run_len = |requests: &[ReceivedGet]| {
+            let Some(first) = requests.first() else { return 0 };
+            requests.iter().take_while(|request| request.group == first.group).count()
+        };
+        // Most frames address a single group. Otherwise, batch each run of consecutive requests for the same group.
+        if run_len(&requests) == requests.len() {
+            return self.serve_group_batch(requests);
+        }
+        let mut replies = Vec::with_capacity(requests.len());
+        let mut requests = requests.into_iter();
+        while !requests.as_slice().is_empty() {
+            let len = run_len(requests.as_slice());
+            let run = requests.by_ref().take(len).collect();
+            replies.append(&mut self.serve_group_batch(run));
+        }
+        replies
+    }
+
+    fn serve_traced_batch(self: Arc<Self>, requests: Vec<(ReceivedGet, Option<TraceContext>)>) -> Vec<ServeResult> {
+        let mut replies = Vec::with_capacity(requests.len());
+        let mut rest = requests.into_iter();
+        while let Some((first, _)) = rest.as_slice().first() {
+            let len = rest.as_slice().iter().take_while(|(request, _)| request.group == first.group).count();
+            let (group, run) = (self.node.group(&first.group), rest.by_ref().take(len));
+            replies.append(&mut match group {
+                Ok(group) => group.serve_all_traced(run.collect(), self.protocol),
+                Err(_) => self.serve_group_batch(run.map(|(request, _)| request).collect()),
+            });
+        }
+        replies
+    }
+
+    fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+        Box::pin(async move {
+            let group = match self.node.group(&request.group) {
+                Ok(group) => group,
+                Err(_) => self.node.0.groups.wait_for_group(&request.group, request.deadline).await?,
+            };
+            group.serve_write(request, self.protocol).await.map(Some)
+        })
+    }
+
+    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+        Box::pin(async move {
+            let (node, SlotRequest { from, incarnation, call }) = (&self.node, request);
+            if let Some(rejection) = self.reject_wrong_incarnation(&from, incarnation, &call) {
+                return rejection;
+            }
+            Ok(match call {
+                SlotCall::Claim(claim) => {
+                    let (responses, carried) = node.0.releaser.handle_claim(&from, &claim);
+                    SlotReply::Claimed(responses, carried)
+                }
+                SlotCall::Confirm { term, slots } => {
+                    node.0.releaser.handle_confirm(&from, term, &slots);
+                    SlotReply::Confirmed
+                }
+                SlotCall::Reconcile { served_your_slots, is_starting } => {
+                    node.0.reconciler.handle_reconcile_request(&from, incarnation, served_your_slots, is_starting)
+                }
+                SlotCall::GiveBack { address, last_active_term, slots } => {
+                    node.0.reconciler.handle_give_back(&from, &address, last_active_term, slots).await?;
+                    SlotReply::Confirmed
+                }
+                SlotCall::Held => {
+                    let (slots, in_transit) = node.0.ownership.held_and_in_transit(node.0.cluster.now());
+                    SlotReply::Held { slots, in_transit }
+                }
+                SlotCall::TookOver { view, slots } => {
+                    node.0.reconciler.handle_takeover(view, &slots)?;
+                    SlotReply::Confirmed
+                }
+                SlotCall::HandedOver { term, slots } => {
+                    node.0.ownership.pin(&slots, term, Moment::default());
+                    SlotReply::Confirmed
+                }
+                SlotCall::Push { term, group, entries } => {
+                    let group = node.0.groups.group_for_push(&group).await?;
+                    SlotReply::Pushed { wants_more: group.handle_push(&from, term, entries).await }
+                }
+                SlotCall::Revoke { group, key } => {
+                    node.group(&group)?.handle_revoke(&key);
+                    SlotReply::Revoked
+                }
+                SlotCall::Ticket(call) => {
+                    let group = match node.group(&call.group) {
+                        Ok(group) => group,
+                        // The call carries no deadline, but the transport ends it at the caller's.
+                        Err(_) => node.0.groups.wait_for_group(&call.group, Instant::now() + TIMEOUT_MAX).await?,
+                    };
+                    SlotReply::Ticket(group.serve_ticket_call(&call.key, call.op).await?)
+                }
+                SlotCall::Lock(call) => SlotReply::Lock(node.0.locks.handle_lock_call(from, call).await?),
+                // Take a fresh timestamp. Copies of peers' values are stamped with the wall clock, which may be ahead
+                // of every version that this node has issued or seen.
+                SlotCall::Clock => SlotReply::Clock { reading: node.0.cluster.next_version().reading() },
+                SlotCall::Raise { group, marks, to } => {
+                    SlotReply::Raised { known: node.group(&group)?.confirm_invalidation(&marks, to)? }
+                }
+                SlotCall::Marks { group, marks, page } => {
+                    // The sender may not be a member yet. Note it before replying, so that any later invalidation waits
+                    // for it to join.
+                    node.0.cluster.note_marks_fetched_by(&from);
+                    node.group(&group)?.exchange_marks(&marks, page)?
+                }
+                SlotCall::Copies { view, dropped } => {
+                    let server = node.0.write_behind.get().map(|replication| replication.server());
+                    let covered = server.map(|server| server.handle_coverage_poll(&from, view, &dropped));
+                    SlotReply::Copies { slots: covered.unwrap_or_default() }
+                }
+                SlotCall::Roll(entries) => SlotReply::Roll(node.handle_roll(entries)?),
+                SlotCall::Feed { group } => SlotReply::Feed(node.group(&group)?.feed_state().status()),
+                // Not `Invalid`, so that the peer asks again. A reload may give this node a journal.
+                SlotCall::Journals => {
+                    SlotReply::Journals(node.replication(ErrorKind::UnknownGroup)?.report_journal_ids().await?)
+                }
+                SlotCall::LockSlots => SlotReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation)),
+                SlotCall::Report(question) => SlotReply::Report(node.handle_report_call(question).await?),
+                SlotCall::Records(call) => SlotReply::Records(
+                    node.replication(ErrorKind::Invalid)?.server().handle_records_call(&from, call).await?,
+                ),
+            })
+        })
+    }
+}

@@ -1,0 +1,77 @@
+//! The calls with which a program runs the claims, waits for slots to move, and stops serving them.
+
+use std::sync::atomic::Ordering;
+
+use super::Node;
+use crate::Group;
+
+impl Node {
+    /// Returns whether no slot is moving to or from this node: it [has all its slots](Self::has_all_its_slots), and
+    /// peers have claimed the slots that it lost.
+    #[must_use]
+    pub fn has_no_moving_slots(&self) -> bool {
+        self.has_all_its_slots() && self.0.ownership.lost().is_empty()
+    }
+
+    /// Runs the claim protocol: claims the slots that this node gains and hands off the ones it loses. If the transport
+    /// [carries claims](crate::Transport::supports_claims), this must be polled for as long as the node is in the
+    /// cluster.
+    pub async fn claim_slots(self) {
+        if self.0.cluster.uses_claims() {
+            self.0.driver.run().await;
+        }
+    }
+
+    /// Returns whether no reconciliation or claim is pending. Claims sent to departed members are ignored.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.0.gate.is_settled()
+    }
+
+    /// Returns whether the node is [settled](Self::is_settled) and serves all its slots itself. Members that do not
+    /// list this node yet keep serving its slots, and it forwards requests to them.
+    #[must_use]
+    pub fn has_all_its_slots(&self) -> bool {
+        !self.0.cluster.is_changing_view()
+            && !self.0.ownership.has_slots_to_claim_back()
+            && !self.0.ownership.has_unready_slots()
+            && self.is_settled()
+    }
+
+    /// Limits the bytes of keys and values that this node pushes in each handoff (H1). The default is 1 GiB.
+    ///
+    /// Zero disables both pushes and lookups at the previous owner. Moved slots then start empty, so a group without an
+    /// origin loses their data.
+    pub fn limit_handoffs(&self, bytes: usize) {
+        self.0.ownership.handoff_len_max.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Closes all fill tickets and issues no more. Call this before the node stops reading its peers' requests: a
+    /// holder's put could no longer arrive, so the waiters would hold up the shutdown until the ticket expires.
+    pub fn stop_issuing_tickets(&self) {
+        self.0.gate.stop_issuing_tickets();
+        self.groups().iter().for_each(crate::Group::close_all_tickets);
+    }
+
+    /// Stops acting as an owner for good. Call this when the node no longer follows its cluster: other nodes take over
+    /// its keys, so it could serve values that they have overwritten, and acknowledge writes that they never see.
+    pub fn stop_serving(&self) {
+        self.0.cluster.contact().end();
+        self.stop_issuing_tickets();
+    }
+
+    /// Returns whether this node has had authority for all its slots at least once, or has no strong groups.
+    ///
+    /// The result stays `true` during a registry outage, because other groups still work and all nodes are affected
+    /// equally.
+    #[must_use]
+    pub fn has_established_authority(&self) -> bool {
+        self.0.authority.is_established(|| self.0.groups.all().iter().any(Group::is_strong))
+    }
+
+    /// Waits until peers have claimed all of this node's slots and received their entries, including those that
+    /// it relays, or no peer is left to take them.
+    pub async fn handed_over(&self) {
+        self.0.releaser.handed_over().await;
+    }
+}

@@ -1,0 +1,203 @@
+//! Tests of claims between full nodes, under paused time.
+
+mod explore;
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::FutureExt;
+use tokio::time::sleep;
+
+use super::Node;
+use crate::{
+    GroupConfig, Key, Member, Members, Moment, NodeConfig, Ring, Version,
+    cluster::ContactFailure,
+    message::{CarriedLocks, ClaimResponse, PastWrite, ReleasedState, SlotsClaim},
+    ownership::HANDOFF_TIME,
+    placement::Slot,
+    stats::Protocol,
+    testing::{clock::TokioClock, fake_peer::FakeNetwork},
+    transfer::CLAIM_BACK_INTERVAL,
+    types::{HybridTime, QUIET_PERIOD},
+};
+
+fn members(names: &[&str]) -> Members {
+    Members::new(names.iter().map(|name| Member::new(*name, *name))).expect("names")
+}
+
+fn node(network: &FakeNetwork, clock: &Arc<TokioClock>, name: &str, names: &[&str]) -> Node {
+    let config = NodeConfig {
+        name: name.into(),
+        http: "".into(),
+        ring: Ring::Slots,
+        incarnation: u32::from(name.as_bytes()[0]),
+        seed: 1,
+        clock: clock.clone(),
+        transport: Arc::new(network.for_new_node()),
+    };
+    let node = Node::new(config, members(names)).expect("a node");
+    network.add(node.name().clone(), node.service(Protocol::Grpc));
+    node.open_group("g", GroupConfig::default(), None).expect("a group");
+    node
+}
+
+/// State received with a slot is passed to the next claimer, even if its claim arrives before the slot is served (C2).
+#[test]
+fn state_received_with_a_slot_is_passed_to_the_next_claimer() {
+    // Occupy the only blocking thread so that the node cannot purge its stores.
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).max_blocking_threads(1).build();
+    let (unblock, blocker) = std::sync::mpsc::channel::<()>();
+    runtime.expect("a runtime").block_on(async {
+        let blocker = tokio::task::spawn_blocking(move || blocker.recv());
+        claim_newly_acquired_slots(unblock).await;
+        blocker.await.expect("it ends").expect_err("nothing is sent");
+    });
+}
+
+async fn claim_newly_acquired_slots(unblock: std::sync::mpsc::Sender<()>) {
+    let b = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "b", &["a", "b"]);
+    // Let the leases of any earlier incarnation expire.
+    tokio::time::advance(b.0.groups.hot_lease()).await;
+    // Allow early reads, which forces a purge of the stores when the claim is answered.
+    b.0.ownership.mark_late_claims(|_| true, b.0.cluster.now());
+    let (a, claim) = b.0.ownership.claims_to_send().pop().expect("it claims its slots");
+    let mut keys = (0..).filter_map(|number: u32| Key::new(number.to_string()).ok());
+    let key = keys.find(|key| claim.slots.contains(Slot::of("g", key.as_bytes()))).expect("one of its keys");
+    let remembered = |idempotency_key: &str| PastWrite {
+        group: "g".into(),
+        key: key.clone(),
+        idempotency_key: idempotency_key.into(),
+        version: None,
+        fingerprint: 0,
+        age: Duration::from_secs(1),
+    };
+    let carried = ReleasedState {
+        leased: [Slot::of("g", key.as_bytes())].into_iter().collect(),
+        leases_left: Duration::from_millis(500),
+        guards: vec![("g".into(), key.clone())],
+        write_outcomes: vec![remembered(""), remembered("once")],
+        ..ReleasedState::default()
+    };
+    let answers = vec![(claim.slots.clone(), ClaimResponse::Released { was_active: true })];
+    let mut answered = Box::pin(b.0.driver.claimer().handle_claim_response(&a, claim.term, answers, &carried));
+    assert!((&mut answered).now_or_never().is_none(), "the slots are not served yet");
+    let next = SlotsClaim { term: b.0.cluster.next_version(), ..claim.clone() };
+    let (answers, _) = b.0.releaser.handle_claim(&a, &next);
+    let is_refused = |answer: &ClaimResponse| matches!(answer, ClaimResponse::Refused { owner: None, .. });
+    assert!(answers.iter().all(|(_, answer)| is_refused(answer)), "its stores may hold stale entries: {answers:?}");
+    drop(unblock);
+    answered.await;
+    b.0.ownership.pin(&claim.slots, claim.term, Moment::default());
+    let next = SlotsClaim { term: b.0.cluster.next_version(), ..claim };
+    let (answers, passed_on) = b.0.releaser.handle_claim(&a, &next);
+    assert_eq!(answers, [(next.slots, ClaimResponse::Released { was_active: true })]);
+    assert_eq!(ReleasedState { locks: None, ..passed_on }, carried);
+}
+
+#[tokio::test(start_paused = true)]
+async fn joining_node_gets_its_slots_as_soon_as_peers_list_it() {
+    let (network, clock) = (FakeNetwork::with_claims(), Arc::new(TokioClock::new()));
+    let start = |name: &str, names: &[&str]| {
+        let node = node(&network, &clock, name, names);
+        tokio::spawn(node.clone().claim_slots());
+        node
+    };
+    let (a, b) = (start("a", &["a", "b"]), start("b", &["a", "b"]));
+    sleep(Duration::from_secs(1)).await;
+    let c = start("c", &["a", "b", "c"]);
+    // Stop between a refusal and the next retry.
+    sleep(Duration::from_secs(1) + CLAIM_BACK_INTERVAL / 4).await;
+    assert!(c.is_settled() && !c.has_all_its_slots(), "the others don't know it");
+    for node in [&a, &b] {
+        node.change_view(members(&["a", "b", "c"])).expect("a view");
+    }
+    sleep(CLAIM_BACK_INTERVAL / 4).await;
+    assert!(c.has_all_its_slots());
+}
+
+#[tokio::test(start_paused = true)]
+async fn settled_node_sleeps_until_notified() {
+    let (network, clock) = (FakeNetwork::with_claims(), Arc::new(TokioClock::new()));
+    let start = |name: &str, names: &[&str]| {
+        let node = node(&network, &clock, name, names);
+        tokio::spawn(node.clone().claim_slots());
+        node
+    };
+    let a = start("a", &["a"]);
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(a.0.driver.claim_poll_delay(), None, "it is alone");
+    let b = start("b", &["a", "b"]);
+    a.change_view(members(&["a", "b"])).expect("a view");
+    sleep(HANDOFF_TIME / 2).await;
+    for node in [&a, &b] {
+        assert!(
+            node.0.driver.claim_poll_delay().is_some_and(|pause| pause > HANDOFF_TIME / 3),
+            "entries may still be handed over"
+        );
+    }
+    sleep(HANDOFF_TIME).await;
+    assert_eq!((a.0.driver.claim_poll_delay(), b.0.driver.claim_poll_delay()), (None, None));
+    a.change_view(members(&["a"])).expect("a view");
+    sleep(Duration::from_secs(2)).await;
+    assert!(a.is_settled() && a.0.ownership.unclaimed().len() == 16_384, "the view change woke the node");
+}
+
+#[tokio::test(start_paused = true)]
+async fn failure_of_a_departed_member_is_forgotten_when_the_claim_ends() {
+    let a = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "a", &["a", "b"]);
+    tokio::spawn(a.clone().claim_slots());
+    sleep(HANDOFF_TIME).await;
+    a.change_view(members(&["a"])).expect("a view");
+    sleep(a.0.groups.hot_lease() / 2).await;
+    assert_eq!(a.0.cluster.known_members().claim_failure("b"), Some(ContactFailure::Unreachable));
+    sleep(a.0.groups.hot_lease()).await;
+    assert_eq!((a.0.ownership.unclaimed().len(), a.0.cluster.known_members().claim_failure("b")), (16_384, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_response_to_an_earlier_claim_leaves_the_guards_of_a_later_one() {
+    let b = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "b", &["a", "b"]);
+    let (a, claim) = b.0.ownership.claims_to_send().pop().expect("it claims its slots");
+    let mut keys = (0..).filter_map(|number: u32| Key::new(number.to_string()).ok());
+    let key = keys.find(|key| claim.slots.contains(Slot::of("g", key.as_bytes()))).expect("one of its keys");
+    let carried = ReleasedState { guards: vec![("g".into(), key.clone())], ..ReleasedState::default() };
+    for term in [claim.term, Version::ZERO] {
+        let answers = vec![(claim.slots.clone(), ClaimResponse::Released { was_active: true })];
+        b.0.driver.claimer().handle_claim_response(&a, term, answers, &carried).await;
+        assert!(b.group("g").expect("a group").has_inherited_guard(&key), "{term}");
+    }
+}
+
+/// Each of three members believes that the next one has the slots.
+#[tokio::test(start_paused = true)]
+async fn claim_that_is_redirected_in_a_circle_ends() {
+    let (network, clock, names) = (FakeNetwork::with_claims(), Arc::new(TokioClock::new()), ["a", "b", "c", "d"]);
+    let [a, b, c, d] = names.map(|name| node(&network, &clock, name, &names));
+    for member in [&a, &b, &c] {
+        tokio::spawn(member.clone().claim_slots());
+    }
+    sleep(HANDOFF_TIME).await;
+    for (_, claim) in d.0.ownership.claims_to_send() {
+        for (member, next) in [(&a, &b), (&b, &c), (&c, &a)] {
+            let earlier = SlotsClaim { term: Version::new(HybridTime::from_bits(1), 1), ..claim.clone() };
+            let (answers, _) = member.0.releaser.handle_claim(next.name(), &earlier);
+            assert_eq!(answers, [(earlier.slots, ClaimResponse::Released { was_active: false })]);
+        }
+    }
+    // A claim from a node's start times out, so make these ordinary ones.
+    d.0.ownership.wait_for_listed_holders(&Slot::all().collect());
+    tokio::spawn(d.clone().claim_slots());
+    sleep(HANDOFF_TIME).await;
+    assert!(d.has_all_its_slots());
+}
+
+/// A view change forgets the locks of returning slots well before it gains them, and a claim may arrive in between.
+#[tokio::test(start_paused = true)]
+async fn slot_whose_locks_were_forgotten_is_released_with_a_quiet_period() {
+    let a = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "a", &["a"]);
+    let (slots, mut carried, mut room) = (Slot::all().collect(), CarriedLocks::default(), usize::MAX);
+    a.0.ownership.assume_no_locks();
+    a.0.locks.forget_locks(&slots);
+    a.0.locks.export_locks(&slots, &mut room, &mut carried);
+    assert_eq!((carried.quiet.len(), carried.quiet_left), (slots.len(), QUIET_PERIOD));
+}

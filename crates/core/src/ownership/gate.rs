@@ -1,0 +1,166 @@
+//! [`SlotGate`] tells a request whether this node serves its slot, lets it wait for that, or routes it elsewhere.
+
+use std::{
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use tokio::time::timeout;
+
+use super::{authority::Authority, shared::SlotOwnership, slots::SlotPhase};
+use crate::{
+    Error, ErrorKind, Ring,
+    cluster::{Cluster, KeyRoute},
+    placement::Slot,
+};
+
+/// How long a request waits for the membership registry to confirm this node as the owner. Confirmations normally
+/// arrive once per second.
+pub(crate) const AUTHORITY_WAIT: Duration = Duration::from_secs(2);
+
+/// Asks the peers whether this node is still a member, and takes back what they served meanwhile (A1).
+pub(crate) trait MembershipCheck: Send + Sync {
+    fn run(&self) -> BoxFuture<'_, ()>;
+}
+
+/// Combines the view, the slots' phases and the registry's proof for gets, writes and locks.
+pub(crate) struct SlotGate {
+    cluster: Arc<Cluster>,
+    ownership: Arc<SlotOwnership>,
+    authority: Arc<Authority>,
+    /// Weak, because the check reaches the groups and locks, which hold the gate.
+    check: OnceLock<Weak<dyn MembershipCheck>>,
+    /// Held while the check runs.
+    checking: Arc<tokio::sync::Mutex<()>>,
+    issues_no_tickets: AtomicBool,
+}
+
+impl SlotGate {
+    pub(crate) fn new(cluster: Arc<Cluster>, ownership: Arc<SlotOwnership>, authority: Arc<Authority>) -> Self {
+        let (check, checking, issues_no_tickets) = Default::default();
+        Self { cluster, ownership, authority, check, checking, issues_no_tickets }
+    }
+
+    pub(crate) fn set_check(&self, check: &Arc<impl MembershipCheck + 'static>) {
+        self.check.get_or_init(|| Arc::downgrade(check) as _);
+    }
+
+    /// Returns the phase of a key's slot, which determines whether this node serves the key.
+    #[inline]
+    pub(crate) fn phase(&self, slot: Slot, key: &[u8]) -> SlotPhase {
+        match self.cluster.ring() {
+            Ring::Slots => self.ownership.phase(slot),
+            Ring::Groupcache if self.cluster.peek_view().is_mine(slot, key) => SlotPhase::Active,
+            Ring::Groupcache => SlotPhase::Inactive,
+        }
+    }
+
+    /// Returns where to send a request for a key: normally its owner, but the current holder if a peer has taken one of
+    /// this node's slots.
+    pub(crate) fn route_to_owner(&self, slot: Slot, key: &[u8]) -> KeyRoute {
+        let view = self.cluster.peek_view();
+        let route = view.route_to_owner(slot, key);
+        match (&route, self.phase(slot, key)) {
+            (KeyRoute::Local, SlotPhase::Inactive) => {
+                let other = self.ownership.likely_holder(slot);
+                other.and_then(|other| view.peer(&other).cloned()).map_or(KeyRoute::Local, KeyRoute::Remote)
+            }
+            (_, SlotPhase::GracePeriod) => KeyRoute::Local,
+            _ => route,
+        }
+    }
+
+    /// Like [`Self::route_to_owner`], but picks the new owner even while this node still serves a slot it just lost.
+    pub(crate) fn route_by_view(&self, slot: Slot, key: &[u8]) -> KeyRoute {
+        match self.phase(slot, key) {
+            SlotPhase::GracePeriod => self.cluster.peek_view().route_to_owner(slot, key),
+            _ => self.route_to_owner(slot, key),
+        }
+    }
+
+    /// Returns whether this node is active for a key and is sure that it was not paused and replaced (A1).
+    pub(crate) fn is_active_now(&self, slot: Slot, key: &[u8]) -> bool {
+        self.phase(slot, key) == SlotPhase::Active && self.cluster.contact().is_confirmed(|| self.cluster.now())
+    }
+
+    /// Returns whether this node serves `slot` and expects no more entries from its previous owner.
+    #[inline]
+    pub(crate) fn is_settled_at(&self, slot: Slot) -> bool {
+        self.cluster.ring() == Ring::Groupcache || self.ownership.is_settled_at(slot)
+    }
+
+    /// Waits until it is decided whether this node serves `slot`.
+    pub(crate) async fn wait_until_claimed(&self, slot: Slot) {
+        self.confirm_membership().await;
+        if self.cluster.ring() == Ring::Slots {
+            self.ownership.wait_until_claimed(slot, &**self.cluster.clock()).await;
+        }
+    }
+
+    /// Waits until this node is active for a key. Returns `false` if the key belongs to another node.
+    pub(crate) async fn wait_until_active(&self, slot: Slot, key: &[u8]) -> bool {
+        self.confirm_membership().await;
+        match self.cluster.ring() {
+            Ring::Slots => self.ownership.wait_until_active(slot).await,
+            Ring::Groupcache => self.phase(slot, key) == SlotPhase::Active,
+        }
+    }
+
+    /// Asks the registry for proofs until `is_proven`, or until `slot` has moved away.
+    pub(crate) async fn fetch_proofs_until(&self, slot: Slot, key: &[u8], is_proven: impl Fn() -> bool) {
+        let mut proofs = self.authority.proofs();
+        while self.wait_until_active(slot, key).await && !is_proven() {
+            let due_in = self.authority.time_until_provable(slot);
+            if due_in.is_zero() && !self.authority.has_authority(slot) {
+                self.authority.request_proof();
+            }
+            let wait = if due_in.is_zero() { AUTHORITY_WAIT } else { due_in };
+            // Check again after either a new proof or the timeout.
+            drop(timeout(wait, proofs.changed()).await);
+        }
+    }
+
+    /// Waits until a peer has confirmed this node's view, or none can be reached. A node that may have been paused must
+    /// do this before serving as an owner (A1). A stopped node returns at once, unconfirmed.
+    pub(crate) async fn confirm_membership(&self) {
+        while self.cluster.needs_confirmation() {
+            let check_lock = self.checking.clone().lock_owned().await;
+            if !self.cluster.needs_confirmation() {
+                return;
+            }
+            let Some(check) = self.check.get().and_then(Weak::upgrade) else { return };
+            // Run the check in its own task, so that it finishes even if the caller cancels.
+            let check = tokio::spawn(async move {
+                check.run().await;
+                drop(check_lock);
+            });
+            // If the task panicked, the loop starts another.
+            drop(check.await);
+        }
+    }
+
+    /// Returns whether no reconciliation is pending, and no claim to a member.
+    pub(crate) fn is_settled(&self) -> bool {
+        let view = self.cluster.view();
+        !self.ownership.is_reconciling()
+            && !self.ownership.is_claiming_from(|from| view.members().position(from).is_some())
+    }
+
+    pub(crate) fn stop_issuing_tickets(&self) {
+        self.issues_no_tickets.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn check_issues_tickets(&self) -> Result<(), Error> {
+        match self.issues_no_tickets.load(Ordering::SeqCst) {
+            true => self
+                .cluster
+                .check_running()
+                .and(Err(Error::new(ErrorKind::Draining, "the key's owner is shutting down"))),
+            false => Ok(()),
+        }
+    }
+}

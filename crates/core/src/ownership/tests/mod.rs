@@ -1,0 +1,3 @@
+//! The model checker of a slot's states.
+
+mod explore;

@@ -1,0 +1,261 @@
+//! After a node takes over a slot, it accepts cached entries from the previous owner for a limited time: the *handoff
+//! window*. This module tracks which node sends those entries and where they go (H1).
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use super::{
+    slots::SlotEntry,
+    state::SlotRole,
+    table::{CLAIM_WAIT, ClaimTable, HANDOFF_TIME},
+};
+use crate::{
+    Moment, Version,
+    placement::{Slot, SlotSet},
+};
+
+/// The default for `Node::limit_handoffs`: about ten seconds on a gigabit link. Entries beyond the limit are fetched
+/// on demand.
+pub(crate) const HANDOFF_LEN_MAX: usize = 1 << 30;
+
+/// How long to wait for the claimer's confirmation. It normally takes milliseconds, but can be lost.
+pub(crate) const CONFIRM_WAIT: Duration = Duration::from_millis(200);
+
+/// How long a new owner may refuse to pass a slot on while it receives entries that have no origin to reload from. This
+/// allows about 200 MB on a gigabit link. The next owner's writes wait meanwhile. Entries that arrive after the slot
+/// has moved on are forwarded, but are lost if the slot moves back or the forwarding node leaves.
+pub(crate) const HANDOFF_HOLD_MAX: Duration = Duration::from_secs(2);
+
+/// A pending transfer of the slots that were released to one claim.
+pub(crate) struct Handoff {
+    /// The claimer's name.
+    pub(crate) to: Arc<str>,
+    pub(crate) term: Version,
+    pub(crate) slots: SlotSet,
+    /// When to start pushing: on the claimer's confirmation, or after a timeout if that is lost. The claimer would
+    /// reject earlier pushes.
+    pub(crate) starts_at: Moment,
+}
+
+/// Where to forward a slot's cached entries. Needed when a third node takes the slot from this one while the previous
+/// owner is still sending them.
+pub(crate) struct RelayRoute {
+    /// The previous owner, which sends the entries.
+    pub(crate) from: Arc<str>,
+    /// The term under which `from` released the slot to this node.
+    pub(crate) inbound_term: Version,
+    /// The node that claimed the slot from this one.
+    pub(crate) to: Arc<str>,
+    /// The term under which this node released the slot to `to`.
+    pub(crate) outbound_term: Version,
+}
+
+impl ClaimTable {
+    /// Returns whether any handoff window is open.
+    pub(crate) fn has_open_handoff_window(&self) -> bool {
+        !self.slots.handoff_windows.is_empty()
+    }
+
+    /// Returns the terms of all open handoff windows.
+    pub(crate) fn open_terms(&self) -> BTreeSet<Version> {
+        self.slots
+            .entries(&self.slots.handoff_windows.union_where(|_| true))
+            .filter_map(|(entry, _)| Some(entry.handoff_window?.term))
+            .collect()
+    }
+
+    /// Returns the previous owner that may still send this node entries for `slot`, and the term (claim version) under
+    /// which it gave up the slot. `None` once the time for sending is over.
+    pub(crate) fn handoff_source(&self, slot: Slot, now: Moment) -> Option<(Arc<str>, Version)> {
+        let window = self.slots.get(slot).handoff().filter(|window| now < window.until)?;
+        Some((self.nodes.name(window.from), window.term))
+    }
+
+    /// Returns the nodes that handed `slots` to this node, or `None` if any slot came without a handoff or has
+    /// been resumed since. Its releaser may have left long ago then.
+    pub(crate) fn releasers(&self, slots: &SlotSet) -> Option<BTreeSet<Arc<str>>> {
+        let window = |entry: &SlotEntry| entry.handoff().filter(|window| entry.held_term() == Some(window.term));
+        self.slots.entries(slots).map(|(entry, _)| Some(self.nodes.name(window(entry)?.from))).collect()
+    }
+
+    /// Returns the term (claim version) under which the previous owner may still send entries for `slot`. This node may
+    /// be storing those entries or forwarding them to a later owner.
+    pub(crate) fn open_term(&self, slot: Slot, now: Moment) -> Option<Version> {
+        self.slots.get(slot).handoff_window.filter(|window| now < window.until).map(|window| window.term)
+    }
+
+    /// Returns the route for relaying entries if `slot` moved on before its handoff finished.
+    pub(crate) fn relay_route(&self, slot: Slot, now: Moment) -> Option<RelayRoute> {
+        let entry = self.slots.get(slot);
+        let window = entry.handoff_window.filter(|window| now < window.until)?;
+        let to = match *entry.state.role() {
+            SlotRole::Released { to } | SlotRole::GaveUp { from: to, to: None } => to,
+            // This node is asking for the slot back and may have been redirected since. Forward to the node that it
+            // asked first.
+            SlotRole::Claiming(claim) if claim.is_polite => claim.first,
+            _ => return None,
+        };
+        let (outbound_term, _) = entry.retained?;
+        let (from, to) = (self.nodes.name(window.from), self.nodes.name(to));
+        Some(RelayRoute { from, inbound_term: window.term, to, outbound_term })
+    }
+
+    /// Returns whether this node last released `slot` under `term`.
+    pub(crate) fn was_released_under(&self, slot: Slot, term: Version) -> bool {
+        self.slots.get(slot).retained.is_some_and(|(known_term, _)| known_term == term)
+    }
+
+    /// Returns whether this node accepts cached entries for `slot` from `from`. That node must have given up the slot
+    /// under `term`, its time for sending must not be over, and the local stores must be ready.
+    pub(crate) fn accepts_handoff(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
+        let entry = self.slots.get(slot);
+        entry.published == entry.phase() && entry.pending_purges == 0 && self.was_released_by(slot, from, term, now)
+    }
+
+    /// Returns whether `from` has recently released `slot` to this node under `term`.
+    pub(crate) fn was_released_by(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
+        self.handoff_source(slot, now).is_some_and(|(source, known_term)| *source == *from && known_term == term)
+    }
+
+    /// Makes this node refuse to give up `slots` before `until`, because their entries are still arriving. Affects only
+    /// slots that it acquired under `term`.
+    pub(crate) fn pin(&mut self, slots: &SlotSet, term: Version, until: Moment) {
+        self.slots.change_all(slots, |_, entry| {
+            if let Some(window) = entry.handoff_window.as_mut().filter(|window| window.term == term) {
+                window.pinned_until = until;
+            }
+        });
+    }
+
+    /// Returns whether a previous owner that `is_chosen` has yet to report the end of a [pinned](Self::pin) handoff.
+    pub(crate) fn is_receiving_from(&self, is_chosen: impl Fn(&str) -> bool) -> bool {
+        let open = self.slots.handoff_windows.union_where(|_| true);
+        let mut windows = self.slots.entries(&open).filter_map(|(entry, _)| entry.handoff_window);
+        windows.any(|window| window.pinned_until != Moment::default() && is_chosen(self.nodes.name_ref(window.from)))
+    }
+
+    /// Records that this node has finished pushing the `slots` that it released under `term`.
+    pub(crate) fn end_push(&mut self, slots: &SlotSet, term: Version) {
+        self.slots.change_all(slots, |_, entry| {
+            entry.is_pushing &= entry.retained.is_some_and(|(known_term, _)| known_term != term);
+        });
+    }
+
+    /// Returns the `gained` slots that this node has just given to a member and is still sending entries for.
+    ///
+    /// A node normally drops its entries for a slot that it gains, but the member is waiting for these. So this node
+    /// keeps them and [asks for the slots back](Self::claim_back). Requests wait meanwhile.
+    pub(crate) fn expect_back(
+        &mut self,
+        gained: &SlotSet,
+        is_member: impl Fn(&str) -> bool,
+        term: Version,
+        now: Moment,
+    ) -> SlotSet {
+        let pinned = self
+            .slots
+            .retained
+            .union_where(|until| now + HANDOFF_TIME < *until + HANDOFF_HOLD_MAX)
+            .intersection(gained);
+        let (names, mut expected) = (&self.nodes, SlotSet::default());
+        self.slots.change_all(&pinned, |slots, entry| {
+            // A claim-back has been abandoned if the view in between took the slot away.
+            let (SlotRole::Released { to } | SlotRole::GaveUp { from: to, to: None }) = *entry.state.role() else {
+                return;
+            };
+            if entry.is_pushing && is_member(names.name_ref(to)) {
+                entry.state.renew_abandoned_claim(term);
+                (entry.is_mine, entry.grace_until) = (true, Some(now + HANDOFF_HOLD_MAX + CLAIM_WAIT));
+                expected = expected.union(slots);
+            }
+        });
+        expected
+    }
+
+    /// Stops accepting entries for `slot` from its previous owner.
+    pub(crate) fn close_window(&mut self, slot: Slot) {
+        self.slots.change_all(&[slot].into_iter().collect(), |_, entry| entry.handoff_window = None);
+    }
+
+    /// Closes expired handoff windows and returns their slots.
+    pub(crate) fn close_expired_windows(&mut self, now: Moment) -> SlotSet {
+        let warm = self.slots.handoff_windows.union_where(|until| *until <= now);
+        self.slots.change_all(&warm, |_, entry| entry.handoff_window = None);
+        warm
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        message::{ClaimResponse, SlotsClaim},
+        types::HybridTime,
+    };
+
+    fn version(number: u64) -> Version {
+        Version::new(HybridTime::from_bits(number), 1)
+    }
+
+    /// Returns the table of node `b` after it took `slots` from `a` under term 2.
+    fn taken_over(slots: &SlotSet) -> ClaimTable {
+        let mut b = ClaimTable::new(&"b".into());
+        b.gain(slots, |_| Some("a".into()), version(2), Moment::default(), false);
+        b.handle_response(
+            &"a".into(),
+            version(2),
+            vec![(slots.clone(), ClaimResponse::Released { was_active: true })],
+            version(3),
+            Moment::default(),
+        );
+        b.publish(slots, |_, _, _| ());
+        b
+    }
+
+    fn claimed_by(b: &mut ClaimTable, claimer: &str, slots: &SlotSet, term: u64) -> SlotSet {
+        let claim = SlotsClaim {
+            term: version(term),
+            last_active_term: Version::ZERO,
+            redirected_by: None,
+            is_polite: false,
+            slots: slots.clone(),
+        };
+        b.handle_claim(&claimer.into(), &claim, Moment::default()).to_hand_off
+    }
+
+    /// Relaying continues while the middle node tries to claim the slot back, and after it gives up.
+    #[test]
+    fn entries_of_a_moved_slot_are_relayed_until_the_window_closes() {
+        let slots: SlotSet = Slot::all().take(3).collect();
+        let (slot, now) = (Slot::all().next().expect("a slot"), Moment::default());
+        let mut b = taken_over(&slots);
+        assert!(b.accepts_handoff(slot, "a", version(2), now) && b.relay_route(slot, now).is_none());
+        assert_eq!(claimed_by(&mut b, "c", &slots, 5), slots);
+        let route = |b: &ClaimTable, now| {
+            let RelayRoute { from, inbound_term, to, outbound_term } = b.relay_route(slot, now)?;
+            Some((from.to_string(), inbound_term, to.to_string(), outbound_term))
+        };
+        let expected = Some(("a".to_owned(), version(2), "c".to_owned(), version(5)));
+        assert_eq!(route(&b, now), expected);
+        assert!(!b.accepts_handoff(slot, "a", version(2), now), "it is not for this node");
+        assert_eq!(
+            b.open_term(slot, now),
+            Some(version(2)),
+            "a write that raced with the claim still leaves a tombstone"
+        );
+        b.claim_back(|_| false, version(6), now);
+        assert_eq!(route(&b, now), expected);
+        b.lose(&slots, now, std::time::Duration::ZERO);
+        assert_eq!(route(&b, now), expected);
+        assert_eq!(route(&b, now + HANDOFF_TIME), None);
+    }
+
+    /// The claimer may have given up before it received any entries.
+    #[test]
+    fn release_under_a_new_term_starts_a_new_handoff() {
+        let slots: SlotSet = Slot::all().take(3).collect();
+        let mut b = taken_over(&slots);
+        assert_eq!(claimed_by(&mut b, "c", &slots, 5), slots);
+        assert!(claimed_by(&mut b, "c", &slots, 5).is_empty(), "it is the same claim");
+        assert_eq!(claimed_by(&mut b, "c", &slots, 7), slots);
+    }
+}

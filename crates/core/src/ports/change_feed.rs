@@ -1,0 +1,47 @@
+//! The [`ChangeFeed`] trait, through which an origin reports changes that bypass the cache.
+
+use std::time::Duration;
+
+use futures_util::{future::BoxFuture, stream::BoxStream};
+
+use crate::{Key, LoadError};
+
+/// The maximum time that a feed may take to detect a dead connection.
+pub const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// The scope of a change at an origin.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub enum Changed {
+    /// The value of a key.
+    Key(Key),
+    /// All values with a tag.
+    Tag(Box<[u8]>),
+    /// All values, or too many to list.
+    Everything,
+}
+
+/// A live stream of an origin's changes. It ends with an error if the connection is lost.
+pub type Changes = BoxStream<'static, Result<Changed, LoadError>>;
+
+/// A source of change notifications from an origin.
+///
+/// ```
+/// use futures_util::{StreamExt, future::{BoxFuture, ready}, stream};
+/// use larder_core::{LoadError, changes::{ChangeFeed, Changed, Changes}};
+///
+/// /// Tells each new listener once that everything has changed.
+/// struct Once;
+///
+/// impl ChangeFeed for Once {
+///     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
+///         Box::pin(ready(Ok(stream::iter([Ok(Changed::Everything)]).chain(stream::pending()).boxed())))
+///     }
+/// }
+/// ```
+pub trait ChangeFeed: Send + Sync + 'static {
+    /// Subscribes to changes.
+    ///
+    /// Once this returns, the stream must yield every committed change or end with an error, within [`SILENCE_MAX`] if
+    /// the connection hangs. Errors are logged, so they must not contain secrets.
+    fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>>;
+}

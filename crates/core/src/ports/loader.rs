@@ -1,0 +1,135 @@
+//! The [`Loader`] trait, which reads values from an origin.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::{Key, LoadError, Value};
+
+/// A request to load one key from an origin.
+#[derive(Clone, Debug)]
+pub struct LoadRequest {
+    /// The key to load.
+    pub key: Key,
+    /// The previously loaded value, if it is still cached. If its [validator](Value::validator) is still current, the
+    /// loader may return [`Found::Unchanged`].
+    pub previous: Option<Value>,
+    /// The maximum value size in bytes. Loaders should reject larger values before reading them.
+    pub value_len_max: usize,
+    /// The time at which the load's future is dropped.
+    pub deadline: Instant,
+}
+
+/// The origin's response for a key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Found {
+    /// The key has this value.
+    Value(Value),
+    /// The key does not exist.
+    Nothing,
+    /// The value is the same as [`LoadRequest::previous`].
+    Unchanged,
+}
+
+/// The result of a successful load.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Loaded {
+    /// The origin's response.
+    pub found: Found,
+    /// How long to cache the result. `None` uses the group's TTL, and [`Duration::ZERO`] disables caching.
+    pub ttl: Option<Duration>,
+}
+
+impl Loaded {
+    /// Creates a result with a value that is cached for the group's TTL.
+    pub fn value(value: impl Into<Value>) -> Self {
+        Self { found: Found::Value(value.into()), ttl: None }
+    }
+
+    /// Creates a result for a key that does not exist.
+    #[must_use]
+    pub const fn nothing() -> Self {
+        Self { found: Found::Nothing, ttl: None }
+    }
+
+    /// Overrides the group's TTL for this result.
+    #[must_use]
+    pub const fn with_ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+}
+
+/// Loads values from an origin on a cache miss.
+///
+/// Among nodes that share a view, at most one load per key is in flight. A panic counts as a failed load. The future
+/// runs until its deadline even if all callers have left, because the origin would keep working on it and could exceed
+/// its concurrency limit.
+///
+/// Errors count against the origin's health and may suspend loads for a while, unless they are an
+/// [`Error`](crate::Error) marked as [specific to one key](crate::Error::for_one_key).
+///
+/// ```
+/// use futures_util::future::BoxFuture;
+/// use larder_core::{LoadError, LoadRequest, Loaded, Loader};
+///
+/// /// Maps each key to its length.
+/// struct Lengths;
+///
+/// impl Loader for Lengths {
+///     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
+///         Box::pin(async move { Ok(Loaded::value(request.key.as_bytes().len().to_string())) })
+///     }
+/// }
+/// ```
+pub trait Loader: Send + Sync + 'static {
+    /// Loads one key.
+    fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>>;
+
+    /// Returns the origin's host or file, without credentials, for the log.
+    fn address(&self) -> Option<&str> {
+        None
+    }
+
+    /// Returns whether a key is a path with an optional query. The HTTP API then takes a request's query as part of the
+    /// key.
+    fn has_queries_in_keys(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a `negative_ttl` of zero outranks the TTL of a [`Found::Nothing`] from [`load`](Self::load).
+    /// That suits a TTL which is only the origin's advice, such as HTTP's `max-age`.
+    fn yields_to_zero_negative_ttl(&self) -> bool {
+        false
+    }
+
+    /// Returns whether this node's program can decode all of a cached value. If a caller can't either, the value is
+    /// loaded again.
+    #[doc(hidden)]
+    fn can_read(&self, _value: &Value) -> bool {
+        true
+    }
+
+    /// Returns the maximum batch size for [`load_many`](Self::load_many). The default, 1, disables batching.
+    fn batch_len_max(&self) -> usize {
+        1
+    }
+
+    /// Loads several keys in one origin request and returns the results in request order.
+    ///
+    /// Called only with 2 to [`batch_len_max`](Self::batch_len_max) requests. If the whole batch fails, it is retried
+    /// in halves, since a single key may be the cause.
+    fn load_many(
+        &self,
+        requests: Vec<LoadRequest>,
+    ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
+        Box::pin(async move {
+            let mut results = Vec::with_capacity(requests.len());
+            for request in requests {
+                results.push(self.load(request).await);
+            }
+            Ok(results)
+        })
+    }
+}

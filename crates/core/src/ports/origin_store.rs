@@ -1,0 +1,157 @@
+//! The [`Store`] trait, which writes changes to an origin.
+
+use std::{fmt, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::{Change, Error, Key, LoadError, Version};
+
+/// A request to apply one change at an origin.
+#[derive(Clone, Debug)]
+pub struct Update {
+    /// The key to change.
+    pub key: Key,
+    /// The put or delete to apply.
+    pub change: Change,
+    /// Orders the changes to the key. If the origin rejects older versions (*fencing*), a node that was paused cannot
+    /// undo a newer write.
+    pub version: Version,
+    /// The writer's `Idempotency-Key`, which identifies retries. If it is absent and the origin needs one, use the
+    /// version string, which is unique in the cluster.
+    pub idempotency_key: Option<Arc<str>>,
+    /// The time at which the update's future is dropped.
+    pub deadline: Instant,
+}
+
+/// The error of a failed origin write. Its text is shown to the writer, so it must not contain secrets.
+#[derive(Debug)]
+pub enum UpdateError {
+    /// The origin rejected the change, for example because of a constraint. Nothing changed. Write-behind retries only
+    /// if the change was [premature](Self::premature).
+    Refused(LoadError),
+    /// The origin was unreachable, overloaded or denied access. Nothing changed, and a retry may succeed.
+    Unreached(LoadError),
+    /// The origin has a newer version of the key. Nothing changed, but the cached value is stale.
+    Conflict,
+    /// There was no conclusive response. The change may have been applied, or may still be.
+    Unknown(LoadError),
+}
+
+impl UpdateError {
+    /// Creates an error for a permanent rejection.
+    pub fn refused(message: impl fmt::Display) -> Self {
+        Self::Refused(Error::origin(message).into())
+    }
+
+    /// Creates an error for a temporary failure that changed nothing.
+    pub fn unreached(message: impl fmt::Display) -> Self {
+        Self::Unreached(Error::origin(message).into())
+    }
+
+    /// Creates an error for a write whose outcome is unknown.
+    pub fn unknown(message: impl fmt::Display) -> Self {
+        Self::Unknown(Error::origin(message).into())
+    }
+
+    /// Creates a rejection that depends on other data, such as a row that a foreign key refers to. Write-behind retries
+    /// the change for five minutes before it becomes a dead letter.
+    #[must_use]
+    pub fn premature(error: Error) -> Self {
+        Self::Refused(error.into_premature().into())
+    }
+
+    /// Returns whether this is the rejection of a [premature](Self::premature) change.
+    #[must_use]
+    pub fn is_premature(&self) -> bool {
+        matches!(self, Self::Refused(_)) && self.cause().is_some_and(Error::is_premature)
+    }
+
+    /// Returns [the origin's own words](Error::with_reason), for the log.
+    #[must_use]
+    pub fn reason(&self) -> Option<&str> {
+        self.cause()?.reason()
+    }
+
+    fn cause(&self) -> Option<&Error> {
+        match self {
+            Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error) => error.downcast_ref(),
+            Self::Conflict => None,
+        }
+    }
+}
+
+impl fmt::Display for UpdateError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error) => error.fmt(f),
+            Self::Conflict => f.write_str("the origin has a newer version of the key"),
+        }
+    }
+}
+
+impl std::error::Error for UpdateError {}
+
+/// Writes changes to an origin. Write-through and write-behind groups need one in addition to their
+/// [`Loader`](crate::Loader).
+///
+/// Changes to a key are applied one at a time in version order, unless its owner is replaced. A panic counts as
+/// [`UpdateError::Unknown`].
+///
+/// ```
+/// use std::{collections::HashMap, sync::Mutex};
+///
+/// use futures_util::future::BoxFuture;
+/// use larder_core::{Change, Key, Store, Update, UpdateError, Value};
+///
+/// /// An in-memory origin.
+/// #[derive(Default)]
+/// struct Memory(Mutex<HashMap<Key, Value>>);
+///
+/// impl Store for Memory {
+///     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
+///         Box::pin(async move {
+///             let mut values = self.0.lock().map_err(UpdateError::unreached)?;
+///             match update.change {
+///                 Change::Put(value) => values.insert(update.key, value),
+///                 Change::Delete => values.remove(&update.key),
+///             };
+///             Ok(())
+///         })
+///     }
+/// }
+/// ```
+pub trait Store: Send + Sync + 'static {
+    /// Applies one change. Deleting a missing key is not an error.
+    fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>>;
+
+    /// Returns the maximum batch size for [`update_many`](Self::update_many). The default, 1, disables batching.
+    fn update_batch_len_max(&self) -> usize {
+        1
+    }
+
+    /// Applies changes to distinct keys in one origin request and returns the results in request order.
+    ///
+    /// Called only with 2 to [`update_batch_len_max`](Self::update_batch_len_max) updates. A rejected update must not
+    /// prevent the others.
+    fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
+        Box::pin(async move {
+            let mut results = Vec::with_capacity(updates.len());
+            for update in updates {
+                results.push(self.update(update).await);
+            }
+            results
+        })
+    }
+
+    /// Returns whether the origin rejects changes that are older than its current version.
+    fn fences(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the origin may store other bytes than it is given, as a database with defaults or triggers does.
+    /// A write-through put then loads the key again, and caches what it finds.
+    fn reads_back(&self) -> bool {
+        false
+    }
+}

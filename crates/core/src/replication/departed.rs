@@ -1,0 +1,91 @@
+//! Decides when a node may forget a departed member (B4).
+//!
+//! Recovery tolerates one missing member, because each record is on two. A departed member must therefore count as
+//! missing until *every* remaining member has replaced the replicas that it stored there. Otherwise:
+//!
+//! 1. A record is on `a` and `b`. `b` leaves, and `c`, which has all records of its own slots, forgets `b`.
+//! 2. `a` dies before it has copied the record to `c`.
+//! 3. `c` sees only `a` as missing, proceeds without it, and serves the origin's older value.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, sleep};
+
+use super::Replication;
+use crate::{
+    Error, ErrorKind, Member, View,
+    message::{FetchCursor, PeerError, RecordsOp, RecordsReply},
+    placement::SlotSet,
+    types::CONCURRENT_CALLS_MAX,
+};
+
+/// How long the requester waits for a member's reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The initial retry backoff, doubled on each attempt. It is short because views usually converge within milliseconds.
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+impl Replication {
+    /// Removes departed members from the journal once this node's slots no longer need them, so that a restart does not
+    /// wait for them. Recoveries still query them.
+    pub(super) async fn forget_departed_members(&self) -> Result<(), Error> {
+        let (view, remembered) = (self.cluster.view(), self.tracker.records.members().unwrap_or_default());
+        let (present, departed): (Vec<_>, Vec<_>) =
+            remembered.into_iter().partition(|name| view.members().position(name).is_some());
+        if departed.is_empty() {
+            return Ok(());
+        }
+        let groups = self.groups.writing_behind();
+        // A joiner with a new journal has nothing to recover yet.
+        let is_new = self.history.is_new() && view.owned_slot_count() == 0;
+        let has_started = is_new || self.tracker.is_startup_recovery_done(&groups);
+        let is_recovered =
+            !groups.is_empty() && has_started && has_owners(&view) && self.recoverer.missing_members().is_empty();
+        if is_recovered && self.tracker.is_replicated(&view) {
+            self.history.add_departed(departed);
+            self.tracker.records.remember_members(present).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the departed members that this node no longer needs, although peers may still have replicas on them.
+    /// Empty while this node takes over slots, because their previous owner may have stored replicas there.
+    pub(super) fn unneeded_members(&self, view: &View) -> Vec<Arc<str>> {
+        self.history.retain_departed(|name| view.members().position(name).is_none());
+        let departed: Vec<Arc<str>> = self.history.departed().into_iter().collect();
+        if !departed.is_empty() && has_owners(view) && self.tracker.is_replicated(view) { departed } else { Vec::new() }
+    }
+
+    /// Waits until no member of `view` relies on the `departed` members. The maintenance task cancels the wait when the
+    /// view changes.
+    pub(super) async fn wait_until_peers_replicated(&self, view: &View, departed: &[Arc<str>]) {
+        let Some(group) = self.groups.writing_behind().first().map(|group| group.name().clone()) else { return };
+        let peers: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
+        let wait_for_peer = |peer| self.wait_until_peer_replicated(peer, &group, departed);
+        stream::iter(peers).for_each_concurrent(CONCURRENT_CALLS_MAX, wait_for_peer).await;
+    }
+
+    async fn wait_until_peer_replicated(&self, peer: Arc<str>, group: &Arc<str>, departed: &[Arc<str>]) {
+        let mut backoff = BACKOFF_MIN;
+        loop {
+            let request = RecordsOp::Fetch { slots: SlotSet::default(), after: FetchCursor::Start };
+            match self.cluster.send_records_op(&peer, group, request, Instant::now() + REPLY_TIMEOUT).await {
+                Ok(RecordsReply::Page { missing, .. }) if !departed.iter().any(|name| missing.contains(name)) => return,
+                // The peer has no journal.
+                Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return,
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%peer, %error, "failed to ask a member where its replicas are"),
+            }
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+}
+
+/// Returns whether any member owns slots. If none does, nobody can have taken over the records of departed members.
+fn has_owners(view: &View) -> bool {
+    view.members().iter().any(Member::takes_keys)
+}

@@ -1,0 +1,84 @@
+//! A draining node stays until its peers no longer need its journal (H3).
+//!
+//! It must do so even if it has flushed everything. A recovery can do without one member only:
+//!
+//! 1. `a` and `b` drain together, have no records left, and leave as soon as their slots are claimed.
+//! 2. `c` has not yet fetched from either, and cannot know that they had nothing.
+//! 3. Its new slots return 503 until an operator forces a takeover.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Replication;
+use crate::{
+    ErrorKind, View,
+    message::{PeerError, RecordsOp},
+    types::CONCURRENT_CALLS_MAX,
+};
+
+/// How long the draining node waits for a member's reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The pause before a member is asked again.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+impl Replication {
+    /// Flushes until `flushed_by`, waits for the peers until `until`, and returns the number of pending writes.
+    pub(crate) async fn drain_records(&self, flushed_by: Instant, until: Instant) -> u64 {
+        self.tracker.records.drain(flushed_by).await;
+        let remaining = || {
+            self.groups
+                .writing_behind()
+                .iter()
+                .map(|group| self.tracker.records.stats(group.name()).pending)
+                .sum::<u64>()
+        };
+        if !self.cluster.serving_peers(&self.cluster.view()).is_empty() {
+            let taken_over = async {
+                // The count drops when the new owners confirm that they have all the records.
+                self.tracker.wait_for_records(|| remaining() == 0).await;
+                self.wait_until_peers_recovered().await;
+            };
+            drop(timeout_at(until, taken_over).await);
+        }
+        remaining()
+    }
+
+    /// Waits until each serving member has the records of all its slots, and replicas on members that stay.
+    async fn wait_until_peers_recovered(&self) {
+        let Some(group) = self.groups.writing_behind().first().map(|group| group.name().clone()) else { return };
+        loop {
+            let view = self.cluster.view();
+            // Peers may have claimed the slots before this node's own view shows the drain.
+            if takes_keys(&view, self.cluster.name()) && !self.ownership.unclaimed().is_empty() {
+                return;
+            }
+            let replies =
+                stream::iter(self.cluster.serving_peers(&view)).map(|peer| self.may_be_recovering(peer, &group));
+            let is_needed = replies.buffer_unordered(CONCURRENT_CALLS_MAX).any(std::future::ready).await;
+            // Under a new view, more slots may have moved.
+            if !is_needed && view.number() == self.cluster.view().number() {
+                return;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns whether `peer` may still lack records. A dead one counts until it is removed.
+    async fn may_be_recovering(&self, peer: Arc<str>, group: &Arc<str>) -> bool {
+        match self.cluster.send_records_op(&peer, group, RecordsOp::AwaitRecovery, Instant::now() + REPLY_TIMEOUT).await
+        {
+            Ok(_) => false,
+            // The peer has no journal, or is of an older release that does not know the question.
+            Err(PeerError::Remote(error)) => error.kind() != ErrorKind::Invalid,
+            Err(_) => true,
+        }
+    }
+}
+
+pub(super) fn takes_keys(view: &View, name: &str) -> bool {
+    let members = view.members();
+    members.position(name).is_some_and(|index| members[index].takes_keys())
+}

@@ -1,0 +1,179 @@
+//! Fetches one member's records and flush marks for a recovery, and stores them in the journal.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep};
+
+use super::Recoverer;
+use crate::{
+    Error, ErrorKind, Version,
+    message::{FetchCursor, Holder, PeerError, Record, RecordId, RecordKey, RecordsOp, RecordsReply, SentRecord},
+    placement::{Slot, SlotSet},
+    replication::{
+        horizon::Witness,
+        pieces::{disk_time, with_value},
+    },
+};
+
+/// The time a member gets to respond, in addition to the time it needs to finish flushes in flight.
+const FETCH_GRACE: Duration = Duration::from_secs(3);
+
+/// The initial retry backoff, doubled on each attempt.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+impl Recoverer {
+    /// Returns the slots of a recovery that member `from` released to this node.
+    fn slots_released_by(&self, id: u64, from: &str) -> SlotSet {
+        let (slots, now) =
+            (self.with_recovery(id, |recovery| recovery.slots.pairs()).unwrap_or_default(), self.cluster.now());
+        let was_released = |(slot, term): &(Slot, Version)| self.ownership.was_released_by(*slot, from, *term, now);
+        slots.iter().filter(|pair| was_released(pair)).map(|(slot, _)| *slot).collect()
+    }
+
+    /// Fetches a member's records, retrying until it succeeds. Returns the members that it was itself still waiting
+    /// for, and its own name if it passed slots on without having recovered them.
+    pub(super) async fn fetch_records(&self, id: u64, from: &Arc<str>) -> Vec<Arc<str>> {
+        let (mut backoff, mut released, mut has_marks) = (BACKOFF_MIN, SlotSet::default(), false);
+        loop {
+            // Some slots may have moved to other nodes since the last attempt.
+            let slots = self.recovering_slots(id);
+            if slots.is_empty() {
+                // The member stays pending. `run_recovery` sees the same claim change and drops this future.
+                return std::future::pending().await;
+            }
+            // Accumulate across retries, because this node remembers a slot's previous owner only for a limited time.
+            released = released.union(&self.slots_released_by(id, from));
+            match self.try_fetch_records(id, from, &slots, &released, &mut has_marks).await {
+                Ok(missing) => return missing,
+                Err(error) => {
+                    tracing::debug!(%from, %error, "failed to fetch write-behind records from a member");
+                    self.set_unreachable(id, from, !matches!(error, PeerError::Remote(_)));
+                }
+            }
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    async fn try_fetch_records(
+        &self,
+        id: u64,
+        from: &Arc<str>,
+        slots: &SlotSet,
+        released: &SlotSet,
+        has_marks: &mut bool,
+    ) -> Result<Vec<Arc<str>>, PeerError> {
+        // `append_error` is set if the journal had no room for some records.
+        let (mut all_missing, mut append_error) = (Vec::new(), None);
+        let names = self.with_recovery(id, |recovery| recovery.groups.clone()).unwrap_or_default();
+        let prefers_own = self.with_recovery(id, |recovery| recovery.age_check.prefers_own()).unwrap_or_default();
+        for group in &self.groups.named(&names) {
+            let (name, wait) = (group.name(), group.config().hard_timeout + FETCH_GRACE);
+            let mut after = FetchCursor::Start;
+            loop {
+                let request = RecordsOp::Fetch { slots: slots.clone(), after: after.clone() };
+                let reply = match self.cluster.send_records_op(from, name, request, Instant::now() + wait).await {
+                    // The member has no journal, and therefore no records.
+                    Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return Ok(Vec::new()),
+                    reply => reply?,
+                };
+                let RecordsReply::Page { records, marks, missing, horizon } = reply else {
+                    return Err(PeerError::interrupted("unexpected reply type"));
+                };
+                // A member that had not finished its own recovery cannot know which records are still pending.
+                let had_recovered = !missing.contains(from);
+                let is_pending = |key: &RecordKey| {
+                    let has_released = had_recovered && released.contains(key.slot);
+                    Witness { has_released, is_split: self.ownership.is_split(key.slot) }.confirms_pending()
+                };
+                let keys = records.iter().map(|sent| &sent.record.id.place);
+                let pending: Vec<RecordKey> = keys.filter(|key| is_pending(key)).cloned().collect();
+                self.with_recovery(id, |recovery| {
+                    recovery.age_check.add_unflushed_keys(pending);
+                    recovery.age_check.add_horizon(name, horizon);
+                });
+                // On a page of records, the member names itself for replicas too.
+                all_missing.extend(missing.into_iter().filter(|name| name != from || records.is_empty()));
+                if horizon > self.tracker.records.horizon(name) {
+                    self.tracker.records.raise_horizon(name.clone(), horizon).await.map_err(PeerError::Remote)?;
+                }
+                after = match (marks.last(), records.last()) {
+                    (Some(mark), _) => FetchCursor::Mark(mark.place.clone()),
+                    (None, Some(sent)) => FetchCursor::Record(sent.record.id.clone()),
+                    (None, None) => break,
+                };
+                let mut fetched = Vec::with_capacity(records.len());
+                let is_wanted = |sent: &SentRecord| append_error.is_none() && slots.contains(sent.record.id.place.slot);
+                for sent in records.into_iter().filter(is_wanted) {
+                    if prefers_own && self.owns(&sent.record.id).await.map_err(PeerError::Remote)? {
+                        continue;
+                    }
+                    // Store unconfirmed records as replicas until the age check decides whether to flush them.
+                    let holder =
+                        if is_pending(&sent.record.id.place) { Holder::Owner } else { Holder::CopyFor(from.clone()) };
+                    fetched.push(self.fetch_value(from, name, sent).await?.held_as(holder));
+                }
+                let stored = async {
+                    // Store marks first, so that records that they cover need not be appended.
+                    if !marks.is_empty() {
+                        self.tracker.records.settle(marks).await?;
+                    }
+                    // The age check runs later, once the members have responded.
+                    if !fetched.is_empty() {
+                        self.tracker.call_journal_in_order(self.append_fetched_records(id, from, fetched)).await?;
+                    }
+                    Ok::<(), Error>(())
+                };
+                match stored.await {
+                    // The journal may be full of writes that peers have since flushed. Continue to the marks, which
+                    // come last and free space for a retry.
+                    Err(error) if error.kind() == ErrorKind::Overloaded && !*has_marks => append_error = Some(error),
+                    stored => stored.map_err(PeerError::Remote)?,
+                }
+            }
+        }
+        *has_marks = true;
+        // The member counts as having responded only if all its records were stored.
+        append_error.map_or(Ok(all_missing), |error| Err(PeerError::Remote(error)))
+    }
+
+    /// Appends the records of a page. Their slots may have moved since the request:
+    ///
+    /// - If this node lost and regained a slot, skip its records, which a newer recovery fetches. Appending them
+    ///   here could turn records that this node must now flush back into replicas.
+    /// - If another node has the slot, store the records for it to fetch, but do not overwrite its replicas. One that
+    ///   is still queued does get overwritten, so these count as replicas from a late sender (`senders.rs`).
+    async fn append_fetched_records(&self, id: u64, from: &Arc<str>, mut fetched: Vec<Record>) -> Result<(), Error> {
+        let (recovering, active) = (self.recovering_slots(id), self.tracker.active_slots());
+        fetched.retain(|Record { id: RecordId { place, version }, .. }| {
+            recovering.contains(place.slot)
+                || (!active.contains(place.slot) && self.tracker.records.newest_version(place) < Some(*version))
+        });
+        for Record { id: RecordId { place, .. }, holder, .. } in &mut fetched {
+            if !recovering.contains(place.slot) {
+                self.tracker.senders.note(&place.group, place.slot, from);
+                *holder = Holder::CopyFor(from.clone());
+            }
+        }
+        self.tracker.records.append_of_any_age(fetched).await.map(drop)
+    }
+
+    /// Returns the complete record, fetching its value in pieces if it was too large to send inline.
+    async fn fetch_value(&self, from: &str, group: &Arc<str>, sent: SentRecord) -> Result<Record, PeerError> {
+        let SentRecord { record, large_value_len } = sent;
+        if large_value_len == 0 {
+            return Ok(record);
+        }
+        let (mut value, wait) = (bytes::BytesMut::new(), FETCH_GRACE + disk_time(large_value_len));
+        while (value.len() as u64) < large_value_len {
+            let request = RecordsOp::FetchPiece { id: record.id.clone(), offset: value.len() as u64 };
+            match self.cluster.send_records_op(from, group, request, Instant::now() + wait).await? {
+                RecordsReply::Piece(piece) if !piece.is_empty() => value.extend_from_slice(&piece),
+                _ => return Err(PeerError::interrupted("the value is shorter than announced")),
+            }
+        }
+        with_value(record, value.freeze(), large_value_len).map_err(PeerError::Remote)
+    }
+}

@@ -1,0 +1,3 @@
+//! The model checker of a recovery's sources.
+
+mod explore;

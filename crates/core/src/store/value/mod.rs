@@ -1,0 +1,327 @@
+//! The [`Value`] type that the cache stores.
+
+pub(crate) mod directives;
+pub(super) mod tag;
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+
+use self::{
+    directives::Reuse,
+    tag::{Tag, Tags},
+};
+use crate::store::Entry;
+
+/// Ends the media type of a typed caller's write. As a parameter, it passes through every link and journal format.
+const TYPED_MARK: &str = ";larder=typed";
+
+/// A cached value: bytes plus metadata from the origin or writer. Cheap to clone, and the bytes reach the socket
+/// without being copied.
+///
+/// # Examples
+///
+/// ```
+/// use larder_core::Value;
+///
+/// let value = Value::from("{}").with_content_type("application/json");
+/// assert_eq!(&value[..], b"{}");
+/// assert_eq!(value.content_type(), Some("application/json"));
+/// ```
+#[derive(Clone)]
+pub struct Value(ValueRepr);
+
+/// The storage behind a [`Value`].
+#[derive(Clone)]
+enum ValueRepr {
+    /// The buffer that the value was created from.
+    Bytes { bytes: Bytes, metadata: Option<Arc<ValueMetadata>> },
+    /// An entry shared with the in-memory store.
+    Entry(Entry),
+}
+
+/// A value's optional metadata. Most values have none.
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct ValueMetadata {
+    content_type: Option<Box<str>>,
+    validator: Option<Box<str>>,
+    /// `None` if the origin gave no caching directives.
+    reuse: Option<Box<Reuse>>,
+    tags: Box<[Tag]>,
+    max_age_seconds: Option<u32>,
+    rare: Option<Box<RareMetadata>>,
+}
+
+/// The metadata that needs a setting or an unusual origin, and should cost other values nothing.
+#[derive(Clone, Default, PartialEq)]
+struct RareMetadata {
+    header_lines: Box<[u8]>,
+    expiry: Option<Duration>,
+}
+
+impl ValueMetadata {
+    pub(crate) fn tags(&self) -> &[Tag] {
+        &self.tags
+    }
+
+    /// Returns the origin's caching directives.
+    pub(crate) fn reuse(&self) -> Reuse {
+        self.reuse.as_deref().copied().unwrap_or_default()
+    }
+
+    /// Returns the memory used by the metadata, in bytes.
+    pub(crate) fn cost(&self) -> usize {
+        let text_len = |text: &Option<Box<str>>| text.as_ref().map_or(0, |text| text.len());
+        let reuse = self.reuse.as_ref().map_or(0, |_| size_of::<Reuse>());
+        let rare = self.rare.as_ref().map_or(0, |rare| size_of::<RareMetadata>() + rare.header_lines.len());
+        let texts = text_len(&self.content_type) + text_len(&self.validator);
+        // The 16 bytes are the `Arc`'s two reference counts.
+        size_of::<Self>() + 16 + texts + reuse + size_of_val(self.tags()) + rare
+    }
+}
+
+impl Value {
+    /// Creates a value without metadata.
+    pub fn new(bytes: impl Into<Bytes>) -> Self {
+        Self(ValueRepr::Bytes { bytes: bytes.into(), metadata: None })
+    }
+
+    /// Creates a value that shares its bytes with a store entry.
+    pub(crate) const fn from_entry(entry: Entry) -> Self {
+        Self(ValueRepr::Entry(entry))
+    }
+
+    /// Sets the media type (RFC 9110, section 8.3).
+    #[must_use]
+    pub fn with_content_type(self, content_type: impl Into<Box<str>>) -> Self {
+        self.with_metadata(|metadata| metadata.content_type = Some(content_type.into()))
+    }
+
+    /// Sets the origin's validator, such as an HTTP `ETag`. A later load passes it back, so that the origin can report
+    /// the value as unchanged.
+    #[must_use]
+    pub fn with_validator(self, validator: impl Into<Box<str>>) -> Self {
+        self.with_metadata(|metadata| metadata.validator = Some(validator.into()))
+    }
+
+    /// Sets the origin's caching directives.
+    #[must_use]
+    pub fn with_reuse(self, reuse: Reuse) -> Self {
+        if reuse == self.reuse() {
+            return self;
+        }
+        let reuse = (reuse != Reuse::default()).then(|| Box::new(reuse));
+        self.with_metadata(|metadata| metadata.reuse = reuse)
+    }
+
+    /// Sets the tags by which the value can be invalidated together with others.
+    #[must_use]
+    pub fn with_tags(self, tags: Tags) -> Self {
+        if tags.is_empty() && self.tag_list().is_empty() {
+            return self;
+        }
+        self.with_metadata(|metadata| metadata.tags = tags.iter().collect())
+    }
+
+    /// Sets the HTTP headers to serve with the value, as lines of the form `name: value\n`.
+    #[must_use]
+    pub fn with_header_lines(self, lines: &[u8]) -> Self {
+        if lines == self.header_lines() {
+            return self;
+        }
+        self.with_rare_metadata(|rare| rare.header_lines = lines.into())
+    }
+
+    /// Sets how long the value exists at its origin.
+    ///
+    /// A [`Loader`](crate::Loader) sets it to shorten the group's TTL and stale windows, counted from the start of the
+    /// load. A [`Store`](crate::Store) finds in it what remains of a put's own TTL. Gets do not report it.
+    #[must_use]
+    pub fn with_expiry(self, expiry: Option<Duration>) -> Self {
+        if expiry == self.expiry() {
+            return self;
+        }
+        self.with_rare_metadata(|rare| rare.expiry = expiry)
+    }
+
+    /// Notes the lifetime that an HTTP origin gave the value, for a revalidation that does not repeat it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_max_age_seconds(self, seconds: Option<u32>) -> Self {
+        if seconds == self.max_age_seconds() {
+            return self;
+        }
+        self.with_metadata(|metadata| metadata.max_age_seconds = seconds)
+    }
+
+    fn with_rare_metadata(self, change: impl FnOnce(&mut RareMetadata)) -> Self {
+        self.with_metadata(|metadata| {
+            change(metadata.rare.get_or_insert_default());
+            metadata.rare.take_if(|rare| **rare == RareMetadata::default());
+        })
+    }
+
+    fn with_metadata(self, change: impl FnOnce(&mut ValueMetadata)) -> Self {
+        let (mut metadata, bytes) = (self.metadata().cloned(), self.into_bytes());
+        change(Arc::make_mut(metadata.get_or_insert_default()));
+        metadata.take_if(|metadata| **metadata == ValueMetadata::default());
+        Self(ValueRepr::Bytes { bytes, metadata })
+    }
+
+    pub(crate) fn metadata(&self) -> Option<&Arc<ValueMetadata>> {
+        match &self.0 {
+            ValueRepr::Bytes { metadata, .. } => metadata.as_ref(),
+            ValueRepr::Entry(entry) => entry.value_metadata(),
+        }
+    }
+
+    /// Returns the media type, if the origin or writer set one.
+    #[must_use]
+    pub fn content_type(&self) -> Option<&str> {
+        let marked = self.marked_content_type()?;
+        Some(marked.strip_suffix(TYPED_MARK).unwrap_or(marked))
+    }
+
+    /// Marks the value as written by a typed caller, so that no writer may drop a part of it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn marked_as_typed(self) -> Self {
+        let marked = [self.content_type().unwrap_or("application/octet-stream"), TYPED_MARK].concat();
+        self.with_content_type(marked)
+    }
+
+    /// Returns whether the value is [marked](Self::marked_as_typed).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_typed(&self) -> bool {
+        self.marked_content_type().is_some_and(|marked| marked.ends_with(TYPED_MARK))
+    }
+
+    /// Returns the media type with the [mark](Self::marked_as_typed), as writes and journals must carry it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn marked_content_type(&self) -> Option<&str> {
+        self.metadata()?.content_type.as_deref()
+    }
+
+    /// Returns the value's tags.
+    #[must_use]
+    pub fn tags(&self) -> Tags {
+        self.tag_list().iter().copied().collect()
+    }
+
+    /// Returns the value's tags without copying them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tag_list(&self) -> &[Tag] {
+        self.metadata().map_or(&[], |metadata| metadata.tags())
+    }
+
+    /// Returns the [HTTP headers](Self::with_header_lines) to serve with the value.
+    #[must_use]
+    pub fn header_lines(&self) -> &[u8] {
+        self.metadata().and_then(|metadata| metadata.rare.as_ref()).map_or(&[], |rare| &rare.header_lines)
+    }
+
+    /// Returns the name and the value of each [header line](Self::header_lines).
+    pub fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.header_lines().split(|byte| *byte == b'\n').filter_map(|line| {
+            let (name, value) = line.split_at(line.iter().position(|byte| *byte == b':')?);
+            Some((name, value[1..].trim_ascii()))
+        })
+    }
+
+    /// Returns [how long the value exists](Self::with_expiry) at its origin, if that is limited.
+    #[must_use]
+    pub fn expiry(&self) -> Option<Duration> {
+        self.metadata()?.rare.as_ref()?.expiry
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn max_age_seconds(&self) -> Option<u32> {
+        self.metadata()?.max_age_seconds
+    }
+
+    /// Returns the origin's validator, if it set one.
+    #[must_use]
+    pub fn validator(&self) -> Option<&str> {
+        self.metadata()?.validator.as_deref()
+    }
+
+    /// Returns the origin's caching directives.
+    #[must_use]
+    pub fn reuse(&self) -> Reuse {
+        self.metadata().map(|metadata| metadata.reuse()).unwrap_or_default()
+    }
+
+    /// Returns the bytes without copying them.
+    #[must_use]
+    pub fn to_bytes(&self) -> Bytes {
+        self.clone().into_bytes()
+    }
+
+    /// Converts the value into its bytes without copying them.
+    #[must_use]
+    pub fn into_bytes(self) -> Bytes {
+        match self.0 {
+            ValueRepr::Bytes { bytes, .. } => bytes,
+            ValueRepr::Entry(_) => Bytes::from_owner(self),
+        }
+    }
+
+    /// Returns the memory used by the value's metadata, in bytes. It counts towards the store's capacity.
+    #[must_use]
+    pub fn overhead(&self) -> usize {
+        self.metadata().map_or(0, |metadata| metadata.cost())
+    }
+}
+
+impl std::ops::Deref for Value {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        match &self.0 {
+            ValueRepr::Bytes { bytes, .. } => bytes,
+            ValueRepr::Entry(entry) => entry.value(),
+        }
+    }
+}
+
+/// Equality ignores caching directives, just as it ignores the TTL.
+impl PartialEq for Value {
+    fn eq(&self, other: &Self) -> bool {
+        **self == **other
+            && self.content_type() == other.content_type()
+            && self.validator() == other.validator()
+            && self.tag_list() == other.tag_list()
+            && self.header_lines() == other.header_lines()
+    }
+}
+
+impl Eq for Value {}
+
+impl AsRef<[u8]> for Value {
+    fn as_ref(&self) -> &[u8] {
+        self
+    }
+}
+
+macro_rules! value_from {
+    ($($from:ty),*) => {$(
+        impl From<$from> for Value {
+            fn from(bytes: $from) -> Self {
+                Self::new(bytes)
+            }
+        }
+    )*};
+}
+value_from!(Bytes, Vec<u8>, String, &'static str, &'static [u8]);
+
+/// Shows only the length, because values may be secret.
+impl fmt::Debug for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Value({} bytes)", self.len())
+    }
+}

@@ -1,0 +1,16 @@
+//! Small tools that know nothing about caches.
+
+pub mod bisection;
+mod checksum;
+mod excerpt;
+mod log_limit;
+mod rules;
+
+#[cfg(test)]
+pub(crate) use self::rules::without_rule;
+pub(crate) use self::{
+    bisection::Halves,
+    checksum::{CRC_64, crc_32, extend_crc_16},
+    rules::{Rule, is_enabled},
+};
+pub use self::{excerpt::Excerpt, log_limit::LogLimit};

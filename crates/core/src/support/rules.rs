@@ -1,0 +1,104 @@
+//! Switches that let tests disable one protocol rule to show that it is needed.
+//!
+//! The code that implements a rule checks [`is_enabled`]. Outside this crate's unit tests that is a constant `true` and
+//! costs nothing.
+
+#[cfg(test)]
+pub(crate) use switch::{is_enabled, without_rule};
+
+/// A rule of the protocol.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Rule {
+    /// On a node that does not own the key, callers may share a request to the owner only until it is sent.
+    G2,
+    /// A loaded value is not cached if a write or a change of owner has overtaken its load.
+    G6,
+    /// While a key is being written, no load starts, no lease is granted and no value is cached for it.
+    P2,
+    /// All hot copies are revoked or expired before a write is acknowledged.
+    P4,
+    /// A node that is told to drop its copy of a key also does not cache the response to a request already in flight.
+    P5,
+    /// A write of a key closes its fill ticket.
+    F2,
+    /// A change of owner closes a key's fill ticket.
+    F2Moved,
+    /// A lease holder counts the lease from when it sent the request.
+    L1,
+    /// A node that lost a slot during a write notifies the new owner before it acknowledges.
+    W3,
+    /// A node that gains a slot first drops its entries for that slot.
+    W4,
+    /// A node stops serving a slot when a peer claims it.
+    C2,
+    /// After a restart, writes wait until the previous incarnation's leases have expired.
+    C4,
+    /// A node does not serve a slot that a peer refuses to give up, if that peer does not list the node as a member.
+    C4Refused,
+    /// A node asks all members before it serves a slot that was not released to it.
+    W5Search,
+    /// A slot is not released while entries of a group without an origin are still arriving.
+    H1Pin,
+    /// A node keeps the entries that it is pushing, even if their slot is about to return.
+    H1Back,
+    /// A write is on two disks before it is acknowledged. After a view change, replicas are restored before new writes
+    /// are accepted.
+    B1,
+    /// Reads of a key are served from its record until that is flushed.
+    B3,
+    /// A node that gains a slot recovers its records from all members before serving it.
+    B4,
+    /// The fact that a write reached the origin is on two disks before the key's next write is sent there.
+    B5,
+    /// A recovered write is set aside for an operator if it is too old to tell whether it already reached the origin.
+    B5Bury,
+    /// A node that regains a slot assumes that a peer may have flushed the records left from its earlier time as owner.
+    B5Doubt,
+    /// An owner that releases a slot confirms that its records are pending, however old they are.
+    B5Vouch,
+    /// A previous owner that served a slot at the same time as the new one cannot confirm that its records are
+    /// unflushed.
+    B5Split,
+    /// After a restart with the same static list, replicas from peers do not replace the node's own records.
+    B5Own,
+    /// After a restart with the same static member list, a node still flushes its own old records if peers have only
+    /// forgotten flushes from before it stopped.
+    B5Floor,
+    /// After a restart, nothing is flushed or served until all members of the last view have responded.
+    B6,
+}
+
+/// Returns whether a rule is enabled, which outside tests it always is.
+#[cfg(not(test))]
+#[inline(always)]
+pub(crate) const fn is_enabled(_rule: Rule) -> bool {
+    true
+}
+
+#[cfg(test)]
+mod switch {
+    use std::cell::Cell;
+
+    use super::Rule;
+
+    thread_local! {
+        static TAKEN_OUT: Cell<Option<Rule>> = const { Cell::new(None) };
+    }
+
+    /// Returns whether `rule` is enabled on this thread.
+    pub(crate) fn is_enabled(rule: Rule) -> bool {
+        TAKEN_OUT.get() != Some(rule)
+    }
+
+    /// Runs `work` with `rule` disabled on this thread.
+    pub(crate) fn without_rule<R>(rule: Option<Rule>, work: impl FnOnce() -> R) -> R {
+        struct RestoreRule(Option<Rule>);
+        impl Drop for RestoreRule {
+            fn drop(&mut self) {
+                TAKEN_OUT.set(self.0);
+            }
+        }
+        let _restores = RestoreRule(TAKEN_OUT.replace(rule));
+        work()
+    }
+}

@@ -1,0 +1,63 @@
+//! What a claimant takes over with released slots, apart from their entries: locks, leases and running writes.
+
+use std::sync::Arc;
+
+use super::Claimer;
+use crate::{
+    Group, Key, Moment,
+    message::ReleasedState,
+    placement::{Slot, SlotSet},
+};
+
+impl Claimer {
+    /// Takes over the previous owner's locks in `slots`, and records whether it had proof that it owned them. If a
+    /// third node claims the slots before this runs, it gets neither and must wait before it grants locks.
+    pub(super) fn import_locks_and_proofs(
+        &self,
+        slots: &SlotSet,
+        heard: &SlotSet,
+        ReleasedState { proven, locks, .. }: &ReleasedState,
+        now: Moment,
+    ) {
+        if let Some(locks) = locks.as_ref().filter(|locks| self.locks.has_plausible_fences(locks)) {
+            // If a registry confirms owners, trust only a confirmed owner's list of locks. Otherwise another node may
+            // have granted locks after it.
+            let is_trusted = |slot: &Slot| !self.authority.uses_proofs() || proven.contains(*slot);
+            self.locks.import_locks(&heard.iter().filter(is_trusted).collect(), locks, now);
+        }
+        self.ownership.mark_release_proven(&proven.intersection(slots), now);
+    }
+
+    /// Imports the leases and idempotency results of slots that this node is about to hold (C2).
+    pub(super) fn import_write_state(&self, slots: &SlotSet, carried: &ReleasedState, now: Moment) {
+        let ReleasedState { leased, leases_left, write_outcomes, .. } = carried;
+        self.ownership.inherit_leases(&leased.intersection(slots), now + *leases_left);
+        self.groups.keep_write_state_for_late_groups(slots, carried, now);
+        // The list is newest first. Insert in reverse, so that the newest are evicted last.
+        for write_outcomes in write_outcomes.iter().rev() {
+            if slots.contains(Slot::of(&write_outcomes.group, write_outcomes.key.as_bytes()))
+                && let Ok(group) = self.groups.get(&write_outcomes.group)
+            {
+                group.import_write_outcome(write_outcomes);
+            }
+        }
+    }
+
+    /// Unblocks the keys that the previous owner is still writing, in slots that this node has stopped claiming. The
+    /// previous owner will report the end of those writes to another node.
+    pub(super) fn cancel_inherited_guards(&self, slots: &SlotSet, carried: &ReleasedState) {
+        if !slots.is_empty() {
+            self.keys_in_slots(slots, &carried.guards).for_each(|(group, key)| group.cancel_inherited_guard(key));
+        }
+    }
+
+    /// Returns the keys that belong to `slots`, each with its group.
+    pub(super) fn keys_in_slots<'a>(
+        &self,
+        slots: &SlotSet,
+        keys: &'a [(Arc<str>, Key)],
+    ) -> impl Iterator<Item = (Group, &'a Key)> {
+        let keys = keys.iter().filter(|(group, key)| slots.contains(Slot::of(group, key.as_bytes())));
+        keys.filter_map(|(group, key)| Some((self.groups.get(group).ok()?, key)))
+    }
+}

@@ -1,0 +1,239 @@
+//! [`Claimer`] asks previous owners for the slots that this node has gained, and applies their responses (C1, C5).
+
+mod holders;
+mod inherit;
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep_until};
+
+use super::{NodeState, reconciler::Reconciler};
+use crate::{
+    Excerpt, MemberState, Version,
+    cluster::{Cluster, ContactFailure},
+    group::GroupRegistry,
+    locks::LockOwner,
+    message::{ClaimResponse, ClaimWaiver, PeerError, ReleasedState, SlotCall, SlotReply, SlotsClaim},
+    ownership::{Authority, ClaimProgress, HANDOFF_HOLD_MAX, PurgeExemptions, SlotOwnership, SlotPhase},
+    placement::{Slot, SlotSet},
+    support::{Rule, is_enabled},
+};
+
+/// How long to wait for the response to a claim before retrying.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often a confirmation is sent, once per [`CLAIM_TIMEOUT`]. A node that misses them all has probably left.
+const CONFIRM_TRIES_MAX: u32 = 3;
+
+/// The initial backoff after a failed claim. It doubles each time, with 50% jitter.
+pub(super) const CLAIM_BACKOFF_MIN: Duration = Duration::from_millis(20);
+
+/// The response to a claim, for each set of slots.
+type ClaimAnswers = Vec<(SlotSet, ClaimResponse)>;
+
+/// The result of sending a claim, ordered from best to worst.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ClaimAttempt {
+    Answered,
+    Refused,
+    Unanswered,
+}
+
+/// The new owner's side of a claim.
+pub(crate) struct Claimer {
+    cluster: Arc<Cluster>,
+    ownership: Arc<SlotOwnership>,
+    authority: Arc<Authority>,
+    locks: Arc<LockOwner>,
+    groups: Arc<GroupRegistry>,
+    reconciler: Arc<Reconciler>,
+}
+
+impl Claimer {
+    pub(crate) fn new(state: &NodeState, reconciler: Arc<Reconciler>) -> Self {
+        let NodeState { cluster, ownership, authority, locks, groups, .. } = state.clone();
+        Self { cluster, ownership, authority, locks, groups, reconciler }
+    }
+
+    /// Sends a claim and applies the response.
+    pub(super) async fn claim_from(self: Arc<Self>, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt {
+        let (term, count) = (claim.term, claim.slots.len());
+        match self.cluster.call_peer(&to, SlotCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await {
+            Ok(SlotReply::Claimed(answers, carried)) => {
+                self.cluster.known_members().set_claim_failure(&to, None);
+                if self
+                    .cluster
+                    .view()
+                    .members()
+                    .iter()
+                    .any(|member| member.name == to && member.state == MemberState::Draining)
+                {
+                    self.cluster.known_members().record_answer_in_drain(&to);
+                }
+                tracing::debug!(%to, slots = count, "slots were claimed");
+                if !carried.distrusted.is_empty() {
+                    // This must precede any redirect, or the holder could hand off its stale entries first (H2).
+                    let distrusted = carried.distrusted.difference(&self.ownership.unclaimed());
+                    let now = self.cluster.now();
+                    self.ownership.distrust(&distrusted, now);
+                    // The responder may have served these slots until just now, and the holder does not know its leases.
+                    self.ownership.inherit_leases(&distrusted, now + self.groups.hot_lease());
+                }
+                let (dead_ends, answers) = self.split_off_dead_ends(answers);
+                let sent = self.handle_claim_response(&to, term, answers, &carried).await;
+                if dead_ends.is_empty() {
+                    return sent;
+                }
+                let slots = dead_ends.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
+                // Ask the other members whether they hold these slots. If one does, the claim moves to that member and the
+                // response below is ignored.
+                let undecided = self.find_holders(&slots, |member| member == &*to).await.undecided;
+                let decided = dead_ends.into_iter().map(|(slots, answer)| (slots.difference(&undecided), answer));
+                let decided = decided.filter(|(slots, _)| !slots.is_empty()).collect();
+                let sent = sent.max(self.handle_claim_response(&to, term, decided, &carried).await);
+                if undecided.is_empty() { sent } else { ClaimAttempt::Unanswered }
+            }
+            Ok(_) => ClaimAttempt::Unanswered,
+            Err(error) => {
+                let is_unreachable = matches!(error, PeerError::Unreachable { .. });
+                self.cluster.known_members().set_claim_failure(
+                    &to,
+                    Some(if is_unreachable { ContactFailure::Unreachable } else { ContactFailure::NoResponse }),
+                );
+                tracing::debug!(%to, slots = count, %error, "a claim was not answered");
+                ClaimAttempt::Unanswered
+            }
+        }
+    }
+
+    pub(super) async fn claim_back(&self) {
+        let (view, now) = (self.cluster.view(), self.cluster.now());
+        let is_unreachable =
+            |name: &str| self.cluster.known_members().claim_failure(name) == Some(ContactFailure::Unreachable);
+        let is_unavailable =
+            |name: &str| view.peer(name).is_none_or(|peer| !peer.is_admitted()) || is_unreachable(name);
+        let claimed = self.ownership.claim_back(is_unavailable, self.cluster.next_version(), now);
+        if !claimed.is_empty() {
+            tracing::info!(slots = claimed.len(), "claiming slots back");
+            if self.authority.uses_proofs() {
+                // With a registry, a member that has refused this node either lists it soon or is removed.
+                self.ownership.wait_for_listed_holders(&claimed);
+            }
+            // Unreachable members may keep serving these slots, so reconcile once they are back.
+            let unavailable = view.peers().map(|peer| &peer.member().name).filter(|name| is_unavailable(name));
+            unavailable.for_each(|name| self.reconciler.reconcile_later(name.clone()));
+            self.locks.forget_locks(&claimed);
+            self.groups.drop_slots(claimed.clone()).await;
+            self.ownership.mark_purged(&claimed);
+        }
+    }
+
+    /// Splits a response into the parts that lead to no holder, and the others.
+    fn split_off_dead_ends(&self, answers: ClaimAnswers) -> (ClaimAnswers, ClaimAnswers) {
+        let (mut dead_ends, mut others) = (Vec::new(), Vec::new());
+        for (slots, answer) in answers {
+            let ending = match &answer {
+                ClaimResponse::Released { was_active: false } => slots.clone(),
+                ClaimResponse::Redirect { at, .. } if at == self.cluster.name() => slots.clone(),
+                ClaimResponse::Redirect { .. } => self.ownership.out_of_hops(&slots),
+                ClaimResponse::Released { was_active: true } | ClaimResponse::Refused { .. } => SlotSet::default(),
+            };
+            let rest = slots.difference(&ending);
+            dead_ends.extend((!ending.is_empty()).then(|| (ending, answer.clone())));
+            others.extend((!rest.is_empty()).then_some((rest, answer)));
+        }
+        (dead_ends, others)
+    }
+
+    /// Applies the response from `from` to the claim with this `term`.
+    pub(crate) async fn handle_claim_response(
+        self: &Arc<Self>,
+        from: &Arc<str>,
+        term: Version,
+        mut answers: ClaimAnswers,
+        carried: &ReleasedState,
+    ) -> ClaimAttempt {
+        let view = self.cluster.view();
+        for (_, answer) in &mut answers {
+            if let ClaimResponse::Refused { known, .. }
+            | ClaimResponse::Redirect { waiver: ClaimWaiver { until: known, .. }, .. } = answer
+                && self.cluster.identity().observe(known.reading()).is_err()
+            {
+                return ClaimAttempt::Unanswered;
+            }
+            if matches!(answer, ClaimResponse::Refused { owner: Some(_), .. }) && !is_enabled(Rule::C4Refused) {
+                *answer = ClaimResponse::Released { was_active: false };
+            }
+            // The peer named an owner that this node does not know, so treat the peer itself as the owner. If this node
+            // does not know the peer either, both sides end up serving the slot.
+            if let ClaimResponse::Refused { owner, .. } = answer
+                && owner.as_ref().is_some_and(|owner| view.peer(owner).is_none())
+            {
+                *owner = view.peer(from).map(|_| from.clone());
+            }
+        }
+        let (fresh, now) = (self.cluster.next_version(), self.cluster.now());
+        let is_released = |(_, answer): &&(SlotSet, ClaimResponse)| matches!(answer, ClaimResponse::Released { .. });
+        let released = answers.iter().filter(is_released).fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
+        // Import before becoming the holder. From then on another node may claim the slots, and it must receive this
+        // state too.
+        let answered = answers.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
+        self.import_write_state(&answered, carried, now);
+        // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
+        let awaited = self.ownership.awaiting_response(&answered, from, term);
+        self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.inherit_guard(key));
+        let ClaimProgress {
+            activated,
+            needs_reconciliation,
+            served_by_responder,
+            unaccounted,
+            to_purge,
+            intact,
+            superseded,
+            deferred: leaves,
+            is_refused,
+        } = self.ownership.handle_response(from, term, answers, fresh, now);
+        self.cancel_inherited_guards(&awaited.intersection(&released).difference(&activated), carried);
+        if !leaves.is_empty() {
+            tracing::info!(from = %Excerpt(&from), slots = leaves.len(), "the peer does not list this node as a member yet: leaving the slots with their current holder");
+            self.ownership.publish_phases(&leaves);
+        }
+        if needs_reconciliation {
+            self.reconciler.block_until_reconciled(
+                view.peers().map(|peer| peer.member().name.clone()).collect(),
+                false,
+                now,
+            );
+        }
+        if !activated.is_empty() {
+            self.import_locks_and_proofs(&activated, &served_by_responder, carried, now);
+            self.ownership.inherit_leases(&unaccounted, now + self.groups.hot_lease());
+            if (self.groups.any_lacks_origin() || self.groups.is_expecting_groups()) && is_enabled(Rule::H1Pin) {
+                self.ownership.pin(&served_by_responder, term, now + HANDOFF_HOLD_MAX);
+            }
+            // Strong groups load nothing while a claim is pending, so they have nothing to drop.
+            let is_reading =
+                |slot: &Slot| self.ownership.phase(*slot) == SlotPhase::ReadOnly && !superseded.contains(*slot);
+            let reads = to_purge.iter().filter(is_reading).collect();
+            let kept = PurgeExemptions { proven: reads, intact, ..Default::default() };
+            self.groups.drop_slots_except(to_purge.clone(), kept).await;
+            self.ownership.mark_purged(&to_purge);
+            self.ownership.publish_phases(&activated);
+            tokio::spawn(self.clone().confirm_release(from.clone(), term, activated));
+        }
+        if is_refused { ClaimAttempt::Refused } else { ClaimAttempt::Answered }
+    }
+
+    /// Tells `from` that its release has arrived. If it never hears that, it distrusts this node's entries when the
+    /// slots return to it.
+    async fn confirm_release(self: Arc<Self>, from: Arc<str>, term: Version, slots: SlotSet) {
+        for _ in 0..CONFIRM_TRIES_MAX {
+            let (confirm, deadline) =
+                (SlotCall::Confirm { term, slots: slots.clone() }, Instant::now() + CLAIM_TIMEOUT);
+            if self.cluster.call_peer(&from, confirm, deadline).await.is_ok() {
+                return;
+            }
+            sleep_until(deadline).await;
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! Brings the groups' invalidation marks up to date with those of other members (T2).
+
+use std::{future::ready, sync::Arc};
+
+use futures_util::{StreamExt, stream};
+
+use super::ClaimDriver;
+use crate::{Group, group::FAN_OUT_MAX};
+
+/// The maximum number of attempts to exchange marks with a member.
+const EXCHANGE_TRIES_MAX: usize = 5;
+
+impl ClaimDriver {
+    /// Exchanges the invalidation timestamps of all groups with new members. A member that does not reply catches up
+    /// the next time it reconciles with its peers.
+    pub(crate) async fn sync_marks_with(&self, members: Vec<Arc<str>>) {
+        self.exchange_group_marks(&self.groups.all(), members).await;
+    }
+
+    /// Fetches all members' marks for newly opened groups. A member that stays unreachable is skipped, and reconciled
+    /// when it returns.
+    pub(crate) async fn fetch_initial_marks(self: Arc<Self>) {
+        let groups: Vec<Group> = self.groups.all().into_iter().filter(|group| !group.has_synced_marks()).collect();
+        let members = self.cluster.view().peers().map(|peer| peer.member().name.clone()).collect();
+        self.exchange_group_marks(&groups, members).await;
+        for group in groups {
+            group.set_marks_synced();
+        }
+        self.ownership.work.notify_one();
+    }
+
+    async fn exchange_group_marks(&self, groups: &[Group], members: Vec<Arc<str>>) {
+        let pairs = groups.iter().flat_map(|group| members.iter().map(|member| (group.clone(), member.clone())));
+        let exchanges = pairs.map(|(group, member)| async move {
+            for _ in 0..EXCHANGE_TRIES_MAX {
+                if group.exchange_marks_with(&member).await {
+                    return;
+                }
+                group.back_off_mark_retry().await;
+            }
+            tracing::debug!(%member, group = %group.name(), "failed to exchange invalidation marks with a member");
+        });
+        let exchanges: Vec<_> = exchanges.collect();
+        stream::iter(exchanges).buffer_unordered(FAN_OUT_MAX).for_each(|()| ready(())).await;
+    }
+}

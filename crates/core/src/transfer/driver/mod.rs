@@ -1,0 +1,294 @@
+//! [`ClaimDriver`]: the background task that sends, retries and abandons claims, and starts handoffs.
+
+mod mark_sync;
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    panic::AssertUnwindSafe,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::{FutureExt, future::join_all};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+use super::{
+    NodeState,
+    claimer::{CLAIM_BACKOFF_MIN, ClaimAttempt, Claimer},
+    reconciler::Reconciler,
+    releaser::Releaser,
+};
+use crate::{
+    Group,
+    cluster::{Cluster, ContactFailure},
+    group::GroupRegistry,
+    locks::LockOwner,
+    message::SlotsClaim,
+    ownership::{PurgeExemptions, SlotOwnership},
+};
+
+/// The maximum backoff, which bounds how late a recovered node receives the claim.
+const CLAIM_BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// The driver's polling interval while claims are pending.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The polling interval when nothing is urgent: this node is only asking for slots that peers may keep, or retrying
+/// members that did not say which slots they served.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often this node tries to claim back slots that it owns but has released (C5). Until then they may be unserved,
+/// since the holder's view does not make it the owner.
+pub(crate) const CLAIM_BACK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The delay before asking a member again which slots it served (W5). It may stay unreachable for a long time.
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How many scans of the stores may push entries at once, so that a slow claimer does not hold up the next ones.
+const PUSH_PASSES_MAX: usize = 4;
+
+/// The node that a claim is sent to, and whether the claim is polite, meaning that the node may keep the slots. The two
+/// kinds are retried separately, so that polite claims never delay those that requests are waiting for.
+type ClaimTarget = (Arc<str>, bool);
+
+/// The retry state for one target, which has at most one round of claims in flight.
+struct ClaimRetryState {
+    /// The number of unanswered attempts.
+    failures: u32,
+    /// When to send the next attempt, or `None` while one is in flight.
+    retry_at: Option<Instant>,
+}
+
+/// Records the slots of a claim as in flight until it is dropped.
+struct ClaimInFlight(Arc<ClaimDriver>, usize);
+
+impl ClaimInFlight {
+    fn begin(driver: &Arc<ClaimDriver>, claim: &SlotsClaim) -> Self {
+        Self(driver.clone(), driver.ownership.begin_claim(claim.slots.clone()))
+    }
+}
+
+impl Drop for ClaimInFlight {
+    fn drop(&mut self) {
+        self.0.ownership.end_claim(self.1);
+        if !self.0.cluster.peek_view().is_serving() {
+            // A drain may be waiting for this claim.
+            self.0.ownership.notify_all();
+        }
+    }
+}
+
+/// Decides when to claim, reconcile and hand off.
+pub(crate) struct ClaimDriver {
+    cluster: Arc<Cluster>,
+    ownership: Arc<SlotOwnership>,
+    locks: Arc<LockOwner>,
+    groups: Arc<GroupRegistry>,
+    reconciler: Arc<Reconciler>,
+    claimer: Arc<Claimer>,
+    releaser: Arc<Releaser>,
+}
+
+impl ClaimDriver {
+    pub(crate) fn new(
+        state: &NodeState,
+        reconciler: Arc<Reconciler>,
+        claimer: Arc<Claimer>,
+        releaser: Arc<Releaser>,
+    ) -> Self {
+        let NodeState { cluster, ownership, locks, groups, .. } = state.clone();
+        Self { cluster, ownership, locks, groups, reconciler, claimer, releaser }
+    }
+
+    /// Runs the claim driver until the future is dropped.
+    pub(crate) async fn run(self: &Arc<Self>) {
+        let mut claims_in_flight: JoinSet<(ClaimTarget, ClaimAttempt)> = JoinSet::new();
+        let (mut pushing, mut late, mut background, mut fetching_marks) =
+            (JoinSet::new(), JoinSet::new(), JoinSet::new(), JoinSet::new());
+        // Reconcile immediately with the members that were running before this node started.
+        let (mut reconciling, mut reconcile_at) = (JoinSet::new(), Instant::now());
+        background.spawn(self.reconciler.clone().keep_contact());
+        let mut retries: HashMap<ClaimTarget, ClaimRetryState> = HashMap::new();
+        let (mut claims_back_at, mut giving_up, mut announcing) = (None, JoinSet::new(), JoinSet::new());
+        loop {
+            let now = Instant::now();
+            self.process_claim_timers();
+            let (overdue, misdirected) = (self.claimer.overdue_claims(), self.claimer.claims_on_drained_members());
+            if giving_up.is_empty() && !(overdue.is_empty() && misdirected.is_empty()) {
+                giving_up.spawn(self.claimer.clone().take_over_overdue_slots(overdue, misdirected));
+            }
+            if announcing.is_empty() && self.reconciler.has_takeovers_to_announce() {
+                announcing.spawn(self.reconciler.clone().announce_takeovers());
+            }
+            // Wait for the view change to finish. Under the old view, new members are unreachable and their replies would
+            // be misread.
+            let awaited =
+                if self.cluster.is_changing_view() { Vec::new() } else { self.ownership.take_members_to_reconcile() };
+            if !awaited.is_empty() {
+                let reconciler = self.reconciler.clone();
+                background.spawn(async move { reconciler.reconcile_with_awaited(awaited).await });
+            }
+            let newcomers = self.cluster.known_members().take_newcomers();
+            if !newcomers.is_empty() {
+                let (driver, reconciler, members) = (self.clone(), self.reconciler.clone(), newcomers.clone());
+                background.spawn(async move { driver.sync_marks_with(members).await });
+                background.spawn(async move {
+                    // Members that do not reply are queued for a retry.
+                    reconciler.reconcile_with_all(newcomers).await;
+                });
+                self.ownership.retry_claims_now();
+            }
+            if self.ownership.take_retry_request() {
+                claims_back_at = claims_back_at.map(|_| now);
+                let polite = retries.iter_mut().filter(|((_, is_polite), _)| *is_polite);
+                polite.for_each(|(_, retry)| retry.retry_at = retry.retry_at.map(|_| now));
+            }
+            if reconciling.is_empty() && now >= reconcile_at {
+                let late = self.cluster.take_unreconciled();
+                if !late.is_empty() {
+                    let reconciler = self.reconciler.clone();
+                    reconciling.spawn(async move { reconciler.reconcile_with_all(late).await });
+                }
+            }
+            // Before it claims any slot, a node must learn which tags and groups its peers have invalidated (T2).
+            let lacks_marks = self.groups.is_awaiting_marks();
+            if fetching_marks.is_empty() && lacks_marks {
+                fetching_marks.spawn(self.clone().fetch_initial_marks());
+            }
+            if !self.ownership.has_slots_to_claim_back() {
+                claims_back_at = None;
+            } else if *claims_back_at.get_or_insert(now + CLAIM_BACK_INTERVAL) <= now {
+                claims_back_at = Some(now + CLAIM_BACK_INTERVAL);
+                self.claimer.claim_back().await;
+            }
+            let asks = if lacks_marks { Vec::new() } else { self.ownership.claims_to_send() };
+            self.cluster.known_members().retain_claim_failures(|name| asks.iter().any(|(to, _)| **to == *name));
+            retries.retain(|(to, is_polite), retry| {
+                let is_pending =
+                    |(target, claim): &(Arc<str>, SlotsClaim)| target == to && claim.is_polite == *is_polite;
+                // After a refusal, a claim starts over at the first node it was sent to, and is soon redirected to this
+                // target again. Keep the target's backoff until then.
+                retry.retry_at.is_none_or(|at| now < at && retry.failures == 0) || asks.iter().any(is_pending)
+            });
+            let mut by_target: BTreeMap<ClaimTarget, Vec<SlotsClaim>> = BTreeMap::new();
+            asks.into_iter().for_each(|(to, claim)| by_target.entry((to, claim.is_polite)).or_default().push(claim));
+            for (id, claims) in by_target {
+                let retry = retries.entry(id.clone()).or_insert(ClaimRetryState { failures: 0, retry_at: Some(now) });
+                if retry.retry_at.is_some_and(|at| at <= now) {
+                    retry.retry_at = None;
+                    let send = |claim| {
+                        let in_flight = ClaimInFlight::begin(self, &claim);
+                        let sent =
+                            AssertUnwindSafe(self.claimer.clone().claim_from(id.0.clone(), claim)).catch_unwind();
+                        async move {
+                            let _in_flight = in_flight;
+                            sent.await.unwrap_or(ClaimAttempt::Unanswered)
+                        }
+                    };
+                    let attempts = join_all(claims.into_iter().map(send));
+                    claims_in_flight
+                        .spawn(async move { (id, attempts.await.into_iter().fold(ClaimAttempt::Answered, Ord::max)) });
+                }
+            }
+            if pushing.len() < PUSH_PASSES_MAX {
+                let handoffs = self.ownership.take_handoffs(self.cluster.now());
+                if !handoffs.is_empty() {
+                    pushing.spawn(self.releaser.clone().push(handoffs));
+                }
+            }
+            let delay = self.claim_poll_delay();
+            tokio::select! {
+                () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
+                () = self.ownership.work.notified() => {}
+                Some(remainder) = pushing.join_next() => {
+                    for remainder in remainder.into_iter().flatten() {
+                        late.spawn(self.releaser.clone().deliver_remaining_entries(remainder));
+                    }
+                    if late.is_empty() && pushing.is_empty() {
+                        self.ownership.finish_handoffs();
+                    }
+                }
+                Some(_) = late.join_next() => {
+                    if late.is_empty() && pushing.is_empty() {
+                        self.ownership.finish_handoffs();
+                    }
+                }
+                Some(_) = background.join_next() => {}
+                Some(_) = fetching_marks.join_next() => {}
+                Some(_) = giving_up.join_next() => {}
+                Some(_) = announcing.join_next() => {}
+                Some(_) = reconciling.join_next() => reconcile_at = Instant::now() + RECONCILE_INTERVAL,
+                Some(sent) = claims_in_flight.join_next() => {
+                    let Ok((id, sent)) = sent else { continue };
+                    let Some(retry) = retries.get_mut(&id) else { continue };
+                    match sent {
+                        ClaimAttempt::Answered => drop(retries.remove(&id)),
+                        ClaimAttempt::Refused => {
+                            let delay = if id.1 { CLAIM_BACK_INTERVAL } else { CLAIM_BACKOFF_MIN };
+                            (retry.retry_at, retry.failures) = (Some(Instant::now() + delay), 0);
+                        }
+                        ClaimAttempt::Unanswered => {
+                            let doubled = CLAIM_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(retry.failures)).min(CLAIM_BACKOFF_MAX);
+                            retry.failures = retry.failures.saturating_add(1);
+                            let jitter = self.cluster.with_rng(|rng| 0.5 + rng.f64() / 2.0);
+                            retry.retry_at = Some(Instant::now() + doubled.mul_f64(jitter));
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns how long the driver may sleep, or `None` to sleep until it is notified.
+    pub(crate) fn claim_poll_delay(&self) -> Option<Duration> {
+        let ownership = &self.ownership;
+        if ownership.is_claiming() || ownership.has_handoffs() || ownership.is_reconciling() {
+            Some(POLL_INTERVAL)
+        } else if ownership.has_slots_to_claim_back() || self.cluster.known_members().has_unreconciled() {
+            Some(IDLE_POLL_INTERVAL)
+        } else {
+            ownership.next_deadline().map(|end| end.since(self.cluster.now()))
+        }
+    }
+
+    /// Processes expired timers: reconciliation waits, late claims, grace periods and handoff windows.
+    fn process_claim_timers(self: &Arc<Self>) {
+        let now = self.cluster.now();
+        // A removed member may still be running, so it gets the full timeout unless it is known to be unreachable.
+        let lost = |name: &str| {
+            self.cluster.link_to(name).is_none()
+                || self.cluster.known_members().claim_failure(name) == Some(ContactFailure::Unreachable)
+        };
+        self.locks.shorten_startup_quiet_period();
+        self.ownership.expire_reconciliation(now);
+        self.ownership.take_late_members().into_iter().for_each(|member| self.reconciler.reconcile_later(member));
+        self.ownership.mark_late_claims(lost, now);
+        let stopped = self.ownership.expire_grace_periods(now);
+        if !stopped.is_empty() {
+            self.groups.all().iter().for_each(|group| group.detach(&stopped));
+        }
+        self.ownership.close_expired_windows(now, || self.groups.all().iter().for_each(Group::clear_tombstones));
+        let (forgotten, unclaimed) = self.ownership.expire_retained(now);
+        if !forgotten.is_empty() {
+            let this = self.clone();
+            tokio::spawn(async move {
+                let kept = PurgeExemptions {
+                    intact: unclaimed,
+                    keeps_stand_in_copies: true,
+                    is_overdue: true,
+                    ..Default::default()
+                };
+                this.groups.drop_slots_except(forgotten.clone(), kept).await;
+                this.ownership.mark_purged(&forgotten);
+            });
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn claimer(&self) -> &Arc<Claimer> {
+        &self.claimer
+    }
+}

@@ -1,0 +1,45 @@
+//! Moves slots between nodes, with their entries, locks and unflushed writes (C1 to C6, H1, W5).
+//!
+//! `ownership` decides each transition. The parts here add the messages and timers, and apply the decisions to the
+//! groups, the locks and the journal.
+//!
+//! - [`ViewChanger`] applies a new member list.
+//! - [`Claimer`] asks for gained slots, and [`Releaser`] answers and hands their entries off.
+//! - [`Reconciler`] finds and repairs the slots that two nodes served during a pause or partition.
+//! - [`ClaimDriver`] is the background task that runs those three.
+//! - [`ProofFollower`] receives the registry's proofs.
+
+mod claimer;
+mod driver;
+mod proofs;
+mod reconciler;
+mod releaser;
+mod view_change;
+
+use std::sync::Arc;
+
+#[cfg(test)]
+pub(crate) use self::driver::CLAIM_BACK_INTERVAL;
+pub(crate) use self::{
+    claimer::Claimer, driver::ClaimDriver, proofs::ProofFollower, reconciler::Reconciler, releaser::Releaser,
+    view_change::ViewChanger,
+};
+use crate::{
+    cluster::Cluster,
+    group::GroupRegistry,
+    locks::LockOwner,
+    ownership::{Authority, SlotGate, SlotOwnership},
+    replication::WriteBehind,
+};
+
+/// The state that a moving slot affects. Each part of this layer keeps only the handles that it needs.
+#[derive(Clone)]
+pub(crate) struct NodeState {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) ownership: Arc<SlotOwnership>,
+    pub(crate) authority: Arc<Authority>,
+    pub(crate) gate: Arc<SlotGate>,
+    pub(crate) locks: Arc<LockOwner>,
+    pub(crate) groups: Arc<GroupRegistry>,
+    pub(crate) write_behind: Arc<WriteBehind>,
+}

@@ -1,0 +1,286 @@
+//! Detects that peers may have served this node's slots during a pause or partition (A1, W5).
+//!
+//! A paused node may have been removed from the cluster and replaced. Its clock keeps running, so it notices the gap
+//! and checks with its peers before it serves again. Similarly, when a member appears in the view, the node
+//! *reconciles* with it: it asks which slots that member served while their views differed.
+
+mod duplicate_name;
+mod pause_check;
+mod takeovers;
+
+use std::{future::ready, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, sleep};
+
+use self::pause_check::CHECK_TIMEOUT;
+use super::NodeState;
+use crate::{
+    Excerpt, Moment,
+    cluster::{Cluster, ContactFailure, REPORT_TTL},
+    group::GroupRegistry,
+    locks::LockOwner,
+    message::{PeerError, SlotCall, SlotReply},
+    ownership::{Authority, PurgeExemptions, ReconcileOutcome, SlotGate, SlotOwnership},
+    placement::{Slot, SlotSet},
+    replication::WriteBehind,
+    types::CONCURRENT_CALLS_MAX,
+};
+
+/// How often to check that a peer has responded recently.
+const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long to wait for a reconciliation reply before retrying.
+const RECONCILE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The delay before retrying a reconciliation that is blocking requests.
+const RECONCILE_BACKOFF: Duration = Duration::from_millis(10);
+
+/// The result of reconciling with one member.
+struct ReconcileStatus {
+    /// How long this node has been in that member's view, or `None` if it was removed.
+    member_for: Option<Duration>,
+    /// Whether this node is still claiming some of the reported slots from a third node. If so, it must ask the member
+    /// again afterwards.
+    is_premature: bool,
+}
+
+/// A peer's reply to a reconciliation request.
+struct ReconcileReport {
+    /// When the request was sent.
+    sent: Moment,
+    /// How long this node has been in the peer's view, or `None` if it was removed.
+    member_for: Option<Duration>,
+    /// The slots that the peer served.
+    slots: SlotSet,
+}
+
+/// Asks members which slots they served, and answers that question.
+pub(crate) struct Reconciler {
+    cluster: Arc<Cluster>,
+    ownership: Arc<SlotOwnership>,
+    authority: Arc<Authority>,
+    gate: Arc<SlotGate>,
+    locks: Arc<LockOwner>,
+    groups: Arc<GroupRegistry>,
+    write_behind: Arc<WriteBehind>,
+}
+
+impl Reconciler {
+    pub(crate) fn new(state: &NodeState) -> Self {
+        let NodeState { cluster, ownership, authority, gate, locks, groups, write_behind } = state.clone();
+        Self { cluster, ownership, authority, gate, locks, groups, write_behind }
+    }
+
+    /// Probes a random peer when this node's membership confirmation is about to expire.
+    pub(super) async fn refresh_contact(&self) {
+        if self.cluster.contact().is_alone() && self.cluster.peek_view().peers().next().is_some() {
+            // Peers joined while the last check concluded that this node was alone.
+            self.cluster.contact().set_has_peers(true, self.cluster.now());
+        }
+        let (now, expires_at) = (self.cluster.now(), self.cluster.contact().expires_at());
+        if self.cluster.contact().is_alone() || now < expires_at.before(self.cluster.contact().validity() / 2) {
+            return;
+        }
+        if now >= expires_at {
+            return self.gate.confirm_membership().await;
+        }
+        let view = self.cluster.view();
+        let admitted: Vec<_> = view.peers().filter(|peer| peer.is_admitted()).collect();
+        if let Some(peer) = self.cluster.with_rng(|rng| rng.choice(&admitted).copied().cloned()) {
+            if peer.probe(Instant::now() + CHECK_TIMEOUT).await {
+                self.cluster.contact().record_response(now);
+            } else {
+                // The peer may just be busy. Check it in the background, so that the next probe is not delayed.
+                tokio::spawn(async move { peer.check_health().await });
+            }
+        }
+    }
+
+    /// Asks `members` which slots they served while their views differed, and claims the ones that this node owns (W5).
+    /// Schedules a retry if a member does not reply or a slot is still being claimed elsewhere.
+    ///
+    /// Returns, for each member that replied, how long this node has been in its view.
+    pub(super) async fn reconcile_with_all(&self, members: Vec<Arc<str>>) -> Vec<Option<Duration>> {
+        let reconcile = |member: Arc<str>| async move { self.reconcile_with(&member).await };
+        let replies = stream::iter(members).map(reconcile).buffer_unordered(CONCURRENT_CALLS_MAX);
+        replies.filter_map(|reply| ready(reply.ok().map(|status| status.member_for))).collect().await
+    }
+
+    async fn reconcile_with(&self, from: &Arc<str>) -> Result<ReconcileStatus, ContactFailure> {
+        let report = if from == self.cluster.name() {
+            // Another incarnation has taken this name, so this one is not a member and owns nothing.
+            let report = |()| ReconcileReport { sent: self.cluster.now(), member_for: None, slots: SlotSet::default() };
+            self.give_back().await.map(report)
+        } else {
+            self.send_reconcile_request(from.clone(), RECONCILE_TIMEOUT).await
+        };
+        let ReconcileReport { slots, sent, member_for } = match report {
+            Ok(report) => report,
+            Err(failure) => {
+                self.reconcile_later(from.clone());
+                return Err(failure);
+            }
+        };
+        // The member may have taken these slots while it could not reach this node, so no claim ever arrived. Stop
+        // flushing their writes to the origin.
+        self.write_behind.stop_flushing_inactive_slots(&slots.intersection(&self.ownership.lost()));
+        if !slots.is_disjoint(&self.ownership.unclaimed()) {
+            self.cluster.known_members().record_overlap(from);
+            self.ownership.forbid_resuming();
+        }
+        let view = self.cluster.view();
+        let (mine, others): (Vec<Slot>, Vec<Slot>) = slots.iter().partition(|slot| view.is_mine(*slot, &[]));
+        // A view change in progress has resumed such a slot, and the next reply is judged under its view.
+        if others.iter().any(|slot| self.ownership.holds(*slot)) {
+            self.reconcile_later(from.clone());
+        }
+        let is_theirs = |slot: &Slot| view.owner(*slot, &[]).is_some_and(|owner| owner.name == *from);
+        let held = others.into_iter().filter(|slot| !is_theirs(slot)).collect();
+        self.cluster.known_members().record_held_slots(from, held, self.cluster.now());
+        let mine: SlotSet = mine.into_iter().collect();
+        let was_partitioned = member_for.is_none_or(|time| time < REPORT_TTL || time == Duration::MAX);
+        let ReconcileOutcome { is_complete, is_premature, .. } =
+            self.claim_contested_slots((from, sent), &mine, was_partitioned).await;
+        if !is_complete {
+            self.reconcile_later(from.clone());
+        }
+        Ok(ReconcileStatus { member_for, is_premature })
+    }
+
+    /// Claims the slots in `mine` from a peer that also served them, according to its reply to a request sent at
+    /// `sent`.
+    ///
+    /// If the peer was partitioned from this node, its side may have served any slot, including on a node that has
+    /// since died. This node then starts a new term for its other slots too, and drops their entries unless the group
+    /// has no origin.
+    pub(super) async fn claim_contested_slots(
+        &self,
+        (from, sent): (&Arc<str>, Moment),
+        mine: &SlotSet,
+        was_partitioned: bool,
+    ) -> ReconcileOutcome {
+        let others = if was_partitioned && !mine.is_empty() {
+            self.ownership.unclaimed().difference(mine)
+        } else {
+            SlotSet::default()
+        };
+        let proven = self.authority.exclusive_slots(&mine.union(&others));
+        let reconcile =
+            || self.ownership.reconcile(mine, &others, (from, sent), self.cluster.next_version(), self.cluster.now());
+        let outcome = self.write_behind.stop_flushing_renewed(reconcile, |outcome| &outcome.renewed);
+        let slots = &outcome.claimed;
+        // The other node may have flushed this node's records, and newer ones after them.
+        self.write_behind.stop_flushing_inactive_slots(mine);
+        if !slots.is_empty() {
+            tracing::info!(from = %Excerpt(&from), slots = slots.len(), "claiming slots that another node also served");
+            let dirty = slots.union(&outcome.renewed);
+            let kept = PurgeExemptions { proven, intact: others, ..Default::default() };
+            self.groups.drop_slots_except(dirty.clone(), kept).await;
+            self.ownership.mark_purged(&dirty);
+            self.ownership.publish_phases(&outcome.renewed);
+        }
+        outcome
+    }
+
+    /// Asks `members` which slots they served, while this node's requests wait for the replies. Requests stop waiting
+    /// for an unreachable member, which is asked again later.
+    pub(super) async fn reconcile_with_awaited(&self, members: Vec<Arc<str>>) {
+        let reconcile = async |member: Arc<str>| {
+            while let Some(call) = self.ownership.pending_round(&member) {
+                match self.reconcile_with(&member).await {
+                    Ok(ReconcileStatus { is_premature: false, .. }) | Err(ContactFailure::Unreachable) => {
+                        self.ownership.mark_reconciled(&member, call);
+                    }
+                    Ok(_) | Err(ContactFailure::NoResponse) => sleep(RECONCILE_BACKOFF).await,
+                }
+            }
+        };
+        stream::iter(members).for_each_concurrent(CONCURRENT_CALLS_MAX, reconcile).await;
+    }
+
+    async fn send_reconcile_request(&self, from: Arc<str>, wait: Duration) -> Result<ReconcileReport, ContactFailure> {
+        let (view, sent) = (self.cluster.view(), self.cluster.now());
+        let is_theirs = |slot| view.owner(slot, &[]).is_some_and(|owner| owner.name == from);
+        let served_your_slots = self.cluster.known_members().needs_overlap_notice(&from)
+            && self.ownership.lost().union(&self.ownership.abandoned()).iter().any(is_theirs);
+        let call = SlotCall::Reconcile { served_your_slots, is_starting: self.ownership.is_starting() };
+        match self.cluster.call_peer(&from, call, Instant::now() + wait).await {
+            Ok(SlotReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }) => {
+                self.locks.record_earlier_locks(&from, incarnation, earlier_locks);
+                if served_your_slots {
+                    self.cluster.known_members().mark_overlap_notice_sent(&from);
+                }
+                // Ignore the member's claims on slots that were handed to this node: they will be redirected here.
+                let slots = slots.difference(&self.ownership.acquired_by_release(&claimed));
+                Ok(ReconcileReport { sent, member_for, slots })
+            }
+            Ok(_) => Err(ContactFailure::NoResponse),
+            Err(error) => {
+                tracing::debug!(%from, %error, "a reconciliation request failed");
+                let is_unreachable = matches!(error, PeerError::Unreachable { sent: false, .. });
+                Err(if is_unreachable { ContactFailure::Unreachable } else { ContactFailure::NoResponse })
+            }
+        }
+    }
+
+    /// Handles a request sent by a peer's [`reconcile_with_all`](Self::reconcile_with_all).
+    pub(crate) fn handle_reconcile_request(
+        &self,
+        from: &Arc<str>,
+        incarnation: u32,
+        served_our_slots: bool,
+        is_starting: bool,
+    ) -> SlotReply {
+        let now = self.cluster.now();
+        self.cluster.known_members().record_reconcile_request(from, incarnation, served_our_slots);
+        // The name is untrusted input, so only schedule work for members.
+        let is_member = self.cluster.peek_view().members().position(from).is_some();
+        if served_our_slots && is_member {
+            self.ownership.retry_claims_now();
+            self.block_until_reconciled(vec![from.clone()], false, now);
+        }
+        let (mut slots, mut claimed) =
+            self.ownership.report_slots(self.cluster.name(), (from, is_member), is_starting, now);
+        if !is_starting && (!is_member || self.cluster.was_partitioned_from(from)) {
+            // Their claimer may have given up when the partition healed, and then no node reports holding them.
+            // If only the confirmation was lost and the requester has got them by a release since, it ignores them.
+            let in_transit = self.ownership.in_transit_to_others(from).union(&self.ownership.abandoned());
+            (slots, claimed) = (slots.union(&in_transit), claimed.union(&in_transit));
+        }
+        let earlier_locks = if is_member { self.locks.earlier_locks_left(from, incarnation) } else { None };
+        let member_for = self.cluster.known_members().member_for(from, incarnation, self.cluster.now());
+        let incarnation = self.cluster.identity().incarnation();
+        SlotReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }
+    }
+
+    /// Blocks requests until `members` have said which slots they served (W5). Fetches that are already running may
+    /// return stale values, so no new caller may join them.
+    pub(crate) fn block_until_reconciled(&self, members: Vec<Arc<str>>, is_starting: bool, now: Moment) {
+        if members.is_empty() {
+            return;
+        }
+        self.ownership.start_reconciliation(members, is_starting, now);
+        let held = self.ownership.unclaimed();
+        self.groups.all().iter().for_each(|group| group.detach(&held));
+    }
+
+    /// Queues member `name` to be asked which slots it served.
+    pub(crate) fn reconcile_later(&self, name: Arc<str>) {
+        self.cluster.known_members().queue_for_reconciliation(name);
+        self.ownership.work.notify_one();
+    }
+
+    pub(super) async fn keep_contact(self: Arc<Self>) {
+        loop {
+            let mut changed = self.ownership.changes();
+            self.refresh_contact().await;
+            if self.cluster.contact().is_alone() {
+                // Sleep until the view changes. This cannot fail, because the node owns the sender.
+                drop(changed.changed().await);
+            } else {
+                sleep(CONTACT_INTERVAL).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Makes up for a takeover whose two sides did not find each other by reconciling (W5).
+//!
+//! A node that takes a slot from a silent peer may serve it at the same time as that peer. When the peer returns, it
+//! normally claims the slot back, and each side distrusts the other's entries. But that evidence is part of the slot's
+//! state, so it can get lost if the slot moves again while the views still differ:
+//!
+//! 1. `a` replaces the cut-off `d` and acknowledges a write.
+//! 2. The partition heals, and `d` drains before it lists `a`. It hands its old value to `c`.
+//! 3. `a` sees the drain last. By then nobody has a reason to ask it.
+//!
+//! So the taker also remembers the slots by peer, which no move erases. Once the peer has been back and all members
+//! share a view, it tells them all to distrust those slots that it has not handed back.
+
+use std::{future::ready, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, sleep};
+
+use super::Reconciler;
+use crate::{
+    Error, ErrorKind, View,
+    message::{PeerError, SlotCall},
+    ownership::{CLAIM_WAIT, PurgeExemptions},
+    placement::SlotSet,
+    types::CONCURRENT_CALLS_MAX,
+};
+
+/// How long a member has to reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The delay before the members are asked again whether they share a view.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Reconciler {
+    /// Returns whether this node has taken slots from a member that has since been listed again.
+    pub(crate) fn has_takeovers_to_announce(&self) -> bool {
+        !self.cluster.known_members().due_takeovers().is_empty()
+    }
+
+    /// Makes one attempt to announce the takeovers from members that have returned.
+    pub(crate) async fn announce_takeovers(self: Arc<Self>) {
+        let view = self.cluster.view();
+        // Ask without slots first. Otherwise each retry would purge them again on the members that do agree.
+        if self.tell_members(&view, &SlotSet::default()).await {
+            // Let the last confirmations arrive.
+            sleep(CLAIM_WAIT).await;
+            let taken = self.cluster.known_members().due_takeovers();
+            let all = taken.iter().fold(SlotSet::default(), |all, (_, slots)| all.union(slots));
+            if all.is_empty() || self.tell_members(&view, &all).await {
+                for (member, slots) in taken {
+                    match view.members().position(&member) {
+                        Some(_) => self.cluster.known_members().forget_takeover(&member, &slots),
+                        // It has missed the news, and may still be serving the slots.
+                        None => self.cluster.known_members().postpone_takeover(&member),
+                    }
+                }
+                return;
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+
+    /// Sends `slots` to all members, including this node. Returns whether all of them are settled under `view`.
+    async fn tell_members(self: &Arc<Self>, view: &View, slots: &SlotSet) -> bool {
+        let tell = |member: Arc<str>| async move {
+            let call = SlotCall::TookOver { view: view.digest(), slots: slots.clone() };
+            match self.cluster.call_peer(&member, call, Instant::now() + REPLY_TIMEOUT).await {
+                Ok(_) => true,
+                // Older releases reject the call.
+                Err(PeerError::Remote(error)) => error.is_invalid(),
+                Err(_) => false,
+            }
+        };
+        let members: Vec<_> = view.peers().map(|peer| peer.member().name.clone()).collect();
+        let replies = stream::iter(members).map(tell).buffer_unordered(CONCURRENT_CALLS_MAX);
+        // This node goes last, so that it also notices a view change during the round.
+        replies.all(ready).await && self.handle_takeover(view.digest(), slots).is_ok()
+    }
+
+    /// Handles the news that two nodes may have served `slots` at once. Groups with an origin reload them, and no locks
+    /// are granted in them until those of both nodes have expired.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless this node is settled under the view with this digest. Until then, the slots may still be moving.
+    pub(crate) fn handle_takeover(self: &Arc<Self>, view: u64, slots: &SlotSet) -> Result<(), Error> {
+        // Not `has_all_its_slots`, or the purges of two announcements could make each other fail.
+        let is_moving =
+            self.cluster.is_changing_view() || !self.gate.is_settled() || self.ownership.has_slots_to_claim_back();
+        if self.cluster.peek_view().digest() != view || is_moving {
+            return Err(Error::new(ErrorKind::OwnerUnreachable, "the members have not settled under one view yet"));
+        }
+        if !slots.is_empty() {
+            tracing::info!(slots = slots.len(), "reloading slots that two nodes may have served at once");
+            // The new term makes this node fetch the other side's write-behind records.
+            let distrust = || self.ownership.distrust_held(slots, self.cluster.next_version(), self.cluster.now());
+            let (held, renewed) = self.write_behind.stop_flushing_renewed(distrust, |(_, renewed)| renewed);
+            let (this, slots) = (self.clone(), slots.clone());
+            // Proofs protect strong groups, and groups without an origin have nothing better.
+            let kept = PurgeExemptions { proven: slots.clone(), intact: slots.clone(), ..PurgeExemptions::default() };
+            // Reply at once. A large purge could outlast the call, and would then be repeated for ever.
+            tokio::spawn(async move {
+                this.groups.drop_slots_except(slots, kept).await;
+                this.ownership.mark_purged(&held);
+                this.ownership.publish_phases(&renewed);
+            });
+        }
+        Ok(())
+    }
+}

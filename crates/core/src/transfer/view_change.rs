@@ -1,0 +1,224 @@
+//! [`ViewChanger`] applies a member list: it stops serving the lost slots, and starts to claim the gained ones.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{NodeState, reconciler::Reconciler};
+use crate::{
+    Error, Member, Members, Moment, View,
+    cluster::{Cluster, NewMembers, ServingStatus},
+    group::GroupRegistry,
+    locks::LockOwner,
+    ownership::{Authority, PurgeExemptions, SlotOwnership},
+    placement::{Slot, SlotSet},
+    support::{Rule, is_enabled},
+};
+
+/// Applies member lists, one at a time.
+pub(crate) struct ViewChanger {
+    cluster: Arc<Cluster>,
+    ownership: Arc<SlotOwnership>,
+    authority: Arc<Authority>,
+    locks: Arc<LockOwner>,
+    groups: Arc<GroupRegistry>,
+    reconciler: Arc<Reconciler>,
+}
+
+impl ViewChanger {
+    pub(crate) fn new(state: &NodeState, reconciler: Arc<Reconciler>) -> Self {
+        let NodeState { cluster, ownership, authority, locks, groups, .. } = state.clone();
+        Self { cluster, ownership, authority, locks, groups, reconciler }
+    }
+
+    /// Takes the slots of the node's first view.
+    pub(crate) fn enter_first_view(&self) {
+        let Self { cluster, ownership, .. } = self;
+        let (view, now, known) = (cluster.view(), cluster.now(), cluster.known_members());
+        let owned = ownership.lose_unowned_slots(|slot| view.is_mine(slot, &[]), |_| false, now, Duration::ZERO);
+        // Ask for each slot from the member that would have served it while this node was down (C1).
+        let stand_in = |slot| view.stand_in(slot, &[]).map(|member| member.name.clone());
+        let previous = |slot| if cluster.uses_claims() { stand_in(slot) } else { None };
+        // Members with zero weight never own keys.
+        let others = || view.peers().map(|peer| peer.member()).filter(|member| member.weight > 0);
+        if cluster.uses_claims() && view.is_serving() && !others().any(Member::takes_keys) {
+            ownership.start_reconciliation(others().map(|member| member.name.clone()), true, now);
+        }
+        ownership.gain(&owned, previous, cluster.next_version(), now, true);
+        // Existing members may have served any slot, for example if they saw all their peers as joining.
+        let existing = known.record_view(view.members(), ServingStatus::NotYet, now).all;
+        for name in existing.into_iter().filter(|name| name != cluster.name()) {
+            known.queue_for_reconciliation(name);
+        }
+        self.locks.set_tag(known.rank(cluster.name()));
+    }
+
+    /// Replaces the current view with one of `members`, unless they are unchanged.
+    pub(crate) fn change_view(&self, members: Members) -> Result<(), Error> {
+        let _changing = self.cluster.begin_view_change();
+        let old = self.cluster.view();
+        if old.members() == &members {
+            return Ok(());
+        }
+        let new = self.cluster.next_view(&old, members)?;
+        tracing::info!(members = new.members().len(), digest = format_args!("{:016x}", new.digest()), "view changed");
+        let new = Arc::new(new);
+        let ownership = &self.ownership;
+        self.record_departures(&old, &new, self.cluster.now());
+        // Start reconciliation before any request is served under the new view.
+        let (newcomers, must_reconcile) = self.record_arrivals(&old, &new, self.cluster.now());
+        // Stop serving hits for slots that are moving in or out. This node serves a lost slot a little longer, because
+        // the new owner may not have this view yet. It stops at once if it was removed from the cluster, or if the new
+        // owner may have been serving the slot all along.
+        let allows_grace = new.contains_self() && !must_reconcile;
+        let grace = if self.cluster.uses_claims() && allows_grace { self.groups.hot_lease() } else { Duration::ZERO };
+        self.authority.save_proof_for_lost_slots(|slot| !new.is_mine(slot, &[]));
+        let is_member = |name: &str| new.members().position(name).is_some();
+        if allows_grace {
+            ownership.resume(|slot| new.is_mine(slot, &[]), || self.cluster.next_version(), self.cluster.now());
+        } else {
+            ownership.forbid_resuming();
+        }
+        let mut gained =
+            ownership.lose_unowned_slots(|slot| new.is_mine(slot, &[]), is_member, self.cluster.now(), grace);
+        if self.groups.any_lacks_origin() && is_enabled(Rule::H1Back) {
+            gained = gained.difference(&ownership.expect_back(
+                &gained,
+                is_member,
+                self.cluster.next_version(),
+                self.cluster.now(),
+            ));
+        }
+        // Fetches that start after this line see the new view. Earlier ones are dealt with per group below.
+        self.cluster.publish_view(&new);
+        self.locks.redirect_lock_waiters(|slot| !new.is_mine(slot, &[]));
+        self.locks.forget_locks(&gained);
+        // Slots that return before any peer has claimed them keep their entries.
+        let intact = if old.is_serving() { gained.intersection(&ownership.lost()) } else { SlotSet::default() };
+        let kept = PurgeExemptions { intact, ..PurgeExemptions::default() };
+        for group in self.groups.all() {
+            group.change_view(&old, &new);
+            if is_enabled(Rule::W4) {
+                group.drop_slots_except(&gained, &kept);
+            }
+            if !self.cluster.uses_claims() {
+                group.drop_unowned_entries(&new);
+            }
+        }
+        ownership.keep_intact(kept.intact);
+        self.gain_slots(&gained, &old);
+        self.finish_view_change(&new, &newcomers);
+        Ok(())
+    }
+
+    /// Records the members of a new view. Blocks requests until those that may have served this node's slots have said
+    /// which slots they served.
+    ///
+    /// Normally this node waits for members that it did not know before. If it is starting to serve, it waits for all
+    /// that were not serving in the old view. Returns the new members and whether requests are blocked.
+    fn record_arrivals(&self, old: &View, new: &View, now: Moment) -> (Vec<Arc<str>>, bool) {
+        let known = self.cluster.known_members();
+        let was_serving =
+            |name: &str| old.members().position(name).is_some_and(|index| old.members()[index].takes_keys());
+        let is_starting = new.is_serving() && !old.is_serving();
+        let status = match (old.is_serving(), new.is_serving()) {
+            (true, _) => ServingStatus::AlreadyServing,
+            (false, true) => ServingStatus::Starting,
+            (false, false) => ServingStatus::NotYet,
+        };
+        let NewMembers { mut all, unreconciled: mut unknown } = known.record_view(new.members(), status, now);
+        self.locks.set_tag(known.rank(self.cluster.name()));
+        if !self.cluster.uses_claims() {
+            return (Vec::new(), false);
+        }
+        all.retain(|name| name != self.cluster.name());
+        unknown.retain(|name| name != self.cluster.name());
+        if is_starting {
+            let others = new.members().iter().filter(|member| member.weight > 0 && member.name != *self.cluster.name());
+            unknown = others.map(|member| &member.name).filter(|name| !was_serving(name)).cloned().collect();
+        }
+        // Do not block again for a member that already failed to respond. It is retried in the background.
+        unknown.retain(|name| is_starting || !known.is_unreconciled(name));
+        let must_wait = !unknown.is_empty();
+        self.reconciler.block_until_reconciled(unknown, is_starting, now);
+        (all, must_wait)
+    }
+
+    /// Queues the new members to be asked which slots they served. Also drops cached copies if the view lists another
+    /// process under this node's name.
+    fn finish_view_change(&self, view: &View, newcomers: &[Arc<str>]) {
+        self.cluster.known_members().mark_newcomers(newcomers);
+        let now = self.cluster.now();
+        let has_others = self.cluster.uses_claims() && view.peers().next().is_some();
+        self.cluster.contact().set_has_peers(has_others, now);
+        // Notify even if no slot has moved.
+        self.ownership.notify_all();
+        if view.has_duplicate_name() {
+            // Peers now send invalidations to the other process with this name, so copies cached here would go stale.
+            // Keep only the entries of slots that this node still holds, which that process will ask for.
+            let others = Slot::all().collect::<SlotSet>().difference(&self.ownership.unclaimed());
+            for group in self.groups.all() {
+                group.detach_all_flights();
+                group.drop_slots(&others);
+            }
+            self.reconciler.reconcile_later(self.cluster.name().clone());
+        }
+    }
+
+    /// Starts claiming `slots`, which other nodes owned in the `old` view.
+    fn gain_slots(&self, slots: &SlotSet, old: &View) {
+        let (ownership, now) = (&self.ownership, self.cluster.now());
+        if !self.cluster.uses_claims() {
+            return ownership.gain(slots, |_| None, self.cluster.next_version(), now, false);
+        }
+        let (new, reports) = (self.cluster.view(), self.cluster.known_members().reported_holders(now));
+        let holder = |slot| reports.iter().find(|(_, slots)| slots.contains(slot)).map(|(name, _)| name.clone());
+        let owner = |slot| {
+            let owner = old.owner(slot, &[]).map(|member| member.name.clone());
+            // Another node may have taken over before this one learned that the owner had left.
+            let has_departed = owner.as_ref().is_some_and(|owner| new.members().position(owner).is_none());
+            if has_departed { holder(slot).or(owner) } else { owner }
+        };
+        let from_other_incarnation =
+            |slot: &_| old.has_duplicate_name() && owner(*slot).as_ref() == Some(self.cluster.name());
+        let inherited: SlotSet = slots.iter().filter(from_other_incarnation).collect();
+        let other_owner = |slot| owner(slot).filter(|owner| owner != self.cluster.name());
+        let has_other_holder = |slot: &Slot| owner(*slot).as_ref() != old.owner(*slot, &[]).map(|member| &member.name);
+        let distrusted: SlotSet = slots.iter().filter(has_other_holder).collect();
+        ownership.gain(
+            &slots.difference(&inherited).difference(&distrusted),
+            other_owner,
+            self.cluster.next_version(),
+            now,
+            false,
+        );
+        ownership.gain_distrusted(&distrusted, other_owner, self.cluster.next_version(), now);
+        if inherited.is_empty() {
+            return;
+        }
+        // Peers may still serve copies that the other process with this name allowed them to cache (C4).
+        ownership.inherit_leases(&inherited, now + self.groups.hot_lease());
+        if self.cluster.former_address().is_some() {
+            // The other incarnation took over the name and lost it again. It may still be running and have the latest
+            // values.
+            return ownership.gain(
+                &inherited,
+                |_| Some(self.cluster.name().clone()),
+                self.cluster.next_version(),
+                now,
+                false,
+            );
+        }
+        // This process has just started, usually because the other one died. As after any start, ask for each slot from
+        // the member that would have served it meanwhile (C1).
+        let stand_in = |slot| old.stand_in(slot, &[]).map(|member| member.name.clone());
+        ownership.gain(&inherited, stand_in, self.cluster.next_version(), now, true);
+    }
+
+    /// Counts and remembers the members that a view change removed.
+    fn record_departures(&self, old: &View, new: &View, now: Moment) {
+        let has_owners = |view: &View| view.members().iter().any(Member::takes_keys);
+        if has_owners(old) && !has_owners(new) {
+            self.ownership.expect_earlier_locks();
+        }
+        self.cluster.record_departures(old, new, now, |member| self.authority.note_removal(member, now));
+    }
+}

@@ -1,0 +1,21 @@
+//! The words that all layers share: keys, versions, times, members and errors.
+//!
+//! A value can point into a cache entry, so it is defined with the store.
+
+pub mod clock;
+mod error;
+mod expiring_set;
+mod key;
+mod lock;
+mod member;
+mod version;
+
+pub(crate) use self::{clock::Now, expiring_set::ExpiringSet, lock::QUIET_PERIOD, member::CONCURRENT_CALLS_MAX};
+pub use self::{
+    clock::{Clock, Moment},
+    error::{Error, ErrorKind, LoadError},
+    key::{KEY_LEN_MAX, Key},
+    lock::{LOCK_NAME_LEN_MAX, LOCK_TOKEN_LEN_MAX, LOCK_TTL_MAX, LockName, LockToken},
+    member::{LOOK_TIME_MAX, MEMBERS_MAX, Member, MemberState, Members},
+    version::{HybridClock, HybridTime, ParseVersionError, Version},
+};
