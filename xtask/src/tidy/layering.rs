@@ -1,4 +1,4 @@
-//! Enforces layering: between crates through their manifests, and within a crate through the paths that its code uses.
+//! Enforces the layering of the crates through their manifests, and keeps I/O out of the core.
 
 use super::{Violation, rust};
 use crate::workspace::{Dependency, Package, Workspace};
@@ -21,45 +21,18 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// The load generator and the test kit.
 const TEST_TOOLS: [&str; 2] = ["larder-bench", "larder-testkit"];
 
-/// Paths that the code in a directory must not use.
-struct ImportRule {
-    file_prefix: &'static str,
-    forbidden: &'static [&'static str],
-    reason: &'static str,
-}
-
-const IMPORT_RULES: &[ImportRule] = &[
-    ImportRule {
-        file_prefix: "crates/core/src/",
-        forbidden: &[
-            "std::env",
-            "std::fs",
-            "std::net",
-            "std::os",
-            "std::process",
-            "tokio::fs",
-            "tokio::io",
-            "tokio::net",
-            "tokio::process",
-            "tokio::signal",
-        ],
-        reason: "the core has no sockets, no files and no environment; they are injected",
-    },
-    ImportRule {
-        file_prefix: "crates/core/src/placement/",
-        forbidden: &["crate::store", "crate::flight", "crate::group", "crate::loader", "crate::peer"],
-        reason: "placement is usable alone",
-    },
-    ImportRule {
-        file_prefix: "crates/core/src/store/",
-        forbidden: &["crate::flight", "crate::group", "crate::loader", "crate::membership", "crate::peer"],
-        reason: "the store is usable alone",
-    },
-    ImportRule {
-        file_prefix: "crates/core/src/flight",
-        forbidden: &["crate::store", "crate::group", "crate::loader", "crate::membership", "crate::peer"],
-        reason: "flights are usable alone",
-    },
+/// The modules that the core must not use.
+const IO_MODULES: &[&str] = &[
+    "std::env",
+    "std::fs",
+    "std::net",
+    "std::os",
+    "std::process",
+    "tokio::fs",
+    "tokio::io",
+    "tokio::net",
+    "tokio::process",
+    "tokio::signal",
 ];
 
 /// Shared test helpers. They aren't part of a node, so the import rules don't apply.
@@ -100,19 +73,15 @@ pub(super) fn check_core_tokio_features(workspace: &Workspace) -> Vec<Violation>
         .collect()
 }
 
-pub(super) fn check_imports(workspace: &Workspace) -> Vec<Violation> {
+pub(super) fn check_core_has_no_io(workspace: &Workspace) -> Vec<Violation> {
+    let is_core = |path: &str| path.starts_with("crates/core/src/") && !path.starts_with(TESTING);
     let mut violations = Vec::new();
-    for file in workspace.files.iter().filter(|file| file.is_rust() && !file.path.starts_with(TESTING)) {
-        let rules: Vec<&ImportRule> =
-            IMPORT_RULES.iter().filter(|rule| file.path.starts_with(rule.file_prefix)).collect();
-        if rules.is_empty() {
-            continue;
-        }
+    for file in workspace.files.iter().filter(|file| is_core(&file.path)) {
         for (line, path) in rust::extract_paths(file.tokens.clone(), "") {
-            let violated =
-                rules.iter().filter(|rule| rule.forbidden.iter().any(|forbidden| is_within(&path, forbidden)));
-            let message = |rule: &&ImportRule| format!("must not use {path}: {}", rule.reason);
-            violations.extend(violated.map(|rule| Violation::on_line(&file.path, line, message(rule))));
+            if IO_MODULES.iter().any(|module| is_within(&path, module)) {
+                let message = format!("must not use {path}: the core gets sockets, files and the environment injected");
+                violations.push(Violation::on_line(&file.path, line, message));
+            }
         }
     }
     violations
@@ -170,7 +139,7 @@ mod tests {
 
     #[test]
     fn io_imports_in_core_are_detected_in_every_syntax() {
-        let violations = |text| check_imports(&with_file("crates/core/src/group.rs", text));
+        let violations = |text| check_core_has_no_io(&with_file("crates/core/src/group.rs", text));
         assert_eq!(violations("use std::{fmt, time::Duration};\nuse tokio::sync::Mutex; // not std::fs\n"), []);
         assert_eq!(violations("use tokio::iota;"), []);
         for text in [
@@ -187,16 +156,7 @@ mod tests {
     #[test]
     fn shared_test_helpers_may_read_the_environment() {
         let text = "use std::env;";
-        assert_eq!(check_imports(&with_file("crates/core/src/testing/fuzz.rs", text)), []);
-        assert_eq!(check_imports(&with_file("crates/core/src/needs.rs", text)).len(), 1);
-    }
-
-    #[test]
-    fn leaf_modules_of_core_may_not_import_higher_layers() {
-        let violations = |path, text| check_imports(&with_file(path, text)).len();
-        assert_eq!(violations("crates/core/src/store/shard.rs", "use crate::{Key, group::Group};"), 1);
-        assert_eq!(violations("crates/core/src/flight.rs", "use crate::store::Store;"), 1);
-        assert_eq!(violations("crates/core/src/placement/slot.rs", "use crate::peer::PeerClient;"), 1);
-        assert_eq!(violations("crates/core/src/group.rs", "use crate::{store, flight, peer};"), 0);
+        assert_eq!(check_core_has_no_io(&with_file("crates/core/src/testing/fuzz.rs", text)), []);
+        assert_eq!(check_core_has_no_io(&with_file("crates/core/src/needs.rs", text)).len(), 1);
     }
 }

@@ -4,6 +4,7 @@
 //! manifest's lints table instead: unwrap and expect, dbg!, todo!, and `allow` without a reason.
 
 mod citations;
+mod core_layers;
 mod documents;
 mod layering;
 mod leftovers;
@@ -35,13 +36,15 @@ impl Violation {
 const RULES: &[fn(&Workspace) -> Vec<Violation>] = &[
     layering::check_crate_dependencies,
     layering::check_core_tokio_features,
-    layering::check_imports,
+    layering::check_core_has_no_io,
+    core_layers::check_core_layers,
     manifests::check_inherited_settings,
     leftovers::check_unfinished_work,
     leftovers::check_local_paths,
     rust::check_module_docs,
     rust::check_print_macros,
     sizes::check_file_lengths,
+    sizes::check_folders,
     type_names::check_unique_type_names,
     documents::check_links,
     citations::check_citations,

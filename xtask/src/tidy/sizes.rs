@@ -1,4 +1,6 @@
-//! Limits on file length.
+//! Limits on the sizes of files and folders.
+
+use std::collections::BTreeMap;
 
 use super::Violation;
 use crate::workspace::{TextFile, Workspace};
@@ -9,6 +11,23 @@ const SOURCE_LINES_MAX: usize = 600;
 const EXAMPLE_LINES_MAX: usize = 79;
 /// Contributors read ARCHITECTURE.md first, so it must stay short.
 const ARCHITECTURE_LINES_MAX: usize = 250;
+
+/// A folder's listing should show its subject at a glance.
+const FOLDER_FILES_MAX: usize = 20;
+
+/// Limits the Rust files in a folder, and keeps a module's root inside its folder.
+pub(super) fn check_folders(workspace: &Workspace) -> Vec<Violation> {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for file in workspace.files.iter().filter(|file| file.is_rust()) {
+        *counts.entry(file.path.rsplit_once('/').map_or("", |(folder, _)| folder)).or_default() += 1;
+    }
+    let violation = |(folder, count)| match workspace.file(&format!("{folder}.rs")) {
+        Some(root) => Some(Violation::new(&root.path, format!("has children: move it to {folder}/mod.rs"))),
+        None => (count > FOLDER_FILES_MAX)
+            .then(|| Violation::new(folder, format!("has {count} files, at most {FOLDER_FILES_MAX} are allowed"))),
+    };
+    counts.into_iter().filter_map(violation).collect()
+}
 
 pub(super) fn check_file_lengths(workspace: &Workspace) -> Vec<Violation> {
     let violation = |file: &TextFile| {
@@ -33,16 +52,16 @@ fn size(file: &TextFile) -> Option<(usize, usize)> {
 }
 
 /// Counts the lines before the test module, which is assumed to be last.
-fn lines_without_tests(text: &str) -> usize {
+pub(super) fn lines_without_tests(text: &str) -> usize {
     let lines: Vec<&str> = text.lines().collect();
-    // A declaration such as `mod tests;` is followed by more code.
-    lines.windows(2).position(|pair| pair[0] == "#[cfg(test)]" && !pair[1].ends_with(';')).unwrap_or(lines.len())
+    // Other items for tests, such as the declaration `mod tests;`, are followed by more code.
+    lines.windows(2).position(|pair| pair == ["#[cfg(test)]", "mod tests {"]).unwrap_or(lines.len())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tidy::testing::{locations, with_file};
+    use crate::tidy::testing::{locations, with_file, with_files};
 
     fn is_rejected(path: &str, lines: usize) -> bool {
         let violations = check_file_lengths(&with_file(path, &"x\n".repeat(lines)));
@@ -62,6 +81,15 @@ mod tests {
         }
         assert!(!is_rejected("crates/core/tests/group.rs", 5000));
         assert!(!is_rejected("README.md", 5000));
+    }
+
+    #[test]
+    fn crowded_folder_and_root_beside_its_folder_are_refused() {
+        let paths: Vec<String> = (0..21).map(|number| format!("src/a/{number}.rs")).collect();
+        let files: Vec<(&str, &str)> = paths.iter().map(|path| (&**path, "")).collect();
+        assert_eq!(check_folders(&with_files(&files[1..])), []);
+        assert_eq!(locations(&check_folders(&with_files(&files))), ["src/a"]);
+        assert_eq!(locations(&check_folders(&with_files(&[files[0], ("src/a.rs", "")]))), ["src/a.rs"]);
     }
 
     #[test]
