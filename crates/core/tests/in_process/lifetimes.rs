@@ -12,7 +12,7 @@ use larder_core::{
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::{Cluster, TIMEOUT, handoff::cluster_with_joiner, leases::make_hot, text};
+use crate::{Cluster, TIMEOUT, getting::leases::make_hot, moving::handoff::cluster_with_joiner, text};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);

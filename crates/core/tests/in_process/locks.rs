@@ -19,8 +19,8 @@ use tokio::{
 };
 
 use super::{
-    handoff::{members_with_states, wait_until_settled},
     message_filter::MessageFilter,
+    moving::handoff::{members_with_states, wait_until_settled},
     *,
 };
 

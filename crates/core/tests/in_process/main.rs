@@ -3,45 +3,21 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail the test by panicking")]
 
-mod behind;
-mod changes;
-mod duplicate_names;
 mod events;
-mod failures;
-mod fills;
 mod fleet;
-mod forming;
-mod group_rollouts;
-mod handoff;
+mod getting;
 mod insight;
-mod leases;
 mod lifetimes;
-mod load_lock;
 mod locks;
-mod marks;
 mod message_filter;
-mod one_load;
-mod overload;
-mod overtaken_loads;
-mod paused_nodes;
-mod poison;
-mod read_back;
-mod reads;
+mod moving;
 mod recovery;
 mod replicated;
-mod roll_call;
-mod rolling;
-mod scaling;
 mod settings;
-mod stand_ins;
 mod store_model;
 mod strong;
-mod takeovers;
 mod traces;
-mod views;
-mod write_through;
-mod writes;
-mod writes_across_views;
+mod writing;
 
 use std::{sync::Arc, time::Duration};
 

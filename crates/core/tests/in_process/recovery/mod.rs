@@ -17,11 +17,11 @@ use larder_core::{
 use tokio::time::{Instant, sleep};
 
 use super::{
-    behind::{WriteBehindCluster, some},
-    handoff::{members_with_states, start_with_joiner, wait_until_settled},
-    leases::make_hot,
+    getting::leases::make_hot,
     message_filter::MessageFilter,
+    moving::handoff::{members_with_states, start_with_joiner, wait_until_settled},
     replicated::{disks, start_nodes, start_static_nodes, three_nodes},
+    writing::behind::{WriteBehindCluster, some},
     *,
 };
 

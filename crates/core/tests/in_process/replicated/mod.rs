@@ -18,9 +18,9 @@ use larder_core::{
 use tokio::time::{sleep, timeout};
 
 use super::{
-    behind::{WriteBehindCluster, some},
-    handoff::{members_with_states, wait_until_settled},
-    leases::make_hot,
+    getting::leases::make_hot,
+    moving::handoff::{members_with_states, wait_until_settled},
+    writing::behind::{WriteBehindCluster, some},
     *,
 };
 

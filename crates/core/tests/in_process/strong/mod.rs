@@ -25,7 +25,8 @@ use tokio::{
 
 use super::*;
 use crate::{
-    handoff::members_with_states, message_filter::MessageFilter, writes_across_views::write_through_with_new_joiner,
+    message_filter::MessageFilter, moving::handoff::members_with_states,
+    writing::writes_across_views::write_through_with_new_joiner,
 };
 
 /// The registry's lease.

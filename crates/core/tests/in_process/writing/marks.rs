@@ -15,11 +15,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::*;
+use crate::*;
 use crate::{
-    handoff::{cluster_with_joiner, members_with_states, start_with_joiner, wait_until_settled},
-    leases::make_hot,
+    getting::leases::make_hot,
     message_filter::MessageFilter,
+    moving::handoff::{cluster_with_joiner, members_with_states, start_with_joiner, wait_until_settled},
 };
 
 const LEASE: Duration = Duration::from_secs(1);

@@ -21,7 +21,7 @@ use tokio::{
     time::sleep,
 };
 
-use super::{
+use crate::{
     fleet::{Fleet, GOSSIP_DELAY_MS_MAX, NO_ORIGIN_GROUP, WRITE_THROUGH_GROUP},
     *,
 };

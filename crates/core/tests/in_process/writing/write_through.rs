@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::*;
+use crate::*;
 
 const HARD_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -7,7 +7,7 @@ use larder_core::{ErrorKind, MemberState, Moment, Value, claim::SlotCall, peer::
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{message_filter::MessageFilter, *};
+use crate::{message_filter::MessageFilter, *};
 
 const KEYS: usize = 300;
 

@@ -12,7 +12,7 @@ use tokio::{
     time::sleep,
 };
 
-use super::{handoff::start_with_joiner, *};
+use crate::{moving::handoff::start_with_joiner, *};
 
 /// Long enough for a new listener to be vouched for, and for the one that it replaces to stop.
 const SETTLE_TIME: Duration = Duration::from_secs(15);

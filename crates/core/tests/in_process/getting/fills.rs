@@ -16,8 +16,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{
-    handoff::{cluster_with_joiner, members_with_states, wait_until_settled},
+use crate::{
+    moving::handoff::{cluster_with_joiner, members_with_states, wait_until_settled},
     *,
 };
 

@@ -3,11 +3,11 @@
 use larder_core::{MemberState::Draining, Value, claim::SlotCall, peer::Condition};
 use tokio::time::sleep;
 
-use super::{
-    behind::some,
-    handoff::{members_with_states, wait_until_settled},
+use crate::{
     message_filter::MessageFilter,
+    moving::handoff::{members_with_states, wait_until_settled},
     replicated::{disks, start_nodes},
+    writing::behind::some,
     *,
 };
 

@@ -4,8 +4,8 @@
 use larder_core::{MemberState, Outcome, Value, peer::Condition, store::Tier};
 use tokio::time::{Instant, sleep};
 
-use super::*;
-use crate::handoff::{cluster_with_joiner, members_with_states, wait_until_settled};
+use crate::moving::handoff::{cluster_with_joiner, members_with_states, wait_until_settled};
+use crate::*;
 
 /// Enough gets to make any key hot.
 const GETS_UNTIL_HOT: usize = 40;
@@ -31,7 +31,7 @@ fn leases_granted(cluster: &Cluster, index: usize) -> u64 {
 }
 
 /// Gets `key` through each of the given nodes until it holds a hot copy.
-pub(super) async fn make_hot(cluster: &Cluster, key: &str, indexes: &[usize]) {
+pub(crate) async fn make_hot(cluster: &Cluster, key: &str, indexes: &[usize]) {
     for index in indexes {
         for _ in 0..GETS_UNTIL_HOT {
             cluster.get(*index, key).await.unwrap();

@@ -4,9 +4,9 @@
 use larder_core::{ErrorKind, peer::Condition};
 use tokio::{sync::oneshot::Sender, task::JoinHandle};
 
-use super::{
-    behind::WriteBehindCluster,
+use crate::{
     replicated::{disks, start_static_nodes},
+    writing::behind::WriteBehindCluster,
     *,
 };
 

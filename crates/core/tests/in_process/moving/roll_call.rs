@@ -3,7 +3,7 @@
 use larder_core::{MemberState, Membership, NodeIdentity, roll_call::RollCall};
 use tokio::{sync::watch, time::sleep};
 
-use super::*;
+use crate::*;
 
 struct Listing(watch::Sender<Members>);
 

@@ -16,7 +16,7 @@ use tokio::{
     time::{advance, sleep},
 };
 
-use super::*;
+use crate::*;
 
 const TTL: Duration = Duration::from_secs(1);
 

@@ -9,9 +9,9 @@ use larder_core::{
 };
 use tokio::time::{Instant, advance, sleep, sleep_until};
 
-use super::{
-    behind::{WriteBehindCluster, some},
+use crate::{
     replicated::{disks, start_nodes, three_nodes},
+    writing::behind::{WriteBehindCluster, some},
     *,
 };
 

@@ -8,7 +8,7 @@ use larder_core::{
 };
 use tokio::time::sleep;
 
-use super::*;
+use crate::*;
 
 const CALLERS: usize = 200;
 

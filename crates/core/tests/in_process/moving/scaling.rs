@@ -15,9 +15,9 @@ use larder_core::{
 };
 use tokio::{task::LocalSet, time::sleep};
 
-use super::{
+use crate::{
     fleet::{Fleet, GOSSIP_DELAY_MS_MAX, NO_ORIGIN_GROUP, WRITE_THROUGH_GROUP},
-    rolling::seeds_or,
+    moving::rolling::seeds_or,
     *,
 };
 

@@ -18,11 +18,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::*;
+use crate::*;
 use crate::{
-    handoff::{members_with_states, start_with_joiner, wait_until_settled},
-    leases::make_hot,
+    getting::leases::make_hot,
     message_filter::MessageFilter,
+    moving::handoff::{members_with_states, start_with_joiner, wait_until_settled},
     replicated::{disks, start_nodes},
 };
 

@@ -15,7 +15,7 @@ use larder_core::{
 };
 use tokio::time::sleep;
 
-use crate::{Cluster, TIMEOUT, handoff, members, names, text};
+use crate::{Cluster, TIMEOUT, members, moving::handoff, names, text};
 
 async fn put(cluster: &Cluster, index: usize, value: &'static str) -> larder_core::Version {
     let put = cluster.groups[index].put("k", Value::from(value), None, Condition::Always, TIMEOUT);
@@ -163,7 +163,7 @@ async fn at_most_two_loads_per_key_are_in_flight() {
 /// the load, so the owner must check the store again.
 #[tokio::test(start_paused = true)]
 async fn store_is_checked_again_after_ownership_is_confirmed() {
-    let cluster = handoff::cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    let cluster = moving::handoff::cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let owner = cluster.owner("k");
     put(&cluster, 0, "v").await;
     cluster.claim_tasks[owner].abort();

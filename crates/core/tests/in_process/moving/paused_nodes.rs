@@ -12,8 +12,8 @@ use tokio::{
     time::{advance, sleep, timeout},
 };
 
-use super::{
-    handoff::{cluster_with_joiner, members_with_states, start_with_joiner, steal_key, wait_until_settled},
+use crate::{
+    moving::handoff::{cluster_with_joiner, members_with_states, start_with_joiner, steal_key, wait_until_settled},
     *,
 };
 

@@ -4,10 +4,10 @@
 use larder_core::{MemberState, Value, claim::SlotCall, peer::Condition};
 use tokio::time::sleep;
 
-use super::{
-    handoff::{members_with_states, start_with_joiner, wait_until_settled},
+use crate::{
     message_filter::MessageFilter,
-    writes_across_views::write_through_with_new_joiner,
+    moving::handoff::{members_with_states, start_with_joiner, wait_until_settled},
+    writing::writes_across_views::write_through_with_new_joiner,
     *,
 };
 

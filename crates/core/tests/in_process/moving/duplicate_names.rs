@@ -9,10 +9,10 @@ use larder_core::{
 };
 use tokio::time::sleep;
 
-use super::{
-    handoff::{cluster_with_joiner, start_with_joiner, wait_until_settled},
-    leases::make_hot,
+use crate::{
+    getting::leases::make_hot,
     message_filter::MessageFilter,
+    moving::handoff::{cluster_with_joiner, start_with_joiner, wait_until_settled},
     *,
 };
 

@@ -2,7 +2,7 @@
 
 use larder_core::{ErrorKind, peer::Condition};
 
-use super::{handoff::cluster_with_joiner, replicated::three_nodes, *};
+use crate::{moving::handoff::cluster_with_joiner, replicated::three_nodes, *};
 
 #[tokio::test(start_paused = true)]
 async fn stand_in_or_requester_serves_a_group_that_the_owner_lacks() {

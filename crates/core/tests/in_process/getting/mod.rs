@@ -1,0 +1,12 @@
+//! Gets: one load per key, hot copies, and origins and owners that fail.
+
+mod failures;
+mod fills;
+pub(crate) mod leases;
+mod load_lock;
+mod one_load;
+mod overload;
+mod overtaken_loads;
+mod poison;
+mod reads;
+mod stand_ins;

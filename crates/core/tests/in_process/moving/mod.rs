@@ -1,0 +1,12 @@
+//! Members that join, drain, pause and die, and the slots that move with them.
+
+mod duplicate_names;
+mod forming;
+mod group_rollouts;
+pub(crate) mod handoff;
+mod paused_nodes;
+mod roll_call;
+mod rolling;
+mod scaling;
+mod takeovers;
+mod views;

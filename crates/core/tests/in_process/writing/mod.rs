@@ -1,0 +1,9 @@
+//! Puts, deletes and invalidations.
+
+pub(crate) mod behind;
+mod changes;
+mod marks;
+mod read_back;
+mod write_through;
+mod writes;
+pub(crate) mod writes_across_views;
