@@ -1,16 +1,38 @@
-//! Checks for broken links between the project's Markdown files.
+//! Checks the project's Markdown files for broken links, and for lines that only rustdoc would hide.
 
-use pulldown_cmark::{Event, LinkType, Options, Parser, Tag, TagEnd};
+use pulldown_cmark::{CodeBlockKind, Event, LinkType, Options, Parser, Tag, TagEnd};
 
 use super::Violation;
 use crate::workspace::Workspace;
 
+/// The name of a generated page's template. Its links are relative to that page, and are checked there.
+const TEMPLATE: &str = "/reference.md";
+
 pub(super) fn check_links(workspace: &Workspace) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for file in workspace.files.iter().filter(|file| file.path.ends_with(".md")) {
+    for file in workspace.files.iter().filter(|file| file.path.ends_with(".md") && !file.path.ends_with(TEMPLATE)) {
         for (line, link) in links(&file.text) {
             if let Some(reason) = link_error(workspace, &file.path, &link) {
                 violations.push(Violation::on_line(&file.path, line, format!("links to {link}: {reason}")));
+            }
+        }
+    }
+    violations
+}
+
+/// The pages' examples are doc tests, but people read them as plain Markdown, which shows rustdoc's `# ` lines.
+pub(super) fn check_hidden_lines(workspace: &Workspace) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for file in workspace.files.iter().filter(|file| file.path.ends_with(".md")) {
+        for (event, range) in parse(&file.text).into_offset_iter() {
+            let Event::Start(Tag::CodeBlock(CodeBlockKind::Fenced(language))) = event else { continue };
+            // Rustdoc takes a block without a language for Rust.
+            let is_rust = language.is_empty() || language.starts_with("rust");
+            for (line, text) in (line_at(&file.text, range.start)..).zip(file.text[range].lines()) {
+                if is_rust && text.split_whitespace().next() == Some("#") {
+                    let message = "only rustdoc hides this line: write the example in full";
+                    violations.push(Violation::on_line(&file.path, line, message));
+                }
             }
         }
     }
@@ -102,7 +124,10 @@ fn anchor(heading: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workspace::TextFile;
+    use crate::{
+        tidy::testing::{locations, with_file},
+        workspace::TextFile,
+    };
 
     fn link_violations(link: &str) -> Vec<String> {
         let file = |path: &str, text: &str| TextFile::new(path.into(), text.into()).unwrap();
@@ -137,6 +162,12 @@ mod tests {
         assert_eq!(link_violations("config.md#no-heading").len(), 1);
         assert_eq!(link_violations("../../README.md").len(), 1);
         assert_eq!(link_violations("config.md#no").len(), 1);
+    }
+
+    #[test]
+    fn hidden_lines_are_reported_only_in_rust_blocks() {
+        let page = "# Title\n```rust,no_run\n# use a;\n#[test]\n    #\n```\n```toml\n# comment\n```\n";
+        assert_eq!(locations(&check_hidden_lines(&with_file("a.md", page))), ["a.md:3", "a.md:5"]);
     }
 
     #[test]

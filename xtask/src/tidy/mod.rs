@@ -44,6 +44,7 @@ const RULES: &[fn(&Workspace) -> Vec<Violation>] = &[
     sizes::check_file_lengths,
     type_names::check_unique_type_names,
     documents::check_links,
+    documents::check_hidden_lines,
     citations::check_citations,
 ];
 

@@ -43,7 +43,8 @@ const PERMISSION: Choice<Permission> = Choice(&[
 const PERMISSIONS_MAX: usize = 16;
 
 section! {
-    /// Certificates and tokens. A listener beyond loopback needs both, or `insecure`. See [tls.md](tls.md).
+    /// Certificates and tokens. A listener beyond loopback needs both, or `insecure`. See
+    /// [tls.md](../operating/tls.md).
     pub(crate) struct AccessConfig {
         /// This node's certificate, followed by its chain. All TCP listeners and all calls to other nodes then use TLS.
         /// The node reloads the three files when they change.

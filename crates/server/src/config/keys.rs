@@ -230,8 +230,8 @@ section! {
         /// removed. etcd uses whole seconds and usually enforces a minimum of 2.
         lease_ttl: Duration = DurationRange { min: LEASE_TTL_MIN, max: LEASE_TTL_MAX }, Default("5s");
         /// The lock backend; must be the same on every node. `"cluster"` uses the nodes themselves. `"etcd"`,
-        /// `"consul"` and `"redis"` use that service's settings in this table. See [locks.md](locks.md) for the
-        /// guarantees of each.
+        /// `"consul"` and `"redis"` use that service's settings in this table. See [locks.md](../concepts/locks.md) for
+        /// the guarantees of each.
         locks: LockBackend = Choice(&[
             Keyword("cluster", LockBackend::Cluster),
             Keyword("etcd", LockBackend::Etcd),
@@ -294,8 +294,8 @@ section! {
         /// error when it cannot guarantee that; it requires discovery `"etcd"` or `"consul"`.
         consistency: Consistency = Choice(&[Keyword("eventual", Consistency::Eventual), Keyword("strong", Consistency::Strong)]), Default("eventual");
         /// Whether puts and deletes are written to the origin. `"through"` writes before acknowledging. `"behind"`
-        /// acknowledges once two nodes have the write on disk and flushes it later (docs/concepts/journal.md); it requires
-        /// eventual consistency and `transport = "grpc"`.
+        /// acknowledges once two nodes have the write on disk and [flushes it later](../concepts/journal.md); it
+        /// requires eventual consistency and `transport = "grpc"`.
         write: WriteMode = Choice(&[
             Keyword("none", WriteMode::None),
             Keyword("through", WriteMode::Through),

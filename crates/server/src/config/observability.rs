@@ -32,7 +32,7 @@ section! {
 }
 
 section! {
-    /// Sends traces to an OpenTelemetry receiver. See [tracing.md](tracing.md).
+    /// Sends traces to an OpenTelemetry receiver. See [tracing.md](../operating/tracing.md).
     pub(crate) struct TracingConfig {
         /// The receiver of OTLP over HTTP. If the URL has no path, `/v1/traces` is added.
         endpoint: Option<String> = ENDPOINT, Optional("no tracing");

@@ -1,5 +1,5 @@
-//! Generates `docs/reference/configuration.md` from the key definitions. `reference.md` is the template, in which each `<!--
-//! keys: PATH -->` line is replaced by the tables for that path.
+//! Generates `docs/reference/configuration.md` from the key definitions. `reference.md` is the template, in which each
+//! `<!-- keys: PATH -->` line is replaced by the tables for that path.
 
 use super::document::Value;
 use super::{

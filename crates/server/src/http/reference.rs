@@ -1,5 +1,5 @@
-//! Generates `docs/reference/http.md` from the tables that the server uses. `reference.md` holds the prose, and each marker line
-//! in it, such as `<!-- errors -->`, is replaced by a table.
+//! Generates `docs/reference/http.md` from the tables that the server uses. `reference.md` holds the prose, and each
+//! marker line in it, such as `<!-- errors -->`, is replaced by a table.
 
 use larder::http_api::{
     SHORT_LEN_MAX, UPLOAD_LEN_MAX,
@@ -57,7 +57,7 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
     (
         "`Larder-Fill: <milliseconds>`",
         "GET",
-        "In a group without an origin, a miss gives one client a ticket and this much time to load the key, while others wait. See `docs/concepts/fills.md`.",
+        "In a group without an origin, a miss gives one client a ticket and this much time to load the key, while others wait. See [fill tickets](../concepts/fills.md).",
     ),
     (
         "`Larder-Fill: <ticket>`",
@@ -73,7 +73,7 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
     (
         "`traceparent`",
         "any",
-        "The caller's span (W3C Trace Context), if the node [exports traces](tracing.md). A malformed value is ignored.",
+        "The caller's span (W3C Trace Context), if the node [exports traces](../operating/tracing.md). A malformed value is ignored.",
     ),
     (
         "`Accept`",

@@ -15,7 +15,7 @@ use std::{
     env, fs,
     io::{BufRead, BufReader, Write},
     os::unix::process::CommandExt,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::mpsc::{self, Receiver},
     thread,
@@ -87,8 +87,7 @@ fn configuration_examples_pass_larder_check() {
     );
 
     let mut checked = 0;
-    let files = fs::read_dir(DOCS).unwrap().map(|entry| entry.unwrap().path());
-    for page in files.filter(|path| path.extension().is_some_and(|extension| extension == "md")) {
+    for page in pages(Path::new(DOCS)) {
         let text = fs::read_to_string(&page).unwrap();
         for (_, example) in code_blocks(&text).filter(|(language, _)| *language == "toml") {
             fs::write(dir.path().join("larder.toml"), example).unwrap();
@@ -99,6 +98,13 @@ fn configuration_examples_pass_larder_check() {
         }
     }
     assert!(checked > 10, "found only {checked} examples");
+}
+
+/// Returns the Markdown files in `dir` and its subdirectories.
+fn pages(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let files = entries.flat_map(|path| if path.is_dir() { pages(&path) } else { vec![path] });
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect()
 }
 
 /// Returns the language and content of each fenced block.

@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, TransportKind};
 
 /// Runs the section with this title, with the address or path that it shows replaced by the one in use.
 async fn walk_through(title: &str, (shown, used): (&str, &str)) {
-    let page = fs::read_to_string(Path::new(DOCS).join("walk-throughs.md")).unwrap();
+    let page = fs::read_to_string(Path::new(DOCS).join("operating/walk-throughs.md")).unwrap();
     let section = page.split("\n## ").find(|section| section.starts_with(title)).unwrap().replace(shown, used);
     let (mut shell, data, mut cluster) = (Shell::start(), tempfile::tempdir().unwrap(), None);
     shell.send("PATH=$PATH:/usr/sbin");
