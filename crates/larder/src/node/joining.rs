@@ -1,4 +1,4 @@
-//! Joins a cluster: announces the node, serves its peers, and waits until the members agree on who owns what.
+//! Starts an embedded member: decides when it may take keys, and waits until the members agree on who owns what.
 
 use std::{
     sync::{
@@ -9,9 +9,9 @@ use std::{
 };
 
 use larder_core::{Error, ErrorKind, GroupsExpected, MemberState, Members, NodeIdentity};
-use larder_peer::grpc::GrpcTransport;
 use larder_peer::grpc::PeerEndpoint;
 use tokio::{
+    net::TcpListener,
     sync::watch,
     time::{Instant, sleep, timeout},
 };
@@ -23,7 +23,7 @@ use super::{
     settings::ClusterSettings,
     shutdown::LEAVE_TIME_MAX,
 };
-use crate::lifecycle::{announced_over_link, is_listed_as_serving, join, wait_until_accepted};
+use crate::lifecycle::{Join, announce_serving, announced_over_link, is_listed_as_serving};
 
 /// How long a node stays a joining member for lack of a group. Once it is listed as serving, peers' requests wait as
 /// long for further groups. Previous owners retry their pushes for the same time.
@@ -43,16 +43,24 @@ const HURRIED_AGREEMENT_TIME_MAX: Duration = Duration::from_secs(1);
 /// means that the machine is busy, as it often is when programs start, and that the members could not talk meanwhile.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// How often a failed announcement is repeated. Each failure is logged, so this is far longer than a round trip.
-const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
-
 /// How often a starting node checks its progress. Most steps take a round trip.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl NodeBuilder {
+    /// Returns an identity for calling peers before the node exists.
+    pub(crate) fn identity(&self) -> NodeIdentity {
+        let identity = NodeIdentity::new(self.name_or_default(), self.incarnation.unwrap_or(0), self.clock.clone());
+        identity.name_cluster(self.cluster.clone());
+        identity
+    }
+
+    pub(crate) fn uses_grpc(&self) -> bool {
+        self.transport.as_ref().is_none_or(|transport| transport.name() == "grpc")
+    }
+
     /// Starts a node that announces itself and has a way to serve its peers.
     pub(super) async fn join_cluster(mut self, mut rng: fastrand::Rng) -> Result<Node, Error> {
-        if self.transport.as_ref().is_some_and(|transport| transport.name() != "grpc") {
+        if !self.uses_grpc() {
             return Err(invalid(
                 ".listen(...) and node.peer_service() serve gRPC: remove .transport(...), or call only \
                  .membership(...) and serve the peers yourself",
@@ -71,32 +79,20 @@ impl NodeBuilder {
             clock_and_seed,
         };
         let Discovered { name, mut source, listener, listen_address, address } = discover(settings, candidate).await?;
-        let (clock, cluster) = (self.clock.clone(), self.cluster.clone());
-        let new_identity = |name| {
-            let identity = NodeIdentity::new(name, incarnation, clock.clone());
-            identity.name_cluster(cluster.clone());
-            identity
-        };
+        let (given_incarnation, security) = (self.incarnation, self.security.clone());
+        let builder = self.name(name.clone()).incarnation(incarnation);
         if source.registration == Registration::External && !source.membership.is_fixed() {
-            source.membership = announced_over_link(source.membership, new_identity(name.clone()), &self.security);
+            source.membership = announced_over_link(source.membership, &builder, &security);
         }
         let membership = source.membership.clone();
         source.leave_on_drop.arm(membership.clone());
         // Returns the node, and whether it has been announced as serving.
-        let start = async {
-            membership.look().await;
-            let identity = new_identity(name.clone());
-            let transport = GrpcTransport::with_security(self.security.clone());
-            tokio::select! {
-                biased;
-                accepted = wait_until_accepted(&self.security, (&identity, &address), &*membership) => accepted?,
-                never = transport.answer_while_waiting(listener.as_ref()) => match never {},
-            }
+        let start = |builder: Self, listener: Option<TcpListener>| async {
             let members = membership.members().borrow().clone();
             // A membership that the program has created announces an incarnation of its own.
             let listed = members.position(&name).map(|index| members[index].incarnation);
             let listed = listed.filter(|listed| *listed != 0 && source.registration != Registration::Own);
-            self.incarnation = self.incarnation.or(listed).or(Some(incarnation));
+            let builder = builder.incarnation(given_incarnation.or(listed).unwrap_or(incarnation));
             // The node must not take keys from a peer before its program can hold them. An operator's list, which the
             // program's own membership may be, gives it the keys regardless.
             let is_deferred = has_serving_peer(&members, &name)
@@ -105,12 +101,11 @@ impl NodeBuilder {
                     Registration::External => false,
                     Registration::Unknown => !is_listed_as_serving(&members, &name),
                 };
-            self.name = Some(name);
             let served_by = match listener {
                 Some(socket) => ServedBy::Listener { socket, is_deferred },
                 None => ServedBy::Program { is_deferred },
             };
-            let node = Node { listen_address, ..self.assemble(source.clone(), served_by, rng)? };
+            let node = Node { listen_address, ..builder.assemble(source.clone(), served_by, rng)? };
             if is_deferred {
                 return Ok((node, false));
             }
@@ -122,8 +117,8 @@ impl NodeBuilder {
             }
             Ok((node, true))
         };
-        let joined = Box::pin(join(&*membership, LEAVE_TIME_MAX, start, sleep(join_timeout))).await;
-        let error = match joined {
+        let join = Join { builder, address: Some(address), security, listener, leave_time_max: LEAVE_TIME_MAX };
+        let error = match Box::pin(join.run(&*membership, start, sleep(join_timeout))).await {
             Ok(Some((node, is_announced))) => {
                 if is_announced {
                     // Slots can move only between nodes that answer calls.
@@ -260,15 +255,7 @@ impl DeferredAnnouncement {
             }
             sleep(POLL_INTERVAL).await;
         }
-        while let Err(error) = source.membership.announce(MemberState::Serving).await {
-            tracing::error!(%error, "failed to announce this node as serving");
-            // Another node has the name, and will keep it.
-            if error.is_invalid() {
-                return;
-            }
-            sleep(ANNOUNCE_INTERVAL).await;
-        }
-        source.membership.look().await;
+        announce_serving(&*source.membership).await;
     }
 }
 

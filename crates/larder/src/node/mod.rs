@@ -34,7 +34,7 @@ use self::{
     settings::ClusterSettings,
     shutdown::{StopOnDrop, Supervisor},
 };
-use crate::{GroupBuilder, SystemClock, lifecycle::DrainBudget};
+use crate::{GroupBuilder, SystemClock};
 
 mod addresses;
 mod discovery;
@@ -474,13 +474,12 @@ impl NodeBuilder {
         member_tasks.spawn(core.clone().follow(membership).boxed());
         member_tasks.spawn(core.clone().claim_slots().boxed());
 
-        let budget = DrainBudget::new(settings.drain_timeout, !source.membership.is_fixed(), journal.is_some());
         let supervisor = Supervisor {
             core: core.clone(),
             source,
             endpoint: endpoint.clone(),
             journal,
-            budget,
+            drain_timeout: settings.drain_timeout,
             startup_tasks,
             listener,
             member_tasks,

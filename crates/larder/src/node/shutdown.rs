@@ -1,28 +1,24 @@
-//! Shuts a node down within its drain timeout (H3).
+//! Stops an embedded node: with a [`Drain`] when it is shut down, and at once when it is dropped.
 
 use std::{
-    future::pending,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-use larder_core::{MemberState, Membership, behind::Records};
+use larder_core::{Membership, behind::Records};
 use larder_peer::grpc::PeerEndpoint;
 use tokio::{
     runtime::Handle,
-    sync::{Notify, watch},
+    sync::watch,
     task::JoinSet,
-    time::{Instant, timeout, timeout_at},
+    time::{Instant, timeout_at},
 };
 
 use super::{
     Node,
     discovery::{MemberSource, Registration},
 };
-use crate::lifecycle::{
-    DrainBudget, LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, hand_over_feeds,
-    is_listed_as_serving, leave, warn_of_dead_letters, warn_of_unflushed,
-};
+use crate::lifecycle::{Drain, leave, warn_of_dead_letters};
 
 /// How long a failed start or a dropped node may take to leave the cluster, and then to close its socket. Both take
 /// milliseconds.
@@ -94,7 +90,7 @@ pub(super) struct Supervisor {
     pub(super) source: MemberSource,
     pub(super) endpoint: PeerEndpoint,
     pub(super) journal: Option<Arc<dyn Records>>,
-    pub(super) budget: DrainBudget,
+    pub(super) drain_timeout: Duration,
     /// The tasks that complete the start. They end before the drain begins.
     pub(super) startup_tasks: JoinSet<()>,
     /// The node's listener, if it has one.
@@ -108,90 +104,43 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     /// Waits for `draining`, shuts the node down, and then drops `_running`.
-    pub(super) async fn run(self, mut draining: watch::Receiver<bool>, _running: watch::Sender<()>) {
+    pub(super) async fn run(mut self, mut draining: watch::Receiver<bool>, _running: watch::Sender<()>) {
         if draining.wait_for(|is_draining| *is_draining).await.is_err() {
             return;
         }
-        let Self {
-            core,
-            source,
-            endpoint,
-            journal,
-            budget,
-            mut startup_tasks,
-            mut listener,
-            mut member_tasks,
-            stop_on_drop,
-            has_discovery,
-        } = self;
-        let stop_on_drop = stop_on_drop.or_else(|| has_discovery.then(|| StopOnDrop(core.clone())));
-        let end = Instant::now() + budget.total;
-        let last_step_until = |until: Instant| until.max(Instant::now() + LAST_STEP_TIME_MIN);
+        let Self { core, source, endpoint, journal, mut listener, .. } = self;
+        let stop_on_drop = self.stop_on_drop.or_else(|| self.has_discovery.then(|| StopOnDrop(core.clone())));
         // The write state of groups that are not open yet must last until it has moved on with its slots (C2).
         let late_groups = core.expect_groups();
-        startup_tasks.shutdown().await;
-        let keeps_slots = Notify::new();
-        let announced = async {
-            announce(&*source.membership, MemberState::Draining).await;
-            // Tell the peers now instead of in the next round of gossip.
-            source.membership.look().await;
-            // The membership may have ignored the announcement. No peer then claims the slots.
-            if source.registration != Registration::Own
-                && is_listed_as_serving(&source.membership.members().borrow(), core.name())
-            {
-                keeps_slots.notify_one();
-            }
-            pending::<()>().await;
+        self.startup_tasks.shutdown().await;
+        let drain = Drain {
+            node: &core,
+            membership: &*source.membership,
+            records: journal.as_deref(),
+            timeout: self.drain_timeout,
+            may_keep_slots: source.registration != Registration::Own,
+            keeps_groups_usable: stop_on_drop.is_none(),
+            closes_journal: false,
         };
-        // The time that is reserved for flushing after the node has left.
-        let mut last_flush = budget.flush / 2;
-        let slots = async {
-            if let Some(journal) = &journal {
-                // Flushing continues without the write delay until the end.
-                let _in_time = timeout(budget.flush / 2, journal.drain(end)).await;
-            }
-            tokio::select! {
-                biased;
-                () = hand_over(&core, budget.hand_over, end) => {}
-                () = keeps_slots.notified() => {}
-            }
-        };
-        let drained = async {
-            tokio::join!(slots, hand_over_feeds(&core, budget.feeds));
+        let close_port = |until| async move {
             drop(late_groups);
-            if let Some(journal) = &journal {
-                let (membership, within) = (&*source.membership, budget.flush / 2);
-                if end_flushing_before_takeover(&core, membership, &**journal, within).await {
-                    last_flush = Duration::ZERO;
-                }
-            }
-            if stop_on_drop.is_some() {
-                core.stop_issuing_tickets();
-            }
             endpoint.close();
             let answered = async { tokio::join!(listener.join_next(), endpoint.wait_until_idle()) };
-            if timeout_at(end - budget.leave - last_flush, answered).await.is_err() {
+            if timeout_at(until, answered).await.is_err() {
                 tracing::warn!("not all requests of peers were answered in time");
             }
+            listener.shutdown().await;
         };
-        // An announcement blocks while the registry is unreachable, so cancel it when serving ends.
-        tokio::select! {
-            biased;
-            () = announced => {}
-            () = drained => {}
-        }
-        listener.shutdown().await;
-        leave(&*source.membership, last_step_until(end - last_flush)).await;
+        let budget = drain.run(close_port).await;
         source.leave_on_drop.disarm();
         if let Some(journal) = &journal {
-            warn_of_unflushed(journal.drain(if last_flush.is_zero() { Instant::now() } else { end }).await);
             warn_of_dead_letters(core.groups().iter().map(|group| journal.stats(group.name()).dead_letters).sum());
         }
         drop(stop_on_drop);
-        member_tasks.shutdown().await;
+        self.member_tasks.shutdown().await;
         let closed = source.closed.clone();
         drop(source);
-        if timeout_at(last_step_until(end), closed).await.is_err() {
+        if timeout_at(budget.last_step_until(Duration::ZERO), closed).await.is_err() {
             tracing::warn!("the gossip socket was not closed in time");
         }
     }

@@ -12,10 +12,10 @@ use std::{
 
 use arc_swap::ArcSwap;
 use larder::{
-    Loader, Member, Membership, SystemClock,
+    Loader, Member, Membership, NodeBuilder, SystemClock,
     cluster::gossip::GossipKeys,
-    core::{Locks, NodeIdentity},
-    lifecycle::{announced_over_link, join, wait_until_accepted},
+    core::Locks,
+    lifecycle::{Join, announced_over_link},
     origin::{
         behind::Behind,
         journal::{self, Journal, JournalConfig},
@@ -34,7 +34,7 @@ use crate::{
     commands::Failure,
     config::{Config, DATA_DIR, DaemonConfig, Discovery, LockBackend, SecretWatch, Transport, WriteMode},
     console::DaemonParts,
-    http::{Api, ApiConfig, HttpLimits},
+    http::{Api, ApiConfig},
     lock_note::{ExpiryRecordingLocks, LockExpiryFile},
     otlp::{Exporter, OtlpClient},
     reload::{LiveParts, Reload},
@@ -127,7 +127,6 @@ pub struct Daemon {
     locks: Locks,
     console: DaemonParts,
     expiry_file: Option<Arc<LockExpiryFile>>,
-    limits: HttpLimits,
     /// Set when the node is told to stop. It is then not ready.
     stopping: watch::Sender<bool>,
     /// Set `shutdown_delay` later.
@@ -139,7 +138,6 @@ pub struct Daemon {
     reload: Reload,
     /// The node's durable state, if the configuration needs any.
     journal: Option<Journal>,
-
     /// Sends spans to a receiver, if one is configured.
     exporter: Option<Box<Exporter>>,
 }
@@ -244,7 +242,7 @@ async fn assemble_parts(
     // Do everything that can fail before announcing this node, because peers wait for an announced node. The journal is
     // needed first because the node's clock must start above the timestamps in it.
     let (seed, mut clients) = (rng.u64(..), ClusterClients::new(whole));
-    let gossip = (listeners.gossip.take(), &gossip_keys);
+    let (gossip, listener) = ((listeners.gossip.take(), &gossip_keys), listeners.peers.take());
     let mut probes = Box::pin(waiting::answer_http(&listeners, security.clone()));
     let prepare = async {
         let (journal, origins) = (open_journal(config).await?, open_origins(whole).await?);
@@ -260,17 +258,12 @@ async fn assemble_parts(
     };
 
     security.follow(&membership);
-    let new_identity = || {
-        let identity = NodeIdentity::new(name.clone(), incarnation, Arc::new(SystemClock));
-        identity.name_cluster(config.cluster.name.as_str().into());
-        identity
-    };
+    let mut builder = larder::Node::builder().name(name).http(http).ring(config.cluster.ring);
+    builder = builder.cluster(config.cluster.name.as_str()).incarnation(incarnation);
     let uses_dns = config.cluster.discovery == Discovery::Dns;
     if uses_dns && config.node.transport == Transport::Grpc {
-        membership = announced_over_link(membership, new_identity(), &security);
+        membership = announced_over_link(membership, &builder, &security);
     }
-    let mut builder = larder::Node::builder().name(name.clone()).http(http).ring(config.cluster.ring);
-    builder = builder.cluster(config.cluster.name.as_str());
     builder = match config.node.transport {
         Transport::Grpc => builder.transport(GrpcTransport::with_security(security.clone())),
         Transport::Http if security.has_tls() => builder.transport(HttpTransport::with_security(security.clone())),
@@ -285,27 +278,17 @@ async fn assemble_parts(
         builder = builder.journal(behind.clone());
     }
     // Do not set a seed, because that would make lock tokens predictable.
-    builder = builder.membership(membership.clone()).incarnation(incarnation);
+    builder = builder.membership(membership.clone());
     if let Some(service) = service {
         builder = builder.locks(service);
     }
     if is_first_start || expiry_file.as_ref().is_some_and(|expiry_file| expiry_file.is_over()) {
         builder = builder.first_start();
     }
-    let start = async {
-        let has_tls_peers = security.has_tls() && config.cluster.discovery != Discovery::None;
-        if has_tls_peers && config.node.transport == Transport::Http {
-            // This transport has no claims, so there is nothing to wait for.
-            let listed = config.cluster.members.iter().find(|member| *member.name == *name);
-            security.check_own_certificate(listed.map_or(&address, |me| &me.address))?;
-        } else if has_tls_peers {
-            let (identity, transport) = (new_identity(), GrpcTransport::with_security(security.clone()));
-            membership.look().await;
-            tokio::select! {
-                accepted = wait_until_accepted(&security, (&identity, &address), &*membership) => accepted?,
-                never = Box::pin(transport.answer_while_waiting(listeners.peers.as_ref())) => match never {},
-            }
-        }
+    let address = (config.cluster.discovery != Discovery::None).then_some(address);
+    let drain_timeout = config.node.drain_timeout;
+    let join = Join { builder, address, security: security.clone(), listener, leave_time_max: drain_timeout };
+    let start = |builder: NodeBuilder, peers: Option<TcpListener>| async {
         let node = builder.start().await?;
         node.core().limit_handoffs(config.node.handoff);
         let start_exporter =
@@ -315,18 +298,18 @@ async fn assemble_parts(
         for ((name, group), origin) in config.groups.iter().zip(origins) {
             groups.open(name, group, origin, &wrap_loader)?;
         }
-        Ok((node, groups, exporter))
+        Ok((node, groups, exporter, peers))
     };
     let mut running = Box::new(whole.clone());
     let joined = tokio::select! {
-        joined = Box::pin(join(&*membership, config.node.drain_timeout, start, stop)) => joined,
+        joined = Box::pin(join.run(&*membership, start, stop)) => joined,
         never = probes => match never {},
         never = Box::pin(clients.follow_secrets(&mut running.config.cluster)) => match never {},
     };
-    let Ok(Some((node, groups, exporter))) = joined else {
+    let Ok(Some((node, groups, exporter, peers))) = joined else {
         if let Some(journal) = journal {
             // If closing times out, the journal is checked at the next start.
-            let _in_time = timeout(config.node.drain_timeout, journal.close()).await;
+            let _in_time = timeout(drain_timeout, journal.close()).await;
         }
         return joined.map(|_| None).map_err(to_failure);
     };
@@ -340,7 +323,6 @@ async fn assemble_parts(
     let max_ages = config.max_ages();
     let api = ApiConfig { node: node.core().clone(), locks: locks.clone(), max_ages, draining: draining_rx };
     let api = Api::of_daemon(api, security, stopping.subscribe());
-    let limits = HttpLimits { drain_time_max: config.node.drain_timeout, ..HttpLimits::default() };
     let gossip_keys = (config.cluster.discovery == Discovery::Gossip).then_some(gossip_keys);
     let tracing = otlp.map(|client| (tracing_secrets, client));
     let parts = LiveParts { groups: Arc::downgrade(&groups), cluster: clients, tracing, runtime: Handle::current() };
@@ -352,17 +334,16 @@ async fn assemble_parts(
         groups,
         membership,
         addresses,
-        listeners,
+        listeners: Listeners { peers, ..listeners },
         api,
         locks,
         console,
         expiry_file,
-        limits,
         stopping,
         draining,
         shutdown_delay,
         may_keep_slots: uses_dns,
-        drain_timeout: config.node.drain_timeout,
+        drain_timeout,
         reload,
         journal,
         exporter,

@@ -1,23 +1,11 @@
-//! Runs an assembled daemon, and shuts it down within `drain_timeout`.
+//! Runs an assembled daemon: serves its ports until a [`Drain`] closes them, and then closes its files.
 
-use std::{
-    convert::Infallible,
-    future::{Future, pending},
-    sync::{
-        OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{future::pending, time::Duration};
 
 use futures_util::FutureExt;
 use larder::{
-    Membership,
-    core::{MemberState, behind::Records},
-    lifecycle::{
-        DrainBudget, LAST_STEP_TIME_MIN, announce, end_flushing_before_takeover, hand_over, hand_over_feeds,
-        is_listed_as_serving, leave, warn_of_dead_letters, warn_of_unflushed,
-    },
+    core::behind::Records,
+    lifecycle::{Drain, announce_serving, warn_of_dead_letters},
     peer::{grpc, security::Port},
 };
 use tokio::{
@@ -27,184 +15,119 @@ use tokio::{
 };
 
 use super::Daemon;
-use crate::http::{self, Operations};
+use crate::http::{self, HttpLimits, Operations};
 
 impl Daemon {
     /// Announces the node as serving and runs until `shutdown` completes or an operator requests a drain.
     ///
-    /// It then fails `/readyz` for `shutdown_delay`. After that, within `drain_timeout`, it tells its peers,
-    /// hands over its slots, stops
-    /// accepting clients, finishes in-flight requests and leaves. Returns the number of connections that were closed
-    /// forcibly.
+    /// It then fails `/readyz` for `shutdown_delay`. After that, within `drain_timeout`, it tells its peers, hands over
+    /// its slots, stops accepting clients, finishes in-flight requests and leaves. Returns the number of connections
+    /// that were closed forcibly.
     pub async fn run(self, shutdown: impl Future<Output = ()>) -> usize {
-        let Self {
-            node,
-            groups,
-            membership,
-            listeners,
-            api,
-            locks,
-            console,
-            expiry_file,
-            limits,
-            stopping,
-            draining,
-            reload,
-            journal,
-            exporter,
-            ..
-        } = self;
-        // Used only once the drain has begun, since a reload may add the first write-behind group until then.
-        let budget = || DrainBudget::new(self.drain_timeout, !membership.is_fixed(), groups.final_flushers().is_some());
-        let export = exporter.map(|exporter| exporter.spawn());
+        let Self { node, groups, membership, listeners, api, stopping, reload, journal, .. } = self;
+        let export = self.exporter.map(|exporter| exporter.spawn());
+        let (security, mut tasks) = (api.security().clone(), JoinSet::new());
+        tasks.spawn(security.clone().watch_files().boxed());
+        tasks.spawn(reload.clone().follow_secrets().boxed());
+        let admin = api.admin(Operations { draining: stopping.clone(), reload, journal: journal.clone() });
+        tasks.spawn(admin.console().record(self.console).boxed());
 
-        let (security, mut watcher) = (api.security().clone(), JoinSet::new());
-        watcher.spawn(security.clone().watch_files().boxed());
-        watcher.spawn(reload.clone().follow_secrets().boxed());
-        let client_port = if listeners.peers.is_none() { Port::HttpWithNodes } else { Port::Http };
-        let (drain_start, has_ended_flushing) = (OnceLock::new(), AtomicBool::new(false));
-        // The drain deadline, less the time reserved for later steps.
-        let until =
-            |reserved: Duration| *drain_start.get_or_init(Instant::now) + budget().total.saturating_sub(reserved);
-        let last_step_until = |reserved: Duration| until(reserved).max(Instant::now() + LAST_STEP_TIME_MIN);
-        // The time for the last flush, if there is one, and for closing the journal.
-        let journal_time = || budget().flush / if has_ended_flushing.load(Ordering::Relaxed) { 4 } else { 2 };
-        // Each channel tells listeners to close and carries the deadline for their requests. `closing` is for clients
-        // and peers, `ending` for the admin listener.
-        let (closing, ending) = (watch::Sender::new(None), watch::Sender::new(None));
-        let operations = Operations { draining: stopping.clone(), reload, journal: journal.clone() };
-        // The admin listener closes last, so that operators can see the node draining.
-        let admin = api.admin(operations);
-        watcher.spawn(admin.console().record(console).boxed());
-        let admin = http::serve_secured(
-            listeners.admin,
-            (security.clone(), Port::Http),
-            move |remote| admin.at(remote),
-            limits.clone(),
-            wait_for_deadline(ending.subscribe()),
-        );
-        let drain_started = |mut draining: watch::Receiver<bool>| async move {
-            // This cannot fail, because the sender outlives the listeners.
-            drop(draining.wait_for(|draining| *draining).await);
-        };
-        let (closes, ends) = (wait_for_deadline(closing.subscribe()), wait_for_deadline(closing.subscribe()));
-        let drain_requested = drain_started(stopping.subscribe());
-        let keeps_slots = Notify::new();
-        let states = async {
-            announce_states(&*membership, drain_started(draining.subscribe())).await;
-            if self.may_keep_slots && is_listed_as_serving(&membership.members().borrow(), node.core().name()) {
-                keeps_slots.notify_one();
-            }
-            pending::<Infallible>().await
-        };
+        let (close_ports, close_admin, ports_closed) = (CloseSignal::default(), CloseSignal::default(), Notify::new());
+        let (port, handler_at) = ((security.clone(), Port::Http), move |remote| admin.at(remote));
+        let admin = http::serve_secured(listeners.admin, port, handler_at, HttpLimits::default(), close_admin.wait());
+        let port = (security.clone(), if listeners.peers.is_none() { Port::HttpWithNodes } else { Port::Http });
+        let readiness = api.clone();
+        let handler_at = move |remote| api.clients_at(remote);
+        let clients =
+            http::serve_secured(listeners.clients, port, handler_at, HttpLimits::default(), close_ports.wait());
         let peers = async {
             let Some(listener) = listeners.peers else { return };
-            let readiness = api.clone();
             let (core, is_ready) = (node.core().clone(), move || readiness.is_ready());
-            let stop = async {
-                let _until = closes.await;
-            };
+            let stop = close_ports.wait().map(drop);
             tokio::select! {
-                () = grpc::serve_node_with_security(listener, core, locks, security.clone(), is_ready, stop) => {}
+                () = grpc::serve_node_with_security(listener, core, self.locks, security, is_ready, stop) => {}
                 // Peers with requests still pending at the deadline fall back to the stand-in.
-                () = async { sleep_until(ends.await).await } => {}
+                () = close_ports.wait().then(sleep_until) => {}
             }
         };
-        let clients = async {
-            let stop = async {
-                tokio::select! {
-                    () = shutdown => {}
-                    () = drain_requested => {}
-                }
-                stopping.send_replace(true);
-                if !self.shutdown_delay.is_zero() {
-                    sleep(self.shutdown_delay).await;
-                }
-                drain_start.get_or_init(Instant::now);
-                draining.send_replace(true);
-                let behind = groups.final_flushers();
-                let slots = async {
-                    if let Some(behind) = &behind {
-                        behind.flush_all(budget().flush / 2).await;
-                    }
-                    tokio::select! {
-                        () = hand_over(node.core(), budget().hand_over, Instant::now()) => {}
-                        () = keeps_slots.notified() => {}
-                    }
-                };
-                tokio::join!(slots, hand_over_feeds(node.core(), budget().feeds));
-                if let Some(behind) = &behind
-                    && end_flushing_before_takeover(node.core(), &*membership, behind, budget().flush / 2).await
-                {
-                    has_ended_flushing.store(true, Ordering::Relaxed);
-                }
-                node.core().stop_issuing_tickets();
-                let until = until(budget().leave + journal_time());
-                closing.send_replace(Some(until));
-                until
+        let ports = async { tokio::join!(clients, peers) }.inspect(|_| ports_closed.notify_one());
+
+        let lifecycle = async {
+            tokio::select! {
+                () = announce_serving(&*membership).then(|()| pending()) => {}
+                () = wait_for_stop(shutdown, &stopping, self.shutdown_delay) => {}
+            }
+            self.draining.send_replace(true);
+            // Until now, a reload could add the first write-behind group.
+            let behind = groups.final_flushers();
+            let drain = Drain {
+                node: node.core(),
+                membership: &*membership,
+                records: behind.as_ref().map(|behind| behind as &dyn Records),
+                timeout: self.drain_timeout,
+                may_keep_slots: self.may_keep_slots,
+                keeps_groups_usable: false,
+                closes_journal: true,
             };
-            let api = api.clone();
-            let handler_at = move |remote| api.clients_at(remote);
-            // Boxed to keep the enclosing future small.
-            Box::pin(http::serve_secured(listeners.clients, (security.clone(), client_port), handler_at, limits, stop))
-                .await
+            let close_ports = |until| {
+                close_ports.send(until);
+                ports_closed.notified()
+            };
+            let budget = drain.run(close_ports).await;
+            // The admin listener closes last, so that operators can see the node draining.
+            close_admin.send(budget.last_step_until(budget.close_journal));
+            (behind, budget)
         };
-        let served = async {
-            // An announcement blocks while the registry is unreachable, so cancel it when serving ends.
-            let served = async { tokio::join!(clients, peers) };
-            let (cut_off, ()) = tokio::select! {
-                served = served => served,
-                never = states => match never {},
-            };
-            let until = last_step_until(journal_time());
-            leave(&*membership, until).await;
-            ending.send_replace(Some(until));
-            cut_off
-        };
-        let (cut_off, _) = tokio::join!(served, admin);
-        if let Some(behind) = groups.final_flushers() {
-            // Flush the writes accepted during the drain. The wait is bounded, since unflushed records are safe in the
-            // journal.
-            let unflushed = match has_ended_flushing.load(Ordering::Relaxed) {
-                true => behind.drain(Instant::now()).await,
-                false => behind.flush_all(budget().flush / 4).await,
-            };
-            warn_of_unflushed(unflushed);
-            let _in_time = timeout(budget().flush / 4, behind.close()).await;
+        // Boxed to keep the enclosing future small.
+        let ((cut_off, ()), _, (behind, budget)) = tokio::join!(Box::pin(ports), admin, Box::pin(lifecycle));
+
+        if let Some(behind) = behind {
+            // Unflushed records are safe in the journal.
+            let _in_time = timeout(budget.close_journal, behind.close()).await;
         }
-        if let Some(expiry_file) = expiry_file.filter(|_| node.core().kept_locks().is_empty()) {
+        if let Some(expiry_file) = self.expiry_file.filter(|_| node.core().kept_locks().is_empty()) {
             expiry_file.remove();
         }
-        warn_of_dead_letters(journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters));
-        let (close_by, end) = (last_step_until(Duration::ZERO), until(Duration::ZERO));
         drop((groups, node));
-        if let Some(journal) = journal
-            && timeout_at(close_by, journal.close()).await.is_err()
-        {
-            tracing::warn!("the journal could not be closed in time: the next start checks it");
+        if let Some(journal) = journal {
+            warn_of_dead_letters(journal.stats().held.dead_letters);
+            if timeout_at(budget.last_step_until(Duration::ZERO), journal.close()).await.is_err() {
+                tracing::warn!("the journal could not be closed in time: the next start checks it");
+            }
         }
         if let Some(export) = export {
-            export.finish(end).await;
+            export.finish(budget.end).await;
         }
         cut_off
     }
 }
 
-/// Waits until a shutdown deadline is published, and returns it.
-async fn wait_for_deadline(mut ending: watch::Receiver<Option<Instant>>) -> Instant {
-    match ending.wait_for(Option::is_some).await.map(|at| *at) {
-        Ok(Some(at)) => at,
-        // Not reached, because the sender outlives this future.
-        _ => pending().await,
+/// Waits until `shutdown` completes or an operator sets `stopping`, and then keeps the node unready for `delay`.
+async fn wait_for_stop(shutdown: impl Future<Output = ()>, stopping: &watch::Sender<bool>, delay: Duration) {
+    let mut requested = stopping.subscribe();
+    tokio::select! {
+        () = shutdown => {}
+        // This cannot fail while the sender is borrowed.
+        () = async { drop(requested.wait_for(|is_stopping| *is_stopping).await) } => {}
+    }
+    stopping.send_replace(true);
+    if !delay.is_zero() {
+        sleep(delay).await;
     }
 }
 
-/// Announces the node as serving, and then as draining once the drain starts.
-async fn announce_states(membership: &dyn Membership, drain_started: impl Future<Output = ()>) {
-    tokio::pin!(drain_started);
-    tokio::select! {
-        () = async { announce(membership, MemberState::Serving).await; pending().await } => {}
-        () = &mut drain_started => {}
+/// Tells listeners to close, and gives them the deadline for their pending requests.
+#[derive(Default)]
+struct CloseSignal(watch::Sender<Option<Instant>>);
+
+impl CloseSignal {
+    fn send(&self, deadline: Instant) {
+        self.0.send_replace(Some(deadline));
     }
-    announce(membership, MemberState::Draining).await;
+
+    async fn wait(&self) -> Instant {
+        let deadline = self.0.subscribe().wait_for(Option::is_some).await.ok().and_then(|deadline| *deadline);
+        // There always is one, because `self` owns the sender.
+        deadline.unwrap_or_else(Instant::now)
+    }
 }

@@ -1,0 +1,24 @@
+//! A member's life in its cluster: [`Join::run`], then [`announce_serving`], and finally [`Drain::run`].
+//!
+//! [`Node`](crate::Node) and the daemon both run this sequence. Each supplies two steps of its own: creating the node,
+//! and closing its ports. This module is public only for `larder-server`.
+
+mod drain;
+mod join;
+
+pub use drain::{Drain, DrainBudget, warn_of_dead_letters};
+pub use join::{Join, announce_serving, announced_over_link};
+use larder_core::{Members, Membership};
+use tokio::time::{Instant, timeout_at};
+
+/// Returns whether the member `name` takes keys.
+pub(crate) fn is_listed_as_serving(members: &Members, name: &str) -> bool {
+    members.position(name).is_some_and(|index| members[index].takes_keys())
+}
+
+/// Removes this node from the member list, and gives up at `until`.
+pub(crate) async fn leave(membership: &dyn Membership, until: Instant) {
+    if timeout_at(until, membership.leave()).await.is_err() {
+        tracing::warn!("timed out notifying peers that this node is leaving: they will detect it as failed");
+    }
+}
