@@ -21,11 +21,11 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Advances the node's clock past every timestamp in the journal. The node then issues only reserved versions, so
 /// [`renew_reservation`] must run. `is_fixed` means that the membership is static.
 pub(crate) fn restore_clock(node: &Node, journal: &Journal, is_fixed: bool) {
-    let (standing, floor) = (node.identity(), journal.clock_floor());
+    let (identity, floor) = (node.identity(), journal.clock_floor());
     if is_fixed {
-        node.limit_earlier_locks(earlier_locks_remaining(floor, standing.wall_ms()));
+        node.limit_earlier_locks(earlier_locks_remaining(floor, identity.wall_ms()));
     }
-    let ahead = Duration::from_millis(floor.wall_ms().saturating_sub(standing.wall_ms()));
+    let ahead = Duration::from_millis(floor.wall_ms().saturating_sub(identity.wall_ms()));
     if ahead > RESERVATION_LEAD_MAX {
         let ahead = ahead.as_secs();
         tracing::warn!(
@@ -33,8 +33,8 @@ pub(crate) fn restore_clock(node: &Node, journal: &Journal, is_fixed: bool) {
              its messages once it is 60 s ahead"
         );
     }
-    standing.start_above(floor);
-    standing.reserve().begin();
+    identity.start_above(floor);
+    identity.reserve().begin();
 }
 
 /// Returns how much longer a lock from an earlier run may be held. That run granted no lock after `floor`, the end of
@@ -49,12 +49,12 @@ fn earlier_locks_remaining(floor: HybridTime, now_ms: u64) -> Duration {
 
 /// Renews the reservation until the journal is closed or fails permanently.
 pub(crate) async fn renew_reservation(node: Node, journal: Journal) {
-    let standing = node.identity();
-    let reserve = standing.reserve();
+    let identity = node.identity();
+    let reserve = identity.reserve();
     loop {
         let ahead_of = |ms: u64, ahead: Duration| ms.saturating_add(ahead.as_millis() as u64);
-        let until_ms = ahead_of(standing.wall_ms(), RESERVATION_LEAD_MAX)
-            .max(ahead_of(standing.reading().wall_ms(), HYBRID_CLOCK_MARGIN));
+        let until_ms = ahead_of(identity.wall_ms(), RESERVATION_LEAD_MAX)
+            .max(ahead_of(identity.reading().wall_ms(), HYBRID_CLOCK_MARGIN));
         let until = HybridTime::from_bits(until_ms << 16);
         let delay = match journal.reserve_clock(until).await {
             Ok(()) => {

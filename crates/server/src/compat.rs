@@ -14,9 +14,9 @@ pub(crate) mod config {
     };
 }
 
-pub(crate) mod lock_note {
+pub(crate) mod lock_expiry {
     #[doc(hidden)]
-    pub use crate::lock_note::{ExpiryRecordingLocks as Noted, LockExpiryFile as Note};
+    pub use crate::lock_expiry::{ExpiryRecordingLocks as Noted, LockExpiryFile as Note};
 }
 
 #[doc(hidden)]

@@ -6,9 +6,9 @@
 //! - [`commands`]: implements each command.
 //! - `console`: gathers the state of the whole cluster, and serves the page that shows it.
 //! - [`http`]: serves the client and admin HTTP APIs.
-//! - [`lock_note`]: lets a standalone node know after a restart whether locks may still be held.
+//! - [`lock_expiry`]: lets a standalone node know after a restart whether locks may still be held.
 //! - [`logging`]: sets up logging.
-//! - `memory`, `output`, `reachability`: memory limits, non-blocking output, and checks of the advertised address.
+//! - `memory`, `output`, `advertised_host`: memory limits, non-blocking output, and checks of the advertised address.
 //! - `otlp`: exports traces.
 //! - [`reload`]: applies configuration changes at runtime.
 
@@ -17,6 +17,7 @@
 // instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod advertised_host;
 pub mod assemble;
 pub mod cli;
 pub mod commands;
@@ -25,10 +26,12 @@ pub mod config;
 mod console;
 mod descriptors;
 pub mod http;
-pub mod lock_note;
+pub mod lock_expiry;
 pub mod logging;
 mod memory;
 mod otlp;
 mod output;
-mod reachability;
 pub mod reload;
+
+#[doc(hidden)]
+pub use lock_expiry as lock_note;

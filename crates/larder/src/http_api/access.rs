@@ -8,7 +8,7 @@ use larder_peer::{
 };
 
 use super::{
-    fill,
+    endpoints::fill,
     problem::Problem,
     route::{self, ClientRoute},
 };

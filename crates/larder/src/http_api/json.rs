@@ -60,7 +60,7 @@ pub fn json(value: &serde_json::Value) -> Response {
     json_bytes(value.to_string().into_bytes())
 }
 
-pub(super) fn json_bytes(body: impl Into<super::Body>) -> Response {
+pub(super) fn json_bytes(body: impl Into<Body>) -> Response {
     json_response(body.into())
 }
 

@@ -1,7 +1,7 @@
 //! The handlers of the HTTP API, which the daemon and an embedded node's router share.
 //!
-//! `route.rs` selects the endpoint, `access.rs` checks the caller, and [`NodeApi`] handles the request. `get_response.rs` builds responses to gets,
-//! and `problem.rs` builds error responses. Listening and connection limits are left to the server.
+//! `route.rs` selects the endpoint, `access.rs` checks the caller, and [`NodeApi`] handles the request with the parts in
+//! `endpoints/`. `problem.rs` builds error responses. Listening and connection limits are left to the server.
 //!
 //! This module is public only for `larder-server`. Programs use `Node::router` or `larder_server::http`.
 
@@ -13,23 +13,17 @@ mod conditions;
 mod content;
 mod downloads;
 pub mod encoding;
+mod endpoints;
 mod exposition;
-mod fill;
 #[cfg(test)]
 mod fuzz;
-mod get_many;
-mod get_response;
-mod invalidate;
 mod json;
-mod locks;
-mod node_info;
 pub(crate) mod problem;
 mod range;
 pub mod route;
 mod served_groups;
 pub mod typography;
 pub mod unread_body;
-mod write;
 
 pub use access::refuse_other_sites;
 pub use api::{NodeApi, no_content};

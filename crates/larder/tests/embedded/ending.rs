@@ -127,8 +127,8 @@ async fn connected_nodes_are_freed_after_their_listeners_stop() {
     for (name, listener) in listeners {
         let node = Node::builder().name(name).clock(clock.clone()).membership(membership.clone()).first_start();
         let node = node.start().await.unwrap();
-        let (service, standing) = (node.core().service(Protocol::Grpc), node.core().identity().clone());
-        serving.spawn(grpc::serve(listener, service, standing, pending()));
+        let (service, identity) = (node.core().service(Protocol::Grpc), node.core().identity().clone());
+        serving.spawn(grpc::serve(listener, service, identity, pending()));
         let group = node.group("things", loader_fn(load)).open().unwrap();
         nodes.push((node, group));
     }

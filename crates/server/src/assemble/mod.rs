@@ -35,7 +35,7 @@ use crate::{
     config::{Config, DATA_DIR, DaemonConfig, Discovery, LockBackend, SecretWatch, Transport, WriteMode},
     console::DaemonParts,
     http::{Api, ApiConfig},
-    lock_note::{ExpiryRecordingLocks, LockExpiryFile},
+    lock_expiry::{ExpiryRecordingLocks, LockExpiryFile},
     otlp::{Exporter, OtlpClient},
     reload::{LiveParts, Reload},
 };

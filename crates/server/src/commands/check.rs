@@ -12,10 +12,11 @@ use larder::peer::{
 
 use super::{Failure, print};
 use crate::{
+    advertised_host,
     assemble::missing_resource,
     cli::CheckArgs,
     config::{Config, DaemonConfig, Discovery, LockBackend, Transport},
-    memory, reachability,
+    memory,
 };
 
 /// Prints every error with its line, or a summary if the configuration is valid. Missing files and insufficient memory
@@ -29,7 +30,7 @@ pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     let whole = DaemonConfig::load(Some(path), &args.set);
     let whole = whole.map_err(|errors| Failure::invalid_config(Some(path), &errors))?;
     let config = whole.config();
-    reachability::check(config)?;
+    advertised_host::check(config)?;
     let groups: Vec<&str> = config.groups.keys().map(String::as_str).collect();
     let (path, groups) = (path.display(), groups.join(", "));
     print(format!("{path} is right; its groups: {groups}\n").as_bytes())?;

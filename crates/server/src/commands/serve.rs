@@ -11,12 +11,12 @@ use tokio::{
 
 use super::Failure;
 use crate::{
+    advertised_host,
     assemble::{Addresses, Listeners, assemble_daemon},
     cli::ServeArgs,
     config::DaemonConfig,
     descriptors, logging, memory,
     output::Output,
-    reachability,
     reload::{Reload, Reloaded},
 };
 
@@ -33,7 +33,7 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     let config = whole.config();
     logging::start(&args.log.level, args.log.format)?;
     descriptors::make_room();
-    reachability::check(config)?;
+    advertised_host::check(config)?;
     for warning in memory::capacity_warning(config).into_iter().chain(whole.security_warnings()) {
         tracing::warn!("{warning}");
     }

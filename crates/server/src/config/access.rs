@@ -12,11 +12,13 @@ use super::{
     difference::Differences,
     document::{Entry, Value},
     error::ValidationErrors,
-    indirect,
     keys::{PEM_FILE, SecurityConfig},
-    kind::{Boolean, Choice, Describe, Keyword, List, Nested, Scalar, SubTable, Text, ValueError, ValueKind},
     origin::Secret,
     section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
+    values::{
+        indirect,
+        kind::{Boolean, Choice, Describe, Keyword, List, Nested, Scalar, SubTable, Text, ValueError, ValueKind},
+    },
 };
 
 /// A token shorter than this draws a warning. Sixteen random characters hold about 96 bits.

@@ -18,14 +18,13 @@ use super::{
     document::{Document, Entry, Value},
     error::Location,
     expand_home,
-    kind::{Nested, ValueKind},
     node_options::{ClusterOptions, NodeOptions},
     observability::ObservabilityConfig,
     origin::DEFAULT_GROUP,
-    read_file,
-    rotation::WrittenConfig,
-    rules,
+    read_file, rules,
+    secret_watch::WrittenConfig,
     section::{Reader, Section},
+    values::kind::{Nested, ValueKind},
 };
 
 /// The keys whose value is the path of a private key.

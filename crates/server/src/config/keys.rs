@@ -21,12 +21,16 @@ use larder_core::{
 use super::{
     access::SecurityTable,
     difference::Differences,
-    formats::{self, DnsNameText, GossipKey, GossipKeyText, MemberConfig, MemberEntry},
-    kind::{Choice, DurationRange, Fraction, IntegerRange, Keyword, List, ListenAddress, NameMap, Nested, SizeRange},
     node_options::{ClusterOptions, NodeOptions},
     origin::{OriginConfig, OriginTable, RedisUrl, Secret, SecretText},
-    path::FilePath,
     section::{Default, Key, Optional, Presence, Reader, Section, section},
+    values::{
+        formats::{self, DnsNameText, GossipKey, GossipKeyText, MemberConfig, MemberEntry},
+        kind::{
+            Choice, DurationRange, Fraction, IntegerRange, Keyword, List, ListenAddress, NameMap, Nested, SizeRange,
+        },
+        path::FilePath,
+    },
 };
 
 /// The maximum number of gossip seeds. A few are enough for any cluster.

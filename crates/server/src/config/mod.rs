@@ -1,8 +1,8 @@
 //! Parses a TOML file and command-line flags into typed structs, and reports every error with its key and line.
 //!
 //! `keys.rs`, `access.rs`, `node_options.rs`, `observability.rs` and `origin*.rs` define all keys. The parser, the
-//! defaults and `docs/reference/configuration.md` are derived from them. `kind.rs` validates individual values, and `rules.rs`
-//! checks constraints between keys. Acting on the settings is left to the `assemble` module.
+//! defaults and `docs/reference/configuration.md` are derived from them. `values/` validates individual values, and
+//! `rules/` checks constraints between keys. Acting on the settings is left to the `assemble` module.
 
 use std::{fs, io::Read, path::Path};
 
@@ -11,22 +11,18 @@ mod daemon;
 mod difference;
 mod document;
 mod error;
-mod formats;
-mod indirect;
 mod keys;
-mod kind;
-mod name;
+mod node_name;
 mod node_options;
 mod observability;
 mod origin;
 mod origin_options;
-mod path;
+mod origin_settings;
 mod reference;
-mod rotation;
 mod rules;
+mod secret_watch;
 mod section;
-mod settings;
-mod units;
+mod values;
 
 use difference::Differences;
 use document::LineIndex;
@@ -41,8 +37,6 @@ pub use difference::Difference;
 pub use document::Override;
 pub(crate) use document::without_credentials;
 pub use error::{ERRORS_MAX, Location, ValidationError, ValidationErrors};
-pub(crate) use formats::is_valid_authority;
-pub use formats::{GossipKey, MemberConfig};
 pub(crate) use keys::DATA_DIR;
 pub use keys::{
     ClusterConfig, Config, Discovery, GroupConfig, LockBackend, NodeConfig, SecurityConfig, Transport, WriteMode,
@@ -54,10 +48,12 @@ pub use origin::{
     Secret, SqliteOriginConfig,
 };
 pub(crate) use origin_options::OriginOptions;
-pub(crate) use path::expand_home;
 pub use reference::reference;
-pub(crate) use rotation::SecretWatch;
-pub(crate) use units::{DurationError, parse_duration};
+pub(crate) use secret_watch::SecretWatch;
+pub(crate) use values::formats::is_valid_authority;
+pub use values::formats::{GossipKey, MemberConfig};
+pub(crate) use values::path::expand_home;
+pub(crate) use values::units::{DurationError, parse_duration};
 
 pub use crate::compat::config::*;
 

@@ -5,8 +5,8 @@ use std::{net::SocketAddr, time::Duration};
 
 use super::{
     difference::Differences,
-    kind::{DurationRange, Text},
     section::{Default, Key, Optional, Presence, Reader, Section, section},
+    values::kind::{DurationRange, Text},
 };
 
 const NAME_SERVER: Text = Text {

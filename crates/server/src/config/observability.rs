@@ -5,11 +5,13 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use super::{
     difference::Differences,
-    formats,
     keys::PEM_FILE,
-    kind::{Boolean, Fraction, NameMap, Nested, Text},
     origin::{HEADERS_MAX, HeaderValue, Secret, is_header_name},
     section::{Default, Key, Optional, Presence, Reader, Section, section},
+    values::{
+        formats,
+        kind::{Boolean, Fraction, NameMap, Nested, Text},
+    },
 };
 
 section! {

@@ -12,11 +12,15 @@ use super::{
     difference::Differences,
     document::{Entry, Override, Value},
     error::ValidationErrors,
-    formats,
-    kind::{Boolean, Choice, Describe, IntegerRange, Keyword, NameMap, Scalar, SubTable, Text, ValueError, ValueKind},
     origin_options::{HttpOptions, ObjectOptions, RedisOptions, SqlOptions},
-    path::FilePath,
     section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
+    values::{
+        formats,
+        kind::{
+            Boolean, Choice, Describe, IntegerRange, Keyword, NameMap, Scalar, SubTable, Text, ValueError, ValueKind,
+        },
+        path::FilePath,
+    },
 };
 
 /// The maximum number of custom headers for an HTTP origin.

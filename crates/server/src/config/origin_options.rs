@@ -7,10 +7,12 @@ use super::{
     OriginConfig, ValidationErrors,
     difference::Differences,
     document::{Entry, Value},
-    formats,
-    kind::{Boolean, Choice, IntegerRange, Keyword, List, Text},
     origin::HEADERS_MAX,
     section::{Default, Key, Optional, Presence, Reader, Section, section},
+    values::{
+        formats,
+        kind::{Boolean, Choice, IntegerRange, Keyword, List, Text},
+    },
 };
 
 /// The most statuses or hosts in a list, more than an origin uses.

@@ -4,9 +4,9 @@
 use super::document::Value;
 use super::{
     keys::Config,
-    kind::SubTable,
     observability::ObservabilityConfig,
     section::{DefaultColumn, Key, Section},
+    values::kind::SubTable,
 };
 
 const PROSE: &str = include_str!("reference.md");

@@ -7,8 +7,8 @@ use super::{
     difference::Differences,
     document::{Entry, Table, Value},
     error::{Location, ValidationErrors, nearest},
-    kind::{Describe, ValueKind},
     reference,
+    values::kind::{Describe, ValueKind},
 };
 
 /// A key's metadata, used for error messages and the generated reference.

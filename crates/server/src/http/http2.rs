@@ -1,6 +1,7 @@
 //! Serves a client that has chosen HTTP/2 in its TLS handshake.
 //!
-//! HTTP/2 frames its own messages, so the checks of `framing.rs` don't apply. The timeouts mirror those of `intake.rs`.
+//! HTTP/2 frames its own messages, so the checks of `framing.rs` don't apply. The timeouts mirror those of
+//! `guarded_socket.rs`.
 
 use std::{
     convert::Infallible,

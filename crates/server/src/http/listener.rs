@@ -24,8 +24,9 @@ use tokio::{
 };
 
 use super::{
-    Problem, Request, Response, http2,
-    intake::{BusyGuard, ConnectionProgress, GuardedSocket},
+    Problem, Request, Response,
+    guarded_socket::{BusyGuard, ConnectionProgress, GuardedSocket},
+    http2,
 };
 
 /// How many connections beyond [`HttpLimits::connections_max`] are accepted only to respond with 503 and close.
@@ -159,7 +160,7 @@ async fn serve_connection(
 ) {
     let (handler, progress) = (&handler, &ConnectionProgress::default());
     let (ended, client_eof) = ClientEof::new();
-    let mut intake = GuardedSocket::new(io, &limits, progress, ended);
+    let mut socket = GuardedSocket::new(io, &limits, progress, ended);
     let service = service_fn(move |mut request: Request| {
         if request.method() == Method::POST {
             request.extensions_mut().insert(client_eof.clone());
@@ -185,7 +186,7 @@ async fn serve_connection(
                 .header_read_timeout(None)
                 .max_header_size(limits.head_len_max)
                 .max_buf_size(BUFFER_LEN_MAX.max(limits.head_len_max))
-                .serve_connection(TokioIo::new(&mut intake), service)
+                .serve_connection(TokioIo::new(&mut socket), service)
         );
         tokio::select! {
             biased;
@@ -199,7 +200,7 @@ async fn serve_connection(
     if let Err(error) = &outcome {
         tracing::debug!(%error, "a connection ended early");
     }
-    intake.close(outcome.is_err()).await;
+    socket.close(outcome.is_err()).await;
 }
 
 pub(super) fn overloaded_response() -> Response {

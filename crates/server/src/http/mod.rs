@@ -1,6 +1,6 @@
 //! The HTTP server for clients, peers and operators.
 //!
-//! [`serve`] accepts a connection, `intake.rs` buffers and validates each request's headers, hyper parses them, and
+//! [`serve`] accepts a connection, `guarded_socket.rs` validates each request's headers, hyper parses them, and
 //! [`Clients`] or [`Admin`] handles the request. With TLS, a client may choose `http2.rs` instead. The handlers that an embedded node also serves are in the library's
 //! `http_api` module.
 //!
@@ -13,8 +13,8 @@ mod api;
 mod counted;
 mod dead_letters;
 mod framing;
+mod guarded_socket;
 mod http2;
-mod intake;
 mod listener;
 mod reference;
 

@@ -18,9 +18,9 @@ use super::{
     access::AccessConfig,
     document::{Document, Value, without_credentials},
     error::ValidationErrors,
-    formats,
     keys::{Config, Discovery, LockBackend, Transport, WriteMode},
     origin::OriginConfig,
+    values::formats,
 };
 
 mod security;

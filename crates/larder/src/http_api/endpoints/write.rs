@@ -10,10 +10,10 @@ use larder_core::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{
+use super::fill::{self, PresentedTicket};
+use crate::http_api::{
     api::time_remaining,
     conditions::{Precondition, VersionFilter},
-    fill::{self, PresentedTicket},
     problem::Problem,
 };
 
@@ -26,21 +26,21 @@ const ATTEMPTS_MAX: u32 = 8;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
 
 /// The parameters of a write, without the operation itself.
-pub(super) struct HttpWrite<'a> {
-    pub(super) peers: &'a dyn PeerService,
-    pub(super) group: &'a Group,
-    pub(super) key: Key,
-    pub(super) precondition: Precondition,
+pub(crate) struct HttpWrite<'a> {
+    pub(crate) peers: &'a dyn PeerService,
+    pub(crate) group: &'a Group,
+    pub(crate) key: Key,
+    pub(crate) precondition: Precondition,
     /// The fill ticket that the precondition stands for, if any.
-    pub(super) ticket: Option<PresentedTicket>,
-    pub(super) idempotency_key: Option<Arc<str>>,
-    pub(super) deadline: Instant,
+    pub(crate) ticket: Option<PresentedTicket>,
+    pub(crate) idempotency_key: Option<Arc<str>>,
+    pub(crate) deadline: Instant,
     /// Whether a peer forwarded this write because it considers this node the key's owner.
-    pub(super) is_forwarded: bool,
+    pub(crate) is_forwarded: bool,
 }
 
 impl HttpWrite<'_> {
-    pub(super) async fn execute(self, op: WriteOp) -> Result<Option<Version>, Problem> {
+    pub(crate) async fn execute(self, op: WriteOp) -> Result<Option<Version>, Problem> {
         match &self.precondition {
             Precondition::Simple(condition) => match self.write(op, *condition).await {
                 Err(error) if self.ticket.is_some() && error.kind() == ErrorKind::VersionMismatch => {

@@ -9,16 +9,18 @@ use std::{
 };
 
 use super::{
+    indirect,
+    units::{self, DurationError},
+};
+use crate::config::{
     difference::Differences,
     document::{Entry, Value},
     error::{ValidationErrors, nearest},
-    indirect,
     section::{Key, Reader, Section},
-    units::{self, DurationError},
 };
 
 /// Describes a value type for error messages and the generated reference.
-pub(super) trait Describe {
+pub(crate) trait Describe {
     /// Returns a phrase that completes "expected …".
     fn expected(&self) -> String;
 
@@ -29,17 +31,17 @@ pub(super) trait Describe {
 }
 
 /// The description of a nested table, for the generated reference.
-pub(super) struct SubTable {
+pub(crate) struct SubTable {
     /// Appended to the parent key's path to form the table's path.
-    pub(super) suffix: &'static str,
+    pub(crate) suffix: &'static str,
     /// The origin kind, which distinguishes tables that share a path.
-    pub(super) variant: Option<&'static str>,
-    pub(super) about: &'static [&'static str],
-    pub(super) keys: Vec<Key>,
+    pub(crate) variant: Option<&'static str>,
+    pub(crate) about: &'static [&'static str],
+    pub(crate) keys: Vec<Key>,
 }
 
 /// The type of a configuration value, with its parser.
-pub(super) trait ValueKind: Describe {
+pub(crate) trait ValueKind: Describe {
     /// The parsed value.
     type Output: PartialEq + Clone;
 
@@ -54,7 +56,7 @@ pub(super) trait ValueKind: Describe {
 }
 
 /// A type that holds a single value, which may be given as an `env:` or `file:` reference.
-pub(super) trait Scalar: Describe {
+pub(crate) trait Scalar: Describe {
     /// The parsed value.
     type Value: PartialEq + Clone;
 
@@ -68,7 +70,7 @@ pub(super) trait Scalar: Describe {
 }
 
 /// The reason why a value was rejected.
-pub(super) enum ValueError {
+pub(crate) enum ValueError {
     /// The value does not match the type. Reported as "expected …, but found …".
     Unexpected,
     /// Reported with this message.
@@ -136,7 +138,7 @@ fn unquoted<'a, S: Scalar>(kind: &S, value: &'a Value) -> Option<&'a str> {
 }
 
 /// `true` or `false`.
-pub(super) struct Boolean;
+pub(crate) struct Boolean;
 
 impl Describe for Boolean {
     fn expected(&self) -> String {
@@ -156,9 +158,9 @@ impl Scalar for Boolean {
 }
 
 /// An integer in an inclusive range.
-pub(super) struct IntegerRange<T> {
-    pub(super) min: T,
-    pub(super) max: T,
+pub(crate) struct IntegerRange<T> {
+    pub(crate) min: T,
+    pub(crate) max: T,
 }
 
 impl<T: fmt::Display> Describe for IntegerRange<T> {
@@ -178,8 +180,8 @@ impl<T: Clone + TryFrom<i64> + PartialOrd + fmt::Display> Scalar for IntegerRang
 }
 
 /// A fraction from 0 to `max`.
-pub(super) struct Fraction {
-    pub(super) max: f64,
+pub(crate) struct Fraction {
+    pub(crate) max: f64,
 }
 
 impl Describe for Fraction {
@@ -210,9 +212,9 @@ impl Scalar for Fraction {
 }
 
 /// A duration such as `5m`, in an inclusive range.
-pub(super) struct DurationRange {
-    pub(super) min: Duration,
-    pub(super) max: Duration,
+pub(crate) struct DurationRange {
+    pub(crate) min: Duration,
+    pub(crate) max: Duration,
 }
 
 impl Describe for DurationRange {
@@ -242,9 +244,9 @@ impl Scalar for DurationRange {
 }
 
 /// A byte size such as `64KiB`, in an inclusive range.
-pub(super) struct SizeRange<T> {
-    pub(super) min: T,
-    pub(super) max: T,
+pub(crate) struct SizeRange<T> {
+    pub(crate) min: T,
+    pub(crate) max: T,
 }
 
 impl<T: Copy + TryInto<u64>> Describe for SizeRange<T> {
@@ -266,9 +268,9 @@ impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64>> Scalar for SizeRange<T>
 }
 
 /// A string that is validated by a predicate.
-pub(super) struct Text {
-    pub(super) expected: &'static str,
-    pub(super) is_valid: fn(&str) -> bool,
+pub(crate) struct Text {
+    pub(crate) expected: &'static str,
+    pub(crate) is_valid: fn(&str) -> bool,
 }
 
 impl Describe for Text {
@@ -289,7 +291,7 @@ impl Scalar for Text {
 }
 
 /// The address of a listener.
-pub(super) struct ListenAddress;
+pub(crate) struct ListenAddress;
 
 impl Describe for ListenAddress {
     fn expected(&self) -> String {
@@ -312,10 +314,10 @@ impl Scalar for ListenAddress {
 }
 
 /// One of a fixed set of keywords.
-pub(super) struct Choice<T: 'static>(pub(super) &'static [Keyword<T>]);
+pub(crate) struct Choice<T: 'static>(pub(crate) &'static [Keyword<T>]);
 
 /// A keyword of a [`Choice`] and the value it maps to.
-pub(super) struct Keyword<T>(pub(super) &'static str, pub(super) T);
+pub(crate) struct Keyword<T>(pub(crate) &'static str, pub(crate) T);
 
 impl<T> Choice<T> {
     fn keywords(&self) -> impl Iterator<Item = &'static str> {
@@ -348,7 +350,7 @@ impl<T: Copy + PartialEq> Scalar for Choice<T> {
 }
 
 /// Formats a list of alternatives, such as `"a", "b" or "c"`.
-pub(super) fn one_of(words: impl Iterator<Item = &'static str>) -> String {
+pub(crate) fn one_of(words: impl Iterator<Item = &'static str>) -> String {
     let quoted: Vec<String> = words.map(|word| format!("{word:?}")).collect();
     match quoted.split_last() {
         Some((last, [])) => last.clone(),
@@ -358,9 +360,9 @@ pub(super) fn one_of(words: impl Iterator<Item = &'static str>) -> String {
 }
 
 /// An array whose elements all have the same type.
-pub(super) struct List<K> {
-    pub(super) element: K,
-    pub(super) len_max: usize,
+pub(crate) struct List<K> {
+    pub(crate) element: K,
+    pub(crate) len_max: usize,
 }
 
 impl<K: Describe> Describe for List<K> {
@@ -405,18 +407,18 @@ impl<K: ValueKind> ValueKind for List<K> {
 }
 
 /// A table that is parsed into a [`Section`].
-pub(super) struct Nested<S> {
+pub(crate) struct Nested<S> {
     section: PhantomData<S>,
     /// The table's other keys, which a section of their own reads.
     rest: &'static [Key],
 }
 
 impl<S> Nested<S> {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self { section: PhantomData, rest: &[] }
     }
 
-    pub(super) const fn beside<Rest: Section>() -> Self {
+    pub(crate) const fn beside<Rest: Section>() -> Self {
         Self { section: PhantomData, rest: Rest::KEYS }
     }
 }
@@ -448,12 +450,12 @@ impl<S: Section> ValueKind for Nested<S> {
 }
 
 /// A table with user-chosen keys, whose values all have the same type.
-pub(super) struct NameMap<K> {
+pub(crate) struct NameMap<K> {
     /// The placeholder for the name in the generated reference.
-    pub(super) suffix: &'static str,
-    pub(super) names: Text,
-    pub(super) values: K,
-    pub(super) len_max: usize,
+    pub(crate) suffix: &'static str,
+    pub(crate) names: Text,
+    pub(crate) values: K,
+    pub(crate) len_max: usize,
 }
 
 impl<K: Describe> Describe for NameMap<K> {

@@ -6,7 +6,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use larder_core::Group;
 use serde::Deserialize;
 
-use super::{json, problem::Problem};
+use crate::http_api::{json, problem::Problem};
 
 /// The JSON body of an `invalidate` request.
 #[derive(Deserialize)]
@@ -23,7 +23,7 @@ struct InvalidateRequest {
 }
 
 /// Performs the invalidations in `body`. `time_remaining` provides the timeout for each step.
-pub(super) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn() -> Duration) -> Result<(), Problem> {
+pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn() -> Duration) -> Result<(), Problem> {
     let InvalidateRequest { keys, keys_b64, tags, all } = parse(body)?;
     let decoded = keys_b64.iter().map(|key| {
         STANDARD.decode(key).map_err(|_| Problem::bad_request("One of keys_b64 is not Base64, padded (RFC 4648)."))

@@ -24,7 +24,7 @@ use larder_core::{
 };
 use tokio::{sync::Mutex, task::spawn_blocking};
 
-pub use crate::compat::lock_note::*;
+pub use crate::compat::lock_expiry::*;
 
 /// How far in the future the recorded expiry must be before a request proceeds: the longest wait plus the longest TTL.
 const COVERAGE_MIN: Duration = Duration::from_secs(LOCK_WAIT_MAX.as_secs() + LOCK_TTL_MAX.as_secs());
@@ -51,7 +51,7 @@ impl LockExpiryFile {
     /// # Examples
     ///
     /// ```
-    /// use larder_server::lock_note::LockExpiryFile;
+    /// use larder_server::lock_expiry::LockExpiryFile;
     ///
     /// let folder = tempfile::tempdir()?;
     /// assert!(LockExpiryFile::open(folder.path(), "a")?.is_over(), "no lock was ever granted");

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use larder_core::{Answer, Clock, Reuse, Value};
 use larder_peer::http::headers;
 
-use super::{
+use crate::http_api::{
     Response, SHORT_LEN_MAX, conditions,
     downloads::{NoRoom, SMALL_LEN_MAX},
     problem::{Problem, ProblemKind},
@@ -15,7 +15,7 @@ use super::{
 };
 
 /// The header that reports a hit or a miss (RFC 9211).
-pub(super) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
+pub(crate) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
@@ -37,7 +37,7 @@ const KEPT_HEADERS_MAX: usize = 100;
 
 /// Converts `answer` into a response and evaluates the request's conditions. `max_age` is the group's limit on
 /// client-side caching. `hold` counts the body against the download budget.
-pub(super) fn response(
+pub(crate) fn response(
     answer: Answer,
     (method, request): (&Method, &HeaderMap),
     max_age: Duration,

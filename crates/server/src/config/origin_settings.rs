@@ -12,7 +12,7 @@ use super::{
     origin::{
         HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig, SqliteOriginConfig,
     },
-    path::expand_home,
+    values::path::expand_home,
 };
 
 impl OriginConfig {

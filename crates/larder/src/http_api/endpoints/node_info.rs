@@ -6,7 +6,7 @@ use larder_core::{Group, KeyPlace, Node, stats::Source, store::Policy};
 use serde_json::{Value, json};
 
 /// Builds the response to `GET /v1/groups`.
-pub(super) fn groups(groups: &[Group]) -> Value {
+pub(crate) fn groups(groups: &[Group]) -> Value {
     json!({ "groups": groups.iter().map(group).collect::<Vec<_>>() })
 }
 
@@ -59,7 +59,7 @@ fn policy(policy: Policy) -> &'static str {
 }
 
 /// Builds the response to `GET /v1/cluster`.
-pub(super) async fn cluster(node: &Node) -> Value {
+pub(crate) async fn cluster(node: &Node) -> Value {
     node.discover_http_addresses().await;
     let view = node.view();
     let members = view.members().iter().enumerate().map(|(index, member)| {
@@ -85,7 +85,7 @@ pub(super) async fn cluster(node: &Node) -> Value {
 
 /// Builds the response to `GET /v1/cluster/owner/{group}/{key}`. The slot is null on golang/groupcache's ring, which
 /// has no slots.
-pub(super) fn owner(node: &Node, placement: &KeyPlace) -> Value {
+pub(crate) fn owner(node: &Node, placement: &KeyPlace) -> Value {
     let slot = node.view().has_slots().then(|| placement.slot.number());
     json!({ "slot": slot, "owner": placement.owner.as_deref(), "stand_in": placement.stand_in.as_deref() })
 }

@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{
+use crate::http_api::{
     Response,
     api::no_content,
     body::{Body, RequestBody, UploadLimiter},
@@ -37,9 +37,9 @@ const REQUEST_LEN_MAX: usize = 4 * 1024;
 const HELD_SHOWN_MAX: usize = 1_000;
 
 /// Handles requests to acquire, renew and release locks.
-pub(super) struct LockApi {
-    pub(super) locks: Locks,
-    pub(super) draining: watch::Receiver<bool>,
+pub(crate) struct LockApi {
+    pub(crate) locks: Locks,
+    pub(crate) draining: watch::Receiver<bool>,
 }
 
 /// The JSON body of a request to acquire a lock.
@@ -59,7 +59,7 @@ struct RenewRequest {
 
 impl LockApi {
     /// Acquires a lock, waiting up to `wait_ms` if it is held.
-    pub(super) async fn acquire(
+    pub(crate) async fn acquire(
         &self,
         uploads: &UploadLimiter,
         name: &str,
@@ -99,7 +99,7 @@ impl LockApi {
     }
 
     /// Restarts a lock's TTL.
-    pub(super) async fn renew(
+    pub(crate) async fn renew(
         &self,
         uploads: &UploadLimiter,
         name: &str,
@@ -116,7 +116,7 @@ impl LockApi {
     }
 
     /// Releases the lock held by the token in `query`.
-    pub(super) async fn release(&self, name: &str, query: &str, parts: &Parts) -> Result<Response, Problem> {
+    pub(crate) async fn release(&self, name: &str, query: &str, parts: &Parts) -> Result<Response, Problem> {
         let (name, deadline) = parse_name_and_deadline(name, parts)?;
         let missing = || Problem::bad_request("Pass the lock's token: DELETE /v1/locks/NAME?token=TOKEN.");
         let token = query.strip_prefix("token=").filter(|token| !token.contains('&')).ok_or_else(missing)?;
@@ -129,7 +129,7 @@ impl LockApi {
     }
 
     /// Builds the response to `GET /v1/locks`.
-    pub(super) fn list(&self, node: &Node, caller: &Caller) -> Value {
+    pub(crate) fn list(&self, node: &Node, caller: &Caller) -> Value {
         // Start with the locks that this node manages, which include waiter counts. Then add any others acquired
         // through this node.
         let mut held = node.kept_locks();

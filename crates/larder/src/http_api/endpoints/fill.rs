@@ -13,30 +13,30 @@ use larder_core::{
 use larder_peer::http::headers;
 use tokio::time::Instant;
 
-use super::{
+use super::get_response::CACHE_STATUS;
+use crate::http_api::{
     Response,
     conditions::single_header,
-    get_response::CACHE_STATUS,
     problem::{Problem, ProblemKind},
 };
 
-pub(super) const FILL: HeaderName = HeaderName::from_static("larder-fill");
+pub(crate) const FILL: HeaderName = HeaderName::from_static("larder-fill");
 
 /// The ticket that a write carries.
 #[derive(Clone, Copy)]
-pub(super) struct PresentedTicket {
-    pub(super) id: Version,
+pub(crate) struct PresentedTicket {
+    pub(crate) id: Version,
     /// Whether the client's load failed.
-    pub(super) has_failed: bool,
+    pub(crate) has_failed: bool,
 }
 
 /// Returns whether a request asks for a ticket. A group with an origin loads the key itself.
-pub(super) fn wants_ticket(group: &Group, request: &Parts) -> bool {
+pub(crate) fn wants_ticket(group: &Group, request: &Parts) -> bool {
     !group.has_origin() && request.headers.contains_key(FILL) && request.method == Method::GET
 }
 
 /// Gets the value, after waiting for another client if necessary, or else a ticket.
-pub(super) async fn get_or_ticket(
+pub(crate) async fn get_or_ticket(
     group: &Group,
     key: &[u8],
     request: &HeaderMap,
@@ -61,7 +61,7 @@ pub(super) async fn get_or_ticket(
 }
 
 /// Parses the ticket of a PUT or DELETE, if it has one.
-pub(super) fn presented_ticket(group: &Group, request: &HeaderMap) -> Result<Option<PresentedTicket>, Problem> {
+pub(crate) fn presented_ticket(group: &Group, request: &HeaderMap) -> Result<Option<PresentedTicket>, Problem> {
     let Some(value) = single_header(request, &FILL)? else { return Ok(None) };
     if group.has_origin() {
         return Err(Problem::bad_request("A group with an origin issues no tickets: remove Larder-Fill."));
@@ -81,13 +81,13 @@ pub(super) fn presented_ticket(group: &Group, request: &HeaderMap) -> Result<Opt
     value.to_str().ok().and_then(parse).map(Some).ok_or_else(|| Problem::bad_request(detail))
 }
 
-pub(super) fn closed_ticket() -> Problem {
+pub(crate) fn closed_ticket() -> Problem {
     let detail = "The ticket has expired, or a write or invalidation overtook it. Nothing was stored: use the value \
                   without caching it, or GET the key again.";
     Problem::new(ErrorKind::VersionMismatch, detail)
 }
 
-pub(super) fn ticket_response(ticket: FillTicket) -> Result<Response, Problem> {
+pub(crate) fn ticket_response(ticket: FillTicket) -> Result<Response, Problem> {
     let id = HeaderValue::try_from(ticket.into_id().to_string());
     let id = id.map_err(|error| Problem::new(ErrorKind::Overloaded, error.to_string()))?;
     let detail = "Load the key, and PUT it with this response's Larder-Fill header. Other clients are waiting.";

@@ -6,15 +6,15 @@ use base64::{Engine, display::Base64Display, engine::general_purpose::STANDARD};
 use larder_core::{Answer, Error, Value, group::GET_MANY_VALUES_LEN_MAX};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 
-use super::{json, problem::Problem};
+use crate::http_api::{json, problem::Problem};
 
 /// The maximum request size: enough for 1,000 keys of 1 KiB with every byte escaped as six characters.
-pub(super) const REQUEST_LEN_MAX: usize = 8 << 20;
+pub(crate) const REQUEST_LEN_MAX: usize = 8 << 20;
 
 /// The JSON body of a `get-many` request.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct GetManyRequest {
+pub(crate) struct GetManyRequest {
     #[serde(default)]
     keys: Vec<String>,
     #[serde(default)]
@@ -22,14 +22,14 @@ pub(super) struct GetManyRequest {
 }
 
 impl GetManyRequest {
-    pub(super) fn parse(body: &[u8]) -> Result<Self, Problem> {
+    pub(crate) fn parse(body: &[u8]) -> Result<Self, Problem> {
         let Self { keys, keys_b64 } = json::parse(body, r#"{"keys":["a","b"]}, with keys or keys_b64"#)?;
         Ok(Self { keys: deduplicate(keys), keys_b64: deduplicate(keys_b64) })
     }
 
     /// Returns the decoded keys, in the order in which [`encode_response`](Self::encode_response) expects their
     /// results.
-    pub(super) fn keys(&self) -> Result<Vec<Vec<u8>>, Problem> {
+    pub(crate) fn keys(&self) -> Result<Vec<Vec<u8>>, Problem> {
         let texts = self.keys.iter().map(|key| Ok(key.clone().into_bytes()));
         let encoded = self.keys_b64.iter().map(|key| {
             STANDARD.decode(key).map_err(|_| Problem::bad_request("One of keys_b64 is not Base64, padded (RFC 4648)."))
@@ -38,7 +38,7 @@ impl GetManyRequest {
     }
 
     /// Serializes the results into the response body.
-    pub(super) fn encode_response(&self, answers: &[Result<Answer, Error>]) -> Vec<u8> {
+    pub(crate) fn encode_response(&self, answers: &[Result<Answer, Error>]) -> Vec<u8> {
         self.encode_response_within(GET_MANY_VALUES_LEN_MAX, answers)
     }
 

@@ -8,14 +8,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{
-    document::Value,
-    kind::{Describe, Scalar, ValueError},
-};
+use super::kind::{Describe, Scalar, ValueError};
+use crate::config::document::Value;
 
 /// The path of a file or directory.
-pub(super) struct FilePath {
-    pub(super) expected: &'static str,
+pub(crate) struct FilePath {
+    pub(crate) expected: &'static str,
 }
 
 impl Describe for FilePath {

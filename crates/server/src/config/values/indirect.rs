@@ -2,7 +2,8 @@
 
 use std::{env, fs::File, io::Read};
 
-use super::{document::Value, encoding, path::expand_home};
+use super::path::expand_home;
+use crate::config::{document::Value, encoding};
 
 /// The maximum size of a referenced file. Secrets are short, and a wrong path must not exhaust memory.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -12,7 +13,7 @@ const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// # Errors
 ///
 /// Fails with a user-facing message if the variable or file cannot be read.
-pub(super) fn resolve(value: &Value) -> Result<Option<Value>, String> {
+pub(crate) fn resolve(value: &Value) -> Result<Option<Value>, String> {
     let (Value::Text(text) | Value::Plain(text)) = value else { return Ok(None) };
     let fetched = if let Some(name) = text.strip_prefix("env:") {
         read_env(name)?

@@ -17,9 +17,9 @@ use super::{
     daemon::child,
     document::{Document, Entry, Value},
     expand_home,
-    kind::{Nested, ValueKind},
     node_options::ClusterOptions,
     origin::OriginTable,
+    values::kind::{Nested, ValueKind},
 };
 
 const MOVED: &str = "a file names another server, database or path: restart the node to use it";

@@ -9,56 +9,56 @@ use larder::cluster::{
 };
 
 use super::{
-    document::Value,
     indirect,
     kind::{Describe, Scalar, Text, ValueError},
 };
+use crate::config::document::Value;
 
 /// The longest node name, zone or host name, in bytes; a DNS name has at most 253.
 const NAME_BYTES_MAX: usize = 253;
 
 /// `[a-z0-9][a-z0-9_-]{0,63}`.
-pub(super) const GROUP_NAME: Text = Text {
+pub(crate) const GROUP_NAME: Text = Text {
     expected: "a group's name: a lower-case letter or a digit first, then lower-case letters, digits, \"_\" and \"-\", 64 in all",
     is_valid: |text| larder_core::check_group_name(text).is_ok(),
 };
 
-pub(super) const NODE_NAME: Text =
+pub(crate) const NODE_NAME: Text =
     Text { expected: "a name of letters, digits, \".\", \"_\", \"-\", \":\", \"[\" and \"]\"", is_valid: is_node_name };
 
-pub(super) const HOST: Text = Text { expected: "a host name or an IP address, without a port", is_valid: is_host };
+pub(crate) const HOST: Text = Text { expected: "a host name or an IP address, without a port", is_valid: is_host };
 
-pub(super) const SEED: Text =
+pub(crate) const SEED: Text =
     Text { expected: r#"a host and a port such as "10.0.0.1:5275""#, is_valid: is_host_and_port };
 
-pub(super) const ETCD: Text =
+pub(crate) const ETCD: Text =
     Text { expected: "the URL of an etcd member such as \"http://127.0.0.1:2379\"", is_valid: is_bare_url };
 
-pub(super) const ETCD_PREFIX: Text =
+pub(crate) const ETCD_PREFIX: Text =
     Text { expected: "a key prefix such as \"/larder/\", at most 253 bytes", is_valid: is_label };
 
-pub(super) const CONSUL: Text =
+pub(crate) const CONSUL: Text =
     Text { expected: "the URL of a Consul agent such as \"http://127.0.0.1:8500\"", is_valid: is_bare_url };
 
-pub(super) const CONSUL_SERVICE: Text =
+pub(crate) const CONSUL_SERVICE: Text =
     Text { expected: "the name of a service: letters, digits and \"-\", at most 63", is_valid: is_service_name };
 
-pub(super) const LABEL: Text =
+pub(crate) const LABEL: Text =
     Text { expected: "a word of at most 253 bytes, without control characters", is_valid: is_label };
 
-pub(super) const SQL: Text = Text { expected: "an SQL statement in which $1 stands for the key", is_valid: is_sql };
+pub(crate) const SQL: Text = Text { expected: "an SQL statement in which $1 stands for the key", is_valid: is_sql };
 
-pub(super) const UPSERT: Text = Text {
+pub(crate) const UPSERT: Text = Text {
     expected: "an SQL statement in which $1 stands for the key, $2 for the value and, if it is there, $3 for the version",
     is_valid: is_upsert,
 };
 
-pub(super) const DELETE: Text = Text {
+pub(crate) const DELETE: Text = Text {
     expected: "an SQL statement in which $1 stands for the key and, if it is there, $3 for the version",
     is_valid: is_sql,
 };
 
-pub(super) const DATABASE: Text =
+pub(crate) const DATABASE: Text =
     Text { expected: "the path of a database file, such as \"users.db\"", is_valid: is_database };
 
 /// Colons and brackets are allowed because DNS discovery names members by their addresses.
@@ -115,7 +115,7 @@ fn uses_parameter(sql: &str, parameter: &str) -> bool {
 }
 
 /// Returns whether `text` is a host with a nonzero port, such as `web1:5274`, `10.0.0.1:5274` or `[::1]:5274`.
-pub(super) fn is_host_and_port(text: &str) -> bool {
+pub(crate) fn is_host_and_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         Some(inner) => inner.parse::<std::net::Ipv6Addr>().is_ok(),
@@ -134,7 +134,7 @@ pub struct MemberConfig {
 }
 
 /// Parses a member written as `name=address`.
-pub(super) struct MemberEntry;
+pub(crate) struct MemberEntry;
 
 impl Describe for MemberEntry {
     fn expected(&self) -> String {
@@ -182,7 +182,7 @@ impl GossipKey {
         self.0.iter().flatten().next().copied().unwrap_or_default()
     }
 
-    pub(super) fn all(&self) -> Vec<Option<[u8; KEY_LEN]>> {
+    pub(crate) fn all(&self) -> Vec<Option<[u8; KEY_LEN]>> {
         self.0.clone()
     }
 }
@@ -194,7 +194,7 @@ impl fmt::Debug for GossipKey {
 }
 
 /// Parses a [`GossipKey`] from base64. Several keys are an array, or text that separates them by commas or lines.
-pub(super) struct GossipKeyText;
+pub(crate) struct GossipKeyText;
 
 impl Describe for GossipKeyText {
     fn expected(&self) -> String {
@@ -229,7 +229,7 @@ impl Scalar for GossipKeyText {
 }
 
 /// Parses a [`DnsName`].
-pub(super) struct DnsNameText;
+pub(crate) struct DnsNameText;
 
 impl Describe for DnsNameText {
     fn expected(&self) -> String {

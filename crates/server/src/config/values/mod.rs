@@ -1,0 +1,7 @@
+//! Parses and validates single values, whichever key they belong to.
+
+pub(super) mod formats;
+pub(super) mod indirect;
+pub(super) mod kind;
+pub(super) mod path;
+pub(super) mod units;
