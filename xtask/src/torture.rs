@@ -39,7 +39,7 @@ pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
     };
     // Run these sequentially, because each needs the whole machine.
     torture(&["history::", "nine_contenders", "poison::", "--test-threads=1"])?;
-    torture(&["behind_torture::", "behind_restarts::three_nodes", "--test-threads=3"])
+    torture(&["behind::torture::", "behind::restarts::three_nodes", "--test-threads=3"])
 }
 
 /// Runs long outages of registries, origins and lock owners. Accepts `[--seconds N]`. With a minute or more, the tests
@@ -47,7 +47,7 @@ pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
 pub(crate) fn outages(arguments: &[&str]) -> TaskResult {
     let (seconds, _) = parse_seconds_and_seed(arguments)?;
     let mut command = daemon_tests()?;
-    command.args(["registries::", "outage::", "lock_owners::", "--nocapture", "--test-threads=1"]);
+    command.args(["registries::", "outage::", "locks::owners::", "--nocapture", "--test-threads=1"]);
     command.env("LARDER_OUTAGE_SECONDS", seconds.unwrap_or(OUTAGE_SECONDS).to_string());
     run(&mut command)
 }

@@ -14,8 +14,8 @@ use larder_testkit::{
 
 use crate::{
     gossip::{gossip_config, wait_for_members},
-    gossip_relays::GossipRelays,
     process::Daemon,
+    support::gossip_relays::GossipRelays,
 };
 
 /// The transport between the daemons of a cluster.

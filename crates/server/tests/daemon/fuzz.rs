@@ -15,9 +15,11 @@ use tokio::{
 };
 
 use crate::{
-    answer::RawResponse,
-    broken::{Script, generate_script},
     process::Daemon,
+    support::{
+        malformed_requests::{Script, generate_script},
+        raw_response::RawResponse,
+    },
 };
 
 const ROUNDS: u64 = 600;

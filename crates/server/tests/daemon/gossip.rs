@@ -14,9 +14,8 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    gossip_relays::GossipRelays,
-    load::BackgroundGets,
     process::{Daemon, POLL_INTERVAL, larder},
+    support::{background_gets::BackgroundGets, gossip_relays::GossipRelays},
 };
 
 /// How long a membership change may take to spread on a busy machine.

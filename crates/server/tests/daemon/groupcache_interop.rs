@@ -126,7 +126,7 @@ async fn mixed_cluster_survives_the_loss_of_any_node() {
 async fn owner_command_works_on_the_groupcache_ring() {
     let mixed = MixedCluster::start(1).await;
     let (_, daemon) = &mixed.larder[0];
-    let output = crate::commands::run(daemon, &["owner", GROUP, "user:1"]).await;
+    let output = crate::commands::real_nodes::run(daemon, &["owner", GROUP, "user:1"]).await;
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && stdout.starts_with("owner     node"), "{output:?}");
 }

@@ -10,8 +10,8 @@ use larder_testkit::http::{
 
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
-    crowd::ConcurrentGets,
     process::Daemon,
+    support::concurrent_gets::ConcurrentGets,
 };
 
 /// Returns the maximum number of peer requests for one get when nodes disagree about the owner.

@@ -23,8 +23,8 @@ use tokio::time::sleep;
 
 use crate::{
     gossip::{CONVERGENCE_TIMEOUT, get_all_keys, keys, wait_for_members, wait_for_members_within, wait_until_settled},
-    load::{BackgroundGets, GetReport},
     process::Daemon,
+    support::background_gets::{BackgroundGets, GetReport},
 };
 
 /// Short, but longer than the stalls of a busy machine.
@@ -193,22 +193,9 @@ async fn assert_unaffected(nodes: &[&Daemon; 3], changes: [u64; 3], origin: &Ori
 
 /// Generates one test per registry from each listed function, which takes the registry as its argument.
 macro_rules! by_each_registry {
-    (@ $module:ident $server:ident $reason:literal $($test:ident)+) => {
-        mod $module {
-            use super::{$server, Registry};
-
-            $(
-                #[tokio::test]
-                #[ignore = $reason]
-                async fn $test() {
-                    super::$test(<$server as Registry>::start()).await;
-                }
-            )+
-        }
-    };
     ($($test:ident),+ $(,)?) => {
-        $crate::registries::by_each_registry!(@ by_etcd EtcdServer "needs etcd" $($test)+);
-        $crate::registries::by_each_registry!(@ by_consul ConsulServer "needs consul" $($test)+);
+        $crate::support::tests_with_server!(by_etcd EtcdServer Registry "needs etcd" $($test)+);
+        $crate::support::tests_with_server!(by_consul ConsulServer Registry "needs consul" $($test)+);
     };
 }
 pub(crate) use by_each_registry;

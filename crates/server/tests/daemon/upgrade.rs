@@ -29,10 +29,12 @@ use tokio::{
 
 use crate::{
     gossip::{gossip_config, wait_for_members, wait_until_settled},
-    gossip_relays::GossipRelays,
-    locks::{acquire_request, parse_grant, renew_request},
+    locks::services::{acquire_request, parse_grant, renew_request},
     process::{Daemon, POLL_INTERVAL},
-    sink::{Sink, SinkMode},
+    support::{
+        gossip_relays::GossipRelays,
+        sink::{Sink, SinkMode},
+    },
 };
 
 const NAMES: [&str; 3] = ["a", "b", "c"];

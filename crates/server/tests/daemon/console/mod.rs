@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use crate::{
     cluster::{Cluster, TransportKind},
-    data_dir::open_journal_in,
+    operating::data_dir::open_journal_in,
     process::{Daemon, POLL_INTERVAL, larder},
 };
 
@@ -146,7 +146,7 @@ async fn many_viewers_share_one_round() {
 #[tokio::test]
 async fn held_lock_is_listed_without_its_token() {
     let node = Daemon::start_default().await;
-    crate::locks::wait_until_granting(&node).await;
+    crate::locks::services::wait_until_granting(&node).await;
     let grant = node.send(request(Method::POST, "/v1/locks/job%1B", &[], r#"{"ttl_ms":60000}"#)).await.json();
     let is_job = |lock: &Value| lock["name"] == r"job\x1b" && lock["fence"] == grant["fence"];
     let overview = wait_for_json(&node, "/v1/overview", |it| it["locks"].as_array().unwrap().iter().any(is_job)).await;

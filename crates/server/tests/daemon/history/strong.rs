@@ -27,9 +27,9 @@ use super::{
 use crate::{
     churn::fleet::Fleet,
     gossip::wait_for_members,
-    gossip_relays::GossipRelays,
     process::Daemon,
     registries::{LEASE_TTL, Registry, by_each_registry, start_at},
+    support::gossip_relays::GossipRelays,
 };
 
 /// Few enough keys that each gets the traffic needed to expose reordering.

@@ -30,8 +30,8 @@ use super::{
 use crate::{
     churn::fleet::Fleet,
     gossip::{start, wait_for_members},
-    gossip_relays::GossipRelays,
     process::Daemon,
+    support::gossip_relays::GossipRelays,
 };
 
 const DEFAULT_DURATION_SECS: u64 = 5;

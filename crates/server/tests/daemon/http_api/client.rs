@@ -15,7 +15,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-pub(crate) use crate::answer::RawResponse;
+pub(crate) use crate::support::raw_response::RawResponse;
 
 /// The capacity of the in-memory pipe, which stands in for the kernel's socket buffers.
 pub(crate) const PIPE_LEN: usize = 64 * 1024;

@@ -21,8 +21,8 @@ use tokio::{
 };
 
 use crate::{
-    broken::{Script, generate_script},
     http_api::client::{RawResponse, get},
+    support::malformed_requests::{Script, generate_script},
 };
 
 const ROUNDS: u64 = 2_000;

@@ -9,8 +9,8 @@ use larder_core::{
 use tokio::time::Instant;
 
 use crate::{
-    answer::RawResponse,
     http_api::{api::TestNode, client::Client},
+    support::raw_response::RawResponse,
 };
 
 impl TestNode {

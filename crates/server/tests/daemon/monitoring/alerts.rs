@@ -21,7 +21,7 @@ use super::{
     watched_cluster::{GROUPS, WatchedCluster},
     workload::{KeyFaults, Workload},
 };
-use crate::sink::{SinkMode, wait_for_metric};
+use crate::support::sink::{SinkMode, wait_for_metric};
 
 #[tokio::test]
 #[ignore = "needs promtool, redis, minutes"]

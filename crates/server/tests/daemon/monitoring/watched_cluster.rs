@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use super::run;
 use crate::{
     process::{Daemon, larder},
-    sink::Sink,
+    support::sink::Sink,
 };
 
 const NAMES: [&str; 3] = ["a", "b", "c"];

@@ -8,7 +8,7 @@ use http::Method;
 use larder_testkit::http::client::{Connection, get, put_key, request};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
-use crate::locks::{acquire_request, parse_grant, release_request};
+use crate::locks::services::{acquire_request, parse_grant, release_request};
 
 /// The pause between two steps of a client. It keeps a debug build of a node to a few percent of a core.
 const STEP_INTERVAL: Duration = Duration::from_millis(500);

@@ -15,7 +15,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::deployment::{ADDED_GROUP, Deployment};
 use crate::{
-    locks::{acquire_request, parse_grant, release_request, renew_request},
+    locks::services::{acquire_request, parse_grant, release_request, renew_request},
     process::POLL_INTERVAL,
 };
 

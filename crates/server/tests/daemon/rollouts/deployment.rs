@@ -21,10 +21,12 @@ use tokio::time::sleep;
 use super::{Discovery, dns::NameServer};
 use crate::{
     gossip::CONVERGENCE_TIMEOUT,
+    operating::{
+        reload::wait_for_log,
+        secrets::{MountedSecret, ROTATED},
+    },
     process::{Daemon, POLL_INTERVAL},
-    reload::wait_for_log,
-    secrets::{MountedSecret, ROTATED},
-    sink::Sink,
+    support::sink::Sink,
 };
 
 /// The groups with an origin, each with its write mode.

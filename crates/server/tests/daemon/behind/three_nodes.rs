@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::{
     cluster::{Cluster, TransportKind},
     process::{Daemon, POLL_INTERVAL, larder},
-    sink::{Sink, SinkMode},
+    support::sink::{Sink, SinkMode},
 };
 
 /// How long to retry a request before failing the test.

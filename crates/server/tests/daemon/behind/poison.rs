@@ -15,9 +15,9 @@ use rusqlite::Connection;
 use tempfile::TempDir;
 
 use crate::{
-    data_dir::open_journal,
+    operating::data_dir::open_journal,
     process::Daemon,
-    sink::{Sink, wait_for_metric},
+    support::sink::{Sink, wait_for_metric},
 };
 
 const DEFAULT_VALID_WRITES: usize = 1_000;

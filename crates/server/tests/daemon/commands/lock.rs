@@ -23,7 +23,9 @@ use tokio::{
 };
 
 use crate::{
-    locks::{LOCK_TIMEOUT, LockServer, acquire_request, by_each_keeper, parse_grant, release_request, start_nodes},
+    locks::services::{
+        LOCK_TIMEOUT, LockServer, acquire_request, by_each_lock_server, parse_grant, release_request, start_nodes,
+    },
     process::{Daemon, POLL_INTERVAL, larder},
 };
 
@@ -232,7 +234,7 @@ async fn losing_the_lock_terminates_the_command() {
     assert!(code == Some(137) && lost(&message), "{code:?} {message}");
 }
 
-by_each_keeper!(
+by_each_lock_server!(
     paused_holders_command_is_fenced_off_and_killed,
     command_is_killed_before_the_next_holder_starts_if_renewal_fails
 );

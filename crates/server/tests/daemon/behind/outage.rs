@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     process::{Daemon, POLL_INTERVAL},
-    sink::{Sink, SinkMode, wait_for_metric},
+    support::sink::{Sink, SinkMode, wait_for_metric},
 };
 
 /// The default minimum length of the outage. Longer outages increase the flush backoff.

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::{
     process::{Daemon, POLL_INTERVAL},
-    sink::{Sink, SinkMode, wait_for_metric},
+    support::sink::{Sink, SinkMode, wait_for_metric},
 };
 
 /// Small, but enough for a journal with a few writes.

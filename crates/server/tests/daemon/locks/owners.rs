@@ -20,10 +20,10 @@ use tokio::{
 use crate::{
     cluster::{Cluster, TransportKind},
     gossip::{gossip_config, join_with, start_first_node, wait_for_members},
-    gossip_relays::GossipRelays,
-    locks::{acquire_request, parse_grant, release_request, renew_request, wait_until_granting},
+    locks::services::{acquire_request, parse_grant, release_request, renew_request, wait_until_granting},
     process::{Daemon, POLL_INTERVAL},
     registries::{LEASE_TTL, Registry, by_each_registry, outage_duration, start_at_with_flags},
+    support::gossip_relays::GossipRelays,
 };
 
 /// How long a new owner grants no locks if the previous owner did not report its grants.

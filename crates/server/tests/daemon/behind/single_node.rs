@@ -6,10 +6,9 @@ use larder_testkit::http::client::{delete_key, get_key, put_key, within};
 use tokio::time::interval;
 
 use crate::{
-    lifecycle::SHUTDOWN_TIMEOUT,
+    operating::{lifecycle::SHUTDOWN_TIMEOUT, reload::wait_for_log},
     process::Daemon,
-    reload::wait_for_log,
-    sink::{Sink, SinkMode, wait_for_metric},
+    support::sink::{Sink, SinkMode, wait_for_metric},
 };
 
 /// A write delay longer than any test, so that the timer never triggers a flush.

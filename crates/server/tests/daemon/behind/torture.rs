@@ -31,7 +31,7 @@ use tokio::{
 use crate::{
     cluster::{Cluster, TransportKind},
     process::POLL_INTERVAL,
-    sink::{Sink, SinkMode},
+    support::sink::{Sink, SinkMode},
 };
 
 const DEFAULT_ROUNDS: usize = 3;

@@ -14,8 +14,8 @@ use larder_testkit::http::client::put_key;
 
 use crate::{
     cluster::{Cluster, TransportKind},
-    lifecycle::run_failing_serve,
-    locks::{LOCK_TIMEOUT, acquire_request, parse_grant, wait_until_granting},
+    locks::services::{LOCK_TIMEOUT, acquire_request, parse_grant, wait_until_granting},
+    operating::lifecycle::run_failing_serve,
     process::Daemon,
 };
 

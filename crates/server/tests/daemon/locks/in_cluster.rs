@@ -8,9 +8,9 @@ use rustix::process::Signal;
 
 use crate::{
     cluster::{Cluster, TransportKind},
-    commands::run,
+    commands::real_nodes::run,
     gossip::{join_with, start_first_node, wait_for_members},
-    locks::{
+    locks::services::{
         LOCK_TIMEOUT, acquire_request, check_contention, check_tokens_at_every_node, parse_grant, release_request,
         renew_request, wait_until_granting,
     },

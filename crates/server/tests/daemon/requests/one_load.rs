@@ -9,7 +9,7 @@ use larder_testkit::http::{
 
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
-    crowd::{ConcurrentGets, wait_for_earlier_requests},
+    support::concurrent_gets::{ConcurrentGets, wait_for_earlier_requests},
 };
 
 /// Much longer than any of these tests needs.

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::{
-    lock_owners::{acquire, acquire_with_retry},
+    locks::owners::{acquire, acquire_with_retry},
     process::{Daemon, POLL_INTERVAL},
 };
 
@@ -129,29 +129,16 @@ pub(crate) fn parse_grant(response: &HttpResponse) -> (String, u64) {
 }
 
 /// Generates one test per lock server from each listed function, which takes the server as its argument.
-macro_rules! by_each_keeper {
-    (@ $module:ident $server:ident $reason:literal $($test:ident)+) => {
-        mod $module {
-            use super::{$server, LockServer};
-
-            $(
-                #[tokio::test]
-                #[ignore = $reason]
-                async fn $test() {
-                    super::$test(<$server as LockServer>::start()).await;
-                }
-            )+
-        }
-    };
+macro_rules! by_each_lock_server {
     ($($test:ident),+ $(,)?) => {
-        by_each_keeper!(@ by_etcd EtcdServer "needs etcd" $($test)+);
-        by_each_keeper!(@ by_consul ConsulServer "needs consul" $($test)+);
-        by_each_keeper!(@ by_redis RedisServer "needs redis" $($test)+);
+        $crate::support::tests_with_server!(by_etcd EtcdServer LockServer "needs etcd" $($test)+);
+        $crate::support::tests_with_server!(by_consul ConsulServer LockServer "needs consul" $($test)+);
+        $crate::support::tests_with_server!(by_redis RedisServer LockServer "needs redis" $($test)+);
     };
 }
-pub(crate) use by_each_keeper;
+pub(crate) use by_each_lock_server;
 
-by_each_keeper!(
+by_each_lock_server!(
     lock_token_is_valid_at_every_node_over_http_and_grpc,
     nine_contenders_on_three_nodes_take_turns,
     disconnected_waiter_does_not_hold_the_lock,

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
-    crowd::{ConcurrentGets, wait_for_earlier_requests},
     process::POLL_INTERVAL,
+    support::concurrent_gets::{ConcurrentGets, wait_for_earlier_requests},
 };
 
 /// The request timeout, plus slack for a busy machine.

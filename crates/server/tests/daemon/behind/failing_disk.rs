@@ -7,7 +7,7 @@ use std::{fs, path::Path, process::Command};
 
 use larder_testkit::http::client::{get_key, put_key};
 
-use crate::{commands::run, process::Daemon, sink::Sink};
+use crate::{commands::real_nodes::run, process::Daemon, support::sink::Sink};
 
 /// The environment variable that holds the flag file's path.
 const FLAG_FILE_ENV: &str = "LARDER_TEST_SYNCS_FAIL";

@@ -16,11 +16,11 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::{
-    behind_cluster::{get_with_retry, has_all, put_with_retry, run_takeover},
+    behind::three_nodes::{get_with_retry, has_all, put_with_retry, run_takeover},
     cluster::{Cluster, TransportKind},
     gossip::CONVERGENCE_TIMEOUT,
     process::{Daemon, POLL_INTERVAL},
-    sink::{Sink, SinkMode},
+    support::sink::{Sink, SinkMode},
 };
 
 const KEYS: usize = 24;

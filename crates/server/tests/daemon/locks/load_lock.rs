@@ -10,12 +10,12 @@ use larder_testkit::{
 
 use crate::{
     cluster::{Cluster, TransportKind},
-    crowd::ConcurrentGets,
-    locks::{LOCK_TIMEOUT, LockServer, by_each_keeper, wait_until_granting},
+    locks::services::{LOCK_TIMEOUT, LockServer, by_each_lock_server, wait_until_granting},
     process::{Daemon, POLL_INTERVAL},
+    support::concurrent_gets::ConcurrentGets,
 };
 
-by_each_keeper!(
+by_each_lock_server!(
     load_lock_gives_one_load_when_views_differ,
     load_lock_is_bypassed_and_counted_when_the_service_is_down,
     strict_loads_nothing_without_a_lock,
@@ -42,16 +42,20 @@ async fn load_lock_count(node: &Daemon, result: &str) -> u64 {
     metrics.text().lines().find_map(|line| line.strip_prefix(&*prefix)).unwrap().parse().unwrap()
 }
 
-async fn load_lock_gives_one_load_when_views_differ(backend: impl LockServer) {
-    let origin = Origin::start().await;
-    let cluster = start_isolated_pair(&backend, &origin, "on").await;
+async fn get_cold_key_at_both_nodes(cluster: &Cluster, origin: &Origin) {
     origin.hold();
-    let gets = ConcurrentGets::start(&cluster, &[0, 1], vec!["cold".to_owned(); 200]).await;
+    let gets = ConcurrentGets::start(cluster, &[0, 1], vec!["cold".to_owned(); 200]).await;
     origin.wait_for_requests(1).await;
     origin.release();
     for (key, response) in within(LOCK_TIMEOUT, "the crowd", gets.responses()).await {
         assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
     }
+}
+
+async fn load_lock_gives_one_load_when_views_differ(backend: impl LockServer) {
+    let origin = Origin::start().await;
+    let cluster = start_isolated_pair(&backend, &origin, "on").await;
+    get_cold_key_at_both_nodes(&cluster, &origin).await;
     assert_eq!(origin.request_paths(), ["/cold"]);
     // One of the two nodes found the value that the other had loaded.
     assert_eq!(load_lock_count(&cluster[0], "found").await + load_lock_count(&cluster[1], "found").await, 1);
@@ -61,13 +65,7 @@ async fn load_lock_is_bypassed_and_counted_when_the_service_is_down(mut backend:
     let origin = Origin::start().await;
     let cluster = start_isolated_pair(&backend, &origin, "on").await;
     backend.kill();
-    origin.hold();
-    let gets = ConcurrentGets::start(&cluster, &[0, 1], vec!["cold".to_owned(); 200]).await;
-    origin.wait_for_requests(1).await;
-    origin.release();
-    for (key, response) in within(LOCK_TIMEOUT, "the crowd", gets.responses()).await {
-        assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
-    }
+    get_cold_key_at_both_nodes(&cluster, &origin).await;
     assert!(origin.loads("cold") <= 2, "{:?}", origin.request_paths());
     for node in &cluster.nodes {
         assert_eq!((load_lock_count(node, "bypassed").await, load_lock_count(node, "taken").await), (1, 0));

@@ -17,10 +17,10 @@ use tokio::{
 
 use crate::{
     gossip::CONVERGENCE_TIMEOUT,
-    locks::{LockServer, acquire_request, wait_until_granting},
+    locks::services::{LockServer, acquire_request, wait_until_granting},
+    operating::reload::wait_for_log,
     process::{Daemon, FREE_PORTS},
-    reload::wait_for_log,
-    sink::Sink,
+    support::sink::Sink,
 };
 
 /// What a node logs for each table whose secrets it has replaced.

@@ -11,10 +11,10 @@ use tokio::time::sleep;
 
 use crate::{
     gossip::CONVERGENCE_TIMEOUT,
-    locks::acquire_request,
+    locks::services::acquire_request,
+    operating::reload::wait_for_log,
     process::{Daemon, FREE_PORTS, POLL_INTERVAL},
-    reload::wait_for_log,
-    sink::{Sink, wait_for_metric},
+    support::sink::{Sink, wait_for_metric},
 };
 
 #[tokio::test]

@@ -11,9 +11,9 @@ use serde_json::json;
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
     gossip::{CONVERGENCE_TIMEOUT, get_all_keys, keys, wait_for_members},
-    lifecycle::SHUTDOWN_TIMEOUT,
+    operating::lifecycle::SHUTDOWN_TIMEOUT,
     process::{Daemon, FREE_PORTS, POLL_INTERVAL},
-    sink::{Sink, SinkMode, wait_for_metric},
+    support::sink::{Sink, SinkMode, wait_for_metric},
 };
 
 /// Waits until `text` appears `times` times in the daemon's log.

@@ -12,7 +12,7 @@ use larder_testkit::http::client::{HttpResponse, get_key, request, send_request}
 use serde_json::json;
 
 use crate::{
-    data_dir::{config, open_journal},
+    operating::data_dir::{config, open_journal},
     process::{Daemon, larder},
 };
 

@@ -1,0 +1,6 @@
+//! The commands other than `larder serve`.
+
+mod bench;
+mod cli;
+mod lock;
+pub(super) mod real_nodes;

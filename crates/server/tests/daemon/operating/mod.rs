@@ -1,0 +1,9 @@
+//! Starting, reloading and stopping a daemon, and the resources that it uses.
+
+pub(super) mod data_dir;
+pub(super) mod lifecycle;
+mod log_failures;
+mod memory;
+mod probes;
+pub(super) mod reload;
+pub(super) mod secrets;
