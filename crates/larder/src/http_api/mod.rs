@@ -1,6 +1,6 @@
 //! The handlers of the HTTP API, which the daemon and an embedded node's router share.
 //!
-//! `route.rs` selects the endpoint, `access.rs` checks the caller, and [`NodeApi`] handles the request with the parts in
+//! `route.rs` selects the endpoint, `access.rs` checks the caller, and [`NodeApi`] handles the request with
 //! `endpoints/`. `problem.rs` builds error responses. Listening and connection limits are left to the server.
 //!
 //! This module is public only for `larder-server`. Programs use `Node::router` or `larder_server::http`.
