@@ -1,0 +1,145 @@
+//! Converts the configuration into each origin's own settings. The origins validate these themselves, so `larder check`
+//! and startup agree.
+
+use std::path::PathBuf;
+
+use larder::origin::{
+    ConfigError, HttpConfig, ObjectConfig, PostgresChanges, PostgresConfig, RedisConfig, SqliteConfig,
+};
+
+use super::{
+    OriginOptions,
+    origin::{
+        HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig, SqliteOriginConfig,
+    },
+    values::path::expand_home,
+};
+
+impl OriginConfig {
+    /// Validates the settings without opening files or contacting servers.
+    pub(super) fn check(&self, options: Option<&OriginOptions>) -> Result<(), ConfigError> {
+        match self {
+            // These origins have nothing to validate without opening files.
+            Self::None | Self::Sqlite(_) | Self::Directory(_) => Ok(()),
+            Self::Http(origin) => origin.settings(options).check(),
+            Self::Postgres(origin) => {
+                origin.settings(options).check()?;
+                let Some(channel) = &origin.listen else { return Ok(()) };
+                PostgresChanges::check(channel, origin.listen_url.as_ref().map(|url| url.reveal()))
+            }
+            Self::Object(origin) => origin.settings(options).check(),
+            Self::Redis(origin) => origin.settings(options).check(),
+        }
+    }
+}
+
+impl HttpOriginConfig {
+    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> HttpConfig {
+        let mut http = HttpConfig::new(self.url.reveal()).respect_cache_control(self.respect_cache_control);
+        for (name, value) in &self.headers {
+            http = http.header(name, value.reveal());
+        }
+        if let Some(OriginOptions::Http(options)) = options {
+            http = with_text(http, &options.tags_header, HttpConfig::tags_header)
+                .not_found_statuses(options.not_found_statuses.iter().copied())
+                .follow_redirects(options.follow_redirects)
+                .redirect_hosts(&options.redirect_hosts)
+                .keep_headers(&options.keep_headers);
+        }
+        http = with_file(http, &self.ca_file, HttpConfig::ca_file);
+        http = with_file(http, &self.cert_file, HttpConfig::cert_file);
+        with_file(http, &self.key_file, HttpConfig::key_file)
+    }
+}
+
+impl SqliteOriginConfig {
+    /// Returns the path or URI to open. `~/` is left unexpanded if there is no home directory.
+    pub(crate) fn database(&self) -> String {
+        let url = ["sqlite://", "sqlite:"].iter().find_map(|scheme| self.url.strip_prefix(scheme)).unwrap_or(&self.url);
+        let path = expand_home(url.into()).ok().and_then(|path| path.into_string().ok());
+        path.unwrap_or_else(|| url.to_owned())
+    }
+
+    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> SqliteConfig {
+        let mut sqlite = SqliteConfig::new(self.database(), &self.select);
+        if let Some(OriginOptions::Sql(options)) = options {
+            sqlite = sqlite.format(options.format).read_back(options.read_back);
+        }
+        sqlite = with_text(sqlite, &self.select_many, SqliteConfig::select_many);
+        sqlite = with_text(sqlite, &self.upsert, SqliteConfig::upsert);
+        sqlite = with_text(sqlite, &self.upsert_many, SqliteConfig::upsert_many);
+        with_text(sqlite, &self.delete, SqliteConfig::delete)
+    }
+}
+
+impl PostgresOriginConfig {
+    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> PostgresConfig {
+        let mut postgres = PostgresConfig::new(self.url.reveal(), self.select.as_str());
+        if let Some(OriginOptions::Sql(options)) = options {
+            postgres = postgres.format(options.format).read_back(options.read_back);
+        }
+        postgres = with_text(postgres, &self.select_many, PostgresConfig::select_many);
+        postgres = with_text(postgres, &self.upsert, PostgresConfig::upsert);
+        postgres = with_text(postgres, &self.upsert_many, PostgresConfig::upsert_many);
+        postgres = with_text(postgres, &self.delete, PostgresConfig::delete);
+        with_file(postgres, &self.ca_file, PostgresConfig::ca_file).connections_max(self.connections)
+    }
+
+    /// Creates the change feed if `listen` is configured.
+    pub(crate) fn changes(&self) -> Result<Option<PostgresChanges>, ConfigError> {
+        let Some(channel) = &self.listen else { return Ok(None) };
+        let changes = PostgresChanges::new(&self.settings(None), channel.as_str())?;
+        match &self.listen_url {
+            Some(url) => changes.at(url.reveal()).map(Some),
+            None => Ok(Some(changes)),
+        }
+    }
+}
+
+impl ObjectOriginConfig {
+    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> ObjectConfig {
+        let mut object = ObjectConfig::new(self.url.reveal());
+        for (name, value) in &self.options {
+            object = object.option(name, value.reveal());
+        }
+        if let Some(OriginOptions::Object(options)) = options {
+            object = object.not_found_statuses(options.not_found_statuses.iter().copied());
+        }
+        with_file(object, &self.ca_file, ObjectConfig::ca_file)
+    }
+}
+
+impl RedisOriginConfig {
+    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> RedisConfig {
+        let mut redis = RedisConfig::new(self.url.reveal()).prefix(self.prefix.as_str());
+        if let Some(OriginOptions::Redis(options)) = options {
+            redis = redis.write_ttl(options.write_ttl);
+        }
+        if self.cluster {
+            redis = redis.cluster();
+        }
+        redis = with_text(redis, &self.sentinel, RedisConfig::sentinel);
+        if let Some(password) = &self.sentinel_password {
+            redis = redis.sentinel_password(password.reveal());
+        }
+        redis = with_file(redis, &self.ca_file, RedisConfig::ca_file);
+        redis = with_file(redis, &self.cert_file, RedisConfig::cert_file);
+        with_file(redis, &self.key_file, RedisConfig::key_file)
+    }
+}
+
+/// Applies the setter if the string is configured.
+fn with_text<C>(settings: C, statement: &Option<String>, set: fn(C, String) -> C) -> C {
+    match statement {
+        Some(statement) => set(settings, statement.clone()),
+        None => settings,
+    }
+}
+
+/// Applies the setter if the path is configured.
+fn with_file<C>(settings: C, path: &Option<PathBuf>, set: fn(C, PathBuf) -> C) -> C {
+    match path {
+        Some(path) => set(settings, path.clone()),
+        None => settings,
+    }
+}

@@ -1,0 +1,508 @@
+//! The types of configuration values. Each [`ValueKind`] parses a value and describes the input it expects.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    marker::PhantomData,
+    net::{Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use super::{
+    indirect,
+    units::{self, DurationError},
+};
+use crate::config::{
+    difference::Differences,
+    document::{Entry, Value},
+    error::{ValidationErrors, nearest},
+    section::{Key, Reader, Section},
+};
+
+/// Describes a value type for error messages and the generated reference.
+pub(crate) trait Describe {
+    /// Returns a phrase that completes "expected …".
+    fn expected(&self) -> String;
+
+    /// Returns the nested tables, if this type has any.
+    fn tables(&self) -> Vec<SubTable> {
+        Vec::new()
+    }
+}
+
+/// The description of a nested table, for the generated reference.
+pub(crate) struct SubTable {
+    /// Appended to the parent key's path to form the table's path.
+    pub(crate) suffix: &'static str,
+    /// The origin kind, which distinguishes tables that share a path.
+    pub(crate) variant: Option<&'static str>,
+    pub(crate) about: &'static [&'static str],
+    pub(crate) keys: Vec<Key>,
+}
+
+/// The type of a configuration value, with its parser.
+pub(crate) trait ValueKind: Describe {
+    /// The parsed value.
+    type Output: PartialEq + Clone;
+
+    /// Parses `entry` and records any errors.
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output>;
+
+    /// Records how `new` differs from `old` and applies the reloadable changes. By default, compares the value as a
+    /// whole.
+    fn take_live(&self, old: &mut Self::Output, new: &Self::Output, differences: &mut Differences<'_>) {
+        differences.compare_and_apply(old, new);
+    }
+}
+
+/// A type that holds a single value, which may be given as an `env:` or `file:` reference.
+pub(crate) trait Scalar: Describe {
+    /// The parsed value.
+    type Value: PartialEq + Clone;
+
+    /// Validates and converts a typed TOML value.
+    fn parse(&self, value: &Value) -> Result<Self::Value, ValueError>;
+
+    /// Returns whether the text is a literal value even though it looks like a reference.
+    fn is_literal(&self, _text: &str) -> bool {
+        false
+    }
+}
+
+/// The reason why a value was rejected.
+pub(crate) enum ValueError {
+    /// The value does not match the type. Reported as "expected …, but found …".
+    Unexpected,
+    /// Reported with this message.
+    Custom(String),
+}
+
+impl<S: Scalar> ValueKind for S {
+    type Output = S::Value;
+
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<S::Value> {
+        let resolved = match &entry.value {
+            Value::Text(text) | Value::Plain(text) if self.is_literal(text) => Ok(None),
+            value => indirect::resolve(value),
+        };
+        let fetched = match resolved {
+            Ok(fetched) => fetched,
+            Err(message) => {
+                errors.add(entry.location, path, message);
+                return None;
+            }
+        };
+        let value = fetched.as_ref().unwrap_or(&entry.value);
+        let parsed = match value {
+            Value::Plain(text) | Value::Fetched { text, .. } => parse_untyped(self, text),
+            value => self.parse(value),
+        };
+        match parsed {
+            Ok(parsed) => Some(parsed),
+            Err(ValueError::Custom(reason)) if fetched.is_none() => {
+                errors.add(entry.location, path, reason);
+                None
+            }
+            // Do not use a custom message for a referenced value, because it might quote a secret.
+            Err(_) => {
+                let expected = self.expected();
+                match unquoted(self, value) {
+                    Some(text) => {
+                        let message =
+                            format!("expected {expected}, but found {value}: write {text} without quotation marks");
+                        errors.add(entry.location, path, message);
+                    }
+                    None => errors.add_mismatch(entry.location, path, &expected, value),
+                }
+                None
+            }
+        }
+    }
+}
+
+/// Parses untyped text as a TOML value first, and as a string if that fails.
+fn parse_untyped<S: Scalar>(kind: &S, text: &str) -> Result<S::Value, ValueError> {
+    if let Some(typed) = Value::parse_toml(text)
+        && let Ok(parsed) = kind.parse(&typed)
+    {
+        return Ok(parsed);
+    }
+    kind.parse(&Value::Text(text.to_owned()))
+}
+
+/// Returns a string's contents if they would be valid without the quotation marks.
+fn unquoted<'a, S: Scalar>(kind: &S, value: &'a Value) -> Option<&'a str> {
+    let Value::Text(text) = value else { return None };
+    let typed = Value::parse_toml(text).filter(|typed| !matches!(typed, Value::Text(_)))?;
+    kind.parse(&typed).is_ok().then_some(text)
+}
+
+/// `true` or `false`.
+pub(crate) struct Boolean;
+
+impl Describe for Boolean {
+    fn expected(&self) -> String {
+        "true or false".to_owned()
+    }
+}
+
+impl Scalar for Boolean {
+    type Value = bool;
+
+    fn parse(&self, value: &Value) -> Result<bool, ValueError> {
+        match value {
+            Value::Boolean(flag) => Ok(*flag),
+            _ => Err(ValueError::Unexpected),
+        }
+    }
+}
+
+/// An integer in an inclusive range.
+pub(crate) struct IntegerRange<T> {
+    pub(crate) min: T,
+    pub(crate) max: T,
+}
+
+impl<T: fmt::Display> Describe for IntegerRange<T> {
+    fn expected(&self) -> String {
+        format!("a whole number from {} to {}", self.min, self.max)
+    }
+}
+
+impl<T: Clone + TryFrom<i64> + PartialOrd + fmt::Display> Scalar for IntegerRange<T> {
+    type Value = T;
+
+    fn parse(&self, value: &Value) -> Result<T, ValueError> {
+        let Value::Integer(number) = value else { return Err(ValueError::Unexpected) };
+        let number = T::try_from(*number).map_err(|_| ValueError::Unexpected)?;
+        if (&self.min..=&self.max).contains(&&number) { Ok(number) } else { Err(ValueError::Unexpected) }
+    }
+}
+
+/// A fraction from 0 to `max`.
+pub(crate) struct Fraction {
+    pub(crate) max: f64,
+}
+
+impl Describe for Fraction {
+    fn expected(&self) -> String {
+        format!("a number from 0.0 to {:?}", self.max)
+    }
+}
+
+impl Scalar for Fraction {
+    type Value = f64;
+
+    fn parse(&self, value: &Value) -> Result<f64, ValueError> {
+        let number = match value {
+            Value::Float(number) => *number,
+            Value::Integer(0) => 0.0,
+            Value::Integer(1) => 1.0,
+            Value::Integer(percent @ 2..=100) => {
+                let share = *percent as f64 / 100.0;
+                return Err(ValueError::Custom(format!(
+                    "expected {}, but found {value}; {value}% is {share:?}",
+                    self.expected()
+                )));
+            }
+            _ => return Err(ValueError::Unexpected),
+        };
+        if (0.0..=self.max).contains(&number) { Ok(number) } else { Err(ValueError::Unexpected) }
+    }
+}
+
+/// A duration such as `5m`, in an inclusive range.
+pub(crate) struct DurationRange {
+    pub(crate) min: Duration,
+    pub(crate) max: Duration,
+}
+
+impl Describe for DurationRange {
+    fn expected(&self) -> String {
+        let mut text = r#"a duration such as "250ms" or "5m""#.to_owned();
+        if self.min > Duration::ZERO {
+            text += &format!(", at least {}", humantime::format_duration(self.min));
+        }
+        if self.max < Duration::MAX {
+            text += &format!(", at most {}", humantime::format_duration(self.max));
+        }
+        text
+    }
+}
+
+impl Scalar for DurationRange {
+    type Value = Duration;
+
+    fn parse(&self, value: &Value) -> Result<Duration, ValueError> {
+        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+        let duration = units::parse_duration(text).map_err(|error| match error {
+            DurationError::Ambiguous(reason) => ValueError::Custom(format!("{value} is ambiguous: {reason}")),
+            DurationError::Invalid => ValueError::Unexpected,
+        })?;
+        if (self.min..=self.max).contains(&duration) { Ok(duration) } else { Err(ValueError::Unexpected) }
+    }
+}
+
+/// A byte size such as `64KiB`, in an inclusive range.
+pub(crate) struct SizeRange<T> {
+    pub(crate) min: T,
+    pub(crate) max: T,
+}
+
+impl<T: Copy + TryInto<u64>> Describe for SizeRange<T> {
+    fn expected(&self) -> String {
+        let shown = |bytes: T| bytesize::ByteSize(bytes.try_into().unwrap_or(u64::MAX));
+        format!(r#"a size such as "64KiB" or "256MiB", from {} to {}"#, shown(self.min), shown(self.max))
+    }
+}
+
+impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64>> Scalar for SizeRange<T> {
+    type Value = T;
+
+    fn parse(&self, value: &Value) -> Result<T, ValueError> {
+        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+        let size: bytesize::ByteSize = text.parse().map_err(|_| ValueError::Unexpected)?;
+        let size = T::try_from(size.0).map_err(|_| ValueError::Unexpected)?;
+        if (self.min..=self.max).contains(&size) { Ok(size) } else { Err(ValueError::Unexpected) }
+    }
+}
+
+/// A string that is validated by a predicate.
+pub(crate) struct Text {
+    pub(crate) expected: &'static str,
+    pub(crate) is_valid: fn(&str) -> bool,
+}
+
+impl Describe for Text {
+    fn expected(&self) -> String {
+        self.expected.to_owned()
+    }
+}
+
+impl Scalar for Text {
+    type Value = String;
+
+    fn parse(&self, value: &Value) -> Result<String, ValueError> {
+        match value {
+            Value::Text(text) if (self.is_valid)(text) => Ok(text.clone()),
+            _ => Err(ValueError::Unexpected),
+        }
+    }
+}
+
+/// The address of a listener.
+pub(crate) struct ListenAddress;
+
+impl Describe for ListenAddress {
+    fn expected(&self) -> String {
+        r#"an IP address and a port such as "127.0.0.1:5273" or "[::1]:0""#.to_owned()
+    }
+}
+
+impl Scalar for ListenAddress {
+    type Value = SocketAddr;
+
+    fn parse(&self, value: &Value) -> Result<SocketAddr, ValueError> {
+        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+        match text.strip_prefix("localhost:") {
+            Some(port) => {
+                port.parse().map(|port| (Ipv4Addr::LOCALHOST, port).into()).map_err(|_| ValueError::Unexpected)
+            }
+            None => text.parse().map_err(|_| ValueError::Unexpected),
+        }
+    }
+}
+
+/// One of a fixed set of keywords.
+pub(crate) struct Choice<T: 'static>(pub(crate) &'static [Keyword<T>]);
+
+/// A keyword of a [`Choice`] and the value it maps to.
+pub(crate) struct Keyword<T>(pub(crate) &'static str, pub(crate) T);
+
+impl<T> Choice<T> {
+    fn keywords(&self) -> impl Iterator<Item = &'static str> {
+        self.0.iter().map(|Keyword(text, _)| *text)
+    }
+}
+
+impl<T> Describe for Choice<T> {
+    fn expected(&self) -> String {
+        one_of(self.keywords())
+    }
+}
+
+impl<T: Copy + PartialEq> Scalar for Choice<T> {
+    type Value = T;
+
+    fn parse(&self, value: &Value) -> Result<T, ValueError> {
+        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+        if let Some(Keyword(_, chosen)) = self.0.iter().find(|Keyword(name, _)| name == text) {
+            return Ok(*chosen);
+        }
+        match nearest(text, self.keywords()) {
+            Some(near) => {
+                let expected = self.expected();
+                Err(ValueError::Custom(format!("expected {expected}, but found {value}; did you mean {near:?}?")))
+            }
+            None => Err(ValueError::Unexpected),
+        }
+    }
+}
+
+/// Formats a list of alternatives, such as `"a", "b" or "c"`.
+pub(crate) fn one_of(words: impl Iterator<Item = &'static str>) -> String {
+    let quoted: Vec<String> = words.map(|word| format!("{word:?}")).collect();
+    match quoted.split_last() {
+        Some((last, [])) => last.clone(),
+        Some((last, others)) => format!("{} or {last}", others.join(", ")),
+        None => "nothing".to_owned(),
+    }
+}
+
+/// An array whose elements all have the same type.
+pub(crate) struct List<K> {
+    pub(crate) element: K,
+    pub(crate) len_max: usize,
+}
+
+impl<K: Describe> Describe for List<K> {
+    fn expected(&self) -> String {
+        format!("an array, each element {}", self.element.expected())
+    }
+}
+
+impl<K: ValueKind> ValueKind for List<K> {
+    type Output = Vec<K::Output>;
+
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output> {
+        let fetched = match indirect::resolve(&entry.value) {
+            Ok(fetched) => fetched,
+            Err(message) => {
+                errors.add(entry.location, path, message);
+                return None;
+            }
+        };
+        let mut entry = Entry { location: entry.location, value: fetched.unwrap_or_else(|| entry.value.clone()) };
+        if let Value::Plain(text) | Value::Fetched { text, .. } = &entry.value
+            && let Some(Value::Array(mut elements)) = Value::parse_toml(text)
+        {
+            elements.iter_mut().for_each(|element| element.inherit_source(&entry));
+            entry.value = Value::Array(elements);
+        }
+        let Value::Array(entries) = &entry.value else {
+            errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
+            return None;
+        };
+        if entries.len() > self.len_max {
+            let (len, len_max) = (entries.len(), self.len_max);
+            errors.add(entry.location, path, format!("expected at most {len_max} elements, but found {len}"));
+            return None;
+        }
+        let mut read = Vec::with_capacity(entries.len());
+        for (index, element) in entries.iter().enumerate() {
+            read.extend(self.element.read(&format!("{path}[{index}]"), element, errors));
+        }
+        (read.len() == entries.len()).then_some(read)
+    }
+}
+
+/// A table that is parsed into a [`Section`].
+pub(crate) struct Nested<S> {
+    section: PhantomData<S>,
+    /// The table's other keys, which a section of their own reads.
+    rest: &'static [Key],
+}
+
+impl<S> Nested<S> {
+    pub(crate) const fn new() -> Self {
+        Self { section: PhantomData, rest: &[] }
+    }
+
+    pub(crate) const fn beside<Rest: Section>() -> Self {
+        Self { section: PhantomData, rest: Rest::KEYS }
+    }
+}
+
+impl<S: Section> Describe for Nested<S> {
+    fn expected(&self) -> String {
+        "a table".to_owned()
+    }
+
+    fn tables(&self) -> Vec<SubTable> {
+        vec![SubTable { suffix: "", variant: None, about: S::ABOUT, keys: [S::KEYS, self.rest].concat() }]
+    }
+}
+
+impl<S: Section> ValueKind for Nested<S> {
+    type Output = S;
+
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<S> {
+        let Value::Table(table) = &entry.value else {
+            errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
+            return None;
+        };
+        Reader::section_beside(self.rest, path, entry.location, table, errors)
+    }
+
+    fn take_live(&self, old: &mut S, new: &S, differences: &mut Differences<'_>) {
+        old.take_live(new, differences);
+    }
+}
+
+/// A table with user-chosen keys, whose values all have the same type.
+pub(crate) struct NameMap<K> {
+    /// The placeholder for the name in the generated reference.
+    pub(crate) suffix: &'static str,
+    pub(crate) names: Text,
+    pub(crate) values: K,
+    pub(crate) len_max: usize,
+}
+
+impl<K: Describe> Describe for NameMap<K> {
+    fn expected(&self) -> String {
+        format!("a table of names, each with {}", self.values.expected())
+    }
+
+    fn tables(&self) -> Vec<SubTable> {
+        self.values.tables().into_iter().map(|table| SubTable { suffix: self.suffix, ..table }).collect()
+    }
+}
+
+impl<K: ValueKind> ValueKind for NameMap<K> {
+    type Output = BTreeMap<String, K::Output>;
+
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output> {
+        let Value::Table(table) = &entry.value else {
+            errors.add_mismatch(entry.location, path, &self.expected(), entry.value.without_text());
+            return None;
+        };
+        if table.len() > self.len_max {
+            let (len, len_max) = (table.len(), self.len_max);
+            errors.add(entry.location, path, format!("expected at most {len_max} names, but found {len}"));
+            return None;
+        }
+        let mut read = BTreeMap::new();
+        for (name, entry) in table {
+            let path = format!("{path}.{name}");
+            if !(self.names.is_valid)(name) {
+                let name = Value::Text(name.clone());
+                errors.add_mismatch(entry.location, &path, self.names.expected, &name);
+            }
+            read.extend(self.values.read(&path, entry, errors).map(|value| (name.clone(), value)));
+        }
+        Some(read)
+    }
+
+    fn take_live(&self, old: &mut Self::Output, new: &Self::Output, differences: &mut Differences<'_>) {
+        for (name, old) in old.iter_mut() {
+            let mut differences = differences.at(name, false);
+            match new.get(name) {
+                Some(new) => self.values.take_live(old, new, &mut differences),
+                None => differences.record(),
+            }
+        }
+        for name in new.keys().filter(|name| !old.contains_key(*name)) {
+            differences.at(name, false).record();
+        }
+    }
+}

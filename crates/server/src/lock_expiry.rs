@@ -1,0 +1,241 @@
+//! Lets a standalone node know after a restart whether any lock may still be held.
+//!
+//! A starting node does not know which locks its previous run granted, so it grants none until they must have expired.
+//! In a cluster, peers can usually report the held locks. A standalone node instead uses [`ExpiryRecordingLocks`] to
+//! write an upper bound on lock expiry to a file before each grant. If that file is missing at startup, or its time has
+//! passed, the node grants locks immediately.
+//!
+//! The file contains only a timestamp. The locks themselves do not survive a restart.
+
+use std::{
+    ffi::OsString,
+    fs::{self, File},
+    io::{self, Write},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use larder::SystemClock;
+use larder_core::{
+    Clock, Error, ErrorKind, LockService, Moment,
+    lock::{Acquired, Hold, LOCK_TTL_MAX, LOCK_WAIT_MAX, LockName, LockRequest, LockToken},
+};
+use tokio::{sync::Mutex, task::spawn_blocking};
+
+pub use crate::compat::lock_expiry::*;
+
+/// How far in the future the recorded expiry must be before a request proceeds: the longest wait plus the longest TTL.
+const COVERAGE_MIN: Duration = Duration::from_secs(LOCK_WAIT_MAX.as_secs() + LOCK_TTL_MAX.as_secs());
+
+/// Extra time added to the recorded expiry, so that the file is synced at most once per this interval.
+const COVERAGE_MARGIN: Duration = Duration::from_secs(60);
+
+/// A file that records the time by which all locks granted by a node will have expired.
+pub struct LockExpiryFile {
+    path: PathBuf,
+    /// The recorded expiry in wall-clock milliseconds, or 0 if there is no file.
+    until_ms: Mutex<u64>,
+    /// When all locks granted by earlier runs will have expired.
+    earlier_locks_expire_at: Moment,
+}
+
+impl LockExpiryFile {
+    /// Reads the expiry file of `node` in `dir`, if it exists. Does not create the file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file exists but cannot be read.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use larder_server::lock_expiry::LockExpiryFile;
+    ///
+    /// let folder = tempfile::tempdir()?;
+    /// assert!(LockExpiryFile::open(folder.path(), "a")?.is_over(), "no lock was ever granted");
+    /// # Ok::<(), std::io::Error>(())
+    /// ```
+    pub fn open(dir: &Path, node: &str) -> io::Result<Self> {
+        let path = dir.join(format!("locks-{node}"));
+        let until_ms: u64 = match fs::read_to_string(&path) {
+            // If the file is corrupt, assume that locks are still held.
+            Ok(text) => text.trim().parse().unwrap_or(u64::MAX),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
+            Err(error) => return Err(error),
+        };
+        // Earlier runs have ended, so none of their locks lasts longer than one TTL from now.
+        let remaining = Duration::from_millis(until_ms.saturating_sub(SystemClock.wall_ms())).min(LOCK_TTL_MAX);
+        Ok(Self { path, until_ms: Mutex::new(until_ms), earlier_locks_expire_at: SystemClock.now() + remaining })
+    }
+
+    /// Returns whether all locks from earlier runs have expired. Call this at startup.
+    #[must_use]
+    pub fn is_over(&self) -> bool {
+        self.until_ms.try_lock().is_ok_and(|until_ms| *until_ms <= SystemClock.wall_ms())
+    }
+
+    /// Removes the file so that the next start need not wait. Call this only when no lock granted by this run is held
+    /// and no more will be granted.
+    ///
+    /// Keeps the file if a lock granted by an earlier run may still be held, because nothing else records that lock.
+    pub fn remove(&self) {
+        if SystemClock.now() < self.earlier_locks_expire_at {
+            return;
+        }
+        // A failure only makes the next start wait unnecessarily.
+        let _ignored = fs::remove_file(&self.path);
+    }
+
+    /// Extends the recorded expiry, if needed, to cover any lock requested now.
+    async fn extend_if_needed(&self) -> Result<(), Error> {
+        // Hold the mutex during the write, because concurrent requests must wait for it too.
+        let mut until_ms = self.until_ms.lock().await;
+        let now = SystemClock.wall_ms();
+        let ahead = until_ms.saturating_sub(now);
+        if (millis(COVERAGE_MIN)..=millis(COVERAGE_MIN + COVERAGE_MARGIN)).contains(&ahead) {
+            return Ok(());
+        }
+        let (path, new) = (self.path.clone(), now + millis(COVERAGE_MIN + COVERAGE_MARGIN));
+        let written =
+            spawn_blocking(move || write(&path, new)).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        written.map_err(|error| {
+            let path = self.path.display();
+            let message =
+                format!("can't record lock expiry in {path}: {error}; set node.data_dir to a writable directory");
+            Error::new(ErrorKind::NoAuthority, message)
+        })?;
+        *until_ms = new;
+        Ok(())
+    }
+}
+
+/// Replaces the file atomically and durably.
+fn write(path: &Path, until_ms: u64) -> io::Result<()> {
+    let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    fs::create_dir_all(dir)?;
+    // Use a prefix: with a suffix, the temporary name could be that of another node's file.
+    let mut new_name = OsString::from("new-");
+    new_name.push(path.file_name().ok_or(io::ErrorKind::InvalidInput)?);
+    let new = dir.join(new_name);
+    let mut file = File::create(&new)?;
+    file.write_all(format!("{until_ms}\n").as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&new, path)?;
+    File::open(dir)?.sync_all()
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A lock service wrapper that updates the expiry file before granting or renewing a lock.
+pub struct ExpiryRecordingLocks<S> {
+    service: S,
+    expiry_file: Arc<LockExpiryFile>,
+}
+
+impl<S: LockService> ExpiryRecordingLocks<S> {
+    /// Wraps `service` so that the given file covers every lock it grants.
+    pub fn new(service: S, expiry_file: Arc<LockExpiryFile>) -> Self {
+        Self { service, expiry_file }
+    }
+}
+
+impl<S: LockService> LockService for ExpiryRecordingLocks<S> {
+    fn acquire(&self, request: LockRequest) -> BoxFuture<'_, Result<Acquired, Error>> {
+        Box::pin(async {
+            self.expiry_file.extend_if_needed().await?;
+            self.service.acquire(request).await
+        })
+    }
+
+    fn renew<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<Option<Hold>, Error>> {
+        Box::pin(async {
+            self.expiry_file.extend_if_needed().await?;
+            self.service.renew(name, token).await
+        })
+    }
+
+    fn release<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<bool, Error>> {
+        self.service.release(name, token)
+    }
+
+    fn gone<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, ()> {
+        self.service.gone(name, token)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use larder_core::{
+        Locks,
+        testing::{clock::TokioClock, fake_locks::FakeLocks},
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn expiry_is_recorded_before_a_lock_is_granted() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().join("data");
+        let clock = TokioClock::new();
+        let expiry_file = Arc::new(LockExpiryFile::open(&dir, "a").unwrap());
+        assert!(expiry_file.is_over() && !dir.exists(), "nothing is written before there is a lock");
+        let locks = Locks::new(ExpiryRecordingLocks::new(FakeLocks::new(clock), expiry_file), clock);
+        let guard = locks.lock("job").acquire().await.unwrap();
+        assert!(!LockExpiryFile::open(&dir, "a").unwrap().is_over());
+        assert!(LockExpiryFile::open(&dir, "b").unwrap().is_over(), "each node has its own file");
+        guard.release().await.unwrap();
+        fs::write(dir.join("locks-a"), (SystemClock.wall_ms() - 1).to_string()).unwrap();
+        assert!(LockExpiryFile::open(&dir, "a").unwrap().is_over());
+        fs::write(dir.join("locks-a"), "").unwrap();
+        assert!(!LockExpiryFile::open(&dir, "a").unwrap().is_over(), "a corrupt file must not count as expired");
+    }
+
+    #[tokio::test]
+    async fn file_is_not_removed_while_locks_of_an_earlier_run_may_be_held() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = || LockExpiryFile::open(dir.path(), "a").unwrap();
+        // The first run grants a lock and crashes. The second grants none and stops cleanly.
+        start().extend_if_needed().await.unwrap();
+        start().remove();
+        assert!(!start().is_over(), "the third run must wait for the first run's lock");
+
+        let mut third = start();
+        assert!(third.earlier_locks_expire_at <= SystemClock.now() + LOCK_TTL_MAX);
+        third.earlier_locks_expire_at = SystemClock.now();
+        third.remove();
+        assert!(start().is_over(), "a run that outlasts the earlier locks removes the file");
+    }
+
+    #[tokio::test]
+    async fn nodes_with_dotted_names_do_not_overwrite_each_others_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = ["a.new", "a.1", "a.2", "a"];
+        for node in nodes {
+            LockExpiryFile::open(dir.path(), node).unwrap().extend_if_needed().await.unwrap();
+        }
+        for node in nodes {
+            assert!(!LockExpiryFile::open(dir.path(), node).unwrap().is_over(), "{node} lost its file");
+        }
+    }
+
+    #[tokio::test]
+    async fn lock_is_not_granted_if_expiry_cannot_be_recorded() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("file"), "").unwrap();
+        let clock = TokioClock::new();
+        let expiry_file = LockExpiryFile {
+            path: dir.path().join("file/locks-a"),
+            until_ms: Mutex::default(),
+            earlier_locks_expire_at: Moment::default(),
+        };
+        let service = FakeLocks::new(clock);
+        let locks = Locks::new(ExpiryRecordingLocks::new(service.clone(), Arc::new(expiry_file)), clock);
+        let error = locks.lock("job").acquire().await.unwrap_err();
+        assert!(error.kind() == ErrorKind::NoAuthority && error.message().contains("node.data_dir"), "{error}");
+        assert_eq!(service.in_use(), 0);
+    }
+}

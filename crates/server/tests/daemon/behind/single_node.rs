@@ -1,0 +1,161 @@
+//! Write-behind on a single node: acknowledged writes reach the origin despite node crashes and origin outages.
+
+use std::{collections::HashMap, path::Path, time::Duration};
+
+use larder_testkit::http::client::{delete_key, get_key, put_key, within};
+use tokio::time::interval;
+
+use crate::{
+    operating::{lifecycle::SHUTDOWN_TIMEOUT, reload::wait_for_log},
+    process::Daemon,
+    support::sink::{Sink, SinkMode, wait_for_metric},
+};
+
+/// A write delay longer than any test, so that the timer never triggers a flush.
+const NEVER_FLUSH: &str = "write_delay = '1h'";
+
+/// How long to wait for a drain. Longer than the node's own drain timeout.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Returns the configuration of a node that journals to the given directory and flushes to `sink`.
+fn config(dir: &Path, sink: &Sink, settings: &str) -> String {
+    let data_dir = dir.join("data");
+    let group = sink.group(settings);
+    format!(
+        "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {data_dir:?}\n\
+         drain_timeout = '2s'\n{group}"
+    )
+}
+
+async fn put(daemon: &Daemon, key: &str, value: impl Into<String>) {
+    let response = daemon.send(put_key(key, value.into())).await;
+    assert_eq!(response.status, 204, "{response:?}");
+}
+
+#[tokio::test]
+async fn acknowledged_writes_survive_a_crash_and_reach_the_origin() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    sink.set("gone", "old");
+    sink.set_mode(SinkMode::Failing);
+    let config = config(dir.path(), &sink, "write_delay = '10ms'\nhard_timeout = '1s'");
+    let mut daemon = Daemon::start(&config).await;
+    for number in 0..10 {
+        put(&daemon, &format!("k{number}"), format!("v{number}")).await;
+    }
+    put(&daemon, "k0", "newer").await;
+    assert_eq!(daemon.send(delete_key("gone")).await.status, 204);
+    assert_eq!(daemon.metric("larder_write_behind_pending").await, 12);
+    for _ in 0..2 {
+        daemon.kill();
+        daemon = Daemon::start(&config).await;
+        // An unflushed write takes precedence over the origin's value.
+        assert_eq!(daemon.send(get_key("k0")).await.text(), "newer");
+        assert_eq!(daemon.send(get_key("k9")).await.text(), "v9");
+        assert_eq!(daemon.send(get_key("gone")).await.problem(), (404, "not-found".to_owned()));
+        assert!(sink.applied_writes().is_empty());
+    }
+    sink.set_mode(SinkMode::Healthy);
+    let all = |rows: &HashMap<String, String>| rows.len() == 10 && !rows.contains_key("gone");
+    sink.wait_for_rows("all that was acknowledged", all).await;
+    assert_eq!((sink.row("k0").as_deref(), sink.row("gone")), (Some("newer"), None));
+    wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
+    assert_eq!(daemon.metric("larder_write_behind_oldest_seconds").await, 0);
+    assert_eq!(daemon.send(get_key("k0")).await.text(), "newer");
+    sink.assert_in_order();
+}
+
+/// Uses the default `write_delay`.
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn writes_to_a_key_are_coalesced_and_the_newest_is_flushed() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    let daemon = Daemon::start(&config(dir.path(), &sink, "")).await;
+    let mut ticks = interval(Duration::from_millis(10));
+    let writes = 200;
+    for number in 0..writes {
+        // A hundred writes a second.
+        ticks.tick().await;
+        put(&daemon, "k", number.to_string()).await;
+    }
+    sink.wait_for_rows("the newest", |rows| rows.get("k").is_some_and(|value| *value == (writes - 1).to_string()))
+        .await;
+    let applied = sink.applied_writes().len();
+    eprintln!("{applied} origin writes for {writes} writes to one key at 100/s");
+    assert!(applied < writes / 2, "{applied} writes of the origin for {writes} that were acknowledged");
+    sink.assert_in_order();
+    assert_eq!(daemon.send(delete_key("k")).await.status, 204);
+    sink.wait_for_rows("the delete", |rows| rows.is_empty()).await;
+}
+
+#[tokio::test]
+async fn origin_outage_causes_backpressure_and_backlog_is_flushed_afterwards() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    sink.set_mode(SinkMode::Failing);
+    let settings = "capacity = '4MiB'\nwrite_delay = '10ms'\norigin_concurrency = 4";
+    let daemon = Daemon::start(&config(dir.path(), &sink, settings)).await;
+    let value = "x".repeat(64 << 10);
+    let mut acknowledged = Vec::new();
+    let rejection = loop {
+        let key = format!("k{}", acknowledged.len());
+        let response = daemon.send(put_key(&key, value.clone())).await;
+        match response.status {
+            204 => acknowledged.push(key),
+            _ => break response,
+        }
+        assert!(acknowledged.len() < 64, "the backlog exceeds a quarter of the capacity");
+    };
+    assert_eq!(rejection.problem(), (503, "overloaded".to_owned()));
+    assert!(!rejection.header("retry-after").is_empty() && acknowledged.len() > 8, "{rejection:?} {acknowledged:?}");
+    wait_for_log(&daemon, "can't flush to the origin", 1).await;
+    sink.set_mode(SinkMode::Healthy);
+    wait_for_log(&daemon, "flushes reach the origin again", 1).await;
+    let len = acknowledged.len();
+    sink.wait_for_rows("all that was acknowledged", |rows| rows.len() == len).await;
+    assert!(acknowledged.iter().all(|key| sink.row(key).is_some()));
+    put(&daemon, "more", "again").await;
+}
+
+#[tokio::test]
+async fn write_rejected_by_the_origin_becomes_a_dead_letter() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    let daemon = Daemon::start(&config(dir.path(), &sink, "write_delay = '10ms'")).await;
+    put(&daemon, "poison", "v").await;
+    wait_for_metric(&daemon, "larder_dead_letters_total", 1).await;
+    wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
+    let letters = daemon.get_admin("/v1/dead-letters").await.json();
+    let letter = &letters["dead_letters"][0];
+    assert!(letter["key"] == "poison" && letter["reason"].as_str().unwrap().contains("422"), "{letters}");
+    // Reads reflect the origin's state again.
+    assert_eq!(daemon.send(get_key("poison")).await.problem(), (404, "not-found".to_owned()));
+    assert!(daemon.stderr().contains("dead letter"), "{}", daemon.stderr());
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn draining_node_flushes_before_exiting() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    let daemon = Daemon::start(&config(dir.path(), &sink, NEVER_FLUSH)).await;
+    for number in 0..20 {
+        put(&daemon, &format!("k{number}"), "v").await;
+    }
+    assert!(sink.applied_writes().is_empty());
+    assert_eq!(daemon.post_admin("/v1/drain").await.status, 202);
+    assert_eq!(within(DRAIN_TIME_MAX, "shutdown", daemon.exit_code()).await, Some(0));
+    assert_eq!(sink.applied_writes().len(), 20);
+}
+
+#[tokio::test]
+async fn node_that_cannot_flush_exits_on_time_and_retains_its_records() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    let config = config(dir.path(), &sink, "write_delay = '10ms'\nhard_timeout = '1s'");
+    let daemon = Daemon::start(&config).await;
+    sink.set_mode(SinkMode::Hanging);
+    put(&daemon, "k", "v").await;
+    assert_eq!(daemon.post_admin("/v1/drain").await.status, 202);
+    let exit_code = within(DRAIN_TIME_MAX + SHUTDOWN_TIMEOUT, "shutdown", daemon.exit_code()).await;
+    assert_eq!(exit_code, Some(0), "{}", daemon.stderr());
+    assert_eq!(sink.row("k"), None);
+    sink.set_mode(SinkMode::Healthy);
+    let _daemon = Daemon::start(&config).await;
+    sink.wait_for_rows("the retained record", |rows| rows.len() == 1).await;
+}

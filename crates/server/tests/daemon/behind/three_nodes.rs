@@ -1,0 +1,94 @@
+//! Write-behind on three nodes: each write is stored on two disks and survives node crashes.
+
+use std::{collections::HashMap, process::Output, sync::Arc, time::Duration};
+
+use larder_testkit::http::client::{get_key, put_key};
+use tempfile::TempDir;
+use tokio::time::Instant;
+
+use crate::{
+    cluster::{Cluster, TransportKind},
+    process::{Daemon, POLL_INTERVAL, larder},
+    support::sink::{Sink, SinkMode},
+};
+
+/// How long to retry a request before failing the test.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Starts three write-behind nodes with a failing origin. Returns the cluster, the origin and the data directory.
+async fn start_three_nodes(settings: &str) -> (Cluster, Arc<Sink>, TempDir) {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    sink.set_mode(SinkMode::Failing);
+    let cluster = Cluster::with_data(TransportKind::Grpc, 3, &sink.group(settings), dir.path()).await;
+    (cluster, sink, dir)
+}
+
+/// Puts a key, retrying until the node acknowledges the write.
+pub(crate) async fn put_with_retry(node: &Daemon, key: &str, value: &str) {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    loop {
+        let response = node.send(put_key(key, value.to_owned())).await;
+        match response.status {
+            204 => return,
+            // The write may or may not have been applied, so retry it.
+            503 | 504 if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            _ => panic!("{key}: {response:?}"),
+        }
+    }
+}
+
+/// Gets a key, retrying until the node returns a value.
+pub(crate) async fn get_with_retry(node: &Daemon, key: &str) -> String {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    loop {
+        let response = node.send(get_key(key)).await;
+        if response.status == 200 {
+            return response.text().to_owned();
+        }
+        assert!(Instant::now() < deadline, "{key}: {response:?}");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub(crate) async fn run_takeover(node: &Daemon) -> Output {
+    let mut command = larder();
+    command.args(["takeover", "--admin", &node.admin_address.to_string()]);
+    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
+}
+
+pub(crate) fn has_all(keys: &[String], value: &str) -> impl Fn(&HashMap<String, String>) -> bool {
+    let (keys, value) = (keys.to_vec(), value.to_owned());
+    move |rows| keys.iter().all(|key| rows.get(key) == Some(&value))
+}
+
+/// A record is on two disks before it is acknowledged (B1), and a slot is served only after its records are recovered
+/// (B4).
+#[tokio::test]
+async fn acknowledged_write_reaches_the_origin_after_its_owner_is_killed() {
+    let (mut cluster, sink, _dir) = start_three_nodes("write_delay = '10ms'").await;
+    let keys = cluster.keys_owned_by(1, "k", 5).await;
+    for key in &keys {
+        put_with_retry(&cluster[0], key, "v").await;
+    }
+    cluster[1].kill();
+    // The other nodes may have an incomplete set of records, and the origin has none.
+    let response = cluster[0].send(get_key(&keys[0])).await;
+    assert!(response.status == 503 || (response.status, response.text()) == (200, "v"), "{response:?}");
+    cluster.restart_unready(1).await;
+    for key in &keys {
+        assert_eq!(get_with_retry(&cluster[0], key).await, "v");
+    }
+    sink.set_mode(SinkMode::Healthy);
+    sink.wait_for_rows("what the dead node acknowledged", has_all(&keys, "v")).await;
+    sink.assert_in_order();
+}
+
+#[tokio::test]
+async fn takeover_reports_whether_writes_are_lost() {
+    let (cluster, _sink, _dir) = start_three_nodes("write_delay = '10ms'").await;
+    put_with_retry(&cluster[0], "k", "v").await;
+    let output = run_takeover(&cluster[0]).await;
+    let message = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success() && message.lines().count() == 1, "{message}");
+    assert!(message.contains("nothing is given up"), "all three are there: {message}");
+}

@@ -1,0 +1,166 @@
+//! Tests of the state that a node persists in `node.data_dir`.
+
+use std::{fs, path::Path};
+
+use larder::{
+    SystemClock, Version,
+    origin::{
+        journal::{Journal, JournalConfig, path_in},
+        storage::DiskStorage,
+    },
+};
+use larder_core::{Clock, version::HybridTime};
+use larder_testkit::http::client::put_key;
+
+use crate::{
+    cluster::{Cluster, TransportKind},
+    locks::services::{LOCK_TIMEOUT, acquire_request, parse_grant, wait_until_granting},
+    operating::lifecycle::run_failing_serve,
+    process::Daemon,
+};
+
+/// Enough locks that each of two nodes owns some.
+const LOCKS_LEN: usize = 12;
+
+/// The epoch of the timestamps in fencing tokens: the start of 2025.
+const FENCE_EPOCH_MS: u64 = 1_735_689_600_000;
+
+/// Returns the configuration of a node that writes through to `dir/origin` and stores its state in `dir/data`.
+pub(crate) fn config(dir: &Path) -> String {
+    let (data_dir, origin) = (dir.join("data"), dir.join("origin"));
+    fs::create_dir_all(&origin).unwrap();
+    format!(
+        "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {data_dir:?}\n\
+         [groups.g]\nwrite = 'through'\n[groups.g.origin]\nkind = 'directory'\npath = {origin:?}\n"
+    )
+}
+
+async fn put(daemon: &Daemon, value: &str) -> Version {
+    let response = daemon.send(put_key("k", value.to_owned())).await;
+    assert_eq!(response.status, 204, "{response:?}");
+    response.header("etag").trim_matches('"').parse().unwrap()
+}
+
+pub(crate) async fn open_journal(dir: &Path) -> Journal {
+    open_journal_in(&dir.join("data")).await
+}
+
+pub(crate) async fn open_journal_in(data_dir: &Path) -> Journal {
+    let storage = DiskStorage::new(path_in(data_dir));
+    Journal::open(storage, JournalConfig::default(), SystemClock).await.unwrap()
+}
+
+/// Returns the timestamp up to which a stopped node had reserved its clock.
+async fn read_clock_floor(dir: &Path) -> HybridTime {
+    let journal = open_journal(dir).await;
+    let floor = journal.clock_floor();
+    // Without an explicit close, the file may stay open briefly.
+    journal.close().await;
+    floor
+}
+
+/// A restarted node resumes above the timestamp it reserved on disk (V2). This simulates a wall clock set back during
+/// downtime, by less than the skew that peers tolerate.
+#[tokio::test]
+async fn versions_keep_increasing_after_the_wall_clock_is_set_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let ahead_ms = SystemClock.wall_ms() + 40_000;
+    let earlier = HybridTime::from_bits(ahead_ms << 16 | 7);
+    let before = open_journal(dir.path()).await;
+    before.reserve_clock(earlier).await.unwrap();
+    before.close().await;
+    let mut last = Version::new(earlier, u32::MAX);
+    for value in ["one", "two", "three", "four"] {
+        let mut daemon = Daemon::start(&config(dir.path())).await;
+        let version = put(&daemon, value).await;
+        assert!(version > last, "{version} after {last}");
+        last = version;
+        daemon.kill();
+        let floor = read_clock_floor(dir.path()).await;
+        assert!(floor >= version.reading(), "{version} was issued, but only {floor:?} is reserved");
+    }
+    let drift_ms = last.reading().wall_ms() - ahead_ms;
+    assert!(drift_ms < 10_000, "restarts added {drift_ms} ms of clock drift");
+}
+
+#[tokio::test]
+async fn clean_shutdown_releases_the_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut last = Version::ZERO;
+    for _ in 0..2 {
+        let daemon = Daemon::start(&config(dir.path())).await;
+        let version = put(&daemon, "value").await;
+        assert!(version > last);
+        last = version;
+        assert_eq!(daemon.post_admin("/v1/drain").await.status, 202);
+        assert_eq!(daemon.exit_code().await, Some(0), "{}", daemon.stderr());
+    }
+    assert!(read_clock_floor(dir.path()).await >= last.reading());
+}
+
+/// Returns the one-line error of a node that fails to start.
+async fn startup_error(config: String) -> String {
+    let output = tokio::task::spawn_blocking(move || run_failing_serve(&config)).await.unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert_eq!((output.status.code(), stderr.lines().count()), (Some(1), 1), "{stderr}");
+    stderr
+}
+
+#[tokio::test]
+async fn unusable_data_directory_is_reported_at_startup() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    let daemon = Daemon::start(&config).await;
+    let message = startup_error(config.clone()).await;
+    assert!(message.contains("node.data_dir") && message.contains("is open in another process"), "{message}");
+    assert!(put(&daemon, "value").await > Version::ZERO, "the first node should keep running");
+    drop(daemon);
+
+    fs::write(path_in(dir.path().join("data")), "something else").unwrap();
+    let message = startup_error(config.clone()).await;
+    assert!(
+        message.contains("node.data_dir") && message.contains("is damaged") && message.contains("larder journal check"),
+        "{message}"
+    );
+
+    fs::remove_dir_all(dir.path().join("data")).unwrap();
+    fs::write(dir.path().join("data"), "a file").unwrap();
+    let message = startup_error(config).await;
+    assert!(message.contains("node.data_dir") && message.contains("can't be opened"), "{message}");
+}
+
+/// New fencing tokens exceed all earlier ones, regardless of which node now owns the lock.
+#[tokio::test]
+async fn fences_keep_increasing_after_the_wall_clock_is_set_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let ahead_ms = SystemClock.wall_ms() + 40_000;
+    for name in ["a", "b"] {
+        let before = open_journal_in(&dir.path().join(name)).await;
+        before.reserve_clock(HybridTime::from_bits(ahead_ms << 16 | 7)).await.unwrap();
+        before.close().await;
+    }
+    // The highest token that a previous incarnation could have issued.
+    let mut fences = [(ahead_ms - FENCE_EPOCH_MS) * 4_096 - 1; LOCKS_LEN];
+    for _ in 0..3 {
+        // `--first-start` skips the wait for locks granted before the restart.
+        let cluster = Cluster::with_data_and_flags(TransportKind::Grpc, 2, "", dir.path(), &["--first-start"]).await;
+        wait_until_granting(&cluster[0]).await;
+        for (number, last) in fences.iter_mut().enumerate() {
+            let response =
+                cluster[number % 2].send(acquire_request(&format!("lock/{number}"), LOCK_TIMEOUT, LOCK_TIMEOUT)).await;
+            let (_, fence) = parse_grant(&response);
+            assert!(fence > *last, "{fence} after {last}");
+            *last = fence;
+        }
+    }
+}
+
+/// A read-only node needs no disk unless `data_dir` is set.
+#[tokio::test]
+async fn read_only_node_creates_no_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path()).replace("'through'", "'none'").replace("data_dir", "# data_dir");
+    let daemon = Daemon::start(&config).await;
+    assert_eq!(daemon.readiness_status().await, 200);
+    assert!(!dir.path().join("data").exists());
+}
