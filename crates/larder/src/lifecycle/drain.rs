@@ -38,7 +38,12 @@ impl Drain<'_> {
     /// budget, for the caller's own last steps.
     ///
     /// `close_ports` stops accepting requests, and answers the pending ones until the deadline that it is given.
-    pub async fn run<F: Future<Output = ()>>(self, close_ports: impl FnOnce(Instant) -> F) -> DrainBudget {
+    /// `on_left` runs before the last flush, which may be cancelled.
+    pub async fn run<F: Future<Output = ()>>(
+        self,
+        close_ports: impl FnOnce(Instant) -> F,
+        on_left: impl FnOnce(),
+    ) -> DrainBudget {
         let (budget, keeps_slots) = (DrainBudget::start(&self), Notify::new());
         let announcement = async {
             self.announce(&keeps_slots).await;
@@ -61,6 +66,7 @@ impl Drain<'_> {
             served = serving => served,
         };
         leave(self.membership, budget.last_step_until(journal_time)).await;
+        on_left();
         if let Some(records) = self.records {
             let until = if has_ended_flushing { Instant::now() } else { self.flush_until(budget, budget.flush / 4) };
             warn_of_unflushed(records.drain(until).await);

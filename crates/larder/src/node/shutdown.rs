@@ -131,8 +131,7 @@ impl Supervisor {
             }
             listener.shutdown().await;
         };
-        let budget = drain.run(close_port).await;
-        source.leave_on_drop.disarm();
+        let budget = drain.run(close_port, || source.leave_on_drop.disarm()).await;
         if let Some(journal) = &journal {
             warn_of_dead_letters(core.groups().iter().map(|group| journal.stats(group.name()).dead_letters).sum());
         }

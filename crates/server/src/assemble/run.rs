@@ -73,7 +73,7 @@ impl Daemon {
                 close_ports.send(until);
                 ports_closed.notified()
             };
-            let budget = drain.run(close_ports).await;
+            let budget = drain.run(close_ports, || ()).await;
             // The admin listener closes last, so that operators can see the node draining.
             close_admin.send(budget.last_step_until(budget.close_journal));
             (behind, budget)
