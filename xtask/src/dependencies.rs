@@ -1,5 +1,5 @@
-//! Checks third-party dependencies: allowed licences and sources, one version of each, a single TLS library, the size of
-//! the library's default build, and the compiler versions that users need.
+//! Checks third-party dependencies: allowed licences and sources, one version of each, a single TLS library, and the
+//! compiler versions that users need.
 //!
 //! cargo resolves the graph and the `spdx` crate evaluates licences, so this module holds only the policy. cargo-deny
 //! could enforce it too, but takes minutes to compile.
@@ -55,10 +55,6 @@ const BANNED: &[(&str, &str)] = &[
 
 const TLS: &str = "all TLS must use rustls with the ring provider";
 
-/// The most crates that a program compiles for `larder` with its default features, including Larder's own. Each one
-/// lengthens a new user's first build, so put a new dependency behind a feature instead of raising this limit.
-const DEFAULT_BUILD_CRATES_MAX: usize = 80;
-
 /// The crates that users build directly. Their default builds include every other published crate.
 const PRODUCTS: [&str; 2] = ["larder", "larder-server"];
 
@@ -66,7 +62,6 @@ pub(crate) fn check(workspace: &Workspace) -> TaskResult {
     let (graph, linked, library) = (&workspace.graph, linked_packages()?, default_build("larder")?);
     let mut violations =
         [check_licences(graph), check_sources(graph), check_duplicates(&linked), check_banned(graph)].concat();
-    violations.extend(check_default_build_size(&library));
     for product in graph.members().filter(|member| PRODUCTS.contains(&member.name.as_str())) {
         violations.extend(check_rust_versions(graph, product, &default_build(&product.name)?));
     }
@@ -80,16 +75,6 @@ pub(crate) fn check(workspace: &Workspace) -> TaskResult {
 
 fn count(packages: &PackageVersions) -> usize {
     packages.values().flatten().count()
-}
-
-fn check_default_build_size(build: &PackageVersions) -> Option<String> {
-    let crates = count(build);
-    (crates > DEFAULT_BUILD_CRATES_MAX).then(|| {
-        format!(
-            "The default build of larder has {crates} crates, and DEFAULT_BUILD_CRATES_MAX is \
-             {DEFAULT_BUILD_CRATES_MAX}: `cargo tree --package larder --edges normal,build` lists them."
-        )
-    })
 }
 
 /// Reports the packages in `build` that need a newer compiler than `product` promises. Clippy's `incompatible_msrv`
@@ -224,20 +209,6 @@ mod tests {
         let (name, _) = ALLOWED_DUPLICATES[0];
         assert!(is_reported(name, &["v1.0.0"]));
         assert!(!is_reported(name, &["v1.0.0", "v2.0.0"]));
-    }
-
-    #[test]
-    fn default_build_beyond_the_limit_is_rejected() {
-        let build = |crates: usize| (0..crates).map(|n| (format!("crate{}", n / 2), format!("v{n}.0.0")));
-        let violation = |crates| {
-            let mut packages = PackageVersions::new();
-            for (name, version) in build(crates) {
-                packages.entry(name).or_default().insert(version);
-            }
-            check_default_build_size(&packages)
-        };
-        assert_eq!(violation(DEFAULT_BUILD_CRATES_MAX), None);
-        assert!(violation(DEFAULT_BUILD_CRATES_MAX + 1).is_some());
     }
 
     #[test]

@@ -214,19 +214,18 @@ impl View {
 
 /// Returns the CRC-64 of the ring type and the member fields that all nodes must agree on. Strings are length-prefixed.
 fn digest(members: &Members, ring: Ring) -> u64 {
-    let mut digest = 0;
-    let mut update = |bytes: &[u8]| digest = crate::checksum::CRC_64.extend(digest, bytes);
-    update(&[ring as u8]);
+    let mut digest = crate::checksum::CRC_64.digest();
+    digest.update(&[ring as u8]);
     for member in members.iter() {
         for text in [&member.name, &member.address] {
-            update(&(text.len() as u64).to_le_bytes());
-            update(text.as_bytes());
+            digest.update(&(text.len() as u64).to_le_bytes());
+            digest.update(text.as_bytes());
         }
-        update(&member.incarnation.to_le_bytes());
-        update(&member.weight.to_le_bytes());
-        update(&[member.state as u8]);
+        digest.update(&member.incarnation.to_le_bytes());
+        digest.update(&member.weight.to_le_bytes());
+        digest.update(&[member.state as u8]);
     }
-    digest
+    digest.finalize()
 }
 
 pub(crate) fn no_owner_error() -> Error {

@@ -18,7 +18,6 @@ type Files = BTreeMap<String, Vec<u8>>;
 fn generate() -> Files {
     let peer_protos = ["larder/peer/v1/peer.proto"];
     let client_protos = ["larder/v1/cache.proto", "larder/v1/lock.proto"];
-    let standard_protos = ["grpc/health.proto", "grpc/reflection.proto"];
     let codec = |name: &str| {
         let codec = format!("crate::grpc::codec::{name}");
         tonic_prost_build::configure().bytes(".").codec_path(&codec)
@@ -28,9 +27,8 @@ fn generate() -> Files {
     // generated server, which would have to build a message struct for every response.
     add(&mut files, PEER, codec("FrameCodec").build_server(false), "proto", &peer_protos);
     add(&mut files, PEER, codec("CountedCodec"), "proto", &client_protos);
-    add(&mut files, PEER, codec("CountedCodec").build_client(false), "proto", &standard_protos);
     add(&mut files, ETCD, tonic_prost_build::configure().build_server(false), "proto/etcd", &["etcd.proto"]);
-    let served = peer_protos.iter().chain(&client_protos).chain(&standard_protos);
+    let served = peer_protos.iter().chain(&client_protos);
     let descriptors = protox::compile(served, [format!("{ROOT}/proto")]).unwrap();
     files.insert(format!("{PEER}/descriptors.bin"), descriptors.encode_to_vec());
     files
@@ -50,7 +48,7 @@ fn add(files: &mut Files, into: &str, builder: Builder, dir: &str, protos: &[&st
 #[test]
 fn generated_proto_code_is_up_to_date() {
     let files = generate();
-    assert_eq!(files.len(), 6, "{:?}", files.keys());
+    assert_eq!(files.len(), 4, "{:?}", files.keys());
     for (name, expected) in files {
         let path = Path::new(ROOT).join(&name);
         if env::var_os("UPDATE_PROTOS").is_some() {

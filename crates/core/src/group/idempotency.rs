@@ -53,7 +53,10 @@ impl WriteFingerprint {
     }
 
     fn checksum(op: &[u8], value: &[u8]) -> Self {
-        Self(CRC_64.extend(CRC_64.checksum(op), value))
+        let mut digest = CRC_64.digest();
+        digest.update(op);
+        digest.update(value);
+        Self(digest.finalize())
     }
 
     /// Returns the wire representation.

@@ -5,7 +5,7 @@
 
 use std::{fmt, ops::Range};
 
-use crate::checksum::extend_crc_16;
+use crate::checksum::CRC_16;
 
 /// The number of slots, the same as in Redis Cluster.
 pub const SLOT_COUNT: u16 = 16_384;
@@ -31,19 +31,19 @@ impl Slot {
     #[must_use]
     pub fn of(group: &str, key: &[u8]) -> Self {
         let text = [group.as_bytes(), b":", key];
-        let mut crc = 0;
+        let mut digest = CRC_16.digest();
         match hash_tag(text) {
-            None => crc = text.into_iter().fold(crc, extend_crc_16),
+            None => text.into_iter().for_each(|part| digest.update(part)),
             Some(tag) => {
                 let mut part_start = 0;
                 for part in text {
                     let within = |at: usize| at.saturating_sub(part_start).min(part.len());
-                    crc = extend_crc_16(crc, &part[within(tag.start)..within(tag.end)]);
+                    digest.update(&part[within(tag.start)..within(tag.end)]);
                     part_start += part.len();
                 }
             }
         }
-        Self(crc % SLOT_COUNT)
+        Self(digest.finalize() % SLOT_COUNT)
     }
 
     /// Returns the slot with this number, or `None` if it is out of range.
@@ -94,9 +94,9 @@ mod tests {
 
     #[test]
     fn checksum_matches_redis_cluster() {
-        assert_eq!(extend_crc_16(0, b"123456789"), 0x31c3);
+        assert_eq!(CRC_16.checksum(b"123456789"), 0x31c3);
         for (key, slot) in [("foo", 12_182), ("bar", 5_061), ("hello", 866), ("somekey", 11_058), ("a", 15_495)] {
-            assert_eq!(extend_crc_16(0, key.as_bytes()) % SLOT_COUNT, slot, "{key}");
+            assert_eq!(CRC_16.checksum(key.as_bytes()) % SLOT_COUNT, slot, "{key}");
             assert_eq!(Slot::of("any", format!("{{{key}}}").as_bytes()).number(), slot, "{{{key}}}");
         }
     }
@@ -105,14 +105,14 @@ mod tests {
     fn group_and_key_are_hashed_as_one_string() {
         for (group, key) in [("users", ""), ("users", "42"), ("u", "a:b:c"), ("g", "a key of more than sixteen bytes")]
         {
-            let whole = extend_crc_16(0, format!("{group}:{key}").as_bytes()) % SLOT_COUNT;
+            let whole = CRC_16.checksum(format!("{group}:{key}").as_bytes()) % SLOT_COUNT;
             assert_eq!(Slot::of(group, key.as_bytes()).number(), whole, "{group}:{key}");
         }
     }
 
     #[test]
     fn hash_tags_match_redis_cluster() {
-        let plain_slot = |text: &str| extend_crc_16(0, text.as_bytes()) % SLOT_COUNT;
+        let plain_slot = |text: &str| CRC_16.checksum(text.as_bytes()) % SLOT_COUNT;
         // The examples from the specification, prefixed with a group.
         assert_eq!(keyslot("g:{user1000}.following"), plain_slot("user1000"));
         assert_eq!(keyslot("g:{user1000}.followers"), plain_slot("user1000"));

@@ -14,17 +14,17 @@ use hyper::body::Incoming;
 use larder_core::{Error, ErrorKind, Locks, Node};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tonic::{Status, body::Body, server::NamedService};
+use tonic_health::pb::health_server::HealthServer;
 use tower_service::Service;
 
 use super::{
     api::{cache_server::CacheServer, lock_server::LockServer},
     cache_service::CacheService,
     call::{ChunkedResponseBody, ClientCall, GlobalBudget, LimitedRequestBody, MessageBudget, MessageLimit},
-    health::{HealthServer, HealthService, ReadinessCheck},
+    health::{HealthService, ReadinessCheck},
     limits,
     lock_service::GrpcLockService,
-    reflection::{self, ReflectionService, ServerReflectionServer},
-    status,
+    reflection, status,
     streams::StreamTracker,
 };
 use crate::{http::headers, security::Caller};
@@ -68,8 +68,7 @@ impl ClientServices {
         let lock = LockServer::new(GrpcLockService { locks, shutting_down: shutting_down.clone() })
             .max_decoding_message_size(usize::MAX);
         let health = HealthServer::new(HealthService { is_ready, shutting_down });
-        let reflection =
-            ServerReflectionServer::new(ReflectionService).max_decoding_message_size(limits::MESSAGE_LEN_MAX);
+        let reflection = reflection::server().max_decoding_message_size(limits::MESSAGE_LEN_MAX);
         let services = vec![box_service(cache), box_service(lock), box_service(health), box_service(reflection)];
         let connections = Arc::new(Semaphore::new(limits::CLIENT_CONNECTIONS_MAX));
         let host = node.clone();

@@ -1,4 +1,6 @@
 //! The `grpc.health.v1` service, which reports readiness to load balancers and orchestrators.
+//!
+//! tonic-health's own reporter must be told of each change, and its watches would keep a draining listener open.
 
 use std::sync::Arc;
 
@@ -8,17 +10,11 @@ use futures_util::{
 };
 use tokio::{sync::watch, time::sleep};
 use tonic::{Request, Response, Status};
-
-pub(super) use self::generated::health_server::HealthServer;
-use self::generated::{
+use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health,
 };
-use super::limits;
 
-#[allow(clippy::allow_attributes, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
-mod generated {
-    include!("generated/grpc.health.v1.rs");
-}
+use super::limits;
 
 /// A callback that returns whether the node is ready to serve.
 pub(super) type ReadinessCheck = Arc<dyn Fn() -> bool + Send + Sync>;

@@ -27,7 +27,6 @@ mod dial;
 #[cfg(test)]
 mod doc_tables;
 mod endpoint;
-mod error_details;
 mod exchange;
 mod frame_builder;
 mod get_batch;

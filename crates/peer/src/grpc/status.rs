@@ -9,8 +9,8 @@ use tonic::{
     Code, Status,
     metadata::{MetadataMap, MetadataValue},
 };
+use tonic_types::{ErrorDetails, StatusExt};
 
-use super::error_details::{self, ErrorInfo};
 pub use crate::compat::status::*;
 use crate::http::headers::{LOCK_HELD, LOCK_LOST, NOT_FOUND};
 
@@ -104,17 +104,17 @@ fn build_status(
     info: HashMap<String, String>,
     retry_after: Option<Duration>,
 ) -> Status {
-    let info = ErrorInfo { reason: slug.to_owned(), domain: DOMAIN.to_owned(), metadata: info };
-    let details = error_details::encode(code, message, &info, retry_after);
+    let mut details = ErrorDetails::with_error_info(slug, DOMAIN, info);
+    if retry_after.is_some() {
+        details.set_retry_info(retry_after);
+    }
     let mut metadata = MetadataMap::new();
     metadata.insert(ERROR, MetadataValue::from_static(slug));
-    Status::with_details_and_metadata(code, message, details, metadata)
+    Status::with_error_details_and_metadata(code, message, details, metadata)
 }
 
 #[cfg(test)]
 mod tests {
-    use tonic_types::StatusExt;
-
     use super::*;
 
     #[test]

@@ -216,7 +216,10 @@ fn no_such_key(path: &str, name: &str, keys: &[Key]) -> String {
     match suggestion {
         Some(suggestion) => format!("there is no such key; did you mean {suggestion}?"),
         None if keys.is_empty() => "there is no such key; this table has none".to_owned(),
-        None => format!("there is no such key; see docs/reference/configuration.md for those that {} has", table_label(path)),
+        None => format!(
+            "there is no such key; see docs/reference/configuration.md for those that {} has",
+            table_label(path)
+        ),
     }
 }
 

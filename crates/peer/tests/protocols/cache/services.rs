@@ -57,6 +57,25 @@ async fn reflection_lists_the_services_and_describes_them() {
     assert!(ask_reflection!(server, v1, FileContainingSymbol("nothing")).is_err());
 }
 
+/// grpcurl prints the details of an error only if it can look up their types and every file that those import.
+#[tokio::test]
+async fn reflection_describes_the_error_details_and_their_imports() {
+    let server = TestServer::start().await;
+    let decode = |response| match response {
+        v1::server_reflection_response::MessageResponse::FileDescriptorResponse(found) => {
+            prost_types::FileDescriptorProto::decode(&found.file_descriptor_proto[0][..]).unwrap()
+        }
+        other => panic!("{other:?}"),
+    };
+    for symbol in ["google.rpc.ErrorInfo", "google.rpc.RetryInfo", "google.rpc.Status"] {
+        let file = decode(ask_reflection!(server, v1, FileContainingSymbol(symbol)).unwrap());
+        assert!(file.message_type.iter().any(|message| format!("{}.{}", file.package(), message.name()) == symbol));
+        for import in &file.dependency {
+            assert_eq!(decode(ask_reflection!(server, v1, FileByFilename(import)).unwrap()).name(), import);
+        }
+    }
+}
+
 fn health_client(server: &TestServer, channel: Channel) -> HealthClient<Channel> {
     HealthClient::with_origin(channel, format!("http://{}", server.address).parse().unwrap())
 }

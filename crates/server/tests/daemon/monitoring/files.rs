@@ -34,7 +34,10 @@ fn metrics_docs_explain_exactly_the_metrics_of_the_code() {
     let documented: BTreeSet<_> = rows.iter().map(|row| (row[0].clone(), row[1].clone())).collect();
     let defined: BTreeSet<_> = describe_metrics().map(|[name, kind, _]| (name, kind)).collect();
     let (missing, surplus) = (&defined - &documented, &documented - &defined);
-    assert!(missing.is_empty() && surplus.is_empty(), "docs/reference/metrics.md lacks {missing:?}; the code lacks {surplus:?}");
+    assert!(
+        missing.is_empty() && surplus.is_empty(),
+        "docs/reference/metrics.md lacks {missing:?}; the code lacks {surplus:?}"
+    );
     assert_eq!(rows.len(), defined.len(), "a metric has two rows");
 }
 
@@ -57,7 +60,8 @@ pub(super) fn assert_scrape_matches_the_docs(scrape: &str) {
 #[test]
 fn every_alert_links_to_its_section_of_the_runbook_and_has_a_rule_test() {
     let [rules, tests, runbook] =
-        ["dashboards/alerts.yaml", "dashboards/alerts.test.yaml", "docs/operating/runbook.md"].map(read_from_repository);
+        ["dashboards/alerts.yaml", "dashboards/alerts.test.yaml", "docs/operating/runbook.md"]
+            .map(read_from_repository);
     let alerts = rule_names("alert");
     assert_eq!(between(&runbook, "\n## ", "\n").collect::<Vec<_>>(), alerts);
     let anchors: Vec<String> = alerts.iter().map(|alert| alert.to_lowercase()).collect();
