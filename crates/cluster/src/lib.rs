@@ -23,13 +23,13 @@ mod backoff;
 mod consul;
 #[cfg(feature = "dns")]
 pub mod dns;
-mod entry;
 #[cfg(feature = "etcd")]
 mod etcd;
 #[cfg(feature = "gossip")]
 pub mod gossip;
 #[cfg(any(feature = "consul", feature = "etcd", feature = "redis"))]
 pub mod locks;
+mod member_entry;
 #[cfg(feature = "registry")]
 mod registry;
 mod static_list;
@@ -38,9 +38,9 @@ mod tls;
 
 #[cfg(feature = "consul")]
 pub use consul::{Consul, ConsulConfig, ConsulScope};
-pub use entry::parse_member;
 #[cfg(feature = "etcd")]
 pub use etcd::{ENDPOINTS_MAX as ETCD_ENDPOINTS_MAX, Etcd, EtcdConfig};
+pub use member_entry::parse_member;
 #[cfg(feature = "registry")]
 pub use registry::{LEASE_TTL_MAX, LEASE_TTL_MIN, Registrant};
 pub use static_list::Static;

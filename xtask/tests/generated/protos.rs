@@ -19,7 +19,7 @@ fn generate() -> Files {
     let peer_protos = ["larder/peer/v1/peer.proto"];
     let client_protos = ["larder/v1/cache.proto", "larder/v1/lock.proto"];
     let codec = |name: &str| {
-        let codec = format!("crate::grpc::codec::{name}");
+        let codec = format!("crate::grpc::wire::codec::{name}");
         tonic_prost_build::configure().bytes(".").codec_path(&codec)
     };
     let mut files = Files::new();

@@ -1,9 +1,9 @@
 //! [`PostgresOrigin`]: stores each key as a row in a PostgreSQL database.
 
 mod cancel;
+mod changes;
 mod channel_binding;
 mod column_type;
-mod listen;
 mod notification;
 mod pool;
 mod pooler;
@@ -22,7 +22,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader};
 use tokio_postgres::{Row, error::DbError};
 
-pub use listen::PostgresChanges;
+pub use changes::PostgresChanges;
 
 use self::{
     column_type::ColumnValue,

@@ -1,8 +1,8 @@
 //! [`SqliteOrigin`]: stores each key as a row in an SQLite database.
 
-mod connections;
 mod file;
 mod key;
+mod read_pool;
 mod row;
 mod statement;
 mod store;
@@ -18,8 +18,8 @@ use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader, LogLimit};
 use rusqlite::{Connection, types::ToSqlOutput};
 
 use self::{
-    connections::{QueryError, SqliteReadPool, error_message},
     key::KeyColumn,
+    read_pool::{QueryError, SqliteReadPool, error_message},
     row::{column_bytes, read_value},
     statement::check_reads,
     store::SqliteWriteContext,

@@ -5,7 +5,7 @@ use rusqlite::{
     types::{ToSqlOutput, ValueRef},
 };
 
-use super::connections::error_message;
+use super::read_pool::error_message;
 use crate::{ConfigError, SqlFormat, SqliteConfig, sql::has_extra_key_column};
 
 /// Checks `select` and `select_many`. Returns whether the latter has a key column that is no part of the value.

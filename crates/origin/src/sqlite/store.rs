@@ -68,7 +68,7 @@ impl SqliteWriteContext {
             return Ok(None);
         }
         let open_error = |error: rusqlite::Error| {
-            let message = super::connections::error_message(&error);
+            let message = super::read_pool::error_message(&error);
             ConfigError::new("url", format!("{} can't be opened for writing: {message}", config.database()))
         };
         let writer = SqliteWriter::open(config.database()).map_err(open_error)?;
@@ -207,7 +207,7 @@ impl SqliteStatements {
         {
             return rusqlite::Error::SqliteFailure(
                 ffi::Error::new(ffi::SQLITE_SCHEMA),
-                Some(super::connections::error_message(&error)),
+                Some(super::read_pool::error_message(&error)),
             );
         }
         error

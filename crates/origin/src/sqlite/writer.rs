@@ -14,8 +14,8 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, ffi};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    connections::{INSTRUCTIONS_PER_CANCEL_CHECK, InterruptGuard, LOCK_TIME_MAX, error_message},
     file::{FileConnection, STALE_WAL_ERROR, SqliteFile},
+    read_pool::{INSTRUCTIONS_PER_CANCEL_CHECK, InterruptGuard, LOCK_TIME_MAX, error_message},
 };
 use crate::blocking::BlockingPool;
 

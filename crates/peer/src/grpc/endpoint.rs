@@ -20,7 +20,7 @@ use tokio::{
 use tonic::{Status, body::Body, server::NamedService};
 
 use super::{
-    client_services::{too_many_connections, unimplemented},
+    api::client_services::{too_many_connections, unimplemented},
     limits,
     serve::{Callers, EXCHANGE_PATH, ExchangeAcceptor, ListenerContext, serve_listener},
     streams::StreamTracker,

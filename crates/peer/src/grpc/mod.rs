@@ -14,42 +14,19 @@
 //!
 //! Request semantics, failover and backing off from failed peers belong to the core crate.
 
-mod acceptance;
-mod cache_service;
-mod call;
-mod chunks;
-mod client;
-mod client_services;
-mod codec;
-mod control;
-mod convert;
-mod dial;
+pub mod api;
 #[cfg(test)]
 mod doc_tables;
 mod endpoint;
-mod exchange;
-mod frame_builder;
-mod get_batch;
-mod health;
-mod inbox;
-mod lane;
 pub mod limits;
-mod lock_service;
-mod partial_writes;
-mod pending;
-mod reflection;
-mod request_table;
-mod response_budget;
-mod response_buffer;
+mod link;
 mod serve;
 pub mod status;
 mod streams;
-mod transit;
 mod wire;
 
-pub use acceptance::MemberRefusal;
-pub use client::GrpcTransport;
 pub use endpoint::PeerEndpoint;
+pub use link::{GrpcTransport, MemberRefusal};
 pub use serve::{serve, serve_node, serve_node_with_security};
 
 /// Generated messages and service of the peer protocol.
@@ -64,19 +41,4 @@ pub use serve::{serve, serve_node, serve_node_with_security};
 )]
 pub mod proto {
     include!("generated/larder.peer.v1.rs");
-}
-
-/// Client messages and services, generated from `proto/larder/v1`. `cache_client` and `lock_client` work with any
-/// tonic-compatible connection.
-#[allow(
-    clippy::allow_attributes,
-    clippy::allow_attributes_without_reason,
-    clippy::default_trait_access,
-    clippy::doc_markdown,
-    clippy::missing_errors_doc,
-    missing_docs,
-    reason = "generated code"
-)]
-pub mod api {
-    include!("generated/larder.v1.rs");
 }

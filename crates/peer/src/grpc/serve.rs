@@ -22,12 +22,15 @@ use tokio::{
 use tonic::{Status, Streaming, body::Body};
 
 use super::{
-    client_services::{ClientServices, ConnectionPermit, too_many_connections, unimplemented},
-    codec::{RawDecoder, RawFrame},
-    convert,
-    exchange::Exchange,
-    limits, status,
+    api::client_services::{ClientServices, ConnectionPermit, too_many_connections, unimplemented},
+    limits,
+    link::exchange::Exchange,
+    status,
     streams::{CloseMode, StreamGuard, StreamTracker},
+    wire::{
+        codec::{RawDecoder, RawFrame},
+        convert,
+    },
 };
 use crate::{
     accept::{Accept, DrainSignal, accept_until},

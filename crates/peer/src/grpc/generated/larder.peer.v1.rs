@@ -1436,7 +1436,7 @@ pub mod peer_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::grpc::codec::FrameCodec::default();
+            let codec = crate::grpc::wire::codec::FrameCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/larder.peer.v1.Peer/Exchange",
             );

@@ -291,7 +291,7 @@ pub mod cache_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::grpc::codec::CountedCodec::default();
+            let codec = crate::grpc::wire::codec::CountedCodec::default();
             let path = http::uri::PathAndQuery::from_static("/larder.v1.Cache/Get");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("larder.v1.Cache", "Get"));
@@ -313,7 +313,7 @@ pub mod cache_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::grpc::codec::CountedCodec::default();
+            let codec = crate::grpc::wire::codec::CountedCodec::default();
             let path = http::uri::PathAndQuery::from_static("/larder.v1.Cache/GetMany");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("larder.v1.Cache", "GetMany"));
@@ -332,7 +332,7 @@ pub mod cache_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::grpc::codec::CountedCodec::default();
+            let codec = crate::grpc::wire::codec::CountedCodec::default();
             let path = http::uri::PathAndQuery::from_static("/larder.v1.Cache/Put");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("larder.v1.Cache", "Put"));
@@ -352,7 +352,7 @@ pub mod cache_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::grpc::codec::CountedCodec::default();
+            let codec = crate::grpc::wire::codec::CountedCodec::default();
             let path = http::uri::PathAndQuery::from_static("/larder.v1.Cache/Delete");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("larder.v1.Cache", "Delete"));
@@ -374,7 +374,7 @@ pub mod cache_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::grpc::codec::CountedCodec::default();
+            let codec = crate::grpc::wire::codec::CountedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/larder.v1.Cache/Invalidate",
             );
@@ -533,7 +533,7 @@ pub mod cache_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSvc(inner);
-                        let codec = crate::grpc::codec::CountedCodec::default();
+                        let codec = crate::grpc::wire::codec::CountedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -576,7 +576,7 @@ pub mod cache_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetManySvc(inner);
-                        let codec = crate::grpc::codec::CountedCodec::default();
+                        let codec = crate::grpc::wire::codec::CountedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -619,7 +619,7 @@ pub mod cache_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PutSvc(inner);
-                        let codec = crate::grpc::codec::CountedCodec::default();
+                        let codec = crate::grpc::wire::codec::CountedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -662,7 +662,7 @@ pub mod cache_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteSvc(inner);
-                        let codec = crate::grpc::codec::CountedCodec::default();
+                        let codec = crate::grpc::wire::codec::CountedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -705,7 +705,7 @@ pub mod cache_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = InvalidateSvc(inner);
-                        let codec = crate::grpc::codec::CountedCodec::default();
+                        let codec = crate::grpc::wire::codec::CountedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -917,7 +917,7 @@ pub mod lock_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::grpc::codec::CountedCodec::default();
+            let codec = crate::grpc::wire::codec::CountedCodec::default();
             let path = http::uri::PathAndQuery::from_static("/larder.v1.Lock/Acquire");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("larder.v1.Lock", "Acquire"));
@@ -936,7 +936,7 @@ pub mod lock_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::grpc::codec::CountedCodec::default();
+            let codec = crate::grpc::wire::codec::CountedCodec::default();
             let path = http::uri::PathAndQuery::from_static("/larder.v1.Lock/Renew");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("larder.v1.Lock", "Renew"));
@@ -958,7 +958,7 @@ pub mod lock_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::grpc::codec::CountedCodec::default();
+            let codec = crate::grpc::wire::codec::CountedCodec::default();
             let path = http::uri::PathAndQuery::from_static("/larder.v1.Lock/Release");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("larder.v1.Lock", "Release"));
@@ -1101,7 +1101,7 @@ pub mod lock_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AcquireSvc(inner);
-                        let codec = crate::grpc::codec::CountedCodec::default();
+                        let codec = crate::grpc::wire::codec::CountedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1144,7 +1144,7 @@ pub mod lock_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RenewSvc(inner);
-                        let codec = crate::grpc::codec::CountedCodec::default();
+                        let codec = crate::grpc::wire::codec::CountedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1187,7 +1187,7 @@ pub mod lock_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReleaseSvc(inner);
-                        let codec = crate::grpc::codec::CountedCodec::default();
+                        let codec = crate::grpc::wire::codec::CountedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,

@@ -1,0 +1,180 @@
+//! Opens connections to peers.
+
+use std::{
+    io,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, future::ready, stream};
+use http::{Request, Response, Uri, uri::PathAndQuery};
+use hyper::{body::Incoming, client::conn::http2, rt::Executor};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use larder_core::{Member, NodeIdentity};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::task::JoinSet;
+use tonic::{Code, Streaming, body::Body, client::Grpc};
+use tower_service::Service;
+
+use crate::{
+    grpc::{
+        limits,
+        serve::EXCHANGE_PATH,
+        wire::{
+            codec::{RawCodec, RawFrame},
+            convert,
+        },
+    },
+    security::{HttpVersion, Security},
+};
+
+/// Why a connection to a peer could not be opened.
+pub(super) struct DialError {
+    pub(super) reason: String,
+    pub(super) cause: DialCause,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DialCause {
+    /// Nothing listens at the address.
+    Down,
+    /// The peer trusts this node's certificate, but does not take it for a node's.
+    Forbidden,
+    /// This node does not accept the peer's certificate.
+    Untrusted,
+    Other,
+}
+
+impl From<String> for DialError {
+    fn from(reason: String) -> Self {
+        Self { reason, cause: DialCause::Other }
+    }
+}
+
+/// A connection with an open exchange. Dropping it closes the connection immediately.
+pub(super) struct PeerConnection {
+    pub(super) frames: Streaming<RawFrame>,
+    _tasks: ConnectionTasks,
+}
+
+impl PeerConnection {
+    /// Receives the peer's handshake and checks that the peer is `member`. Must be called before reading other frames.
+    /// Returns the time on the peer's clock.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why the handshake failed.
+    pub(super) async fn receive_hello(&mut self, identity: &NodeIdentity, member: &Member) -> Result<u64, String> {
+        let first = self.frames.message().await.and_then(|first| first.map(RawFrame::decode).transpose());
+        let first = first.map_err(|status| format!("the peer refused: {}", status.message()))?;
+        let first = first.ok_or_else(|| "the peer closed the exchange before its hello".to_owned())?;
+        convert::check_member(&first, member)?;
+        convert::check_hello(identity, &first).map(|_| first.responder_time).map_err(|error| error.to_string())
+    }
+}
+
+/// Connects to a member, exchanges handshakes and disconnects.
+///
+/// # Errors
+///
+/// Returns the reason why the connection or the handshake failed.
+pub(super) async fn handshake(
+    member: &Member,
+    uri: &Uri,
+    identity: &NodeIdentity,
+    security: &Security,
+) -> Result<(), DialError> {
+    // Keep the request stream open until the peer has replied.
+    let hello = convert::hello_frame(identity).encode_to_vec().into();
+    let hello = stream::once(ready(hello)).chain(stream::pending());
+    dial(&member.address, uri, security, hello).await?.receive_hello(identity, member).await?;
+    Ok(())
+}
+
+/// Connects to `address` and opens an exchange that sends the encoded frames from `outgoing`.
+///
+/// # Errors
+///
+/// Returns the reason why the exchange could not be opened.
+pub(super) async fn dial<S>(
+    address: &str,
+    uri: &Uri,
+    security: &Security,
+    outgoing: S,
+) -> Result<PeerConnection, DialError>
+where
+    S: stream::Stream<Item = Bytes> + Send + 'static,
+{
+    let stream = security.connect(address, HttpVersion::Two).await.map_err(|error| DialError {
+        reason: format!("connecting failed: {error}"),
+        cause: match (error.kind(), error.raw_os_error()) {
+            (io::ErrorKind::ConnectionRefused, _) => DialCause::Down,
+            (io::ErrorKind::PermissionDenied, None) => DialCause::Untrusted,
+            _ => DialCause::Other,
+        },
+    })?;
+    let tasks = ConnectionTasks::default();
+    let (sender, connection) = http2::Builder::new(ConnectionExecutor(tasks.0.clone()))
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(limits::STREAM_WINDOW)
+        .initial_connection_window_size(limits::CONNECTION_WINDOW)
+        .max_frame_size(limits::HTTP_FRAME_LEN_MAX)
+        .handshake(TokioIo::new(stream))
+        .await
+        .map_err(|error| format!("the HTTP/2 handshake failed: {error}"))?;
+    ConnectionExecutor(tasks.0.clone()).execute(connection);
+    let mut client =
+        Grpc::with_origin(Http2Service(sender), uri.clone()).max_decoding_message_size(limits::RESPONSE_FRAME_LEN_MAX);
+    client.ready().await.map_err(|error| format!("the HTTP/2 handshake failed: {error}"))?;
+    let (outgoing, path) = (tonic::Request::new(outgoing), PathAndQuery::from_static(EXCHANGE_PATH));
+    let response = client.streaming(outgoing, path, RawCodec).await;
+    let response = response.map_err(|status| DialError {
+        reason: format!("the peer refused: {}", status.message()),
+        cause: if status.code() == Code::PermissionDenied { DialCause::Forbidden } else { DialCause::Other },
+    })?;
+    Ok(PeerConnection { frames: response.into_inner(), _tasks: tasks })
+}
+
+/// The background tasks of a connection, aborted on drop.
+#[derive(Default)]
+struct ConnectionTasks(Arc<Mutex<JoinSet<()>>>);
+
+impl Drop for ConnectionTasks {
+    fn drop(&mut self) {
+        // The tasks keep the set alive through their executor, so they must be aborted explicitly.
+        self.0.lock().abort_all();
+    }
+}
+
+#[derive(Clone)]
+struct ConnectionExecutor(Arc<Mutex<JoinSet<()>>>);
+
+impl<F> Executor<F> for ConnectionExecutor
+where
+    F: Future + Send + 'static,
+{
+    fn execute(&self, future: F) {
+        self.0.lock().spawn(async {
+            future.await;
+        });
+    }
+}
+
+/// Adapts a hyper connection to the `Service` trait that tonic's client requires.
+struct Http2Service(http2::SendRequest<Body>);
+
+impl Service<Request<Body>> for Http2Service {
+    type Response = Response<Incoming>;
+    type Error = hyper::Error;
+    type Future = futures_util::future::BoxFuture<'static, Result<Response<Incoming>, hyper::Error>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), hyper::Error>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        Box::pin(self.0.send_request(request))
+    }
+}

@@ -1,0 +1,67 @@
+//! Runs a peer's writes, after reassembling values that arrive in chunks.
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use larder_core::peer::{PeerWrite, WriteOp};
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+use super::{Exchange, RequestResult, TaskOutput, protocol_error, response_buffer::value_too_large};
+use crate::grpc::{
+    limits,
+    proto::{Chunk, Put},
+    wire::convert,
+};
+
+impl Exchange {
+    pub(super) fn handle_put(&mut self, id: u64, mut write: PeerWrite, put: Put) -> Result<(), Status> {
+        let WriteOp::Put { value, .. } = &mut write.op else { return Ok(()) };
+        if put.chunked_len == 0 {
+            let bytes = Bytes::copy_from_slice(&put.value);
+            *value = convert::parse_value(bytes, put.content_type).with_tags(convert::parse_tags(&put.tags));
+            self.start_write(id, write);
+            return Ok(());
+        }
+        if !put.value.is_empty() || self.partial.contains(id) {
+            return Err(protocol_error("a value comes both whole and in chunks, or twice"));
+        }
+        match usize::try_from(put.chunked_len).ok().filter(|len| *len <= limits::PARTIAL_LEN_MAX) {
+            None => self.respond(id, convert::encode_error(&value_too_large(limits::PARTIAL_LEN_MAX))),
+            Some(len) => {
+                let metadata = (put.content_type, convert::parse_tags(&put.tags));
+                if !self.partial.begin(id, write, metadata, len) {
+                    self.reject_overloaded(id);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a chunk to its put, and starts the write once the value is complete.
+    pub(super) fn handle_chunk(&mut self, chunk: &Chunk) -> Result<(), Status> {
+        if let Some(write) = self.partial.add(chunk.id, &chunk.data).map_err(protocol_error)? {
+            self.start_write(chunk.id, write);
+        }
+        Ok(())
+    }
+
+    pub(super) fn start_write(&mut self, id: u64, write: PeerWrite) {
+        // The write may have waited for its last chunk, or for a view.
+        if write.deadline <= Instant::now() {
+            return self.reject_expired(id);
+        }
+        if !self.admit_task(id) {
+            return;
+        }
+        let (service, deadline) = (self.service.clone(), write.deadline);
+        let mut writing = Box::pin(async move { service.write(write).await });
+        // Most writes complete without waiting, so poll once before paying for a task and a timer.
+        if let Some(written) = writing.as_mut().now_or_never() {
+            return self.complete_request(TaskOutput { id, result: Some(RequestResult::Write(written)) });
+        }
+        self.tasks.spawn(async move {
+            let outcome = timeout_at(deadline + limits::DEADLINE_GRACE, writing).await;
+            TaskOutput { id, result: outcome.ok().map(RequestResult::Write) }
+        });
+    }
+}

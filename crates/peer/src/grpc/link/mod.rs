@@ -1,0 +1,11 @@
+//! Both ends of the stream between two nodes: a [`lane`] sends requests, and an [`exchange`] responds to them.
+
+mod dial;
+pub(super) mod exchange;
+mod lane;
+mod member_refusal;
+mod transit;
+mod transport;
+
+pub use member_refusal::MemberRefusal;
+pub use transport::GrpcTransport;

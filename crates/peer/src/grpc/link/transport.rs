@@ -1,0 +1,266 @@
+//! The requesting side of the peer protocol: [`GrpcTransport`] and its links.
+
+use std::{
+    future::ready,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use futures_util::future::BoxFuture;
+use http::{
+    Uri,
+    uri::{Authority, Scheme},
+};
+use larder_core::{
+    Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
+    claim::{SlotReply, SlotRequest},
+    peer::{PeerError, PeerWrite, Requester},
+    stats::Sizes,
+};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
+
+use super::{
+    dial::{DialCause, DialError, handshake},
+    lane::{Lane, frame_builder, pending::RequestKind},
+};
+use crate::{
+    grpc::{
+        limits::{CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
+        wire::control,
+    },
+    security::Security,
+};
+
+/// Creates gRPC links to other nodes. Each [`Member::address`] must have the form `host:port`.
+///
+/// A node registers its identity with its transport automatically. To use a transport without a node, call
+/// [`set_identity`](Transport::set_identity) first.
+///
+/// # Examples
+///
+/// ```
+/// use std::sync::Arc;
+/// use larder_core::{Member, NodeIdentity, Transport, testing::clock::TokioClock};
+/// use larder_peer::grpc::GrpcTransport;
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
+/// let transport = GrpcTransport::new();
+/// assert!(transport.link(&Member::new("b", "10.0.0.2:5274")).is_err(), "no node is registered yet");
+/// transport.set_identity(Arc::new(NodeIdentity::new("a", 1, Arc::new(TokioClock::new()))));
+/// assert!(transport.link(&Member::new("b", "10.0.0.2:5274")).is_ok());
+/// assert!(transport.link(&Member::new("c", "10.0.0.3")).is_err(), "the port is missing");
+/// # });
+/// ```
+#[derive(Default, Debug)]
+pub struct GrpcTransport {
+    identity: OnceLock<Arc<NodeIdentity>>,
+    pub(super) security: Security,
+}
+
+impl GrpcTransport {
+    /// Creates a transport that is not attached to a node yet.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Like [`new`](Self::new), but calls use TLS if `security` has a certificate.
+    #[must_use]
+    pub fn with_security(security: Security) -> Self {
+        Self { identity: OnceLock::new(), security }
+    }
+
+    /// Connects to `member` as the node `identity`, exchanges handshakes and disconnects. A node can call itself, to
+    /// check the address that its peers use.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the address is malformed. [`ErrorKind::OwnerUnreachable`], with the reason, if nothing
+    /// answers in time or another node does.
+    pub async fn check_address(identity: &NodeIdentity, member: &Member) -> Result<(), Error> {
+        Self::new().check_member(identity, member).await
+    }
+
+    /// Like [`check_address`](Self::check_address), with this transport's certificate.
+    ///
+    /// # Errors
+    ///
+    /// Also [`ErrorKind::Forbidden`] if the member does not take the certificate for a node's.
+    pub async fn check_member(&self, identity: &NodeIdentity, member: &Member) -> Result<(), Error> {
+        let uri = parse_address(&member.address)?;
+        let outcome = timeout(CONNECT_TIMEOUT, handshake(member, &uri, identity, &self.security)).await;
+        let outcome = outcome.unwrap_or_else(|_| Err(format!("there was no answer within {CONNECT_TIMEOUT:?}").into()));
+        outcome.map_err(|DialError { reason, cause }| {
+            Error::new(
+                if cause == DialCause::Forbidden { ErrorKind::Forbidden } else { ErrorKind::OwnerUnreachable },
+                reason,
+            )
+        })
+    }
+}
+
+impl Transport for GrpcTransport {
+    fn name(&self) -> &'static str {
+        "grpc"
+    }
+
+    /// Only the first call has an effect.
+    fn set_identity(&self, node: Arc<NodeIdentity>) {
+        self.identity.get_or_init(|| node);
+    }
+
+    fn supports_claims(&self) -> bool {
+        true
+    }
+
+    fn greet(&self, member: &Member) -> BoxFuture<'static, ()> {
+        let (identity, member, security) = (self.identity.get().cloned(), member.clone(), self.security.clone());
+        Box::pin(async move {
+            let (Some(identity), Ok(uri)) = (identity, parse_address(&member.address)) else { return };
+            let address = &member.address;
+            match timeout(CONNECT_TIMEOUT, handshake(&member, &uri, &identity, &security)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(DialError { reason, .. })) => {
+                    tracing::debug!(%address, reason, "the handshake with a member failed");
+                }
+                Err(_) => tracing::debug!(%address, "the handshake with a member timed out"),
+            }
+        })
+    }
+
+    fn link(&self, member: &Member) -> Result<Arc<dyn PeerClient>, Error> {
+        let Some(identity) = self.identity.get() else {
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                "the gRPC transport belongs to no node: call set_identity first",
+            ));
+        };
+        let uri = parse_address(&member.address)?;
+        let batch_sizes = Arc::default();
+        let lane = |number| {
+            Lane::new(
+                member.clone(),
+                uri.clone(),
+                identity.clone(),
+                self.security.clone(),
+                Arc::clone(&batch_sizes),
+                number,
+            )
+        };
+        Ok(Arc::new(GrpcLink { lanes: std::array::from_fn(lane), active_lanes: AtomicUsize::new(1), batch_sizes }))
+    }
+}
+
+pub(super) fn parse_address(address: &str) -> Result<Uri, Error> {
+    let invalid_address = || {
+        let message = format!("{address:?} is not a valid node address: use host:port");
+        Error::new(ErrorKind::Invalid, message)
+    };
+    let authority = Authority::try_from(address).map_err(|_| invalid_address())?;
+    if authority.port_u16().is_none() || authority.host().is_empty() || address.contains('@') {
+        return Err(invalid_address());
+    }
+    let uri = Uri::builder().scheme(Scheme::HTTP).authority(authority).path_and_query("/");
+    uri.build().map_err(|_| invalid_address())
+}
+
+struct GrpcLink {
+    lanes: [Arc<Lane>; LANES_MAX],
+    /// The number of lanes in use, counted from the start of `lanes`.
+    active_lanes: AtomicUsize,
+    batch_sizes: Arc<Sizes>,
+}
+
+impl GrpcLink {
+    /// Returns the first lane unless it is busy, otherwise the least loaded one. Opens another lane if all are busy.
+    fn pick_lane(&self) -> &Arc<Lane> {
+        let active_lanes = self.active_lanes.load(Ordering::Relaxed);
+        let mut least_loaded = (&self.lanes[0], self.lanes[0].load());
+        if least_loaded.1 < LANE_LOAD {
+            return least_loaded.0;
+        }
+        for lane in &self.lanes[1..active_lanes] {
+            let load = lane.load();
+            if load < least_loaded.1 {
+                least_loaded = (lane, load);
+            }
+        }
+        if least_loaded.1 < LANE_LOAD || least_loaded.1 == usize::MAX || active_lanes == LANES_MAX {
+            return least_loaded.0;
+        }
+        self.active_lanes.store(active_lanes + 1, Ordering::Relaxed);
+        &self.lanes[active_lanes]
+    }
+
+    /// Queues a request and waits for the response. Dropping the future cancels the request.
+    async fn send_request<T>(
+        &self,
+        deadline: Instant,
+        make_request: impl FnOnce(oneshot::Sender<Result<T, PeerError>>) -> RequestKind + Send,
+    ) -> Result<T, PeerError> {
+        let (sender, receiver) = oneshot::channel();
+        let lane = self.pick_lane();
+        let mut cancel_guard = CancelGuard { lane, id: lane.push(make_request(sender), deadline) };
+        let response = receiver.await;
+        cancel_guard.id = None;
+        response.unwrap_or_else(|_| Err(PeerError::interrupted("the link was closed")))
+    }
+}
+
+impl Drop for GrpcLink {
+    fn drop(&mut self) {
+        for lane in &self.lanes {
+            lane.close();
+        }
+    }
+}
+
+/// Removes a request from its lane if the caller stops waiting.
+struct CancelGuard<'a> {
+    lane: &'a Arc<Lane>,
+    id: Option<u64>,
+}
+
+impl Drop for CancelGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(id) = self.id {
+            self.lane.cancel(id);
+        }
+    }
+}
+
+impl PeerClient for GrpcLink {
+    fn send_get(self: Arc<Self>, requester: Box<dyn Requester>) {
+        self.pick_lane().push_get(requester);
+    }
+
+    fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>> {
+        let deadline = request.deadline;
+        if frame_builder::write_len(&request) > REQUEST_LEN_MAX {
+            let message =
+                format!("the request exceeds {REQUEST_LEN_MAX} bytes with its metadata: use a shorter content type");
+            return Box::pin(ready(Err(PeerError::Remote(Error::new(ErrorKind::TooLarge, message)))));
+        }
+        Box::pin(self.send_request(deadline, |sender| RequestKind::Write(Some(Box::new(request)), sender)))
+    }
+
+    /// The sender's name and incarnation are not transmitted, because the peer knows them from the handshake.
+    fn slots(&self, request: SlotRequest, deadline: Instant) -> BoxFuture<'_, Result<SlotReply, PeerError>> {
+        let send =
+            move |encoded| self.send_request(deadline, |sender| RequestKind::Control(Some(Box::new(encoded)), sender));
+        Box::pin(async move { control::call(request.call, &send).await })
+    }
+
+    fn probe(&self, deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>> {
+        Box::pin(self.send_request(deadline, |sender| RequestKind::Ping(Some(sender))))
+    }
+
+    fn batch_sizes(&self) -> Option<&Sizes> {
+        Some(&self.batch_sizes)
+    }
+}

@@ -1,0 +1,159 @@
+//! Write-behind records and flush marks.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use larder_core::{
+    Change, Error, Key, Value, Version,
+    behind::{FetchCursor, Mark, PIECE_LEN, RECORDS_MAX, Record, RecordId, RecordKey, RecordsOp, SentRecord},
+    membership::MEMBERS_MAX,
+    peer::IDEMPOTENCY_KEY_LEN_MAX,
+    placement::SlotSet,
+};
+use prost::Message;
+
+use super::fields::{encode_slots, invalid, parse_counted, parse_slots};
+use crate::grpc::{
+    limits::SLOTS_LEN_MAX,
+    proto,
+    wire::convert::{self, encode_version, millis, parse_version},
+};
+
+pub(super) fn encode_record_id(id: &RecordId) -> proto::RecordPlace {
+    proto::RecordPlace { key: id.place.key.to_bytes(), version: Some(encode_version(id.version)) }
+}
+
+fn parse_id(key: &[u8], version: Option<proto::Version>, group: &Arc<str>) -> Result<RecordId, Error> {
+    let version = version.ok_or_else(|| invalid("a record has no version"))?;
+    Ok(RecordKey::new(group.clone(), Key::copy_from(key)?).at(parse_version(version)))
+}
+
+pub(super) fn parse_record_id(place: Option<proto::RecordPlace>, group: &Arc<str>) -> Result<RecordId, Error> {
+    let proto::RecordPlace { key, version } = place.ok_or_else(|| invalid("the record id is missing"))?;
+    parse_id(&key, version, group)
+}
+
+pub(super) fn parse_piece(data: Bytes) -> Result<Bytes, Error> {
+    if data.len() <= PIECE_LEN { Ok(data) } else { Err(invalid("a piece of a value is too long")) }
+}
+
+pub(super) fn encode_fetch(slots: &SlotSet, after: &FetchCursor) -> proto::TellRecords {
+    let (after_record, after_mark) = match after {
+        FetchCursor::Start => (None, Bytes::new()),
+        FetchCursor::Record(id) => (Some(encode_record_id(id)), Bytes::new()),
+        FetchCursor::Mark(mark) => (None, mark.key.to_bytes()),
+    };
+    proto::TellRecords { slots: encode_slots(slots), after_record, after_mark }
+}
+
+pub(super) fn parse_fetch(request: proto::TellRecords, group: &Arc<str>) -> Result<RecordsOp, Error> {
+    let proto::TellRecords { slots, after_record, after_mark } = request;
+    let after = match (after_record, &after_mark[..]) {
+        (None, []) => FetchCursor::Start,
+        (record @ Some(_), []) => FetchCursor::Record(parse_record_id(record, group)?),
+        (None, mark) => FetchCursor::Mark(RecordKey::new(group.clone(), Key::copy_from(mark)?)),
+        (Some(_), _) => return Err(invalid("after_record and after_mark must not both be set")),
+    };
+    Ok(RecordsOp::Fetch { slots: parse_slots(&slots)?, after })
+}
+
+pub(super) fn encode_page(
+    records: &[SentRecord],
+    marks: &[Mark],
+    missing: &[Arc<str>],
+    horizon: Version,
+) -> proto::RecordsTold {
+    let (total, records) = (records.len(), truncate_to_fit(records));
+    // Flush marks are sent only after the last record.
+    let marks = if records.len() < total { &[] } else { marks };
+    let keys = records.iter().map(|sent| &sent.record.id.place).chain(marks.iter().map(|mark| &mark.place));
+    let group = keys.map(|key| key.group.to_string()).next().unwrap_or_default();
+    proto::RecordsTold { records: encode_records(records, marks, missing, horizon), group }
+}
+
+pub(super) fn encode_records(records: &[SentRecord], marks: &[Mark], unheard: &[Arc<str>], horizon: Version) -> Bytes {
+    let mark = |mark: &Mark| proto::RecordMark {
+        key: mark.place.key.to_bytes(),
+        version: Some(encode_version(mark.version)),
+        written_ms: mark.written_ms,
+    };
+    let records = proto::Records {
+        records: records.iter().map(encode_record).collect(),
+        marks: marks.iter().map(mark).collect(),
+        unheard: unheard.iter().map(|name| name.to_string()).collect(),
+        horizon: (horizon > Version::ZERO).then(|| encode_version(horizon)),
+    };
+    records.encode_to_vec().into()
+}
+
+/// Returns the longest prefix of `records` that fits in a response, but at least one record. The requester fetches the
+/// rest as the next page. This is needed because the core sizes pages by keys and values only, ignoring content types.
+fn truncate_to_fit(records: &[SentRecord]) -> &[SentRecord] {
+    let mut len = 0;
+    let count = records.iter().take_while(|sent| {
+        len += encode_record(sent).encoded_len();
+        len <= SLOTS_LEN_MAX
+    });
+    &records[..count.count().max(1).min(records.len())]
+}
+
+fn encode_record(SentRecord { record, large_value_len }: &SentRecord) -> proto::Record {
+    let Record { id, change, ttl, idempotency_key, written_ms, .. } = record;
+    let value = match change {
+        Change::Put(value) => Some(value),
+        Change::Delete => None,
+    };
+    proto::Record {
+        key: id.place.key.to_bytes(),
+        version: Some(encode_version(id.version)),
+        value: value.filter(|_| *large_value_len == 0).map(Value::to_bytes),
+        content_type: value.and_then(Value::marked_content_type).map(str::to_owned).unwrap_or_default(),
+        tags: value.map(convert::encode_tags).unwrap_or_default(),
+        ttl_ms: ttl.map(millis),
+        idempotency_key: idempotency_key.as_ref().map(|key| key.to_string()).unwrap_or_default(),
+        written_ms: *written_ms,
+        long_len: *large_value_len,
+    }
+}
+
+/// Records, flush marks, the members that did not reply, and the horizon.
+type RecordBatch = (Vec<SentRecord>, Vec<Mark>, Vec<Arc<str>>, Version);
+
+pub(super) fn parse_records(records: Bytes, group: &Arc<str>) -> Result<RecordBatch, Error> {
+    let records: proto::Records = parse_counted(records, 2 * RECORDS_MAX + MEMBERS_MAX)?;
+    let proto::Records { records, marks, unheard, horizon } = records;
+    if records.len() > RECORDS_MAX || marks.len() > RECORDS_MAX || unheard.len() > MEMBERS_MAX {
+        return Err(invalid("there are too many records"));
+    }
+    let mark = |mark: proto::RecordMark| {
+        let RecordId { place, version } = parse_id(&mark.key, mark.version, group)?;
+        Ok::<_, Error>(Mark { place, version, written_ms: mark.written_ms })
+    };
+    let records = records.into_iter().map(|record| parse_record(record, group)).collect::<Result<_, Error>>()?;
+    let marks = marks.into_iter().map(mark).collect::<Result<_, Error>>()?;
+    let horizon = horizon.map(parse_version).unwrap_or_default();
+    Ok((records, marks, unheard.into_iter().map(Arc::from).collect(), horizon))
+}
+
+fn parse_record(record: proto::Record, group: &Arc<str>) -> Result<SentRecord, Error> {
+    let proto::Record { key, version, value, content_type, tags, ttl_ms, idempotency_key, written_ms, long_len } =
+        record;
+    let id = parse_id(&key, version, group)?;
+    if value.as_ref().is_some_and(|value| value.len() > PIECE_LEN || long_len > 0) {
+        return Err(invalid("a record's value is too long, or comes twice"));
+    }
+    if idempotency_key.len() > IDEMPOTENCY_KEY_LEN_MAX {
+        return Err(invalid("an idempotency key is too long"));
+    }
+    let change = match value {
+        None if long_len == 0 => Change::Delete,
+        value => {
+            let bytes = Bytes::copy_from_slice(&value.unwrap_or_default());
+            Change::Put(convert::parse_value(bytes, content_type).with_tags(convert::parse_tags(&tags)))
+        }
+    };
+    let idempotency_key = (!idempotency_key.is_empty()).then(|| idempotency_key.into());
+    let ttl = ttl_ms.map(Duration::from_millis);
+    let record = Record { idempotency_key, written_ms, ..Record::new(id, change) }.with_ttl(ttl);
+    Ok(SentRecord { record, large_value_len: long_len })
+}
