@@ -1,21 +1,10 @@
-//! Loads PEM files for TLS connections to a registry or lock service.
+//! The TLS settings for connections to a registry or lock service.
 
-use std::{
-    fmt::Display,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::path::{Path, PathBuf};
 
 use larder_core::{Error, ErrorKind};
-use rustls::{
-    RootCertStore,
-    crypto::CryptoProvider,
-    pki_types::{
-        CertificateDer, PrivateKeyDer,
-        pem::{self, PemObject},
-    },
-    sign::CertifiedKey,
-};
+use larder_net::tls::{Identity, Roots, client_config};
+use rustls::ClientConfig;
 
 /// Paths of the PEM files for TLS connections to a registry or lock service.
 ///
@@ -44,51 +33,19 @@ impl TlsFiles {
             _ => Err(invalid("a certificate and its key go together: give both or neither".into())),
         }
     }
-}
 
-/// Loads a certificate and its private key, and checks that they match.
-pub(crate) fn load_certified_key(
-    cert: &Path,
-    key: &Path,
-    provider: &CryptoProvider,
-) -> Result<Arc<CertifiedKey>, Error> {
-    let private =
-        PrivateKeyDer::from_pem_file(key).map_err(|error| pem_error(key, "private key", &describe_pem(&error)))?;
-    let certified = CertifiedKey::from_der(load_certificates(cert)?, private, provider).map_err(|error| {
-        let (cert, key) = (cert.display(), key.display());
-        invalid(format!("the certificate {cert} can't be used with the key {key}: {error}"))
-    })?;
-    Ok(Arc::new(certified))
-}
-
-pub(crate) fn load_roots(file: &Path) -> Result<RootCertStore, Error> {
-    let mut roots = RootCertStore::empty();
-    for certificate in load_certificates(file)? {
-        roots.add(certificate).map_err(|error| pem_error(file, "certificate", &error))?;
-    }
-    Ok(roots)
-}
-
-/// Loads all certificates from a PEM file. Fails if there are none.
-pub(crate) fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    match read {
-        Ok(certificates) if certificates.is_empty() => Err(pem_error(file, "certificate", &"the file contains none")),
-        Ok(certificates) => Ok(certificates),
-        Err(error) => Err(pem_error(file, "certificate", &describe_pem(&error))),
+    /// Reads and checks the files. `default_roots` apply if there is no CA file.
+    pub(crate) fn load(&self, default_roots: Roots<'_>) -> Result<ClientConfig, Error> {
+        let roots = self.ca.as_deref().map_or(default_roots, Roots::File);
+        let identity = self.identity()?.map(|(cert, key)| Identity::Reloaded(cert, key));
+        client_config(roots, identity).map_err(|error| invalid(error.to_string()))
     }
 }
 
-/// Describes a PEM error. A syntax error's own message quotes the line, which may be a whole private key.
-fn describe_pem(error: &pem::Error) -> String {
-    match error {
-        pem::Error::Io(_) | pem::Error::NoItemsFound => error.to_string(),
-        _ => "it is malformed: check its line breaks and its BEGIN and END lines".to_owned(),
-    }
-}
-
-fn pem_error(file: &Path, item: &str, cause: &dyn Display) -> Error {
-    invalid(format!("{} has no PEM {item} to read: {cause}", file.display()))
+/// Builds the TLS configuration for a registry. Files are read only if `is_https` is true.
+#[cfg(feature = "registry")]
+pub(crate) fn tls_config(is_https: bool, files: &TlsFiles) -> Result<ClientConfig, Error> {
+    if is_https { files.load(Roots::System) } else { TlsFiles::default().load(Roots::Empty) }
 }
 
 pub(crate) fn invalid(message: String) -> Error {
@@ -97,22 +54,82 @@ pub(crate) fn invalid(message: String) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use larder_testkit::certificates::{Authority, SelfSigned};
+    use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+
     use super::*;
 
-    /// An environment variable or a template easily turns a key's line breaks into spaces or `\n`.
     #[test]
-    fn error_does_not_quote_a_key_that_lost_its_line_breaks() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        for end in ["\n", "\\n"] {
-            std::fs::write(&file, format!("-----BEGIN PRIVATE KEY----- AAAA -----END PRIVATE KEY-----{end}")).unwrap();
-            for message in [
-                load_certified_key(file.path(), file.path(), &rustls::crypto::ring::default_provider())
-                    .unwrap_err()
-                    .to_string(),
-                load_roots(file.path()).unwrap_err().to_string(),
-            ] {
-                assert!(message.contains("line breaks") && !message.contains("65, 65"), "{message}");
-            }
+    fn error_names_the_invalid_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = |name: &str, text: &str| {
+            let path = directory.path().join(name);
+            std::fs::write(&path, text).unwrap();
+            Some(path)
+        };
+        let generated = SelfSigned::new(&["localhost"]);
+        let ca = file("ca.pem", &std::fs::read_to_string(&generated.cert_file).unwrap());
+        let key = Some(generated.key_file);
+        let empty = file("empty.pem", "");
+        for (files, expected) in [
+            (TlsFiles { ca: empty.clone(), ..TlsFiles::default() }, "empty.pem has no PEM certificate"),
+            (TlsFiles { ca: Some("/nowhere.pem".into()), ..TlsFiles::default() }, "/nowhere.pem has no PEM"),
+            (TlsFiles { ca: ca.clone(), cert: ca.clone(), key: None }, "go together"),
+            (TlsFiles { ca: ca.clone(), cert: ca.clone(), key: empty }, "empty.pem has no PEM private key"),
+        ] {
+            let error = tls_config(true, &files).unwrap_err();
+            assert!(error.is_invalid() && error.message().contains(expected), "{error}");
+            assert!(tls_config(false, &files).is_ok(), "nothing is read");
         }
+        assert!(tls_config(true, &TlsFiles { ca: ca.clone(), cert: ca, key }).is_ok());
+    }
+
+    /// Runs an in-memory handshake and returns the client certificate that the server received.
+    fn presented_certificate(config: &ClientConfig, server: &Arc<rustls::ServerConfig>) -> CertificateDer<'static> {
+        let name = "localhost".try_into().unwrap();
+        let mut client = rustls::ClientConnection::new(Arc::new(config.clone()), name).unwrap();
+        let mut server = rustls::ServerConnection::new(server.clone()).unwrap();
+        while client.is_handshaking() || server.is_handshaking() {
+            let mut bytes = Vec::new();
+            client.write_tls(&mut bytes).unwrap();
+            server.read_tls(&mut bytes.as_slice()).unwrap();
+            server.process_new_packets().unwrap();
+            let mut bytes = Vec::new();
+            server.write_tls(&mut bytes).unwrap();
+            client.read_tls(&mut bytes.as_slice()).unwrap();
+            client.process_new_packets().unwrap();
+        }
+        server.peer_certificates().unwrap()[0].clone().into_owned()
+    }
+
+    #[test]
+    fn client_certificate_is_reloaded_for_each_connection() {
+        let authority = Authority::new();
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let [server_cert, server_key] = authority.issue_for("localhost");
+        let trusted = Arc::new(Roots::File(&authority.ca()).load().unwrap());
+        let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(trusted, provider.clone());
+        let server = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_client_cert_verifier(verifier.build().unwrap())
+            .with_single_cert(
+                vec![CertificateDer::from_pem_file(server_cert).unwrap()],
+                PrivateKeyDer::from_pem_file(server_key).unwrap(),
+            );
+        let server = Arc::new(server.unwrap());
+
+        let [cert, key] = authority.issue_for("client");
+        let first = CertificateDer::from_pem_file(&cert).unwrap();
+        let files = TlsFiles { ca: Some(authority.ca()), cert: Some(cert.clone()), key: Some(key.clone()) };
+        let config = tls_config(true, &files).unwrap();
+        assert_eq!(presented_certificate(&config, &server), first);
+        let [new_cert, new_key] = authority.issue_for("replaced");
+        std::fs::rename(new_cert, &cert).unwrap();
+        assert_eq!(presented_certificate(&config, &server), first, "its key is not there yet");
+        std::fs::rename(new_key, &key).unwrap();
+        assert_eq!(presented_certificate(&config, &server), CertificateDer::from_pem_file(&cert).unwrap());
     }
 }

@@ -80,9 +80,5 @@ fn too_large(value_len_max: usize) -> larder_core::Error {
 /// Returns the message of the innermost source error, which is usually the most specific. It may quote
 /// the origin, so it is escaped and shortened.
 pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    larder_core::Excerpt(cause).to_string()
+    larder_core::Excerpt(larder_net::causes::root_cause(error)).to_string()
 }

@@ -7,12 +7,13 @@ use crate::workspace::{Dependency, Package, Workspace};
 /// dev-dependencies.
 const LAYERS: &[(&str, &[&str])] = &[
     ("larder-core", &[]),
-    ("larder-peer", &["larder-core"]),
-    ("larder-cluster", &["larder-core"]),
-    ("larder-origin", &["larder-core"]),
-    ("larder", &["larder-core", "larder-peer", "larder-cluster", "larder-origin"]),
+    ("larder-net", &[]),
+    ("larder-peer", &["larder-core", "larder-net"]),
+    ("larder-cluster", &["larder-core", "larder-net"]),
+    ("larder-origin", &["larder-core", "larder-net"]),
+    ("larder", &["larder-core", "larder-net", "larder-peer", "larder-cluster", "larder-origin"]),
     ("larder-bench", &[]),
-    ("larder-server", &["larder", "larder-core", "larder-bench"]),
+    ("larder-server", &["larder", "larder-core", "larder-net", "larder-bench"]),
     ("larder-count", &["larder-core", "larder-peer", "larder-server"]),
     ("larder-testkit", &["larder-core"]),
     ("xtask", &[]),

@@ -5,12 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{self, connect::HttpConnector},
-    rt::{TokioExecutor, TokioTimer},
-};
 use larder_core::{Error, ErrorKind, Excerpt};
+use larder_net::{
+    causes::format_error_chain,
+    client::{HttpClient, HttpClientBuilder},
+};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::timeout;
@@ -18,7 +17,8 @@ use tokio::time::timeout;
 use super::{ConsulScope, encode_segment};
 use crate::{
     ConsulConfig,
-    registry::{RegistryError, connector, format_error_chain, redact_url, tls_config},
+    registry::{RegistryError, redact_url},
+    tls::tls_config,
 };
 
 /// The maximum response size in bytes. Fits the health of 4,096 instances with the longest names and zones.
@@ -50,7 +50,7 @@ pub(crate) struct ConsulClient {
 /// The connections and the token, which are replaced together.
 #[derive(Clone)]
 struct AgentAccess {
-    http: legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    http: HttpClient<Full<Bytes>>,
     token: Option<HeaderValue>,
 }
 
@@ -61,13 +61,9 @@ impl AgentAccess {
             .transpose()
             .map_err(|_| Error::new(ErrorKind::Invalid, "the Consul token contains invalid characters"))?;
         token.iter_mut().for_each(|token| token.set_sensitive(true));
-        let tls = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
-        let http = legacy::Client::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIME_MAX)
-            .build(tls.wrap_connector(connector(connect_time_max)));
-        Ok(Self { http, token })
+        let mut http = HttpClientBuilder::http1(tls, Some(connect_time_max));
+        http.options.pool_idle_timeout(IDLE_TIME_MAX);
+        Ok(Self { http: http.build(), token })
     }
 }
 

@@ -35,7 +35,8 @@ use self::{
 };
 use crate::{
     TlsFiles,
-    registry::{RegisterOutcome, Registrant, Registry, RegistryError, redact_url, request_time_max, tls_config},
+    registry::{RegisterOutcome, Registrant, Registry, RegistryError, redact_url, request_time_max},
+    tls::tls_config,
 };
 
 /// The wait time of a blocking query. The member list is polled every second regardless.

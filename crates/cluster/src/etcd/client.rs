@@ -9,12 +9,11 @@ use std::{
 use futures_util::{FutureExt, TryFutureExt, future::BoxFuture};
 use http::{HeaderValue, Request, Response, Uri};
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{self, connect::HttpConnector},
-    rt::{TokioExecutor, TokioTimer},
-};
 use larder_core::{Error, ErrorKind, Excerpt};
+use larder_net::{
+    causes::format_error_chain,
+    client::{HttpClient, HttpClientBuilder},
+};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::timeout;
@@ -24,7 +23,8 @@ use tower_service::Service;
 use super::proto::{AuthenticateRequest, auth_client::AuthClient};
 use crate::{
     EtcdConfig,
-    registry::{RegistryError, connector, format_error_chain, redact_url, tls_config},
+    registry::{RegistryError, redact_url},
+    tls::tls_config,
 };
 
 /// How long a connection may be idle before it is pinged, so that a paused etcd cannot block a watch forever. Must
@@ -67,7 +67,7 @@ struct ActiveConnection {
 /// An HTTP/2 connection to one endpoint, with its auth token. Connects and reconnects lazily.
 #[derive(Clone)]
 pub(crate) struct EtcdConnection {
-    http: legacy::Client<HttpsConnector<HttpConnector>, Body>,
+    http: HttpClient<Body>,
     endpoint: Uri,
     token: Option<HeaderValue>,
     /// Whether etcd reported that authentication is disabled.
@@ -200,15 +200,9 @@ impl EtcdClient {
 
 impl EtcdConnection {
     fn new(endpoint: Uri, tls: &ClientConfig, connect_time_max: Duration) -> Self {
-        let tls = HttpsConnectorBuilder::new().with_tls_config(tls.clone()).https_or_http().enable_http2();
-        let http = legacy::Client::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
-            .http2_only(true)
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .http2_keep_alive_timeout(PING_TIME_MAX)
-            .build(tls.wrap_connector(connector(connect_time_max)));
-        Self { http, endpoint, token: None, is_auth_disabled: false }
+        let mut http = HttpClientBuilder::http2(tls.clone(), Some(connect_time_max));
+        http.options.http2_keep_alive_interval(KEEP_ALIVE_INTERVAL).http2_keep_alive_timeout(PING_TIME_MAX);
+        Self { http: http.build(), endpoint, token: None, is_auth_disabled: false }
     }
 }
 

@@ -33,10 +33,8 @@ use self::{
 };
 use crate::{
     TlsFiles,
-    registry::{
-        RegisterOutcome, Registrant, Registry, RegistryError, RegistryMetadata, redact_url, request_time_max,
-        tls_config,
-    },
+    registry::{RegisterOutcome, Registrant, Registry, RegistryError, RegistryMetadata, redact_url, request_time_max},
+    tls::tls_config,
 };
 
 /// etcd's messages and gRPC clients, generated from `proto/etcd/etcd.proto`.

@@ -61,7 +61,7 @@ use crate::{
             response_op::Response,
         },
     },
-    registry::tls_config,
+    tls::tls_config,
 };
 
 /// The maximum number of concurrent acquisitions per node. Each waiter uses one watch and one lease.

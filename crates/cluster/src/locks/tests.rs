@@ -349,7 +349,7 @@ mod by_consul {
             client::{ConsulClient, ConsulResponse},
             fake::FakeConsul,
         },
-        registry::tls_config,
+        tls::tls_config,
     };
 
     impl LockServer for ConsulServer {

@@ -12,7 +12,6 @@
 //! While the registry is unavailable, the last list stays in effect. Registrations of live nodes may expire during an
 //! outage; the tracker keeps those nodes from being removed afterwards.
 
-mod connection;
 mod member_tracker;
 mod metadata;
 mod registrant;
@@ -24,7 +23,6 @@ use std::{fmt, future::Future, time::Duration};
 
 use larder_core::{Member, Members};
 
-pub(crate) use connection::{connector, format_error_chain, tls_config};
 pub(crate) use metadata::RegistryMetadata;
 pub use registrant::Registrant;
 

@@ -9,6 +9,7 @@ use larder_core::{
     peer::{Condition, IDEMPOTENCY_KEY_LEN_MAX},
     store::{TAGS_MAX, Tags},
 };
+use larder_net::headers::directives;
 use larder_peer::http::headers;
 
 use super::problem::Problem;
@@ -182,18 +183,10 @@ pub(super) fn ttl(headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
         return ttl.map(Some).ok_or_else(|| Problem::bad_request("Larder-Ttl-Ms takes whole milliseconds."));
     }
     let mut max_age = None;
-    for value in headers.get_all(header::CACHE_CONTROL) {
-        for directive in value.as_bytes().split(|byte| *byte == b',') {
-            let mut parts = directive.splitn(2, |byte| *byte == b'=');
-            let name = parts.next().unwrap_or_default().trim_ascii();
-            if !name.eq_ignore_ascii_case(b"max-age") {
-                continue;
-            }
-            let seconds = parts.next().and_then(parse_seconds);
-            let seconds = seconds.ok_or_else(|| Problem::bad_request("max-age takes whole seconds."))?;
-            if max_age.replace(Duration::from_secs(seconds)).is_some() {
-                return Err(Problem::bad_request("There is more than one max-age: give one."));
-            }
+    for (_, seconds) in directives(headers).filter(|(name, _)| name.eq_ignore_ascii_case(b"max-age")) {
+        let seconds = seconds.ok_or_else(|| Problem::bad_request("max-age takes whole seconds."))?;
+        if max_age.replace(Duration::from_secs(seconds)).is_some() {
+            return Err(Problem::bad_request("There is more than one max-age: give one."));
         }
     }
     Ok(max_age)
@@ -215,14 +208,6 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Arc<str>>, P
         Problem::bad_request(format!("Idempotency-Key takes 1 to {IDEMPOTENCY_KEY_LEN_MAX} visible ASCII characters."))
     };
     text.map(|text| Some(Arc::from(text))).ok_or_else(invalid)
-}
-
-/// Parses an optionally quoted number of seconds, saturating on overflow (RFC 9111, section 1.2.2).
-fn parse_seconds(value: &[u8]) -> Option<u64> {
-    let value = value.trim_ascii();
-    let digits = value.strip_prefix(b"\"").and_then(|value| value.strip_suffix(b"\"")).unwrap_or(value);
-    let add = |sum: u64, digit: &u8| sum.saturating_mul(10).saturating_add(u64::from(digit - b'0'));
-    (!digits.is_empty() && digits.iter().all(u8::is_ascii_digit)).then(|| digits.iter().fold(0, add))
 }
 
 /// Returns a header's value, or `None` if it is absent. Fails if the header is repeated.
@@ -323,6 +308,7 @@ mod tests {
         assert_eq!(ttl_of("no-store, private"), Ok(None));
         assert_eq!(ttl_of("max-age=60"), seconds(60));
         assert_eq!(ttl_of("private,\tMAX-AGE = \"5\" , x=max-age"), seconds(5));
+        assert_eq!(ttl_of(r#"x="a, max-age=1, b", max-age=5"#), seconds(5));
         assert_eq!(ttl_of("max-age=99999999999999999999999"), seconds(u64::MAX));
         for bad in ["max-age", "max-age=", "max-age=-1", "max-age=1s", "max-age=1.5", "max-age=1, max-age=1"] {
             assert_eq!(ttl_of(bad), Err(ErrorKind::Invalid.into()), "{bad}");

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header::CACHE_CONTROL};
 use larder_core::testing::fuzz::cases;
+use larder_net::headers::CacheControl;
 
-use super::{directives::Directives, entry::LayerEntry};
+use super::entry::LayerEntry;
 
 #[test]
 fn fuzz_cache_control() {
@@ -12,7 +13,7 @@ fn fuzz_cache_control() {
         let Ok(value) = HeaderValue::from_bytes(&case.bytes) else { continue };
         let mut headers = HeaderMap::from_iter([(CACHE_CONTROL, value)]);
         headers.append(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        assert!(Directives::parse(&headers).no_store, "one header must not hide the next");
+        assert!(CacheControl::parse(&headers).no_store, "one header must not hide the next");
     }
 }
 

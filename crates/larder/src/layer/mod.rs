@@ -4,7 +4,6 @@
 //! request's entry, and `exchange.rs` takes one request through those steps.
 
 mod body;
-mod directives;
 mod entry;
 mod exchange;
 #[cfg(test)]

@@ -6,11 +6,9 @@ use std::{
 };
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use larder_net::headers::{CacheControl, age, list};
 
-use super::{
-    CacheLayer,
-    directives::{Directives, list, seconds},
-};
+use super::CacheLayer;
 
 /// The statuses that may be cached without an explicit lifetime (RFC 9110, section 15.1), except for 206.
 const CACHEABLE_STATUSES: [u16; 11] = [200, 203, 204, 300, 301, 308, 404, 405, 410, 414, 501];
@@ -33,7 +31,7 @@ const HOP_BY_HOP: [&str; 9] = [
 
 /// What a request allows the cache to do.
 pub(super) struct RequestRules {
-    pub(super) directives: Directives,
+    pub(super) directives: CacheControl,
     has_authorization: bool,
     /// Whether the request has a cookie that is not part of the key.
     has_cookie: bool,
@@ -67,9 +65,9 @@ impl RequestRules {
     pub(super) fn new(cache: &CacheLayer, request: &HeaderMap) -> Self {
         Self {
             directives: if cache.ignores_request_cache_control {
-                Directives::default()
+                CacheControl::default()
             } else {
-                Directives::parse(request)
+                cache_control(request)
             },
             has_authorization: request.contains_key(header::AUTHORIZATION),
             has_cookie: request.contains_key(header::COOKIE) && !cache.vary.contains(&header::COOKIE),
@@ -84,7 +82,7 @@ impl RequestRules {
 
     /// Returns whether a fresh response is also fresh enough for the client (section 5.2.1).
     pub(super) fn accepts(&self, freshness: &Freshness, now_ms: u64) -> bool {
-        let Directives { no_cache, max_age, min_fresh, .. } = self.directives;
+        let CacheControl { no_cache, max_age, min_fresh, .. } = self.directives;
         !no_cache
             && max_age.is_none_or(|max_age| freshness.age(now_ms) < max_age)
             && min_fresh.is_none_or(|min_fresh| freshness.ttl(now_ms) >= min_fresh)
@@ -100,7 +98,7 @@ pub(super) fn freshness(
     handled_ms: Range<u64>,
 ) -> Option<Freshness> {
     let now_ms = handled_ms.end;
-    let directives = Directives::parse(response);
+    let directives = cache_control(response);
     // The layer does not revalidate, so it could never reuse a `no-cache` response. The RFC allows storing a cookie,
     // but that would give one client's session to the others.
     if directives.no_store || directives.private || directives.no_cache || response.contains_key(header::SET_COOKIE) {
@@ -119,9 +117,8 @@ pub(super) fn freshness(
         _ => return None,
     };
     // Section 4.2.3. Only a response with an age came from another server, and may have spent time in transit.
-    let age = list(response, &header::AGE).next().and_then(seconds);
     let generated_ms =
-        age.map_or(now_ms, |age| handled_ms.start.saturating_sub(millis(age))).min(date_ms.unwrap_or(now_ms));
+        age(response).map_or(now_ms, |age| handled_ms.start.saturating_sub(millis(age))).min(date_ms.unwrap_or(now_ms));
     let freshness = Freshness {
         generated_ms,
         expires_ms: generated_ms.saturating_add(millis(lifetime)),
@@ -165,6 +162,13 @@ pub(super) fn is_not_modified(request: &HeaderMap, status: StatusCode, response:
         let modified_ms = date_ms(response, &header::LAST_MODIFIED).or_else(|| date_ms(response, &header::DATE));
         modified_ms.is_some_and(|modified_ms| modified_ms <= since_ms)
     })
+}
+
+/// A typo may hide directives, so the layer stores nothing on a malformed header.
+fn cache_control(headers: &HeaderMap) -> CacheControl {
+    let mut directives = CacheControl::parse(headers);
+    directives.no_store |= directives.is_malformed;
+    directives
 }
 
 fn date_ms(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
@@ -225,6 +229,7 @@ mod tests {
             "cache-control: max-age=-1",
             "cache-control: max-age",
             "cache-control: private; max-age=60",
+            "cache-control: public; max-age=60",
             "cache-control: no-store no-cache",
             "cache-control: max-age=60\nage: 60",
             "expires: 0",

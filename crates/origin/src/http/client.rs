@@ -1,4 +1,4 @@
-//! An HTTP client with a connection pool, using TLS for `https` origins.
+//! The HTTP client of an origin: it retires old connections, and repeats a read whose connection closed.
 
 use std::{collections::HashSet, error::Error as _, sync::Arc, time::Duration};
 
@@ -6,21 +6,15 @@ use bytes::Bytes;
 use http::{Extensions, Request, Response};
 use http_body_util::Full;
 use hyper::body::{Body, Incoming};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{
-        self, ResponseFuture,
-        connect::{HttpConnector, HttpInfo},
-    },
-    rt::{TokioExecutor, TokioTimer},
+use hyper_util::client::legacy::{self, ResponseFuture, connect::HttpInfo};
+use larder_net::{
+    client::{HttpClient, HttpClientBuilder},
+    tls::{Identity, Roots, client_config},
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{
-    ConfigError,
-    tls::{self, ClientTlsFiles, TlsUsage},
-};
+use crate::{ConfigError, tls::config_error};
 
 pub(super) type Client = PooledClient<Full<Bytes>>;
 
@@ -46,15 +40,15 @@ const READ_LEN_MAX: usize = 64 * 1024;
 pub(crate) struct PooledClient<B>(Arc<PooledClientState<B>>);
 
 struct PooledClientState<B> {
-    connector: HttpsConnector<HttpConnector>,
+    builder: HttpClientBuilder,
     pool: Mutex<HttpPool<B>>,
     /// Opens a connection for each request.
-    unpooled: legacy::Client<HttpsConnector<HttpConnector>, B>,
+    unpooled: HttpClient<B>,
 }
 
 /// One generation of connections, replaced as a whole after [`CONNECTION_AGE_MAX`].
 struct HttpPool<B> {
-    client: legacy::Client<HttpsConnector<HttpConnector>, B>,
+    client: HttpClient<B>,
     created_at: Instant,
     /// The local ports of the connections that have delivered a response.
     used_ports: Arc<Mutex<HashSet<u16>>>,
@@ -72,18 +66,14 @@ where
     B::Data: Send,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    /// Creates a client that uses the CA and client certificates in `files`.
-    pub(crate) fn new(usage: TlsUsage, files: ClientTlsFiles<'_>) -> Result<Self, ConfigError> {
-        let mut http = HttpConnector::new();
-        http.enforce_http(false);
-        http.set_nodelay(true);
-        http.set_connect_timeout(Some(CONNECT_TIME_MAX));
-        let tls = tls::client_config(usage, files)?;
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
-        let connector = connector.wrap_connector(http);
-        let pool = Mutex::new(HttpPool::new(connector.clone()));
-        let unpooled = build_client(connector.clone(), 0);
-        Ok(Self(Arc::new(PooledClientState { connector, pool, unpooled })))
+    pub(crate) fn new(roots: Roots<'_>, identity: Option<Identity<'_>>) -> Result<Self, ConfigError> {
+        let tls = client_config(roots, identity).map_err(|error| config_error(&error))?;
+        let mut builder = HttpClientBuilder::http1(tls, Some(CONNECT_TIME_MAX));
+        builder.options.pool_idle_timeout(IDLE_TIME_MAX).http1_max_buf_size(READ_LEN_MAX).pool_max_idle_per_host(0);
+        let unpooled = builder.build();
+        builder.options.pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
+        let pool = Mutex::new(HttpPool::new(&builder));
+        Ok(Self(Arc::new(PooledClientState { builder, pool, unpooled })))
     }
 
     /// Sends a request. If a reused connection closes without answering a GET or HEAD, sends that once more on a new
@@ -104,11 +94,11 @@ where
     }
 
     fn send_pooled(&self, request: Request<B>) -> (ResponseFuture, Arc<Mutex<HashSet<u16>>>) {
-        let PooledClientState { connector, pool, .. } = &*self.0;
+        let PooledClientState { builder, pool, .. } = &*self.0;
         let mut pool = pool.lock();
         if pool.created_at.elapsed() >= CONNECTION_AGE_MAX {
             // In-flight requests keep their connections until they finish.
-            *pool = HttpPool::new(connector.clone());
+            *pool = HttpPool::new(builder);
         }
         (pool.client.request(request), pool.used_ports.clone())
     }
@@ -119,26 +109,9 @@ where
     B: Body + Send,
     B::Data: Send,
 {
-    fn new(connector: HttpsConnector<HttpConnector>) -> Self {
-        Self {
-            client: build_client(connector, IDLE_CONNECTIONS_MAX),
-            created_at: Instant::now(),
-            used_ports: Arc::default(),
-        }
+    fn new(builder: &HttpClientBuilder) -> Self {
+        Self { client: builder.build(), created_at: Instant::now(), used_ports: Arc::default() }
     }
-}
-
-fn build_client<B: Body<Data: Send> + Send>(
-    connector: HttpsConnector<HttpConnector>,
-    idle_max: usize,
-) -> legacy::Client<HttpsConnector<HttpConnector>, B> {
-    legacy::Client::builder(TokioExecutor::new())
-        .timer(TokioTimer::new())
-        .pool_timer(TokioTimer::new())
-        .pool_idle_timeout(IDLE_TIME_MAX)
-        .pool_max_idle_per_host(idle_max)
-        .http1_max_buf_size(READ_LEN_MAX)
-        .build(connector)
 }
 
 fn local_port(connection: &Extensions) -> Option<u16> {

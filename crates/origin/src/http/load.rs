@@ -15,7 +15,7 @@ use hyper_util::client::legacy;
 use larder_core::{Error, Excerpt, Found, LoadError, LoadRequest, Loaded, Loader, Reuse, Value, store::TAGS_MAX};
 
 use super::{
-    HttpOrigin, cache_control::CachePolicy, default_headers, drain, gzip, redirect, retry_after, validator, with_body,
+    HttpOrigin, cache_policy::CachePolicy, default_headers, drain, gzip, redirect, retry_after, validator, with_body,
 };
 use crate::{root_cause, too_large};
 

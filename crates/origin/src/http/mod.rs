@@ -1,6 +1,6 @@
 //! An origin that loads keys with HTTP GET and writes them with PUT and DELETE.
 
-mod cache_control;
+mod cache_policy;
 pub(crate) mod client;
 pub(crate) mod gzip;
 mod load;
@@ -12,7 +12,10 @@ mod store;
 mod url_template;
 mod validator;
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use http::{
@@ -25,13 +28,11 @@ use larder_core::{
     Error, LogLimit,
     trace::{TRACEPARENT, TraceContext},
 };
+use larder_net::tls::Identity;
 use tokio::time::timeout;
 
 use self::{client::Client, metadata::MetadataHeaders, redirect::RedirectRules, url_template::UrlTemplate};
-use crate::{
-    ConfigError,
-    tls::{ClientIdentity, ClientTlsFiles, TlsUsage},
-};
+use crate::{ConfigError, tls::TlsUsage};
 
 /// Limits for draining an unwanted response body so that its connection can be reused. Beyond them, a new connection is
 /// cheaper.
@@ -174,7 +175,7 @@ impl HttpConfig {
         check_not_found_statuses(&self.not_found_statuses)?;
         RedirectRules::new(self.follow_redirects, &self.redirect_hosts)?;
         MetadataHeaders::new(&self.keep_headers, self.tags_header.as_deref())?;
-        ClientIdentity::from_settings(self.cert_file.as_deref(), self.key_file.as_deref())?;
+        client_identity(self.cert_file.as_deref(), self.key_file.as_deref())?;
         add_headers(&mut HeaderMap::new(), self.headers.clone())
     }
 }
@@ -267,14 +268,14 @@ impl HttpOrigin {
         let mut headers = default_headers();
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
         add_headers(&mut headers, config.headers)?;
-        let identity = ClientIdentity::from_settings(config.cert_file.as_deref(), config.key_file.as_deref())?;
+        let identity = client_identity(config.cert_file.as_deref(), config.key_file.as_deref())?;
         let redirects = RedirectRules::new(config.follow_redirects, &config.redirect_hosts)?;
         let tls = match (url.is_https(), redirects.count_max) {
             (true, _) => TlsUsage::Always,
             (false, 0) => TlsUsage::Never,
             (false, _) => TlsUsage::IfOffered,
         };
-        let client_with = |identity| Client::new(tls, ClientTlsFiles { ca: config.ca_file.as_deref(), identity });
+        let client_with = |identity| Client::new(tls.roots(config.ca_file.as_deref()), identity);
         Ok(Self {
             client: client_with(identity)?,
             anonymous_client: (!redirects.hosts.is_empty()).then(|| client_with(None)).transpose()?,
@@ -302,6 +303,18 @@ impl HttpOrigin {
 impl std::fmt::Debug for HttpOrigin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("HttpOrigin").field("url", &format_args!("{}", self.url)).finish_non_exhaustive()
+    }
+}
+
+/// Combines the `cert_file` and `key_file` settings. Fails if only one is set.
+fn client_identity<'a>(cert: Option<&'a Path>, key: Option<&'a Path>) -> Result<Option<Identity<'a>>, ConfigError> {
+    let incomplete =
+        |setting| ConfigError::new(setting, "a certificate and its key go together: set cert_file and key_file");
+    match (cert, key) {
+        (Some(cert), Some(key)) => Ok(Some(Identity::Fixed(cert, key))),
+        (None, None) => Ok(None),
+        (Some(_), None) => Err(incomplete("cert_file")),
+        (None, Some(_)) => Err(incomplete("key_file")),
     }
 }
 

@@ -303,7 +303,7 @@ impl Journal {
     async fn encode_and_append(
         &self,
         mut records: Vec<Record>,
-        age: HorizonPolicy,
+        policy: HorizonPolicy,
     ) -> Result<Vec<Appended>, JournalError> {
         let now_ms = self.shared.clock.wall_ms();
         for record in &mut records {
@@ -315,7 +315,7 @@ impl Journal {
             }
         }
         let encoded: Vec<EncodedRecord> = records.iter().map(EncodedRecord::new).collect();
-        Ok(self.submit(JournalOp::Append(encoded, age)).await?.appended)
+        Ok(self.submit(JournalOp::Append(encoded, policy)).await?.appended)
     }
 
     /// Marks each key as flushed up to the given version and removes its records up to that version. Returns the number

@@ -14,11 +14,7 @@ use object_store::{
 };
 
 use super::name::{Signer, restore_empty_segments};
-use crate::{
-    ConfigError,
-    http::client::PooledClient,
-    tls::{ClientTlsFiles, TlsUsage},
-};
+use crate::{ConfigError, http::client::PooledClient, tls::TlsUsage};
 
 #[derive(Clone)]
 pub(super) struct ObjectConnector {
@@ -28,9 +24,8 @@ pub(super) struct ObjectConnector {
 
 impl ObjectConnector {
     pub(super) fn new(is_https: bool, ca_file: Option<&Path>) -> Result<Self, ConfigError> {
-        let files = ClientTlsFiles { ca: ca_file, identity: None };
         let tls = if is_https { TlsUsage::Always } else { TlsUsage::Never };
-        Ok(Self { client: PooledClient::new(tls, files)?, signer: Signer::default() })
+        Ok(Self { client: PooledClient::new(tls.roots(ca_file), None)?, signer: Signer::default() })
     }
 
     pub(super) const fn signer(&self) -> &Signer {

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::BoxStream};
 use http::StatusCode;
 use larder_core::{Error, Found, Key, LoadError, LoadRequest, Loaded, Loader, Value};
+use larder_net::causes::find_source;
 use object_store::{Attribute, GetOptions, GetResult, ObjectStore, path::Path};
 use tokio::time::{Instant, sleep};
 
@@ -358,18 +359,6 @@ fn describe_cause(error: &object_store::Error) -> String {
         }
         _ => "unknown cause".to_owned(),
     }
-}
-
-/// Returns the first error of type `E` in the source chain.
-fn find_source<'a, E: std::error::Error + 'static>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a E> {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if let Some(found) = error.downcast_ref() {
-            return Some(found);
-        }
-        next = error.source();
-    }
-    None
 }
 
 fn io_kind(error: &object_store::Error) -> Option<io::ErrorKind> {

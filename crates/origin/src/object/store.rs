@@ -2,6 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use larder_core::{Change, Store, Update, UpdateError, Version};
+use larder_net::causes::find_source;
 use object_store::{
     Attribute, Attributes, Error, GetOptions, ObjectStoreExt, PutMode, PutOptions, UpdateVersion,
     client::{HttpError, HttpErrorKind},
@@ -11,7 +12,7 @@ use object_store::{
 use tokio::time::Instant;
 
 use super::{
-    ObjectOrigin, connector::StatusError, describe_cause, find_source, io_kind, is_invalid_path, is_valid_header_value,
+    ObjectOrigin, connector::StatusError, describe_cause, io_kind, is_invalid_path, is_valid_header_value,
     name::SigningError,
 };
 

@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use larder_net::tls::{PemFile, TlsError, client_config};
 use rustls::{
     CertificateError, DigitallySignedStruct, Error, SignatureScheme,
     client::{
@@ -39,17 +40,16 @@ pub(super) struct PostgresTls {
 impl PostgresTls {
     /// Creates a connector. `ca_file` overrides the URL's `sslrootcert`.
     pub(super) fn new(security: &PostgresTlsOptions, ca_file: Option<&Path>) -> Result<Self, ConfigError> {
-        let as_url_error = |error: ConfigError| match (error.setting(), ca_file) {
-            ("ca_file", None) => {
-                ConfigError::new("url", format!("has an sslrootcert that can't be used: {}", error.message()))
+        let config_error = |error: TlsError| match (error.file, ca_file) {
+            (Some(PemFile::Ca), None) => {
+                ConfigError::new("url", format!("has an sslrootcert that can't be used: {error}"))
             }
-            _ => error,
+            _ => tls::config_error(&error),
         };
-        let file = ca_file.or(security.ca_file.as_deref());
-        let mut config = tls::client_config(security.mode, tls::ClientTlsFiles { ca: file, identity: None })
-            .map_err(as_url_error)?;
+        let roots = security.mode.roots(ca_file.or(security.ca_file.as_deref()));
+        let mut config = client_config(roots, None).map_err(config_error)?;
         if !security.checks_name {
-            let roots = tls::load_roots(security.mode, file).map_err(as_url_error)?;
+            let roots = roots.load().map_err(config_error)?;
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider())).build();
             let verifier =

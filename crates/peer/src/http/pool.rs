@@ -18,6 +18,7 @@ use hyper::{
     rt::{Read, Write},
 };
 use larder_core::{Error, ErrorKind, peer::PeerError};
+use larder_net::causes::format_error_chain;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, Semaphore, SemaphorePermit},
@@ -253,14 +254,7 @@ impl<C: Connect> ConnectionPool<C> {
 
     /// Formats an error with the peer's address and the full chain of causes.
     fn describe_error(&self, context: &str, error: &dyn std::error::Error) -> Box<str> {
-        let mut message = format!("{}: {context}: {error}", self.name());
-        let mut cause = error.source();
-        while let Some(error) = cause {
-            message.push_str(": ");
-            message.push_str(&error.to_string());
-            cause = error.source();
-        }
-        message.into()
+        format!("{}: {context}: {}", self.name(), format_error_chain(error)).into()
     }
 }
 

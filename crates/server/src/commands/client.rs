@@ -8,12 +8,11 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::TokioExecutor,
-};
 use larder_core::{ErrorKind, Excerpt, Key, lock::LockName};
+use larder_net::{
+    causes::{find_source, root_cause},
+    client::{HttpClient, HttpClientBuilder},
+};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 
@@ -63,20 +62,15 @@ impl NodeUrl {
         }
         self.credentials = credentials;
         // Report a bad file or token before the command has begun.
-        self.connector().and(self.credentials.authorization()).map(drop)
+        self.client().and(self.credentials.authorization()).map(drop)
     }
 
     fn has_tls(&self) -> bool {
         self.url.starts_with("https://")
     }
 
-    fn connector(&self) -> Result<HttpsConnector<HttpConnector>, String> {
-        let mut tcp = HttpConnector::new();
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.set_nodelay(true);
-        tcp.enforce_http(false);
-        let tls = self.credentials.tls(self.has_tls())?;
-        Ok(HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().wrap_connector(tcp))
+    fn client(&self) -> Result<HttpClient<Full<Bytes>>, String> {
+        Ok(HttpClientBuilder::http1(self.credentials.tls(self.has_tls())?, Some(CONNECT_TIMEOUT)).build())
     }
 }
 
@@ -166,7 +160,7 @@ fn encode(bytes: &[u8]) -> String {
 /// An HTTP client for one node. Reuses connections.
 pub(super) struct NodeClient {
     /// Holds the reason if TLS could not be set up.
-    http: Result<Client<HttpsConnector<HttpConnector>, Full<Bytes>>, String>,
+    http: Result<HttpClient<Full<Bytes>>, String>,
     node: NodeUrl,
     /// The command-line flag that selects the node, for error messages.
     flag: &'static str,
@@ -175,12 +169,7 @@ pub(super) struct NodeClient {
 
 impl NodeClient {
     pub(super) fn new(node: NodeUrl) -> Self {
-        Self {
-            http: node.connector().map(|connector| Client::builder(TokioExecutor::new()).build(connector)),
-            node,
-            flag: "--node",
-            headers: HeaderMap::new(),
-        }
+        Self { http: node.client(), node, flag: "--node", headers: HeaderMap::new() }
     }
 
     /// Creates a client for a node's admin listener.
@@ -211,9 +200,9 @@ impl NodeClient {
             request.headers_mut().insert(header::AUTHORIZATION, authorization);
         }
         let http = self.http.as_ref().map_err(Failure::usage)?;
-        http.request(request).await.map_err(|error| match find_tls_error(&error) {
+        http.request(request).await.map_err(|error| match find_source(&error) {
             Some(error) => Failure::new(Exit::Unreachable, format!("could not reach {node}: {}", tls_advice(error))),
-            None => self.unreachable(&root_cause(&error)),
+            None => self.unreachable(&root_cause(&error).to_string()),
         })
     }
 
@@ -287,21 +276,6 @@ pub(super) async fn read_body(response: Response<Incoming>) -> Result<Bytes, Fai
         Ok(Err(error)) => Err(Failure::failed(format!("the response was interrupted: {error}"))),
         Err(_) => Err(Failure::failed("timed out reading the response")),
     }
-}
-
-/// Returns the message of the innermost error, such as "Connection refused", which is usually the most useful.
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut error = error;
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
-}
-
-fn find_tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
-    // The `source` of an I/O error skips the error that it wraps.
-    let wrapped = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
-    error.downcast_ref().or_else(|| find_tls_error(wrapped.map(|wrapped| wrapped as _).or_else(|| error.source())?))
 }
 
 fn tls_advice(error: &rustls::Error) -> String {

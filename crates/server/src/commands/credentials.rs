@@ -1,13 +1,10 @@
 //! The token and the authority with which a command talks to a node.
 
-use std::{path::PathBuf, sync::Arc};
+use std::path::PathBuf;
 
 use http::HeaderValue;
-use hyper_rustls::ConfigBuilderExt;
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, pem::PemObject},
-};
+use larder_net::tls::{Roots, client_config};
+use rustls::ClientConfig;
 
 use crate::config::Secret;
 
@@ -31,22 +28,8 @@ impl Credentials {
     /// Returns a TLS configuration that trusts the authority, or else the system's. For a plain connection it trusts
     /// no authority, and no file is read.
     pub(super) fn tls(&self, is_needed: bool) -> Result<ClientConfig, String> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-        let mut roots = RootCertStore::empty();
-        let builder = match &self.ca {
-            _ if !is_needed => builder.with_root_certificates(roots),
-            None => builder.with_native_roots().map_err(|error| format!("{error}: name an authority with --ca"))?,
-            Some(path) => {
-                let pem =
-                    std::fs::read(path).map_err(|error| format!("--ca: {} can't be read: {error}", path.display()))?;
-                let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem);
-                if roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem).flatten()).0 == 0 {
-                    return Err(format!("--ca: {} has no PEM certificate: name the nodes' ca.pem", path.display()));
-                }
-                builder.with_root_certificates(roots)
-            }
-        };
-        Ok(builder.with_no_client_auth())
+        let roots =
+            if is_needed { self.ca.as_deref().map_or(Roots::System, Roots::UsableInFile) } else { Roots::Empty };
+        client_config(roots, None).map_err(|error| format!("--ca: {error}"))
     }
 }

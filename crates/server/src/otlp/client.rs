@@ -1,19 +1,15 @@
 //! [`OtlpClient`]: posts one batch of spans and interprets the receiver's response.
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{error::Error, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::TokioExecutor,
-};
 use larder_core::Excerpt;
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, pem::PemObject},
+use larder_net::{
+    causes::root_cause,
+    client::{HttpClient, HttpClientBuilder},
+    tls::{Roots, client_config},
 };
 use tokio::time::timeout;
 
@@ -27,7 +23,7 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 const RESPONSE_LEN_MAX: usize = 64 << 10;
 
 pub(crate) struct OtlpClient {
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    client: HttpClient<Full<Bytes>>,
     url: Uri,
     headers: HeaderMap,
 }
@@ -65,10 +61,10 @@ impl OtlpClient {
             headers.insert(HeaderName::from_bytes(name.as_bytes()).map_err(|error| invalid(&error))?, value);
         }
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
-        let tls =
-            tls(config, url.scheme_str() == Some("https")).map_err(|error| format!("tracing.ca_file: {error}"))?;
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().build();
-        Ok(Some(Self { client: Client::builder(TokioExecutor::new()).build(connector), url, headers }))
+        let default_roots = if url.scheme_str() == Some("https") { Roots::System } else { Roots::Empty };
+        let roots = config.ca_file.as_deref().map_or(default_roots, Roots::UsableInFile);
+        let tls = client_config(roots, None).map_err(|error| format!("tracing.ca_file: {error}"))?;
+        Ok(Some(Self { client: HttpClientBuilder::http1(tls, None).build(), url, headers }))
     }
 
     pub(super) async fn send(&self, body: Bytes) -> Result<(), ExportError> {
@@ -106,29 +102,4 @@ impl OtlpClient {
             _ => Err(ExportError::Rejected(reason)),
         }
     }
-}
-
-fn tls(config: &TracingConfig, is_needed: bool) -> Result<ClientConfig, String> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-    let mut roots = RootCertStore::empty();
-    let builder = match &config.ca_file {
-        None if is_needed => builder.with_native_roots().map_err(|error| format!("{error}: name an authority"))?,
-        None => builder.with_root_certificates(roots),
-        Some(path) => {
-            let pem = std::fs::read(path).map_err(|error| format!("{} can't be read: {error}", path.display()))?;
-            if roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten()).0 == 0 {
-                return Err(format!("{} has no PEM certificate: name the receiver's authority", path.display()));
-            }
-            builder.with_root_certificates(roots)
-        }
-    };
-    Ok(builder.with_no_client_auth())
-}
-
-fn root_cause(mut error: &dyn Error) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
 }

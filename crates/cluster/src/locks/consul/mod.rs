@@ -62,7 +62,8 @@ use crate::{
         ConsulConfig, ConsulScope,
         client::{ConsulClient, ConsulResponse},
     },
-    registry::{RegistryError, tls_config},
+    registry::RegistryError,
+    tls::tls_config,
 };
 
 /// The default of Consul's `session_ttl_min` setting, the shortest session TTL it accepts.

@@ -3,11 +3,12 @@
 use std::{fs, path::Path};
 
 use larder_core::Error;
+use larder_net::tls::Roots;
 use parking_lot::Mutex;
 use redis::{Client, ClientTlsConfig, ConnectionAddr, TlsCertificates};
 
 use super::{RedisConfig, RedisLocks};
-use crate::tls::{TlsFiles, invalid, load_certified_key, load_roots};
+use crate::tls::{TlsFiles, invalid};
 
 pub(super) struct RedisConnector {
     files: TlsFiles,
@@ -62,12 +63,10 @@ fn with_tls(client: Client, files: &TlsFiles) -> Result<Client, Error> {
     }
     // Validate the files here. The Redis client would accept an empty file or a mismatched key, then fail on every
     // connection.
-    let root_cert = files.ca.as_deref().map(|ca| load_roots(ca).and_then(|_| read(ca))).transpose()?;
+    files.load(Roots::Empty)?;
+    let root_cert = files.ca.as_deref().map(read).transpose()?;
     let client_tls = match files.identity()? {
-        Some((cert, key)) => {
-            load_certified_key(cert, key, &rustls::crypto::ring::default_provider())?;
-            Some(ClientTlsConfig { client_cert: read(cert)?, client_key: read(key)? })
-        }
+        Some((cert, key)) => Some(ClientTlsConfig { client_cert: read(cert)?, client_key: read(key)? }),
         None => None,
     };
     Client::build_with_tls(server, TlsCertificates { client_tls, root_cert })

@@ -227,7 +227,7 @@ impl<'a> Tables<'a> {
 
     pub(super) fn apply(&mut self, op: &JournalOp, context: &mut ApplyContext<'_>) -> Result<OpOutcome, ApplyError> {
         match op {
-            JournalOp::Append(records, age) => self.append(records, *age, context),
+            JournalOp::Append(records, policy) => self.append(records, *policy, context),
             JournalOp::MarkFlushed(marks) => self.mark_flushed(marks, context),
             JournalOp::DeadLetter(letters) => self.move_to_dead_letters(letters, context),
             JournalOp::SetHolder(ids, holder) => self.set_holder(ids, holder, context),
@@ -251,7 +251,7 @@ impl<'a> Tables<'a> {
     fn append(
         &mut self,
         records: &[EncodedRecord],
-        age: HorizonPolicy,
+        policy: HorizonPolicy,
         context: &mut ApplyContext<'_>,
     ) -> Result<OpOutcome, ApplyError> {
         let mut appended = Vec::with_capacity(records.len());
@@ -261,7 +261,7 @@ impl<'a> Tables<'a> {
             appended.push(match flushed {
                 Some(flushed) if flushed >= record.id.version => Appended::Settled,
                 // A record this old may have been flushed and forgotten, unless it is still stored here.
-                None if age == HorizonPolicy::Enforce
+                None if policy == HorizonPolicy::Enforce
                     && record.id.version <= self.horizon(&record.id.place.group, context)?
                     && self.records.get(&record.table_key[..])?.is_none() =>
                 {

@@ -1,16 +1,14 @@
-//! Parses an origin's `Cache-Control` into the caching rules for Larder and its clients (RFC 9111, RFC 5861).
+//! Turns an origin's `Cache-Control` into the caching rules for Larder and its clients (RFC 9111, RFC 5861).
 
 use std::time::{Duration, SystemTime};
 
 use http::{
     HeaderMap,
-    header::{AGE, CACHE_CONTROL, DATE, EXPIRES},
+    header::{CACHE_CONTROL, DATE, EXPIRES},
 };
 use httpdate::parse_http_date;
 use larder_core::{Reuse, Value};
-
-/// The longest lifetime, in seconds. Larger values are clamped to it (RFC 9111, section 1.2.2).
-const SECONDS_MAX: u64 = 1 << 31;
+use larder_net::headers::{CacheControl, SECONDS_MAX, age};
 
 /// The caching rules set by a response's `Cache-Control`, `Expires` and `Age` headers.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -33,62 +31,32 @@ impl CachePolicy {
         if !headers.contains_key(CACHE_CONTROL) && !headers.contains_key(EXPIRES) {
             return None;
         }
-        let [mut max_age, mut shared_max_age, mut while_revalidating, mut if_error] = [None; 4];
-        let (mut no_store, mut no_cache, mut must_revalidate) = (false, false, false);
-        for header in headers.get_all(CACHE_CONTROL) {
-            for directive in Directives(header.as_bytes()) {
-                let (name, argument) = match directive.iter().position(|&byte| byte == b'=') {
-                    Some(at) => (directive[..at].trim_ascii(), &directive[at + 1..]),
-                    None => (directive, &directive[..0]),
-                };
-                let number = match &*name.to_ascii_lowercase() {
-                    b"no-store" | b"private" => {
-                        no_store = true;
-                        continue;
-                    }
-                    b"no-cache" => {
-                        no_cache = true;
-                        continue;
-                    }
-                    b"must-revalidate" | b"proxy-revalidate" => {
-                        must_revalidate = true;
-                        continue;
-                    }
-                    b"max-age" => &mut max_age,
-                    b"s-maxage" => &mut shared_max_age,
-                    b"stale-while-revalidate" => &mut while_revalidating,
-                    b"stale-if-error" => &mut if_error,
-                    _ => continue,
-                };
-                // If a directive is repeated, the first occurrence wins (section 4.2.1).
-                *number = number.or(Some(parse_seconds(argument).unwrap_or(0)));
-            }
-        }
-        let max_age = max_age.or_else(|| expires_after(headers));
-        let age = age_seconds(headers);
-        let remaining = |lifetime: Option<u64>| match lifetime {
+        let sent = CacheControl::parse(headers);
+        let (no_store, no_cache) = (sent.no_store || sent.private, sent.no_cache);
+        let max_age = sent.max_age.or_else(|| expires_after(headers).map(Duration::from_secs));
+        let age = age(headers).unwrap_or_default();
+        let remaining = |lifetime: Option<Duration>| match lifetime {
             _ if no_store || no_cache => Some(Duration::ZERO),
-            lifetime => lifetime.map(|lifetime| Duration::from_secs(lifetime.saturating_sub(age))),
+            lifetime => lifetime.map(|lifetime| lifetime.saturating_sub(age)),
         };
         // s-maxage implies proxy-revalidate (section 5.2.2.10). Like most shared caches, we still honor an explicit
         // stale window.
-        let is_never_stale = no_store || no_cache || must_revalidate;
-        let default_window = shared_max_age.map(|_| 0);
-        let stale = |window: Option<u64>| {
-            if is_never_stale { Some(0) } else { window.or(default_window) }.map(Duration::from_secs)
-        };
+        let is_never_stale = no_store || no_cache || sent.must_revalidate || sent.proxy_revalidate;
+        let default_window = sent.s_maxage.map(|_| Duration::ZERO);
+        let stale =
+            |window: Option<Duration>| if is_never_stale { Some(Duration::ZERO) } else { window.or(default_window) };
         let reuse = Reuse {
             no_store,
             // Clients may be browsers or shared caches. The shorter lifetime is safe for both.
-            clients_keep: remaining([max_age, shared_max_age].into_iter().flatten().min()),
-            stale_while_revalidate: stale(while_revalidating),
-            stale_if_error: stale(if_error),
+            clients_keep: remaining([max_age, sent.s_maxage].into_iter().flatten().min()),
+            stale_while_revalidate: stale(sent.stale_while_revalidate),
+            stale_if_error: stale(sent.stale_if_error),
         };
-        let lifetime = if no_store || no_cache { Some(0) } else { shared_max_age.or(max_age) };
+        let lifetime = if no_store || no_cache { Some(Duration::ZERO) } else { sent.s_maxage.or(max_age) };
         Some(Self {
             ttl: remaining(lifetime),
             reuse,
-            max_age_seconds: lifetime.and_then(|seconds| seconds.try_into().ok()),
+            max_age_seconds: lifetime.and_then(|lifetime| lifetime.as_secs().try_into().ok()),
         })
     }
 
@@ -96,7 +64,8 @@ impl CachePolicy {
     /// 4.3.4).
     pub(super) fn after_revalidation(cached: &Value, headers: &HeaderMap) -> Self {
         let (sent, max_age_seconds) = (Self::from_headers(headers).unwrap_or_default(), cached.max_age_seconds());
-        let remaining = |seconds| Duration::from_secs(u64::from(seconds).saturating_sub(age_seconds(headers)));
+        let remaining =
+            |seconds| Duration::from_secs(u64::from(seconds)).saturating_sub(age(headers).unwrap_or_default());
         let stored = Self { ttl: max_age_seconds.map(remaining), reuse: cached.reuse(), max_age_seconds };
         match (headers.contains_key(CACHE_CONTROL), sent.ttl) {
             (true, Some(_)) => sent,
@@ -105,10 +74,6 @@ impl CachePolicy {
             (false, expires) => Self { ttl: stored.ttl.into_iter().chain(expires).min(), ..stored },
         }
     }
-}
-
-fn age_seconds(headers: &HeaderMap) -> u64 {
-    headers.get(AGE).and_then(|age| parse_seconds(age.as_bytes())).unwrap_or(0)
 }
 
 /// Returns the lifetime set by `Expires`, in seconds. It is relative to the response's `Date`, because the origin's
@@ -124,51 +89,9 @@ fn expires_after(headers: &HeaderMap) -> Option<u64> {
     Some(expires.duration_since(sent).map_or(0, |lifetime| lifetime.as_secs().min(SECONDS_MAX)))
 }
 
-/// Parses a number of seconds, which may be quoted.
-fn parse_seconds(text: &[u8]) -> Option<u64> {
-    let text = text.trim_ascii();
-    let digits = text.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\"")).unwrap_or(text);
-    if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
-        return None;
-    }
-    let number = |digits: &[u8]| str::from_utf8(digits).ok()?.parse().ok();
-    Some(number(digits).unwrap_or(SECONDS_MAX).min(SECONDS_MAX))
-}
-
-/// Splits a header line into directives, ignoring commas inside quotes.
-struct Directives<'a>(&'a [u8]);
-
-impl<'a> Iterator for Directives<'a> {
-    type Item = &'a [u8];
-
-    fn next(&mut self) -> Option<&'a [u8]> {
-        if self.0.is_empty() {
-            return None;
-        }
-        let mut quoted = false;
-        let mut escaped = false;
-        let end = self.0.iter().position(|&byte| {
-            match byte {
-                _ if escaped => escaped = false,
-                b'\\' if quoted => escaped = true,
-                b'"' => quoted = !quoted,
-                b',' => return !quoted,
-                _ => {}
-            }
-            false
-        });
-        let (directive, rest) = match end {
-            Some(end) => (&self.0[..end], &self.0[end + 1..]),
-            None => (self.0, &self.0[..0]),
-        };
-        self.0 = rest;
-        Some(directive.trim_ascii())
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use http::HeaderValue;
+    use http::{HeaderValue, header::AGE};
 
     use super::*;
 
@@ -227,7 +150,20 @@ mod tests {
             assert_eq!(ttl_secs(&[line], None), Some(0), "{line}");
         }
         assert_eq!(ttl_secs(&["max-age=99999999999999999999999"], None), Some(SECONDS_MAX));
-        assert_eq!(ttl_secs(&["max-age=60, max-age=5"], None), Some(60));
+    }
+
+    #[test]
+    fn shortest_of_repeated_lifetimes_and_first_of_repeated_ages_count() {
+        assert_eq!(ttl_secs(&["max-age=60, max-age=5", "max-age=30"], None), Some(5));
+        assert_eq!(ttl_secs(&["max-age=60"], Some("25, 40")), Some(35));
+    }
+
+    #[test]
+    fn wrong_separator_hides_no_prohibition_and_adds_none() {
+        for line in ["Private; max-age=60", "no-store no-cache", "max-age=60, public;no-cache"] {
+            assert_eq!((ttl_secs(&[line], None), reuse(line).no_store), (Some(0), true), "{line}");
+        }
+        assert_eq!(ttl_secs(&["public; max-age=60"], None), None);
     }
 
     #[test]

@@ -1,0 +1,61 @@
+//! The HTTP client for origins, registries, the trace receiver and the command line.
+//!
+//! It sends a path byte for byte and follows no redirect. Callers limit the time and the size of a response.
+
+use std::time::Duration;
+
+use hyper::body::Body;
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::{
+    client::legacy::{self, connect::HttpConnector},
+    rt::{TokioExecutor, TokioTimer},
+};
+use rustls::ClientConfig;
+
+/// A client for `http` and `https` URLs, with request bodies of type `B`. Clones share the connection pool.
+pub type HttpClient<B> = legacy::Client<HttpsConnector<HttpConnector>, B>;
+
+/// Builds [`HttpClient`]s, each with a pool of its own.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct HttpClientBuilder {
+    /// The settings of the pool and the protocol.
+    pub options: legacy::Builder,
+    connector: HttpsConnector<HttpConnector>,
+}
+
+impl HttpClientBuilder {
+    /// Starts a client for HTTP/1.1. All addresses of a host share `connect_time_max`.
+    pub fn http1(tls: ClientConfig, connect_time_max: Option<Duration>) -> Self {
+        let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
+        Self::new(https.wrap_connector(tcp_connector(connect_time_max)))
+    }
+
+    /// Like [`http1`](Self::http1), for HTTP/2 only.
+    #[cfg(feature = "http2")]
+    pub fn http2(tls: ClientConfig, connect_time_max: Option<Duration>) -> Self {
+        let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http2();
+        let mut builder = Self::new(https.wrap_connector(tcp_connector(connect_time_max)));
+        builder.options.http2_only(true);
+        builder
+    }
+
+    /// Creates a client without connecting.
+    pub fn build<B: Body<Data: Send> + Send>(&self) -> HttpClient<B> {
+        self.options.build(self.connector.clone())
+    }
+
+    fn new(connector: HttpsConnector<HttpConnector>) -> Self {
+        let mut options = legacy::Client::builder(TokioExecutor::new());
+        options.timer(TokioTimer::new()).pool_timer(TokioTimer::new());
+        Self { options, connector }
+    }
+}
+
+fn tcp_connector(connect_time_max: Option<Duration>) -> HttpConnector {
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(connect_time_max);
+    tcp
+}

@@ -1,0 +1,102 @@
+//! Parses `Cache-Control`, `Age` and other headers that hold lists. Section numbers refer to RFC 9111.
+//!
+//! The caller decides what the directives allow it to cache.
+
+use std::time::Duration;
+
+use http::{HeaderMap, HeaderName, header};
+
+/// The longest lifetime or age, in seconds. Larger values are clamped to it (section 1.2.2).
+pub const SECONDS_MAX: u64 = 1 << 31;
+
+/// The directives of a request's or a response's `Cache-Control` (section 5.2, and RFC 5861).
+#[derive(Default, PartialEq, Debug)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "a field is the directive of its name")]
+pub struct CacheControl {
+    pub max_age: Option<Duration>,
+    pub s_maxage: Option<Duration>,
+    pub min_fresh: Option<Duration>,
+    pub stale_while_revalidate: Option<Duration>,
+    pub stale_if_error: Option<Duration>,
+    pub no_store: bool,
+    pub no_cache: bool,
+    pub private: bool,
+    pub public: bool,
+    pub must_revalidate: bool,
+    pub proxy_revalidate: bool,
+    pub only_if_cached: bool,
+    /// Whether a directive's name is not a token, as in `public; max-age=60`.
+    pub is_malformed: bool,
+}
+
+impl CacheControl {
+    /// Resolves doubts against caching: a malformed lifetime is zero, the shorter of two counts, and `private` or
+    /// `no-cache` with field names applies to the whole response.
+    pub fn parse(headers: &HeaderMap) -> Self {
+        let mut found = Self::default();
+        for (name, seconds) in directives(headers) {
+            let time = clamp(seconds.unwrap_or(0));
+            let shorten = |field: &mut Option<Duration>| *field = Some(field.map_or(time, |earlier| earlier.min(time)));
+            match &name.to_ascii_lowercase()[..] {
+                b"max-age" => shorten(&mut found.max_age),
+                b"s-maxage" => shorten(&mut found.s_maxage),
+                b"stale-while-revalidate" => shorten(&mut found.stale_while_revalidate),
+                b"stale-if-error" => shorten(&mut found.stale_if_error),
+                b"min-fresh" => found.min_fresh = found.min_fresh.max(Some(time)),
+                b"no-store" => found.no_store = true,
+                b"no-cache" => found.no_cache = true,
+                b"private" => found.private = true,
+                b"public" => found.public = true,
+                b"must-revalidate" => found.must_revalidate = true,
+                b"proxy-revalidate" => found.proxy_revalidate = true,
+                b"only-if-cached" => found.only_if_cached = true,
+                name if HeaderName::from_bytes(name).is_err() => {
+                    found.is_malformed = true;
+                    // A wrong separator, as in `private; max-age=60`, must not hide a prohibition.
+                    let mut words = name.split(|&byte| !byte.is_ascii_alphanumeric() && byte != b'-');
+                    found.no_store |= words.any(|word| matches!(word, b"no-store" | b"no-cache" | b"private"));
+                }
+                _ => {}
+            }
+        }
+        found
+    }
+}
+
+/// Returns the name of each `Cache-Control` directive as it was sent, and its argument if that is a number.
+pub fn directives(headers: &HeaderMap) -> impl Iterator<Item = (&[u8], Option<u64>)> {
+    list(headers, &header::CACHE_CONTROL).map(|directive| {
+        let mut halves = directive.splitn(2, |&byte| byte == b'=').map(<[u8]>::trim_ascii);
+        (halves.next().unwrap_or_default(), halves.next().and_then(number))
+    })
+}
+
+/// Returns a response's `Age`. The first of several counts, and a malformed one is ignored (section 5.1).
+pub fn age(headers: &HeaderMap) -> Option<Duration> {
+    list(headers, &header::AGE).next().and_then(number).map(clamp)
+}
+
+/// Returns the members of a comma-separated list, from all lines of a header. A comma in quotes separates nothing.
+pub fn list<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let members = headers.get_all(name).into_iter().flat_map(|line| {
+        let (mut is_quoted, mut is_escaped) = (false, false);
+        line.as_bytes().split(move |&byte| {
+            is_quoted ^= byte == b'"' && !is_escaped;
+            is_escaped = byte == b'\\' && is_quoted && !is_escaped;
+            byte == b',' && !is_quoted
+        })
+    });
+    members.map(<[u8]>::trim_ascii).filter(|member| !member.is_empty())
+}
+
+/// Parses a whole number, which may be quoted. It saturates instead of overflowing.
+fn number(text: &[u8]) -> Option<u64> {
+    let digits = text.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\"")).unwrap_or(text);
+    let add = |sum: u64, digit: &u8| sum.saturating_mul(10).saturating_add(u64::from(digit - b'0'));
+    (!digits.is_empty() && digits.iter().all(u8::is_ascii_digit)).then(|| digits.iter().fold(0, add))
+}
+
+fn clamp(seconds: u64) -> Duration {
+    Duration::from_secs(seconds.min(SECONDS_MAX))
+}
