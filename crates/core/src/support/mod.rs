@@ -10,7 +10,7 @@ mod rules;
 pub(crate) use self::rules::without_rule;
 pub(crate) use self::{
     bisection::Halves,
-    checksum::{CRC_64, crc_32, extend_crc_16},
+    checksum::{CRC_16, CRC_64, crc_32},
     rules::{Rule, is_enabled},
 };
 pub use self::{excerpt::Excerpt, log_limit::LogLimit};

@@ -18,7 +18,6 @@ use tokio::{sync::watch, task::spawn_blocking, time::Instant};
 use super::{
     Response, access,
     body::{Body, RequestBody, UploadLimiter},
-    conditions::{self, Precondition},
     content,
     downloads::DownloadBudget,
     endpoints::{
@@ -32,6 +31,7 @@ use super::{
     exposition::Exporter,
     json::{json, json_bytes},
     problem::{self, Problem},
+    request_headers::{self, Precondition},
     route::{self, ClientRoute, KeyPath, MonitoringRoute},
     served_groups::ServedGroups,
     text, unread_body,
@@ -292,9 +292,9 @@ impl NodeApi {
         // The forwarding node has already interpreted its client's headers, so take a forwarded write literally.
         let (ttl, content_type) = if write.is_forwarded {
             let media_type = request.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-            (conditions::ttl(request)?, media_type)
+            (request_headers::ttl(request)?, media_type)
         } else {
-            (conditions::client_ttl(request, group.has_origin())?, content::media_type(request))
+            (request_headers::client_ttl(request, group.has_origin())?, content::media_type(request))
         };
         let (through, behind) = (group.writes_through(), group.writes_behind());
         if group.has_origin() && !through && !behind && !write.is_forwarded {
@@ -304,7 +304,7 @@ impl NodeApi {
                 "The group has an origin: change the value there, or DELETE the key to drop its copies.",
             ));
         }
-        let tags = conditions::tags(request)?;
+        let tags = request_headers::tags(request)?;
         let len_max = group.config().value_len_max;
         let version = self
             .uploads
@@ -358,12 +358,12 @@ impl NodeApi {
         deadline: Instant,
     ) -> Result<HttpWrite<'a>, Problem> {
         let request = &parts.headers;
-        let idempotency_key = conditions::idempotency_key(request)?;
+        let idempotency_key = request_headers::idempotency_key(request)?;
         let key = Key::new(route::key(group, target, &parts.uri)?.into_owned())?;
         let ticket = fill::presented_ticket(group, request)?;
         let precondition = match ticket {
             Some(ticket) => Precondition::Simple(Condition::IfVersion(ticket.id)),
-            None => conditions::precondition(request)?,
+            None => request_headers::precondition(request)?,
         };
         // A write is forwarded at most once, to the node that the sender believes is the owner.
         let is_forwarded = request.contains_key(headers::PASSED_ON);

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use super::get_response::CACHE_STATUS;
 use crate::http_api::{
     Response,
-    conditions::single_header,
     problem::{Problem, ProblemKind},
+    request_headers::single_header,
 };
 
 pub(crate) const FILL: HeaderName = HeaderName::from_static("larder-fill");

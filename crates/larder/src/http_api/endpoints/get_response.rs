@@ -8,10 +8,10 @@ use larder_core::{Answer, Clock, Reuse, Value};
 use larder_peer::http::headers;
 
 use crate::http_api::{
-    Response, SHORT_LEN_MAX, conditions,
+    Response, SHORT_LEN_MAX,
     downloads::{NoRoom, SMALL_LEN_MAX},
     problem::{Problem, ProblemKind},
-    range,
+    range, request_headers,
 };
 
 /// The header that reports a hit or a miss (RFC 9211).
@@ -53,7 +53,7 @@ pub(crate) fn response(
     };
     // A 404 takes precedence over conditions, and If-Match over If-None-Match (RFC 9110, section 13.2).
     if request.contains_key(header::IF_MATCH)
-        && let Err(problem) = conditions::check_match(request, version)
+        && let Err(problem) = request_headers::check_match(request, version)
     {
         return Ok(problem.into());
     }
@@ -72,7 +72,7 @@ pub(crate) fn response(
     if !value.header_lines().is_empty() {
         append_kept_headers(outgoing, &value);
     }
-    if request.contains_key(header::IF_NONE_MATCH) && conditions::is_not_modified(request, version) {
+    if request.contains_key(header::IF_NONE_MATCH) && request_headers::is_not_modified(request, version) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         return Ok(response);
     }

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 use super::fill::{self, PresentedTicket};
 use crate::http_api::{
     api::time_remaining,
-    conditions::{Precondition, VersionFilter},
     problem::Problem,
+    request_headers::{Precondition, VersionFilter},
 };
 
 /// The maximum number of attempts for a write whose precondition allows several versions. An attempt fails if another

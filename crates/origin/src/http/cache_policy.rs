@@ -1,0 +1,206 @@
+//! Turns an origin's `Cache-Control` into the caching rules for Larder and its clients (RFC 9111, RFC 5861).
+
+use std::time::{Duration, SystemTime};
+
+use http::{
+    HeaderMap,
+    header::{CACHE_CONTROL, DATE, EXPIRES},
+};
+use httpdate::parse_http_date;
+use larder_core::{Reuse, Value};
+use larder_net::headers::{CacheControl, SECONDS_MAX, age};
+
+/// The caching rules set by a response's `Cache-Control`, `Expires` and `Age` headers.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) struct CachePolicy {
+    /// How long Larder may cache the response, or `None` if the headers don't specify it.
+    ///
+    /// Larder is a shared cache, so `no-store`, `no-cache` and `private` all mean zero. Otherwise this is `s-maxage`,
+    /// `max-age` or `Expires`, in that order of precedence, minus `Age`. An invalid lifetime counts as zero
+    /// (section 4.2.1).
+    pub(super) ttl: Option<Duration>,
+    /// The stale windows and the rules for downstream caches.
+    pub(super) reuse: Reuse,
+    /// The `ttl` before `Age` is taken from it.
+    pub(super) max_age_seconds: Option<u32>,
+}
+
+impl CachePolicy {
+    /// Parses the headers. Returns `None` if both `Cache-Control` and `Expires` are missing.
+    pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
+        if !headers.contains_key(CACHE_CONTROL) && !headers.contains_key(EXPIRES) {
+            return None;
+        }
+        let sent = CacheControl::parse(headers);
+        let (no_store, no_cache) = (sent.no_store || sent.private, sent.no_cache);
+        let max_age = sent.max_age.or_else(|| expires_after(headers).map(Duration::from_secs));
+        let age = age(headers).unwrap_or_default();
+        let remaining = |lifetime: Option<Duration>| match lifetime {
+            _ if no_store || no_cache => Some(Duration::ZERO),
+            lifetime => lifetime.map(|lifetime| lifetime.saturating_sub(age)),
+        };
+        // s-maxage implies proxy-revalidate (section 5.2.2.10). Like most shared caches, we still honor an explicit
+        // stale window.
+        let is_never_stale = no_store || no_cache || sent.must_revalidate || sent.proxy_revalidate;
+        let default_window = sent.s_maxage.map(|_| Duration::ZERO);
+        let stale =
+            |window: Option<Duration>| if is_never_stale { Some(Duration::ZERO) } else { window.or(default_window) };
+        let reuse = Reuse {
+            no_store,
+            // Clients may be browsers or shared caches. The shorter lifetime is safe for both.
+            clients_keep: remaining([max_age, sent.s_maxage].into_iter().flatten().min()),
+            stale_while_revalidate: stale(sent.stale_while_revalidate),
+            stale_if_error: stale(sent.stale_if_error),
+        };
+        let lifetime = if no_store || no_cache { Some(Duration::ZERO) } else { sent.s_maxage.or(max_age) };
+        Some(Self {
+            ttl: remaining(lifetime),
+            reuse,
+            max_age_seconds: lifetime.and_then(|lifetime| lifetime.as_secs().try_into().ok()),
+        })
+    }
+
+    /// Returns the rules for `cached` after a 304 with these headers. What it does not repeat still holds (section
+    /// 4.3.4).
+    pub(super) fn after_revalidation(cached: &Value, headers: &HeaderMap) -> Self {
+        let (sent, max_age_seconds) = (Self::from_headers(headers).unwrap_or_default(), cached.max_age_seconds());
+        let remaining =
+            |seconds| Duration::from_secs(u64::from(seconds)).saturating_sub(age(headers).unwrap_or_default());
+        let stored = Self { ttl: max_age_seconds.map(remaining), reuse: cached.reuse(), max_age_seconds };
+        match (headers.contains_key(CACHE_CONTROL), sent.ttl) {
+            (true, Some(_)) => sent,
+            (true, None) => Self { reuse: sent.reuse, ..stored },
+            // `Expires` alone must not outrank a stored `max-age`.
+            (false, expires) => Self { ttl: stored.ttl.into_iter().chain(expires).min(), ..stored },
+        }
+    }
+}
+
+/// Returns the lifetime set by `Expires`, in seconds. It is relative to the response's `Date`, because the origin's
+/// clock may differ from ours. An invalid date, such as `0` or `-1`, means already expired (section 5.3).
+fn expires_after(headers: &HeaderMap) -> Option<u64> {
+    // Date libraries often write `+0000` or `UTC` instead of `GMT`.
+    let date = |value: &http::HeaderValue| {
+        parse_http_date(&value.to_str().ok()?.replace("+0000", "GMT").replace("UTC", "GMT")).ok()
+    };
+    let Some(expires) = date(headers.get(EXPIRES)?) else { return Some(0) };
+    #[expect(clippy::disallowed_methods, reason = "a real server's date can only be compared with the real time")]
+    let sent = headers.get(DATE).and_then(date).unwrap_or_else(SystemTime::now);
+    Some(expires.duration_since(sent).map_or(0, |lifetime| lifetime.as_secs().min(SECONDS_MAX)))
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{HeaderValue, header::AGE};
+
+    use super::*;
+
+    fn policy(lines: &[&'static str], age: Option<&'static str>) -> Option<CachePolicy> {
+        let mut headers = HeaderMap::new();
+        for line in lines {
+            headers.append(CACHE_CONTROL, HeaderValue::from_static(line));
+        }
+        if let Some(age) = age {
+            headers.insert(AGE, HeaderValue::from_static(age));
+        }
+        CachePolicy::from_headers(&headers)
+    }
+
+    fn ttl_secs(lines: &[&'static str], age: Option<&'static str>) -> Option<u64> {
+        Some(policy(lines, age)?.ttl?.as_secs())
+    }
+
+    fn reuse(line: &'static str) -> Reuse {
+        policy(&[line], Some("5")).unwrap().reuse
+    }
+
+    #[test]
+    fn ttl_is_unset_without_a_lifetime_directive() {
+        assert_eq!(ttl_secs(&[], None), None);
+        assert_eq!(ttl_secs(&["", " , ,", "public, must-revalidate, stale-if-error=9"], Some("5")), None);
+    }
+
+    #[test]
+    fn age_is_subtracted_from_max_age() {
+        assert_eq!(ttl_secs(&["max-age=60"], None), Some(60));
+        assert_eq!(ttl_secs(&["public ,\tMax-Age = \"60\" "], None), Some(60));
+        assert_eq!(ttl_secs(&["max-age=60"], Some("25")), Some(35));
+        assert_eq!(ttl_secs(&["max-age=60"], Some("61")), Some(0));
+        assert_eq!(ttl_secs(&["max-age=60"], Some("soon")), Some(60));
+        assert_eq!(ttl_secs(&["max-age=0"], None), Some(0));
+    }
+
+    #[test]
+    fn s_maxage_overrides_max_age_in_any_order() {
+        assert_eq!(ttl_secs(&["s-maxage=7, max-age=60"], None), Some(7));
+        assert_eq!(ttl_secs(&["max-age=60", "s-maxage=7"], None), Some(7));
+    }
+
+    #[test]
+    fn uncacheable_response_has_zero_ttl_despite_max_age() {
+        for line in ["no-store", "max-age=60, NO-STORE", "no-cache, max-age=60", "private, max-age=60"] {
+            assert_eq!(ttl_secs(&[line], None), Some(0), "{line}");
+        }
+        assert_eq!(ttl_secs(&["max-age=60", "private=\"set-cookie\""], None), Some(0));
+    }
+
+    #[test]
+    fn invalid_number_is_zero_and_large_number_is_clamped() {
+        for line in ["max-age", "max-age=", "max-age=-1", "max-age=+1", "max-age=1.5", "max-age=\"", "max-age=x"] {
+            assert_eq!(ttl_secs(&[line], None), Some(0), "{line}");
+        }
+        assert_eq!(ttl_secs(&["max-age=99999999999999999999999"], None), Some(SECONDS_MAX));
+    }
+
+    #[test]
+    fn shortest_of_repeated_lifetimes_and_first_of_repeated_ages_count() {
+        assert_eq!(ttl_secs(&["max-age=60, max-age=5", "max-age=30"], None), Some(5));
+        assert_eq!(ttl_secs(&["max-age=60"], Some("25, 40")), Some(35));
+    }
+
+    #[test]
+    fn wrong_separator_hides_no_prohibition_and_adds_none() {
+        for line in ["Private; max-age=60", "no-store no-cache", "max-age=60, public;no-cache", "max-age=60; private"] {
+            assert_eq!((ttl_secs(&[line], None), reuse(line).no_store), (Some(0), true), "{line}");
+        }
+        assert_eq!(ttl_secs(&["public; max-age=60"], None), None);
+    }
+
+    #[test]
+    fn quoted_comma_does_not_end_a_directive() {
+        assert_eq!(ttl_secs(&[r#"ext="a, no-store, \", max-age=1", max-age=9"#], None), Some(9));
+    }
+
+    #[test]
+    fn clients_get_the_shortest_lifetime() {
+        for (line, seconds) in [
+            ("public", None),
+            ("max-age=60", Some(55)),
+            ("max-age=60, s-maxage=7", Some(2)),
+            ("max-age=7, s-maxage=60", Some(2)),
+            ("max-age=60, no-cache", Some(0)),
+            ("max-age=60, private", Some(0)),
+        ] {
+            assert_eq!(reuse(line).clients_keep.map(|keep| keep.as_secs()), seconds, "{line}");
+            assert_eq!(reuse(line).no_store, line.contains("private"), "{line}");
+        }
+        assert!(reuse("No-Store").no_store);
+    }
+
+    #[test]
+    fn explicit_stale_windows_apply_unless_revalidation_is_required() {
+        let windows = |line| {
+            let Reuse { stale_while_revalidate, stale_if_error, .. } = reuse(line);
+            (stale_while_revalidate.map(|window| window.as_secs()), stale_if_error.map(|window| window.as_secs()))
+        };
+        assert_eq!(windows("max-age=60"), (None, None));
+        assert_eq!(windows("max-age=60, stale-while-revalidate=9"), (Some(9), None));
+        assert_eq!(windows("max-age=60, Stale-If-Error=\"8\", stale-while-revalidate=9"), (Some(9), Some(8)));
+        assert_eq!(windows("s-maxage=60"), (Some(0), Some(0)));
+        assert_eq!(windows("s-maxage=60, stale-while-revalidate=9"), (Some(9), Some(0)));
+        for forbids in ["must-revalidate", "Proxy-Revalidate", "no-cache", "private", "no-store"] {
+            let line = format!("max-age=60, {forbids}, stale-while-revalidate=9, stale-if-error=9");
+            assert_eq!(windows(line.leak()), (Some(0), Some(0)), "{forbids}");
+        }
+    }
+}
