@@ -27,6 +27,7 @@ mod identity;
 mod locks;
 mod message;
 mod node;
+mod origin;
 mod ownership;
 pub mod placement;
 mod ports;

@@ -128,7 +128,10 @@ impl Peer {
         admitted.sent = Some(self.now());
         let result = self.client.write(request).await;
         admitted.finish(result.as_ref().err(), self.now());
-        result
+        result.map_err(|error| match error {
+            PeerError::Remote(error) => PeerError::Remote(error.decode_refusal()),
+            error => error,
+        })
     }
 
     /// Sends a get request and waits for the response.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::load_lock::LoadLock;
-use crate::{Error, ErrorKind, store::Policy};
+use super::LoadLock;
+use crate::{Error, ErrorKind, origin::OriginLimits, store::Policy};
 
 /// The maximum `hot_lease`. It bounds how stale a hot copy can be while the owner is unreachable.
 pub const HOT_LEASE_MAX: Duration = Duration::from_secs(60);
@@ -144,5 +144,17 @@ impl GroupConfig {
                 format!("{name} can't change while the group is open: restart the node"),
             ))
         })
+    }
+
+    #[inline]
+    pub(super) fn origin_limits(&self) -> OriginLimits {
+        let Self { hard_timeout, negative_ttl, value_len_max, origin_concurrency, origin_budget, .. } = *self;
+        OriginLimits {
+            hard_timeout,
+            negative_ttl,
+            value_len_max,
+            concurrency: origin_concurrency,
+            budget: origin_budget,
+        }
     }
 }

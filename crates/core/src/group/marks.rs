@@ -25,10 +25,12 @@ use std::{
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Group, GroupInner, TIMEOUT_MAX};
+use super::{Group, GroupHost, TIMEOUT_MAX, cache::LocalCache};
 use crate::{
     Error, ErrorKind, Peer, View,
+    cluster::Cluster,
     message::{MARKS_MAX, PeerError, SlotCall, SlotReply},
+    ownership::Authority,
     store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag},
     types::HybridTime,
 };
@@ -45,19 +47,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before retrying members that did not reply. Jitter shortens it by up to half.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
-/// A group's bookkeeping for invalidation marks. The marks themselves are in the store.
-#[derive(Default)]
-pub(super) struct MarkState {
-    /// Whether the group has fetched the marks of the members that existed when it was opened.
-    is_synced: AtomicBool,
-    /// Incremented each time marks are raised on this node.
-    epoch: AtomicU64,
-}
-
 /// Which members must report their clocks before an attempt invalidates anything. In both cases the caller sees success
 /// only when all members have responded.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MarkQuorum {
+pub(super) enum MarkQuorum {
     /// Invalidate on whichever members respond. Used first, so that a dead member cannot keep stale values alive on the
     /// others.
     Any,
@@ -70,7 +63,7 @@ pub(crate) enum MarkQuorum {
 struct UnresponsiveMember(Arc<str>);
 
 /// Returns the distinct marks that `tags` hash to.
-pub(crate) fn marks_for_tags<T: AsRef<[u8]>>(tags: &[T]) -> Vec<Mark> {
+pub(super) fn marks_for_tags<T: AsRef<[u8]>>(tags: &[T]) -> Vec<Mark> {
     let tags: BTreeSet<Tag> = tags.iter().map(|tag| Tag::of(tag.as_ref())).collect();
     tags.into_iter().map(Mark::Tag).collect()
 }
@@ -87,7 +80,7 @@ impl Group {
             let message = format!("{} tags in one request: the limit is {MARKS_AT_ONCE_MAX}", tags.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        self.invalidate_marks(&marks_for_tags(tags), timeout).await
+        self.0.marks.invalidate(&marks_for_tags(tags), timeout).await
     }
 
     /// Invalidates every cached value of the group, on all nodes. The origin is not modified.
@@ -96,17 +89,40 @@ impl Group {
     ///
     /// As for [`invalidate_tags`](Self::invalidate_tags).
     pub async fn invalidate_all(&self, timeout: Duration) -> Result<(), Error> {
-        self.invalidate_marks(&[Mark::All], timeout).await
+        self.0.marks.invalidate(&[Mark::All], timeout).await
+    }
+}
+
+/// Raises a group's invalidation marks, and exchanges them with peers. The marks themselves are in the store.
+pub(crate) struct GroupMarks {
+    cluster: Arc<Cluster>,
+    authority: Arc<Authority>,
+    cache: Arc<LocalCache>,
+    /// Whether the group has fetched the marks of the members that existed when it was opened.
+    is_synced: AtomicBool,
+    /// Incremented each time marks are raised on this node.
+    epoch: AtomicU64,
+}
+
+impl GroupMarks {
+    pub(super) fn new(host: &GroupHost, cache: &Arc<LocalCache>) -> Self {
+        Self {
+            cluster: host.cluster.clone(),
+            authority: host.authority.clone(),
+            cache: cache.clone(),
+            is_synced: AtomicBool::default(),
+            epoch: AtomicU64::default(),
+        }
     }
 
-    async fn invalidate_marks(&self, marks: &[Mark], timeout: Duration) -> Result<(), Error> {
-        self.0.cluster.check_running()?;
+    async fn invalidate(&self, marks: &[Mark], timeout: Duration) -> Result<(), Error> {
+        self.cluster.check_running()?;
         let (deadline, mut quorum) = (Instant::now() + timeout.min(TIMEOUT_MAX), MarkQuorum::Any);
         loop {
-            match self.try_invalidate_marks(mem::replace(&mut quorum, MarkQuorum::All), marks, deadline).await {
+            match self.try_invalidate(mem::replace(&mut quorum, MarkQuorum::All), marks, deadline).await {
                 // Retry, since the unresponsive node may soon be removed from the view.
                 Err(error) if !error.is_invalid() && Instant::now() + RETRY_BACKOFF < deadline => {
-                    self.back_off_mark_retry().await;
+                    self.back_off().await;
                 }
                 done => return done,
             }
@@ -114,7 +130,7 @@ impl Group {
     }
 
     /// Makes one attempt to invalidate tags or the whole group.
-    pub(crate) async fn try_invalidate_marks(
+    pub(super) async fn try_invalidate(
         &self,
         quorum: MarkQuorum,
         marks: &[Mark],
@@ -123,14 +139,14 @@ impl Group {
         if marks.is_empty() {
             return Ok(());
         }
-        if !self.0.cluster.can_broadcast_marks() {
+        if !self.cluster.can_broadcast_marks() {
             let message = "tags and whole groups can't be invalidated over the HTTP peer transport: \
                            invalidate keys, or set node.transport to \"grpc\"";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let message = match self.raise_marks_on_all_members(quorum, marks, deadline).await {
+        let message = match self.raise_on_all_members(quorum, marks, deadline).await {
             Ok(()) => return Ok(()),
-            Err(UnresponsiveMember(unheard)) if unheard == *self.0.cluster.name() => {
+            Err(UnresponsiveMember(unheard)) if unheard == *self.cluster.name() => {
                 "the registry did not confirm this node's member list, so other nodes may still cache the values: \
                  try again, or on another node"
                     .to_owned()
@@ -143,7 +159,7 @@ impl Group {
     }
 
     /// Invalidates the tags or group that `marks` stand for on every member, including this node.
-    async fn raise_marks_on_all_members(
+    async fn raise_on_all_members(
         &self,
         quorum: MarkQuorum,
         marks: &[Mark],
@@ -151,31 +167,25 @@ impl Group {
     ) -> Result<(), UnresponsiveMember> {
         let is_first = quorum == MarkQuorum::Any;
         // A joining node that has already fetched past invalidations would miss this one. Retry once it is a member.
-        if let Some(joiner) = self.0.cluster.pending_joiner().filter(|_| !is_first) {
+        if let Some(joiner) = self.cluster.pending_joiner().filter(|_| !is_first) {
             return Err(UnresponsiveMember(joiner));
         }
         // Reserve half the time for raising the marks, in case a member does not respond.
         let clock_deadline =
             if is_first { deadline - deadline.saturating_duration_since(Instant::now()) / 2 } else { deadline };
-        let (view, started_at) = (self.0.cluster.view(), self.now());
-        let clocks = self
-            .broadcast(
-                &view,
-                clock_deadline,
-                || SlotCall::Clock,
-                |reply| match reply {
-                    SlotReply::Clock { reading } => self.0.cluster.identity().observe(reading).is_ok(),
-                    _ => false,
-                },
-            )
-            .await;
+        let (view, started_at) = (self.cluster.view(), self.cache.now());
+        let observe = |reply| match reply {
+            SlotReply::Clock { reading } => self.cluster.identity().observe(reading).is_ok(),
+            _ => false,
+        };
+        let clocks = self.broadcast(&view, clock_deadline, || SlotCall::Clock, observe).await;
         if !is_first && clocks.is_err() {
             return clocks;
         }
         // This timestamp is later than the start of every load so far, on any member.
-        let to = self.0.cluster.next_version().reading();
-        self.raise_local_marks(marks.iter().map(|mark| (*mark, to)));
-        let call = || SlotCall::Raise { group: self.name().clone(), marks: marks.to_vec(), to };
+        let to = self.cluster.next_version().reading();
+        self.raise_locally(marks.iter().map(|mark| (*mark, to)));
+        let call = || SlotCall::Raise { group: self.cache.name().clone(), marks: marks.to_vec(), to };
         let raise = || self.broadcast(&view, deadline, call, |reply| matches!(reply, SlotReply::Raised { .. }));
         let mut raised = raise().await;
         if let Some((removed, left)) = self.removed_owner() {
@@ -185,39 +195,44 @@ impl Group {
             }
         }
         // Members that still wait for a removed owner do not confirm. A new attempt would empty their caches again.
-        while self.is_strong()
+        while self.cache.is_strong()
             && raised.is_err()
             && clocks.is_ok()
-            && self.0.cluster.view().number() == view.number()
+            && self.cluster.view().number() == view.number()
             && Instant::now() + RETRY_BACKOFF < deadline
         {
-            self.back_off_mark_retry().await;
+            self.back_off().await;
             raised = raise().await;
         }
         raised.and(clocks)?;
         let confirmed = async {
-            self.0.authority.confirm_view(started_at).await;
-            self.0.authority.outwait_predecessors().await;
+            self.authority.confirm_view(started_at).await;
+            self.authority.outwait_predecessors().await;
         };
-        if self.is_strong() && timeout_at(deadline, confirmed).await.is_err() {
-            return Err(UnresponsiveMember(self.0.cluster.name().clone()));
+        if self.cache.is_strong() && timeout_at(deadline, confirmed).await.is_err() {
+            return Err(UnresponsiveMember(self.cluster.name().clone()));
         }
         // A member that joined meanwhile may have fetched the old marks and received entries that are now invalid.
         let is_new = |peer: &&Arc<Peer>| view.peer(&peer.member().name).is_none();
-        let newcomer = self.0.cluster.view().peers().find(is_new).map(|peer| peer.member().name.clone());
-        newcomer.or_else(|| self.0.cluster.pending_joiner()).map_or(Ok(()), |name| Err(UnresponsiveMember(name)))
+        let newcomer = self.cluster.view().peers().find(is_new).map(|peer| peer.member().name.clone());
+        newcomer.or_else(|| self.cluster.pending_joiner()).map_or(Ok(()), |name| Err(UnresponsiveMember(name)))
     }
 
     /// In a strong group, returns a removed member that may still serve its keys, and for how long. No invalidation
     /// reaches it, so none may be acknowledged meanwhile.
     fn removed_owner(&self) -> Option<(Arc<str>, Duration)> {
-        self.is_strong().then(|| self.0.authority.removed_member_with_proof()).flatten()
+        self.cache.is_strong().then(|| self.authority.removed_member_with_proof()).flatten()
     }
 
     /// Raises marks for a peer's invalidation, and confirms it. The peer may have started too recently to know of a
     /// [removed owner](Self::removed_owner).
+    ///
+    /// Returns the highest mark that was already at or above `to`, which older Larder versions use to retry with a
+    /// greater timestamp.
     pub(crate) fn confirm_invalidation(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
-        let known = self.handle_raise_marks(marks, to)?;
+        // Advance the clock first, so that new loads start after the mark.
+        self.cluster.identity().observe(to)?;
+        let known = self.raise_locally(marks.iter().map(|mark| (*mark, to)));
         let Some((removed, _)) = self.removed_owner() else { return Ok(known) };
         Err(Error::new(ErrorKind::Indeterminate, format!("removed node {removed:?} may still serve its keys")))
     }
@@ -234,7 +249,7 @@ impl Group {
         let replies = stream::iter(members).map(|member| {
             let call = call();
             async move {
-                let reply = self.0.cluster.call_peer(&member, call, deadline.min(Instant::now() + CALL_TIMEOUT)).await;
+                let reply = self.cluster.call_peer(&member, call, deadline.min(Instant::now() + CALL_TIMEOUT)).await;
                 (member, reply)
             }
         });
@@ -254,14 +269,6 @@ impl Group {
         unheard.map_or(Ok(()), |member| Err(UnresponsiveMember(member)))
     }
 
-    /// Raises marks at a peer's request. Returns the highest mark that was already at or above `to`, which older Larder
-    /// versions use to retry with a greater timestamp.
-    fn handle_raise_marks(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
-        // Advance the clock first, so that new loads start after the mark.
-        self.0.cluster.identity().observe(to)?;
-        Ok(self.raise_local_marks(marks.iter().map(|mark| (*mark, to))))
-    }
-
     /// Raises local marks to times that this node's clock must have passed. Loads in flight continue, but a get that
     /// starts after the acknowledgement never sees an older value:
     ///
@@ -272,24 +279,24 @@ impl Group {
     ///
     /// A sealed load's value is still cached if it lacks the tag. "Not found" has no tags to check, so it is not
     /// cached.
-    fn raise_local_marks(&self, mut marks: impl Iterator<Item = (Mark, HybridTime)> + Clone) -> HybridTime {
-        let GroupInner { store, loads, mark_state, .. } = &*self.0;
-        mark_state.epoch.fetch_add(1, Ordering::AcqRel);
-        let known = marks.clone().filter_map(|(mark, to)| store.raise_mark(mark, to).err()).max();
-        loads.seal_all();
-        self.0.substitutes.seal_all();
+    fn raise_locally(&self, mut marks: impl Iterator<Item = (Mark, HybridTime)> + Clone) -> HybridTime {
+        self.epoch.fetch_add(1, Ordering::AcqRel);
+        let known = marks.clone().filter_map(|(mark, to)| self.cache.store().raise_mark(mark, to).err()).max();
+        self.cache.loads().seal_all();
+        self.cache.substitutes().seal_all();
         if marks.any(|(mark, _)| mark == Mark::All) {
             // No open ticket can be redeemed any more, so do not let its waiters wait for that.
-            self.close_tickets(|_| true);
+            self.cache.close_tickets(|_| true);
         }
-        self.0.stats.invalidations.add(1);
+        self.cache.stats().invalidations.add(1);
         known.unwrap_or_default()
     }
 
     /// Counts the tag and group invalidations on this node. If the count changes during a request to a peer, the
     /// response is not cached. Its age is only an estimate, so it could wrongly look newer than the invalidation.
-    pub(super) fn mark_epoch(&self) -> u64 {
-        self.0.mark_state.epoch.load(Ordering::Acquire)
+    #[inline]
+    pub(super) fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Acquire)
     }
 
     /// Returns the group's mark and those of the tags from number `first` on that fit into a message, and the number at
@@ -300,7 +307,7 @@ impl Group {
             if page.len() + NAMES_PER_NUMBER_MAX > MARKS_MAX {
                 return (page, Some(number.number()));
             }
-            page.extend(self.0.store.marks_under(number));
+            page.extend(self.cache.store().marks_under(number));
         }
         (page, None)
     }
@@ -312,41 +319,42 @@ impl Group {
     }
 
     fn raised_mark(&self, mark: Mark) -> Option<(Mark, HybridTime)> {
-        Some((mark, self.0.store.mark(mark))).filter(|(_, to)| *to != HybridTime::default())
+        Some((mark, self.cache.store().mark(mark))).filter(|(_, to)| *to != HybridTime::default())
     }
 
     /// Raises those of a peer's marks that are news to this node.
-    fn merge_marks(&self, marks: &[(Mark, HybridTime)]) -> Result<(), Error> {
-        let news: Vec<_> = marks.iter().copied().filter(|(mark, to)| !self.0.store.has_mark(*mark, *to)).collect();
+    fn merge(&self, marks: &[(Mark, HybridTime)]) -> Result<(), Error> {
+        let news: Vec<_> =
+            marks.iter().copied().filter(|(mark, to)| !self.cache.store().has_mark(*mark, *to)).collect();
         if let Some(latest) = news.iter().map(|(_, to)| *to).max() {
-            self.0.cluster.identity().observe(latest)?;
-            self.raise_local_marks(news.into_iter());
+            self.cluster.identity().observe(latest)?;
+            self.raise_locally(news.into_iter());
         }
         Ok(())
     }
 
     /// Merges a page of a peer's marks and returns a page of this node's.
-    pub(crate) fn exchange_marks(&self, marks: &[(Mark, HybridTime)], page: Option<u16>) -> Result<SlotReply, Error> {
-        self.merge_marks(marks)?;
+    pub(crate) fn exchange(&self, marks: &[(Mark, HybridTime)], page: Option<u16>) -> Result<SlotReply, Error> {
+        self.merge(marks)?;
         let (marks, next_page) = page.map_or_else(|| (self.marks_by_number(), None), |first| self.mark_page(first));
         Ok(SlotReply::Marks { marks, next_page })
     }
 
     /// Returns whether the group has learned of the invalidations on the other members. A joining node must not serve
     /// before then (T2).
-    pub(crate) fn has_synced_marks(&self) -> bool {
-        self.0.mark_state.is_synced.load(Ordering::Acquire)
+    pub(crate) fn is_synced(&self) -> bool {
+        self.is_synced.load(Ordering::Acquire)
     }
 
     /// Exchanges all marks with `member`. Returns whether that succeeded.
-    pub(crate) async fn exchange_marks_with(&self, member: &str) -> bool {
+    pub(crate) async fn exchange_with(&self, member: &str) -> bool {
         let (mut ours, mut theirs) = (0, 0);
         while ours < TAG_COUNT || theirs < TAG_COUNT {
             let (marks, our_next_page) = self.mark_page(ours);
-            let call = SlotCall::Marks { group: self.name().clone(), marks, page: Some(theirs) };
-            match self.0.cluster.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
+            let call = SlotCall::Marks { group: self.cache.name().clone(), marks, page: Some(theirs) };
+            match self.cluster.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
                 Ok(SlotReply::Marks { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
-                    if self.merge_marks(&marks).is_err() {
+                    if self.merge(&marks).is_err() {
                         return false;
                     }
                     (ours, theirs) = (our_next_page.unwrap_or(TAG_COUNT), next_page.unwrap_or(TAG_COUNT));
@@ -360,11 +368,12 @@ impl Group {
     }
 
     /// Sleeps before a retry, with jitter so that nodes waiting for the same member do not retry in lockstep.
-    pub(crate) async fn back_off_mark_retry(&self) {
-        sleep(RETRY_BACKOFF.mul_f64(self.0.cluster.with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
+    pub(crate) async fn back_off(&self) {
+        sleep(RETRY_BACKOFF.mul_f64(self.cluster.with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
     }
 
-    pub(crate) fn set_marks_synced(&self) {
-        self.0.mark_state.is_synced.store(true, Ordering::Release);
+    /// Records that the marks have been exchanged with the members that existed when the group was opened.
+    pub(crate) fn finish_sync(&self) {
+        self.is_synced.store(true, Ordering::Release);
     }
 }

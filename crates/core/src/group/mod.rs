@@ -7,26 +7,26 @@
 //! linearizable, and fails a request rather than risk a stale value. Codes such as (G6) name rules in
 //! `docs/internals/protocol.md`.
 //!
-//! To follow the code, read `load` in `load.rs`, `write_queued` in `owner_write.rs`, and the top of `admission/mod.rs`.
+//! To follow the code, read `load` in `read/load.rs`, `write_queued` in `write/owner.rs`, and `admission/mod.rs`.
 //!
 //! # A get that misses
 //!
-//! 1. [`Group::get`] finds nothing in the local store, and joins or starts the key's flight (`get.rs`).
-//! 2. If a peer owns the key, the flight sends it a request (`remote_get.rs`, received in `serve.rs`). If that peer is
+//! 1. [`Group::get`] finds nothing in the local store, and joins or starts the key's flight (`read/mod.rs`).
+//! 2. If a peer owns the key, the flight sends it a request (`read/remote_get.rs`, `read/serve.rs`). If that peer is
 //!    unreachable, the next member in line loads the key as a *stand-in*. Strong groups and groups without an origin
 //!    fail instead.
 //! 3. On the owner, the flight waits for *admission*: may this node answer for the slot? It then tries the store again,
-//!    unflushed write-behind records, the slot's previous owner, and finally the origin (`load.rs`).
+//!    unflushed write-behind records, the slot's previous owner, and finally the origin (`read/load.rs`).
 //! 4. A final check caches the value if the flight is still attached, and all waiters get the result.
 //!
 //! # A put
 //!
-//! 1. [`Group::put`] sends the write to the owner (`write.rs`). Deletes and invalidations take the same path.
+//! 1. [`Group::put`] sends the write to the owner (`write/mod.rs`). Deletes and invalidations take the same path.
 //! 2. The owner waits for admission, detaches the key's flight and *guards* the key, so that no load starts until the
-//!    write ends. Writes of one key run in order (`owner_write.rs`).
+//!    write ends. Writes of one key run in order (`write/owner.rs`).
 //! 3. It checks the write's condition. A write-through group then writes to the origin, and a write-behind group to
-//!    its journal and to a *replica* in a peer's journal (`behind.rs`). Other groups write only to the cache.
-//! 4. It revokes the key's hot copies, or waits until their leases expire (`revoke.rs`).
+//!    its journal and to a *replica* in a peer's journal (`write/behind.rs`). Other groups write only to the cache.
+//! 4. It revokes the key's hot copies, or waits until their leases expire (`hot/`).
 //! 5. A final check confirms that it still owns the key. It updates the store and acknowledges the write.
 //!
 //! A write that has nothing to wait for does steps 2 to 5 under one lock (`try_commit_unqueued`).
@@ -34,7 +34,7 @@
 //! # When the owner changes
 //!
 //! Both nodes detach the slot's flights. The new owner *claims* the slot from the previous owner, which stops serving
-//! it and *releases* it together with its leases and guards (`inherited.rs`). Cached entries follow (`handoff.rs`).
+//! it and *releases* it together with its leases and guards (`write_state/`). Cached entries follow (`handoff/`).
 //!
 //! | Request | What happens |
 //! |---|---|
@@ -50,113 +50,99 @@
 //! [`ErrorKind::Indeterminate`]. Strong groups are stricter with gets: a node that cannot prove that it owns the key
 //! fails them with [`ErrorKind::NoAuthority`].
 //!
-//! # Other files
+//! # Parts
 //!
-//! `marks.rs` invalidates tags and whole groups. `origin*.rs`, `circuit_breaker.rs` and `load_lock.rs` protect the
-//! origin from overload. `demand.rs` and `leases.rs` choose and track hot copies. `fill/` lets callers
-//! load the keys of a group without an origin. `nested.rs` lets a loader use the cache, and `unreadable.rs` replaces the
-//! values of another release. `events.rs` reports loads and removals to subscribers. `hot_keys.rs`
-//! and `curve.rs` tell operators which keys are popular and what more memory would gain. `traces.rs` has the spans.
+//! [`Group`] runs the gets (`read/`), the writes (`write/`) and the callers' side of fills (`fill/`). Its state is in
+//! parts, each of which holds only parts that are listed before it.
+//!
+//! | Part | Where | Responsibility |
+//! |---|---|---|
+//! | `LocalCache` | `cache/` | the settings, the store, the flights and the open fill tickets |
+//! | `OriginCalls` | `origin_calls.rs` | permits for the origin, and loads from it |
+//! | `GroupJournal` | `journal/` | unflushed write-behind records |
+//! | `GroupMarks` | `marks.rs` | invalidation of tags and of the whole group |
+//! | `GroupHandoff` | `handoff/` | entries that move with a slot, and tombstones |
+//! | `WriteState` | `write_state/` | inherited guards, idempotency results and uncacheable keys |
+//! | `GroupAdmission` | `admission/` | whether this node may answer for a slot |
+//! | `HotCopies` | `hot/` | leases on popular keys, and their revocation |
+//! | `TicketIssuer`, `ClosureLoads` | `fill/` | loads by callers, in a group without an origin |
+//! | `LoadLocks` | `read/load_lock.rs` | one load of a key while nodes disagree about its owner |
+//! | `FeedState` | `feed/` | who listens to the origin's change feed |
+//! | `HotKeyTracker`, `CurveCounters`, `GroupSpans` | `insight/` | reports for operators |
 
 mod admission;
 mod answer;
-mod batch_load;
-mod behind;
-mod circuit_breaker;
-mod closing;
+mod cache;
 mod config;
-mod curve;
-mod demand;
-mod events;
 mod feed;
 mod fill;
-mod get;
 mod handoff;
-mod handoff_relay;
-mod hot_keys;
-mod idempotency;
-mod inherited;
-mod inspect;
-mod jitter;
+mod hot;
+mod insight;
 pub(crate) mod journal;
-mod leases;
-mod load;
-mod load_lock;
 mod marks;
-mod nested;
-mod no_origin;
-mod origin;
-mod origin_limiter;
-mod origin_log;
-mod origin_queue;
-mod owner_write;
-mod peek;
+mod origin_calls;
+mod read;
 pub(crate) mod registry;
-mod remote_get;
-mod retention;
-mod revoke;
-mod serve;
-mod settings;
 #[cfg(test)]
 mod tests;
-mod tombstones;
-mod traces;
-mod uncacheable;
-mod unreadable;
-mod wait;
-mod weak;
 mod write;
+mod write_state;
 
 use std::{
     any::Any,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
-pub(crate) use self::marks::{MarkQuorum, marks_for_tags};
+#[doc(hidden)]
+pub use self::read::IsReadable;
 use self::{
-    answer::FetchedValue, curve::CurveCounters, demand::HotKeySketch, events::EventSource, feed::state::FeedState,
-    fill::Fills, hot_keys::HotKeyTracker, idempotency::IdempotencyCache, inherited::InheritedGuards, jitter::Jitter,
-    leases::LeaseTable, load_lock::LoadLocks, marks::MarkState, origin::Origin, settings::LiveConfig,
-    tombstones::Tombstones, uncacheable::UncacheableKeys,
+    admission::GroupAdmission,
+    answer::FetchedValue,
+    cache::LocalCache,
+    feed::FeedState,
+    fill::{Fills, TicketIssuer},
+    handoff::GroupHandoff,
+    hot::HotCopies,
+    insight::{CurveCounters, GroupSpans, HotKeyTracker},
+    journal::GroupJournal,
+    marks::GroupMarks,
+    origin_calls::OriginCalls,
+    read::LoadLocks,
+    write_state::WriteState,
+};
+pub use self::{
+    answer::{Answer, Outcome},
+    config::{Consistency, GroupConfig, HOT_LEASE_MAX},
+    fill::{FILL_TIME_MAX, Fill, FillTicket, check_fill_time},
+    insight::{CurvePoint, EVENTS_MAX, Event, GroupEvents, HOT_KEYS_MAX, HotKey, MissRatioCurve},
+    marks::MARKS_AT_ONCE_MAX,
+    read::LoadLock,
+    write::{INVALIDATE_MANY_MAX, WriteOptions},
 };
 pub(crate) use self::{
+    handoff::HandoffItem,
     journal::{CoverageLease, RecordDurability, Records, Replicas, unconfirmed_replica_error},
     marks::FAN_OUT_MAX,
     registry::{GroupRegistry, unknown_group_error},
+    write::GroupWriteMode,
 };
-
-pub use crate::message::{TicketCall, TicketOp};
+pub use crate::message::{TIMEOUT_MAX, TicketCall, TicketOp};
 use crate::{
     Error, ErrorKind, Key, Loader, Locks, Moment, View,
-    cluster::{Cluster, KeyRoute},
-    flight::{Flights, JoinOutcome, Leader, WaitError, Waiter},
+    cluster::Cluster,
+    flight::{JoinOutcome, Leader, WaitError, Waiter},
+    origin::Origin,
     ownership::{Authority, SlotGate, SlotOwnership},
     placement::Slot,
-    stats::{Counter, GroupStats, LoadErrorKind},
-    store::{MemoryStore, StoreConfig, StoreStats},
+    stats::{Counter, GroupStats},
+    store::StoreStats,
     trace::Tracer,
-    types::HybridTime,
 };
-pub use answer::{Answer, Outcome};
-pub use config::{Consistency, GroupConfig, HOT_LEASE_MAX};
-pub use curve::{CurvePoint, MissRatioCurve};
-pub use events::{EVENTS_MAX, Event, GroupEvents};
-pub use fill::{FILL_TIME_MAX, Fill, FillTicket, check_fill_time};
-pub(crate) use handoff::HandoffItem;
-pub use hot_keys::{HOT_KEYS_MAX, HotKey};
-pub use load_lock::LoadLock;
-pub use marks::MARKS_AT_ONCE_MAX;
-#[doc(hidden)]
-pub use unreadable::IsReadable;
-pub(crate) use weak::WeakGroup;
-pub(crate) use write::GroupWriteMode;
-pub use write::{INVALIDATE_MANY_MAX, WriteOptions};
 
 /// The timeout of a get whose caller does not specify one.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-/// The maximum timeout of a request.
-pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The time that a request needs besides a call of the origin.
 const ROUTING_TIME: Duration = Duration::from_secs(1);
@@ -189,48 +175,29 @@ pub(crate) struct GroupHost {
 }
 
 struct GroupInner {
-    name: Arc<str>,
-    is_strong: bool,
     default_timeout: Duration,
-    settings: LiveConfig,
-    cluster: Arc<Cluster>,
-    ownership: Arc<SlotOwnership>,
-    authority: Arc<Authority>,
-    gate: Arc<SlotGate>,
-    host: Box<dyn Any + Send + Sync>,
-    store: MemoryStore,
-    origin: Option<Origin>,
-    /// The journal, if the group uses write-behind.
-    replicas: Option<Arc<dyn Replicas>>,
-    /// Flights to the origin, shared by all callers that miss the same key on this node.
-    loads: Flights<FlightResult>,
-    /// Flights to peers. Callers can join only until the request is sent (G2).
-    remote_gets: Flights<FlightResult>,
-    /// Loads in place of values that this node can't decode, by their versions (G7).
-    substitutes: Flights<Result<FetchedValue, Error>>,
-    undecodable: Counter,
-    /// Fill tickets, if the group has no origin.
-    fills: Option<Fills>,
     /// Whether puts may change the cache without reaching the origin.
     is_cache_aside: bool,
-    events: EventSource,
-    stats: GroupStats,
-    tracer: Option<Tracer>,
+    cluster: Arc<Cluster>,
+    gate: Arc<SlotGate>,
+    host: Box<dyn Any + Send + Sync>,
+    cache: Arc<LocalCache>,
+    origin: Arc<OriginCalls>,
+    journal: Arc<GroupJournal>,
+    marks: Arc<GroupMarks>,
+    handoff: Arc<GroupHandoff>,
+    write_state: Arc<WriteState>,
+    admission: Arc<GroupAdmission>,
+    hot_copies: HotCopies,
+    issuer: TicketIssuer,
+    load_locks: LoadLocks,
+    feed: FeedState,
     hot_keys: HotKeyTracker,
     curve: CurveCounters,
-    tombstones: Tombstones,
-    /// Tracks how often peers request each key, to decide which keys get hot copies.
-    demand: HotKeySketch,
-    leases: LeaseTable,
-    /// Keys whose loads and writes must wait because a previous owner is still writing them.
-    inherited_guards: InheritedGuards,
-    uncacheable: UncacheableKeys,
-    idempotency: IdempotencyCache,
-    load_locks: LoadLocks,
-    mark_state: MarkState,
-    feed: FeedState,
-    is_closed: AtomicBool,
-    jitter: Jitter,
+    spans: GroupSpans,
+    /// `None` if the group has an origin.
+    fills: Option<Fills>,
+    undecodable: Counter,
 }
 
 /// The result that a flight delivers to its waiters.
@@ -258,7 +225,7 @@ struct JoinedFlight {
 
 impl Group {
     pub(crate) fn new(
-        GroupHost { cluster, ownership, authority, gate, tracer, load_locks, node }: GroupHost,
+        host: GroupHost,
         name: Arc<str>,
         config: GroupConfig,
         loader: Option<Arc<dyn Loader>>,
@@ -270,71 +237,60 @@ impl Group {
             GroupWriteMode::Through(store) => (Some(store), None),
             GroupWriteMode::Behind(replicas) => (None, Some(replicas)),
         };
-        let store = MemoryStore::new(StoreConfig {
-            capacity_bytes: config.capacity_bytes,
-            policy: config.policy,
-            shards: None,
-            hash_seed: cluster.with_rng(|rng| rng.u64(..)),
-        })
-        .simulating();
-        let seed = cluster.with_rng(|rng| rng.u64(..));
-        let origin = loader.map(|loader| Origin::new(name.clone(), loader, write_store, &config, &cluster, seed));
-        if origin.is_some() {
-            store.remember_expired();
-        }
-        let load_locks = LoadLocks::new(load_locks);
+        let default_timeout = if config.hard_timeout > TIMEOUT_DEFAULT {
+            config.hard_timeout.saturating_add(ROUTING_TIME).min(TIMEOUT_MAX)
+        } else {
+            TIMEOUT_DEFAULT
+        };
+        let seeds @ (_, jitter_seed) = host.cluster.with_rng(|rng| (rng.u64(..), rng.u64(..)));
+        let limits = config.origin_limits();
+        let origin =
+            loader.map(|loader| Origin::new(name.clone(), loader, write_store, &limits, &host.cluster, jitter_seed));
+        let writes_through = origin.as_ref().is_some_and(Origin::is_writable);
+
+        // Each part holds only parts that were created before it, so there are no reference cycles.
+        let cache = Arc::new(LocalCache::new(&host, name, config, origin.is_some(), replicas.is_some(), seeds));
+        let origin = Arc::new(OriginCalls::new(&host, &cache, origin));
+        let journal = Arc::new(GroupJournal::new(&host, &cache, replicas));
+        let marks = Arc::new(GroupMarks::new(&host, &cache));
+        let handoff = Arc::new(GroupHandoff::new(&host, &cache, &journal));
+        let write_state = Arc::new(WriteState::new(&host, &cache, &journal, &handoff, writes_through));
+        let admission = Arc::new(GroupAdmission::new(&host, &cache, &journal, &marks, &write_state));
         Self(Arc::new(GroupInner {
-            name,
-            is_strong: config.consistency == Consistency::Strong,
-            default_timeout: if config.hard_timeout > TIMEOUT_DEFAULT {
-                config.hard_timeout.saturating_add(ROUTING_TIME).min(TIMEOUT_MAX)
-            } else {
-                TIMEOUT_DEFAULT
-            },
-            settings: LiveConfig::new(config),
-            tracer,
-            cluster,
-            ownership,
-            authority,
-            gate,
-            host: node,
-            store,
-            fills: origin.is_none().then(Fills::default),
+            default_timeout,
             is_cache_aside,
-            events: EventSource::default(),
-            origin,
-            replicas,
-            loads: Flights::superseding_if(FlightResult::supersedes),
-            remote_gets: Flights::new(),
-            substitutes: Flights::new(),
+            hot_copies: HotCopies::new(&host, &cache, &admission),
+            issuer: TicketIssuer::new(&host, &cache, &marks, &handoff, &admission),
+            load_locks: LoadLocks::new(&host, &cache, &handoff),
+            feed: FeedState::new(&host, &cache),
+            hot_keys: HotKeyTracker::new(&cache),
+            curve: CurveCounters::new(&cache),
+            spans: GroupSpans::new(&host, &cache),
+            fills: (!cache.has_origin()).then(|| Fills::new(&cache)),
             undecodable: Counter::default(),
-            stats: GroupStats::default(),
-            hot_keys: HotKeyTracker::default(),
-            curve: CurveCounters::default(),
-            tombstones: Tombstones::default(),
-            demand: HotKeySketch::default(),
-            leases: LeaseTable::default(),
-            inherited_guards: InheritedGuards::default(),
-            uncacheable: UncacheableKeys::default(),
-            idempotency: IdempotencyCache::default(),
-            load_locks,
-            mark_state: MarkState::default(),
-            feed: FeedState::default(),
-            is_closed: AtomicBool::new(false),
-            jitter: Jitter::new(seed),
+            cluster: host.cluster,
+            gate: host.gate,
+            host: host.node,
+            cache,
+            origin,
+            journal,
+            marks,
+            handoff,
+            write_state,
+            admission,
         }))
     }
 
     /// Returns the group's name.
     #[must_use]
     pub fn name(&self) -> &Arc<str> {
-        &self.0.name
+        self.0.cache.name()
     }
 
     /// Returns the current configuration.
     #[must_use]
     pub fn config(&self) -> Arc<GroupConfig> {
-        self.0.settings.to_arc()
+        self.0.cache.settings().to_arc()
     }
 
     /// Replaces the configuration. The new settings apply to later loads and puts. Cached entries stay, as far as
@@ -346,17 +302,39 @@ impl Group {
     /// while the group is open: `consistency`, `policy`, or
     /// `hard_timeout` and `hot_lease` (peers may be waiting for these to elapse).
     pub fn set_config(&self, config: GroupConfig) -> Result<(), Error> {
-        let GroupInner { settings, origin, .. } = &*self.0;
-        settings.update(config, &self.0.store)?;
-        let Some(origin) = origin else { return Ok(()) };
+        self.0.cache.settings().update(config, self.0.cache.store())?;
         loop {
             let view = self.0.cluster.view();
-            origin.resize_limit(&settings.get(), view.members(), self.0.cluster.name());
+            self.0.origin.resize_limit(&view);
             // Retry if the view changed, or we could overwrite the limit that was computed for the newer view.
             if self.0.cluster.peek_view().number() == view.number() {
                 return Ok(());
             }
         }
+    }
+
+    pub(crate) fn cache(&self) -> &LocalCache {
+        &self.0.cache
+    }
+
+    pub(crate) fn marks(&self) -> &GroupMarks {
+        &self.0.marks
+    }
+
+    pub(crate) fn handoff(&self) -> &GroupHandoff {
+        &self.0.handoff
+    }
+
+    pub(crate) fn write_state(&self) -> &Arc<WriteState> {
+        &self.0.write_state
+    }
+
+    pub(crate) fn hot_copies(&self) -> &HotCopies {
+        &self.0.hot_copies
+    }
+
+    pub(crate) fn feed(&self) -> &FeedState {
+        &self.0.feed
     }
 
     pub(crate) fn host(&self) -> &dyn Any {
@@ -366,7 +344,7 @@ impl Group {
     /// Returns whether the group uses strong consistency.
     #[must_use]
     pub fn is_strong(&self) -> bool {
-        self.0.is_strong
+        self.0.cache.is_strong()
     }
 
     /// Returns the timeout for a request that has none of its own: [`TIMEOUT_DEFAULT`], or enough for a longer
@@ -379,14 +357,14 @@ impl Group {
     /// Returns whether the group has an origin.
     #[must_use]
     pub fn has_origin(&self) -> bool {
-        self.0.origin.is_some()
+        self.0.cache.has_origin()
     }
 
     /// Returns whether the origin's keys are [paths with queries](Loader::has_queries_in_keys).
     #[doc(hidden)]
     #[must_use]
     pub fn has_queries_in_keys(&self) -> bool {
-        self.0.origin.as_ref().is_some_and(Origin::has_queries_in_keys)
+        self.0.origin.get().is_some_and(Origin::has_queries_in_keys)
     }
 
     /// Returns whether this node is subscribed to the origin's change feed, or `None` unless it
@@ -396,53 +374,43 @@ impl Group {
         self.0.feed.is_connected()
     }
 
-    pub(crate) fn feed_state(&self) -> &FeedState {
-        &self.0.feed
-    }
-
     /// Returns whether puts and deletes are written to the origin before they are acknowledged.
     #[must_use]
     pub fn writes_through(&self) -> bool {
-        self.0.origin.as_ref().is_some_and(Origin::is_writable)
+        self.0.origin.get().is_some_and(Origin::is_writable)
     }
 
     /// Returns whether puts and deletes are journaled first and flushed to the origin later.
     #[must_use]
     pub fn writes_behind(&self) -> bool {
-        self.0.replicas.is_some()
+        self.0.cache.writes_behind()
     }
 
     /// Returns the group's counters and histograms.
     #[must_use]
     pub fn stats(&self) -> &GroupStats {
-        &self.0.stats
+        self.0.cache.stats()
     }
 
     /// Returns the size and eviction statistics of the local store.
     #[must_use]
     pub fn store_stats(&self) -> StoreStats {
-        self.0.store.stats()
+        self.0.cache.store().stats()
     }
 
     /// Returns the number of origin requests in flight.
     #[must_use]
     pub fn origin_in_flight(&self) -> usize {
-        self.0.origin.as_ref().map_or(0, Origin::in_flight)
+        self.0.origin.get().map_or(0, Origin::in_flight)
     }
 
     /// Scans up to `entries_max` entries and frees the expired ones. Returns how many were removed.
     pub fn sweep(&self, entries_max: usize) -> usize {
         let now = self.now();
-        if let Some(fills) = &self.0.fills {
-            fills.tickets.sweep(now);
-        }
+        self.0.cache.tickets().sweep(now);
         self.0.hot_keys.maintain(now);
-        self.update_curve(now);
-        self.0.store.sweep(now, entries_max)
-    }
-
-    fn age_of(&self, load_start: HybridTime) -> Duration {
-        Duration::from_millis(self.0.cluster.clock().wall_ms().saturating_sub(load_start.wall_ms()))
+        self.0.curve.update(now);
+        self.0.cache.store().sweep(now, entries_max)
     }
 
     fn now(&self) -> Moment {
@@ -452,34 +420,12 @@ impl Group {
     /// Handles a new member list. Running fetches of keys that this node lost or gained may no longer cache their
     /// results (W3, W4). The node's share of `origin_budget` is recomputed.
     pub(crate) fn change_view(&self, old: &View, new: &View) {
-        let GroupInner { name, loads, remote_gets, origin, .. } = &*self.0;
         let moved = |key: &Key| {
-            let slot = Slot::of(name, key.as_bytes());
+            let slot = Slot::of(self.name(), key.as_bytes());
             old.is_mine(slot, key.as_bytes()) != new.is_mine(slot, key.as_bytes())
         };
-        loads.detach_all(moved);
-        remote_gets.detach_all(moved);
-        self.close_tickets(moved);
-        if let Some(origin) = origin {
-            origin.resize_limit(&self.config(), new.members(), self.0.cluster.name());
-        }
-    }
-
-    /// Stops all running loads and peer requests from caching their results or accepting more callers.
-    pub(crate) fn detach_all_flights(&self) {
-        self.0.loads.detach_all(|_| true);
-        self.0.remote_gets.detach_all(|_| true);
-        self.close_tickets(|_| true);
-    }
-
-    /// Drops all cached entries.
-    pub(crate) fn clear_store(&self) {
-        self.0.store.clear();
-    }
-
-    /// Returns where requests for `key` should be sent.
-    fn locate_owner(&self, slot: Slot, key: &[u8]) -> KeyRoute {
-        if self.0.is_strong { self.0.gate.route_by_view(slot, key) } else { self.0.gate.route_to_owner(slot, key) }
+        self.0.cache.detach_where(moved);
+        self.0.origin.resize_limit(new);
     }
 
     /// Returns the error for a key whose owner lacks this group, as during a rollout that adds or removes it.
@@ -491,8 +437,11 @@ impl Group {
         ))
     }
 
-    fn count_failure(&self, error: &Error) {
-        self.0.stats.load_errors.of(LoadErrorKind::of(error.kind())).add(1);
+    /// Frees the entries and the flusher, although requests may still hold the group.
+    pub(crate) fn release_resources(&self) {
+        self.0.cache.detach_all_flights();
+        self.0.cache.clear_store();
+        self.0.journal.replicas().into_iter().for_each(|replicas| replicas.records().close_group(self.name()));
     }
 }
 

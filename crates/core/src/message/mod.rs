@@ -23,6 +23,6 @@ pub use self::{
     },
     request::{
         Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet,
-        ReceiverRole, WriteOp,
+        ReceiverRole, TIMEOUT_MAX, WriteOp,
     },
 };

@@ -154,6 +154,9 @@ pub struct PeerWrite {
     pub trace: Option<TraceContext>,
 }
 
+/// The maximum timeout of a request.
+pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
 /// The maximum length of an `Idempotency-Key` in bytes, enough for several UUID strings.
 pub const IDEMPOTENCY_KEY_LEN_MAX: usize = 256;
 

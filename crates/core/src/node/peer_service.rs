@@ -161,10 +161,10 @@ impl PeerService for NodePeerService {
                 }
                 SlotCall::Push { term, group, entries } => {
                     let group = node.0.groups.group_for_push(&group).await?;
-                    SlotReply::Pushed { wants_more: group.handle_push(&from, term, entries).await }
+                    SlotReply::Pushed { wants_more: group.handoff().handle_push(&from, term, entries).await }
                 }
                 SlotCall::Revoke { group, key } => {
-                    node.group(&group)?.handle_revoke(&key);
+                    node.group(&group)?.hot_copies().handle_revoke(&key);
                     SlotReply::Revoked
                 }
                 SlotCall::Ticket(call) => {
@@ -180,13 +180,13 @@ impl PeerService for NodePeerService {
                 // of every version that this node has issued or seen.
                 SlotCall::Clock => SlotReply::Clock { reading: node.0.cluster.next_version().reading() },
                 SlotCall::Raise { group, marks, to } => {
-                    SlotReply::Raised { known: node.group(&group)?.confirm_invalidation(&marks, to)? }
+                    SlotReply::Raised { known: node.group(&group)?.marks().confirm_invalidation(&marks, to)? }
                 }
                 SlotCall::Marks { group, marks, page } => {
                     // The sender may not be a member yet. Note it before replying, so that any later invalidation waits
                     // for it to join.
                     node.0.cluster.note_marks_fetched_by(&from);
-                    node.group(&group)?.exchange_marks(&marks, page)?
+                    node.group(&group)?.marks().exchange(&marks, page)?
                 }
                 SlotCall::Copies { view, dropped } => {
                     let server = node.0.write_behind.get().map(|replication| replication.server());
@@ -194,7 +194,7 @@ impl PeerService for NodePeerService {
                     SlotReply::Copies { slots: covered.unwrap_or_default() }
                 }
                 SlotCall::Roll(entries) => SlotReply::Roll(node.handle_roll(entries)?),
-                SlotCall::Feed { group } => SlotReply::Feed(node.group(&group)?.feed_state().status()),
+                SlotCall::Feed { group } => SlotReply::Feed(node.group(&group)?.feed().status()),
                 // Not `Invalid`, so that the peer asks again. A reload may give this node a journal.
                 SlotCall::Journals => {
                     SlotReply::Journals(node.replication(ErrorKind::UnknownGroup)?.report_journal_ids().await?)

@@ -50,7 +50,7 @@ impl Node {
     /// holder's put could no longer arrive, so the waiters would hold up the shutdown until the ticket expires.
     pub fn stop_issuing_tickets(&self) {
         self.0.gate.stop_issuing_tickets();
-        self.groups().iter().for_each(crate::Group::close_all_tickets);
+        self.groups().iter().for_each(|group| group.cache().close_tickets(|_| true));
     }
 
     /// Stops acting as an owner for good. Call this when the node no longer follows its cluster: other nodes take over

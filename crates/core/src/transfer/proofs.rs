@@ -83,9 +83,9 @@ impl ProofFollower {
     fn handle_proof_gap(&self, is_first: bool) -> bool {
         let mut is_in_doubt = false;
         for group in self.groups.all().iter().filter(|group| group.is_strong()) {
-            group.detach_all_flights();
+            group.cache().detach_all_flights();
             if group.has_origin() || is_first {
-                group.clear_store();
+                group.cache().clear_store();
             } else {
                 is_in_doubt = true;
             }
@@ -129,8 +129,8 @@ impl ProofFollower {
                 groups.retain(|group| group.is_strong() && !group.has_origin());
                 let dropped = tokio::task::spawn_blocking(move || {
                     for group in groups {
-                        group.detach(&old);
-                        group.drop_slots(&old);
+                        group.cache().detach(&old);
+                        group.cache().drop_slots(&old);
                     }
                 });
                 if dropped.await.is_err() || !self.authority.is_unbroken_since(&current) {

@@ -97,10 +97,10 @@ impl ViewChanger {
         for group in self.groups.all() {
             group.change_view(&old, &new);
             if is_enabled(Rule::W4) {
-                group.drop_slots_except(&gained, &kept);
+                group.cache().drop_slots_except(&gained, &kept);
             }
             if !self.cluster.uses_claims() {
-                group.drop_unowned_entries(&new);
+                group.cache().drop_unowned_entries(&new);
             }
         }
         ownership.keep_intact(kept.intact);
@@ -156,8 +156,8 @@ impl ViewChanger {
             // Keep only the entries of slots that this node still holds, which that process will ask for.
             let others = Slot::all().collect::<SlotSet>().difference(&self.ownership.unclaimed());
             for group in self.groups.all() {
-                group.detach_all_flights();
-                group.drop_slots(&others);
+                group.cache().detach_all_flights();
+                group.cache().drop_slots(&others);
             }
             self.reconciler.reconcile_later(self.cluster.name().clone());
         }

@@ -8,6 +8,9 @@ use crate::Excerpt;
 /// How many causes of a loader's error are examined. A chain can be circular.
 const CAUSES_MAX: usize = 16;
 
+/// The wire form of [`Error::not_owner`]. Nodes of other releases send and expect exactly this text.
+const NOT_OWNER: &str = "the node that received the write does not own the key: nothing was written";
+
 /// The error of a failed request. Cheap to clone, because all waiters of a flight share it.
 ///
 /// A missing key is not an error; it is returned as `None`. On the node that ran a failed loader or writer,
@@ -30,6 +33,7 @@ struct ErrorInner {
     retry_after: Option<Duration>,
     is_about_one_key: bool,
     is_for_all_keys: bool,
+    is_not_owner: bool,
     is_premature: bool,
     withdraws_key: bool,
     reason: Option<Box<str>>,
@@ -138,6 +142,7 @@ impl Error {
             message: message.into(),
             retry_after: None,
             is_about_one_key: false,
+            is_not_owner: false,
             is_premature: false,
             withdraws_key: false,
             reason: None,
@@ -218,6 +223,21 @@ impl Error {
         self.0.reason.as_deref()
     }
 
+    /// Creates the error with which a node refuses a write of a key that it does not serve.
+    pub(crate) fn not_owner() -> Self {
+        Self::new(ErrorKind::OwnerUnreachable, NOT_OWNER).with_retry_after(Duration::from_secs(1)).decode_refusal()
+    }
+
+    /// Restores [`is_not_owner`](Self::is_not_owner), for which the wire has no field, in a peer's reply to a write.
+    pub(crate) fn decode_refusal(mut self) -> Self {
+        Arc::make_mut(&mut self.0).is_not_owner = self.message() == NOT_OWNER;
+        self
+    }
+
+    pub(crate) fn is_not_owner(&self) -> bool {
+        self.0.is_not_owner
+    }
+
     pub(crate) fn into_premature(self) -> Self {
         Self(Arc::new(ErrorInner { is_premature: true, ..ErrorInner::clone(&self.0) }))
     }
@@ -266,7 +286,12 @@ impl Error {
 
     /// Returns a copy that has another message and no source.
     pub(crate) fn with_message(&self, message: &str) -> Self {
-        Self(Arc::new(ErrorInner { message: message.into(), source: None, ..ErrorInner::clone(&self.0) }))
+        Self(Arc::new(ErrorInner {
+            message: message.into(),
+            source: None,
+            is_not_owner: false,
+            ..ErrorInner::clone(&self.0)
+        }))
     }
 
     pub(crate) fn invalid_key_len(len: usize) -> Self {
@@ -361,6 +386,15 @@ pub type LoadError = Box<dyn std::error::Error + Send + Sync>;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refusal_by_a_non_owner_keeps_its_wire_form() {
+        let text = "the node that received the write does not own the key: nothing was written";
+        let received = |text| Error::new(ErrorKind::OwnerUnreachable, text).decode_refusal();
+        assert_eq!(Error::not_owner().message(), text);
+        assert!(Error::not_owner().is_not_owner() && received(text).is_not_owner());
+        assert!(!received("the previous owner has not released the key").is_not_owner());
+    }
 
     #[test]
     fn every_kind_has_a_unique_slug() {

@@ -5,7 +5,7 @@
 //!
 //! 1. **Membership.** A peer has answered this node recently. Otherwise the node may have been paused and replaced, and
 //!    it first checks with its peers (A1).
-//! 2. **Phase.** The slot's [`SlotPhase`] allows the request. See the table below.
+//! 2. **Phase.** The slot's `SlotPhase` allows the request. See the table below.
 //! 3. **Proof.** In a strong group, the membership registry has recently confirmed this node as the owner (A2).
 //! 4. **Records.** In a write-behind group, this node has all the unflushed records of the slot (B4).
 //!
@@ -26,7 +26,7 @@
 //! | write to the cache only | `write.rs` | `admit_write` | `try_commit_unqueued`, `commit_to_store` |
 //! | write to the origin or journal | `write.rs` | `admit_write` | `finish_write` |
 //! | fill ticket | `ticket.rs` | `admit_ticket` | `confirm_ticket` |
-//! | lock | `lock.rs` | `admit_lock_call` | `lock_gate` |
+//! | lock | `locks/owner/admission.rs` | `admit_lock_call` | `lock_gate` |
 //!
 //! Each check returns a token that the next step requires. Only this module can create the tokens for loads and writes,
 //! so a path that skips a check does not compile.
@@ -35,42 +35,125 @@ mod read;
 mod ticket;
 mod write;
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 pub(super) use self::{
     read::{AdmittedLoad, BatchAdmission, LoadCompletion, LoadConditions, PendingLoad},
     write::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, MovedWrite, StorePermit, unproven_write_error},
 };
-use super::Group;
-use crate::{Error, ErrorKind, ownership::AUTHORITY_WAIT, placement::Slot};
+use super::{
+    GroupHost, cache::LocalCache, journal::GroupJournal, marks::GroupMarks, unreachable_error, write_state::WriteState,
+};
+use crate::{
+    Error, ErrorKind, Moment,
+    cluster::{Cluster, KeyRoute},
+    ownership::{AUTHORITY_WAIT, Authority, SlotGate, SlotOwnership},
+    placement::Slot,
+};
 
-impl Group {
-    /// Returns whether the previous owner of `slot` may still have entries that this node lacks.
+/// Decides whether this node may answer a request of a group. The final checks that also change the store are
+/// methods of `Group`, in this module.
+pub(super) struct GroupAdmission {
+    cluster: Arc<Cluster>,
+    ownership: Arc<SlotOwnership>,
+    authority: Arc<Authority>,
+    gate: Arc<SlotGate>,
+    cache: Arc<LocalCache>,
+    journal: Arc<GroupJournal>,
+    marks: Arc<GroupMarks>,
+    write_state: Arc<WriteState>,
+    is_closed: AtomicBool,
+}
+
+impl GroupAdmission {
+    pub(super) fn new(
+        host: &GroupHost,
+        cache: &Arc<LocalCache>,
+        journal: &Arc<GroupJournal>,
+        marks: &Arc<GroupMarks>,
+        write_state: &Arc<WriteState>,
+    ) -> Self {
+        Self {
+            cluster: host.cluster.clone(),
+            ownership: host.ownership.clone(),
+            authority: host.authority.clone(),
+            gate: host.gate.clone(),
+            cache: cache.clone(),
+            journal: journal.clone(),
+            marks: marks.clone(),
+            write_state: write_state.clone(),
+            is_closed: AtomicBool::default(),
+        }
+    }
+
+    /// Returns where requests for `key` should be sent.
     #[inline]
-    pub(super) fn is_handoff_open(&self, slot: Slot) -> bool {
-        !self.0.gate.is_settled_at(slot)
+    pub(super) fn locate_owner(&self, slot: Slot, key: &[u8]) -> KeyRoute {
+        if self.cache.is_strong() { self.gate.route_by_view(slot, key) } else { self.gate.route_to_owner(slot, key) }
+    }
+
+    /// Returns the node to redirect to for a slot that this node does not serve.
+    pub(super) fn redirect_target(&self, slot: Slot, key: &[u8]) -> Option<Arc<str>> {
+        let owner = || self.cluster.view().owner(slot, key).map(|member| member.name.clone());
+        self.ownership.likely_holder(slot).or_else(owner).filter(|name| name != self.cluster.name())
+    }
+
+    #[cfg(test)]
+    pub(super) fn ownership(&self) -> &SlotOwnership {
+        &self.ownership
+    }
+
+    /// Starts or stops refusing writes to the origin and the journal.
+    pub(super) fn set_closed(&self, is_closed: bool) {
+        self.is_closed.store(is_closed, SeqCst);
     }
 
     /// Returns whether the membership registry has recently confirmed this node as the owner of `slot`. Always true
     /// unless the group is strongly consistent. Call this after reading the value.
     #[inline]
     fn is_proven(&self, slot: Slot) -> bool {
-        !self.0.is_strong || (self.0.authority.has_authority(slot) && !self.is_in_doubt())
+        !self.cache.is_strong() || (self.authority.has_authority(slot) && !self.is_in_doubt())
     }
 
     /// Returns whether the cached entries may be outdated, with no origin to reload them from.
+    #[inline]
     fn is_in_doubt(&self) -> bool {
-        !self.has_origin() && self.0.authority.is_in_doubt()
+        !self.cache.has_origin() && self.authority.is_in_doubt()
     }
 
     /// Waits until the membership registry confirms that this node owns `slot`. Fails after [`AUTHORITY_WAIT`] or at
     /// `deadline`.
     async fn wait_for_proof(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
         let until = deadline.min(Instant::now() + AUTHORITY_WAIT);
-        let proven = self.0.gate.fetch_proofs_until(slot, key, || self.is_proven(slot));
+        let proven = self.gate.fetch_proofs_until(slot, key, || self.is_proven(slot));
         timeout_at(until, proven).await.map_err(|_| no_authority_error())
+    }
+
+    /// Sleeps until leases that cannot be revoked expire at `until`. Fails immediately if that is past `deadline`.
+    pub(super) async fn wait_for_lease_expiry(&self, until: Moment, deadline: Instant) -> Result<(), Error> {
+        let left = until.since(self.cache.now());
+        if left.is_zero() {
+            return Ok(());
+        }
+        if Instant::now() + left > deadline {
+            let message = "other nodes may hold copies of the key past this write's deadline: nothing was written";
+            return Err(unreachable_error(message));
+        }
+        sleep(left).await;
+        Ok(())
+    }
+
+    /// Returns when the registry's confirmation that this node owns `slot` expires, if it is valid now.
+    fn proven_until(&self, slot: Slot) -> Option<Moment> {
+        self.authority.authority_until(slot).filter(|until| self.cache.now() < *until && !self.is_in_doubt())
     }
 }
 

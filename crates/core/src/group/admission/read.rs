@@ -1,23 +1,23 @@
 //! Admission of hits and loads, and the final check that completes a load.
 
-use std::time::Duration;
+use std::{future::Future, time::Duration};
 
 use futures_util::FutureExt;
 use tokio::time::Instant;
 
-use super::no_authority_error;
+use super::{GroupAdmission, no_authority_error};
 use crate::{
     Error, Key, Moment,
     cluster::KeyRoute,
     flight::Leader,
     group::{
-        FetchedValue, FlightResult, Group, LoadLock,
-        behind::incomplete_replica_error,
-        journal::CoverageLease,
-        load::{LoadOutcome, LoadRole, LoadStart, source},
-        origin::OriginValue,
+        CoverageLease, FlightResult, Group, LoadLock,
+        answer::FetchedValue,
+        journal::incomplete_replica_error,
+        read::{LoadOutcome, LoadRole, LoadStart, source},
     },
     message::Record,
+    origin::OriginValue,
     ownership::SlotPhase,
     placement::Slot,
     store::{Meta, PurgeCount, Tier},
@@ -56,7 +56,7 @@ pub(in crate::group) struct LoadConditions {
     role: LoadRole,
     /// See `Authority::doubt_count`.
     doubt_count: u64,
-    /// See [`Group::mark_epoch`].
+    /// See `GroupMarks::epoch`.
     mark_epoch: u64,
     /// Set when this node answers for an unreachable owner in a write-behind group. Says how long it may assume that it
     /// has a copy of each of the owner's unflushed writes.
@@ -88,7 +88,7 @@ impl AdmittedLoad {
     }
 }
 
-/// The result of [`Group::check_for_pause`], which a load needs in order to complete.
+/// The result of `GroupAdmission::check_for_pause`, which a load needs in order to complete.
 #[derive(Clone, Copy)]
 pub(in crate::group) struct PauseCheck {
     was_paused: bool,
@@ -117,7 +117,7 @@ pub(in crate::group) enum BatchAdmission {
     Completed,
 }
 
-impl Group {
+impl GroupAdmission {
     /// Returns whether this node may serve a main-tier entry that it has just read. Never waits. `now` must be read
     /// after the request arrived, and `purges` before the entry: a slot that returns is purged and then served again,
     /// which may all happen between reading a stale entry and this check.
@@ -129,20 +129,22 @@ impl Group {
         purges: PurgeCount,
         now: impl FnOnce() -> Moment,
     ) -> bool {
-        self.can_serve(key, meta, now) && self.is_proven(meta.slot) && self.0.store.purge_count() == purges
+        self.can_serve(key, meta, now) && self.is_proven(meta.slot) && self.cache.store().purge_count() == purges
     }
 
     /// Returns whether the local store holds every value that exists in `slot`.
+    #[inline]
     pub(in crate::group) fn is_store_authoritative(&self, slot: Slot) -> bool {
-        self.0.origin.is_none()
-            && self.0.gate.is_settled_at(slot)
-            && self.0.cluster.contact().is_confirmed(|| self.now())
+        !self.cache.has_origin()
+            && self.gate.is_settled_at(slot)
+            && self.cluster.contact().is_confirmed(|| self.cache.now())
             && self.is_proven(slot)
     }
 
     /// Returns whether this node may lease a hot copy of `key` to a peer.
+    #[inline]
     pub(in crate::group) fn admit_lease(&self, key: &Key, slot: Slot) -> bool {
-        self.0.gate.phase(slot, key.as_bytes()) == SlotPhase::Active
+        self.gate.phase(slot, key.as_bytes()) == SlotPhase::Active
     }
 
     /// Records the current conditions. A load must call this before it waits for anything.
@@ -150,8 +152,8 @@ impl Group {
     pub(in crate::group) fn load_conditions(&self, role: LoadRole) -> LoadConditions {
         LoadConditions {
             role,
-            mark_epoch: self.mark_epoch(),
-            doubt_count: self.0.authority.doubt_count(),
+            mark_epoch: self.marks.epoch(),
+            doubt_count: self.authority.doubt_count(),
             coverage: None,
         }
     }
@@ -160,11 +162,11 @@ impl Group {
     /// writes, so callers that arrive more than a lease later must start a new load.
     #[inline]
     pub(in crate::group) fn join_deadline(&self, load: &PendingLoad, role: LoadRole) -> Option<Instant> {
-        let lease = || self.0.settings.get().hot_lease;
+        let lease = || self.cache.config().hot_lease;
         if role != LoadRole::Owner {
             return Some(Instant::now() + lease());
         }
-        match self.0.gate.phase(load.slot, load.key.as_bytes()) {
+        match self.gate.phase(load.slot, load.key.as_bytes()) {
             SlotPhase::Active | SlotPhase::GracePeriod => None,
             _ => Some(Instant::now() + lease().max(JOIN_WINDOW_MIN)),
         }
@@ -180,24 +182,25 @@ impl Group {
     ) -> Result<AdmittedLoad, FlightResult> {
         let (slot, key) = (load.slot, load.key.as_bytes());
         if conditions.role == LoadRole::Owner {
-            self.0.cluster.check_running().map_err(|error| self.fail_flight(error))?;
-            if self.is_strong() {
+            self.cluster.check_running().map_err(|error| self.cache.fail_flight(error))?;
+            if self.cache.is_strong() {
                 let proven = until_last_deadline(load, |deadline| self.wait_for_proof(slot, key, deadline));
-                proven.await.map_err(|error| self.fail_flight(error))?;
+                proven.await.map_err(|error| self.cache.fail_flight(error))?;
             }
-            self.0.gate.wait_until_claimed(slot).await;
+            self.gate.wait_until_claimed(slot).await;
             // Wait for the claim instead of reporting "not found": the previous owner may have the value.
-            if !self.has_origin() && self.0.gate.phase(slot, key) == SlotPhase::ReadOnly {
-                self.0.gate.wait_until_active(slot, key).await;
+            if !self.cache.has_origin() && self.gate.phase(slot, key) == SlotPhase::ReadOnly {
+                self.gate.wait_until_active(slot, key).await;
             }
-            if self.writes_behind() {
-                let recovered = until_last_deadline(load, |deadline| self.wait_for_records(slot, key, deadline));
-                recovered.await.map_err(|error| self.fail_flight(error))?;
+            if self.cache.writes_behind() {
+                let recovered =
+                    until_last_deadline(load, |deadline| self.journal.wait_for_records(slot, key, deadline));
+                recovered.await.map_err(|error| self.cache.fail_flight(error))?;
             }
-        } else if self.writes_behind() {
-            conditions.coverage = self.replica_coverage(slot, conditions.role);
+        } else if self.cache.writes_behind() {
+            conditions.coverage = self.journal.replica_coverage(slot, conditions.role);
             if conditions.coverage.is_none() {
-                return Err(self.fail_flight(incomplete_replica_error()));
+                return Err(self.cache.fail_flight(incomplete_replica_error()));
             }
         }
         self.recheck_before_load(&load.key, slot, conditions.role, replaces).map_or(Ok(AdmittedLoad(())), Err)
@@ -219,11 +222,11 @@ impl Group {
         role: LoadRole,
         replaces: Option<HybridTime>,
     ) -> Option<FlightResult> {
-        let now = self.now();
+        let now = self.cache.now();
         let has_role = match role {
             LoadRole::Owner => {
                 matches!(
-                    self.0.gate.phase(slot, key.as_bytes()),
+                    self.gate.phase(slot, key.as_bytes()),
                     SlotPhase::Active | SlotPhase::ReadOnly | SlotPhase::GracePeriod
                 )
             }
@@ -237,14 +240,14 @@ impl Group {
         let tier = match role {
             LoadRole::Owner => Tier::Main,
             // The record may be newer than the stand-in's cached copy.
-            LoadRole::StandIn if self.newest_record_version(key).is_some() => return None,
+            LoadRole::StandIn if self.journal.newest_version(key).is_some() => return None,
             LoadRole::StandIn => Tier::StandIn,
             LoadRole::NonOwner => return None,
         };
-        let hit = self.0.store.peek(key.as_bytes(), now)?;
+        let hit = self.cache.store().peek(key.as_bytes(), now)?;
         let renewed = replaces.is_none_or(|replaces| hit.meta().load_start > replaces);
         let can_serve = hit.meta().tier == tier
-            && (role != LoadRole::Owner || self.can_serve(key.as_bytes(), &hit.meta(), || self.now()));
+            && (role != LoadRole::Owner || self.can_serve(key.as_bytes(), &hit.meta(), || self.cache.now()));
         (can_serve && now < hit.meta().fresh_until && renewed).then(|| {
             FlightResult::Fetched(FetchedValue {
                 version: Some(hit.meta().version),
@@ -273,8 +276,8 @@ impl Group {
             return None;
         }
         // Look in the order in which a write proceeds, so that it cannot slip through.
-        let is_being_written = self.0.loads.unless_guarded(&load.key, || ()).is_none();
-        if is_being_written || self.newest_record_version(&load.key).is_some() {
+        let is_being_written = self.cache.loads().unless_guarded(&load.key, || ()).is_none();
+        if is_being_written || self.journal.newest_version(&load.key).is_some() {
             return Some(FlightResult::Reroute);
         }
         self.recheck_before_load(&load.key, load.slot, role, replaces)
@@ -286,13 +289,89 @@ impl Group {
         if conditions.role != LoadRole::Owner {
             return PauseCheck { was_paused: false };
         }
-        let is_confirmed = self.0.cluster.contact().is_confirmed(|| self.now());
+        let is_confirmed = self.cluster.contact().is_confirmed(|| self.cache.now());
         if !is_confirmed {
-            self.0.gate.confirm_membership().await;
+            self.gate.confirm_membership().await;
         }
-        PauseCheck { was_paused: !is_confirmed || self.0.authority.doubt_count() != conditions.doubt_count }
+        PauseCheck { was_paused: !is_confirmed || self.authority.doubt_count() != conditions.doubt_count }
     }
 
+    /// Completes a load with an error, which needs no final check.
+    pub(in crate::group) fn fail_load(&self, load: PendingLoad, error: Error) {
+        load.leader.complete(|_| self.cache.fail_flight(error));
+    }
+
+    /// Records the conditions for a batch of loads. Confirms this node's membership first, once for all keys.
+    pub(in crate::group) async fn batch_load_conditions(&self) -> LoadConditions {
+        self.gate.confirm_membership().await;
+        self.load_conditions(LoadRole::Owner)
+    }
+
+    /// Like [`admit_load`](Self::admit_load), but for one key of a batch. Never waits.
+    pub(in crate::group) fn admit_to_batch(&self, load: PendingLoad, conditions: &LoadConditions) -> BatchAdmission {
+        let needs_lock = self.cache.config().load_lock != LoadLock::Off;
+        // Check the guard first: a write that arrives after that detaches the flight, so the other checks stay valid.
+        let is_ready = load.leader.cleared().now_or_never().is_some()
+            && self.gate.phase(load.slot, load.key.as_bytes()) == SlotPhase::Active
+            && self.is_proven(load.slot)
+            && self.journal.has_no_record(&load.key, load.slot)
+            && self.write_state.is_cacheable(&load.key)
+            && !needs_lock
+            && self.cluster.check_running().is_ok();
+        if !is_ready {
+            return BatchAdmission::LoadSeparately(load);
+        }
+        match self.recheck_before_load(&load.key, load.slot, conditions.role, None) {
+            None => BatchAdmission::Admitted(AdmittedLoad(()), load),
+            Some(result) => {
+                // The proof may have expired during the lookup, so check it again after reading the value (A2).
+                load.leader.complete(|_| self.verify_authority(load.slot, conditions, result));
+                BatchAdmission::Completed
+            }
+        }
+    }
+
+    /// Returns whether this node may serve a cached entry as the key's owner. It may not once it has released the slot
+    /// (C2). While the previous owner is late in answering its claim, it serves only entries younger than `hot_lease`
+    /// (C4).
+    #[inline]
+    fn can_serve(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
+        // A paused node may have been removed from the cluster, so it must check with a peer first (A1).
+        if !self.cluster.contact().is_confirmed(now) {
+            return false;
+        }
+        match self.gate.phase(meta.slot, key) {
+            SlotPhase::Active | SlotPhase::GracePeriod => true,
+            // The previous owner has not released the slot yet and may still be accepting writes.
+            SlotPhase::ReadOnly => self.cache.age_of(meta.load_start) < self.cache.config().hot_lease,
+            SlotPhase::Claiming | SlotPhase::Inactive => false,
+        }
+    }
+
+    /// Turns a fetched value into an error if this node may no longer serve it. In a strong group, the registry's
+    /// confirmation of the owner must still be valid (A2). A node that answers for an unreachable owner must still have
+    /// all of that owner's unflushed writes (S1). One check covers all waiters, since they joined earlier.
+    fn verify_authority(&self, slot: Slot, conditions: &LoadConditions, result: FlightResult) -> FlightResult {
+        let coverage = conditions.coverage.as_ref();
+        // No view change detaches the flight of a stopped node, so callers may have joined after a peer's write.
+        if conditions.role == LoadRole::Owner
+            && let Err(error) = self.cluster.check_running()
+        {
+            return self.cache.fail_flight(error);
+        }
+        match result {
+            FlightResult::Fetched(_) if conditions.role == LoadRole::Owner && !self.is_proven(slot) => {
+                self.cache.fail_flight(no_authority_error())
+            }
+            FlightResult::Fetched(_) if coverage.is_some_and(|coverage| self.journal.has_lost_coverage(coverage)) => {
+                self.cache.fail_flight(incomplete_replica_error())
+            }
+            result => result,
+        }
+    }
+}
+
+impl Group {
     /// The final check of a load. Under the key's lock, caches the value if the flight is still attached, and decides
     /// what the waiters get.
     ///
@@ -311,8 +390,8 @@ impl Group {
         outcome: LoadOutcome,
     ) {
         let (PendingLoad { leader, key, slot }, role) = (load, conditions.role);
-        let has_same_marks = || conditions.mark_epoch == self.mark_epoch();
-        let verify = |result, attached: bool| match self.verify_authority(slot, conditions, result) {
+        let has_same_marks = || conditions.mark_epoch == self.0.marks.epoch();
+        let verify = |result, attached: bool| match self.0.admission.verify_authority(slot, conditions, result) {
             FlightResult::Fetched(_) if pause.was_paused && !attached => FlightResult::Reroute,
             result => result,
         };
@@ -322,7 +401,10 @@ impl Group {
                 // Do not cache the entry if a tag or the group was invalidated meanwhile, as its age is an estimate.
                 // Without an origin the age is exact, so the store can tell whether it is invalid.
                 let attached = attached && (has_same_marks() || !self.has_origin());
-                verify(self.complete_from_handoff(&key, slot, entry, admitted.into_completion(attached)), attached)
+                verify(
+                    self.0.handoff.complete_from_handoff(&key, slot, entry, admitted.into_completion(attached)),
+                    attached,
+                )
             }),
             LoadOutcome::Lost(admitted) => leader.complete(|attached| {
                 verify(self.complete_as_lost(&key, slot, admitted.into_completion(attached)), attached)
@@ -346,41 +428,6 @@ impl Group {
         }
     }
 
-    /// Completes a load with an error, which needs no final check.
-    pub(in crate::group) fn fail_load(&self, load: PendingLoad, error: Error) {
-        load.leader.complete(|_| self.fail_flight(error));
-    }
-
-    /// Records the conditions for a batch of loads. Confirms this node's membership first, once for all keys.
-    pub(in crate::group) async fn batch_load_conditions(&self) -> LoadConditions {
-        self.0.gate.confirm_membership().await;
-        self.load_conditions(LoadRole::Owner)
-    }
-
-    /// Like [`admit_load`](Self::admit_load), but for one key of a batch. Never waits.
-    pub(in crate::group) fn admit_to_batch(&self, load: PendingLoad, conditions: &LoadConditions) -> BatchAdmission {
-        let needs_lock = self.0.settings.get().load_lock != LoadLock::Off;
-        // Check the guard first: a write that arrives after that detaches the flight, so the other checks stay valid.
-        let is_ready = load.leader.cleared().now_or_never().is_some()
-            && self.0.gate.phase(load.slot, load.key.as_bytes()) == SlotPhase::Active
-            && self.is_proven(load.slot)
-            && self.has_no_record(&load.key, load.slot)
-            && self.0.uncacheable.is_cacheable(&load.key, || self.now())
-            && !needs_lock
-            && self.0.cluster.check_running().is_ok();
-        if !is_ready {
-            return BatchAdmission::LoadSeparately(load);
-        }
-        match self.recheck_before_load(&load.key, load.slot, conditions.role, None) {
-            None => BatchAdmission::Admitted(AdmittedLoad(()), load),
-            Some(result) => {
-                // The proof may have expired during the lookup, so check it again after reading the value (A2).
-                load.leader.complete(|_| self.verify_authority(load.slot, conditions, result));
-                BatchAdmission::Completed
-            }
-        }
-    }
-
     /// Like [`complete_load`](Self::complete_load), but for one key of a batch. After a pause, the waiters of a
     /// detached flight are rerouted even if the load failed.
     pub(in crate::group) fn complete_batched_load(
@@ -399,58 +446,15 @@ impl Group {
             if (pause.was_paused || raced_with_write) && !attached {
                 return FlightResult::Reroute;
             }
-            self.verify_authority(slot, conditions, result)
+            self.0.admission.verify_authority(slot, conditions, result)
         });
-    }
-
-    /// Returns whether this node may serve a cached entry as the key's owner. It may not once it has released the slot
-    /// (C2). While the previous owner is late in answering its claim, it serves only entries younger than `hot_lease`
-    /// (C4).
-    #[inline]
-    fn can_serve(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
-        // A paused node may have been removed from the cluster, so it must check with a peer first (A1).
-        if !self.0.cluster.contact().is_confirmed(now) {
-            return false;
-        }
-        match self.0.gate.phase(meta.slot, key) {
-            SlotPhase::Active | SlotPhase::GracePeriod => true,
-            // The previous owner has not released the slot yet and may still be accepting writes.
-            SlotPhase::ReadOnly => self.age_of(meta.load_start) < self.0.settings.get().hot_lease,
-            SlotPhase::Claiming | SlotPhase::Inactive => false,
-        }
-    }
-
-    /// Turns a fetched value into an error if this node may no longer serve it. In a strong group, the registry's
-    /// confirmation of the owner must still be valid (A2). A node that answers for an unreachable owner must still have
-    /// all of that owner's unflushed writes (S1). One check covers all waiters, since they joined earlier.
-    fn verify_authority(&self, slot: Slot, conditions: &LoadConditions, result: FlightResult) -> FlightResult {
-        let coverage = conditions.coverage.as_ref();
-        // No view change detaches the flight of a stopped node, so callers may have joined after a peer's write.
-        if conditions.role == LoadRole::Owner
-            && let Err(error) = self.0.cluster.check_running()
-        {
-            return self.fail_flight(error);
-        }
-        match result {
-            FlightResult::Fetched(_) if conditions.role == LoadRole::Owner && !self.is_proven(slot) => {
-                self.fail_flight(no_authority_error())
-            }
-            FlightResult::Fetched(_)
-                if coverage
-                    .zip(self.0.replicas.as_ref())
-                    .is_some_and(|(coverage, replicas)| !replicas.is_coverage_valid(coverage)) =>
-            {
-                self.fail_flight(incomplete_replica_error())
-            }
-            result => result,
-        }
     }
 
     /// Returns whether a load may have read the result of a write-through that is still in flight. The load would
     /// report a different version than the write, and later gets could still hit the older value. Its waiters must
     /// retry instead.
     fn may_have_raced_with_write(&self, key: &Key, loaded: &Result<OriginValue, Error>) -> bool {
-        loaded.is_ok() && self.writes_through() && self.0.loads.is_committing(key)
+        loaded.is_ok() && self.writes_through() && self.0.cache.loads().is_committing(key)
     }
 }
 

@@ -2,31 +2,27 @@
 
 use tokio::time::{Instant, timeout_at};
 
-use super::no_authority_error;
-use crate::{
-    Error, Key,
-    group::{Group, unreachable_error},
-    placement::Slot,
-};
+use super::{GroupAdmission, no_authority_error};
+use crate::{Error, Key, group::unreachable_error, placement::Slot};
 
-impl Group {
+impl GroupAdmission {
     /// Waits until this node could accept a write of `key`, so that the holder's time is not spent waiting for that.
     pub(in crate::group) async fn admit_ticket(&self, key: &Key, slot: Slot, deadline: Instant) -> Result<(), Error> {
-        self.0.gate.check_issues_tickets()?;
-        if timeout_at(deadline, self.0.gate.wait_until_active(slot, key.as_bytes())).await != Ok(true) {
+        self.gate.check_issues_tickets()?;
+        if timeout_at(deadline, self.gate.wait_until_active(slot, key.as_bytes())).await != Ok(true) {
             return Err(not_ticket_owner_error());
         }
-        if self.is_strong() {
+        if self.cache.is_strong() {
             return self.wait_for_proof(slot, key.as_bytes(), deadline).await;
         }
-        let lease = self.0.settings.get().hot_lease;
-        self.wait_for_lease_expiry(self.0.cluster.startup_lease_expiry(lease), deadline).await
+        let lease = self.cache.config().hot_lease;
+        self.wait_for_lease_expiry(self.cluster.startup_lease_expiry(lease), deadline).await
     }
 
     /// The final check of a ticket. Its holder learns that the key is missing, so this counts as a read.
     pub(in crate::group) fn confirm_ticket(&self, key: &Key, slot: Slot) -> Result<(), Error> {
-        self.0.gate.check_issues_tickets()?;
-        if !self.0.gate.is_active_now(slot, key.as_bytes()) {
+        self.gate.check_issues_tickets()?;
+        if !self.gate.is_active_now(slot, key.as_bytes()) {
             return Err(not_ticket_owner_error());
         }
         if self.is_proven(slot) { Ok(()) } else { Err(no_authority_error()) }

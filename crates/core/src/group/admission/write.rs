@@ -8,19 +8,18 @@
 //! origin or journal:  AdmittedWrite -> LockedWrite -> CommitPermit -> AckPermit -> Acknowledgement
 //! ```
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::SeqCst};
 
 use tokio::time::{Instant, timeout_at};
 
-use super::no_authority_error;
+use super::{GroupAdmission, no_authority_error};
 use crate::{
     Error, ErrorKind, Key, Moment, Version,
     flight::Writer,
     group::{
-        FlightResult, Group,
-        idempotency::{CompletedWrite, UNPROVEN},
-        owner_write::{DEADLINE_GRACE, OnSuccess, not_owner_error, version_mismatch_error},
-        unreachable_error,
+        FlightResult, Group, unreachable_error,
+        write::{DEADLINE_GRACE, OnSuccess, version_mismatch_error},
+        write_state::{CompletedWrite, UNPROVEN},
     },
     message::{Condition, PeerWrite, WriteOp},
     placement::Slot,
@@ -82,7 +81,7 @@ pub(in crate::group) struct MovedWrite {
 /// Permission to apply a write to the store. It is only lent out during a final check, under the key's lock.
 pub(in crate::group) struct StorePermit(());
 
-/// Permission to [acknowledge](Group::acknowledge) a write that reached the origin or the journal.
+/// Permission to [acknowledge](GroupAdmission::acknowledge) a write that reached the origin or the journal.
 pub(in crate::group) struct AckPermit {
     /// The write's slot, or `None` if it has moved and its new owner knows of the write.
     slot: Option<Slot>,
@@ -106,50 +105,30 @@ impl Acknowledgement {
     }
 }
 
-impl Group {
+impl GroupAdmission {
     /// Waits until this node may write a key. Fails without effect if another node serves it or time runs out.
     pub(in crate::group) async fn admit_write(&self, write: &PeerWrite, slot: Slot) -> Result<AdmittedWrite, Error> {
-        self.0.cluster.check_running()?;
-        match timeout_at(write.deadline, self.0.gate.wait_until_active(slot, write.key.as_bytes())).await {
+        self.cluster.check_running()?;
+        match timeout_at(write.deadline, self.gate.wait_until_active(slot, write.key.as_bytes())).await {
             Ok(true) => {}
-            Ok(false) => return Err(not_owner_error()),
+            Ok(false) => return Err(Error::not_owner()),
             Err(_) => {
                 return Err(unreachable_error(
                     "the previous owner has not released the key and may still be writing it: nothing was written",
                 ));
             }
         }
-        if self.is_strong() {
+        if self.cache.is_strong() {
             self.wait_for_proof(slot, write.key.as_bytes(), write.deadline).await?;
             return Ok(AdmittedWrite(slot));
         }
-        if self.writes_behind() && !matches!(write.op, WriteOp::Invalidate { .. }) {
-            self.wait_until_appendable(slot, write.key.as_bytes(), write.deadline).await?;
+        if self.cache.writes_behind() && !matches!(write.op, WriteOp::Invalidate { .. }) {
+            self.journal.wait_until_appendable(slot, write.key.as_bytes(), write.deadline).await?;
         }
         // Peers may still serve copies that this node leased to them before it restarted (C4).
-        let lease = self.0.settings.get().hot_lease;
-        self.wait_for_lease_expiry(self.0.cluster.startup_lease_expiry(lease), write.deadline).await?;
+        let lease = self.cache.config().hot_lease;
+        self.wait_for_lease_expiry(self.cluster.startup_lease_expiry(lease), write.deadline).await?;
         Ok(AdmittedWrite(slot))
-    }
-
-    /// Runs the final check and applies a write to the store in one step. Returns `None` if the write has to wait for
-    /// other writes or for hot copies.
-    #[inline]
-    pub(in crate::group) fn try_commit_unqueued(
-        &self,
-        write: &PeerWrite,
-        AdmittedWrite(slot): AdmittedWrite,
-    ) -> Option<Result<Acknowledgement, Error>> {
-        let try_apply = || {
-            if !self.0.gate.is_active_now(slot, write.key.as_bytes()) {
-                return Some(Err(not_owner_error()));
-            }
-            if self.is_leased(&write.key, slot) {
-                return None;
-            }
-            Some(self.apply_with_proof(write, slot))
-        };
-        self.0.loads.try_write(&write.key, try_apply).flatten()
     }
 
     /// Records the slot's term for a write that is about to join the queue. The later checks compare it to
@@ -165,8 +144,127 @@ impl Group {
     }
 
     fn slot_term(&self, slot: Slot) -> SlotTerm {
-        let proof_gaps = if self.is_strong() { self.0.authority.proof_gap_count() } else { 0 };
-        SlotTerm { slot, term: self.0.ownership.held_term(slot), proof_gaps }
+        let proof_gaps = if self.cache.is_strong() { self.authority.proof_gap_count() } else { 0 };
+        SlotTerm { slot, term: self.ownership.held_term(slot), proof_gaps }
+    }
+
+    /// Returns whether this node has kept the slot since the write joined the queue. If not, what it
+    /// knows of the key may be outdated, and only the new owner can answer the write.
+    pub(in crate::group) async fn has_kept_slot(&self, key: &Key, locked: &LockedWrite) -> bool {
+        self.gate.wait_until_claimed(locked.slot()).await;
+        self.is_still_active(key, locked.held) && self.is_proven(locked.slot())
+    }
+
+    /// Returns whether a write that the origin has just applied outlasted its proof, and a peer may have taken over
+    /// without inheriting its guard. That peer may have judged conditions without knowing of the write, so it must not
+    /// be reported as a success (A2).
+    pub(in crate::group) fn may_have_been_overtaken(&self, locked: &LockedWrite, commit: &CommitPermit) -> bool {
+        let SlotTerm { slot, term, proof_gaps } = locked.held;
+        let had_gap = || !self.authority.has_unexpired_proof() || self.authority.proof_gap_count() != proof_gaps;
+        // Only a release is sure to pass the guard on, and the node that inherited it may have died with it.
+        let has_heir = || self.ownership.is_released(slot) && self.cluster.departures() == commit.departures;
+        let has_lost_heir = || self.ownership.held_term(slot) != term && !has_heir();
+        commit.exclusive_until <= self.cache.now()
+            && (had_gap() || self.ownership.lost().contains(slot) || has_lost_heir())
+    }
+
+    /// Checks that a write may still be sent to the origin.
+    pub(in crate::group) async fn begin_origin_write(
+        &self,
+        write: &PeerWrite,
+        locked: &LockedWrite,
+    ) -> Result<CommitPermit, Error> {
+        self.gate.confirm_membership().await;
+        self.begin_commit(write, locked)
+    }
+
+    /// Assigns a write's version and checks that it may still be sent to the journal.
+    pub(in crate::group) async fn begin_journal_write(
+        &self,
+        write: &PeerWrite,
+        locked: &LockedWrite,
+    ) -> Result<(CommitPermit, Version), Error> {
+        self.gate.confirm_membership().await;
+        let version = self.cluster.next_version();
+        Ok((self.begin_commit(write, locked)?, version))
+    }
+
+    /// Ends a write that has changed nothing here, but that the slot's new owner may know of.
+    pub(in crate::group) fn abandon_write(&self, LockedWrite { writer, held }: LockedWrite) -> MovedWrite {
+        writer.end(|| self.moved_write(held))
+    }
+
+    /// Called under the key's lock, as the write ends.
+    fn moved_write(&self, held: SlotTerm) -> MovedWrite {
+        MovedWrite { is_unclaimed: self.ownership.held_term(held.slot) == held.term }
+    }
+
+    /// Acknowledges a write that reached the origin or the journal. In a strong group, this fails if the registry's
+    /// confirmation that this node owns the key has expired (A2).
+    pub(in crate::group) fn acknowledge(
+        &self,
+        key: &Key,
+        version: Version,
+        permit: &AckPermit,
+    ) -> Result<Acknowledgement, Error> {
+        if permit.slot.is_none_or(|slot| self.is_proven(slot)) {
+            return Ok(Acknowledgement(version));
+        }
+        // The current owner may not know of this write. Drop the entry, so that it is reloaded if this node still owns
+        // it.
+        self.cache.store().remove(key.as_bytes());
+        Err(unproven_write_error())
+    }
+
+    /// Marks a write as irreversible if this node still owns the slot. The key stays locked for both steps. So if a
+    /// peer claims the slot concurrently, either the write fails here, or the peer is told to block the key until the
+    /// write ends.
+    fn begin_commit(
+        &self,
+        write: &PeerWrite,
+        LockedWrite { writer, held }: &LockedWrite,
+    ) -> Result<CommitPermit, Error> {
+        check_deadline(write)?;
+        let can_commit = || {
+            self.is_still_active(&write.key, *held)
+                && !self.is_closed.load(SeqCst)
+                && self.is_proven(held.slot)
+                && self.journal.allows_writes(held.slot)
+        };
+        let exclusive_until = if self.cache.is_strong() {
+            self.authority.authority_until(held.slot).unwrap_or_default()
+        } else {
+            Moment::NEVER
+        };
+        let permit = CommitPermit { exclusive_until, departures: self.cluster.departures() };
+        if writer.begin_commit(can_commit) { Ok(permit) } else { Err(Error::not_owner()) }
+    }
+
+    /// Returns whether this node is still active for `key` under the same term.
+    fn is_still_active(&self, key: &Key, held: SlotTerm) -> bool {
+        self.gate.is_active_now(held.slot, key.as_bytes()) && self.slot_term(held.slot) == held
+    }
+}
+
+impl Group {
+    /// Runs the final check and applies a write to the store in one step. Returns `None` if the write has to wait for
+    /// other writes or for hot copies.
+    #[inline]
+    pub(in crate::group) fn try_commit_unqueued(
+        &self,
+        write: &PeerWrite,
+        AdmittedWrite(slot): AdmittedWrite,
+    ) -> Option<Result<Acknowledgement, Error>> {
+        let try_apply = || {
+            if !self.0.gate.is_active_now(slot, write.key.as_bytes()) {
+                return Some(Err(Error::not_owner()));
+            }
+            if self.0.hot_copies.is_leased(&write.key, slot) {
+                return None;
+            }
+            Some(self.apply_with_proof(write, slot))
+        };
+        self.0.cache.loads().try_write(&write.key, try_apply).flatten()
     }
 
     /// The final check of a queued write that changes only the cache. Applies it if this node has kept the slot.
@@ -180,51 +278,11 @@ impl Group {
         check_deadline(write)?;
         let LockedWrite { writer, held } = locked;
         writer.end(|| {
-            if !self.is_still_active(&write.key, held) {
-                return Err(not_owner_error());
+            if !self.0.admission.is_still_active(&write.key, held) {
+                return Err(Error::not_owner());
             }
             self.apply_with_proof(write, held.slot).inspect(|ack| on_success(ack.version()))
         })
-    }
-
-    /// Returns whether this node has kept the slot since the write joined the queue. If not, what it
-    /// knows of the key may be outdated, and only the new owner can answer the write.
-    pub(in crate::group) async fn has_kept_slot(&self, key: &Key, locked: &LockedWrite) -> bool {
-        self.0.gate.wait_until_claimed(locked.slot()).await;
-        self.is_still_active(key, locked.held) && self.is_proven(locked.slot())
-    }
-
-    /// Returns whether a write that the origin has just applied outlasted its proof, and a peer may have taken over
-    /// without inheriting its guard. That peer may have judged conditions without knowing of the write, so it must not
-    /// be reported as a success (A2).
-    pub(in crate::group) fn may_have_been_overtaken(&self, locked: &LockedWrite, commit: &CommitPermit) -> bool {
-        let SlotTerm { slot, term, proof_gaps } = locked.held;
-        let had_gap = || !self.0.authority.has_unexpired_proof() || self.0.authority.proof_gap_count() != proof_gaps;
-        // Only a release is sure to pass the guard on, and the node that inherited it may have died with it.
-        let has_heir = || self.0.ownership.is_released(slot) && self.0.cluster.departures() == commit.departures;
-        let has_lost_heir = || self.0.ownership.held_term(slot) != term && !has_heir();
-        commit.exclusive_until <= self.now() && (had_gap() || self.0.ownership.lost().contains(slot) || has_lost_heir())
-    }
-
-    /// Checks that a write may still be sent to the origin.
-    pub(in crate::group) async fn begin_origin_write(
-        &self,
-        write: &PeerWrite,
-        locked: &LockedWrite,
-    ) -> Result<CommitPermit, Error> {
-        self.0.gate.confirm_membership().await;
-        self.begin_commit(write, locked)
-    }
-
-    /// Assigns a write's version and checks that it may still be sent to the journal.
-    pub(in crate::group) async fn begin_journal_write(
-        &self,
-        write: &PeerWrite,
-        locked: &LockedWrite,
-    ) -> Result<(CommitPermit, Version), Error> {
-        self.0.gate.confirm_membership().await;
-        let version = self.0.cluster.next_version();
-        Ok((self.begin_commit(write, locked)?, version))
     }
 
     /// The final check of a write that was sent to the origin or the journal.
@@ -248,29 +306,19 @@ impl Group {
         self.0.gate.wait_until_claimed(locked.slot()).await;
         let LockedWrite { writer, held } = locked;
         let moved = writer.end(|| {
-            let has_slot = self.is_still_active(key, held);
+            let has_slot = self.0.admission.is_still_active(key, held);
             if !has_slot {
                 if is_enabled(Rule::W3) {
-                    self.drop_replaced_entry(key, held.slot);
+                    self.0.handoff.drop_replaced_entry(key, held.slot);
                 }
                 on_moved();
             } else if let Some(version) = apply(&StorePermit(())) {
                 on_success(version);
             }
-            (!has_slot).then(|| self.moved_write(held))
+            (!has_slot).then(|| self.0.admission.moved_write(held))
         });
         let to_notify = moved.filter(|_| self.writes_behind() || is_enabled(Rule::W3));
         to_notify.map_or(Ok(AckPermit { slot: Some(held.slot) }), Err)
-    }
-
-    /// Ends a write that has changed nothing here, but that the slot's new owner may know of.
-    pub(in crate::group) fn abandon_write(&self, LockedWrite { writer, held }: LockedWrite) -> MovedWrite {
-        writer.end(|| self.moved_write(held))
-    }
-
-    /// Called under the key's lock, as the write ends.
-    fn moved_write(&self, held: SlotTerm) -> MovedWrite {
-        MovedWrite { is_unclaimed: self.0.ownership.held_term(held.slot) == held.term }
     }
 
     /// Invalidates the key on its new owner after the slot moved during a write (W3). The
@@ -281,7 +329,7 @@ impl Group {
         MovedWrite { is_unclaimed }: MovedWrite,
         outcome_key: Option<Arc<str>>,
     ) -> Result<AckPermit, Error> {
-        let hard_timeout = self.0.settings.get().hard_timeout;
+        let hard_timeout = self.0.cache.config().hard_timeout;
         // A claim that is still to come takes the outcome along, and no guard. A later owner's may be another write's.
         let ends_guard = !is_unclaimed || outcome_key.is_none();
         let invalidate = PeerWrite {
@@ -301,52 +349,6 @@ impl Group {
         self.route_write(invalidate).await.map(|_| AckPermit { slot: None }).map_err(indeterminate)
     }
 
-    /// Acknowledges a write that reached the origin or the journal. In a strong group, this fails if the registry's
-    /// confirmation that this node owns the key has expired (A2).
-    pub(in crate::group) fn acknowledge(
-        &self,
-        key: &Key,
-        version: Version,
-        permit: &AckPermit,
-    ) -> Result<Acknowledgement, Error> {
-        if permit.slot.is_none_or(|slot| self.is_proven(slot)) {
-            return Ok(Acknowledgement(version));
-        }
-        // The current owner may not know of this write. Drop the entry, so that it is reloaded if this node still owns
-        // it.
-        self.0.store.remove(key.as_bytes());
-        Err(unproven_write_error())
-    }
-
-    /// Marks a write as irreversible if this node still owns the slot. The key stays locked for both steps. So if a
-    /// peer claims the slot concurrently, either the write fails here, or the peer is told to block the key until the
-    /// write ends.
-    fn begin_commit(
-        &self,
-        write: &PeerWrite,
-        LockedWrite { writer, held }: &LockedWrite,
-    ) -> Result<CommitPermit, Error> {
-        check_deadline(write)?;
-        let can_commit = || {
-            self.is_still_active(&write.key, *held)
-                && !self.is_closed()
-                && self.is_proven(held.slot)
-                && self.0.replicas.as_ref().is_none_or(|replicas| replicas.can_accept_records(self.name(), held.slot))
-        };
-        let exclusive_until = if self.is_strong() {
-            self.0.authority.authority_until(held.slot).unwrap_or_default()
-        } else {
-            Moment::NEVER
-        };
-        let permit = CommitPermit { exclusive_until, departures: self.0.cluster.departures() };
-        if writer.begin_commit(can_commit) { Ok(permit) } else { Err(not_owner_error()) }
-    }
-
-    /// Returns whether this node is still active for `key` under the same term.
-    fn is_still_active(&self, key: &Key, held: SlotTerm) -> bool {
-        self.0.gate.is_active_now(held.slot, key.as_bytes()) && self.slot_term(held.slot) == held
-    }
-
     /// Applies a write to the store. In a strong group, the registry's confirmation that this node owns the slot must
     /// be valid both before and after. Called under the key's lock.
     #[inline]
@@ -356,8 +358,7 @@ impl Group {
         if !self.is_strong() {
             return apply();
         }
-        let until = self.0.authority.authority_until(slot).filter(|until| self.now() < *until && !self.is_in_doubt());
-        let Some(until) = until else { return Err(no_authority_error()) };
+        let Some(until) = self.0.admission.proven_until(slot) else { return Err(no_authority_error()) };
         // A concurrent claim is answered only after this step, so the claimer sees the write.
         let ack = apply()?;
         if self.now() < until { Ok(ack) } else { Err(unproven_write_error()) }

@@ -21,7 +21,10 @@ use tokio::{
 
 use crate::{
     Error, Key,
-    group::{Group, MARKS_AT_ONCE_MAX, MarkQuorum, marks_for_tags},
+    group::{
+        Group, MARKS_AT_ONCE_MAX,
+        marks::{MarkQuorum, marks_for_tags},
+    },
     ports::change_feed::Changed,
     store::Mark,
 };
@@ -226,8 +229,8 @@ impl InvalidationBatch {
         let deadline = Instant::now() + INVALIDATE_TIMEOUT;
         match self {
             Self::Key(key) => group.invalidate(key.as_bytes(), INVALIDATE_TIMEOUT).await,
-            Self::Tags(tags) => group.try_invalidate_marks(quorum, &marks_for_tags(tags), deadline).await,
-            Self::Everything => group.try_invalidate_marks(quorum, &[Mark::All], deadline).await,
+            Self::Tags(tags) => group.0.marks.try_invalidate(quorum, &marks_for_tags(tags), deadline).await,
+            Self::Everything => group.0.marks.try_invalidate(quorum, &[Mark::All], deadline).await,
         }
     }
 }

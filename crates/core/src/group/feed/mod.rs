@@ -7,25 +7,21 @@
 //! nothing, and has invalidated everything up to the subscription. Without one, it invalidates the whole group.
 
 mod invalidation_queue;
-pub(super) mod state;
+mod state;
 
-use std::{
-    convert::Infallible,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
+pub(super) use self::state::FeedState;
 use self::state::{BEAT_INTERVAL, FeedPhase, FollowerState};
 use super::Group;
 use crate::{
     LoadError, Locks,
-    message::{FeedStatus, SlotCall, SlotReply},
+    message::FeedStatus,
     placement::Slot,
     ports::change_feed::{ChangeFeed, Changed},
-    types::CONCURRENT_CALLS_MAX,
 };
 
 /// How many nodes listen. One may fail without a gap.
@@ -33,9 +29,6 @@ const LISTENERS: usize = 2;
 
 /// How often a node asks its peers about the feed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long a peer has to answer. A silent one counts as not listening.
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for subscribing to the feed.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,14 +52,7 @@ impl Group {
     /// without a listener the whole group is invalidated, which requires the gRPC transport.
     pub async fn follow_feed(self, feed: Arc<dyn ChangeFeed>) -> Infallible {
         let state = Arc::default();
-        let is_further = {
-            let mut first = self.feed_state().follower.lock();
-            let is_further = first.strong_count() > 0;
-            if !is_further {
-                *first = Arc::downgrade(&state);
-            }
-            is_further
-        };
+        let is_further = !self.0.feed.register(&state);
         let follower = FeedFollower { group: self, feed, state, is_further };
         tokio::select! {
             never = follower.state.queue.run(&follower.group) => never,
@@ -84,28 +70,7 @@ impl Group {
     /// vouch.
     #[doc(hidden)]
     pub async fn hand_over_feed(&self) {
-        self.feed_state().is_leaving.store(true, Relaxed);
-        while self.feed_state().status().lag.is_some() {
-            let successors: Vec<_> = self.feed_statuses().await.into_iter().filter(|peer| peer.is_candidate).collect();
-            if successors.is_empty() || successors.iter().any(|peer| peer.lag.is_some()) {
-                return;
-            }
-            sleep(BEAT_INTERVAL).await;
-        }
-    }
-
-    async fn feed_statuses(&self) -> Vec<FeedStatus> {
-        let peers: Vec<_> = self.0.cluster.view().peers().map(|peer| peer.member().name.clone()).collect();
-        stream::iter(peers).map(|peer| self.feed_status(peer)).buffer_unordered(CONCURRENT_CALLS_MAX).collect().await
-    }
-
-    async fn feed_status(&self, peer: Arc<str>) -> FeedStatus {
-        let call = SlotCall::Feed { group: self.name().clone() };
-        match self.0.cluster.call_peer(&peer, call, Instant::now() + CALL_TIMEOUT).await {
-            Ok(SlotReply::Feed(status)) => status,
-            // The peer is down, lacks the group, or is of a build that elects its listeners.
-            _ => FeedStatus::default(),
-        }
+        self.0.feed.hand_over().await;
     }
 }
 
@@ -135,8 +100,8 @@ impl FeedFollower {
 
     /// Returns whether [`LISTENERS`] of the peers that rank before this node have a status that `counts`.
     async fn is_outranked_by(&self, counts: fn(FeedStatus) -> bool) -> bool {
-        let (cluster, rank) =
-            (&self.group.0.cluster, |name: &Arc<str>| (Slot::of(self.group.name(), name.as_bytes()), name.clone()));
+        let cluster = &self.group.0.cluster;
+        let rank = |name: &Arc<str>| (Slot::of(self.group.name(), name.as_bytes()), name.clone());
         let mut ahead: Vec<_> = cluster
             .view()
             .peers()
@@ -149,7 +114,7 @@ impl FeedFollower {
         ahead.sort_unstable();
         let mut found = 0;
         for (_, peer) in ahead {
-            found += usize::from(counts(self.group.feed_status(peer).await));
+            found += usize::from(counts(self.group.0.feed.peer_status(peer).await));
             if found == LISTENERS {
                 return true;
             }
@@ -196,7 +161,7 @@ impl FeedFollower {
         let mut may_ask_again = false;
         loop {
             let listened = since.elapsed();
-            match self.group.feed_statuses().await.into_iter().filter_map(|peer| peer.lag).min() {
+            match self.group.0.feed.peer_statuses().await.into_iter().filter_map(|peer| peer.lag).min() {
                 Some(lag) if lag <= listened => return true,
                 None if !may_ask_again => return false,
                 lag => may_ask_again = lag.is_some(),

@@ -9,24 +9,27 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::invalidation_queue::InvalidationQueue;
-use crate::{message::FeedStatus, ports::change_feed::SILENCE_MAX};
+use crate::{
+    cluster::Cluster,
+    group::{GroupHost, cache::LocalCache},
+    message::{FeedStatus, SlotCall, SlotReply},
+    ports::change_feed::SILENCE_MAX,
+    types::CONCURRENT_CALLS_MAX,
+};
+
+/// How long a peer has to answer. A silent one counts as not listening.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a listener notes that it is running.
 pub(super) const BEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The number of beats that span [`SILENCE_MAX`].
 const BEATS: usize = (SILENCE_MAX.as_millis() / BEAT_INTERVAL.as_millis()) as usize + 1;
-
-/// Refers to the group's follower for as long as that runs.
-#[derive(Default)]
-pub(crate) struct FeedState {
-    pub(super) follower: Mutex<Weak<FollowerState>>,
-    pub(super) is_leaving: AtomicBool,
-}
 
 #[derive(Default)]
 pub(super) struct FollowerState {
@@ -64,7 +67,24 @@ impl FollowerState {
     }
 }
 
+/// Refers to the group's follower for as long as that runs.
+pub(crate) struct FeedState {
+    cluster: Arc<Cluster>,
+    cache: Arc<LocalCache>,
+    follower: Mutex<Weak<FollowerState>>,
+    is_leaving: AtomicBool,
+}
+
 impl FeedState {
+    pub(in crate::group) fn new(host: &GroupHost, cache: &Arc<LocalCache>) -> Self {
+        Self {
+            cluster: host.cluster.clone(),
+            cache: cache.clone(),
+            follower: Mutex::default(),
+            is_leaving: AtomicBool::default(),
+        }
+    }
+
     fn follower(&self) -> Option<Arc<FollowerState>> {
         self.follower.lock().upgrade()
     }
@@ -79,6 +99,41 @@ impl FeedState {
         FeedStatus {
             is_candidate: phase != FeedPhase::Failed && !self.is_leaving.load(Relaxed),
             lag: (phase == FeedPhase::Current).then(|| follower.lag()),
+        }
+    }
+
+    /// Makes `follower` the one that peers and metrics see. Returns `false` if another is running.
+    pub(super) fn register(&self, follower: &Arc<FollowerState>) -> bool {
+        let mut first = self.follower.lock();
+        let is_first = first.strong_count() == 0;
+        if is_first {
+            *first = Arc::downgrade(follower);
+        }
+        is_first
+    }
+
+    pub(super) async fn hand_over(&self) {
+        self.is_leaving.store(true, Relaxed);
+        while self.status().lag.is_some() {
+            let successors: Vec<_> = self.peer_statuses().await.into_iter().filter(|peer| peer.is_candidate).collect();
+            if successors.is_empty() || successors.iter().any(|peer| peer.lag.is_some()) {
+                return;
+            }
+            sleep(BEAT_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn peer_statuses(&self) -> Vec<FeedStatus> {
+        let peers: Vec<_> = self.cluster.view().peers().map(|peer| peer.member().name.clone()).collect();
+        stream::iter(peers).map(|peer| self.peer_status(peer)).buffer_unordered(CONCURRENT_CALLS_MAX).collect().await
+    }
+
+    pub(super) async fn peer_status(&self, peer: Arc<str>) -> FeedStatus {
+        let call = SlotCall::Feed { group: self.cache.name().clone() };
+        match self.cluster.call_peer(&peer, call, Instant::now() + CALL_TIMEOUT).await {
+            Ok(SlotReply::Feed(status)) => status,
+            // The peer is down, lacks the group, or is of a build that elects its listeners.
+            _ => FeedStatus::default(),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! [`Group::get_with`]: fills a key from the caller's closure, and still answers if no ticket can be had.
 
-use std::{pin::pin, slice, time::Duration};
+use std::{future::Future, pin::pin, slice, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -12,11 +12,8 @@ use super::{Fill, FillRequest, slow_holder_error, ticket::FILL_TIME_MIN};
 use crate::{
     Error, ErrorKind, Key, LoadError, Value,
     flight::{Flights, JoinOutcome, WaitError},
-    group::{
-        Answer, Group, IsReadable, TIMEOUT_DEFAULT, TIMEOUT_MAX,
-        nested::{CallPermit, OriginCall},
-        too_many_flights,
-    },
+    group::{Answer, Group, IsReadable, TIMEOUT_DEFAULT, TIMEOUT_MAX, cache::LocalCache, too_many_flights},
+    origin::{CallPermit, OriginCall},
 };
 
 /// How many other callers on its node a [`Group::get_with`] lets load in vain before it stops waiting for a ticket.
@@ -35,21 +32,6 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a caller's closure has loaded, with a ttl in the place of the group's.
 type Filled = (Option<Value>, Option<Duration>);
-
-/// The loads of callers that have no ticket.
-pub(super) struct UncachedLoads {
-    /// A flight's result is `None` if its load failed.
-    pub(super) flights: Flights<Option<Option<Value>>>,
-    retries: Semaphore,
-    /// When the group last warned of such loads.
-    warned_at: Mutex<Option<Instant>>,
-}
-
-impl Default for UncachedLoads {
-    fn default() -> Self {
-        Self { flights: Flights::new(), retries: Semaphore::new(RETRIES_MAX), warned_at: Mutex::default() }
-    }
-}
 
 impl Group {
     /// Gets `key`, and on a miss runs `load` in the caller's task, once in the whole cluster. Other callers wait for
@@ -90,7 +72,7 @@ impl Group {
         F: Future<Output = Result<Filled, LoadError>>,
     {
         // A waiter must outlast a holder that hangs, or it would time out just before its turn.
-        let fill_time = self.0.settings.get().hard_timeout.clamp(FILL_TIME_MIN, TIMEOUT_MAX - TIMEOUT_DEFAULT);
+        let fill_time = self.0.cache.config().hard_timeout.clamp(FILL_TIME_MIN, TIMEOUT_MAX - TIMEOUT_DEFAULT);
         let request = FillRequest {
             fill_time,
             timeout: fill_time + TIMEOUT_DEFAULT,
@@ -98,7 +80,7 @@ impl Group {
             is_readable: replaces_unreadable.then_some(is_readable),
         };
         let error = match self.fill_from(key, request, load).await {
-            Err(error) if !self.has_origin() && !self.0.settings.get().stale_if_error.is_zero() => error,
+            Err(error) if !self.has_origin() && !self.0.cache.config().stale_if_error.is_zero() => error,
             result => return result,
         };
         // The caller's own error says more than one of this last attempt.
@@ -115,30 +97,52 @@ impl Group {
     where
         F: Future<Output = Result<Filled, LoadError>>,
     {
+        let closures = &self.fills()?.closures;
         let ticket = match self.try_get_or_ticket(key, request).await {
             Ok(Some(Fill::Found(answer))) => return Ok(answer),
             Ok(Some(Fill::Ticket(ticket))) => ticket,
             Err(error) if !is_owner_unavailable(&error) || self.is_strong() => return Err(error),
             missed => {
                 if let Err(error) = missed {
-                    self.count_failure(&error);
-                    self.warn_of_uncached_loads(&error);
+                    self.0.cache.count_failure(&error);
+                    closures.warn_of_uncached_loads(&error);
                 }
-                let value = Box::pin(self.load_without_ticket(Key::copy_from(key)?, request, load)).await?;
-                return Ok(Answer { value, ..self.not_found_answer() });
+                let value = Box::pin(closures.load_without_ticket(Key::copy_from(key)?, request, load)).await?;
+                return Ok(Answer { value, ..self.0.cache.not_found_answer() });
             }
         };
         let began = Instant::now();
-        let (value, ttl) = self.run_closure(&Key::copy_from(key)?, load).await?;
+        let (value, ttl) = closures.run_closure(&Key::copy_from(key)?, load).await?;
         if began.elapsed() >= request.fill_time {
-            self.warn_of_uncached_loads(&"a load took longer than the group's hard_timeout: raise it");
+            closures.warn_of_uncached_loads(&"a load took longer than the group's hard_timeout: raise it");
         }
         if let Err(error) = Box::pin(ticket.complete(value.clone(), ttl)).await {
             // The caller has its value, so only later callers are affected: they load it again.
-            self.count_failure(&error);
-            self.warn_of_uncached_loads(&error);
+            self.0.cache.count_failure(&error);
+            closures.warn_of_uncached_loads(&error);
         }
-        Ok(Answer { value, ..self.not_found_answer() })
+        Ok(Answer { value, ..self.0.cache.not_found_answer() })
+    }
+}
+
+/// Runs the callers' closures, and lets callers that have no ticket share a load.
+pub(super) struct ClosureLoads {
+    cache: Arc<LocalCache>,
+    /// A flight's result is `None` if its load failed.
+    pub(super) flights: Flights<Option<Option<Value>>>,
+    retries: Semaphore,
+    /// When the group last warned of uncached loads.
+    warned_at: Mutex<Option<Instant>>,
+}
+
+impl ClosureLoads {
+    pub(super) fn new(cache: &Arc<LocalCache>) -> Self {
+        Self {
+            cache: cache.clone(),
+            flights: Flights::new(),
+            retries: Semaphore::new(RETRIES_MAX),
+            warned_at: Mutex::default(),
+        }
     }
 
     /// Runs one caller's `load` for the callers on this node, and caches nothing. This node sees no writes of the key,
@@ -152,17 +156,17 @@ impl Group {
     where
         F: Future<Output = Result<Filled, LoadError>>,
     {
-        let (uncached, deadline) = (&self.fills()?.uncached, Instant::now() + timeout);
+        let deadline = Instant::now() + timeout;
         let mut loading = pin!(async { self.run_closure(&key, load).await.map(|(value, _)| value) });
         let (leader, _waiter) = loop {
-            match uncached.flights.join(&key, deadline) {
+            match self.flights.join(&key, deadline) {
                 JoinOutcome::Full => return Err(too_many_flights()),
                 JoinOutcome::Leads(leader, waiter) => break (leader, waiter),
                 JoinOutcome::Joined(waiter) => match waiter.wait().await {
                     Ok(Some(value)) => return Ok(value),
                     // No caller sees another's error, so each has to run its own closure.
                     Ok(None) => {
-                        let permit = timeout_at(deadline, uncached.retries.acquire()).await;
+                        let permit = timeout_at(deadline, self.retries.acquire()).await;
                         let _permit = permit.map_err(|_| slow_holder_error())?;
                         return loading.await;
                     }
@@ -187,16 +191,16 @@ impl Group {
     where
         F: Future<Output = Result<Filled, LoadError>>,
     {
-        let call = OriginCall::load(self.fills()?, slice::from_ref(key), CallPermit::current().as_ref());
-        call.run(pin!(load())).await.map_err(Error::from_origin).inspect_err(|error| self.count_failure(error))
+        let call = OriginCall::load(self, slice::from_ref(key), CallPermit::current().as_ref());
+        call.run(pin!(load())).await.map_err(Error::from_origin).inspect_err(|error| self.cache.count_failure(error))
     }
 
     /// Logs why `get_with` does not cache. Its callers get their values, so nothing else would tell.
     fn warn_of_uncached_loads(&self, reason: &dyn std::fmt::Display) {
-        let Some(mut warned_at) = self.0.fills.as_ref().map(|fills| fills.uncached.warned_at.lock()) else { return };
+        let mut warned_at = self.warned_at.lock();
         if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *warned_at = Some(Instant::now());
-            tracing::warn!(group = %self.name(), "get_with does not cache what it loads: {reason}");
+            tracing::warn!(group = %self.cache.name(), "get_with does not cache what it loads: {reason}");
         }
     }
 }

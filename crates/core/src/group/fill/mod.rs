@@ -2,7 +2,7 @@
 //! a key (F1, F2). They do the job of memcached's leases (Nishtala et al., "Scaling Memcache at Facebook", NSDI 2013).
 //!
 //! 1. A caller that misses asks the key's owner for a ticket (this file, for `get_with.rs` and the HTTP API).
-//! 2. The owner gives a ticket to the first caller, and makes the others wait (`owner.rs`, `table.rs`).
+//! 2. The owner gives a ticket to the first caller, and makes the others wait (`owner.rs`).
 //! 3. The holder loads the value and puts it, with the ticket as the put's condition (`ticket.rs`).
 //! 4. The owner stores the value if the ticket is still open. Any write of the key closes it, as does a change of owner.
 //! 5. The waiters get the key again. If it is still missing, one of them receives the next ticket.
@@ -13,7 +13,6 @@
 
 mod get_with;
 mod owner;
-mod table;
 mod ticket;
 
 use std::{sync::Arc, time::Duration};
@@ -21,22 +20,22 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use self::get_with::ClosureLoads;
+pub(super) use self::owner::TicketIssuer;
 pub use self::ticket::{FILL_TIME_MAX, FillTicket, check_fill_time};
-use self::{get_with::UncachedLoads, table::TicketTable};
 use super::{
     Answer, Group, IsReadable, ROUTE_TRIES_MAX, TIMEOUT_MAX,
-    nested::as_request,
-    owner_write::DEADLINE_GRACE,
-    too_many_flights,
-    traces::{describe_answer, run_in},
-    unreachable_error, wait_error,
+    cache::LocalCache,
+    insight::{describe_answer, run_in},
+    too_many_flights, unreachable_error, wait_error,
+    write::DEADLINE_GRACE,
 };
-
 use crate::{
     Error, ErrorKind, Key, Version,
     cluster::{KeyRoute, no_owner_error},
     flight::{Flights, JoinOutcome, Leader, WaitError},
     message::{Condition, PeerError, SlotCall, SlotReply, TicketCall, TicketOp},
+    origin::{OriginCall, as_request},
     placement::Slot,
     trace::SpanHandle,
 };
@@ -50,14 +49,17 @@ pub enum Fill {
     Ticket(FillTicket),
 }
 
-/// The fill state of a group without an origin.
-#[derive(Default)]
+/// The callers' side of fills, in a group without an origin.
 pub(super) struct Fills {
-    /// The open tickets of the keys that this node owns.
-    pub(super) tickets: TicketTable,
     /// Requests for a ticket. The callers of one node share them, so an owner has one waiter per key and node.
     requests: Flights<Result<Option<TicketOffer>, Error>>,
-    uncached: UncachedLoads,
+    closures: ClosureLoads,
+}
+
+impl Fills {
+    pub(super) fn new(cache: &Arc<LocalCache>) -> Self {
+        Self { requests: Flights::new(), closures: ClosureLoads::new(cache) }
+    }
 }
 
 /// A ticket for the callers that shared a request. Only one takes it (F1). If none does, it is dropped, which frees the
@@ -95,13 +97,8 @@ impl Group {
         fill_time: Duration,
         timeout: Duration,
     ) -> Result<Fill, Error> {
-        let fill = self
-            .try_get_or_ticket(
-                key.as_ref(),
-                FillRequest { fill_time, timeout, passes_max: u32::MAX, is_readable: None },
-            )
-            .await?;
-        fill.ok_or_else(slow_holder_error)
+        let request = FillRequest { fill_time, timeout, passes_max: u32::MAX, is_readable: None };
+        self.try_get_or_ticket(key.as_ref(), request).await?.ok_or_else(slow_holder_error)
     }
 
     /// Gives up the ticket with this [ID](FillTicket::into_id), so that the next waiter loads at once. Does nothing if
@@ -121,20 +118,18 @@ impl Group {
     async fn try_get_or_ticket(&self, key: &[u8], request: FillRequest<'_>) -> Result<Option<Fill>, Error> {
         let fills = self.fills()?;
         check_fill_time(request.fill_time)?;
-        let fill = match self
-            .lookup_local(key)
-            .filter(|answer| self.ends_fill_wait(answer, false) && !request.rejects(answer))
-        {
+        let is_final = |answer: &Answer| self.ends_fill_wait(answer, false) && !request.rejects(answer);
+        let fill = match self.lookup_local(key).filter(is_final) {
             Some(answer) => {
-                self.trace_hit(key, &answer);
+                self.0.spans.trace_hit(key, &answer);
                 Ok(Some(Fill::Found(answer)))
             }
             None => {
-                self.check_not_filling(key)?;
+                OriginCall::check_not_loading(&fills.closures, key)?;
                 let key = Key::copy_from(key)?;
                 let waiting = Box::pin(self.wait_for_fill(fills, &key, request));
                 let fill = Box::pin(as_request(waiting));
-                match self.start_span("larder.get", Some(key.as_bytes())) {
+                match self.0.spans.start("larder.get", Some(key.as_bytes())) {
                     None => fill.await,
                     Some(span) => run_in(span, fill, describe_fill).await,
                 }
@@ -216,12 +211,7 @@ impl Group {
     /// Returns whether `answer` makes a load unnecessary. A cached "not found" has a version, and a mere miss has none.
     #[inline]
     fn ends_fill_wait(&self, answer: &Answer, has_waited: bool) -> bool {
-        answer.value.is_some() || answer.version.is_some() && self.trusts_not_found(has_waited)
-    }
-
-    /// A group without negative caching keeps "not found" for a moment too, but only for the callers that waited for it.
-    fn trusts_not_found(&self, has_waited: bool) -> bool {
-        has_waited || !self.0.settings.get().negative_ttl.is_zero()
+        answer.value.is_some() || answer.version.is_some() && self.0.cache.trusts_not_found(has_waited)
     }
 
     /// Asks the owner for a ticket. Once sent, the request is awaited even if its callers leave, so that an unwanted
@@ -248,7 +238,8 @@ impl Group {
             let message = "fill tickets don't work over the HTTP peer transport: set node.transport to \"grpc\"";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let mut reply = self.call_ticket_node(self.locate_owner(slot, key.as_bytes()), key, op, deadline).await;
+        let mut reply =
+            self.call_ticket_node(self.0.admission.locate_owner(slot, key.as_bytes()), key, op, deadline).await;
         // Until every static member list includes a new owner, the next member in line keeps the key (C4).
         if matches!(&reply, Err(PeerError::Remote(error)) if is_owner_changing(error)) {
             let next = self.0.cluster.view().route_to_stand_in(slot, key).await;

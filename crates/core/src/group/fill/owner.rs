@@ -1,25 +1,25 @@
 //! The owner's side of fill tickets: issues them, makes other callers wait, and stores what the holder loaded.
 
-use std::{iter, time::Duration};
+use std::{iter, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, timeout_at};
 
-use super::{
-    table::{Issue, OpenTicket},
-    ticket::check_fill_time,
-};
+use super::ticket::check_fill_time;
 use crate::{
     Error, ErrorKind, Key, Moment, Value, Version,
+    cluster::Cluster,
     group::{
-        Group, TIMEOUT_MAX,
-        admission::StorePermit,
-        owner_write::{capacity_error, version_mismatch_error},
+        Group, GroupHost, TIMEOUT_MAX,
+        admission::{GroupAdmission, StorePermit},
+        cache::{Issue, LocalCache, OpenTicket},
+        handoff::GroupHandoff,
+        marks::GroupMarks,
+        write::{capacity_error, version_mismatch_error},
     },
     message::{PeerWrite, TicketOp, WriteOp},
     placement::Slot,
     stats::Source,
     store::{Hit, Inserted, Mark, Meta, Tier},
-    support::{Rule, is_enabled},
 };
 
 /// How long "not found" is kept at least, so that the ticket's waiters on other nodes can still get it.
@@ -32,53 +32,88 @@ impl Group {
         match op {
             TicketOp::Acquire { fill_time, wait } => {
                 check_fill_time(fill_time)?;
-                self.issue_ticket(key, slot, fill_time, Instant::now() + wait.min(TIMEOUT_MAX)).await
+                self.fills()?;
+                self.0.issuer.issue(key, slot, fill_time, Instant::now() + wait.min(TIMEOUT_MAX)).await
             }
             TicketOp::Reject(version) => Box::pin(self.serve_rejection(key, version)).await,
-            TicketOp::Abandon(id) if self.is_open_ticket(key, id) => {
-                self.fills()?.tickets.close_by_id(key, id);
+            TicketOp::Abandon(id) if self.0.issuer.is_open(key, id) => {
+                self.0.cache.tickets().close_by_id(key, id);
                 Ok(None)
             }
             // The ticket is closed, unless another node serves the key.
-            TicketOp::Abandon(_) => self.confirm_ticket(key, slot).map(|()| None),
+            TicketOp::Abandon(_) => self.0.admission.confirm_ticket(key, slot).map(|()| None),
+        }
+    }
+
+    /// Describes the key's ticket and this node's requests for it, for the model checker.
+    #[cfg(test)]
+    pub(in crate::group) fn fill_state_key(&self, key: &Key) -> String {
+        let Some(fills) = &self.0.fills else { return String::new() };
+        let ticket =
+            self.0.issuer.open_ticket(key).map(|ticket| (ticket.id, ticket.mark_epoch == self.0.marks.epoch()));
+        format!("{ticket:?}{:?}{:?}", fills.requests.state_key(key), fills.closures.flights.state_key(key))
+    }
+}
+
+/// Issues and redeems the tickets of the keys that this node owns.
+pub(in crate::group) struct TicketIssuer {
+    cluster: Arc<Cluster>,
+    cache: Arc<LocalCache>,
+    marks: Arc<GroupMarks>,
+    handoff: Arc<GroupHandoff>,
+    admission: Arc<GroupAdmission>,
+}
+
+impl TicketIssuer {
+    pub(in crate::group) fn new(
+        host: &GroupHost,
+        cache: &Arc<LocalCache>,
+        marks: &Arc<GroupMarks>,
+        handoff: &Arc<GroupHandoff>,
+        admission: &Arc<GroupAdmission>,
+    ) -> Self {
+        Self {
+            cluster: host.cluster.clone(),
+            cache: cache.clone(),
+            marks: marks.clone(),
+            handoff: handoff.clone(),
+            admission: admission.clone(),
         }
     }
 
     /// Issues a ticket for a missing key, after waiting for any other holder (F1). Returns `None` if the key is cached
     /// or `deadline` has passed.
-    async fn issue_ticket(
+    async fn issue(
         &self,
         key: &Key,
         slot: Slot,
         fill_time: Duration,
         deadline: Instant,
     ) -> Result<Option<Version>, Error> {
-        let (tickets, mut has_waited) = (&self.fills()?.tickets, false);
+        let (tickets, mut has_waited) = (self.cache.tickets(), false);
         let create = |now: Moment| {
             let (mark_epoch, id, version) =
-                (self.mark_epoch(), self.0.cluster.next_version(), self.0.cluster.next_version());
+                (self.marks.epoch(), self.cluster.next_version(), self.cluster.next_version());
             OpenTicket { id, version, expires_at: now + fill_time, mark_epoch }
         };
         loop {
-            self.admit_ticket(key, slot, deadline).await?;
-            self.pull_from_previous_owner(key, slot).await?;
+            self.admission.admit_ticket(key, slot, deadline).await?;
+            self.handoff.pull_from_previous_owner(key, slot).await?;
             // Under the key's lock, a concurrent put is either seen here or closes the new ticket.
-            let issued = self.0.loads.with_key_locked(key, || {
-                let is_known = |hit: Hit| hit.bytes().is_some() || self.trusts_not_found(has_waited);
-                let now = self.now();
-                (!self.fresh_entry(key).is_some_and(is_known)).then(|| tickets.issue(key, now, || create(now)))
+            let issued = self.cache.loads().with_key_locked(key, || {
+                let is_known = |hit: Hit| hit.bytes().is_some() || self.cache.trusts_not_found(has_waited);
+                let now = self.cache.now();
+                (!self.cache.fresh_entry(key).is_some_and(is_known)).then(|| tickets.issue(key, now, || create(now)))
             });
             match issued {
                 None => return Ok(None),
                 // Check after the ticket is in the table: a change of owner is either visible here or closes it.
                 Some(Issue::Granted(id)) => {
-                    return self
-                        .confirm_ticket(key, slot)
-                        .map(|()| Some(id))
-                        .inspect_err(|_| tickets.close_by_id(key, id));
+                    self.admission.confirm_ticket(key, slot).inspect_err(|_| tickets.close_by_id(key, id))?;
+                    return Ok(Some(id));
                 }
                 Some(Issue::Held(expires_at, closed)) => {
-                    let until = deadline.min(Instant::now() + expires_at.since(self.now()));
+                    let until = deadline.min(Instant::now() + expires_at.since(self.cache.now()));
                     // Look again after either the end of the ticket or the timeout.
                     drop(timeout_at(until, closed).await);
                     if deadline <= Instant::now() {
@@ -95,13 +130,13 @@ impl Group {
     }
 
     /// Returns whether `id` is the open ticket of `key`.
-    pub(in crate::group) fn is_open_ticket(&self, key: &Key, id: Version) -> bool {
+    pub(in crate::group) fn is_open(&self, key: &Key, id: Version) -> bool {
         self.open_ticket(key).is_some_and(|ticket| ticket.id == id)
     }
 
     /// Applies a put or delete whose condition names the key's open ticket, and closes the ticket. Returns `None` if
     /// `id` is not that ticket. Called under the key's lock in the flight table.
-    pub(in crate::group) fn redeem_ticket(
+    pub(in crate::group) fn redeem(
         &self,
         write: &PeerWrite,
         slot: Slot,
@@ -115,36 +150,8 @@ impl Group {
             WriteOp::Invalidate { .. } => return None,
         };
         let stored = self.store_filled(&write.key, slot, ticket, value, ttl);
-        self.0.fills.as_ref()?.tickets.close_by_id(&write.key, id);
+        self.cache.tickets().close_by_id(&write.key, id);
         Some(stored.map(|()| ticket.version))
-    }
-
-    /// Closes the ticket of a key that was just written. Otherwise this race would undo the write (F2):
-    ///
-    /// 1. The holder reads the old row from its database.
-    /// 2. A writer changes the row and invalidates the key. Nothing is cached, so nothing is removed.
-    /// 3. The holder puts the old row.
-    #[inline]
-    pub(in crate::group) fn close_ticket(&self, key: &Key) {
-        if let Some(fills) = &self.0.fills
-            && is_enabled(Rule::F2)
-        {
-            fills.tickets.close(key);
-        }
-    }
-
-    /// Closes the tickets of the keys that match `filter`, because they were invalidated or have a new owner (F2).
-    pub(in crate::group) fn close_tickets(&self, filter: impl Fn(&Key) -> bool) {
-        if let Some(fills) = &self.0.fills
-            && is_enabled(Rule::F2Moved)
-        {
-            fills.tickets.close_all(filter);
-        }
-    }
-
-    /// Closes all tickets, because the node stops.
-    pub(crate) fn close_all_tickets(&self) {
-        self.close_tickets(|_| true);
     }
 
     fn store_filled(
@@ -156,23 +163,25 @@ impl Group {
         ttl: Option<Duration>,
     ) -> Result<(), Error> {
         // The previous owner's value may have arrived since the ticket was issued.
-        if self.fresh_entry(key).is_some_and(|hit| hit.bytes().is_some()) || self.was_invalidated_since(ticket, value) {
+        if self.cache.fresh_entry(key).is_some_and(|hit| hit.bytes().is_some())
+            || self.was_invalidated_since(ticket, value)
+        {
             return Err(version_mismatch_error());
         }
-        let ttl = self.effective_ttl(value.is_some(), ttl);
+        let ttl = self.cache.effective_ttl(value.is_some(), ttl);
         let ttl = if value.is_some() { ttl } else { ttl.max(Some(NOT_FOUND_TTL_MIN)) };
         // Count the ttl from now, as for any put. Counted from the ticket, it could be over before a waiter reads it.
-        let fresh_until = ttl.map_or(Moment::NEVER, |ttl| self.now() + ttl);
+        let fresh_until = ttl.map_or(Moment::NEVER, |ttl| self.cache.now() + ttl);
         let (version, load_start) = (ticket.version, ticket.version.reading());
-        let keep_until = if value.is_some() { self.retained_until(fresh_until) } else { fresh_until };
+        let keep_until = if value.is_some() { self.cache.retained_until(fresh_until) } else { fresh_until };
         let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
-        if self.0.store.insert(key.as_bytes(), value.cloned(), meta) == Inserted::TooLarge {
+        if self.cache.store().insert(key.as_bytes(), value.cloned(), meta) == Inserted::TooLarge {
             return Err(capacity_error());
         }
-        self.add_tombstone(key, slot);
-        self.0.stats.loads.of(Source::Origin).add(1);
+        self.handoff.add_tombstone(key, slot);
+        self.cache.stats().loads.of(Source::Origin).add(1);
         if value.is_some() {
-            self.0.events.loaded(key);
+            self.cache.events().loaded(key);
         }
         Ok(())
     }
@@ -180,24 +189,12 @@ impl Group {
     /// Returns whether the group, or a tag of `value`, was invalidated since the ticket was issued. "Not found" has no
     /// tags, so any invalidation may apply to it.
     fn was_invalidated_since(&self, ticket: OpenTicket, value: Option<&Value>) -> bool {
-        let Some(tags) = value.map(Value::tags) else { return ticket.mark_epoch != self.mark_epoch() };
+        let Some(tags) = value.map(Value::tags) else { return ticket.mark_epoch != self.marks.epoch() };
         let mut marks = iter::once(Mark::All).chain(tags.iter().map(Mark::Tag));
-        marks.any(|mark| ticket.version.reading() <= self.0.store.mark(mark))
+        marks.any(|mark| ticket.version.reading() <= self.cache.store().mark(mark))
     }
 
     fn open_ticket(&self, key: &Key) -> Option<OpenTicket> {
-        self.0.fills.as_ref()?.tickets.get(key, self.now())
-    }
-
-    fn fresh_entry(&self, key: &Key) -> Option<Hit> {
-        self.peek_main(key).filter(|hit| self.now() < hit.meta().fresh_until)
-    }
-
-    /// Describes the key's ticket and this node's requests for it, for the model checker.
-    #[cfg(test)]
-    pub(in crate::group) fn fill_state_key(&self, key: &Key) -> String {
-        let Some(fills) = &self.0.fills else { return String::new() };
-        let ticket = self.open_ticket(key).map(|ticket| (ticket.id, ticket.mark_epoch == self.mark_epoch()));
-        format!("{ticket:?}{:?}{:?}", fills.requests.state_key(key), fills.uncached.flights.state_key(key))
+        self.cache.tickets().get(key, self.cache.now())
     }
 }

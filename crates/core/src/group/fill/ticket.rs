@@ -5,8 +5,8 @@ use std::{fmt, time::Duration};
 use tokio::runtime::Handle;
 
 use crate::{
-    Error, ErrorKind, Group, Key, Value, Version,
-    group::{TIMEOUT_DEFAULT, TIMEOUT_MAX, WriteOptions},
+    Error, ErrorKind, Key, Value, Version,
+    group::{Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, WriteOptions},
     message::{Condition, WriteOp},
 };
 

@@ -3,16 +3,17 @@
 //! It refers to them weakly, because each group holds its node. The program's handles keep them open.
 
 pub(crate) mod late_groups;
+mod weak;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::RwLock;
 
-use self::late_groups::LateGroups;
+use self::{late_groups::LateGroups, weak::WeakGroup};
+use super::{Group, GroupConfig};
 use crate::{
     Error, ErrorKind, Moment,
     cluster::Cluster,
-    group::{Group, GroupConfig, WeakGroup},
     ownership::{PurgeExemptions, SlotOwnership},
     placement::{Slot, SlotSet},
 };
@@ -117,9 +118,9 @@ impl GroupRegistry {
     /// Closes all of the named groups, or none. Calls `release` for each, before its name can be used again.
     pub(crate) fn close(&self, names: &[Arc<str>], release: impl Fn(&str)) -> Result<(), Error> {
         let groups = self.named(names);
-        groups.iter().for_each(|group| group.set_closed(true));
-        if let Err(error) = groups.iter().try_for_each(Group::check_flushed) {
-            groups.iter().for_each(|group| group.set_closed(false));
+        groups.iter().for_each(|group| group.0.admission.set_closed(true));
+        if let Err(error) = groups.iter().try_for_each(|group| group.0.journal.check_flushed()) {
+            groups.iter().for_each(|group| group.0.admission.set_closed(false));
             return Err(error);
         }
         let (mut registry, now) = (self.table.write(), self.cluster.now());
@@ -177,7 +178,7 @@ impl GroupRegistry {
         let mut groups = self.table.write();
         groups.awaiting_marks.retain(|group| {
             let Some(group) = group.upgrade() else { return false };
-            let lacks_marks = !group.has_synced_marks();
+            let lacks_marks = !group.0.marks.is_synced();
             upgraded.push(group);
             lacks_marks
         });
@@ -189,7 +190,7 @@ impl GroupRegistry {
         self.drop_slots_except(slots, PurgeExemptions::default()).await;
     }
 
-    /// Like [`drop_slots`](Self::drop_slots), but spares the entries that `kept` exempts.
+    /// Like `drop_slots`, but spares the entries that `kept` exempts.
     pub(crate) async fn drop_slots_except(&self, slots: SlotSet, kept: PurgeExemptions) {
         if slots.is_empty() {
             return;
@@ -197,8 +198,8 @@ impl GroupRegistry {
         let groups = self.all();
         let dropped = tokio::task::spawn_blocking(move || {
             for group in groups {
-                group.detach(&slots);
-                group.drop_slots_except(&slots, &kept);
+                group.0.cache.detach(&slots);
+                group.0.cache.drop_slots_except(&slots, &kept);
             }
         });
         if dropped.await.is_err() {

@@ -164,7 +164,7 @@ async fn late_response_to_an_earlier_claim_leaves_the_guards_of_a_later_one() {
     for term in [claim.term, Version::ZERO] {
         let answers = vec![(claim.slots.clone(), ClaimResponse::Released { was_active: true })];
         b.0.driver.claimer().handle_claim_response(&a, term, answers, &carried).await;
-        assert!(b.group("g").expect("a group").has_inherited_guard(&key), "{term}");
+        assert!(b.group("g").expect("a group").write_state().has_inherited_guard(&key), "{term}");
     }
 }
 

@@ -38,7 +38,7 @@ impl Claimer {
             if slots.contains(Slot::of(&write_outcomes.group, write_outcomes.key.as_bytes()))
                 && let Ok(group) = self.groups.get(&write_outcomes.group)
             {
-                group.import_write_outcome(write_outcomes);
+                group.write_state().import_write_outcome(write_outcomes);
             }
         }
     }
@@ -47,7 +47,8 @@ impl Claimer {
     /// previous owner will report the end of those writes to another node.
     pub(super) fn cancel_inherited_guards(&self, slots: &SlotSet, carried: &ReleasedState) {
         if !slots.is_empty() {
-            self.keys_in_slots(slots, &carried.guards).for_each(|(group, key)| group.cancel_inherited_guard(key));
+            self.keys_in_slots(slots, &carried.guards)
+                .for_each(|(group, key)| group.write_state().cancel_inherited_guard(key));
         }
     }
 

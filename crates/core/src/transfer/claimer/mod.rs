@@ -181,7 +181,7 @@ impl Claimer {
         self.import_write_state(&answered, carried, now);
         // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
         let awaited = self.ownership.awaiting_response(&answered, from, term);
-        self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.inherit_guard(key));
+        self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.write_state().inherit_guard(key));
         let ClaimProgress {
             activated,
             needs_reconciliation,

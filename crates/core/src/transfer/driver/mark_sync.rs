@@ -20,11 +20,11 @@ impl ClaimDriver {
     /// Fetches all members' marks for newly opened groups. A member that stays unreachable is skipped, and reconciled
     /// when it returns.
     pub(crate) async fn fetch_initial_marks(self: Arc<Self>) {
-        let groups: Vec<Group> = self.groups.all().into_iter().filter(|group| !group.has_synced_marks()).collect();
+        let groups: Vec<Group> = self.groups.all().into_iter().filter(|group| !group.marks().is_synced()).collect();
         let members = self.cluster.view().peers().map(|peer| peer.member().name.clone()).collect();
         self.exchange_group_marks(&groups, members).await;
         for group in groups {
-            group.set_marks_synced();
+            group.marks().finish_sync();
         }
         self.ownership.work.notify_one();
     }
@@ -33,10 +33,10 @@ impl ClaimDriver {
         let pairs = groups.iter().flat_map(|group| members.iter().map(|member| (group.clone(), member.clone())));
         let exchanges = pairs.map(|(group, member)| async move {
             for _ in 0..EXCHANGE_TRIES_MAX {
-                if group.exchange_marks_with(&member).await {
+                if group.marks().exchange_with(&member).await {
                     return;
                 }
-                group.back_off_mark_retry().await;
+                group.marks().back_off().await;
             }
             tracing::debug!(%member, group = %group.name(), "failed to exchange invalidation marks with a member");
         });

@@ -22,7 +22,6 @@ use super::{
     releaser::Releaser,
 };
 use crate::{
-    Group,
     cluster::{Cluster, ContactFailure},
     group::GroupRegistry,
     locks::LockOwner,
@@ -268,9 +267,11 @@ impl ClaimDriver {
         self.ownership.mark_late_claims(lost, now);
         let stopped = self.ownership.expire_grace_periods(now);
         if !stopped.is_empty() {
-            self.groups.all().iter().for_each(|group| group.detach(&stopped));
+            self.groups.all().iter().for_each(|group| group.cache().detach(&stopped));
         }
-        self.ownership.close_expired_windows(now, || self.groups.all().iter().for_each(Group::clear_tombstones));
+        self.ownership.close_expired_windows(now, || {
+            self.groups.all().iter().for_each(|group| group.handoff().clear_tombstones());
+        });
         let (forgotten, unclaimed) = self.ownership.expire_retained(now);
         if !forgotten.is_empty() {
             let this = self.clone();

@@ -262,7 +262,7 @@ impl Reconciler {
         }
         self.ownership.start_reconciliation(members, is_starting, now);
         let held = self.ownership.unclaimed();
-        self.groups.all().iter().for_each(|group| group.detach(&held));
+        self.groups.all().iter().for_each(|group| group.cache().detach(&held));
     }
 
     /// Queues member `name` to be asked which slots it served.

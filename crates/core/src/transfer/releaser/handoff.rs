@@ -106,7 +106,7 @@ impl Releaser {
             }
             let to = &handoff.to;
             let fetch = async |(group, key): (Group, Key)| {
-                (!group.make_owner_pull_value(to, &key).await).then_some((group, key))
+                (!group.handoff().make_owner_pull_value(to, &key).await).then_some((group, key))
             };
             large =
                 stream::iter(large).map(fetch).buffer_unordered(PULL_CONCURRENCY_MAX).filter_map(ready).collect().await;
@@ -153,12 +153,12 @@ impl Releaser {
         // Groups without an origin cannot reload their entries, so they use the budget first.
         groups.sort_by_key(Group::has_origin);
         for group in groups.iter().filter(|group| filter(group)) {
-            let mut cursor = group.start_handoff_scan(len_max);
+            let mut cursor = group.handoff().start_scan(len_max);
             let mut more = true;
             while more {
                 let mut full = HashSet::new();
                 let is_wanted = |slot: Slot| buffer_by_slot[usize::from(slot.number())] != NONE;
-                more = group.scan_for_handoff(&mut cursor, SCAN_BATCH_MAX, is_wanted, |slot, entry| {
+                more = group.handoff().scan(&mut cursor, SCAN_BATCH_MAX, is_wanted, |slot, entry| {
                     let index = buffer_by_slot[usize::from(slot.number())];
                     let buffer = &mut buffers[index];
                     if buffer.entries.is_empty() {

@@ -81,7 +81,7 @@ impl Releaser {
         }
         if !stopped.is_empty() {
             // Once the claimer has the response, no flight of these slots may cache its result here.
-            self.groups.all().iter().for_each(|group| group.detach(&stopped));
+            self.groups.all().iter().for_each(|group| group.cache().detach(&stopped));
             self.locks.redirect_lock_waiters(|slot| stopped.contains(slot));
         }
         // Include slots that this node had already stopped serving: it was still flushing their writes to the origin.
@@ -118,12 +118,17 @@ impl Releaser {
             (state.leased, state.leases_left) = self.ownership.inherited_leases(released, now);
             let mut outcomes = self.groups.export_kept_write_state(&answered, &mut state, &mut room);
             let groups = self.groups.all();
-            groups.iter().for_each(|group| group.export_write_state(&answered, &mut state, &mut room));
+            for group in &groups {
+                group.hot_copies().export_leases(&answered, &mut state);
+                group.write_state().export_guards(&answered, &mut state, &mut room);
+            }
             self.locks.export_locks(released, &mut room, &mut locks);
             for slots in [released, redirected].into_iter().filter(|slots| !slots.is_empty()) {
-                groups.iter().for_each(|group| group.export_uncacheable_keys(slots, &mut state, &mut room));
+                groups
+                    .iter()
+                    .for_each(|group| group.write_state().export_uncacheable_keys(slots, &mut state, &mut room));
             }
-            outcomes.extend(groups.iter().flat_map(|group| group.recent_writes(released)));
+            outcomes.extend(groups.iter().flat_map(|group| group.write_state().recent_writes(released)));
             // Uncacheable keys first. Then the newest results of any group, whose retries are the likeliest.
             outcomes.sort_by_key(|write| (!write.idempotency_key.is_empty(), write.age));
             outcomes.into_iter().for_each(|write| state.add_outcome(write, &mut room));

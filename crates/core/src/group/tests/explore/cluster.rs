@@ -144,7 +144,7 @@ impl WriteSimCluster {
         // Let pending retries finish.
         sleep(RETRY_INTERVAL).await;
         for group in &self.groups {
-            group.0.store.remove(self.key.as_bytes());
+            group.0.cache.store().remove(self.key.as_bytes());
         }
         self.prepare().await;
         Some(self)
@@ -184,7 +184,7 @@ impl WriteSimCluster {
 
     /// Records enough requests for the node to consider the key hot.
     fn make_hot(&self, index: usize) {
-        let demand = &self.groups[index].0.demand;
+        let demand = self.groups[index].0.hot_copies.tables().0;
         let window = demand.advance_window(self.clock.now(), LEASE, u64::MAX);
         for _ in 0..HOT_REQUEST_COUNT {
             demand.record_request(self.key.as_bytes(), window);
@@ -403,11 +403,11 @@ impl WriteSimCluster {
         }
         for index in 0..NODES {
             let inner = &self.groups[index].0;
-            let (_, attached) = inner.loads.state_key(&self.key);
+            let (_, attached) = inner.cache.loads().state_key(&self.key);
             if attached > 1 {
                 return Err(format!("I1: {attached} loads at {index} may be installed"));
             }
-            if inner.origin.as_ref().is_some_and(|origin| origin.in_flight() > UNDER_WAY_MAX + 1) {
+            if inner.origin.get().is_some_and(|origin| origin.in_flight() > UNDER_WAY_MAX + 1) {
                 return Err(format!("I1: too many loads are under way at {index}"));
             }
             if let Some(value) = self.cached_value(index).filter(|_| self.has_common_view()) {
@@ -431,13 +431,13 @@ impl WriteSimCluster {
             return Ok(());
         }
         let now = self.clock.now();
-        let Some(hit) = self.groups[1].0.store.peek(self.key.as_bytes(), now) else { return Ok(()) };
+        let Some(hit) = self.groups[1].0.cache.store().peek(self.key.as_bytes(), now) else { return Ok(()) };
         let until = hit.meta().keep_until;
         if hit.meta().tier != Tier::Hot || now >= until {
             return Ok(());
         }
-        let lease_expiry =
-            self.groups[0].0.leases.get(&self.key, now).map_or(Moment::default(), |lease| lease.expires_at);
+        let lease = self.groups[0].0.hot_copies.tables().1.get(&self.key, now);
+        let lease_expiry = lease.map_or(Moment::default(), |lease| lease.expires_at);
         if lease_expiry < until {
             Err(format!("I4: a copy is kept {:?} too long", until.since(lease_expiry)))
         } else {
@@ -452,22 +452,23 @@ impl WriteSimCluster {
         let tenths = |until: Moment| (until.since(now).as_millis() + 50) / 100;
         for index in 0..NODES {
             let inner = &self.groups[index].0;
-            let cached = inner.store.peek(self.key.as_bytes(), now).map(|hit| {
+            let cached = inner.cache.store().peek(self.key.as_bytes(), now).map(|hit| {
                 let meta = hit.meta();
                 let left = if meta.keep_until == Moment::NEVER { 0 } else { 1 + tenths(meta.keep_until) };
                 (text(hit.into_value().as_ref()), meta.tier, meta.version, left)
             });
-            let lease = inner.leases.get(&self.key, now).map(|lease| (lease.holders, tenths(lease.expires_at)));
-            let ownership = &self.groups[index].0.ownership;
+            let lease =
+                inner.hot_copies.tables().1.get(&self.key, now).map(|lease| (lease.holders, tenths(lease.expires_at)));
+            let ownership = inner.admission.ownership();
             let ownership =
                 if self.scenario.view_changes > 0 { ownership.fingerprint(self.slot, now) } else { String::new() };
-            let flights = (inner.loads.state_key(&self.key), inner.remote_gets.state_key(&self.key));
+            let flights = (inner.cache.loads().state_key(&self.key), inner.cache.remote_gets().state_key(&self.key));
             let waits = tenths(self.groups[index].0.cluster.startup_lease_expiry(LEASE));
             let (inherits, has_tombstone) = (
-                self.groups[index].has_inherited_guard(&self.key),
-                self.groups[index].has_tombstone(&self.key, self.slot),
+                self.groups[index].0.write_state.has_inherited_guard(&self.key),
+                self.groups[index].0.handoff.has_tombstone(&self.key, self.slot),
             );
-            let is_cacheable = inner.uncacheable.is_cacheable(&self.key, || now);
+            let is_cacheable = inner.write_state.is_cacheable(&self.key);
             let phase: SlotPhase = self.groups[index].0.gate.phase(self.slot, self.key.as_bytes());
             state.push_str(&self.groups[index].fill_state_key(&self.key));
             let _written = write!(

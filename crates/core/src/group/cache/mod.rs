@@ -1,0 +1,273 @@
+//! [`LocalCache`]: the entries that a group has on this node, and the fetches that may add to them.
+//!
+//! All parts of a group share it. It knows nothing of who may serve a key, and calls no peer or origin.
+
+mod jitter;
+mod retention;
+mod settings;
+mod tickets;
+
+use std::{sync::Arc, time::Duration};
+
+use arc_swap::Guard;
+use tokio::time::Instant;
+
+use self::{jitter::Jitter, settings::LiveConfig, tickets::TicketTable};
+pub(super) use self::{
+    retention::must_revalidate,
+    tickets::{Issue, OpenTicket},
+};
+use super::{Answer, Consistency, FlightResult, GroupConfig, GroupHost, answer::FetchedValue, insight::EventSource};
+use crate::{
+    Error, Key, Moment, View,
+    cluster::Cluster,
+    flight::Flights,
+    message::{PeerGet, ReceiverRole},
+    ownership::PurgeExemptions,
+    placement::{Slot, SlotSet},
+    stats::{GroupStats, LoadErrorKind, Source},
+    store::{Hit, MemoryStore, StoreConfig, Tier},
+    support::{Rule, is_enabled},
+    types::HybridTime,
+};
+
+pub(crate) struct LocalCache {
+    cluster: Arc<Cluster>,
+    name: Arc<str>,
+    is_strong: bool,
+    has_origin: bool,
+    writes_behind: bool,
+    settings: LiveConfig,
+    store: MemoryStore,
+    /// Flights to the origin, shared by all callers that miss the same key on this node.
+    loads: Flights<FlightResult>,
+    /// Flights to peers. Callers can join only until the request is sent (G2).
+    remote_gets: Flights<FlightResult>,
+    /// Loads in place of values that this node can't decode, by their versions (G7).
+    substitutes: Flights<Result<FetchedValue, Error>>,
+    /// The open fill tickets of the keys that this node owns. A group with an origin has none.
+    tickets: TicketTable,
+    stats: GroupStats,
+    events: EventSource,
+    jitter: Jitter,
+}
+
+impl LocalCache {
+    pub(super) fn new(
+        host: &GroupHost,
+        name: Arc<str>,
+        config: GroupConfig,
+        has_origin: bool,
+        writes_behind: bool,
+        (hash_seed, jitter_seed): (u64, u64),
+    ) -> Self {
+        let GroupConfig { capacity_bytes, policy, .. } = config;
+        let store = MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: None, hash_seed }).simulating();
+        if has_origin {
+            store.remember_expired();
+        }
+        Self {
+            cluster: host.cluster.clone(),
+            name,
+            is_strong: config.consistency == Consistency::Strong,
+            has_origin,
+            writes_behind,
+            settings: LiveConfig::new(config),
+            store,
+            loads: Flights::superseding_if(FlightResult::supersedes),
+            remote_gets: Flights::new(),
+            substitutes: Flights::new(),
+            tickets: TicketTable::default(),
+            stats: GroupStats::default(),
+            events: EventSource::default(),
+            jitter: Jitter::new(jitter_seed),
+        }
+    }
+
+    #[inline]
+    pub(super) fn name(&self) -> &Arc<str> {
+        &self.name
+    }
+
+    #[inline]
+    pub(super) fn is_strong(&self) -> bool {
+        self.is_strong
+    }
+
+    #[inline]
+    pub(super) fn has_origin(&self) -> bool {
+        self.has_origin
+    }
+
+    #[inline]
+    pub(super) fn writes_behind(&self) -> bool {
+        self.writes_behind
+    }
+
+    #[inline]
+    pub(super) fn settings(&self) -> &LiveConfig {
+        &self.settings
+    }
+
+    /// Do not hold the guard across an `await`.
+    #[inline]
+    pub(super) fn config(&self) -> Guard<Arc<GroupConfig>> {
+        self.settings.get()
+    }
+
+    #[inline]
+    pub(super) fn store(&self) -> &MemoryStore {
+        &self.store
+    }
+
+    #[inline]
+    pub(super) fn loads(&self) -> &Flights<FlightResult> {
+        &self.loads
+    }
+
+    #[inline]
+    pub(super) fn remote_gets(&self) -> &Flights<FlightResult> {
+        &self.remote_gets
+    }
+
+    #[inline]
+    pub(super) fn substitutes(&self) -> &Flights<Result<FetchedValue, Error>> {
+        &self.substitutes
+    }
+
+    #[inline]
+    pub(super) fn tickets(&self) -> &TicketTable {
+        &self.tickets
+    }
+
+    #[inline]
+    pub(super) fn stats(&self) -> &GroupStats {
+        &self.stats
+    }
+
+    #[inline]
+    pub(super) fn events(&self) -> &EventSource {
+        &self.events
+    }
+
+    #[inline]
+    pub(super) fn now(&self) -> Moment {
+        self.cluster.now()
+    }
+
+    #[inline]
+    pub(super) fn slot_of(&self, key: &Key) -> Slot {
+        Slot::of(&self.name, key.as_bytes())
+    }
+
+    pub(super) fn age_of(&self, load_start: HybridTime) -> Duration {
+        Duration::from_millis(self.cluster.clock().wall_ms().saturating_sub(load_start.wall_ms()))
+    }
+
+    /// Returns the main-tier entry for `key`, if any.
+    pub(super) fn peek_main(&self, key: &Key) -> Option<Hit> {
+        let hit = self.store.peek(key.as_bytes(), self.now())?;
+        (hit.meta().tier == Tier::Main).then_some(hit)
+    }
+
+    pub(super) fn fresh_entry(&self, key: &Key) -> Option<Hit> {
+        self.peek_main(key).filter(|hit| self.now() < hit.meta().fresh_until)
+    }
+
+    /// Returns the "not found" result of a group without an origin.
+    pub(super) fn not_found_value(&self) -> FetchedValue {
+        let load_start = self.cluster.next_version().reading();
+        let (value, version, fresh_until) = (None, None, Moment::NEVER);
+        FetchedValue { value, version, load_start, fresh_until, source: Source::Origin, stored: false }
+    }
+
+    /// Returns the "not found" answer of a group without an origin.
+    pub(super) fn not_found_answer(&self) -> Answer {
+        Answer::not_found(self.cluster.next_version().reading())
+    }
+
+    #[inline]
+    pub(super) fn peer_request(&self, key: &Key, asked_as: ReceiverRole, deadline: Instant) -> PeerGet {
+        let value_len_max = self.settings.value_len_max();
+        PeerGet { group: self.name().clone(), key: key.clone(), role: asked_as, value_len_max, deadline }
+    }
+
+    pub(super) fn count_failure(&self, error: &Error) {
+        self.stats.load_errors.of(LoadErrorKind::of(error.kind())).add(1);
+    }
+
+    pub(super) fn fail_flight(&self, error: Error) -> FlightResult {
+        self.count_failure(&error);
+        FlightResult::Failed(error.without_origin_backoff())
+    }
+
+    /// Stops the running fetches of keys in `slots` from caching their results or accepting more callers.
+    pub(crate) fn detach(&self, slots: &SlotSet) {
+        self.detach_where(|key| slots.contains(self.slot_of(key)));
+    }
+
+    /// Like [`detach`](Self::detach), for all keys.
+    pub(crate) fn detach_all_flights(&self) {
+        self.detach_where(|_| true);
+    }
+
+    pub(super) fn detach_where(&self, filter: impl Fn(&Key) -> bool + Copy) {
+        self.loads.detach_all(filter);
+        // A hot copy that is still in flight must not replace an entry that this node stores as the owner.
+        self.remote_gets.detach_all(filter);
+        self.close_tickets(filter);
+    }
+
+    /// Closes the ticket of a key that was just written. Otherwise this race would undo the write (F2):
+    ///
+    /// 1. The holder reads the old row from its database.
+    /// 2. A writer changes the row and invalidates the key. Nothing is cached, so nothing is removed.
+    /// 3. The holder puts the old row.
+    #[inline]
+    pub(super) fn close_ticket(&self, key: &Key) {
+        if is_enabled(Rule::F2) {
+            self.tickets.close(key);
+        }
+    }
+
+    /// Closes the tickets of the keys that match `filter`, because they were invalidated or have a new owner (F2).
+    pub(crate) fn close_tickets(&self, filter: impl Fn(&Key) -> bool) {
+        if is_enabled(Rule::F2Moved) {
+            self.tickets.close_all(filter);
+        }
+    }
+
+    /// Drops all cached entries.
+    pub(crate) fn clear_store(&self) {
+        self.store.clear();
+    }
+
+    /// Drops all cached entries in `slots`.
+    pub(crate) fn drop_slots(&self, slots: &SlotSet) {
+        if !slots.is_empty() {
+            self.store.drop_slots(|slot| slots.contains(slot));
+        }
+    }
+
+    /// Drops the cached entries in `slots`, except for the slots that `kept` exempts for this kind of group.
+    pub(crate) fn drop_slots_except(&self, slots: &SlotSet, kept: &PurgeExemptions) {
+        let mut dropped = slots.clone();
+        if self.is_strong() {
+            dropped = dropped.difference(&kept.proven);
+        }
+        let may_be_stale = self.is_strong() && kept.is_overdue;
+        if !self.has_origin() && !may_be_stale {
+            dropped = dropped.difference(&kept.intact);
+        }
+        if !dropped.is_empty() {
+            let is_kept = |tier| kept.keeps_stand_in_copies && tier == Tier::StandIn;
+            self.store.drop_where(|slot, tier| dropped.contains(slot) && !is_kept(tier));
+        }
+    }
+
+    /// Drops the entries that other nodes own. Used when no handoff takes place.
+    pub(crate) fn drop_unowned_entries(&self, view: &View) {
+        // Entries do not record their position on the groupcache ring, so with that ring all are dropped.
+        self.store.drop_slots(|slot| !view.has_slots() || !view.is_mine(slot, &[]));
+    }
+}

@@ -1,0 +1,90 @@
+//! Relays a handoff when a slot moves from A to this node and on to B before A has sent all its entries.
+//!
+//! A group with an origin simply reloads the missing entries. Without an origin, this node forwards A's pushes to B and
+//! B's peeks to A. It forwards neither for a key that was written here, since A's value is outdated.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::time::Instant;
+
+use super::GroupHandoff;
+use crate::{
+    Error, Version,
+    group::unreachable_error,
+    message::{PeerError, PeerResponse, PushedEntry, ReceivedGet, ReceiverRole, SlotCall, SlotReply},
+    ownership::RelayRoute,
+    placement::Slot,
+};
+
+/// How long the new owner may take to store relayed entries. Half the push timeout, because the original sender is
+/// waiting too.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl GroupHandoff {
+    /// Returns the source and destination if this node is relaying the handoff of `slot`.
+    fn relay_route(&self, slot: Slot) -> Option<RelayRoute> {
+        if self.cache.has_origin() || !self.accepts_handoff(slot) {
+            return None;
+        }
+        self.ownership.relay_route(slot, self.cache.now())
+    }
+
+    /// Forwards entries pushed by `from` to their slots' new owners. Returns whether all were accepted.
+    pub(super) async fn relay_push(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> bool {
+        let (mut all_accepted, mut by_owner) = (true, BTreeMap::<_, Vec<PushedEntry>>::new());
+        let ownership = &self.ownership;
+        for entry in entries {
+            let slot = self.cache.slot_of(&entry.key);
+            if ownership.holds(slot) && ownership.open_term(slot, self.cache.now()).is_none() {
+                // The slot's handoff window has closed, so a retry would not help.
+                continue;
+            }
+            let route = self.relay_route(slot);
+            let is_superseded = || self.is_superseded(&entry.key, slot, term);
+            match route.filter(|route| *route.from == *from && route.inbound_term == term) {
+                None => all_accepted = false,
+                // Taking the key's lock waits for any write that raced with the claim.
+                Some(_) if self.cache.loads().with_key_locked(&entry.key, is_superseded) => {}
+                Some(RelayRoute { to, outbound_term, .. }) => {
+                    by_owner.entry((to, outbound_term)).or_default().push(entry);
+                }
+            }
+        }
+        for ((to, term), entries) in by_owner {
+            let call = SlotCall::Push { term, group: self.cache.name().clone(), entries };
+            let reply = self.cluster.call_peer(&to, call, Instant::now() + RELAY_TIMEOUT).await;
+            all_accepted &= matches!(reply, Ok(SlotReply::Pushed { wants_more: true }));
+        }
+        all_accepted
+    }
+
+    /// Returns whether to forward a lookup by the slot's new owner to the node that owned the slot before this one.
+    pub(in crate::group) fn should_relay_peek(&self, slot: Slot, term: Version) -> bool {
+        self.relay_route(slot).is_some_and(|route| route.outbound_term == term)
+    }
+
+    /// Forwards the current owner's peek to the slot's original owner.
+    pub(in crate::group) async fn relay_peek(
+        self: Arc<Self>,
+        request: ReceivedGet,
+        slot: Slot,
+    ) -> Result<PeerResponse, Error> {
+        let Some(RelayRoute { from, inbound_term, .. }) = self.relay_route(slot) else {
+            return Ok(PeerResponse::NotHeld);
+        };
+        if self.is_superseded(&request.key, slot, inbound_term) {
+            return Ok(PeerResponse::NotHeld);
+        }
+        let Some(peer) = self.cluster.link_to_previous_owner(&from) else { return Ok(PeerResponse::NotHeld) };
+        match peer
+            .get(self.cache.peer_request(&request.key, ReceiverRole::Before(inbound_term), request.deadline))
+            .await
+        {
+            Ok(answer @ (PeerResponse::Found { .. } | PeerResponse::NotHeld)) => Ok(answer),
+            Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
+            Ok(PeerResponse::NotOwner { .. }) | Err(_) => {
+                Err(unreachable_error("the key's original owner did not respond"))
+            }
+        }
+    }
+}

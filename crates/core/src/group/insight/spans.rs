@@ -1,0 +1,178 @@
+//! The spans of a group's operations. `docs/operating/tracing.md` lists their names and attributes.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+use crate::{
+    Error, Key,
+    flight::Leader,
+    group::{Answer, FlightResult, Group, GroupHost, Outcome, cache::LocalCache},
+    message::{PeerResponse, PeerWrite, ReceivedGet, WriteOp},
+    ports::transport::ServeResult,
+    stats::Protocol,
+    store::Tier,
+    trace::{OpenSpan, SpanHandle, SpanKind, TraceContext, Tracer},
+};
+
+pub(in crate::group) struct GroupSpans {
+    cache: Arc<LocalCache>,
+    tracer: Option<Tracer>,
+}
+
+impl GroupSpans {
+    pub(in crate::group) fn new(host: &GroupHost, cache: &Arc<LocalCache>) -> Self {
+        Self { cache: cache.clone(), tracer: host.tracer.clone() }
+    }
+
+    #[inline]
+    pub(in crate::group) fn is_tracing(&self) -> bool {
+        self.tracer.is_some()
+    }
+
+    /// Starts the span of a caller's request, if the request is traced.
+    #[inline]
+    pub(in crate::group) fn start(&self, name: &'static str, key: Option<&[u8]>) -> Option<OpenSpan> {
+        Some(self.describe(self.tracer.as_ref()?.start(name)?, key))
+    }
+
+    fn start_serving(&self, name: &'static str, key: &Key, parent: TraceContext) -> Option<OpenSpan> {
+        Some(self.describe(self.tracer.as_ref()?.start_serving(name, parent)?, Some(key.as_bytes())))
+    }
+
+    #[cold]
+    fn describe(&self, span: OpenSpan, key: Option<&[u8]>) -> OpenSpan {
+        span.set("larder.group", self.cache.name().to_string());
+        key.into_iter().for_each(|key| span.set_key(key));
+        span
+    }
+
+    /// Records a hit. Its span starts after the lookup, which takes less time than reading the clock twice.
+    #[cold]
+    #[inline(never)]
+    pub(in crate::group) fn trace_hit(&self, key: &[u8], answer: &Answer) {
+        if let Some(span) = self.start("larder.get", Some(key)) {
+            describe_answer(&span, answer);
+            span.end();
+        }
+    }
+
+    /// Gives a new flight a span, if the request that leads it is traced. Returns the flight's span.
+    #[inline]
+    pub(in crate::group) fn trace_flight<'a>(
+        &self,
+        leader: &'a Leader<FlightResult>,
+        to: &'static str,
+    ) -> Option<&'a SpanHandle> {
+        self.tracer.as_ref()?;
+        leader.span().or_else(|| {
+            let span = self.describe(OpenSpan::child_of_current("larder.flight", SpanKind::Internal)?, None);
+            span.set("larder.flight.to", to);
+            Some(
+                leader
+                    .set_span(span, |result| if let FlightResult::Failed(error) = result { Some(error) } else { None }),
+            )
+        })
+    }
+
+    /// Starts the span of a caller's write, if it is traced.
+    #[inline]
+    pub(in crate::group) fn start_write(&self, write: &PeerWrite) -> Option<OpenSpan> {
+        let span = self.start("larder.write", Some(write.key.as_bytes()))?;
+        describe_write(&span, write);
+        Some(span)
+    }
+
+    /// Starts the span of a write that a peer forwarded, if it is traced.
+    #[inline]
+    pub(in crate::group) fn start_served_write(&self, write: &PeerWrite) -> Option<OpenSpan> {
+        let span = self.start_serving("larder.serve.write", &write.key, write.trace?)?;
+        describe_write(&span, write);
+        Some(span)
+    }
+}
+
+impl Group {
+    /// Like [`serve_all`](Self::serve_all), for requests that each may have a parent span. Misses still share batches.
+    #[cold]
+    pub(crate) fn serve_all_traced(
+        &self,
+        requests: Vec<(ReceivedGet, Option<TraceContext>)>,
+        protocol: Protocol,
+    ) -> Vec<ServeResult> {
+        let (mut replies, mut loads, mut untraced) = (Vec::with_capacity(requests.len()), Vec::new(), Vec::new());
+        for (request, parent) in requests {
+            let Some(span) =
+                parent.and_then(|parent| self.0.spans.start_serving("larder.serve.get", &request.key, parent))
+            else {
+                untraced.push(request);
+                continue;
+            };
+            if !untraced.is_empty() {
+                replies.append(&mut self.serve_without_loading(std::mem::take(&mut untraced), protocol, &mut loads));
+            }
+            let reply = span.enter(|| self.serve_without_loading(vec![request], protocol, &mut loads)).pop();
+            replies.extend(reply.map(|reply| match reply {
+                ServeResult::Now(response) => {
+                    response.iter().for_each(|response| describe_response(&span, response, "hit"));
+                    span.end_as(&response);
+                    ServeResult::Now(response)
+                }
+                ServeResult::Later(response) => ServeResult::Later(run_in(span, response, |span, response| {
+                    describe_response(span, response, "miss");
+                })),
+            }));
+        }
+        replies.append(&mut self.serve_without_loading(untraced, protocol, &mut loads));
+        self.spawn_loads(loads);
+        replies
+    }
+}
+
+/// Runs `work` within `span`, and ends the span with its result.
+#[cold]
+pub(in crate::group) fn run_in<'a, T: 'a>(
+    span: OpenSpan,
+    work: BoxFuture<'a, Result<T, Error>>,
+    describe: fn(&SpanHandle, &T),
+) -> BoxFuture<'a, Result<T, Error>> {
+    Box::pin(async move {
+        let result = span.around(work).await;
+        result.iter().for_each(|output| describe(&span, output));
+        span.end_as(&result);
+        result
+    })
+}
+
+pub(in crate::group) fn describe_answer(span: &SpanHandle, answer: &Answer) {
+    let outcome = match answer.outcome {
+        Outcome::Hit(Tier::Main) => "hit",
+        Outcome::Hit(Tier::Hot | Tier::StandIn) => "hot",
+        Outcome::Stale { .. } => "stale",
+        Outcome::Miss { source, collapsed, .. } => {
+            span.set("larder.source", source.as_str());
+            span.set("larder.collapsed", collapsed);
+            "miss"
+        }
+    };
+    span.set("larder.outcome", outcome);
+    span.set("larder.found", answer.value.is_some());
+}
+
+fn describe_response(span: &SpanHandle, response: &PeerResponse, outcome_if_found: &'static str) {
+    let outcome = match response {
+        PeerResponse::Found { .. } => outcome_if_found,
+        PeerResponse::NotOwner { .. } => "not-owner",
+        PeerResponse::NotHeld => "not-held",
+    };
+    span.set("larder.outcome", outcome);
+}
+
+fn describe_write(span: &SpanHandle, write: &PeerWrite) {
+    let operation = match write.op {
+        WriteOp::Put { .. } => "put",
+        WriteOp::Delete => "delete",
+        WriteOp::Invalidate { .. } => "invalidate",
+    };
+    span.set("larder.operation", operation);
+}

@@ -1,0 +1,151 @@
+//! [`OriginCalls`]: calls a group's [`Origin`], if it has one, with the group's current settings and metrics.
+
+use std::{pin::pin, sync::Arc};
+
+use tokio::time::Instant;
+
+use super::{GroupHost, cache::LocalCache, unreachable_error, wait_error};
+use crate::{
+    Error, ErrorKind, Key, Value, View,
+    cluster::Cluster,
+    flight::WaitError,
+    message::{PeerWrite, WriteOp},
+    origin::{BreakerVerdict, CallPermit, LoadContext, LoadPermit, Origin, OriginCall, OriginLimits, OriginValue},
+    stats::OriginStats,
+    trace::{SpanHandle, within},
+};
+
+pub(super) struct OriginCalls {
+    cluster: Arc<Cluster>,
+    cache: Arc<LocalCache>,
+    origin: Option<Origin>,
+}
+
+impl OriginCalls {
+    pub(super) fn new(host: &GroupHost, cache: &Arc<LocalCache>, origin: Option<Origin>) -> Self {
+        Self { cluster: host.cluster.clone(), cache: cache.clone(), origin }
+    }
+
+    #[inline]
+    pub(super) fn get(&self) -> Option<&Origin> {
+        self.origin.as_ref()
+    }
+
+    /// Recomputes this node's share of the origin's concurrency for `view`.
+    pub(super) fn resize_limit(&self, view: &View) {
+        if let Some(origin) = &self.origin {
+            origin.resize_limit(&self.cache.config().origin_limits(), view.members(), self.cluster.name());
+        }
+    }
+
+    /// Fails if this task is loading or writing `key`.
+    #[inline]
+    pub(super) fn check_not_loading(&self, key: &[u8]) -> Result<(), Error> {
+        self.get().map_or(Ok(()), |origin| OriginCall::check_not_loading(origin, key))
+    }
+
+    /// Rejects the load if the key or the origin is backing off after failures.
+    #[inline]
+    pub(super) fn check_breaker(&self, key: &Key) -> Result<BreakerVerdict, Error> {
+        self.get().map_or(Ok(BreakerVerdict::Load), |origin| origin.admit(key))
+    }
+
+    /// Waits for an origin permit until `deadline`, but no longer than `hard_timeout`.
+    async fn acquire_load_permit(&self, verdict: BreakerVerdict, deadline: Instant) -> Result<LoadPermit, Error> {
+        let Some(origin) = self.get() else { return Err(unreachable_error("the group has no origin")) };
+        let hard_deadline = Instant::now() + self.cache.config().hard_timeout;
+        origin.acquire_load_permit(verdict, deadline.min(hard_deadline)).await
+    }
+
+    /// Waits for an origin permit for a flight, retrying if a caller with a later deadline has joined.
+    pub(super) async fn acquire_flight_permit(
+        &self,
+        verdict: BreakerVerdict,
+        latest_deadline: impl Fn() -> Option<Instant>,
+    ) -> Result<LoadPermit, Error> {
+        let mut deadline = latest_deadline().unwrap_or_else(Instant::now);
+        loop {
+            match self.acquire_load_permit(verdict, deadline).await {
+                Err(error) if error.kind() == ErrorKind::Overloaded && latest_deadline() > Some(deadline) => {
+                    deadline = latest_deadline().unwrap_or(deadline);
+                }
+                permit => return permit,
+            }
+        }
+    }
+
+    pub(super) async fn load(&self, permit: LoadPermit, key: &Key) -> Result<OriginValue, Error> {
+        let Some(origin) = self.get() else { return Ok(OriginValue { value: None, ttl: None }) };
+        let limits = self.cache.config().origin_limits();
+        let context = self.context(&limits, &self.cache.stats().origin_load);
+        origin.load(permit, key, self.value_to_revalidate(key), context).await
+    }
+
+    /// Like [`load`](Self::load), but loads several keys in one request and delivers each
+    /// result with its key's place. Without a permit, every key gets that error.
+    pub(super) async fn load_many(
+        &self,
+        permit: Result<LoadPermit, Error>,
+        keys: &[Key],
+        mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
+    ) {
+        let Some(origin) = self.get() else { return };
+        match (permit, keys) {
+            (Err(error), _) => (0..keys.len()).for_each(|place| deliver(place, Err(error.clone()))),
+            (Ok(permit), [key]) => deliver(0, self.load(permit, key).await),
+            (Ok(permit), _) => {
+                let limits = self.cache.config().origin_limits();
+                let context = self.context(&limits, &self.cache.stats().origin_load_many);
+                origin.load_many(permit, keys, context, deliver).await;
+            }
+        }
+    }
+
+    /// Reads `key` from the origin, bypassing the cache. The request runs to completion even if this future is dropped.
+    pub(super) async fn read_uncached(self: &Arc<Self>, key: &Key, deadline: Instant) -> Result<OriginValue, Error> {
+        let permit = self.acquire_load_permit(self.check_breaker(key)?, deadline).await?;
+        let (this, key) = (self.clone(), key.clone());
+        let span = SpanHandle::current();
+        let request = tokio::spawn(async move { within(span.as_ref(), pin!(this.load(permit, &key))).await });
+        request.await.map_err(|_| wait_error(WaitError::LeaderLost))?.map_err(Error::without_origin_backoff)
+    }
+
+    /// Returns the operation that makes the cache agree with an origin that has applied `write`.
+    pub(super) async fn read_back(
+        &self,
+        origin: &Origin,
+        write: &PeerWrite,
+        permit: &Arc<CallPermit>,
+        deadline: Instant,
+    ) -> WriteOp {
+        let (WriteOp::Put { value: put, ttl }, true) = (&write.op, origin.reads_back()) else {
+            return write.op.clone();
+        };
+        // The write is committed, so leave time to acknowledge it.
+        let now = Instant::now();
+        let deadline = now + deadline.min(write.deadline).saturating_duration_since(now) / 2;
+        let limits = self.cache.config().origin_limits();
+        let context = self.context(&limits, &self.cache.stats().origin_load);
+        let Some(mut value) = Box::pin(origin.read_back(&write.key, permit, deadline, context)).await else {
+            return WriteOp::Invalidate { ends_guard: false };
+        };
+        if let Some(content_type) = put.content_type() {
+            value = value.with_content_type(content_type);
+        }
+        if !put.tag_list().is_empty() {
+            value = value.with_tags(put.tags());
+        }
+        WriteOp::Put { value, ttl: *ttl }
+    }
+
+    /// Returns the cached value of `key` if it has a validator, so that the origin can reply "unchanged".
+    fn value_to_revalidate(&self, key: &Key) -> Option<Value> {
+        let hit = self.cache.store().peek(key.as_bytes(), self.cache.now())?;
+        hit.into_value().filter(|value| value.validator().is_some())
+    }
+
+    #[inline]
+    fn context<'a>(&'a self, limits: &'a OriginLimits, stats: &'a OriginStats) -> LoadContext<'a> {
+        LoadContext { limits, clock: &**self.cluster.clock(), stats }
+    }
+}

@@ -1,0 +1,154 @@
+//! Loads several keys that this node owns with one origin request.
+
+use std::pin::pin;
+
+use futures_util::future::{join, join_all};
+use tokio::sync::mpsc;
+
+use super::load::{LoadOutcome, LoadRole};
+use crate::{
+    Key,
+    flight::Leader,
+    group::{
+        FlightResult, Group,
+        admission::{AdmittedLoad, BatchAdmission, LoadConditions, PendingLoad},
+        handoff::PeekResult,
+    },
+    origin::BreakerVerdict,
+    placement::Slot,
+    trace::{SpanHandle, within},
+};
+
+impl Group {
+    /// Spawns the loads of several flights, in the largest batches that the loader accepts.
+    pub(in crate::group) fn spawn_loads(&self, mut batch: Vec<PendingLoad>) {
+        for pending in &batch {
+            self.0.curve.count_owner_miss(&pending.key);
+        }
+        let len_max = self.0.origin.get().map_or(1, |origin| origin.batch_len_max().max(1));
+        while !batch.is_empty() {
+            let rest = batch.split_off(batch.len().min(len_max));
+            let mut part = std::mem::replace(&mut batch, rest);
+            if part.len() > 1 {
+                tokio::spawn(self.clone().run_batch_load(part));
+            } else if let Some(pending) = part.pop() {
+                tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+            }
+        }
+    }
+
+    /// Like [`load`](Self::load), but serves several flights with one origin request.
+    async fn run_batch_load(self, batch: Vec<PendingLoad>) {
+        let conditions = self.0.admission.batch_load_conditions().await;
+        let (mut ready, mut verdict) = (Vec::with_capacity(batch.len()), BreakerVerdict::Load);
+        for (admitted, pending) in self.admit_batch(batch, &conditions).await {
+            // The circuit breaker may let a key through to test the origin. One key of the batch does that, and the
+            // others follow if it succeeds.
+            if verdict != BreakerVerdict::Probe {
+                match self.0.origin.check_breaker(&pending.key) {
+                    Ok(key_verdict) => verdict = key_verdict,
+                    Err(error) => {
+                        self.0.admission.fail_load(pending, error);
+                        continue;
+                    }
+                }
+            }
+            ready.push((admitted, pending));
+        }
+        if ready.is_empty() {
+            return;
+        }
+        let latest_deadline = || ready.iter().filter_map(|(_, pending)| pending.leader().deadline()).max();
+        let permit = tokio::select! {
+            permit = self.0.origin.acquire_flight_permit(verdict, latest_deadline) => permit,
+            () = wait_until_batch_abandoned(&ready) => return,
+        };
+        let start = self.stamp_load_start();
+        let is_overtaken =
+            |pending: &PendingLoad| self.0.admission.recheck_if_detached(pending, LoadRole::Owner, None).is_some();
+        for (_, pending) in ready.extract_if(.., |(_, pending)| is_overtaken(pending)) {
+            pending.reroute();
+        }
+        ready.retain(|(_, pending)| pending.leader().keep_alive());
+        if ready.is_empty() {
+            return;
+        }
+        let keys: Vec<Key> = ready.iter().map(|(_, pending)| pending.key.clone()).collect();
+        let span = permit.is_ok().then(|| link_flights(&ready).cloned()).flatten();
+
+        // A failed batch takes many more requests. Flights that have their result do not wait for those.
+        let (results, mut arrivals) = mpsc::unbounded_channel();
+        let load = pin!(self.0.origin.load_many(permit, &keys, move |place, loaded| {
+            // The receiver outlives this future.
+            drop(results.send((place, loaded)));
+        }));
+        let complete = async {
+            let (mut waiting, mut arrived) = (ready.into_iter().map(Some).collect::<Vec<_>>(), Vec::new());
+            while arrivals.recv_many(&mut arrived, keys.len()).await > 0 {
+                let pause = self.0.admission.check_for_pause(&conditions).await;
+                for (place, loaded) in arrived.drain(..) {
+                    if let Some(load) = waiting[place].take() {
+                        self.complete_batched_load(load, &conditions, pause, start, loaded);
+                    }
+                }
+            }
+            waiting.into_iter().flatten().for_each(|(_, pending)| pending.reroute());
+        };
+        join(within(span.as_ref(), load), complete).await;
+    }
+
+    /// Returns the loads that can go to the origin together, and takes care of the others.
+    async fn admit_batch(
+        &self,
+        batch: Vec<PendingLoad>,
+        conditions: &LoadConditions,
+    ) -> Vec<(AdmittedLoad, PendingLoad)> {
+        let (mut ready, mut moved) = (Vec::with_capacity(batch.len()), Vec::new());
+        for pending in batch {
+            match self.0.admission.admit_to_batch(pending, conditions) {
+                BatchAdmission::Completed => {}
+                BatchAdmission::LoadSeparately(pending) => {
+                    tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+                }
+                BatchAdmission::Admitted(admitted, pending) if self.0.handoff.is_open(pending.slot) => {
+                    moved.push((admitted, pending));
+                }
+                BatchAdmission::Admitted(admitted, pending) => ready.push((admitted, pending)),
+            }
+        }
+        // If a slot moved here recently, its previous owner may have the value (H1).
+        let peeks = moved.into_iter().map(|(admitted, pending)| async move {
+            let PeekResult::Found(entry) = self.0.handoff.peek_previous_owner(&pending.key, pending.slot).await else {
+                return Some((admitted, pending));
+            };
+            let pause = self.0.admission.check_for_pause(conditions).await;
+            self.complete_load(pending, conditions, pause, LoadOutcome::FromHandoff(admitted, entry));
+            None
+        });
+        ready.extend(join_all(peeks).await.into_iter().flatten());
+        ready
+    }
+
+    /// Creates a load that [`spawn_loads`](Self::spawn_loads) starts later, when the request's span is no longer
+    /// current.
+    #[inline]
+    pub(super) fn defer_load(&self, leader: Leader<FlightResult>, key: &Key, slot: Slot) -> PendingLoad {
+        self.0.spans.trace_flight(&leader, "origin");
+        PendingLoad::new(leader, key.clone(), slot)
+    }
+}
+
+/// Returns the span of the batch's first traced flight, which gets the origin call as its child. The other flights link
+/// to it.
+fn link_flights(batch: &[(AdmittedLoad, PendingLoad)]) -> Option<&SpanHandle> {
+    let mut spans = batch.iter().filter_map(|(_, pending)| pending.leader().span());
+    let first = spans.next()?;
+    spans.for_each(|span| span.link(first.context()));
+    Some(first)
+}
+
+async fn wait_until_batch_abandoned(batch: &[(AdmittedLoad, PendingLoad)]) {
+    for (_, pending) in batch {
+        pending.leader().abandoned().await;
+    }
+}

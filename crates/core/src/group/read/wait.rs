@@ -1,0 +1,133 @@
+//! Waits for a flight until it completes, the deadline passes, or a stale value can be served instead.
+
+use std::{future::Future, time::Duration};
+
+use tokio::time::Instant;
+
+use crate::{
+    Error, Key,
+    cluster::KeyRoute,
+    flight::{WaitError, Waiter},
+    group::{Answer, FlightResult, Group, JoinedFlight, wait_error},
+    message::ReceiverRole,
+    placement::Slot,
+    trace::SpanHandle,
+};
+
+/// How long before a peer's deadline it is sent a stale value, so that the value arrives in time. A short wait loses at
+/// most a quarter.
+const RETURN_TIME_MAX: Duration = Duration::from_millis(250);
+
+/// How long past its deadline a caller waits for the owner's stale value.
+const STALE_GRACE: Duration = Duration::from_millis(100);
+
+/// Who gets the result of a wait.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recipient {
+    Caller,
+    Peer,
+}
+
+impl Group {
+    /// The fast path: waits for a flight and, if it succeeds, returns the answer. Otherwise returns `None`, and
+    /// [`wait_for_flight`](Self::wait_for_flight) then gets the same result without waiting.
+    #[inline]
+    pub(super) fn wait_for_success(&self, joined: &mut JoinedFlight) -> impl Future<Output = Option<Answer>> {
+        let collapsed = joined.collapsed;
+        joined.waiter.wait_with(move |result| {
+            let Ok(FlightResult::Fetched(fetched)) = result else { return None };
+            if collapsed {
+                self.0.cache.stats().loads_deduped.add(1);
+            }
+            Some(Answer::from_flight(fetched.clone(), collapsed, || self.now()))
+        })
+    }
+
+    /// Waits for a flight, falling back to a stale value if the group allows it. Returns `None` if the caller must look
+    /// up the owner again.
+    pub(super) async fn wait_for_flight(
+        &self,
+        key: &[u8],
+        joined: JoinedFlight,
+        deadline: Instant,
+        recipient: Recipient,
+    ) -> Result<Option<Answer>, Error> {
+        let JoinedFlight { mut waiter, collapsed } = joined;
+        let flight_span = (collapsed && self.0.spans.is_tracing()).then(|| waiter.flight_span());
+        let result = match self.patience(key, deadline, recipient) {
+            None => waiter.wait_until(deadline).await,
+            // Boxed so that this rare path does not enlarge every get's future.
+            Some(patience) => match Box::pin(self.wait_or_serve_stale(key, waiter, patience, deadline)).await {
+                Ok(result) => result,
+                Err(stale) => return Ok(Some(stale)),
+            },
+        };
+        if collapsed {
+            self.0.cache.stats().loads_deduped.add(1);
+        }
+        if let Some(flight) = flight_span.and_then(|read| read())
+            && let Some(span) = SpanHandle::current()
+        {
+            span.link(flight);
+        }
+        let error = match result {
+            Ok(FlightResult::Fetched(fetched)) => {
+                return Ok(Some(Answer::from_flight(fetched, collapsed, || self.now())));
+            }
+            Ok(FlightResult::Reroute) => return Ok(None),
+            Ok(FlightResult::Failed(error)) => error,
+            Err(error) => wait_error(error),
+        };
+        // A write also removes the stale value, so this is never older than an acknowledged write.
+        let mut stale = self.stale_fallback(key);
+        if stale.is_none() && error.is_timeout() && recipient == Recipient::Caller {
+            stale = Box::pin(self.ask_owner_for_stale(key, deadline)).await;
+        }
+        stale.map(Some).ok_or(error)
+    }
+
+    /// Returns how long to wait before a stale value will do, if that is sooner than `deadline`.
+    fn patience(&self, key: &[u8], deadline: Instant, recipient: Recipient) -> Option<Duration> {
+        let soft_timeout = self.0.cache.settings().has_soft_timeout().then(|| self.0.cache.config().soft_timeout);
+        let for_peer = (recipient == Recipient::Peer && self.stale_fallback(key).is_some()).then(|| {
+            let left = deadline.saturating_duration_since(Instant::now());
+            left - RETURN_TIME_MAX.min(left / 4)
+        });
+        soft_timeout.into_iter().chain(for_peer).min()
+    }
+
+    /// Asks the owner once more for a caller whose deadline has just passed. The owner may not have known that
+    /// deadline, because a shared request carries the latest of its callers'.
+    async fn ask_owner_for_stale(&self, key: &[u8], deadline: Instant) -> Option<Answer> {
+        let grace = deadline..deadline + STALE_GRACE;
+        if self.0.cache.config().stale_if_error.is_zero() || !grace.contains(&Instant::now()) {
+            return None;
+        }
+        let KeyRoute::Remote(owner) = self.0.admission.locate_owner(Slot::of(self.name(), key), key) else {
+            return None;
+        };
+        let request = self.0.cache.peer_request(&Key::copy_from(key).ok()?, ReceiverRole::Owner, grace.end);
+        let fetched = self.value_from_response(owner.get(request).await.ok()?)?;
+        Some(Answer::from_flight(fetched, false, || self.now()))
+    }
+
+    /// Waits for a flight. If `patience` elapses first and a stale value is available, returns that value as `Err`.
+    async fn wait_or_serve_stale(
+        &self,
+        key: &[u8],
+        mut waiter: Waiter<FlightResult>,
+        patience: Duration,
+        deadline: Instant,
+    ) -> Result<Result<FlightResult, WaitError>, Answer> {
+        let config = self.config();
+        let first_wait = waiter.wait_until(deadline.min(Instant::now() + patience)).await;
+        if !matches!(first_wait, Err(WaitError::TimedOut)) {
+            return Ok(first_wait);
+        }
+        let Some(answer) = self.stale_fallback(key) else { return Ok(waiter.wait_until(deadline).await) };
+        // Keep the load alive for later callers.
+        let hard_deadline = Instant::now() + config.hard_timeout;
+        tokio::spawn(async move { waiter.wait_until(hard_deadline).await.map(drop) });
+        Err(answer)
+    }
+}

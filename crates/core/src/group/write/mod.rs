@@ -1,0 +1,288 @@
+//! Put, delete and invalidate. Any node accepts a write and routes it to the key's owner, which executes it
+//! (`owner.rs`).
+
+mod behind;
+mod owner;
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
+use tokio::time::{Instant, sleep};
+
+pub(super) use self::owner::{DEADLINE_GRACE, OnSuccess, capacity_error, version_mismatch_error};
+use super::{Group, Replicas, TIMEOUT_DEFAULT, TIMEOUT_MAX, insight::run_in, unreachable_error};
+use crate::{
+    Error, ErrorKind, Key, Store, Value, Version,
+    cluster::{KeyRoute, no_owner_error},
+    message::{Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerWrite, WriteOp},
+    origin::{CallPermit, OriginCall},
+    placement::Slot,
+    stats::Protocol,
+    trace::OpenSpan,
+};
+
+/// The initial backoff when no node accepts a write as the owner. It doubles each time.
+const WRITE_BACKOFF: Duration = Duration::from_millis(25);
+
+/// The largest part of a backoff that jitter takes away.
+const WRITE_JITTER: f64 = 0.3;
+
+/// The maximum number of attempts per write. They span about two thirds of a second, enough for connected nodes to
+/// agree on a view. They also outlast [a peer's backoff](crate::health::BACK_OFF_MAX), so that a write reaches an owner
+/// that has just come back.
+const WRITE_TRIES_MAX: u32 = 6;
+
+/// The maximum number of keys in one [`Group::invalidate_many`].
+pub const INVALIDATE_MANY_MAX: usize = 1_000;
+
+/// How many keys of a batch are invalidated concurrently.
+const INVALIDATE_CONCURRENCY_MAX: usize = 256;
+
+/// How a group's writes reach the origin.
+pub(crate) enum GroupWriteMode {
+    /// Writes only change the cache. If the group has an origin, puts are rejected.
+    None,
+    /// Writes only change the cache, because the application writes to the origin itself.
+    Aside,
+    /// Writes reach the origin before they are acknowledged.
+    Through(Arc<dyn Store>),
+    /// Writes are journaled and flushed to the origin later.
+    Behind(Arc<dyn Replicas>),
+}
+
+/// The condition, idempotency key and timeout of a write.
+///
+/// ```
+/// use std::time::Duration;
+/// use larder_core::{group::WriteOptions, peer::Condition};
+///
+/// let once = WriteOptions { condition: Condition::IfAbsent, ..WriteOptions::default() };
+/// assert_eq!(once.timeout, Duration::from_secs(10));
+/// ```
+#[derive(Clone, Debug)]
+pub struct WriteOptions {
+    /// The condition that must hold for the write to be applied.
+    pub condition: Condition,
+    /// Makes retries safe: for ten minutes, a retry with the same key gets the original response, unless the owner has
+    /// crashed. At most [`IDEMPOTENCY_KEY_LEN_MAX`] bytes.
+    pub idempotency_key: Option<Arc<str>>,
+    /// The time limit for the write, capped at [`TIMEOUT_MAX`].
+    pub timeout: Duration,
+}
+
+impl Default for WriteOptions {
+    /// An unconditional write with a timeout of ten seconds.
+    fn default() -> Self {
+        Self { condition: Condition::Always, idempotency_key: None, timeout: TIMEOUT_DEFAULT }
+    }
+}
+
+impl Group {
+    /// Stores a value on the key's owner, and in the origin if the group writes to it. `ttl` overrides the group's ttl.
+    /// Returns the new version if the peer transport reports it.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::ReadOnly`] if the group has an origin but does not write to it.
+    /// - [`ErrorKind::TooLarge`] if the value exceeds the size limit.
+    /// - [`ErrorKind::VersionMismatch`] if `condition` is not met.
+    /// - [`ErrorKind::OwnerUnreachable`] if no owner accepted the write. Nothing was written.
+    /// - [`ErrorKind::Origin`] if the origin rejected the write.
+    /// - [`ErrorKind::Indeterminate`] if the write may or may not have been applied.
+    pub async fn put(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: Value,
+        ttl: Option<Duration>,
+        condition: Condition,
+        timeout: Duration,
+    ) -> Result<Option<Version>, Error> {
+        let options = WriteOptions { condition, timeout, ..WriteOptions::default() };
+        self.write(key, WriteOp::Put { value, ttl }, options).await
+    }
+
+    /// Deletes a value from the cache, and from the origin if the group writes to it. If the origin is read-only, the
+    /// next get loads the value again.
+    ///
+    /// # Errors
+    ///
+    /// As for [`put`](Self::put).
+    pub async fn delete(
+        &self,
+        key: impl AsRef<[u8]>,
+        condition: Condition,
+        timeout: Duration,
+    ) -> Result<Option<Version>, Error> {
+        self.write(key, WriteOp::Delete, WriteOptions { condition, timeout, ..WriteOptions::default() }).await
+    }
+
+    /// Removes `key` from the cache on all nodes. The origin is not modified.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`put`](Self::put), but is also allowed in a read-only group.
+    pub async fn invalidate(&self, key: impl AsRef<[u8]>, timeout: Duration) -> Result<(), Error> {
+        let options = WriteOptions { timeout, ..WriteOptions::default() };
+        self.write(key, WriteOp::Invalidate { ends_guard: false }, options).await.map(drop)
+    }
+
+    /// Removes several keys from the cache on all nodes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Invalid`] and changes nothing if a key is malformed or there are more than
+    /// [`INVALIDATE_MANY_MAX`]. Otherwise returns the first error, and other keys may already be invalidated.
+    pub async fn invalidate_many<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Result<(), Error> {
+        if keys.len() > INVALIDATE_MANY_MAX {
+            let message = format!("{} keys in one request: the limit is {INVALIDATE_MANY_MAX}", keys.len());
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        keys.iter().try_for_each(|key| Key::check(key.as_ref()))?;
+        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+        let invalidate = async |key: &K| self.invalidate(key, deadline.saturating_duration_since(Instant::now())).await;
+        let invalidations: Vec<_> = keys.iter().map(invalidate).collect();
+        // Concurrent invalidations for the same owner share frames.
+        stream::iter(invalidations).buffer_unordered(INVALIDATE_CONCURRENCY_MAX).try_collect::<()>().await
+    }
+
+    /// Performs a put, delete or invalidation with the given options.
+    ///
+    /// # Errors
+    ///
+    /// As for [`put`](Self::put), and [`ErrorKind::Invalid`] if the idempotency key is too long.
+    pub async fn write(
+        &self,
+        key: impl AsRef<[u8]>,
+        op: WriteOp,
+        options: WriteOptions,
+    ) -> Result<Option<Version>, Error> {
+        let WriteOptions { condition, idempotency_key, timeout } = options;
+        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+        let (group, key) = (self.name().clone(), Key::copy_from(key.as_ref())?);
+        let write = PeerWrite { group, key, op, condition, idempotency_key, deadline, trace: None };
+        self.check_write(&write)?;
+        if let Some(permit) = CallPermit::current() {
+            return self.write_nested(permit, write).await;
+        }
+        if let Some(span) = self.0.spans.start_write(&write) {
+            return self.route_write_traced(span, write).await;
+        }
+        self.route_write(write).await
+    }
+
+    /// Writes for a loader or a writer.
+    fn write_nested(&self, permit: Arc<CallPermit>, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+        Box::pin(async move {
+            if let Some(origin) = self.0.origin.get() {
+                OriginCall::check_not_writing(origin, write.key.as_bytes())?;
+            }
+            match self.0.spans.start_write(&write) {
+                Some(span) => permit.free_during(self.route_write_traced(span, write)).await,
+                None => permit.free_during(self.route_write(write)).await,
+            }
+        })
+    }
+
+    /// Sends a write to the key's owner, retrying while ownership is changing.
+    pub(super) async fn route_write(&self, write: PeerWrite) -> Result<Option<Version>, Error> {
+        let slot = Slot::of(self.name(), write.key.as_bytes());
+        let (mut tries, mut backoff, mut is_refused) = (1, WRITE_BACKOFF, false);
+        let mut owner_error = None;
+        loop {
+            // Until every static member list includes a new owner, the next member in line keeps the key (C4). So try
+            // that member after a refusal. This is safe: it rejects the write unless it really serves the key.
+            let target = if is_refused {
+                self.0.cluster.view().route_to_stand_in(slot, &write.key).await
+            } else {
+                self.0.admission.locate_owner(slot, write.key.as_bytes())
+            };
+            let result = match self.write_at(target, write.clone(), slot).await {
+                Err(error) if error.is_unknown_group() && is_refused => Err(PeerError::Remote(Error::not_owner())),
+                Err(error) if error.is_unknown_group() => {
+                    Err(PeerError::Remote(self.missing_at_owner_error(slot, &write.key)))
+                }
+                result => result,
+            };
+            is_refused = !is_refused && matches!(&result, Err(PeerError::Remote(error)) if is_routing_error(error));
+            let error = match result.map_err(into_write_error) {
+                // Nothing was written, and another node may have the slot.
+                Err(error) if is_routing_error(&error) => error,
+                written => return written,
+            };
+            // Report the owner's reason for refusing. The next member usually just says that it is not the owner.
+            let error = owner_error.take().unwrap_or(error);
+            if tries == WRITE_TRIES_MAX || Instant::now() + backoff >= write.deadline {
+                return Err(error);
+            }
+            owner_error = (is_refused && !error.is_not_owner()).then_some(error);
+            sleep(backoff.mul_f64(self.0.cluster.with_rng(|rng| 1.0 - WRITE_JITTER * rng.f64()))).await;
+            (tries, backoff) = (tries + 1, backoff * 2);
+        }
+    }
+
+    async fn write_at(&self, target: KeyRoute, write: PeerWrite, slot: Slot) -> Result<Option<Version>, PeerError> {
+        match target {
+            KeyRoute::Local => self.write_as_owner(write, slot).await.map(Some).map_err(PeerError::Remote),
+            KeyRoute::NoOwner => Err(PeerError::Remote(no_owner_error())),
+            KeyRoute::Remote(node) => node.write(write).await,
+        }
+    }
+
+    /// Executes a write that a peer forwarded. It is never forwarded again.
+    ///
+    /// # Errors
+    ///
+    /// As for [`put`](Self::put); [`ErrorKind::OwnerUnreachable`] also if this node isn't the owner.
+    pub async fn serve_write(&self, write: PeerWrite, protocol: Protocol) -> Result<Version, Error> {
+        self.0.cache.stats().server_requests.of(protocol).add(1);
+        self.check_write(&write)?;
+        let slot = Slot::of(self.name(), write.key.as_bytes());
+        if let Some(span) = self.0.spans.start_served_write(&write) {
+            return run_in(span, Box::pin(self.write_as_owner(write, slot)), |_, _| {}).await;
+        }
+        self.write_as_owner(write, slot).await
+    }
+
+    fn check_write(&self, write: &PeerWrite) -> Result<(), Error> {
+        if write.idempotency_key.as_ref().is_some_and(|key| key.len() > IDEMPOTENCY_KEY_LEN_MAX) {
+            let message = format!("the idempotency key is too long: the limit is {IDEMPOTENCY_KEY_LEN_MAX} bytes");
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        let WriteOp::Put { value, .. } = &write.op else { return Ok(()) };
+        if self.has_origin() && !self.writes_through() && !self.writes_behind() && !self.0.is_cache_aside {
+            let message =
+                "the group has an origin and takes no writes: change the origin, or delete the key to drop its copies";
+            return Err(Error::new(ErrorKind::ReadOnly, message));
+        }
+        let (len, max) = (value.len(), self.0.cache.settings().value_len_max());
+        if len > max {
+            return Err(Error::new(ErrorKind::TooLarge, format!("the value has {len} bytes: max_value is {max}")));
+        }
+        Ok(())
+    }
+
+    /// Like [`route_write`](Self::route_write), within `span`.
+    #[cold]
+    fn route_write_traced(&self, span: OpenSpan, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+        run_in(span, Box::pin(self.route_write(write)), |_, _| {})
+    }
+}
+
+/// Returns whether a write failed without effect because no owner accepted it.
+fn is_routing_error(error: &Error) -> bool {
+    error.kind() == ErrorKind::OwnerUnreachable
+}
+
+/// Converts a peer error into a write error. A write that was sent but not answered is indeterminate.
+fn into_write_error(error: PeerError) -> Error {
+    match error {
+        PeerError::Remote(error) | PeerError::Unexplained(error) => error,
+        PeerError::Unreachable { sent: false, .. } => {
+            unreachable_error("the owner of the key can't be reached: nothing was written")
+        }
+        PeerError::Unreachable { sent: true, .. } | PeerError::TimedOut => Error::new(
+            ErrorKind::Indeterminate,
+            "the write was sent to its owner but got no response: read the key to see whether it was applied",
+        ),
+    }
+}

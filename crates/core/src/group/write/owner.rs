@@ -1,0 +1,466 @@
+//! Executes a write on the key's owner (P1 to P7).
+//!
+//! Most writes take the fast path. Under the key's lock in the flight table, they detach the key's flights, check the
+//! condition, assign a version and replace the value.
+//!
+//! A write is queued if it must wait for earlier writes, the origin or the revocation of hot copies. While writes are
+//! queued the key is guarded: no load starts, no loaded value is cached and no lease is granted. A queued write
+//! continues if its caller cancels, because it cannot be undone.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, timeout_at};
+
+use crate::{
+    Change, Error, ErrorKind, Moment, Update, UpdateError, Version,
+    group::{
+        Group,
+        admission::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, StorePermit, unproven_write_error},
+        write_state::{CompletedWrite, UNPROVEN, WriteFingerprint, WrittenVersion},
+    },
+    message::{Condition, PeerWrite, WriteOp},
+    origin::CallPermit,
+    placement::Slot,
+    stats::WriteResult,
+    store::{ConditionalInsert, Hit, Meta, Tier},
+    trace::{SpanHandle, within},
+};
+
+/// Extra time to wait past a write's deadline. It lets a write that timed out before changing anything say so, instead
+/// of leaving the caller unsure.
+pub(in crate::group) const DEADLINE_GRACE: Duration = Duration::from_millis(100);
+
+/// Called with the version of a successful write before the key's next writer runs, since that writer may be a retry of
+/// this one.
+pub(in crate::group) type OnSuccess<'a> = &'a (dyn Fn(Version) + Sync);
+
+/// The result of writing a change to the origin.
+enum OriginOutcome {
+    /// The origin applied the change, and the cache follows it with this operation.
+    Done(WriteOp),
+    /// The origin applied the change, but another node may have owned the key by then.
+    Unproven,
+    /// The origin definitely did not apply the change.
+    Refused(Error),
+    /// The origin rejected the change because it has a newer version.
+    Conflict,
+    /// The change may or may not have been applied.
+    Unknown(Error),
+}
+
+impl OriginOutcome {
+    /// Returns the idempotency key to send to the key's new owner if the slot moved during the write. `None` tells that
+    /// node that the value at the origin is uncertain.
+    fn idempotency_key(&self, write: &PeerWrite, version: Version) -> Option<Arc<str>> {
+        match self {
+            Self::Done(_) => {
+                Some(write.idempotency_key.clone().unwrap_or_else(|| placeholder_idempotency_key(version)))
+            }
+            Self::Refused(_) | Self::Unproven => Some(placeholder_idempotency_key(version)),
+            Self::Conflict | Self::Unknown(_) => None,
+        }
+    }
+
+    fn into_result(self) -> Result<(), Error> {
+        match self {
+            Self::Done(_) => Ok(()),
+            Self::Unproven => Err(unproven_write_error()),
+            Self::Refused(error) => Err(error),
+            Self::Conflict => {
+                let message = "the origin has a newer version of the key than this write: read the key and try again";
+                Err(Error::new(ErrorKind::Indeterminate, message))
+            }
+            Self::Unknown(error) => {
+                let message = format!("the origin may or may not have applied the write: {}", error.message());
+                Err(Error::new(ErrorKind::Indeterminate, message).with_source_of(&error))
+            }
+        }
+    }
+}
+
+impl Group {
+    /// Admits a write, executes it immediately or through the [queue](Self::write_queued), and counts the result.
+    pub(in crate::group) async fn write_as_owner(&self, mut write: PeerWrite, slot: Slot) -> Result<Version, Error> {
+        let admitted = {
+            let admission = self.0.admission.admit_write(&write, slot).await;
+            // A previous owner reports that its write has ended. Handle that only after the wait above, because this
+            // node learns of such writes when it receives the slot.
+            if let WriteOp::Invalidate { ends_guard: true } = write.op {
+                self.0.write_state.finish_inherited_write(&write.key, write.idempotency_key.take());
+            }
+            match admission {
+                Ok(admitted) => admitted,
+                Err(error) => return self.count_write(Err(error)),
+            }
+        };
+        if let Some(result) = self.try_write_immediately(&write, admitted) {
+            return self.count_write(result);
+        }
+        let result = self.spawn_queued_write(write, admitted).await;
+        self.count_write(result)
+    }
+
+    #[inline]
+    fn count_write(&self, result: Result<Acknowledgement, Error>) -> Result<Version, Error> {
+        let label = match &result {
+            Ok(_) => WriteResult::Ok,
+            Err(error) if error.kind() == ErrorKind::VersionMismatch => WriteResult::Conflict,
+            Err(error) if error.kind() == ErrorKind::Indeterminate => WriteResult::Indeterminate,
+            Err(_) => WriteResult::Error,
+        };
+        self.0.cache.stats().writes.of(label).add(1);
+        result.map(|ack| ack.version())
+    }
+
+    /// Runs a queued write in its own task, so that it finishes even if the caller cancels.
+    fn spawn_queued_write(
+        &self,
+        write: PeerWrite,
+        admitted: AdmittedWrite,
+    ) -> BoxFuture<'static, Result<Acknowledgement, Error>> {
+        let (group, deadline) = (self.clone(), write.deadline);
+        Box::pin(async move {
+            let span = SpanHandle::current();
+            let queued =
+                tokio::spawn(async move { within(span.as_ref(), pin!(group.write_queued(&write, admitted))).await });
+            match timeout_at(deadline + DEADLINE_GRACE, queued).await {
+                Ok(Ok(done)) => done,
+                Ok(Err(_)) | Err(_) => Err(Error::new(
+                    ErrorKind::Indeterminate,
+                    "the deadline passed during the write: read the key to see whether it was applied",
+                )),
+            }
+        })
+    }
+
+    /// Tries to apply a write without waiting. Returns `None` if it has to be queued.
+    fn try_write_immediately(
+        &self,
+        write: &PeerWrite,
+        admitted: AdmittedWrite,
+    ) -> Option<Result<Acknowledgement, Error>> {
+        let reaches_origin =
+            (self.writes_through() || self.writes_behind()) && !matches!(write.op, WriteOp::Invalidate { .. });
+        let needs_read =
+            write.condition != Condition::Always && (self.has_origin() || self.0.handoff.is_open(admitted.slot()));
+        if reaches_origin || needs_read || write.idempotency_key.is_some() {
+            return None;
+        }
+        self.try_commit_unqueued(write, admitted)
+    }
+
+    /// Runs an admitted write from the key's queue to its acknowledgement.
+    ///
+    /// The slot can move at any point. Until the write is sent to the origin or the journal, it then fails without
+    /// effect and the sender retries at the new owner. After that point there is a race:
+    ///
+    /// 1. This node sends the write to the origin.
+    /// 2. A peer takes over the slot. It inherits the key's guard only if its claim reaches this node.
+    /// 3. Without the guard, the peer loads and caches the old value.
+    /// 4. The origin applies the write.
+    ///
+    /// So a node that has lost the slot makes the new owner invalidate the key before it acknowledges (W3).
+    async fn write_queued(&self, write: &PeerWrite, admitted: AdmittedWrite) -> Result<Acknowledgement, Error> {
+        // 1. Guard the key and wait for earlier writes. A guarded key is not loaded, cached from a load or leased (P2).
+        let term = self.0.admission.record_slot_term(admitted);
+        let Some(mut writer) = self.0.cache.loads().write(&write.key) else {
+            let message = "too many writes of the key are queued: try again";
+            return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)));
+        };
+        if timeout_at(write.deadline, writer.turn()).await.is_err() {
+            let message =
+                "the deadline passed while waiting for earlier writes of the key: nothing was written, try again";
+            return Err(Error::new(ErrorKind::TimedOut, message));
+        }
+        let locked = LockedWrite::new(writer, term);
+
+        // 2. If this is a retry of a completed write, repeat its response.
+        let idempotency = write.idempotency_key.as_ref().map(|id| (id, WriteFingerprint::from_op(&write.op)));
+        if let Some((id, fingerprint)) = idempotency
+            && let Some(done) = self.0.write_state.outcome_of(&write.key, id)
+        {
+            if !done.matches(fingerprint) {
+                return Err(idempotency_key_reused_error());
+            }
+            return self.replay(write, locked, &done).await;
+        }
+        let remember = |outcome: WrittenVersion| {
+            let Some((id, fingerprint)) = idempotency else { return };
+            let done = CompletedWrite { version: outcome, fingerprint: Some(fingerprint) };
+            self.0.write_state.remember(&write.key, id, done);
+        };
+        let on_success = |version| remember(Some(version));
+
+        let result = async {
+            let (key, slot) = (&write.key, locked.slot());
+
+            // 3. Check the condition against the value that a get would return.
+            if write.condition != Condition::Always {
+                let checked = timeout_at(write.deadline, self.check_condition(write, slot))
+                    .await
+                    .map_err(|_| Error::timed_out("the key was read"))?;
+                if checked.is_err() && !self.0.admission.has_kept_slot(key, &locked).await {
+                    return Err(Error::not_owner());
+                }
+                checked?;
+            }
+
+            // 4. Write to the origin. Write-behind runs steps 4 to 7 with the journal instead. A write that changes
+            //    only the cache needs just steps 5 and 6.
+            let is_change = !matches!(write.op, WriteOp::Invalidate { .. });
+            if is_change && self.writes_behind() {
+                return self.write_behind(write, locked, &on_success).await;
+            }
+            if !(is_change && self.writes_through()) {
+                // Without a fresh entry, step 3 has asked the origin, which the store cannot repeat.
+                let has_asked = self.has_origin() && self.0.cache.fresh_entry(key).is_none();
+                let condition = if has_asked { Condition::Always } else { write.condition };
+                self.0.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
+                return self.commit_to_store(&PeerWrite { condition, ..write.clone() }, locked, &on_success).await;
+            }
+            let (commit, version, outcome) = self.write_to_origin(write, &locked).await?;
+            if matches!(outcome, OriginOutcome::Unproven) {
+                remember(Some(UNPROVEN));
+            }
+
+            // 5. Revoke the hot copies. The origin may have changed, so this ignores the outcome and the deadline.
+            self.0.hot_copies.end_leases(key, slot, None).await?;
+
+            // 6. If this node still owns the key, update the store. Then unblock the key.
+            let apply = |permit: &StorePermit| {
+                self.apply_origin_outcome(write, slot, version, &outcome, permit);
+                matches!(outcome, OriginOutcome::Done(_)).then_some(version)
+            };
+            // A later claim takes this state to the new owner.
+            let on_moved = || match outcome {
+                OriginOutcome::Done(_) => on_success(version),
+                OriginOutcome::Refused(_) | OriginOutcome::Unproven => {}
+                OriginOutcome::Conflict | OriginOutcome::Unknown(_) => self.0.write_state.suspend_caching(key),
+            };
+            let permit = self.finish_write(key, locked, commit, &on_success, apply, on_moved).await;
+
+            // 7. Acknowledge. If the slot has moved, notify its new owner first.
+            let permit = match permit {
+                Ok(permit) => permit,
+                Err(moved) => self.notify_new_owner(write, moved, outcome.idempotency_key(write, version)).await?,
+            };
+            outcome.into_result()?;
+            self.0.admission.acknowledge(key, version, &permit)
+        }
+        .await;
+
+        // 8. Remember the response for retries.
+        match &result {
+            // The write may have completed on another owner.
+            Ok(ack) => remember(Some(ack.version())),
+            // A result without a version records that the condition failed.
+            Err(error) if error.kind() == ErrorKind::VersionMismatch => remember(None),
+            // After other errors a retry runs again, unless the write was remembered as unproven.
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Repeats the response to an earlier attempt of `write`. That attempt may have ended on a previous owner that
+    /// could not notify this one, so a value that may be older must go first (W3).
+    async fn replay(
+        &self,
+        write: &PeerWrite,
+        locked: LockedWrite,
+        done: &CompletedWrite,
+    ) -> Result<Acknowledgement, Error> {
+        let (key, slot) = (&write.key, locked.slot());
+        let is_cached = self.0.cache.peek_main(key).is_some_and(|hit| {
+            let Meta { version, load_start, .. } = hit.meta();
+            let is_from_later_put = Some(version) > done.version && load_start == version.reading();
+            Some(version) == done.version || is_from_later_put
+        });
+        if (self.writes_through() || self.writes_behind()) && done.version.is_some() && !is_cached {
+            self.0.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
+            self.0.cache.loads().with_key_locked(key, || self.0.handoff.drop_replaced_entry(key, slot));
+        }
+        if !self.0.admission.has_kept_slot(key, &locked).await {
+            return Err(Error::not_owner());
+        }
+        Acknowledgement::replay(done)
+    }
+
+    /// Assigns the write's version and sends the change to the origin (P3).
+    async fn write_to_origin(
+        &self,
+        write: &PeerWrite,
+        locked: &LockedWrite,
+    ) -> Result<(CommitPermit, Version, OriginOutcome), Error> {
+        let Some(origin) = self.0.origin.get() else { return Err(Error::not_owner()) };
+        let change = match &write.op {
+            // A ttl of zero only keeps the value out of the cache.
+            WriteOp::Put { value, ttl } => Change::Put(value.clone().with_expiry(ttl.filter(|ttl| !ttl.is_zero()))),
+            WriteOp::Delete | WriteOp::Invalidate { .. } => Change::Delete,
+        };
+        let permit = origin.acquire_write_permit(write.deadline).await?;
+        let version = self.0.cluster.next_version();
+        let covered = self.0.cluster.identity().reserve().covers(version.reading());
+        timeout_at(write.deadline, covered)
+            .await
+            .map_err(|_| Error::timed_out("the clock was reserved on the disk"))??;
+        let commit = self.0.admission.begin_origin_write(write, locked).await?;
+        let (key, idempotency_key) = (write.key.clone(), write.idempotency_key.clone());
+        let config = self.config();
+        let deadline = Instant::now() + config.hard_timeout;
+        let update = Update { key, change, version, idempotency_key, deadline };
+        let permit = CallPermit::new(permit);
+        let outcome = origin.update(update, &permit, self.0.cluster.clock(), &self.0.cache.stats().origin_write).await;
+        let origin_outcome = match outcome {
+            Ok(()) => {
+                let op = self.0.origin.read_back(origin, write, &permit, deadline).await;
+                if self.0.admission.may_have_been_overtaken(locked, &commit) {
+                    OriginOutcome::Unproven
+                } else {
+                    OriginOutcome::Done(op)
+                }
+            }
+            Err(UpdateError::Refused(error) | UpdateError::Unreached(error)) => {
+                OriginOutcome::Refused(Error::from_origin(error))
+            }
+            Err(UpdateError::Conflict) => OriginOutcome::Conflict,
+            Err(UpdateError::Unknown(error)) => OriginOutcome::Unknown(Error::from_origin(error)),
+        };
+        Ok((commit, version, origin_outcome))
+    }
+
+    /// Updates the local store to match the outcome at the origin. Called under the key's lock.
+    fn apply_origin_outcome(
+        &self,
+        write: &PeerWrite,
+        slot: Slot,
+        version: Version,
+        origin_outcome: &OriginOutcome,
+        permit: &StorePermit,
+    ) {
+        match origin_outcome {
+            OriginOutcome::Refused(error) if !error.withdraws_key() => {}
+            OriginOutcome::Refused(_) | OriginOutcome::Unproven => self.0.handoff.drop_replaced_entry(&write.key, slot),
+            OriginOutcome::Done(op) => {
+                // The condition was checked under the write lock, which is still held.
+                let write = PeerWrite { op: op.clone(), condition: Condition::Always, ..write.clone() };
+                if self.apply_to_store(&write, slot, version, permit).is_err() {
+                    self.0.handoff.drop_replaced_entry(&write.key, slot);
+                }
+            }
+            OriginOutcome::Conflict | OriginOutcome::Unknown(_) => {
+                self.0.handoff.drop_replaced_entry(&write.key, slot);
+                self.0.write_state.suspend_caching(&write.key);
+            }
+        }
+    }
+
+    /// Evaluates a write's condition against the value that a get would return, fetching it if necessary (P7).
+    async fn check_condition(&self, write: &PeerWrite, slot: Slot) -> Result<(), Error> {
+        if let Some(is_met) = self.0.journal.check_condition(write).await? {
+            return if is_met { Ok(()) } else { Err(version_mismatch_error()) };
+        }
+        if matches!(write.condition, Condition::IfVersion(id) if self.0.issuer.is_open(&write.key, id)) {
+            return Ok(());
+        }
+        self.0.handoff.pull_from_previous_owner(&write.key, slot).await?;
+        let (held, now) = (self.0.cache.peek_main(&write.key), self.now());
+        let is_known = !self.has_origin() || held.as_ref().is_some_and(|hit| now < hit.meta().fresh_until);
+        match write.condition {
+            // A key that is not cached may still exist at the origin.
+            Condition::IfAbsent if !is_known => {
+                match self.0.origin.read_uncached(&write.key, write.deadline).await?.value {
+                    Some(_) => Err(version_mismatch_error()),
+                    None => Ok(()),
+                }
+            }
+            // A value that has only expired keeps its version if the origin still has the same bytes (V3).
+            Condition::IfVersion(version)
+                if !is_known && self.0.cache.store().last_version(write.key.as_bytes(), now) == Some(version) =>
+            {
+                let loaded = self.0.origin.read_uncached(&write.key, write.deadline).await?;
+                let current = loaded.value.ok_or_else(version_mismatch_error)?;
+                let is_unchanged =
+                    self.0.cache.store().version_of(write.key.as_bytes(), Some(&current), now) == Some(version);
+                if is_unchanged { Ok(()) } else { Err(version_mismatch_error()) }
+            }
+            condition if is_condition_met(condition, held.as_ref(), now) => Ok(()),
+            _ => Err(version_mismatch_error()),
+        }
+    }
+
+    /// Applies a write to the local store if its condition holds. Called under the key's lock in the flight table,
+    /// which serializes the key's writes and load completions.
+    pub(in crate::group) fn apply_to_store(
+        &self,
+        write: &PeerWrite,
+        slot: Slot,
+        version: Version,
+        permit: &StorePermit,
+    ) -> Result<Version, Error> {
+        if let Condition::IfVersion(id) = write.condition
+            && let Some(filled) = self.0.issuer.redeem(write, slot, id, permit)
+        {
+            return filled;
+        }
+        let (key, now) = (&write.key, self.now());
+        // Check first: making room for the new value could evict the entry that the condition refers to.
+        if write.condition != Condition::Always
+            && !is_condition_met(write.condition, self.0.cache.store().peek(key.as_bytes(), now).as_ref(), now)
+        {
+            return Err(version_mismatch_error());
+        }
+        match &write.op {
+            WriteOp::Put { value, ttl } => {
+                let ttl = ttl.or_else(|| self.0.cache.config().ttl.map(|ttl| self.0.cache.jittered(ttl)));
+                let fresh_until = ttl.map_or(Moment::NEVER, |ttl| now + ttl);
+                let keep_until = self.0.cache.retained_until(fresh_until);
+                let load_start = version.reading();
+                let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
+                // Unlike `insert`, `insert_if` keeps the old entry if the new value is too large.
+                match self.0.cache.store().insert_if(key.as_bytes(), Some(value.clone()), meta, now, |_| true) {
+                    ConditionalInsert::Stored | ConditionalInsert::Refused(_) => {}
+                    ConditionalInsert::TooLarge => return Err(capacity_error()),
+                }
+            }
+            WriteOp::Delete | WriteOp::Invalidate { .. } => {
+                self.0.cache.store().remove(key.as_bytes());
+                self.0.cache.stats().invalidations.add(1);
+            }
+        }
+        self.0.handoff.add_tombstone(key, slot);
+        self.0.cache.close_ticket(key);
+        Ok(version)
+    }
+}
+
+/// Returns whether a key's cached entry satisfies `condition`.
+fn is_condition_met(condition: Condition, held: Option<&Hit>, now: Moment) -> bool {
+    let held =
+        held.filter(|hit| hit.meta().tier == Tier::Main && hit.bytes().is_some() && now < hit.meta().fresh_until);
+    match condition {
+        Condition::Always => true,
+        Condition::IfVersion(version) => held.is_some_and(|hit| hit.meta().version == version),
+        Condition::IfAbsent => held.is_none(),
+    }
+}
+
+/// Returns a unique idempotency key that no client will retry with.
+pub(super) fn placeholder_idempotency_key(version: Version) -> Arc<str> {
+    version.to_string().into()
+}
+
+fn idempotency_key_reused_error() -> Error {
+    let message =
+        "the idempotency key was used for another write of the key, and nothing was written: give each write its own";
+    Error::new(ErrorKind::IdempotencyKeyReused, message)
+}
+
+pub(in crate::group) fn capacity_error() -> Error {
+    Error::new(ErrorKind::TooLarge, "the value does not fit into the group's capacity: raise it")
+}
+
+pub(in crate::group) fn version_mismatch_error() -> Error {
+    let message = "the key's version does not match the condition: read it and try again";
+    Error::new(ErrorKind::VersionMismatch, message)
+}

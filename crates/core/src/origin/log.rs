@@ -1,0 +1,32 @@
+//! [`OriginLog`]: tells operators what is wrong with a group's origin.
+
+use std::{fmt::Display, sync::Arc, time::Duration};
+
+use crate::{Excerpt, LogLimit};
+
+pub(crate) struct OriginLog {
+    group: Arc<str>,
+    address: Option<Box<str>>,
+    limit: LogLimit,
+}
+
+impl OriginLog {
+    pub(super) fn new(group: Arc<str>, address: Option<&str>) -> Self {
+        Self { group, address: address.map(Box::from), limit: LogLimit::default() }
+    }
+
+    /// Logs that a `request`, such as "load", failed. `reason` is the origin's own.
+    pub(super) fn failed(&self, request: &str, error: &dyn Display, reason: Option<&str>) {
+        let (origin, error) = (self.address.as_deref(), Excerpt(error).to_string());
+        if let Some(skipped) = self.limit.admit((request, &error)) {
+            tracing::warn!(group = %self.group, origin, %error, reason, skipped, "a {request} failed");
+        }
+    }
+
+    pub(crate) fn load_outlasted_ttl(&self, took: Duration, ttl: Duration) {
+        if self.limit.admit("slow load").is_some() {
+            let (group, origin) = (&self.group, self.address.as_deref());
+            tracing::warn!(%group, origin, ?took, ?ttl, "a load took longer than its ttl and is never a hit: raise the ttl");
+        }
+    }
+}

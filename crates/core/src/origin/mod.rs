@@ -1,0 +1,513 @@
+//! [`Origin`]: wraps a group's loader and backing store. It enforces the concurrency limit, `hard_timeout` and the
+//! maximum value size, and turns panics into errors. It knows nothing of what is cached, or of who owns a key.
+
+mod circuit_breaker;
+mod limiter;
+mod log;
+mod nested;
+mod queue;
+
+use std::{
+    future::Future,
+    panic::AssertUnwindSafe,
+    pin::pin,
+    slice,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::FutureExt;
+use tokio::time::Instant;
+
+pub(crate) use self::{
+    circuit_breaker::BreakerVerdict,
+    nested::{CallPermit, OriginCall, as_request},
+};
+use self::{
+    circuit_breaker::{CircuitBreaker, error_of_others},
+    limiter::{OriginLimiter, OriginPermit},
+    log::OriginLog,
+    queue::PermitKind,
+};
+use crate::{
+    Clock, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Members, Store, Update, UpdateError,
+    Value,
+    cluster::Cluster,
+    stats::{OriginStats, RequestResult},
+    support::Halves,
+    trace::{OpenSpan, SpanKind, within},
+};
+
+/// A failed batch is split in half repeatedly to find the bad key. This is how many more requests may fail in a row
+/// than one bad key would explain. If a single key then fails too, all keys would probably fail.
+const BISECT_EXTRA_FAILURES_MAX: u32 = 3;
+
+/// During an outage, a running batch stops after this many failures in a row. Fewer could be due to bad keys, which can
+/// also cause a false outage.
+const OUTAGE_FAILURES_MAX: u32 = 4;
+
+pub(crate) struct Origin {
+    loader: Arc<dyn Loader>,
+    /// The target of writes, if the group writes through.
+    store: Option<Arc<dyn Store>>,
+    limiter: OriginLimiter,
+    breaker: CircuitBreaker,
+    pub(crate) log: OriginLog,
+    /// How many batches have served as probes.
+    batch_probes: AtomicUsize,
+}
+
+/// A permit to load one key or one batch.
+pub(crate) struct LoadPermit {
+    permit: OriginPermit,
+    /// How many requests the origin had answered when the permit was granted.
+    response_count: u64,
+    verdict: BreakerVerdict,
+}
+
+/// A [`LoadPermit`] that is in use.
+struct RunningLoad {
+    permit: Arc<CallPermit>,
+    acquired_at: Instant,
+    response_count: u64,
+}
+
+impl RunningLoad {
+    fn begin(LoadPermit { permit, response_count, .. }: LoadPermit) -> Self {
+        Self { acquired_at: permit.acquired_at(), permit: CallPermit::new(permit), response_count }
+    }
+
+    /// Returns the deadline that all calls under this permit share.
+    fn deadline(&self, limits: &OriginLimits) -> Instant {
+        self.acquired_at + limits.hard_timeout
+    }
+}
+
+/// The settings of a group that apply to its origin. `GroupConfig` explains them.
+pub(crate) struct OriginLimits {
+    pub(crate) hard_timeout: Duration,
+    pub(crate) negative_ttl: Duration,
+    pub(crate) value_len_max: usize,
+    pub(crate) concurrency: usize,
+    pub(crate) budget: usize,
+}
+
+/// The limits, clock and metrics that a load uses.
+#[derive(Clone, Copy)]
+pub(crate) struct LoadContext<'a> {
+    pub(crate) limits: &'a OriginLimits,
+    pub(crate) clock: &'a dyn Clock,
+    pub(crate) stats: &'a OriginStats,
+}
+
+/// The validated result of a load.
+pub(crate) struct OriginValue {
+    /// `None` if the key does not exist.
+    pub(crate) value: Option<Value>,
+    /// The ttl that the origin specified, if any.
+    pub(crate) ttl: Option<Duration>,
+}
+
+impl Origin {
+    /// `seed` seeds the backoff jitter.
+    pub(crate) fn new(
+        group: Arc<str>,
+        loader: Arc<dyn Loader>,
+        store: Option<Arc<dyn Store>>,
+        limits: &OriginLimits,
+        cluster: &Cluster,
+        seed: u64,
+    ) -> Self {
+        let limiter = OriginLimiter::new(in_flight_max(limits, cluster.view().members(), cluster.name()));
+        let log = OriginLog::new(group, loader.address());
+        Self { loader, store, limiter, log, breaker: CircuitBreaker::new(seed), batch_probes: AtomicUsize::new(0) }
+    }
+
+    pub(crate) fn is_writable(&self) -> bool {
+        self.store.is_some()
+    }
+
+    /// Waits until `deadline` for a permit to write through.
+    pub(crate) async fn acquire_write_permit(&self, deadline: Instant) -> Result<OriginPermit, Error> {
+        self.limiter.acquire(PermitKind::Write(Some(deadline))).await
+    }
+
+    /// Waits without a deadline for a permit to flush. The future does not borrow `self`.
+    pub(crate) fn acquire_flush_permit(&self) -> impl Future<Output = OriginPermit> + Send + use<> {
+        self.limiter.clone().acquire_without_deadline()
+    }
+
+    /// Decides whether `key` may be loaded now.
+    ///
+    /// # Errors
+    ///
+    /// During a backoff, returns the last failure of the key or the origin, with a retry hint.
+    pub(crate) fn admit(&self, key: &Key) -> Result<BreakerVerdict, Error> {
+        self.breaker.admit(key)
+    }
+
+    /// Returns whether a load of `key` would be rejected now.
+    pub(crate) fn would_reject(&self, key: &Key) -> bool {
+        self.breaker.would_reject(key)
+    }
+
+    /// Waits until `deadline` for a permit to run an admitted load.
+    pub(crate) async fn acquire_load_permit(
+        &self,
+        admitted: BreakerVerdict,
+        deadline: Instant,
+    ) -> Result<LoadPermit, Error> {
+        let permit = self.limiter.acquire(PermitKind::Load(deadline)).await?;
+        // An outage may have started during the wait.
+        match self.breaker.outage_error() {
+            Some(error) if admitted == BreakerVerdict::Load => Err(error),
+            _ => Ok(LoadPermit { permit, response_count: self.breaker.response_count(), verdict: admitted }),
+        }
+    }
+
+    /// Writes a change to the origin within its deadline. Any failure is indeterminate, unless the origin reports that
+    /// nothing changed.
+    pub(crate) async fn update(
+        &self,
+        update: Update,
+        permit: &Arc<CallPermit>,
+        clock: &dyn Clock,
+        stats: &OriginStats,
+    ) -> Result<(), UpdateError> {
+        let Some(store) = &self.store else { return Err(UpdateError::refused("the origin takes no writes")) };
+        let (start, deadline, running) = (clock.now(), update.deadline, OriginCall::write(self, &update.key, permit));
+        let updating = pin!(AssertUnwindSafe(async { store.update(update).await }).catch_unwind());
+        let updating = running.run(updating);
+        let span = OpenSpan::child_of_current("larder.origin.write", SpanKind::Client);
+        let updated = within(span.as_deref(), pin!(tokio::time::timeout_at(deadline, updating))).await;
+        let (result, label) = match updated {
+            Ok(Ok(Ok(()))) => (Ok(()), RequestResult::Ok),
+            Ok(Ok(Err(error))) => (Err(error), RequestResult::Error),
+            Ok(Err(_panic)) => {
+                (Err(UpdateError::unknown("the store panicked: see the node's standard error")), RequestResult::Error)
+            }
+            Err(_elapsed) => {
+                (Err(UpdateError::Unknown(Error::timed_out("the origin was written").into())), RequestResult::Timeout)
+            }
+        };
+        stats.duration.observe(clock.now().since(start));
+        stats.results.of(label).add(1);
+        if let Err(error) = &result {
+            self.log.failed("write", error, error.reason());
+        }
+        match (span, &result) {
+            (None, _) => {}
+            (Some(span), Ok(())) => span.end(),
+            (Some(span), Err(error)) => span.fail(update_error_kind(error), error),
+        }
+        result
+    }
+
+    pub(crate) fn reads_back(&self) -> bool {
+        self.store.as_ref().is_some_and(|store| store.reads_back())
+    }
+
+    /// Loads a key that has just been written, under the write's permit. Returns `None` if that finds no value by
+    /// `deadline`.
+    pub(crate) async fn read_back(
+        &self,
+        key: &Key,
+        permit: &Arc<CallPermit>,
+        deadline: Instant,
+        context: LoadContext<'_>,
+    ) -> Option<Value> {
+        let call = |deadline| self.loader.load(request(key.clone(), None, context.limits, deadline));
+        let loaded = self.call(permit, slice::from_ref(key), deadline, call, context).await;
+        let found = loaded.and_then(|loaded| validate_loaded(loaded, None, context.limits));
+        found.inspect_err(|error| self.log.failed("read after a write", error, error.reason())).ok()?.value
+    }
+
+    pub(crate) fn has_queries_in_keys(&self) -> bool {
+        self.loader.has_queries_in_keys()
+    }
+
+    pub(crate) fn can_read(&self, value: &Value) -> bool {
+        self.loader.can_read(value)
+    }
+
+    pub(crate) fn batch_len_max(&self) -> usize {
+        self.loader.batch_len_max()
+    }
+
+    pub(crate) fn in_flight(&self) -> usize {
+        self.limiter.in_flight()
+    }
+
+    /// Recomputes this node's concurrency limit from the configuration and the member list.
+    pub(crate) fn resize_limit(&self, limits: &OriginLimits, members: &Members, me: &str) {
+        self.limiter.resize(in_flight_max(limits, members, me));
+    }
+
+    /// Loads a key. Once started, the future must run to completion: see [`OriginPermit`].
+    pub(crate) async fn load(
+        &self,
+        permit: LoadPermit,
+        key: &Key,
+        previous: Option<Value>,
+        context: LoadContext<'_>,
+    ) -> Result<OriginValue, Error> {
+        self.load_one(&RunningLoad::begin(permit), key, previous, context).await
+    }
+
+    /// Loads several keys in one request. Calls `deliver` once for each key, with its place and result, as soon as the
+    /// result is known. If the loader misses a key of its own group, the rest are left to be loaded separately.
+    /// Once started, the future must run to completion.
+    pub(crate) async fn load_many(
+        &self,
+        permit: LoadPermit,
+        keys: &[Key],
+        context: LoadContext<'_>,
+        mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
+    ) {
+        let (verdict, permit) = (permit.verdict, RunningLoad::begin(permit));
+        if verdict == BreakerVerdict::Load || keys.is_empty() {
+            return self.load_by_halves(&permit, keys, context, deliver).await;
+        }
+        // Probe with one key, because a failed batch would be followed by many more requests. The keys take turns, so
+        // that a key that always fails cannot hide the origin's recovery.
+        let (probe, mut others) = (self.batch_probes.fetch_add(1, Ordering::Relaxed) % keys.len(), keys.to_vec());
+        deliver(probe, self.load_one(&permit, &others.remove(probe), None, context).await);
+        let mut deliver_other = |place, result| deliver(place + usize::from(place >= probe), result);
+        match self.breaker.outage_error() {
+            Some(error) => (0..others.len()).for_each(|place| deliver_other(place, Err(error.clone()))),
+            None => self.load_by_halves(&permit, &others, context, deliver_other).await,
+        }
+    }
+
+    /// Loads `keys` as a batch. If that fails, a single key may be at fault, so it tries halves and then single keys.
+    async fn load_by_halves(
+        &self,
+        permit: &RunningLoad,
+        keys: &[Key],
+        context: LoadContext<'_>,
+        mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
+    ) {
+        let mut is_answered = vec![false; keys.len()];
+        let note_and_deliver = |place, result| {
+            is_answered[place] = true;
+            deliver(place, result);
+        };
+        let (mut failure_streak, mut fatal_error) = match self.bisect(permit, keys, context, note_and_deliver).await {
+            Ok(failure_streak) => (failure_streak, None),
+            Err(_) if permit.permit.has_asked_for_own_key() => return,
+            Err(error) => (0, Some(error)),
+        };
+        let mut unanswered: Vec<usize> = (0..keys.len()).filter(|&place| !is_answered[place]).collect();
+        if let Some(error) = &mut fatal_error {
+            let failed: Vec<&Key> = unanswered.iter().map(|&place| &keys[place]).collect();
+            self.log.failed("load", &*error, error.reason());
+            // The error may be about any key of the batch.
+            *error = error_of_others(error);
+            self.breaker.record_batch_failure(&failed, error, permit.acquired_at, permit.response_count);
+        }
+        // Start with the last key, so that a run of bad keys at the front does not look like an outage.
+        let count = unanswered.len();
+        unanswered.rotate_right(count.min(1));
+        for place in unanswered {
+            let answer = match &fatal_error {
+                Some(error) => Err(error.clone()),
+                None => self.load_one(permit, &keys[place], None, context).await,
+            };
+            failure_streak = if answer.is_ok() { 0 } else { failure_streak + 1 };
+            let is_fatal = |error: &&Error| self.is_unavailable(error, failure_streak);
+            fatal_error = fatal_error.or_else(|| answer.as_ref().err().filter(is_fatal).map(error_of_others));
+            deliver(place, answer);
+        }
+    }
+
+    /// Delivers the results that batch requests can get, and returns how many requests have failed since the last
+    /// success. Fails if further requests would probably fail too.
+    async fn bisect(
+        &self,
+        permit: &RunningLoad,
+        keys: &[Key],
+        context: LoadContext<'_>,
+        mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
+    ) -> Result<u32, Error> {
+        let failure_streak_max = keys.len().max(1).ilog2() + BISECT_EXTRA_FAILURES_MAX;
+        let (mut halves, mut failure_streak, mut end) = (Halves::of(keys.len()), 0, keys.len());
+        while let Some(half) = halves.next() {
+            // Several keys may be bad, or the origin may be down. The key farthest from the failures tells which.
+            let last_key = (failure_streak == failure_streak_max && end > 0).then(|| end - 1..end);
+            end -= usize::from(last_key.is_some());
+            for part in [last_key.unwrap_or_default(), half.start..half.end.min(end)] {
+                if part.is_empty() {
+                    continue;
+                }
+                let loaded = self.try_load_batch(permit, &keys[part.clone()], context).await;
+                // The loader may have taken the refusal of its request for a missing value.
+                if permit.permit.has_asked_for_own_key() {
+                    return Err(Error::origin("the batch needs another key of its group"));
+                }
+                match loaded {
+                    Ok(found) => {
+                        part.zip(found).for_each(|(place, result)| deliver(place, result));
+                        failure_streak = 0;
+                    }
+                    Err(error) => {
+                        failure_streak += u32::from(!error.is_about_one_key());
+                        if failure_streak > failure_streak_max || self.is_unavailable(&error, failure_streak) {
+                            return Err(error);
+                        }
+                        halves.failed(part);
+                    }
+                }
+            }
+        }
+        Ok(failure_streak)
+    }
+
+    /// Returns whether a batch should send no further requests after `error`, the last of `failure_streak` in a row.
+    fn is_unavailable(&self, error: &Error, failure_streak: u32) -> bool {
+        let is_down = || failure_streak >= OUTAGE_FAILURES_MAX && self.breaker.outage_error().is_some();
+        error.is_timeout() || !error.is_about_one_key() && (error.origin_backoff().is_some() || is_down())
+    }
+
+    async fn load_one(
+        &self,
+        permit: &RunningLoad,
+        key: &Key,
+        previous: Option<Value>,
+        context: LoadContext<'_>,
+    ) -> Result<OriginValue, Error> {
+        let call = |deadline| self.loader.load(request(key.clone(), previous.clone(), context.limits, deadline));
+        let loaded =
+            self.call(&permit.permit, slice::from_ref(key), permit.deadline(context.limits), call, context).await;
+        let mut result = loaded.and_then(|loaded| validate_loaded(loaded, previous, context.limits));
+        if let Ok(OriginValue { value: None, ttl }) = &mut result
+            && context.limits.negative_ttl.is_zero()
+            && self.loader.yields_to_zero_negative_ttl()
+        {
+            *ttl = None;
+        }
+        self.record_result(permit, key, &result);
+        result
+    }
+
+    /// Sends one batch request. If the whole batch fails, no failure is recorded for its keys yet.
+    async fn try_load_batch(
+        &self,
+        permit: &RunningLoad,
+        keys: &[Key],
+        context: LoadContext<'_>,
+    ) -> Result<Vec<Result<OriginValue, Error>>, Error> {
+        let call = |deadline| {
+            let requests = keys.iter().map(|key| request(key.clone(), None, context.limits, deadline)).collect();
+            self.loader.load_many(requests)
+        };
+        let answers = self.call(&permit.permit, keys, permit.deadline(context.limits), call, context).await?;
+        if answers.len() != keys.len() {
+            let message = format!("the loader was asked for {} keys and answered {}", keys.len(), answers.len());
+            return Err(Error::origin(message));
+        }
+        let answers = answers.into_iter().zip(keys).map(|(answer, key)| {
+            let result =
+                answer.map_err(Error::from_origin).and_then(|loaded| validate_loaded(loaded, None, context.limits));
+            self.record_result(permit, key, &result);
+            result
+        });
+        Ok(answers.collect())
+    }
+
+    /// Reports the result of a load to the circuit breaker, and logs a failure.
+    fn record_result(&self, permit: &RunningLoad, key: &Key, result: &Result<OriginValue, Error>) {
+        match result {
+            Ok(_) => self.breaker.record_success(key),
+            // A key that the loader rejects is the client's mistake, and says nothing about the origin.
+            Err(error) if error.is_invalid() => {}
+            Err(error) => {
+                self.log.failed("load", error, error.reason());
+                self.breaker.record_failure(key, error, permit.acquired_at, permit.response_count);
+            }
+        }
+    }
+
+    /// Calls the loader, catching panics and recording metrics.
+    async fn call<T, F>(
+        &self,
+        permit: &Arc<CallPermit>,
+        keys: &[Key],
+        deadline: Instant,
+        call: impl FnOnce(Instant) -> F,
+        context: LoadContext<'_>,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, LoadError>>,
+    {
+        let LoadContext { clock, stats, .. } = context;
+        let start = clock.now();
+        // A loader may panic before its first await, too.
+        let loading = pin!(AssertUnwindSafe(async { call(deadline).await }).catch_unwind());
+        let loading = OriginCall::load(self, keys, Some(permit)).run(loading);
+        let span = OpenSpan::child_of_current("larder.origin.load", SpanKind::Client);
+        let loaded = within(span.as_deref(), pin!(tokio::time::timeout_at(deadline, loading))).await;
+        let (result, label) = match loaded {
+            Ok(Ok(Ok(loaded))) => (Ok(loaded), RequestResult::Ok),
+            Ok(Ok(Err(error))) => (Err(Error::from_origin(error)), RequestResult::Error),
+            Ok(Err(_panic)) => {
+                (Err(Error::origin("the loader panicked: see the node's standard error")), RequestResult::Error)
+            }
+            Err(_elapsed) => (Err(Error::timed_out("the origin was asked")), RequestResult::Timeout),
+        };
+        stats.duration.observe(clock.now().since(start));
+        stats.results.of(label).add(1);
+        if let Some(span) = span {
+            span.set("larder.keys", keys.len());
+            span.end_as(&result);
+        }
+        result
+    }
+}
+
+const fn update_error_kind(error: &UpdateError) -> &'static str {
+    match error {
+        UpdateError::Refused(_) => "refused",
+        UpdateError::Unreached(_) => "unreached",
+        UpdateError::Conflict => "conflict",
+        UpdateError::Unknown(_) => "indeterminate",
+    }
+}
+
+/// Returns this node's concurrency limit: `origin_concurrency`, capped at its share of `origin_budget` if that is set.
+/// The first members in the list share the remainder of the budget.
+fn in_flight_max(limits: &OriginLimits, members: &Members, me: &str) -> usize {
+    let (budget, count) = (limits.budget, members.len().max(1));
+    if budget == 0 {
+        return limits.concurrency;
+    }
+    let has_extra = members.position(me).is_some_and(|place| place < budget % count);
+    (budget / count + usize::from(has_extra)).clamp(1, limits.concurrency)
+}
+
+fn request(key: Key, previous: Option<Value>, limits: &OriginLimits, deadline: Instant) -> LoadRequest {
+    LoadRequest { key, previous, value_len_max: limits.value_len_max, deadline }
+}
+
+/// Validates a loader's response: rejects an oversized value and resolves "unchanged" to `previous`.
+fn validate_loaded(loaded: Loaded, previous: Option<Value>, limits: &OriginLimits) -> Result<OriginValue, Error> {
+    let max = limits.value_len_max;
+    let value = match loaded.found {
+        Found::Value(value) if value.len() > max => {
+            let len = value.len();
+            return Err(Error::new(
+                ErrorKind::TooLarge,
+                format!("the value at the origin has {len} bytes: max_value is {max}"),
+            ));
+        }
+        Found::Value(value) => Some(value),
+        Found::Nothing => None,
+        Found::Unchanged if previous.is_some() => previous,
+        Found::Unchanged => {
+            return Err(Error::origin("the origin says that nothing changed, but the request had no previous value"));
+        }
+    };
+    Ok(OriginValue { value, ttl: loaded.ttl })
+}
