@@ -47,15 +47,15 @@ pub mod loader {
 pub mod lock {
     //! Distributed locks. Backends implement [`LockService`]; applications use [`Locks`] and [`LockGuard`].
     //!
-    //! A lock is a lease on a name, granted with a fencing token, its *fence*. The lease expires, so a dead holder cannot
-    //! block others forever. But it can also expire while a paused or partitioned holder still believes that it has the
-    //! lock. Two mechanisms guard against that, and both are needed:
+    //! A lock is a lease on a name, granted with a fencing token, its *fence*. The lease expires, so a dead holder
+    //! cannot block others forever. But it can also expire while a paused or partitioned holder still believes that it
+    //! has the lock. Two mechanisms guard against that, and both are needed:
     //!
-    //! - The holder counts the lease on its own clock from when it *sent* the request, so it gives up the lock before the
-    //!   service frees it ([`Hold::until`]). This helps only if the holder checks.
-    //! - Fences increase with each grant of a name. The protected resource rejects a fence lower than one it has seen, and
-    //!   with it a previous holder's late writes. Without this check a lock avoids duplicate work but does not guarantee
-    //!   safety.
+    //! - The holder counts the lease on its own clock from when it *sent* the request, so it gives up the lock before
+    //!   the service frees it ([`Hold::until`]). This helps only if the holder checks.
+    //! - Fences increase with each grant of a name. The protected resource rejects a fence lower than one it has seen,
+    //!   and with it a previous holder's late writes. Without this check a lock avoids duplicate work but does not
+    //!   guarantee safety.
     //!
     //! See Martin Kleppmann, "How to do distributed locking" (2016), and Gray and Cheriton, "Leases: an efficient
     //! fault-tolerant mechanism for distributed file cache consistency" (1989).

@@ -6,7 +6,7 @@
 //! - [`store`] is the in-memory cache, bounded in bytes.
 //! - [`flight`] merges concurrent misses of a key into one load.
 //! - [`placement`] maps keys to slots and slots to owners; [`view`] holds the current members.
-//! - [`Node`] holds the state that groups share.
+//! - [`Node`] connects the groups to the cluster.
 //!
 //! Every external dependency is a trait: the origin ([`Loader`], [`Store`]), peers ([`PeerClient`], [`Transport`],
 //! [`PeerService`]), the member list ([`Membership`]), locks ([`LockService`]) and time ([`Clock`]). The `testing`

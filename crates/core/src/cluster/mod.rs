@@ -109,7 +109,7 @@ impl Cluster {
         let link = |member: &Member| config.link(member, &contact, rng.u64(..));
         let view = View::new(members, (&config.name, config.incarnation), config.ring, 0, link)?;
         identity.set_view(view.digest(), view.members());
-        let (now, has_peers) = (config.clock.now(), view.peers().next().is_some());
+        let (now, has_peers) = (config.clock.now(), view.has_peers());
         contact.set_has_peers(config.uses_claims() && has_peers, now);
         Ok(Self {
             config,
@@ -169,6 +169,11 @@ impl Cluster {
 
     pub(crate) fn with_rng<R>(&self, draw: impl FnOnce(&mut fastrand::Rng) -> R) -> R {
         draw(&mut self.rng.lock())
+    }
+
+    /// Shortens `delay` by up to half, so that nodes do not retry in lockstep.
+    pub(crate) fn jittered(&self, delay: Duration) -> Duration {
+        delay.mul_f64(self.with_rng(|rng| 0.5 + rng.f64() / 2.0))
     }
 
     pub(crate) fn known_members(&self) -> &KnownMembers {
@@ -267,7 +272,7 @@ impl Cluster {
     /// they return.
     pub(crate) fn take_unreconciled(&self) -> Vec<Arc<str>> {
         let (unreconciled, view) = (self.known_members().take_unreconciled(), self.peek_view());
-        unreconciled.into_iter().filter(|name| view.members().position(name).is_some()).collect()
+        unreconciled.into_iter().filter(|name| view.lists(name)).collect()
     }
 
     /// Returns when peers stop serving the copies that this node let them cache before it restarted. `lease` is how
@@ -282,7 +287,7 @@ impl Cluster {
 
     /// Returns whether invalidation marks can be sent to all members.
     pub(crate) fn can_broadcast_marks(&self) -> bool {
-        self.uses_claims() || self.peek_view().peers().next().is_none()
+        self.uses_claims() || !self.peek_view().has_peers()
     }
 
     /// Records that node `name` fetched the invalidation marks, if it is not a member yet.
@@ -379,7 +384,7 @@ impl Cluster {
         !self.contact().is_confirmed(|| self.now()) && !self.contact().has_ended()
     }
 
-    pub(super) async fn send_records_op(
+    pub(crate) async fn send_records_op(
         &self,
         to: &str,
         group: &Arc<str>,

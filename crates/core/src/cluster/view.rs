@@ -100,6 +100,19 @@ impl View {
         self.peers.iter().flatten()
     }
 
+    pub(crate) fn peer_names(&self) -> Vec<Arc<str>> {
+        self.peers().map(|peer| peer.member().name.clone()).collect()
+    }
+
+    pub(crate) fn has_peers(&self) -> bool {
+        self.peers().next().is_some()
+    }
+
+    /// Returns whether a member has this name.
+    pub(crate) fn lists(&self, name: &str) -> bool {
+        self.members().position(name).is_some()
+    }
+
     /// Returns the link to the peer with the given name.
     #[must_use]
     pub fn peer(&self, name: &str) -> Option<&Arc<Peer>> {

@@ -245,7 +245,7 @@ impl GroupMarks {
         call: impl Fn() -> SlotCall,
         accept: impl Fn(SlotReply) -> bool,
     ) -> Result<(), UnresponsiveMember> {
-        let members: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
+        let members = view.peer_names();
         let replies = stream::iter(members).map(|member| {
             let call = call();
             async move {
@@ -369,7 +369,7 @@ impl GroupMarks {
 
     /// Sleeps before a retry, with jitter so that nodes waiting for the same member do not retry in lockstep.
     pub(crate) async fn back_off(&self) {
-        sleep(RETRY_BACKOFF.mul_f64(self.cluster.with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
+        sleep(self.cluster.jittered(RETRY_BACKOFF)).await;
     }
 
     /// Records that the marks have been exchanged with the members that existed when the group was opened.

@@ -83,7 +83,7 @@ pub enum SlotCall {
         term: Version,
         /// The group that the entries belong to.
         group: Arc<str>,
-        /// At most [`PUSH_ENTRIES_MAX`], the hottest first.
+        /// At most [`PUSH_ENTRIES_MAX`](super::PUSH_ENTRIES_MAX), the hottest first.
         entries: Vec<PushedEntry>,
     },
     /// Revokes a lease. The receiver drops its hot copy and does not cache one that is still in flight (P5).

@@ -197,7 +197,8 @@ impl PeerError {
         Self::Unreachable { message: message.into(), sent: true, silent: false }
     }
 
-    /// Creates an error for a peer that was unresponsive for [`SILENCE_MAX`]. The request may have been sent.
+    /// Creates an error for a peer that was unresponsive for [`SILENCE_MAX`](crate::peer::SILENCE_MAX). The request may
+    /// have been sent.
     pub fn unresponsive(message: impl Into<Box<str>>) -> Self {
         Self::Unreachable { message: message.into(), sent: true, silent: true }
     }

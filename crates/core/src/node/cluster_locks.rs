@@ -121,8 +121,7 @@ impl ClusterLocks {
             if error.kind() != ErrorKind::OwnerUnreachable || remaining.is_zero() {
                 return Err(error);
             }
-            let jitter = self.node.0.cluster.with_rng(|rng| 0.5 + rng.f64() / 2.0);
-            sleep(backoff.mul_f64(jitter).min(remaining)).await;
+            sleep(self.node.0.cluster.jittered(backoff).min(remaining)).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }

@@ -1,4 +1,5 @@
-//! A node's groups. [`NodeResources`] keeps them open, and [`GroupRegistry`] indexes them for timers and requests.
+//! A node's groups. [`NodeResources`] keeps them open, and [`GroupRegistry`](crate::group::GroupRegistry) indexes them
+//! for timers and requests.
 //!
 //! Strong references point in one direction only, so dropping all handles frees everything:
 //!
@@ -59,7 +60,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::UnknownGroup`] if no such group is open.
+    /// [`ErrorKind::UnknownGroup`](crate::ErrorKind::UnknownGroup) if no such group is open.
     pub fn group(&self, name: &str) -> Result<Group, Error> {
         let Some(resources) = &self.1 else { return self.0.groups.get(name) };
         let group = resources.groups.read().get(name).cloned();
@@ -70,8 +71,8 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the name is in use or does not match `[a-z0-9][a-z0-9_-]{0,63}`, a setting is invalid,
-    /// or [`GROUPS_MAX`] groups are already open.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the name is in use or does not match
+    /// `[a-z0-9][a-z0-9_-]{0,63}`, a setting is invalid, or [`GROUPS_MAX`](crate::GROUPS_MAX) groups are already open.
     pub fn open_group(&self, name: &str, config: GroupConfig, loader: Option<Arc<dyn Loader>>) -> Result<Group, Error> {
         self.open_group_with(name, config, loader, GroupWriteMode::None)
     }
@@ -129,7 +130,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if one of them has unflushed writes.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if one of them has unflushed writes.
     #[doc(hidden)]
     pub fn close_groups(&self, names: &[Arc<str>]) -> Result<(), Error> {
         let resources = self.resources();

@@ -84,7 +84,8 @@ impl Node {
         self.0.cluster.view_changes()
     }
 
-    /// Greets the members whose HTTP address is unknown, so that [`NodeIdentity::http_of`] can return it.
+    /// Greets the members whose HTTP address is unknown, so that
+    /// [`NodeIdentity::http_of`](crate::NodeIdentity::http_of) can return it.
     ///
     /// Takes at most 250 ms, and returns immediately once all addresses are known.
     pub async fn discover_http_addresses(&self) {

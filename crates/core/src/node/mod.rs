@@ -37,8 +37,8 @@ use crate::{
 /// A cache node. Cheap to clone.
 ///
 /// A node owns all state that its groups share, so two nodes in one process are independent. Its groups stay open while
-/// any clone exists; a [`Group`] does not keep other groups open. Applications start a node through the `larder` crate,
-/// which adds the system clocks and the background tasks.
+/// any clone exists; a [`Group`](crate::Group) does not keep other groups open. Applications start a node through the
+/// `larder` crate, which adds the system clocks and the background tasks.
 ///
 /// ```
 /// # #[cfg(feature = "testing")] {
@@ -99,7 +99,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if a member's address is invalid.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a member's address is invalid.
     pub fn new(config: NodeConfig, members: Members) -> Result<Self, Error> {
         let cluster = Arc::new(Cluster::new(config, members)?);
         let ownership = Arc::new(SlotOwnership::new(cluster.name()));

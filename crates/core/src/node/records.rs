@@ -57,7 +57,7 @@ impl Node {
                 "a group that writes behind can't be strongly consistent: use write-through or eventual consistency",
             );
         }
-        let is_alone = self.view().peers().next().is_none();
+        let is_alone = !self.view().has_peers();
         if self.0.cluster.ring() != Ring::Slots || !(is_alone || self.0.cluster.uses_claims()) {
             return invalid("a group that writes behind needs slot handoff: use the slot ring and gRPC between nodes");
         }

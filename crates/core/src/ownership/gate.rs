@@ -146,8 +146,7 @@ impl SlotGate {
     /// Returns whether no reconciliation is pending, and no claim to a member.
     pub(crate) fn is_settled(&self) -> bool {
         let view = self.cluster.view();
-        !self.ownership.is_reconciling()
-            && !self.ownership.is_claiming_from(|from| view.members().position(from).is_some())
+        !self.ownership.is_reconciling() && !self.ownership.is_claiming_from(|from| view.lists(from))
     }
 
     pub(crate) fn stop_issuing_tickets(&self) {

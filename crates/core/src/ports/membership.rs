@@ -52,8 +52,8 @@ pub trait Membership: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the registry rejects this node permanently, for example because a live node has the
-    /// same name.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the registry rejects this node permanently, for example
+    /// because a live node has the same name.
     fn announce(&self, _state: MemberState) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(ready(Ok(())))
     }
@@ -64,8 +64,8 @@ pub trait Membership: Send + Sync + 'static {
         Box::pin(ready(()))
     }
 
-    /// Checks for a newer list immediately, because a peer seems to have one (W1). Completes within [`LOOK_TIME_MAX`]
-    /// and publishes the result through [`members`](Self::members).
+    /// Checks for a newer list immediately, because a peer seems to have one (W1). Completes within
+    /// [`LOOK_TIME_MAX`](crate::membership::LOOK_TIME_MAX) and publishes the result through [`members`](Self::members).
     fn look(&self) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))
     }

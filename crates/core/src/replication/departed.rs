@@ -33,8 +33,7 @@ impl Replication {
     /// wait for them. Recoveries still query them.
     pub(super) async fn forget_departed_members(&self) -> Result<(), Error> {
         let (view, remembered) = (self.cluster.view(), self.tracker.records.members().unwrap_or_default());
-        let (present, departed): (Vec<_>, Vec<_>) =
-            remembered.into_iter().partition(|name| view.members().position(name).is_some());
+        let (present, departed): (Vec<_>, Vec<_>) = remembered.into_iter().partition(|name| view.lists(name));
         if departed.is_empty() {
             return Ok(());
         }
@@ -54,7 +53,7 @@ impl Replication {
     /// Returns the departed members that this node no longer needs, although peers may still have replicas on them.
     /// Empty while this node takes over slots, because their previous owner may have stored replicas there.
     pub(super) fn unneeded_members(&self, view: &View) -> Vec<Arc<str>> {
-        self.history.retain_departed(|name| view.members().position(name).is_none());
+        self.history.retain_departed(|name| !view.lists(name));
         let departed: Vec<Arc<str>> = self.history.departed().into_iter().collect();
         if !departed.is_empty() && has_owners(view) && self.tracker.is_replicated(view) { departed } else { Vec::new() }
     }
@@ -63,7 +62,7 @@ impl Replication {
     /// view changes.
     pub(super) async fn wait_until_peers_replicated(&self, view: &View, departed: &[Arc<str>]) {
         let Some(group) = self.groups.writing_behind().first().map(|group| group.name().clone()) else { return };
-        let peers: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
+        let peers = view.peer_names();
         let wait_for_peer = |peer| self.wait_until_peer_replicated(peer, &group, departed);
         stream::iter(peers).for_each_concurrent(CONCURRENT_CALLS_MAX, wait_for_peer).await;
     }

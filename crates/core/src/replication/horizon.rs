@@ -2,7 +2,7 @@
 //!
 //! A flush mark proves that a record was flushed, but journals drop marks after a while. A group's *horizon* is the
 //! greatest version whose mark was dropped. A record at or below the horizon may have been flushed and overwritten
-//! since, so it becomes a dead letter unless some node knows that it is still pending. `explore.rs` checks these
+//! since, so it becomes a dead letter unless some node knows that it is still pending. `tests/explore.rs` checks these
 //! decisions exhaustively on a small model.
 
 use std::{

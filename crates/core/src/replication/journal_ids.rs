@@ -68,7 +68,7 @@ impl KnownJournals {
 
     /// Returns the node that has the journal of the former member `name`. It may be this one.
     pub(super) fn heir(&self, view: &View, name: &str) -> Option<Arc<str>> {
-        if view.members().position(name).is_some() {
+        if view.lists(name) {
             return None;
         }
         let id = *self.by_name.lock().get(name)?;

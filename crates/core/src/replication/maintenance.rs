@@ -95,9 +95,7 @@ impl Replication {
                 && self.tracker.has_all_records(&view)
                 && self.tracker.is_startup_recovery_done(&groups)
             {
-                self.history.mark_members_seen(|name| {
-                    view.members().position(name).is_some() || self.journals.heir(&view, name).is_some()
-                });
+                self.history.mark_members_seen(|name| view.lists(name) || self.journals.heir(&view, name).is_some());
             }
             members.extend(missing);
             members.extend(self.tracker.records.members().into_iter().flatten());
@@ -143,8 +141,7 @@ impl Replication {
     /// has a new journal. Such a node leaves itself off the journal's member list, so that the next start
     /// doubts its records and waits for its peers too (B5, B6). That start would otherwise find the list unchanged.
     fn is_unconfirmed_member(&self, view: &View) -> bool {
-        if !self.history.is_static() || view.peers().next().is_none() || self.has_recovered_once.load(Ordering::Relaxed)
-        {
+        if !self.history.is_static() || !view.has_peers() || self.has_recovered_once.load(Ordering::Relaxed) {
             return false;
         }
         let me = self.cluster.name();

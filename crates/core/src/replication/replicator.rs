@@ -1,4 +1,4 @@
-//! Replicates records and flush marks to peers (B1, B5). `server.rs` is the receiving side.
+//! Replicates records and flush marks to peers (B1, B5). `server/` is the receiving side.
 //!
 //! A record is written to the owner's journal and a peer's concurrently. A write therefore waits for one sync instead
 //! of two, and twice as many writes share each sync. If the local append fails, the replica is rolled back; if that
@@ -223,7 +223,7 @@ impl Replicator {
         let (slot, view) = (record.id.place.slot, self.cluster.view());
         let mut replicas =
             ReplicationAttempt { outcome: ReplicaOutcome::NotStored, has_unconfirmed: false, view: view.number() };
-        if view.peers().next().is_none() {
+        if !view.has_peers() {
             replicas.outcome = ReplicaOutcome::Alone;
             return replicas;
         }
@@ -300,7 +300,7 @@ impl Replicator {
     /// these flush marks must reach at least one peer (B5).
     pub(crate) async fn replicate_flush_marks(&self, group: &Arc<str>, marks: &[Mark]) -> Result<(), Error> {
         let view = self.cluster.view();
-        if view.peers().next().is_none() {
+        if !view.has_peers() {
             self.tracker.forget_replicas(&marks.iter().map(|mark| mark.place.slot).collect());
             return Ok(());
         }
@@ -370,7 +370,7 @@ impl Replicator {
     /// Ensures that every owned record and every flush mark has a replica on a member of `view`.
     pub(super) async fn restore_replicas(&self, view: &Arc<View>) -> Result<(), Error> {
         let held = self.ownership.unclaimed();
-        if view.peers().next().is_none() {
+        if !view.has_peers() {
             // A peer that returns with its replicas has missed the writes and flushes from now on.
             self.tracker.forget_replicas(&Slot::all().collect());
             return Ok(());

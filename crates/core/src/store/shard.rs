@@ -48,7 +48,8 @@ pub const TOUCHED_BOUND: usize = TOUCHED_MAX
     + CANDIDATES_MAX
     + table::ITEMS_MAX;
 
-/// Receives the key of a removed value. It runs under the shard's lock, so it must be short and must not call the store.
+/// Receives the key of a removed value. It runs under the shard's lock, so it must be short and must not call the
+/// store.
 pub(super) type RemovalListener = Arc<dyn Fn(&[u8], EvictionReason) + Send + Sync>;
 
 /// Aligns a value to two cache lines to avoid false sharing, because CPUs fetch lines in pairs.

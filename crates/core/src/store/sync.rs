@@ -1,5 +1,5 @@
-//! Synchronization primitives for the lock-free code, collected here so that `tests/in_process/store_model.rs` can substitute
-//! loom's.
+//! Synchronization primitives for the lock-free code, collected here so that `tests/in_process/store_model.rs` can
+//! substitute loom's.
 
 pub(super) use std::{
     sync::atomic::{AtomicPtr, AtomicU64, AtomicUsize, Ordering, fence},

@@ -4,7 +4,8 @@ use std::{borrow::Cow, time::Duration};
 
 use super::TraceContext;
 
-/// A finished operation. The fields follow OpenTelemetry's data model; `docs/operating/tracing.md` lists names and attributes.
+/// A finished operation. The fields follow OpenTelemetry's data model; `docs/operating/tracing.md` lists names and
+/// attributes.
 ///
 /// ```
 /// use larder_core::trace::Span;

@@ -168,7 +168,7 @@ impl ProofFollower {
                 .await;
             (name, reply)
         };
-        let peers: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
+        let peers = view.peer_names();
         let mut replies = stream::iter(peers).map(query).buffer_unordered(CONCURRENT_CALLS_MAX);
         let mut is_known = true;
         while let Some((name, reply)) = replies.next().await {

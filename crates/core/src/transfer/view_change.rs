@@ -71,7 +71,7 @@ impl ViewChanger {
         let allows_grace = new.contains_self() && !must_reconcile;
         let grace = if self.cluster.uses_claims() && allows_grace { self.groups.hot_lease() } else { Duration::ZERO };
         self.authority.save_proof_for_lost_slots(|slot| !new.is_mine(slot, &[]));
-        let is_member = |name: &str| new.members().position(name).is_some();
+        let is_member = |name: &str| new.lists(name);
         if allows_grace {
             ownership.resume(|slot| new.is_mine(slot, &[]), || self.cluster.next_version(), self.cluster.now());
         } else {
@@ -147,7 +147,7 @@ impl ViewChanger {
     fn finish_view_change(&self, view: &View, newcomers: &[Arc<str>]) {
         self.cluster.known_members().mark_newcomers(newcomers);
         let now = self.cluster.now();
-        let has_others = self.cluster.uses_claims() && view.peers().next().is_some();
+        let has_others = self.cluster.uses_claims() && view.has_peers();
         self.cluster.contact().set_has_peers(has_others, now);
         // Notify even if no slot has moved.
         self.ownership.notify_all();
@@ -174,7 +174,7 @@ impl ViewChanger {
         let owner = |slot| {
             let owner = old.owner(slot, &[]).map(|member| member.name.clone());
             // Another node may have taken over before this one learned that the owner had left.
-            let has_departed = owner.as_ref().is_some_and(|owner| new.members().position(owner).is_none());
+            let has_departed = owner.as_ref().is_some_and(|owner| !new.lists(owner));
             if has_departed { holder(slot).or(owner) } else { owner }
         };
         let from_other_incarnation =

@@ -113,7 +113,8 @@ impl LocalCache {
         age.as_secs_f64() >= self.settings.get().refresh_ahead * (age + left).as_secs_f64()
     }
 
-    /// A group without negative caching keeps "not found" for a moment too, but only for the callers that waited for it.
+    /// A group without negative caching keeps "not found" for a moment too, but only for the callers that waited for
+    /// it.
     pub(in crate::group) fn trusts_not_found(&self, has_waited: bool) -> bool {
         has_waited || !self.settings.get().negative_ttl.is_zero()
     }

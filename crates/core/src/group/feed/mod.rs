@@ -93,7 +93,7 @@ impl FeedFollower {
                     logged = error;
                 }
                 backoff = if started.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
-                sleep(backoff.mul_f64(self.group.0.cluster.with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
+                sleep(self.group.0.cluster.jittered(backoff)).await;
             }
         }
     }

@@ -124,7 +124,7 @@ impl FeedState {
     }
 
     pub(super) async fn peer_statuses(&self) -> Vec<FeedStatus> {
-        let peers: Vec<_> = self.cluster.view().peers().map(|peer| peer.member().name.clone()).collect();
+        let peers = self.cluster.view().peer_names();
         stream::iter(peers).map(|peer| self.peer_status(peer)).buffer_unordered(CONCURRENT_CALLS_MAX).collect().await
     }
 

@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// How many other callers on its node a [`Group::get_with`] lets load in vain before it stops waiting for a ticket.
-/// Otherwise the callers of a key that can't be cached, because it fails, is too large or keeps changing, would load one
-/// after another until they time out.
+/// Otherwise the callers of a key that can't be cached, because it fails, is too large or keeps changing, would load
+/// one after another until they time out.
 const TICKET_PASSES_MAX: u32 = 2;
 
 /// How many callers of a group run their own closures at once on a node, after a load that they shared has failed.
@@ -39,9 +39,9 @@ impl Group {
     ///
     /// The answer of a caller that loaded has no version or ttl.
     ///
-    /// If a write or invalidation overtakes the load, the caller still gets the value, but it is not cached. The callers
-    /// on a node share uncached loads if several fills in a row leave the key missing, or if the owner of an eventually
-    /// consistent key is unreachable. If such a load fails, up to 16 of them run their own at once.
+    /// If a write or invalidation overtakes the load, the caller still gets the value, but it is not cached. The
+    /// callers on a node share uncached loads if several fills in a row leave the key missing, or if the owner of an
+    /// eventually consistent key is unreachable. If such a load fails, up to 16 of them run their own at once.
     ///
     /// # Errors
     ///

@@ -180,7 +180,7 @@ impl HotCopies {
     async fn revoke(&self, key: &Key, holders: Option<&[Arc<str>]>, expires_at: Moment) -> bool {
         let holders: Vec<Arc<str>> = match holders {
             Some(holders) => holders.to_vec(),
-            None => self.cluster.view().peers().map(|peer| peer.member().name.clone()).collect(),
+            None => self.cluster.view().peer_names(),
         };
         let revoke_from = async |holder: Arc<str>| {
             loop {

@@ -23,8 +23,8 @@ const CALIBRATION_MISSES: f64 = 32.0;
 
 /// The estimated hit ratio of a group on one node, at several capacities.
 ///
-/// A get counts at the node that answers it: the key's owner, or a node with a hot copy. It is a hit unless it makes the
-/// owner load the key. To combine the curves of several nodes, weight each with its [`gets`](Self::gets).
+/// A get counts at the node that answers it: the key's owner, or a node with a hot copy. It is a hit unless it makes
+/// the owner load the key. To combine the curves of several nodes, weight each with its [`gets`](Self::gets).
 ///
 /// ```
 /// use larder_core::group::MissRatioCurve;

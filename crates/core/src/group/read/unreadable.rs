@@ -5,8 +5,8 @@
 //! 2. An owner that can decode it runs the other release, and would only load the same again. The caller then loads a
 //!    *substitute* with its own loader.
 //!
-//! A substitute is cached under the version of the owner's value, and is served only in place of that version. Any write
-//! or invalidation of the key changes the version, so a substitute needs no revocation.
+//! A substitute is cached under the version of the owner's value, and is served only in place of that version. Any
+//! write or invalidation of the key changes the version, so a substitute needs no revocation.
 
 use std::time::Duration;
 
@@ -45,7 +45,8 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// As for [`get`](Self::get), and a retryable error if the value may be an unflushed write or nothing may replace it.
+    /// As for [`get`](Self::get), and a retryable error if the value may be an unflushed write or nothing may replace
+    /// it.
     #[doc(hidden)]
     pub fn replace_unreadable<'a>(
         &'a self,
@@ -84,8 +85,8 @@ impl Group {
         Box::pin(as_request(replace))
     }
 
-    /// Handles a report that a caller can't decode the value with this `version`. Returns the version if this node keeps
-    /// the value, and `None` if the caller should get the key again.
+    /// Handles a report that a caller can't decode the value with this `version`. Returns the version if this node
+    /// keeps the value, and `None` if the caller should get the key again.
     pub(in crate::group) async fn serve_rejection(
         &self,
         key: &Key,

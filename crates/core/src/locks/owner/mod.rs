@@ -116,7 +116,7 @@ impl LockOwner {
 
     /// Handles a lock request as the lock's owner.
     pub(crate) async fn handle_lock_call(&self, from: Arc<str>, call: LockCall) -> Result<LockReply, Error> {
-        if !self.cluster.uses_claims() && self.cluster.view().peers().next().is_some() {
+        if !self.cluster.uses_claims() && self.cluster.view().has_peers() {
             let message = "this transport does not support cluster locks: use etcd, Consul or Redis for locks";
             return Err(Error::new(ErrorKind::NoAuthority, message));
         }

@@ -133,7 +133,7 @@ impl LockOwner {
         }
         let (view, asked_at, deadline) = (self.cluster.view(), self.cluster.now(), Instant::now() + SURVEY_TIME);
         let mut unused = self.ownership.unclaimed().difference(&self.used_slots());
-        let peers: Vec<_> = view.peers().map(|peer| peer.member().name.clone()).collect();
+        let peers = view.peer_names();
         let ask = |peer: Arc<str>| async move { self.cluster.call_peer(&peer, SlotCall::LockSlots, deadline).await };
         let mut replies = stream::iter(peers).map(ask).buffer_unordered(CONCURRENT_CALLS_MAX);
         while let Some(reply) = replies.next().await {

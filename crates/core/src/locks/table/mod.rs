@@ -1,7 +1,7 @@
 //! [`LockTable`]: a state machine, without I/O, for the locks in a node's slots.
 //!
 //! Each operation takes a request, the time and whether grants are allowed. It returns the outcome and the events to
-//! send to waiters. The caller (`owner.rs`) deals with nodes, messages and ownership.
+//! send to waiters. The caller (`owner/`) deals with nodes, messages and ownership.
 //!
 //! Expiry is lazy: every operation treats an expired lock as free, and an occasional sweep removes locks with no holder
 //! and no waiters.

@@ -26,7 +26,7 @@ impl SlotOwnership {
     }
 
     /// Ends the wait for an earlier owner's locks by `until`, in slots that no node handed over to this one. See
-    /// [`ClaimTable::shorten_quiet`](crate::claim::table::ClaimTable::shorten_quiet).
+    /// [`ClaimTable::shorten_quiet`](super::ClaimTable::shorten_quiet).
     pub(crate) fn shorten_quiet(&self, until: Moment, now: Moment) {
         self.claims.lock().shorten_quiet(until, now);
     }

@@ -271,8 +271,8 @@ impl ClaimTable {
         });
     }
 
-    /// Serves the lost slots again that a view returns in time and before any claim, and returns them. Their entries and
-    /// locks are as good as if this node had skipped the view in between (W4).
+    /// Serves the lost slots again that a view returns in time and before any claim, and returns them. Their entries
+    /// and locks are as good as if this node had skipped the view in between (W4).
     ///
     /// The slots get a new term, because writes and recoveries that saw the loss have stopped halfway.
     pub(crate) fn resume(

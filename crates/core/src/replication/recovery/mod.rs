@@ -1,6 +1,6 @@
 //! Recovery: a node that takes over slots fetches their unflushed writes from every member that may have any (B4, B6).
 //!
-//! The node normally waits for all members but one (`sources.rs`). After a restart it waits for all, because peers may
+//! The node normally waits for all members but one (`sources/`). After a restart it waits for all, because peers may
 //! have taken over and flushed its records meanwhile. If the member list is static and matches the journal's, it skips
 //! unreachable members instead: a peer can only have taken over while this node was off the list, and any that did is
 //! on it now. A group that is opened later runs its own startup recovery.

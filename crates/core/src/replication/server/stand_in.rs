@@ -59,7 +59,7 @@ impl CoverageReports {
 
     /// Removes the reports of departed members, so that polling starts from scratch if they return.
     fn retain_members(&self, view: &View) {
-        self.0.lock().by_owner.retain(|name, _| view.members().position(name).is_some());
+        self.0.lock().by_owner.retain(|name, _| view.lists(name));
     }
 }
 

@@ -103,8 +103,8 @@ impl Claimer {
         self.ownership.overdue(wait, lease, self.cluster.now())
     }
 
-    /// Returns the slots that this node is claiming from a member that has drained and left. That member has passed them
-    /// on, or never had them.
+    /// Returns the slots that this node is claiming from a member that has drained and left. That member has passed
+    /// them on, or never had them.
     pub(crate) fn claims_on_drained_members(&self) -> SlotSet {
         self.ownership.claimed_from(|name| self.cluster.known_members().has_drained(name))
     }

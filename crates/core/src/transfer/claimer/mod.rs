@@ -76,7 +76,8 @@ impl Claimer {
                     let distrusted = carried.distrusted.difference(&self.ownership.unclaimed());
                     let now = self.cluster.now();
                     self.ownership.distrust(&distrusted, now);
-                    // The responder may have served these slots until just now, and the holder does not know its leases.
+                    // The responder may have served these slots until just now, and the holder does not know its
+                    // leases.
                     self.ownership.inherit_leases(&distrusted, now + self.groups.hot_lease());
                 }
                 let (dead_ends, answers) = self.split_off_dead_ends(answers);
@@ -85,8 +86,8 @@ impl Claimer {
                     return sent;
                 }
                 let slots = dead_ends.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
-                // Ask the other members whether they hold these slots. If one does, the claim moves to that member and the
-                // response below is ignored.
+                // Ask the other members whether they hold these slots. If one does, the claim moves to that member and
+                // the response below is ignored.
                 let undecided = self.find_holders(&slots, |member| member == &*to).await.undecided;
                 let decided = dead_ends.into_iter().map(|(slots, answer)| (slots.difference(&undecided), answer));
                 let decided = decided.filter(|(slots, _)| !slots.is_empty()).collect();
@@ -199,11 +200,7 @@ impl Claimer {
             self.ownership.publish_phases(&leaves);
         }
         if needs_reconciliation {
-            self.reconciler.block_until_reconciled(
-                view.peers().map(|peer| peer.member().name.clone()).collect(),
-                false,
-                now,
-            );
+            self.reconciler.block_until_reconciled(view.peer_names(), false, now);
         }
         if !activated.is_empty() {
             self.import_locks_and_proofs(&activated, &served_by_responder, carried, now);

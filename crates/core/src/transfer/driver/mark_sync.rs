@@ -21,7 +21,7 @@ impl ClaimDriver {
     /// when it returns.
     pub(crate) async fn fetch_initial_marks(self: Arc<Self>) {
         let groups: Vec<Group> = self.groups.all().into_iter().filter(|group| !group.marks().is_synced()).collect();
-        let members = self.cluster.view().peers().map(|peer| peer.member().name.clone()).collect();
+        let members = self.cluster.view().peer_names();
         self.exchange_group_marks(&groups, members).await;
         for group in groups {
             group.marks().finish_sync();

@@ -1,13 +1,9 @@
 //! [`ClaimDriver`]: the background task that sends, retries and abandons claims, and starts handoffs.
 
 mod mark_sync;
+mod retries;
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    panic::AssertUnwindSafe,
-    sync::Arc,
-    time::Duration,
-};
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
 use tokio::{
@@ -15,9 +11,10 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+use self::retries::ClaimRetries;
 use super::{
     NodeState,
-    claimer::{CLAIM_BACKOFF_MIN, ClaimAttempt, Claimer},
+    claimer::{ClaimAttempt, Claimer},
     reconciler::Reconciler,
     releaser::Releaser,
 };
@@ -28,9 +25,6 @@ use crate::{
     message::SlotsClaim,
     ownership::{PurgeExemptions, SlotOwnership},
 };
-
-/// The maximum backoff, which bounds how late a recovered node receives the claim.
-const CLAIM_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The driver's polling interval while claims are pending.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -49,26 +43,8 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// How many scans of the stores may push entries at once, so that a slow claimer does not hold up the next ones.
 const PUSH_PASSES_MAX: usize = 4;
 
-/// The node that a claim is sent to, and whether the claim is polite, meaning that the node may keep the slots. The two
-/// kinds are retried separately, so that polite claims never delay those that requests are waiting for.
-type ClaimTarget = (Arc<str>, bool);
-
-/// The retry state for one target, which has at most one round of claims in flight.
-struct ClaimRetryState {
-    /// The number of unanswered attempts.
-    failures: u32,
-    /// When to send the next attempt, or `None` while one is in flight.
-    retry_at: Option<Instant>,
-}
-
 /// Records the slots of a claim as in flight until it is dropped.
 struct ClaimInFlight(Arc<ClaimDriver>, usize);
-
-impl ClaimInFlight {
-    fn begin(driver: &Arc<ClaimDriver>, claim: &SlotsClaim) -> Self {
-        Self(driver.clone(), driver.ownership.begin_claim(claim.slots.clone()))
-    }
-}
 
 impl Drop for ClaimInFlight {
     fn drop(&mut self) {
@@ -104,13 +80,12 @@ impl ClaimDriver {
 
     /// Runs the claim driver until the future is dropped.
     pub(crate) async fn run(self: &Arc<Self>) {
-        let mut claims_in_flight: JoinSet<(ClaimTarget, ClaimAttempt)> = JoinSet::new();
+        let (mut claims_in_flight, mut retries) = (JoinSet::new(), ClaimRetries::default());
         let (mut pushing, mut late, mut background, mut fetching_marks) =
             (JoinSet::new(), JoinSet::new(), JoinSet::new(), JoinSet::new());
         // Reconcile immediately with the members that were running before this node started.
         let (mut reconciling, mut reconcile_at) = (JoinSet::new(), Instant::now());
         background.spawn(self.reconciler.clone().keep_contact());
-        let mut retries: HashMap<ClaimTarget, ClaimRetryState> = HashMap::new();
         let (mut claims_back_at, mut giving_up, mut announcing) = (None, JoinSet::new(), JoinSet::new());
         loop {
             let now = Instant::now();
@@ -122,8 +97,8 @@ impl ClaimDriver {
             if announcing.is_empty() && self.reconciler.has_takeovers_to_announce() {
                 announcing.spawn(self.reconciler.clone().announce_takeovers());
             }
-            // Wait for the view change to finish. Under the old view, new members are unreachable and their replies would
-            // be misread.
+            // Wait for the view change to finish. Under the old view, new members are unreachable and their replies
+            // would be misread.
             let awaited =
                 if self.cluster.is_changing_view() { Vec::new() } else { self.ownership.take_members_to_reconcile() };
             if !awaited.is_empty() {
@@ -142,8 +117,7 @@ impl ClaimDriver {
             }
             if self.ownership.take_retry_request() {
                 claims_back_at = claims_back_at.map(|_| now);
-                let polite = retries.iter_mut().filter(|((_, is_polite), _)| *is_polite);
-                polite.for_each(|(_, retry)| retry.retry_at = retry.retry_at.map(|_| now));
+                retries.hurry_polite(now);
             }
             if reconciling.is_empty() && now >= reconcile_at {
                 let late = self.cluster.take_unreconciled();
@@ -165,32 +139,10 @@ impl ClaimDriver {
             }
             let asks = if lacks_marks { Vec::new() } else { self.ownership.claims_to_send() };
             self.cluster.known_members().retain_claim_failures(|name| asks.iter().any(|(to, _)| **to == *name));
-            retries.retain(|(to, is_polite), retry| {
-                let is_pending =
-                    |(target, claim): &(Arc<str>, SlotsClaim)| target == to && claim.is_polite == *is_polite;
-                // After a refusal, a claim starts over at the first node it was sent to, and is soon redirected to this
-                // target again. Keep the target's backoff until then.
-                retry.retry_at.is_none_or(|at| now < at && retry.failures == 0) || asks.iter().any(is_pending)
-            });
-            let mut by_target: BTreeMap<ClaimTarget, Vec<SlotsClaim>> = BTreeMap::new();
-            asks.into_iter().for_each(|(to, claim)| by_target.entry((to, claim.is_polite)).or_default().push(claim));
-            for (id, claims) in by_target {
-                let retry = retries.entry(id.clone()).or_insert(ClaimRetryState { failures: 0, retry_at: Some(now) });
-                if retry.retry_at.is_some_and(|at| at <= now) {
-                    retry.retry_at = None;
-                    let send = |claim| {
-                        let in_flight = ClaimInFlight::begin(self, &claim);
-                        let sent =
-                            AssertUnwindSafe(self.claimer.clone().claim_from(id.0.clone(), claim)).catch_unwind();
-                        async move {
-                            let _in_flight = in_flight;
-                            sent.await.unwrap_or(ClaimAttempt::Unanswered)
-                        }
-                    };
-                    let attempts = join_all(claims.into_iter().map(send));
-                    claims_in_flight
-                        .spawn(async move { (id, attempts.await.into_iter().fold(ClaimAttempt::Answered, Ord::max)) });
-                }
+            for (target, claims) in retries.take_due(asks, now) {
+                let attempts = join_all(claims.into_iter().map(|claim| self.send_claim(target.0.clone(), claim)));
+                let worst = attempts.map(|attempts| attempts.into_iter().fold(ClaimAttempt::Answered, Ord::max));
+                claims_in_flight.spawn(async move { (target, worst.await) });
             }
             if pushing.len() < PUSH_PASSES_MAX {
                 let handoffs = self.ownership.take_handoffs(self.cluster.now());
@@ -221,23 +173,21 @@ impl ClaimDriver {
                 Some(_) = announcing.join_next() => {}
                 Some(_) = reconciling.join_next() => reconcile_at = Instant::now() + RECONCILE_INTERVAL,
                 Some(sent) = claims_in_flight.join_next() => {
-                    let Ok((id, sent)) = sent else { continue };
-                    let Some(retry) = retries.get_mut(&id) else { continue };
-                    match sent {
-                        ClaimAttempt::Answered => drop(retries.remove(&id)),
-                        ClaimAttempt::Refused => {
-                            let delay = if id.1 { CLAIM_BACK_INTERVAL } else { CLAIM_BACKOFF_MIN };
-                            (retry.retry_at, retry.failures) = (Some(Instant::now() + delay), 0);
-                        }
-                        ClaimAttempt::Unanswered => {
-                            let doubled = CLAIM_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(retry.failures)).min(CLAIM_BACKOFF_MAX);
-                            retry.failures = retry.failures.saturating_add(1);
-                            let jitter = self.cluster.with_rng(|rng| 0.5 + rng.f64() / 2.0);
-                            retry.retry_at = Some(Instant::now() + doubled.mul_f64(jitter));
-                        }
+                    if let Ok((target, attempt)) = sent {
+                        retries.end(&target, &attempt, &self.cluster);
                     }
                 }
             }
+        }
+    }
+
+    /// Sends a claim, which counts as in flight from this call until the future is dropped.
+    fn send_claim(self: &Arc<Self>, to: Arc<str>, claim: SlotsClaim) -> impl Future<Output = ClaimAttempt> + use<> {
+        let in_flight = ClaimInFlight(self.clone(), self.ownership.begin_claim(claim.slots.clone()));
+        let sent = AssertUnwindSafe(self.claimer.clone().claim_from(to, claim)).catch_unwind();
+        async move {
+            let _in_flight = in_flight;
+            sent.await.unwrap_or(ClaimAttempt::Unanswered)
         }
     }
 

@@ -74,7 +74,7 @@ impl Reconciler {
 
     /// Probes a random peer when this node's membership confirmation is about to expire.
     pub(super) async fn refresh_contact(&self) {
-        if self.cluster.contact().is_alone() && self.cluster.peek_view().peers().next().is_some() {
+        if self.cluster.contact().is_alone() && self.cluster.peek_view().has_peers() {
             // Peers joined while the last check concluded that this node was alone.
             self.cluster.contact().set_has_peers(true, self.cluster.now());
         }
@@ -235,7 +235,7 @@ impl Reconciler {
         let now = self.cluster.now();
         self.cluster.known_members().record_reconcile_request(from, incarnation, served_our_slots);
         // The name is untrusted input, so only schedule work for members.
-        let is_member = self.cluster.peek_view().members().position(from).is_some();
+        let is_member = self.cluster.peek_view().lists(from);
         if served_our_slots && is_member {
             self.ownership.retry_claims_now();
             self.block_until_reconciled(vec![from.clone()], false, now);

@@ -137,7 +137,7 @@ impl Reconciler {
                 check = Check { was_removed: check.was_removed, ..Check::new(true) };
             }
             let view = self.cluster.view();
-            let mut peers: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
+            let mut peers = view.peer_names();
             let is_alone = peers.is_empty();
             if is_alone {
                 peers = self.cluster.departed();

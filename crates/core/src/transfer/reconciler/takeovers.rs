@@ -71,7 +71,7 @@ impl Reconciler {
                 Err(_) => false,
             }
         };
-        let members: Vec<_> = view.peers().map(|peer| peer.member().name.clone()).collect();
+        let members = view.peer_names();
         let replies = stream::iter(members).map(tell).buffer_unordered(CONCURRENT_CALLS_MAX);
         // This node goes last, so that it also notices a view change during the round.
         replies.all(ready).await && self.handle_takeover(view.digest(), slots).is_ok()

@@ -83,8 +83,8 @@ impl Releaser {
         }
     }
 
-    /// Finishes a handoff for groups without an origin: has the claimer pull large values and retries failed pushes, for a
-    /// limited time. The claimer may be paused or may not have seen the release yet.
+    /// Finishes a handoff for groups without an origin: has the claimer pull large values and retries failed pushes,
+    /// for a limited time. The claimer may be paused or may not have seen the release yet.
     pub(crate) async fn deliver_remaining_entries(
         self: Arc<Self>,
         HandoffRemainder { mut handoff, mut large, mut needs_retry }: HandoffRemainder,

@@ -52,7 +52,7 @@ impl Releaser {
         claim: &SlotsClaim,
     ) -> (Vec<(SlotSet, ClaimResponse)>, ReleasedState) {
         let (view, now) = (self.cluster.view(), self.cluster.now());
-        if view.members().position(claimer).is_none() {
+        if !view.lists(claimer) {
             // Either the static member lists differ, or this node has not seen the claimer join yet.
             return (self.refuse_non_member(&view, &claim.slots), ReleasedState::default());
         }

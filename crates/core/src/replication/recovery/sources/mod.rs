@@ -4,7 +4,7 @@
 //! argument fails: a member that was alone had no second disk, and the second disk may be on a member that has left or
 //! that this node has not heard of yet.
 //!
-//! This is a state machine without I/O. `recovery.rs` sends the requests and reports the results.
+//! This is a state machine without I/O. `Recoverer` sends the requests and reports the results.
 
 #[cfg(test)]
 mod tests;
