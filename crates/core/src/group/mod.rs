@@ -34,7 +34,7 @@
 //! # When the owner changes
 //!
 //! Both nodes detach the slot's flights. The new owner *claims* the slot from the previous owner, which stops serving
-//! it and *releases* it together with its leases and guards (`write_state/`). Cached entries follow (`handoff/`).
+//! it and *releases* it with its leases (`hot/`) and guards (`write_state/`). Cached entries follow (`handoff/`).
 //!
 //! | Request | What happens |
 //! |---|---|

@@ -23,7 +23,7 @@ tokio::task_local! {
 
 /// A running call of a loader, a writer or the closure of a `get_with`.
 pub(crate) struct OriginCall {
-    /// The address of the group's origin or fill state. Two nodes in one process may have groups of the same name.
+    /// The address of the group's `Origin` or `ClosureLoads`. Two nodes in a process may have groups of one name.
     owner: usize,
     /// `None` for a batch. Any other key that it asks for may need one of its own, so all keys count as its own.
     key: Option<Key>,

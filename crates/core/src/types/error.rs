@@ -380,7 +380,7 @@ impl StdError for Error {
 }
 
 /// The error of a failed load. Its text is shown to clients, so it must not contain secrets. A boxed
-/// [`Error`] keeps its kind; any other error becomes [`ErrorKind::Origin`](crate::ErrorKind::Origin).
+/// [`Error`] keeps its kind; any other error becomes [`ErrorKind::Origin`].
 pub type LoadError = Box<dyn std::error::Error + Send + Sync>;
 
 #[cfg(test)]

@@ -225,14 +225,14 @@ impl LocalCache {
     /// 3. The holder puts the old row.
     #[inline]
     pub(super) fn close_ticket(&self, key: &Key) {
-        if is_enabled(Rule::F2) {
+        if !self.has_origin() && is_enabled(Rule::F2) {
             self.tickets.close(key);
         }
     }
 
     /// Closes the tickets of the keys that match `filter`, because they were invalidated or have a new owner (F2).
     pub(crate) fn close_tickets(&self, filter: impl Fn(&Key) -> bool) {
-        if is_enabled(Rule::F2Moved) {
+        if !self.has_origin() && is_enabled(Rule::F2Moved) {
             self.tickets.close_all(filter);
         }
     }

@@ -125,6 +125,7 @@ impl Group {
                 Ok(Some(Fill::Found(answer)))
             }
             None => {
+                // Fails if this task holds the ticket of `key`.
                 OriginCall::check_not_loading(&fills.closures, key)?;
                 let key = Key::copy_from(key)?;
                 let waiting = Box::pin(self.wait_for_fill(fills, &key, request));

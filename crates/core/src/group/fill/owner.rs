@@ -195,6 +195,6 @@ impl TicketIssuer {
     }
 
     fn open_ticket(&self, key: &Key) -> Option<OpenTicket> {
-        self.cache.tickets().get(key, self.cache.now())
+        if self.cache.has_origin() { None } else { self.cache.tickets().get(key, self.cache.now()) }
     }
 }
