@@ -45,8 +45,6 @@ struct FakeStoreState {
     /// The latest version and value of each key. A deleted key has the value `None`.
     rows: Mutex<HashMap<Key, (Version, Option<Value>)>>,
     faults: Mutex<HashMap<Key, PutFault>>,
-    /// All applied updates, in order.
-    applied: Mutex<Vec<(Key, Version)>>,
 }
 
 impl FakeStore {
@@ -63,8 +61,8 @@ impl FakeStore {
     }
 
     fn build(batch_len_max: usize, fences: bool) -> Self {
-        let (rows, faults, applied) = Default::default();
-        Self(Arc::new(FakeStoreState { batch_len_max, fences, rows, faults, applied }))
+        let (rows, faults) = Default::default();
+        Self(Arc::new(FakeStoreState { batch_len_max, fences, rows, faults }))
     }
 
     /// Sets or clears the fault for puts of `key`.
@@ -82,12 +80,6 @@ impl FakeStore {
         self.0.rows.lock().get(key).and_then(|(_, value)| value.clone())
     }
 
-    /// Returns the versions of the updates applied to `key`, in the order they were applied.
-    #[must_use]
-    pub fn applied_versions(&self, key: &Key) -> Vec<Version> {
-        self.0.applied.lock().iter().filter(|(applied, _)| applied == key).map(|(_, version)| *version).collect()
-    }
-
     fn apply(&self, update: Update) -> Result<(), UpdateError> {
         let Update { key, change, version, .. } = update;
         let mut rows = self.0.rows.lock();
@@ -98,7 +90,6 @@ impl FakeStore {
             Change::Put(value) => Some(value),
             Change::Delete => None,
         };
-        self.0.applied.lock().push((key.clone(), version));
         rows.insert(key, (version, value));
         Ok(())
     }

@@ -342,8 +342,8 @@ macro_rules! loader_contract {
     ($(#[$attribute:meta])? $name:ident, $arrange:expr) => {
         mod $name {
             use super::*;
-            $crate::loader_contract!(
-                @tests cfg_attr(test, $($attribute,)? tokio::test), $arrange,
+            $crate::contract_tests!(
+                $crate::testing::loader, cfg_attr(test, $($attribute,)? tokio::test), $arrange,
                 missing_key_is_not_found
                 values_are_loaded_unchanged
                 value_owns_an_exactly_sized_buffer
@@ -357,13 +357,5 @@ macro_rules! loader_contract {
                 batch_matches_individual_loads
             );
         }
-    };
-    (@tests $attributes:meta, $arrange:expr, $($behaviour:ident)*) => {
-        $(
-            #[$attributes]
-            async fn $behaviour() {
-                $crate::testing::loader::$behaviour(&$arrange).await;
-            }
-        )*
     };
 }

@@ -360,8 +360,8 @@ macro_rules! lock_contract {
     ($(#[$attribute:meta])? $name:ident, $backend:expr) => {
         mod $name {
             use super::*;
-            $crate::lock_contract!(
-                @tests cfg_attr(test, $($attribute,)? tokio::test), $backend,
+            $crate::contract_tests!(
+                $crate::testing::lock, cfg_attr(test, $($attribute,)? tokio::test), $backend,
                 holders_exclude_each_other_and_fences_grow
                 zero_wait_returns_immediately
                 release_wakes_a_waiter
@@ -375,13 +375,5 @@ macro_rules! lock_contract {
                 held_lock_is_not_reported_as_lost
             );
         }
-    };
-    (@tests $attributes:meta, $backend:expr, $($behaviour:ident)*) => {
-        $(
-            #[$attributes]
-            async fn $behaviour() {
-                $crate::testing::lock::$behaviour(&$backend).await;
-            }
-        )*
     };
 }

@@ -19,3 +19,17 @@ pub mod registry;
 pub mod slots;
 pub mod store;
 pub mod table;
+
+/// Defines one test for each listed function of the module `$suite`. Each test gets a new `$fixture`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! contract_tests {
+    ($suite:path, $test:meta, $fixture:expr, $($(#[$attribute:meta])? $behaviour:ident)*) => {$(
+        #[$test]
+        $(#[$attribute])?
+        async fn $behaviour() {
+            use $suite as suite;
+            suite::$behaviour(&$fixture).await;
+        }
+    )*};
+}

@@ -60,7 +60,7 @@ pub trait RunningNode: Send + Sync {
 #[macro_export]
 macro_rules! peer_transport_contract {
     ($bench:expr) => {
-        $crate::peer_transport_contract! { $bench;
+        $crate::contract_tests! { $crate::testing::peer, tokio::test, $bench,
             keys_arrive_unchanged
             value_metadata_is_preserved
             not_found_is_not_an_error
@@ -80,13 +80,6 @@ macro_rules! peer_transport_contract {
             writes_are_delivered_at_most_once
         }
     };
-    ($bench:expr; $($(#[$attribute:meta])? $behaviour:ident)*) => {$(
-        #[tokio::test]
-        $(#[$attribute])?
-        async fn $behaviour() {
-            $crate::testing::peer::$behaviour(&$bench).await;
-        }
-    )*};
 }
 
 /// Returns a deadline that a passing test never reaches.

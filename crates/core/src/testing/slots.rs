@@ -41,7 +41,7 @@ use crate::{
 #[macro_export]
 macro_rules! slots_transport_contract {
     ($bench:expr) => {
-        $crate::slots_transport_contract! { $bench;
+        $crate::contract_tests! { $crate::testing::slots, tokio::test, $bench,
             slot_calls_arrive_unchanged
             largest_push_arrives_intact
             slot_replies_arrive_unchanged
@@ -55,13 +55,6 @@ macro_rules! slots_transport_contract {
             invalidation_keeps_its_guard_flag_and_idempotency_key
         }
     };
-    ($bench:expr; $($(#[$attribute:meta])? $behaviour:ident)*) => {$(
-        #[tokio::test]
-        $(#[$attribute])?
-        async fn $behaviour() {
-            $crate::testing::slots::$behaviour(&$bench).await;
-        }
-    )*};
 }
 
 /// A peer service that handles slot calls with a closure.

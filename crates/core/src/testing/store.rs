@@ -397,8 +397,8 @@ macro_rules! store_contract {
     ($(#[$attribute:meta])? $name:ident, $arrange:expr) => {
         mod $name {
             use super::*;
-            $crate::store_contract!(
-                @tests cfg_attr(test, $($attribute,)? tokio::test), $arrange,
+            $crate::contract_tests!(
+                $crate::testing::store, cfg_attr(test, $($attribute,)? tokio::test), $arrange,
                 put_value_can_be_loaded
                 last_put_wins
                 deleted_key_is_not_found
@@ -417,13 +417,5 @@ macro_rules! store_contract {
                 conflicting_update_does_not_fail_its_batch
             );
         }
-    };
-    (@tests $attributes:meta, $arrange:expr, $($behaviour:ident)*) => {
-        $(
-            #[$attributes]
-            async fn $behaviour() {
-                $crate::testing::store::$behaviour(&$arrange).await;
-            }
-        )*
     };
 }

@@ -144,25 +144,17 @@ pub async fn dropping_a_receiver_does_not_stop_updates(cluster: &impl MemberList
 #[macro_export]
 macro_rules! membership_contract {
     ($name:ident, $arrange:expr) => {
-        $crate::membership_contract!(
-            @tests $name, $arrange,
-            all_receivers_see_the_same_list
-            all_member_fields_are_preserved
-            changes_notify_all_receivers
-            last_of_many_changes_wins
-            unchanged_list_sends_no_notification
-            dropping_a_receiver_does_not_stop_updates
-        );
-    };
-    (@tests $name:ident, $arrange:expr, $($behaviour:ident)*) => {
         mod $name {
             use super::*;
-            $(
-                #[tokio::test]
-                async fn $behaviour() {
-                    $crate::testing::membership::configured::$behaviour(&$arrange).await;
-                }
-            )*
+            $crate::contract_tests!(
+                $crate::testing::membership::configured, tokio::test, $arrange,
+                all_receivers_see_the_same_list
+                all_member_fields_are_preserved
+                changes_notify_all_receivers
+                last_of_many_changes_wins
+                unchanged_list_sends_no_notification
+                dropping_a_receiver_does_not_stop_updates
+            );
         }
     };
 }

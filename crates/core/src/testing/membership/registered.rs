@@ -296,8 +296,8 @@ macro_rules! registered_membership_contract {
     ($(#[$attribute:meta])? $name:ident, $cluster:expr) => {
         mod $name {
             use super::*;
-            $crate::registered_membership_contract!(
-                @tests cfg_attr(test, $($attribute,)? tokio::test), $cluster,
+            $crate::contract_tests!(
+                $crate::testing::membership::registered, cfg_attr(test, $($attribute,)? tokio::test), $cluster,
                 joiner_appears_on_all_nodes_with_all_fields
                 announced_states_reach_all_nodes
                 last_announced_state_wins
@@ -312,13 +312,5 @@ macro_rules! registered_membership_contract {
                 dropping_a_membership_closes_its_channel
             );
         }
-    };
-    (@tests $attributes:meta, $cluster:expr, $($behaviour:ident)*) => {
-        $(
-            #[$attributes]
-            async fn $behaviour() {
-                $crate::testing::membership::registered::$behaviour(&$cluster).await;
-            }
-        )*
     };
 }
