@@ -177,13 +177,10 @@ impl Fleet {
         let received = self.announced.borrow().clone();
         let latency = Duration::from_millis(1) + self.random_delay(10);
         let config = NodeConfig {
-            name: name(index).into(),
-            http: "".into(),
-            ring: Ring::Slots,
             incarnation: received[index].incarnation,
             seed: u64::from(received[index].incarnation),
             clock: self.clock.clone(),
-            transport: Arc::new(self.network.for_new_node().with_latency(latency)),
+            ..node_config(name(index), self.network.for_new_node().with_latency(latency))
         };
         let node = Node::new(config, member_list(&received)).unwrap();
         node.open_group(NO_ORIGIN_GROUP, GroupConfig::default(), None).unwrap();

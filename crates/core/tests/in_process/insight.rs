@@ -15,7 +15,6 @@ use larder_core::{
     GroupConfig, LoadError, LoadRequest, Loaded, Loader, Moment, Value, Version,
     group::HOT_KEYS_MAX,
     store::{MemoryStore, Meta, Policy, StoreConfig, Tier},
-    testing::origin::FakeOrigin,
 };
 use tokio::time::advance;
 
@@ -38,8 +37,7 @@ fn value_of(key: &[u8]) -> Value {
 
 fn counting_cluster(nodes: usize, config: &GroupConfig) -> (Cluster, Arc<CountingOrigin>) {
     let origin = Arc::new(CountingOrigin::default());
-    let loader: Arc<dyn Loader> = origin.clone();
-    (Cluster::start(nodes, config, FakeOrigin::new(1), Some(&loader)), origin)
+    (Cluster::with_loader(nodes, config, origin.clone()), origin)
 }
 
 fn hit_ratios(cluster: &Cluster) -> Vec<f64> {

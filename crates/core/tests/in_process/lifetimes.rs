@@ -36,7 +36,7 @@ impl Loader for FixedOrigin {
 
 fn node_before(answer: Result<Loaded, Error>, config: &GroupConfig) -> (Cluster, Arc<FixedOrigin>) {
     let origin = Arc::new(FixedOrigin(Mutex::new(answer)));
-    (Cluster::start(1, config, FakeOrigin::new(1), Some(&(origin.clone() as _))), origin)
+    (Cluster::with_loader(1, config, origin.clone()), origin)
 }
 
 #[tokio::test(start_paused = true)]

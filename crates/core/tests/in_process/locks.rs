@@ -102,14 +102,6 @@ impl LockCluster {
     async fn release(&self, index: usize, name: &str, grant: &Grant) -> Result<bool, Error> {
         self.services[index].release(&lock_name(name), &grant.token).await
     }
-
-    /// Gives each node in `indexes` a view that contains exactly the nodes in `all`.
-    fn set_views(&self, indexes: &[usize], all: &[usize]) {
-        let names: Vec<String> = all.iter().map(|index| self.cluster.nodes[*index].name().to_string()).collect();
-        for index in indexes {
-            self.cluster.nodes[*index].change_view(members(&names)).unwrap();
-        }
-    }
 }
 
 fn lock_name(name: &str) -> LockName {
@@ -182,7 +174,7 @@ async fn dead_owners_locks_are_granted_only_after_the_quiet_period() {
     let sent = Instant::now();
     locks.cluster.kill(0);
     sleep(Duration::from_secs(3)).await;
-    locks.set_views(&[1, 2], &[1, 2]);
+    locks.cluster.set_views(&[1, 2], &[1, 2]);
     let error = locks.acquire(2, &name, 10, 5).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NoAuthority, "{error}");
     assert!(error.retry_after().is_some_and(|after| after > Duration::from_secs(40)), "{error:?}");
@@ -214,9 +206,7 @@ async fn lock_moves_with_its_slot_on_join_and_drain() {
     let first = locks.acquire(0, &name, 10, 0).await.unwrap().unwrap();
     let draining = [(3, MemberState::Draining)];
     for changes in [&[][..], &draining[..]] {
-        for node in &locks.cluster.nodes {
-            node.change_view(members_with_states(&locks.cluster, changes)).unwrap();
-        }
+        locks.cluster.set_states(changes);
         assert!(locks.renew(0, &name, &first).await.unwrap(), "{changes:?}");
         assert_eq!(locks.acquire(1, &name, 10, 0).await.unwrap(), None, "{changes:?}");
         wait_until_settled(&locks.cluster).await;
@@ -228,7 +218,7 @@ async fn lock_moves_with_its_slot_on_join_and_drain() {
     }
     timeout(TIMEOUT, locks.cluster.nodes[3].handed_over()).await.unwrap();
     locks.cluster.kill(3);
-    locks.set_views(&[0, 1, 2], &[0, 1, 2]);
+    locks.cluster.set_views(&[0, 1, 2], &[0, 1, 2]);
     assert!(locks.renew(2, &name, &first).await.unwrap());
     assert!(locks.release(1, &name, &first).await.unwrap());
     let second = locks.acquire(2, &name, 10, 0).await.unwrap().unwrap();
@@ -245,9 +235,7 @@ async fn waiter_follows_the_lock_to_its_new_owner() {
         tokio::spawn(async move { locks.acquire(1, &name, 10, 30).await })
     };
     sleep(Duration::from_secs(1)).await;
-    for node in &locks.cluster.nodes {
-        node.change_view(members_with_states(&locks.cluster, &[])).unwrap();
-    }
+    locks.cluster.set_states(&[]);
     sleep(Duration::from_secs(2)).await;
     assert_eq!(locks.cluster.nodes[3].kept_locks()[0].waiters, 1);
     assert!(locks.release(2, &name, &first).await.unwrap());
@@ -342,13 +330,13 @@ async fn node_added_to_a_static_list_waits_out_the_locks_of_a_silent_member() {
     let locks = LockCluster::new(cluster, TokioClock::new());
     let (cluster, name) = (&locks.cluster, locks.lock_owned_by(0));
     cluster.kill(0);
-    tokio::spawn(cluster.nodes[1].clone().claim_slots());
+    cluster.spawn_claims(1);
     let first = locks.acquire(1, &name, 60, 5).await.unwrap().unwrap();
     let granted = Instant::now();
-    locks.set_views(&[1], &[0, 1]);
+    locks.cluster.set_views(&[1], &[0, 1]);
     MessageFilter::install(cluster, 1, |call| matches!(call, SlotCall::Claim(_)));
-    cluster.network.add(cluster.nodes[0].name().clone(), cluster.nodes[0].service(Protocol::Grpc));
-    tokio::spawn(cluster.nodes[0].clone().claim_slots());
+    cluster.reconnect(0);
+    cluster.spawn_claims(0);
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
@@ -369,13 +357,13 @@ async fn removed_owner_waits_out_its_own_lock_when_it_is_listed_again() {
     let locks = LockCluster::fresh(2, 0).await;
     let name = locks.lock_owned_by(0);
     let claims = MessageFilter::install(&locks.cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
-    locks.set_views(&[1], &[1]);
+    locks.cluster.set_views(&[1], &[1]);
     sleep(QUIET_PERIOD / 2).await;
     let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
     let granted = Instant::now();
-    locks.set_views(&[0], &[1]);
+    locks.cluster.set_views(&[0], &[1]);
     claims.disable();
-    locks.set_views(&[0, 1], &[0, 1]);
+    locks.cluster.set_views(&[0, 1], &[0, 1]);
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
@@ -384,7 +372,7 @@ async fn successor_waits_out_a_lock_that_was_released_to_its_delayed_claim() {
     let locks = LockCluster::fresh(2, 0).await;
     let name = locks.lock_owned_by(0);
     let claims = MessageFilter::install(&locks.cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
-    locks.set_views(&[1], &[1]);
+    locks.cluster.set_views(&[1], &[1]);
     sleep(QUIET_PERIOD).await;
     let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
     claims.deliver().await;
@@ -399,8 +387,8 @@ async fn first_start_does_not_excuse_the_wait_after_a_view_without_an_owner() {
     let locks = LockCluster::fresh(1, 0).await;
     let first = locks.acquire(0, "lock", 60, 0).await.unwrap().unwrap();
     let granted = Instant::now();
-    locks.set_views(&[0], &[]);
-    locks.set_views(&[0], &[0]);
+    locks.cluster.set_views(&[0], &[]);
+    locks.cluster.set_views(&[0], &[0]);
     assert_no_second_holder(&locks, "lock", &first, granted).await;
 }
 
@@ -410,10 +398,10 @@ async fn first_start_does_not_excuse_the_wait_when_the_claimer_of_a_slot_is_remo
     let name = locks.lock_owned_by(0);
     let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
     let granted = Instant::now();
-    locks.set_views(&[1], &[1]);
+    locks.cluster.set_views(&[1], &[1]);
     sleep(Duration::from_millis(50)).await;
     locks.cluster.kill(1);
-    locks.set_views(&[0], &[0]);
+    locks.cluster.set_views(&[0], &[0]);
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
@@ -427,7 +415,7 @@ fn is_confirmation(call: &SlotCall) -> bool {
 async fn a_claimer_that_restarts_after_a_lost_confirmation_waits_for_its_locks() {
     let locks = LockCluster::fresh(1, 1).await;
     MessageFilter::install(&locks.cluster, 0, is_confirmation);
-    locks.set_views(&[0, 1], &[0, 1]);
+    locks.cluster.set_views(&[0, 1], &[0, 1]);
     let name = locks.lock_owned_by(1);
     let first = locks.acquire(1, &name, 60, 0).await.unwrap().unwrap();
     let granted = Instant::now();
@@ -439,16 +427,16 @@ async fn a_claimer_that_restarts_after_a_lost_confirmation_waits_for_its_locks()
 async fn a_late_confirmation_drops_no_lock_that_was_granted_since() {
     let locks = LockCluster::fresh(1, 1).await;
     let unconfirmed = MessageFilter::install(&locks.cluster, 0, is_confirmation);
-    locks.set_views(&[0, 1], &[0, 1]);
+    locks.cluster.set_views(&[0, 1], &[0, 1]);
     let name = locks.lock_owned_by(1);
     sleep(Duration::from_secs(1)).await;
     let first_alone = members_with_states(&locks.cluster, &[(1, MemberState::Joining)]);
-    locks.cluster.nodes.iter().for_each(|node| node.change_view(first_alone.clone()).unwrap());
+    locks.cluster.change_all_views(&first_alone);
     let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
     let granted = Instant::now();
-    locks.set_views(&[0], &[0, 1]);
+    locks.cluster.set_views(&[0], &[0, 1]);
     unconfirmed.deliver().await;
-    locks.set_views(&[1], &[0, 1]);
+    locks.cluster.set_views(&[1], &[0, 1]);
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
@@ -456,7 +444,7 @@ async fn a_late_confirmation_drops_no_lock_that_was_granted_since() {
 #[tokio::test(start_paused = true)]
 async fn a_slot_that_is_claimed_back_from_a_restarted_node_waits_for_its_locks() {
     let locks = LockCluster::fresh(1, 1).await;
-    locks.set_views(&[1], &[1]);
+    locks.cluster.set_views(&[1], &[1]);
     let first = locks.acquire(1, "lock", 60, 0).await.unwrap().unwrap();
     let granted = Instant::now();
     locks.cluster.restart(1, members_with_states(&locks.cluster, &[(1, MemberState::Joining)]));
@@ -488,7 +476,7 @@ fn serve_only(locks: &LockCluster, indexes: &[usize], count: usize, serving: usi
     let draining = (0..count).filter(|index| *index != serving).map(|index| (index, MemberState::Draining));
     let all = members_with_states(&locks.cluster, &draining.collect::<Vec<_>>());
     let view = Members::new(all.iter().take(count).cloned()).unwrap();
-    indexes.iter().for_each(|index| locks.cluster.nodes[*index].change_view(view.clone()).unwrap());
+    locks.cluster.change_views(indexes, &view);
 }
 
 /// Asserts that a node grants the lock again, but only after the 60 s of a grant that was made just now.
@@ -524,10 +512,7 @@ async fn quiet_period_moves_with_its_slot() {
     let locks = LockCluster::start(3, 1, false).await;
     let name = lock_of_joiner(&locks);
     sleep(Duration::from_secs(20)).await;
-    for node in &locks.cluster.nodes {
-        node.change_view(members_with_states(&locks.cluster, &[])).unwrap();
-    }
-    wait_until_settled(&locks.cluster).await;
+    locks.cluster.settle_with_states(&[]).await;
     let error = locks.acquire(0, &name, 10, 5).await.unwrap_err();
     let after = error.retry_after().unwrap();
     assert!(error.kind() == ErrorKind::NoAuthority && after > Duration::from_secs(35), "{after:?}");
@@ -542,7 +527,7 @@ async fn both_sides_of_a_partition_grant_locks_with_distinct_fences() {
     let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
     for index in [0, 1] {
         locks.cluster.kill(index);
-        locks.set_views(&[index], &[index]);
+        locks.cluster.set_views(&[index], &[index]);
     }
     let partitioned_at = Instant::now();
     // The owner's side continues without interruption.
@@ -564,7 +549,7 @@ async fn both_sides_of_a_partition_grant_locks_with_distinct_fences() {
     for node in &locks.cluster.nodes {
         locks.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
     }
-    locks.set_views(&[0, 1], &[0, 1]);
+    locks.cluster.set_views(&[0, 1], &[0, 1]);
     sleep(Duration::from_secs(2)).await;
     wait_until_settled(&locks.cluster).await;
     assert!(!locks.renew(0, &name, &first).await.unwrap());
@@ -600,13 +585,11 @@ async fn guard_survives_a_handoff_and_is_lost_in_time_if_the_owner_dies() {
     let name = lock_of_joiner(&locks);
     let at = Locks::at("n0", locks.services[0].clone(), locks.clock);
     let guard = at.lock(name.clone()).ttl(Duration::from_secs(3)).acquire().await.unwrap();
-    for node in &locks.cluster.nodes {
-        node.change_view(members_with_states(&locks.cluster, &[])).unwrap();
-    }
+    locks.cluster.set_states(&[]);
     sleep(Duration::from_secs(10)).await;
     assert!(guard.is_held());
     locks.cluster.kill(3);
-    locks.set_views(&[0, 1, 2], &[0, 1, 2]);
+    locks.cluster.set_views(&[0, 1, 2], &[0, 1, 2]);
     let gone = Instant::now();
     guard.lost().await;
     assert!(gone.elapsed() <= Duration::from_secs(3), "{:?}", gone.elapsed());
@@ -690,7 +673,7 @@ async fn new_nodes_that_each_started_alone_wait_only_where_they_granted_locks() 
         node.change_view(members(&[names[index].clone(), names[(index + 1) % 3].clone()])).unwrap();
     }
     sleep(Duration::from_millis(100)).await;
-    locks.cluster.nodes.iter().for_each(|node| node.change_view(members(&names)).unwrap());
+    locks.cluster.change_all_views(&members(&names));
     sleep(Duration::from_secs(2)).await;
     for number in 0..10 {
         assert!(locks.acquire(0, &format!("free {number}"), 1, 0).await.unwrap().is_some());

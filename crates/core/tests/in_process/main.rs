@@ -22,12 +22,16 @@ mod writing;
 use std::{sync::Arc, time::Duration};
 
 use larder_core::{
-    Answer, Clock, Error, Group, GroupConfig, Loader, Member, Members, Node, NodeConfig, Ring,
+    Answer, Clock, Error, Group, GroupConfig, Loader, Member, MemberState, Members, Membership, Node, NodeConfig, Ring,
+    Value, Version,
+    peer::{Condition, Transport},
     placement::Slot,
     stats::Protocol,
     testing::{clock::TokioClock, fake_peer::FakeNetwork, origin::FakeOrigin, table::FakeTable},
 };
-use tokio::task::AbortHandle;
+use tokio::{sync::watch, task::AbortHandle};
+
+use crate::moving::handoff::{members_with_states, wait_until_settled};
 
 /// Longer than any operation in these tests. Time is paused, so waiting costs nothing.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,6 +53,27 @@ fn members(names: &[String]) -> Members {
     Members::new(names.iter().map(|name| Member::new(name.as_str(), name.as_str()))).unwrap()
 }
 
+fn node_config(name: impl Into<Arc<str>>, transport: impl Transport + 'static) -> NodeConfig {
+    NodeConfig {
+        name: name.into(),
+        http: "".into(),
+        ring: Ring::Slots,
+        incarnation: 1,
+        seed: 42,
+        clock: Arc::new(TokioClock::new()),
+        transport: Arc::new(transport),
+    }
+}
+
+/// A member list controlled by the test.
+struct ManualMembership(watch::Sender<Members>);
+
+impl Membership for ManualMembership {
+    fn members(&self) -> watch::Receiver<Members> {
+        self.0.subscribe()
+    }
+}
+
 impl Cluster {
     fn new(count: usize) -> Self {
         Self::with_origin(count, &GroupConfig::default(), FakeOrigin::new(1))
@@ -57,6 +82,11 @@ impl Cluster {
     fn with_origin(count: usize, config: &GroupConfig, origin: FakeOrigin) -> Self {
         let loader: Arc<dyn Loader> = Arc::new(origin.clone());
         Self::start(count, config, origin, Some(&loader))
+    }
+
+    fn with_loader(count: usize, config: &GroupConfig, loader: Arc<impl Loader + 'static>) -> Self {
+        let loader: Arc<dyn Loader> = loader;
+        Self::start(count, config, FakeOrigin::new(1), Some(&loader))
     }
 
     fn without_origin(count: usize) -> Self {
@@ -120,13 +150,10 @@ impl Cluster {
             Self { network: network.clone(), origin, nodes: Vec::new(), groups: Vec::new(), claim_tasks: Vec::new() };
         for (index, name) in names.iter().enumerate() {
             let node_config = NodeConfig {
-                name: name.as_str().into(),
-                http: "".into(),
-                ring: Ring::Slots,
                 incarnation: u32::try_from(index).unwrap() + 1,
                 seed: 42 + index as u64,
                 clock: clock(index),
-                transport: Arc::new(network.for_new_node()),
+                ..node_config(name.as_str(), network.for_new_node())
             };
             let node = Node::new(node_config, first_view(index)).unwrap();
             network.add(name.as_str(), node.service(Protocol::Grpc));
@@ -153,24 +180,70 @@ impl Cluster {
         (0..self.nodes.len()).find(|index| ![owner, stand_in].contains(index)).unwrap()
     }
 
+    /// Returns the indexes of the owner of `key`, its stand-in and a third node.
+    fn roles(&self, key: &str) -> [usize; 3] {
+        [self.owner(key), self.stand_in(key), self.third_node(key)]
+    }
+
+    fn key_owned_by(&self, owner: usize) -> String {
+        (0..1_000).map(|number| format!("k{number}")).find(|key| self.owner(key) == owner).unwrap()
+    }
+
+    fn change_views(&self, indexes: &[usize], view: &Members) {
+        indexes.iter().for_each(|index| self.nodes[*index].change_view(view.clone()).unwrap());
+    }
+
+    fn change_all_views(&self, view: &Members) {
+        self.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
+    }
+
+    /// Gives each node in `indexes` a view of exactly the `listed` nodes.
+    fn set_views(&self, indexes: &[usize], listed: &[usize]) {
+        let names: Vec<String> = listed.iter().map(|index| self.nodes[*index].name().to_string()).collect();
+        self.change_views(indexes, &members(&names));
+    }
+
+    /// Gives every node a view of all nodes. Those not mentioned in `states` are serving.
+    fn set_states(&self, states: &[(usize, MemberState)]) {
+        self.change_all_views(&members_with_states(self, states));
+    }
+
+    /// Like [`Self::set_states`], but also waits until all claims complete.
+    async fn settle_with_states(&self, states: &[(usize, MemberState)]) {
+        self.set_states(states);
+        wait_until_settled(self).await;
+    }
+
+    /// Starts one node's claim task, without adding it to `claim_tasks`.
+    fn spawn_claims(&self, index: usize) -> AbortHandle {
+        tokio::spawn(self.nodes[index].clone().claim_slots()).abort_handle()
+    }
+
+    /// Starts every node's claim task.
+    fn start_claims(&mut self) {
+        self.claim_tasks = (0..self.nodes.len()).map(|index| self.spawn_claims(index)).collect();
+    }
+
+    /// Replaces a claim task that was aborted.
+    fn resume_claims(&mut self, index: usize) {
+        self.claim_tasks[index] = self.spawn_claims(index);
+    }
+
     /// Takes a node off the network, as if it had been killed.
     fn kill(&self, index: usize) {
         self.network.remove(self.nodes[index].name());
+    }
+
+    /// Puts a node back on the network, without any filter.
+    fn reconnect(&self, index: usize) {
+        self.network.add(self.nodes[index].name().clone(), self.nodes[index].service(Protocol::Grpc));
     }
 
     /// Replaces a node with a new incarnation that has no groups yet.
     fn restart(&self, index: usize, members: Members) -> Node {
         self.claim_tasks[index].abort();
         let name = self.nodes[index].name();
-        let config = NodeConfig {
-            name: name.clone(),
-            http: "".into(),
-            ring: Ring::Slots,
-            incarnation: 99,
-            seed: 99,
-            clock: Arc::new(TokioClock::new()),
-            transport: Arc::new(self.network.for_new_node()),
-        };
+        let config = NodeConfig { incarnation: 99, seed: 99, ..node_config(name.clone(), self.network.for_new_node()) };
         let node = Node::new(config, members).unwrap();
         node.identity().observe(self.nodes[index].identity().reading()).unwrap();
         self.network.add(name.clone(), node.service(Protocol::Grpc));
@@ -180,6 +253,17 @@ impl Cluster {
 
     async fn get(&self, index: usize, key: &str) -> Result<Answer, Error> {
         self.groups[index].get(key, TIMEOUT).await
+    }
+
+    async fn put(&self, index: usize, key: &str, value: &str) -> Result<Option<Version>, Error> {
+        self.groups[index].put(key, Value::from(value.to_owned()), None, Condition::Always, TIMEOUT).await
+    }
+
+    /// Asserts that nodes 0 to 2 return `value` for `key`.
+    async fn assert_first_three_read(&self, key: &str, value: &str) {
+        for index in 0..3 {
+            assert_eq!(text(&self.get(index, key).await.unwrap()), value, "at {index}");
+        }
     }
 
     /// Runs a get in a separate task.

@@ -99,7 +99,7 @@ async fn owner_crash_during_a_load_costs_one_extra_load() {
 #[tokio::test(start_paused = true)]
 async fn stand_in_caches_for_hot_lease_and_only_for_stand_in_requests() {
     let cluster = Cluster::new(3);
-    let (owner, stand_in, third) = (cluster.owner("k"), cluster.stand_in("k"), cluster.third_node("k"));
+    let [owner, stand_in, third] = cluster.roles("k");
     cluster.kill(owner);
     for _ in 0..5 {
         let answer = cluster.get(third, "k").await.unwrap();

@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    moving::handoff::{cluster_with_joiner, members_with_states, wait_until_settled},
+    moving::handoff::{cluster_with_joiner, wait_until_settled},
     *,
 };
 
@@ -294,12 +294,11 @@ async fn ticket_id_works_once_and_only_for_its_key() {
 async fn ticket_ends_when_its_slot_moves_even_if_the_slot_returns() {
     let cluster = start(&GroupConfig::default()).await;
     let change_views = async |states: &[(usize, larder_core::MemberState)]| {
-        cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, states)).unwrap());
-        wait_until_settled(&cluster).await;
+        cluster.settle_with_states(states).await;
     };
     let joining = [(3, larder_core::MemberState::Joining)];
     change_views(&[]).await;
-    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 3).unwrap();
+    let key = cluster.key_owned_by(3);
     let overtaken = expect_ticket(cluster.groups[0].get_or_ticket(&key, Duration::from_secs(60), TIMEOUT).await);
     change_views(&joining).await;
     cluster.groups[1].invalidate(&key, TIMEOUT).await.unwrap();
@@ -347,8 +346,8 @@ async fn tickets_work_while_static_member_lists_differ() {
     let (names, network) = (names(3), FakeNetwork::with_claims());
     let list = |index| members(&names[..if index == 0 { 2 } else { 3 }]);
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
-    let cluster = Cluster::with_views(&network, &names, FakeOrigin::new(1), list, open);
-    cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+    let mut cluster = Cluster::with_views(&network, &names, FakeOrigin::new(1), list, open);
+    cluster.start_claims();
     sleep(TIMEOUT).await;
     let owner = |index: usize, key: &str| cluster.nodes[index].place("g", key.as_bytes()).owner.unwrap();
     let key = (0..).map(|n| format!("k{n}")).find(|key| &*owner(0, key) == "n0" && &*owner(1, key) == "n2").unwrap();
@@ -372,8 +371,8 @@ async fn get_with_loads_without_a_ticket_if_the_owner_issues_none() {
             ),
             _ => node.open_group("g", GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() }, None),
         };
-        let cluster = Cluster::with_groups(&FakeNetwork::with_claims(), 2, FakeOrigin::new(1), open);
-        cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+        let mut cluster = Cluster::with_groups(&FakeNetwork::with_claims(), 2, FakeOrigin::new(1), open);
+        cluster.start_claims();
         wait_until_settled(&cluster).await;
         let key = (0..).map(|n| format!("missing{n}")).find(|key| cluster.owner(key) == 0).unwrap();
         let started = Instant::now();

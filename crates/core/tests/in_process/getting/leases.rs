@@ -4,23 +4,13 @@
 use larder_core::{MemberState, Outcome, Value, peer::Condition, store::Tier};
 use tokio::time::{Instant, sleep};
 
-use crate::moving::handoff::{cluster_with_joiner, members_with_states, wait_until_settled};
+use crate::moving::handoff::{cluster_with_joiner, members_with_states};
 use crate::*;
 
 /// Enough gets to make any key hot.
 const GETS_UNTIL_HOT: usize = 40;
 
 const LEASE: Duration = Duration::from_secs(1);
-
-async fn put(cluster: &Cluster, index: usize, key: &str, value: &str) {
-    let put = cluster.groups[index].put(key, Value::from(value.to_owned()), None, Condition::Always, TIMEOUT);
-    put.await.unwrap();
-}
-
-/// Returns a key owned by the given node.
-fn key_owned_by(cluster: &Cluster, owner: usize) -> String {
-    (0..1_000).map(|n| format!("k{n}")).find(|key| cluster.owner(key) == owner).unwrap()
-}
 
 fn is_hot(answer: &Answer) -> bool {
     answer.outcome == Outcome::Hit(Tier::Hot)
@@ -50,8 +40,8 @@ async fn cluster_without_origin() -> Cluster {
 #[tokio::test(start_paused = true)]
 async fn hot_key_is_served_locally_until_its_lease_expires() {
     let cluster = cluster_without_origin().await;
-    let key = key_owned_by(&cluster, 0);
-    put(&cluster, 0, &key, "v").await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "v").await.unwrap();
     assert!(!is_hot(&cluster.get(1, &key).await.unwrap()), "one get does not make a key hot");
     make_hot(&cluster, &key, &[1]).await;
     let requests = || cluster.groups[0].stats().server_requests.of(Protocol::Grpc).sum();
@@ -69,8 +59,8 @@ async fn hot_key_is_served_locally_until_its_lease_expires() {
 async fn zero_hot_lease_disables_hot_copies() {
     let cluster =
         cluster_with_joiner(3, false, &GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() }).await;
-    let key = key_owned_by(&cluster, 0);
-    put(&cluster, 0, &key, "v").await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "v").await.unwrap();
     for _ in 0..10 * GETS_UNTIL_HOT {
         assert!(!is_hot(&cluster.get(1, &key).await.unwrap()));
     }
@@ -80,7 +70,7 @@ async fn zero_hot_lease_disables_hot_copies() {
 #[tokio::test(start_paused = true)]
 async fn hot_copy_never_outlives_the_ttl() {
     let cluster = cluster_without_origin().await;
-    let key = key_owned_by(&cluster, 0);
+    let key = cluster.key_owned_by(0);
     let ttl = Some(LEASE / 4);
     cluster.groups[0].put(&key, Value::from("v"), ttl, Condition::Always, TIMEOUT).await.unwrap();
     make_hot(&cluster, &key, &[1]).await;
@@ -92,12 +82,12 @@ async fn hot_copy_never_outlives_the_ttl() {
 #[tokio::test(start_paused = true)]
 async fn acknowledged_write_is_visible_on_every_node() {
     let cluster = cluster_without_origin().await;
-    let key = key_owned_by(&cluster, 0);
-    put(&cluster, 0, &key, "old").await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "old").await.unwrap();
     for (writer, value) in [(0, "one"), (1, "two"), (2, "three")] {
         make_hot(&cluster, &key, &[1, 2]).await;
         let start = Instant::now();
-        put(&cluster, writer, &key, value).await;
+        cluster.put(writer, &key, value).await.unwrap();
         assert!(start.elapsed() < LEASE / 2, "copies are revoked, not waited for");
         for index in 0..3 {
             assert_eq!(text(&cluster.get(index, &key).await.unwrap()), value);
@@ -114,12 +104,12 @@ async fn acknowledged_write_is_visible_on_every_node() {
 #[tokio::test(start_paused = true)]
 async fn write_waits_out_the_lease_of_an_unreachable_holder() {
     let cluster = cluster_without_origin().await;
-    let key = key_owned_by(&cluster, 0);
-    put(&cluster, 0, &key, "old").await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "old").await.unwrap();
     make_hot(&cluster, &key, &[1]).await;
     cluster.network.hold("n1");
     let start = Instant::now();
-    put(&cluster, 2, &key, "new").await;
+    cluster.put(2, &key, "new").await.unwrap();
     let waited = start.elapsed();
     assert!(waited > LEASE / 2 && waited <= LEASE + Duration::from_millis(5), "{waited:?}");
     // The holder's copy has expired by now.
@@ -130,17 +120,15 @@ async fn write_waits_out_the_lease_of_an_unreachable_holder() {
 #[tokio::test(start_paused = true)]
 async fn write_waits_out_the_lease_of_a_departed_holder() {
     let cluster = cluster_without_origin().await;
-    let key = key_owned_by(&cluster, 0);
-    put(&cluster, 0, &key, "old").await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "old").await.unwrap();
     make_hot(&cluster, &key, &[1]).await;
     let rest: Vec<String> = [0, 2, 3].map(|index| cluster.nodes[index].name().to_string()).into();
-    for index in [0, 2, 3] {
-        cluster.nodes[index].change_view(members(&rest)).unwrap();
-    }
+    cluster.change_views(&[0, 2, 3], &members(&rest));
     let owner = cluster.owner(&key);
     assert_eq!(owner, 0);
     let start = Instant::now();
-    put(&cluster, 0, &key, "new").await;
+    cluster.put(0, &key, "new").await.unwrap();
     let waited = start.elapsed();
     assert!(waited > LEASE / 2 && waited <= LEASE, "{waited:?}");
 }
@@ -149,8 +137,8 @@ async fn write_waits_out_the_lease_of_a_departed_holder() {
 #[tokio::test(start_paused = true)]
 async fn hot_copy_revoked_in_transit_is_not_cached() {
     let cluster = cluster_without_origin().await;
-    let key = key_owned_by(&cluster, 0);
-    put(&cluster, 0, &key, "old").await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "old").await.unwrap();
     // Make the key hot through node 2, so that the first response to node 1 carries a lease.
     make_hot(&cluster, &key, &[2]).await;
     let leases_before = leases_granted(&cluster, 0);
@@ -173,8 +161,8 @@ async fn hot_copy_revoked_in_transit_is_not_cached() {
 #[tokio::test(start_paused = true)]
 async fn holder_counts_its_lease_from_when_it_sent_the_request() {
     let cluster = cluster_without_origin().await;
-    let key = key_owned_by(&cluster, 0);
-    put(&cluster, 0, &key, "v").await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "v").await.unwrap();
     make_hot(&cluster, &key, &[2]).await;
     cluster.network.hold_responses("n0");
     let early = cluster.spawn_get(1, &key);
@@ -192,17 +180,14 @@ async fn holder_counts_its_lease_from_when_it_sent_the_request() {
 async fn new_owner_waits_out_the_previous_owners_leases() {
     let cluster = cluster_without_origin().await;
     let target = Cluster::on_network(&FakeNetwork::default(), 4, &GroupConfig::default(), FakeOrigin::new(1), None);
-    let key = (0..1_000).map(|n| format!("k{n}")).find(|key| target.owner(key) == 3).unwrap();
+    let key = target.key_owned_by(3);
     let (old, requester) = (cluster.owner(&key), (cluster.owner(&key) + 1) % 3);
-    put(&cluster, old, &key, "old").await;
+    cluster.put(old, &key, "old").await.unwrap();
     make_hot(&cluster, &key, &[requester]).await;
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[])).unwrap();
-    }
-    wait_until_settled(&cluster).await;
+    cluster.settle_with_states(&[]).await;
     assert_eq!(cluster.owner(&key), 3);
     assert!(is_hot(&cluster.get(requester, &key).await.unwrap()), "the lease is still valid");
-    put(&cluster, 3, &key, "new").await;
+    cluster.put(3, &key, "new").await.unwrap();
     for index in 0..4 {
         assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "new", "at {index}");
     }
@@ -213,11 +198,11 @@ async fn new_owner_waits_out_the_previous_owners_leases() {
 async fn first_write_after_startup_waits_for_one_lease() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let start = Instant::now();
-    let key = key_owned_by(&cluster, 0);
-    put(&cluster, 0, &key, "v").await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "v").await.unwrap();
     assert!(start.elapsed() > LEASE / 2 && start.elapsed() <= LEASE, "{:?}", start.elapsed());
     let start = Instant::now();
-    put(&cluster, 0, &key, "w").await;
+    cluster.put(0, &key, "w").await.unwrap();
     assert_eq!(start.elapsed(), Duration::ZERO, "only the first write waits");
 }
 
@@ -227,16 +212,16 @@ async fn first_write_after_startup_waits_for_one_lease() {
 async fn new_owner_waits_out_leases_from_before_the_previous_owners_restart() {
     for has_served in [true, false] {
         let cluster = cluster_without_origin().await;
-        let key = key_owned_by(&cluster, 0);
+        let key = cluster.key_owned_by(0);
         let requester = cluster.third_node(&key);
-        put(&cluster, 0, &key, "old").await;
+        cluster.put(0, &key, "old").await.unwrap();
         make_hot(&cluster, &key, &[requester]).await;
         let drained = members_with_states(&cluster, &[(0, MemberState::Draining), (3, MemberState::Joining)]);
         let first_view = if has_served { cluster.nodes[0].view().members().clone() } else { drained.clone() };
         let restarted = cluster.restart(0, first_view);
         sleep(LEASE / 10).await;
         cluster.nodes[1..].iter().chain([&restarted]).for_each(|node| node.change_view(drained.clone()).unwrap());
-        put(&cluster, requester, &key, "new").await;
+        cluster.put(requester, &key, "new").await.unwrap();
         assert_eq!(text(&cluster.get(requester, &key).await.unwrap()), "new", "{has_served}");
     }
 }
@@ -249,7 +234,7 @@ async fn hot_copies_leave_room_for_owned_entries() {
     sleep(LEASE).await;
     let keys: Vec<String> = (0..400).map(|n| format!("k{n}")).filter(|key| cluster.owner(key) == 0).take(100).collect();
     for key in &keys {
-        put(&cluster, 0, key, &"v".repeat(4_000)).await;
+        cluster.put(0, key, &"v".repeat(4_000)).await.unwrap();
     }
     for _ in 0..GETS_UNTIL_HOT {
         for key in &keys {
@@ -267,13 +252,10 @@ async fn key_with_a_pending_write_stays_readable_while_its_owner_drains() {
     let keys: Vec<String> =
         (0..1_000).map(|n| format!("k{n}")).filter(|key| cluster.owner(key) == 0).take(20).collect();
     for key in &keys {
-        put(&cluster, 0, key, "old").await;
+        cluster.put(0, key, "old").await.unwrap();
         make_hot(&cluster, key, &[1, 2]).await;
     }
-    cluster
-        .nodes
-        .iter()
-        .for_each(|node| node.change_view(members_with_states(&cluster, &[(0, MemberState::Draining)])).unwrap());
+    cluster.set_states(&[(0, MemberState::Draining)]);
     let owner = |key: &str| cluster.owner(key);
     // These writes block until the previous owner's leases expire.
     let writes = keys.iter().map(|key| (key.clone(), cluster.groups[cluster.owner(key)].clone()));

@@ -88,8 +88,7 @@ impl Store for BusyOrigin {
 }
 
 fn cluster(nodes: usize, config: &GroupConfig, origin: &Arc<BusyOrigin>) -> Cluster {
-    let loader: Arc<dyn Loader> = origin.clone();
-    Cluster::start(nodes, config, FakeOrigin::new(1), Some(&loader))
+    Cluster::with_loader(nodes, config, origin.clone())
 }
 
 /// The result and latency of one request.
@@ -401,8 +400,7 @@ async fn an_error_of_one_key_does_not_make_others_fail() {
             Box::pin(async move { if is_bad { Err("it is on fire".into()) } else { Ok(Loaded::value("well")) } })
         }
     }
-    let loader: Arc<dyn Loader> = Arc::new(OneBadKeyLoader);
-    let cluster = Cluster::start(1, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
+    let cluster = Cluster::with_loader(1, &GroupConfig::default(), Arc::new(OneBadKeyLoader));
     for round in 0..20 {
         for _ in 0..20 {
             cluster.get(0, "bad").await.unwrap_err();

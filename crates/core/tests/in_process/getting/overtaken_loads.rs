@@ -124,7 +124,7 @@ async fn keys_of_a_batch_that_move_while_it_waits_are_fetched_concurrently() {
 /// Starts two nodes and a get at the first, which is about to read its key's record of a deletion.
 async fn with_get_reading_a_record() -> (WriteBehindCluster, String, JoinHandle<Result<Answer, Error>>, Sender<()>) {
     let behind = start_static_nodes(disks(2), &FakeTable::new()).await;
-    let key = (0..).map(|number| format!("k{number}")).find(|key| behind.cluster.owner(key) == 0).unwrap();
+    let key = behind.cluster.key_owned_by(0);
     behind.delete(0, &key).await.unwrap();
     let (read, get) = (behind.disks[0].hold_next_read(), behind.cluster.spawn_get(0, &key));
     run_ready_tasks().await;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, join_all};
-use larder_core::{GroupConfig, LoadError, LoadRequest, Loaded, Loader, testing::origin::FakeOrigin};
+use larder_core::{GroupConfig, LoadError, LoadRequest, Loaded, Loader};
 use tokio::time::timeout;
 
 use crate::{Cluster, TIMEOUT};
@@ -55,8 +55,7 @@ impl Loader for BatchFailingLoader {
 
 async fn failed_keys_and_request_count(origin: BatchFailingLoader, keys: &[String]) -> (Vec<String>, usize) {
     let origin = Arc::new(origin);
-    let loader: Arc<dyn Loader> = origin.clone();
-    let cluster = Cluster::start(1, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
+    let cluster = Cluster::with_loader(1, &GroupConfig::default(), origin.clone());
     let answers = cluster.groups[0].get_many(keys, TIMEOUT).await.unwrap();
     let failed = answers.iter().zip(keys).filter(|(answer, _)| answer.is_err()).map(|(_, key)| key.clone());
     (failed.collect(), origin.requests.load(Relaxed))
@@ -116,8 +115,7 @@ async fn batch_is_not_retried_per_key_if_all_keys_fail() {
 #[tokio::test(start_paused = true)]
 async fn batches_probe_an_unavailable_origin_with_single_requests() {
     let origin = Arc::new(BatchFailingLoader { is_unavailable: true.into(), ..BatchFailingLoader::default() });
-    let loader: Arc<dyn Loader> = origin.clone();
-    let cluster = Cluster::start(1, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
+    let cluster = Cluster::with_loader(1, &GroupConfig::default(), origin.clone());
     let keys: Vec<String> = std::iter::once("bad".to_owned()).chain((1..32).map(|key| format!("k{key}"))).collect();
     // Returns the number of origin requests, and how many keys the last call found.
     let get_for = async |seconds: usize| {
@@ -139,8 +137,7 @@ async fn batches_probe_an_unavailable_origin_with_single_requests() {
 async fn running_batches_stop_when_the_origin_is_known_to_be_down() {
     let latency = Duration::from_millis(300);
     let origin = Arc::new(BatchFailingLoader { latency, ..BatchFailingLoader::default() });
-    let loader: Arc<dyn Loader> = origin.clone();
-    let cluster = Cluster::start(1, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
+    let cluster = Cluster::with_loader(1, &GroupConfig::default(), origin.clone());
     let get_many = async |batch| {
         let keys: Vec<String> = (0..32).map(|key| format!("{batch}-{key}")).collect();
         cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap()
@@ -183,8 +180,7 @@ async fn batch_bisection_ends_within_one_hard_timeout() {
         }
     }
     let config = GroupConfig { hard_timeout: Duration::from_secs(2), ..GroupConfig::default() };
-    let loader: Arc<dyn Loader> = Arc::new(SlowFailingLoader);
-    let cluster = Cluster::start(1, &config, FakeOrigin::new(1), Some(&loader));
+    let cluster = Cluster::with_loader(1, &config, Arc::new(SlowFailingLoader));
     let keys: Vec<String> = (0..100).map(|key| format!("k{key}")).collect();
     let start = tokio::time::Instant::now();
     let answers = cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();

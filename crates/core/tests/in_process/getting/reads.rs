@@ -244,8 +244,7 @@ impl Loader for RevalidatingLoader {
 }
 
 fn cluster_with_loader(config: &GroupConfig, loader: &Arc<RevalidatingLoader>) -> Cluster {
-    let loader: Arc<dyn Loader> = loader.clone();
-    Cluster::start(1, config, FakeOrigin::new(1), Some(&loader))
+    Cluster::with_loader(1, config, loader.clone())
 }
 
 #[tokio::test(start_paused = true)]

@@ -288,13 +288,9 @@ async fn stand_in_restarted_with_an_empty_disk_receives_all_replicas() {
     sleep(SYNC_WAIT).await;
     behind.kill(stand_in);
     let config = NodeConfig {
-        name: behind.cluster.nodes[stand_in].name().clone(),
-        http: "".into(),
-        ring: Ring::Slots,
         incarnation: 9,
         seed: 9,
-        clock: Arc::new(TokioClock::new()),
-        transport: Arc::new(behind.cluster.network.for_new_node()),
+        ..node_config(behind.cluster.nodes[stand_in].name().clone(), behind.cluster.network.for_new_node())
     };
     let node = Node::new(config, members(&names(2))).unwrap();
     let disk = FakeRecords::new();

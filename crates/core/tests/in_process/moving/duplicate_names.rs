@@ -43,34 +43,23 @@ async fn three_nodes(config: &GroupConfig) -> (Cluster, String) {
 }
 
 async fn prepare_cluster(cluster: Cluster) -> (Cluster, String) {
-    change_views(&cluster, &[0, 1, 2], &member_list(1));
+    cluster.change_views(&[0, 1, 2], &member_list(1));
     wait_until_settled(&cluster).await;
-    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 0).unwrap();
+    let key = cluster.key_owned_by(0);
     (cluster, key)
-}
-
-fn change_views(cluster: &Cluster, indexes: &[usize], members: &Members) {
-    for index in indexes {
-        cluster.nodes[*index].change_view(members.clone()).unwrap();
-    }
-}
-
-async fn put(cluster: &Cluster, index: usize, key: &str, value: &str) {
-    let value = Value::from(value.to_owned());
-    cluster.groups[index].put(key, value, None, Condition::Always, TIMEOUT).await.unwrap();
 }
 
 /// Pauses the first node and removes it from the other nodes' views.
 async fn pause_first(cluster: &Cluster) {
     cluster.network.hold("n0");
     cluster.claim_tasks[0].abort();
-    change_views(cluster, &[1, 2], &without_first());
+    cluster.change_views(&[1, 2], &without_first());
     sleep(SETTLE_TIME).await;
 }
 
 fn resume_first(cluster: &mut Cluster) {
     cluster.network.release("n0");
-    cluster.claim_tasks[0] = tokio::spawn(cluster.nodes[0].clone().claim_slots()).abort_handle();
+    cluster.resume_claims(0);
 }
 
 /// Starts a second node named `n0`.
@@ -83,15 +72,8 @@ fn start_second_with(
     first_view: Members,
     open: impl FnOnce(&Node) -> Result<Group, Error>,
 ) -> (Node, Group) {
-    let node_config = NodeConfig {
-        name: "n0".into(),
-        http: "".into(),
-        ring: Ring::Slots,
-        incarnation: SECOND_INCARNATION,
-        seed: 77,
-        clock: Arc::new(TokioClock::new()),
-        transport: Arc::new(cluster.network.for_new_node()),
-    };
+    let node_config =
+        NodeConfig { incarnation: SECOND_INCARNATION, seed: 77, ..node_config("n0", cluster.network.for_new_node()) };
     let node = Node::new(node_config, first_view).unwrap();
     cluster.network.add("elsewhere", node.service(Protocol::Grpc));
     let group = open(&node).unwrap();
@@ -103,7 +85,7 @@ fn start_second_with(
 async fn replace_first(cluster: &Cluster, config: &GroupConfig) -> Group {
     pause_first(cluster).await;
     let (_, group) = start_second(cluster, member_list(SECOND_INCARNATION), config);
-    change_views(cluster, &[1, 2], &member_list(SECOND_INCARNATION));
+    cluster.change_views(&[1, 2], &member_list(SECOND_INCARNATION));
     sleep(SETTLE_TIME).await;
     group
 }
@@ -112,18 +94,16 @@ async fn replace_first(cluster: &Cluster, config: &GroupConfig) -> Group {
 async fn restore_first(cluster: &mut Cluster, second: &Node, saw_replacement: bool) {
     resume_first(cluster);
     if saw_replacement {
-        change_views(cluster, &[0], &member_list(SECOND_INCARNATION));
+        cluster.change_views(&[0], &member_list(SECOND_INCARNATION));
         run_ready_tasks().await;
     }
-    change_views(cluster, &[0, 1, 2], &member_list(1));
+    cluster.change_views(&[0, 1, 2], &member_list(1));
     second.change_view(member_list(1)).unwrap();
     sleep(SETTLE_TIME).await;
 }
 
 async fn assert_all_nodes_read(cluster: &Cluster, second: &Group, key: &str, value: &str) {
-    for index in 0..3 {
-        assert_eq!(text(&cluster.get(index, key).await.unwrap()), value, "at {index}");
-    }
+    cluster.assert_first_three_read(key, value).await;
     assert_eq!(text(&second.get(key, TIMEOUT).await.unwrap()), value, "at the second");
 }
 
@@ -131,15 +111,15 @@ async fn assert_all_nodes_read(cluster: &Cluster, second: &Group, key: &str, val
 async fn returning_node_whose_name_was_taken_is_not_a_member() {
     let config = GroupConfig::default();
     let (mut cluster, key) = three_nodes(&config).await;
-    put(&cluster, 1, &key, "old").await;
+    cluster.put(1, &key, "old").await.unwrap();
     let second = replace_first(&cluster, &config).await;
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     resume_first(&mut cluster);
-    change_views(&cluster, &[0], &member_list(SECOND_INCARNATION));
+    cluster.change_views(&[0], &member_list(SECOND_INCARNATION));
     let view = cluster.nodes[0].view();
     assert_eq!((view.is_serving(), view.owned_slot_count(), view.peers().count()), (false, 0, 3));
     assert_all_nodes_read(&cluster, &second, &key, "new").await;
-    put(&cluster, 0, &key, "newer").await;
+    cluster.put(0, &key, "newer").await.unwrap();
     assert_all_nodes_read(&cluster, &second, &key, "newer").await;
 }
 
@@ -148,9 +128,9 @@ async fn returning_node_whose_name_was_taken_is_not_a_member() {
 async fn replaced_node_serves_nothing_until_it_receives_the_new_view() {
     let config = GroupConfig::default();
     let (mut cluster, key) = three_nodes(&config).await;
-    put(&cluster, 1, &key, "old").await;
+    cluster.put(1, &key, "old").await.unwrap();
     let second = replace_first(&cluster, &config).await;
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     resume_first(&mut cluster);
     let early = cluster.spawn_get(0, &key);
     let (group, changed) = (cluster.groups[0].clone(), key.clone());
@@ -160,7 +140,7 @@ async fn replaced_node_serves_nothing_until_it_receives_the_new_view() {
     });
     sleep(Duration::from_secs(1)).await;
     assert!(!early.is_finished() && !write.is_finished());
-    change_views(&cluster, &[0], &member_list(SECOND_INCARNATION));
+    cluster.change_views(&[0], &member_list(SECOND_INCARNATION));
     assert_ne!(text(&early.await.unwrap().unwrap()), "old");
     write.await.unwrap().unwrap();
     assert_all_nodes_read(&cluster, &second, &key, "newer").await;
@@ -197,18 +177,18 @@ async fn old_incarnation_is_not_mistaken_for_its_successor() {
 async fn replaced_node_caches_no_hot_copies() {
     let config = GroupConfig::default();
     let (mut cluster, _) = three_nodes(&config).await;
-    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 1).unwrap();
+    let key = cluster.key_owned_by(1);
     // Wait until any lease from before the nodes started would have expired.
     sleep(config.hot_lease).await;
-    put(&cluster, 1, &key, "old").await;
+    cluster.put(1, &key, "old").await.unwrap();
     make_hot(&cluster, &key, &[0]).await;
     cluster.claim_tasks[0].abort();
     let (_node, second) = start_second(&cluster, member_list(SECOND_INCARNATION), &config);
-    change_views(&cluster, &[1, 2, 0], &member_list(SECOND_INCARNATION));
+    cluster.change_views(&[1, 2, 0], &member_list(SECOND_INCARNATION));
     resume_first(&mut cluster);
     assert_eq!(cluster.groups[0].store_stats().hot.items, 0);
     for value in ["new", "newer"] {
-        put(&cluster, 1, &key, value).await;
+        cluster.put(1, &key, value).await.unwrap();
         for _ in 0..HOT_KEY_GETS {
             assert_eq!(text(&cluster.get(0, &key).await.unwrap()), value);
         }
@@ -222,11 +202,11 @@ async fn new_incarnation_receives_writes_made_while_the_old_one_was_down() {
     let config = GroupConfig::default();
     let (cluster, key) = three_nodes(&config).await;
     pause_first(&cluster).await;
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     let (node, group) = start_second(&cluster, member_list(1), &config);
     assert_eq!(node.view().owned_slot_count(), 0);
     node.change_view(member_list(SECOND_INCARNATION)).unwrap();
-    change_views(&cluster, &[1, 2], &member_list(SECOND_INCARNATION));
+    cluster.change_views(&[1, 2], &member_list(SECOND_INCARNATION));
     assert_eq!(text(&group.get(&*key, TIMEOUT).await.unwrap()), "new");
 }
 
@@ -237,22 +217,22 @@ async fn node_that_regains_its_name_sees_writes_of_the_other_incarnation() {
         let (mut cluster, key) = three_nodes(&config).await;
         let mut others = (0..).map(|number| format!("other{number}")).filter(|key| cluster.owner(key) == 0);
         let (deleted, long) = (others.next().unwrap(), others.next().unwrap());
-        put(&cluster, 1, &key, "old").await;
-        put(&cluster, 1, &deleted, "old").await;
+        cluster.put(1, &key, "old").await.unwrap();
+        cluster.put(1, &deleted, "old").await.unwrap();
         pause_first(&cluster).await;
         let (node, second) = start_second(&cluster, member_list(SECOND_INCARNATION), &config);
-        change_views(&cluster, &[1, 2], &member_list(SECOND_INCARNATION));
+        cluster.change_views(&[1, 2], &member_list(SECOND_INCARNATION));
         sleep(SETTLE_TIME).await;
         // A value too large to be pushed in the handoff is fetched on demand.
         let long_value = "x".repeat(PUSH_VALUE_LEN_MAX + 1);
-        put(&cluster, 1, &key, "new").await;
-        put(&cluster, 1, &long, &long_value).await;
+        cluster.put(1, &key, "new").await.unwrap();
+        cluster.put(1, &long, &long_value).await.unwrap();
         cluster.groups[1].delete(&*deleted, Condition::Always, TIMEOUT).await.unwrap();
         restore_first(&mut cluster, &node, saw_replacement).await;
         assert_all_nodes_read(&cluster, &second, &key, "new").await;
         assert_all_nodes_read(&cluster, &second, &long, &long_value).await;
         assert_eq!(cluster.get(0, &deleted).await.unwrap().value, None);
-        put(&cluster, 2, &key, "newer").await;
+        cluster.put(2, &key, "newer").await.unwrap();
         assert_all_nodes_read(&cluster, &second, &key, "newer").await;
     }
 }
@@ -263,15 +243,15 @@ async fn a_node_that_regains_its_name_drops_values_that_changed_at_the_origin() 
         let (config, table) = (GroupConfig::default(), FakeTable::new());
         let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 4, &config, &table);
         let (mut cluster, key) = prepare_cluster(start_with_joiner(cluster).await).await;
-        put(&cluster, 1, &key, "old").await;
+        cluster.put(1, &key, "old").await.unwrap();
         pause_first(&cluster).await;
         let (node, second) = start_second_with(&cluster, member_list(SECOND_INCARNATION), |node| {
             let table = Arc::new(table.clone());
             node.open_group_through("g", config.clone(), table.clone(), table)
         });
-        change_views(&cluster, &[1, 2], &member_list(SECOND_INCARNATION));
+        cluster.change_views(&[1, 2], &member_list(SECOND_INCARNATION));
         sleep(SETTLE_TIME).await;
-        put(&cluster, 1, &key, "new").await;
+        cluster.put(1, &key, "new").await.unwrap();
         restore_first(&mut cluster, &node, saw_replacement).await;
         assert_all_nodes_read(&cluster, &second, &key, "new").await;
     }
@@ -283,12 +263,12 @@ async fn node_that_regains_its_name_does_not_wait_for_a_dead_incarnation() {
     let (mut cluster, key) = three_nodes(&config).await;
     pause_first(&cluster).await;
     let (node, _) = start_second(&cluster, member_list(SECOND_INCARNATION), &config);
-    change_views(&cluster, &[1, 2], &member_list(SECOND_INCARNATION));
+    cluster.change_views(&[1, 2], &member_list(SECOND_INCARNATION));
     sleep(SETTLE_TIME).await;
     cluster.network.remove("elsewhere");
     restore_first(&mut cluster, &node, true).await;
     assert!(cluster.nodes[0].is_settled());
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "new");
     // It announces the takeover from its own name only once.
     sleep(SETTLE_TIME).await;

@@ -1,12 +1,12 @@
 //! Tests of cluster formation and merging. A node must reconcile with every peer that may have served its slots before
 //! it serves them (W5).
 
-use larder_core::{MemberState, Value, claim::SlotCall, peer::Condition};
+use larder_core::{MemberState, claim::SlotCall};
 use tokio::time::sleep;
 
 use crate::{
     message_filter::MessageFilter,
-    moving::handoff::{members_with_states, start_with_joiner, wait_until_settled},
+    moving::handoff::{start_with_joiner, wait_until_settled},
     writing::writes_across_views::write_through_with_new_joiner,
     *,
 };
@@ -28,19 +28,12 @@ fn view(serving: impl Fn(usize) -> bool) -> Members {
 fn joining_cluster(open: impl Fn(&Node) -> Result<Group, Error>) -> Cluster {
     let network = FakeNetwork::with_claims().with_latency(LATENCY);
     let mut cluster = Cluster::with_views(&network, &names(NODE_COUNT), FakeOrigin::new(1), |_| view(|_| false), open);
-    for node in &cluster.nodes {
-        cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
-    }
+    cluster.start_claims();
     cluster
 }
 
 fn keys(count: usize) -> impl Iterator<Item = String> {
     (0..count).map(|number| format!("k{number}"))
-}
-
-async fn put(cluster: &Cluster, index: usize, key: &str, value: &str) {
-    let value = Value::from(value.to_owned());
-    cluster.groups[index].put(key, value, None, Condition::Always, TIMEOUT).await.unwrap();
 }
 
 async fn assert_value_everywhere(cluster: &Cluster, key: &str, value: &str, when: &str) {
@@ -64,7 +57,7 @@ async fn nodes_starting_together_agree_on_one_owner_until_views_converge() {
             cluster.nodes[index].change_view(view(|other| other == index)).unwrap();
         }
         for (number, key) in keys(30).enumerate() {
-            put(&cluster, number % NODE_COUNT, &key, "early").await;
+            cluster.put(number % NODE_COUNT, &key, "early").await.unwrap();
             assert_value_everywhere(&cluster, &key, "early", "while each node sees the others as joining").await;
         }
         for index in 0..NODE_COUNT {
@@ -73,7 +66,7 @@ async fn nodes_starting_together_agree_on_one_owner_until_views_converge() {
         for (number, key) in keys(30).enumerate() {
             let value = if number % 3 == 0 { "early" } else { "late" };
             if value == "late" {
-                put(&cluster, number % NODE_COUNT, &key, value).await;
+                cluster.put(number % NODE_COUNT, &key, value).await.unwrap();
             }
             assert_value_everywhere(&cluster, &key, value, "once they agree").await;
             sleep(Duration::from_millis(20)).await;
@@ -92,10 +85,10 @@ async fn writes_during_a_partition_are_visible_as_soon_as_it_heals() {
     let cluster =
         joining_cluster(|node| node.open_group_through("g", GroupConfig::default(), table.clone(), table.clone()));
     sleep(Duration::from_secs(1)).await;
-    cluster.nodes.iter().for_each(|node| node.change_view(view(|_| true)).unwrap());
+    cluster.change_all_views(&view(|_| true));
     wait_until_settled(&cluster).await;
     for key in keys(60) {
-        put(&cluster, 0, &key, "old").await;
+        cluster.put(0, &key, "old").await.unwrap();
         assert_value_everywhere(&cluster, &key, "old", "at first").await;
     }
     for (index, node) in cluster.nodes.iter().enumerate() {
@@ -109,14 +102,14 @@ async fn writes_during_a_partition_are_visible_as_soon_as_it_heals() {
         }
     }
     for (number, key) in keys(60).enumerate() {
-        put(&cluster, number % NODE_COUNT, &key, "new").await;
+        cluster.put(number % NODE_COUNT, &key, "new").await.unwrap();
     }
-    cluster.nodes.iter().for_each(|node| node.change_view(view(|_| true)).unwrap());
+    cluster.change_all_views(&view(|_| true));
     for key in keys(60) {
         assert_value_everywhere(&cluster, &key, "new", "after the merge").await;
     }
     for (number, key) in keys(60).enumerate() {
-        put(&cluster, (number + 1) % NODE_COUNT, &key, "newer").await;
+        cluster.put((number + 1) % NODE_COUNT, &key, "newer").await.unwrap();
     }
     sleep(Duration::from_secs(1)).await;
     for key in keys(60) {
@@ -130,13 +123,13 @@ async fn known_joiner_does_not_delay_requests() {
     let cluster = joining_cluster(|node| node.open_group("g", GroupConfig::default(), None));
     sleep(Duration::from_secs(1)).await;
     let two = view(|index| index < 2);
-    cluster.nodes.iter().for_each(|node| node.change_view(two.clone()).unwrap());
+    cluster.change_all_views(&two);
     wait_until_settled(&cluster).await;
     let owned: Vec<String> = keys(30).filter(|key| cluster.owner(key) == 0).collect();
     for key in &owned {
-        put(&cluster, 0, key, "v").await;
+        cluster.put(0, key, "v").await.unwrap();
     }
-    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
+    cluster.set_states(&[]);
     let kept: Vec<&String> = owned.iter().filter(|key| cluster.owner(key) == 0).collect();
     assert!(!kept.is_empty() && kept.iter().all(|key| cluster.groups[0].get_now(key.as_bytes()).is_some()));
 }
@@ -156,16 +149,16 @@ async fn new_node_defers_to_old_owners_until_their_lists_include_it() {
         let list = |index: usize| members(if index == 2 { &all } else { &all[..2] });
         let mut cluster = Cluster::with_views(&network, &all, FakeOrigin::new(1), list, open);
         for index in [0, 1] {
-            cluster.claim_tasks.push(tokio::spawn(cluster.nodes[index].clone().claim_slots()).abort_handle());
+            cluster.claim_tasks.push(cluster.spawn_claims(index));
         }
         sleep(Duration::from_secs(2)).await;
         for (number, key) in keys(60).enumerate() {
-            put(&cluster, number % 2, &key, "old").await;
+            cluster.put(number % 2, &key, "old").await.unwrap();
         }
-        cluster.claim_tasks.push(tokio::spawn(cluster.nodes[2].clone().claim_slots()).abort_handle());
+        cluster.claim_tasks.push(cluster.spawn_claims(2));
         sleep(Duration::from_secs(2)).await;
         for key in keys(60) {
-            put(&cluster, 2, &key, "new").await;
+            cluster.put(2, &key, "new").await.unwrap();
             assert_value_everywhere(&cluster, &key, "new", "while only the new node has the new list").await;
         }
         for index in order {
@@ -173,7 +166,7 @@ async fn new_node_defers_to_old_owners_until_their_lists_include_it() {
             sleep(Duration::from_secs(2)).await;
             for key in keys(60) {
                 // The owner in this node's list may be forwarding the key to a node that still has the old list.
-                put(&cluster, index, &key, "newest").await;
+                cluster.put(index, &key, "newest").await.unwrap();
             }
         }
         for key in keys(60) {
@@ -193,10 +186,10 @@ async fn values_survive_if_their_new_owner_dies_before_the_handoff() {
         let cluster = joining_cluster(|node| node.open_group("g", GroupConfig::default(), None));
         sleep(Duration::from_secs(1)).await;
         let two = view(|index| index < 2);
-        cluster.nodes.iter().for_each(|node| node.change_view(two.clone()).unwrap());
+        cluster.change_all_views(&two);
         wait_until_settled(&cluster).await;
         for (number, key) in keys(60).enumerate() {
-            put(&cluster, number % 2, &key, "v").await;
+            cluster.put(number % 2, &key, "v").await.unwrap();
         }
         cluster.kill(2);
         cluster.claim_tasks[2].abort();
@@ -223,19 +216,19 @@ async fn slot_in_transit_on_the_other_side_is_reclaimed_when_a_partition_heals()
     wait_until_settled(&cluster).await;
     let all = Cluster::without_origin(NODE_COUNT);
     let key = keys(1_000).find(|key| all.owner(key) == 0 && all.stand_in(key) == 2).unwrap();
-    put(&cluster, 0, &key, "old").await;
+    cluster.put(0, &key, "old").await.unwrap();
     let without_first = |members: Members| Members::new(members.iter().skip(1).cloned()).unwrap();
     cluster.kill(0);
     change(0, members(&names(1)));
     [1, 2].into_iter().for_each(|index| change(index, without_first(view(|other| other < 2))));
     sleep(Duration::from_secs(5)).await;
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     let claims = MessageFilter::install(&cluster, 1, |call| matches!(call, SlotCall::Claim(_)));
     [1, 2].into_iter().for_each(|index| change(index, without_first(view(|_| true))));
     sleep(10 * LATENCY).await;
     claims.deliver().await;
     claims.disable();
-    cluster.network.add("n0", cluster.nodes[0].service(Protocol::Grpc));
+    cluster.reconnect(0);
     [2, 1, 0].into_iter().for_each(|index| change(index, view(|_| true)));
     sleep(Duration::from_secs(10)).await;
     assert_value_everywhere(&cluster, &key, "new", "after the merge").await;
@@ -247,24 +240,25 @@ async fn slot_in_transit_on_the_other_side_is_reclaimed_when_a_partition_heals()
 async fn removed_owner_does_not_take_back_a_value_that_is_older_than_its_write() {
     for sees_removal in [true, false] {
         let table = FakeTable::new();
-        let cluster = Cluster::write_through(&FakeNetwork::with_claims(), NODE_COUNT, &GroupConfig::default(), &table);
-        cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+        let mut cluster =
+            Cluster::write_through(&FakeNetwork::with_claims(), NODE_COUNT, &GroupConfig::default(), &table);
+        cluster.start_claims();
         wait_until_settled(&cluster).await;
         let key = keys(60).find(|key| cluster.owner(key) == 0).unwrap();
-        put(&cluster, 0, &key, "old").await;
+        cluster.put(0, &key, "old").await.unwrap();
         let calls = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
         let others = members(&names(NODE_COUNT)[1..]);
         cluster.nodes[1..].iter().for_each(|node| node.change_view(others.clone()).unwrap());
         sleep(Duration::from_secs(5)).await;
         assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "old");
-        put(&cluster, 0, &key, "new").await;
+        cluster.put(0, &key, "new").await.unwrap();
         if sees_removal {
             cluster.nodes[0].change_view(others).unwrap();
         } else {
             calls.deliver().await;
         }
         calls.disable();
-        cluster.nodes.iter().for_each(|node| node.change_view(view(|_| true)).unwrap());
+        cluster.change_all_views(&view(|_| true));
         sleep(Duration::from_secs(5)).await;
         assert_value_everywhere(&cluster, &key, "new", &format!("sees its removal: {sees_removal}")).await;
     }
@@ -277,17 +271,17 @@ async fn removed_owner_passes_its_distrust_on_with_a_redirect() {
     let cluster = start_with_joiner(write_through_with_new_joiner(&GroupConfig::default(), &table)).await;
     let (before, joined) = (view(|index| index < 2), Cluster::without_origin(NODE_COUNT));
     let key = keys(60).find(|key| cluster.owner(key) == 0 && joined.owner(key) == 2).unwrap();
-    put(&cluster, 0, &key, "old").await;
+    cluster.put(0, &key, "old").await.unwrap();
     let claims = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
     let others = Members::new(before.iter().skip(1).cloned()).unwrap();
     cluster.nodes[1].change_view(others.clone()).unwrap();
     sleep(Duration::from_secs(5)).await;
     assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "old");
-    put(&cluster, 0, &key, "new").await;
+    cluster.put(0, &key, "new").await.unwrap();
     [others, before].into_iter().for_each(|view| cluster.nodes[0].change_view(view).unwrap());
     claims.disable();
     run_ready_tasks().await;
-    cluster.nodes.iter().for_each(|node| node.change_view(view(|_| true)).unwrap());
+    cluster.change_all_views(&view(|_| true));
     sleep(Duration::from_secs(5)).await;
     assert_value_everywhere(&cluster, &key, "new", "after the join").await;
 }
@@ -297,16 +291,16 @@ async fn successor_whose_view_flaps_during_a_partition_reports_the_slots_that_it
     // In the second case, node 0 still gets replies, and so has no reason to ask.
     for unreachable in [&[0, 1][..], &[0]] {
         let table = FakeTable::new();
-        let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 2, &GroupConfig::default(), &table);
-        cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+        let mut cluster = Cluster::write_through(&FakeNetwork::with_claims(), 2, &GroupConfig::default(), &table);
+        cluster.start_claims();
         wait_until_settled(&cluster).await;
         let key = keys(60).find(|key| cluster.owner(key) == 0).unwrap();
-        put(&cluster, 0, &key, "old").await;
+        cluster.put(0, &key, "old").await.unwrap();
         unreachable.iter().for_each(|index| cluster.kill(*index));
         let (both, alone) = (members(&names(2)), members(&names(2)[1..]));
         cluster.nodes[1].change_view(alone.clone()).unwrap();
         sleep(Duration::from_secs(5)).await;
-        put(&cluster, 1, &key, "new").await;
+        cluster.put(1, &key, "new").await.unwrap();
         for view in [both.clone(), alone, both] {
             cluster.nodes[1].change_view(view).unwrap();
             sleep(Duration::from_millis(100)).await;

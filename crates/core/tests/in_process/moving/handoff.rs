@@ -72,8 +72,7 @@ async fn get_all(cluster: &Cluster, indexes: &[usize]) {
 async fn end_of_the_handoff_window_spares_what_the_previous_owner_loaded_as_a_stand_in() {
     let config = GroupConfig { hot_lease: Duration::from_secs(60), ..GroupConfig::default() };
     let cluster = cluster_with_joiner(2, true, &config).await;
-    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
-    wait_until_settled(&cluster).await;
+    cluster.settle_with_states(&[]).await;
     cluster.kill(2);
     get_all(&cluster, &[0, 1]).await;
     assert_eq!(cluster.origin.requests(), KEYS);
@@ -90,9 +89,7 @@ async fn joiner_takes_over_entries_without_origin_loads() {
     // The joiner's view changes first. The other nodes learn of it from its claims.
     cluster.nodes[3].change_view(members_with_states(&cluster, &[])).unwrap();
     get_all(&cluster, &[0, 1, 2, 3]).await;
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[])).unwrap();
-    }
+    cluster.set_states(&[]);
     get_all(&cluster, &[0, 1, 2, 3]).await;
     assert_eq!(cluster.origin.requests(), KEYS, "nothing is loaded again");
     let moved = keys().iter().filter(|key| cluster.owner(key) == 3).count();
@@ -117,8 +114,7 @@ async fn handed_off_entries_are_freed_after_the_handoff_window() {
                     cluster.groups[0].put(&key, value, None, Condition::Always, TIMEOUT).await.unwrap();
                 }
             }
-            cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
-            wait_until_settled(&cluster).await;
+            cluster.settle_with_states(&[]).await;
             assert!(
                 (0..3).map(|index| stats_at(index).items()).sum::<u64>() >= KEYS as u64,
                 "entries are retained during the handoff window"
@@ -129,11 +125,7 @@ async fn handed_off_entries_are_freed_after_the_handoff_window() {
                 assert_eq!(stats_at(index).items(), own as u64, "at {index} in round {round}, {has_origin}");
             }
             assert!(stats_at(3).bytes() > 0);
-            cluster
-                .nodes
-                .iter()
-                .for_each(|node| node.change_view(members_with_states(&cluster, &last_joining)).unwrap());
-            wait_until_settled(&cluster).await;
+            cluster.settle_with_states(&last_joining).await;
         }
     }
 }
@@ -143,10 +135,7 @@ async fn moved_slots_start_empty_if_handoff_is_disabled() {
     let cluster = cluster_with_joiner(3, true, &GroupConfig::default()).await;
     cluster.nodes.iter().for_each(|node| node.limit_handoffs(0));
     get_all(&cluster, &[0, 1, 2]).await;
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[])).unwrap();
-    }
-    wait_until_settled(&cluster).await;
+    cluster.settle_with_states(&[]).await;
     get_all(&cluster, &[0, 1, 2, 3]).await;
     let moved = keys().iter().filter(|key| cluster.owner(key) == 3).count();
     assert_eq!(cluster.origin.requests(), KEYS + moved, "only the moved keys are reloaded");
@@ -171,9 +160,7 @@ async fn draining_node_hands_off_all_its_entries() {
     let cluster = cluster_with_joiner(3, true, &GroupConfig::default()).await;
     get_all(&cluster, &[0]).await;
     let without = [(0, MemberState::Draining), (3, MemberState::Joining)];
-    for index in [1, 2, 3] {
-        cluster.nodes[index].change_view(members_with_states(&cluster, &without)).unwrap();
-    }
+    cluster.change_views(&[1, 2, 3], &members_with_states(&cluster, &without));
     get_all(&cluster, &[0, 1, 2]).await;
     timeout(TIMEOUT, cluster.nodes[0].handed_over()).await.unwrap();
     cluster.nodes[0].change_view(members_with_states(&cluster, &without)).unwrap();
@@ -195,9 +182,7 @@ async fn killed_nodes_keys_are_reloaded_once_and_writable_after_a_lease() {
     cluster.kill(0);
     let start = Instant::now();
     let rest = [1, 2].map(|index| cluster.nodes[index].name().to_string());
-    for index in [1, 2] {
-        cluster.nodes[index].change_view(members(&rest)).unwrap();
-    }
+    cluster.change_views(&[1, 2], &members(&rest));
     get_all(&cluster, &[1, 2]).await;
     cluster.groups[1].delete(&key, Condition::Always, TIMEOUT).await.unwrap();
     let waited = start.elapsed();
@@ -215,9 +200,7 @@ async fn values_without_an_origin_move_as_well() {
         let value = Value::from(format!("{key}=0"));
         cluster.groups[0].put(&key, value, None, Condition::Always, TIMEOUT).await.unwrap();
     }
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[])).unwrap();
-    }
+    cluster.set_states(&[]);
     get_all(&cluster, &[0, 1, 2, 3]).await;
     // Conditional writes see the entries that were handed off.
     let moved = keys().into_iter().find(|key| cluster.owner(key) == 3).unwrap();
@@ -233,9 +216,7 @@ async fn handoff_does_not_undo_a_delete_at_the_new_owner() {
     for key in keys() {
         group.put(&key, Value::from("old"), None, Condition::Always, TIMEOUT).await.unwrap();
     }
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[])).unwrap();
-    }
+    cluster.set_states(&[]);
     let mut moved = 0;
     for key in keys() {
         group.delete(&key, Condition::Always, TIMEOUT).await.unwrap();
@@ -270,10 +251,10 @@ async fn load_interrupted_by_a_claim_is_returned_but_not_cached() {
 pub(crate) async fn steal_key(cluster: &Cluster) -> String {
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
     let key = keys().into_iter().find(|key| cluster.owner(key) == 0 && cluster.stand_in(key) == 2).unwrap();
-    cluster.groups[0].put(&key, Value::from("old"), None, Condition::Always, TIMEOUT).await.unwrap();
+    cluster.put(0, &key, "old").await.unwrap();
     cluster.nodes[2].change_view(members(&names[1..3])).unwrap();
     sleep(Duration::from_secs(1)).await;
-    cluster.groups[2].put(&key, Value::from("new"), None, Condition::Always, TIMEOUT).await.unwrap();
+    cluster.put(2, &key, "new").await.unwrap();
     key
 }
 
@@ -316,8 +297,7 @@ async fn slot_reclaimed_from_a_dead_node_does_not_serve_old_entries() {
 async fn writes_during_a_partition_are_recovered_from_a_slow_peer() {
     let cluster = cluster_with_joiner(2, false, &GroupConfig::default()).await;
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
-    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
-    wait_until_settled(&cluster).await;
+    cluster.settle_with_states(&[]).await;
     let key = keys().into_iter().find(|key| cluster.owner(key) == 1).unwrap();
     let alone = cluster.nodes[0].name();
     cluster.network.hold(alone);
@@ -326,15 +306,13 @@ async fn writes_during_a_partition_are_recovered_from_a_slow_peer() {
         node.change_view(members(&names[1..])).unwrap();
     }
     sleep(Duration::from_millis(3_500)).await;
-    cluster.groups[0].put(&key, Value::from("new"), None, Condition::Always, TIMEOUT).await.unwrap();
+    cluster.put(0, &key, "new").await.unwrap();
 
-    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
+    cluster.set_states(&[]);
     sleep(Duration::from_secs(1)).await;
     cluster.network.release(alone);
     sleep(Duration::from_millis(500)).await;
-    for index in 0..3 {
-        assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "new", "at {index}");
-    }
+    cluster.assert_first_three_read(&key, "new").await;
 }
 
 /// Two nodes start together, each seeing the other as joining. Both serve all slots and must reconcile later (W5).
@@ -352,16 +330,14 @@ async fn writes_on_two_nodes_that_started_together_are_merged() {
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
     let network = FakeNetwork::with_claims();
     let mut cluster = Cluster::with_views(&network, &names, FakeOrigin::new(1), |index| view(Some(1 - index)), open);
-    for node in &cluster.nodes {
-        cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
-    }
+    cluster.start_claims();
     wait_until_settled(&cluster).await;
     let keys: Vec<String> = keys().into_iter().take(20).collect();
     for (number, key) in keys.iter().enumerate() {
         let group = &cluster.groups[number % 2];
         group.put(key, Value::from(key.clone()), None, Condition::Always, TIMEOUT).await.unwrap();
     }
-    cluster.nodes.iter().for_each(|node| node.change_view(view(None)).unwrap());
+    cluster.change_all_views(&view(None));
     sleep(Duration::from_millis(500)).await;
     for (index, key) in (0..2).flat_map(|index| keys.iter().map(move |key| (index, key))) {
         assert_eq!(text(&cluster.get(index, key).await.unwrap()), key, "at {index}");
@@ -373,20 +349,15 @@ async fn writes_on_two_nodes_that_started_together_are_merged() {
 async fn earlier_write_does_not_hide_newer_values_of_a_returning_slot() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let join_all_nodes = || {
-        for node in &cluster.nodes {
-            node.change_view(members_with_states(&cluster, &[])).unwrap();
-        }
+        cluster.set_states(&[]);
     };
     join_all_nodes();
     wait_until_settled(&cluster).await;
     let key = keys().into_iter().find(|key| cluster.owner(key) == 3).unwrap();
     // Write during the handoff window.
-    cluster.groups[0].put(&key, Value::from("old"), None, Condition::Always, TIMEOUT).await.unwrap();
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[(3, MemberState::Draining)])).unwrap();
-    }
-    wait_until_settled(&cluster).await;
-    cluster.groups[0].put(&key, Value::from("new"), None, Condition::Always, TIMEOUT).await.unwrap();
+    cluster.put(0, &key, "old").await.unwrap();
+    cluster.settle_with_states(&[(3, MemberState::Draining)]).await;
+    cluster.put(0, &key, "new").await.unwrap();
     join_all_nodes();
     for index in 0..4 {
         assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "new", "at {index}");
@@ -410,14 +381,14 @@ async fn drain_hands_off_large_values_even_if_peers_lack_another_group() {
         let _put = extra_group.put(number.to_string(), Value::from("v"), None, Condition::Always, TIMEOUT).await;
     }
     let remaining = members_with_states(&cluster, &[(0, MemberState::Draining), (3, MemberState::Joining)]);
-    cluster.nodes.iter().for_each(|node| node.change_view(remaining.clone()).unwrap());
+    cluster.change_all_views(&remaining);
     // The drain times out waiting for peers to open the extra group. Like the daemon, leave anyway.
     assert!(timeout(TIMEOUT, cluster.nodes[0].handed_over()).await.is_err());
     cluster.kill(0);
     let remaining = members(&names(3)[1..]);
     cluster.nodes.remove(0);
     cluster.groups.remove(0);
-    cluster.nodes.iter().for_each(|node| node.change_view(remaining.clone()).unwrap());
+    cluster.change_all_views(&remaining);
     for (number, key) in keys.iter().enumerate() {
         let len = if number % 8 == 0 { large.len() } else { 1 };
         for index in 0..2 {
@@ -451,7 +422,7 @@ async fn entries_follow_a_slot_that_moves_again_during_handoff() {
         }
         for states in [members_with_states(&cluster, &[(2, MemberState::Joining)]), members_with_states(&cluster, &[])]
         {
-            cluster.nodes.iter().for_each(|node| node.change_view(states.clone()).unwrap());
+            cluster.change_all_views(&states);
             wait_until_settled(&cluster).await;
         }
         assert_eq!(cluster.groups[1].store_stats().main.items, 0, "the slots moved before any entry arrived");
@@ -497,7 +468,7 @@ async fn handoff_to_a_joiner_survives_an_out_of_order_view_change() {
     // Change the view before any entry is handed off.
     cluster.nodes[0].change_view(joining(&[1])).unwrap();
     sleep(Duration::from_millis(50)).await;
-    cluster.nodes.iter().for_each(|node| node.change_view(joining(&[])).unwrap());
+    cluster.change_all_views(&joining(&[]));
     wait_until_settled(&cluster).await;
     sleep(Duration::from_secs(60)).await;
     for key in keys() {
@@ -514,8 +485,7 @@ async fn values_put_after_an_invalidation_survive_a_handoff() {
     for key in keys() {
         cluster.groups[0].put(key.clone(), Value::from(key), None, Condition::Always, TIMEOUT).await.unwrap();
     }
-    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
-    wait_until_settled(&cluster).await;
+    cluster.settle_with_states(&[]).await;
     sleep(Duration::from_secs(60)).await;
     for key in keys() {
         assert_eq!(text(&cluster.get(0, &key).await.unwrap()), key);
@@ -532,7 +502,7 @@ async fn large_values_survive_unrelated_invalidations_during_handoff() {
     for key in keys() {
         cluster.groups[0].put(key.clone(), value(&key), None, Condition::Always, TIMEOUT).await.unwrap();
     }
-    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
+    cluster.set_states(&[]);
     let group = cluster.groups[1].clone();
     let invalidator = tokio::spawn(async move {
         loop {
@@ -560,7 +530,7 @@ async fn drain_loses_nothing_if_the_next_owner_is_dead() {
     let draining = members_with_states(&cluster, &[(0, MemberState::Draining), (3, MemberState::Joining)]);
     let without_the_dead = Members::new(draining.iter().filter(|member| &*member.name != "n1").cloned()).unwrap();
     for view in [draining, without_the_dead] {
-        [0, 2, 3].iter().for_each(|index| cluster.nodes[*index].change_view(view.clone()).unwrap());
+        cluster.change_views(&[0, 2, 3], &view);
         sleep(Duration::from_secs(1)).await;
     }
     timeout(TIMEOUT, cluster.nodes[0].handed_over()).await.unwrap();
@@ -580,13 +550,9 @@ async fn slots_returned_during_handoff_lose_no_entries_and_accept_writes() {
         put(&key).await.unwrap();
     }
     let joiner = MessageFilter::install(&cluster, 1, |call| matches!(call, SlotCall::Push { .. }));
-    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
-    wait_until_settled(&cluster).await;
+    cluster.settle_with_states(&[]).await;
     let moved = keys().into_iter().find(|key| cluster.owner(key) == 1).unwrap();
-    cluster
-        .nodes
-        .iter()
-        .for_each(|node| node.change_view(members_with_states(&cluster, &[(1, MemberState::Draining)])).unwrap());
+    cluster.set_states(&[(1, MemberState::Draining)]);
     let arrive = async {
         sleep(Duration::from_secs(1)).await;
         joiner.disable();
@@ -611,8 +577,7 @@ async fn read_after_partition_and_crash(stand_in: usize, rejoins: bool) -> Strin
     };
     let side = |index| members(if index == 0 { &names[..1] } else { &names[1..] });
     let mut cluster = Cluster::with_views(&FakeNetwork::with_claims(), &names, FakeOrigin::new(1), side, open);
-    cluster.claim_tasks =
-        cluster.nodes.iter().map(|node| tokio::spawn(node.clone().claim_slots()).abort_handle()).collect();
+    cluster.start_claims();
     let whole = Cluster::without_origin(3);
     let key = keys().into_iter().find(|key| (whole.owner(key), whole.stand_in(key)) == (1, stand_in)).unwrap();
     for (index, value) in [(0, "old"), (1, "new")] {
@@ -625,7 +590,7 @@ async fn read_after_partition_and_crash(stand_in: usize, rejoins: bool) -> Strin
         healed = members_with_states(&cluster, &[(1, MemberState::Joining)]);
         cluster.restart(1, healed.clone());
     }
-    [0, 2].iter().for_each(|index| cluster.nodes[*index].change_view(healed.clone()).unwrap());
+    cluster.change_views(&[0, 2], &healed);
     sleep(TIMEOUT).await;
     text(&cluster.get(stand_in, &key).await.unwrap()).to_owned()
 }
@@ -645,26 +610,23 @@ async fn claimer_unknown_to_the_owner_backs_off_and_loses_no_write() {
     let names = names(3);
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
     let list = |index| members(if index == 0 { &names[..1] } else { &names });
-    let cluster = Cluster::with_views(&FakeNetwork::with_claims(), &names, FakeOrigin::new(1), list, open);
-    let put = async |index: usize, key: &str, value: &'static str| {
-        cluster.groups[index].put(key, Value::from(value), None, Condition::Always, TIMEOUT).await.map(|_| value)
-    };
+    let mut cluster = Cluster::with_views(&FakeNetwork::with_claims(), &names, FakeOrigin::new(1), list, open);
     let keys = &keys()[..30];
     for key in keys {
-        put(0, key, "old").await.unwrap();
+        cluster.put(0, key, "old").await.unwrap();
     }
     cluster.nodes[0].change_view(members(&names[..2])).unwrap();
-    cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+    cluster.start_claims();
     let holder = MessageFilter::install(&cluster, 0, |_| false);
     holder.disable();
     sleep(TIMEOUT).await;
     assert!(holder.call_count() < 150, "{} calls: the claimer does not back off", holder.call_count());
-    let written = futures_util::future::join_all(keys.iter().map(|key| put(2, key, "new"))).await;
+    let written = futures_util::future::join_all(keys.iter().map(|key| cluster.put(2, key, "new"))).await;
     assert!(written.iter().flatten().count() > keys.len() / 2, "only the keys in dispute are refused");
     cluster.nodes[0].change_view(members(&names)).unwrap();
     sleep(TIMEOUT).await;
     for (key, written) in keys.iter().zip(written) {
-        assert_eq!(text(&cluster.get(2, key).await.unwrap()), written.unwrap_or("old"), "{key}");
+        assert_eq!(text(&cluster.get(2, key).await.unwrap()), written.map_or("old", |_| "new"), "{key}");
     }
 }
 
@@ -680,7 +642,7 @@ async fn returning_node_does_not_cost_a_joiner_values_in_unrelated_slots() {
     for key in &keys {
         cluster.groups[2].put(key, Value::from(key.clone()), None, Condition::Always, TIMEOUT).await.unwrap();
     }
-    cluster.network.add("n0", cluster.nodes[0].service(Protocol::Grpc));
+    cluster.reconnect(0);
     for node in cluster.nodes.iter().rev() {
         node.change_view(members(&names)).unwrap();
         sleep(Duration::from_secs(1)).await;
@@ -723,9 +685,9 @@ async fn push_that_spans_the_end_of_the_window_does_not_undo_a_delete() {
             Cluster::with_clocks(&network, &names, FakeOrigin::new(1), |_| members(&names), open, |_| clock.clone());
         let key = keys().into_iter().find(|key| cluster.owner(key) == 1).unwrap();
         let cluster = start_with_joiner(cluster).await;
-        cluster.groups[0].put(&key, Value::from("old"), None, Condition::Always, TIMEOUT).await.unwrap();
+        cluster.put(0, &key, "old").await.unwrap();
         let pushes = MessageFilter::install(&cluster, 1, |call| matches!(call, SlotCall::Push { .. }));
-        cluster.nodes.iter().for_each(|node| node.change_view(members(&names)).unwrap());
+        cluster.change_all_views(&members(&names));
         sleep(Duration::from_millis(100)).await;
         let within_window = clock.now();
         // These tasks would close the window.
@@ -750,7 +712,7 @@ async fn large_values_survive_a_further_join_during_handoff() {
         for key in keys {
             cluster.groups[0].put(key, value.clone(), None, Condition::Always, TIMEOUT).await.unwrap();
         }
-        cluster.nodes.iter().for_each(|node| node.change_view(members(&names(2))).unwrap());
+        cluster.change_all_views(&members(&names(2)));
         sleep(Duration::from_millis(offset_ms)).await;
         cluster.nodes[1].change_view(members(&names(3))).unwrap();
         sleep(PAST_HANDOFF_WINDOW).await;
@@ -769,24 +731,25 @@ async fn claimer_that_finds_no_holder_waits_for_a_silent_member() {
         let key = keys().into_iter().find(|key| pair.owner(key) == 1 && all.owner(key) == 2).unwrap();
         let first_view = |_| members_with_states(&all, &[(1, MemberState::Joining), (2, MemberState::Joining)]);
         let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
-        let cluster = Cluster::with_views(&FakeNetwork::with_claims(), &names(3), FakeOrigin::new(1), first_view, open);
-        cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+        let mut cluster =
+            Cluster::with_views(&FakeNetwork::with_claims(), &names(3), FakeOrigin::new(1), first_view, open);
+        cluster.start_claims();
         wait_until_settled(&cluster).await;
-        cluster.groups[0].put(&key, Value::from("old"), None, Condition::Always, TIMEOUT).await.unwrap();
+        cluster.put(0, &key, "old").await.unwrap();
         cluster.nodes[2].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
         run_ready_tasks().await;
         cluster.kill(0);
-        cluster.nodes.iter().for_each(|node| node.change_view(members(&names(3))).unwrap());
+        cluster.change_all_views(&members(&names(3)));
         let insert = cluster.groups[2].put(&key, Value::from("new"), None, Condition::IfAbsent, TIMEOUT);
         let (inserted, ()) = tokio::join!(insert, async {
             sleep(Duration::from_millis(200)).await;
             if does_target_leave {
                 cluster.kill(1);
                 let rest = members(&["n0".into(), "n2".into()]);
-                [0, 2].iter().for_each(|index| cluster.nodes[*index].change_view(rest.clone()).unwrap());
+                cluster.change_views(&[0, 2], &rest);
             }
             sleep(Duration::from_secs(2)).await;
-            cluster.network.add("n0", cluster.nodes[0].service(Protocol::Grpc));
+            cluster.reconnect(0);
         });
         assert_eq!(inserted.unwrap_err().kind(), ErrorKind::VersionMismatch);
     }
@@ -798,7 +761,7 @@ async fn values_loaded_just_after_an_invalidation_survive_a_handoff() {
     cluster.groups[0].invalidate_all(TIMEOUT).await.unwrap();
     sleep(Duration::from_millis(100)).await;
     get_all(&cluster, &[0]).await;
-    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
+    cluster.set_states(&[]);
     sleep(PAST_HANDOFF_WINDOW).await;
     get_all(&cluster, &[0]).await;
     assert_eq!(cluster.origin.requests(), KEYS);

@@ -30,12 +30,8 @@ const RESUME_STEPS_MAX: usize = 6;
 async fn write_through_cluster(table: &FakeTable) -> (Cluster, String) {
     let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 4, &GroupConfig::default(), table);
     let cluster = start_with_joiner(cluster).await;
-    let key = key_of_paused_node(&cluster);
+    let key = cluster.key_owned_by(PAUSED_NODE);
     (cluster, key)
-}
-
-fn key_of_paused_node(cluster: &Cluster) -> String {
-    (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == PAUSED_NODE).unwrap()
 }
 
 /// Pauses the node and lets the other nodes take over its slots.
@@ -43,19 +39,15 @@ async fn pause_node(cluster: &Cluster) {
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
     cluster.network.hold(&names[PAUSED_NODE]);
     cluster.claim_tasks[PAUSED_NODE].abort();
-    for index in [1, 2] {
-        cluster.nodes[index].change_view(members(&names[1..3])).unwrap();
-    }
+    cluster.change_views(&[1, 2], &members(&names[1..3]));
     sleep(PAUSE).await;
 }
 
 /// Adds the paused node back to the other nodes' views and resumes it.
 fn resume_node(cluster: &mut Cluster) {
-    for index in [1, 2] {
-        cluster.nodes[index].change_view(members_with_states(cluster, &[(3, MemberState::Joining)])).unwrap();
-    }
+    cluster.change_views(&[1, 2], &members_with_states(cluster, &[(3, MemberState::Joining)]));
     cluster.network.release(cluster.nodes[PAUSED_NODE].name());
-    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+    cluster.resume_claims(PAUSED_NODE);
 }
 
 async fn put(cluster: &Cluster, index: usize, key: &str, value: &str) {
@@ -69,35 +61,29 @@ fn spawn_put(cluster: &Cluster, index: usize, key: &str, value: &str) -> JoinHan
     })
 }
 
-async fn assert_all_nodes_read(cluster: &Cluster, key: &str, value: &str) {
-    for index in 0..3 {
-        assert_eq!(text(&cluster.get(index, key).await.unwrap()), value, "at {index}");
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn resumed_node_returns_writes_made_during_its_pause() {
     let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
-    let key = key_of_paused_node(&cluster);
+    let key = cluster.key_owned_by(PAUSED_NODE);
     put(&cluster, 1, &key, "old").await;
     pause_node(&cluster).await;
     put(&cluster, 1, &key, "new").await;
     resume_node(&mut cluster);
-    assert_all_nodes_read(&cluster, &key, "new").await;
+    cluster.assert_first_three_read(&key, "new").await;
 }
 
 /// The node stays in its own member list, as it would with static membership.
 #[tokio::test(start_paused = true)]
 async fn resumed_node_that_was_removed_forwards_requests_to_the_members() {
     let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
-    let key = key_of_paused_node(&cluster);
+    let key = cluster.key_owned_by(PAUSED_NODE);
     put(&cluster, 1, &key, "old").await;
     // Node 3 would still consider the paused node a member.
     cluster.kill(3);
     pause_node(&cluster).await;
     put(&cluster, 1, &key, "new").await;
     cluster.network.release(cluster.nodes[PAUSED_NODE].name());
-    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+    cluster.resume_claims(PAUSED_NODE);
     for _ in 0..3 {
         let result = timeout(2 * PAUSE, cluster.get(PAUSED_NODE, &key)).await.expect("it does not wait for ever");
         assert_eq!(text(&result.unwrap()), "new");
@@ -126,19 +112,19 @@ async fn resumed_node_sees_writes_to_the_slots_of_a_departed_member() {
     let remaining = members(&names[..3]);
     cluster.nodes[1..3].iter().for_each(|node| node.change_view(remaining.clone()).unwrap());
     cluster.network.release(&names[PAUSED_NODE]);
-    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+    cluster.resume_claims(PAUSED_NODE);
     sleep(PAUSE).await;
     cluster.nodes[PAUSED_NODE].change_view(remaining).unwrap();
     assert!(keys.iter().any(|key| cluster.owner(key) == PAUSED_NODE), "some keys moved to the resumed node");
     for key in &keys {
-        assert_all_nodes_read(&cluster, key, "v").await;
+        cluster.assert_first_three_read(key, "v").await;
     }
 }
 
 /// Returns a cluster and a key that the paused node has cached as "old". All other nodes have just removed that node.
 async fn cluster_that_removes_the_paused_node() -> (Cluster, String) {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
-    let key = key_of_paused_node(&cluster);
+    let key = cluster.key_owned_by(PAUSED_NODE);
     put(&cluster, 1, &key, "old").await;
     cluster.network.hold(cluster.nodes[PAUSED_NODE].name());
     cluster.claim_tasks[PAUSED_NODE].abort();
@@ -163,7 +149,7 @@ async fn get_before_the_successors_reply(cluster: &Cluster, key: &str) -> String
 #[tokio::test(start_paused = true)]
 async fn readmitted_node_waits_for_the_reports_of_slow_successors() {
     let (mut cluster, key) = cluster_that_removes_the_paused_node().await;
-    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+    cluster.resume_claims(PAUSED_NODE);
     put(&cluster, 1, &key, "new").await;
     cluster.nodes[1..3].iter().for_each(|node| cluster.network.hold(node.name()));
     let all = cluster.nodes[PAUSED_NODE].view().members().clone();
@@ -176,7 +162,7 @@ async fn second_pause_during_the_membership_check_starts_it_again() {
     let (mut cluster, key) = cluster_that_removes_the_paused_node().await;
     put(&cluster, 1, &key, "new").await;
     cluster.nodes[1..].iter().for_each(|node| cluster.network.hold(node.name()));
-    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+    cluster.resume_claims(PAUSED_NODE);
     sleep(Duration::from_millis(100)).await;
     advance(PAUSE).await;
     assert_eq!(get_before_the_successors_reply(&cluster, &key).await, "new");
@@ -186,12 +172,12 @@ async fn second_pause_during_the_membership_check_starts_it_again() {
 #[tokio::test(start_paused = true)]
 async fn resumed_node_serves_even_if_one_peer_does_not_reply() {
     let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
-    let key = key_of_paused_node(&cluster);
+    let key = cluster.key_owned_by(PAUSED_NODE);
     put(&cluster, 1, &key, "v").await;
     cluster.claim_tasks[PAUSED_NODE].abort();
     sleep(PAUSE).await;
     cluster.network.hold(cluster.nodes[2].name());
-    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+    cluster.resume_claims(PAUSED_NODE);
     assert_eq!(text(&cluster.get(PAUSED_NODE, &key).await.unwrap()), "v");
 }
 
@@ -199,7 +185,7 @@ async fn resumed_node_serves_even_if_one_peer_does_not_reply() {
 #[tokio::test(start_paused = true)]
 async fn resumed_node_reclaims_its_slots_even_if_the_first_get_is_cancelled() {
     let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
-    let key = key_of_paused_node(&cluster);
+    let key = cluster.key_owned_by(PAUSED_NODE);
     for steps in 0..RESUME_STEPS_MAX {
         pause_node(&cluster).await;
         let value = steps.to_string();
@@ -212,9 +198,8 @@ async fn resumed_node_reclaims_its_slots_even_if_the_first_get_is_cancelled() {
         }
         first.abort();
         run_ready_tasks().await;
-        cluster.claim_tasks[PAUSED_NODE] =
-            tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
-        assert_all_nodes_read(&cluster, &key, &value).await;
+        cluster.resume_claims(PAUSED_NODE);
+        cluster.assert_first_three_read(&key, &value).await;
     }
 }
 
@@ -234,7 +219,7 @@ async fn write_spanning_a_pause_is_not_hidden_by_values_cached_meanwhile() {
     resume_node(&mut cluster);
     table.allow_writes(1);
     write.await.unwrap();
-    assert_all_nodes_read(&cluster, &key, "new").await;
+    cluster.assert_first_three_read(&key, "new").await;
 }
 
 /// Other nodes may have written the key during the pause, and the condition must see their write.
@@ -255,7 +240,7 @@ async fn write_condition_is_re_evaluated_after_a_pause() {
     table.allow_loads(1_000);
     resume_node(&mut cluster);
     assert_eq!(early.await.unwrap().unwrap_err().kind(), larder_core::ErrorKind::VersionMismatch);
-    assert_all_nodes_read(&cluster, &key, "late").await;
+    cluster.assert_first_three_read(&key, "late").await;
 }
 
 /// A get that arrives before the node has noticed the pause must not receive a value read before the pause.
@@ -269,9 +254,7 @@ async fn get_joining_a_load_that_spans_a_pause_sees_newer_writes() {
     table.wait_for_loads(1).await;
     pause_node(&cluster).await;
     put(&cluster, 1, &key, "new").await;
-    for index in [1, 2] {
-        cluster.nodes[index].change_view(members_with_states(&cluster, &[(3, MemberState::Joining)])).unwrap();
-    }
+    cluster.change_views(&[1, 2], &members_with_states(&cluster, &[(3, MemberState::Joining)]));
     let late = cluster.spawn_get(PAUSED_NODE, &key);
     run_ready_tasks().await;
     resume_node(&mut cluster);
@@ -279,7 +262,7 @@ async fn get_joining_a_load_that_spans_a_pause_sees_newer_writes() {
     table.allow_loads(9);
     assert_eq!(text(&late.await.unwrap().unwrap()), "new");
     timeout(TIMEOUT, early).await.unwrap().unwrap().unwrap();
-    assert_all_nodes_read(&cluster, &key, "new").await;
+    cluster.assert_first_three_read(&key, "new").await;
 }
 
 /// An owner whose view never changed has no reason to start reconciliation itself.
@@ -300,7 +283,7 @@ async fn node_that_took_over_slots_notifies_the_unaware_owner() {
     cluster.network.release(&names[0]);
     sleep(Duration::from_millis(200)).await;
     wait_until_settled(&cluster).await;
-    assert_all_nodes_read(&cluster, &key, "new").await;
+    cluster.assert_first_three_read(&key, "new").await;
 }
 
 /// A clock that suspends the thread named `suspended` in its first reading, until the test sends it the time.

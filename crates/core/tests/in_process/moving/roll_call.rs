@@ -5,25 +5,17 @@ use tokio::{sync::watch, time::sleep};
 
 use crate::*;
 
-struct Listing(watch::Sender<Members>);
-
-impl Membership for Listing {
-    fn members(&self) -> watch::Receiver<Members> {
-        self.0.subscribe()
-    }
-}
-
 /// Four nodes that are not running yet, and a list with the first of them.
 struct Zone {
     cluster: Cluster,
-    listing: Arc<Listing>,
+    listing: Arc<ManualMembership>,
 }
 
 impl Zone {
     fn new() -> Self {
         let cluster = Cluster::new(4);
         (0..4).for_each(|index| cluster.kill(index));
-        Self { cluster, listing: Arc::new(Listing(watch::Sender::new(members(&names(1))))) }
+        Self { cluster, listing: Arc::new(ManualMembership(watch::Sender::new(members(&names(1))))) }
     }
 
     async fn list(&self, count: usize) {
@@ -86,7 +78,7 @@ async fn silent_node_stays_a_member_while_it_is_listed() {
 async fn no_drain_is_announced_while_a_member_would_not_hear_it() {
     let zone = Zone::new();
     let first = zone.start(0).await;
-    zone.cluster.network.add("n1", zone.cluster.nodes[1].service(Protocol::Grpc));
+    zone.cluster.reconnect(1);
     zone.list(2).await;
     first.announce(MemberState::Draining).await.unwrap();
     assert_eq!(states(&first), ["n0 serving", "n1 serving"]);

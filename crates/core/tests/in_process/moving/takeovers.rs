@@ -1,6 +1,6 @@
 //! Tests of partitions that heal while slots move again, so that the two sides do not meet by reconciling (W5).
 
-use larder_core::{MemberState::Draining, Value, claim::SlotCall, peer::Condition};
+use larder_core::{MemberState::Draining, claim::SlotCall};
 use tokio::time::sleep;
 
 use crate::{
@@ -17,25 +17,20 @@ const SETTLE_WAIT: Duration = Duration::from_secs(5);
 /// Starts a write-through cluster. Also returns a key with the value "old" that node 0 owns. Its next owner is
 /// the last node.
 async fn with_old_value(node_count: usize, table: &FakeTable) -> (Cluster, String) {
-    let cluster = Cluster::write_through(&FakeNetwork::with_claims(), node_count, &GroupConfig::default(), table);
-    cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+    let mut cluster = Cluster::write_through(&FakeNetwork::with_claims(), node_count, &GroupConfig::default(), table);
+    cluster.start_claims();
     wait_until_settled(&cluster).await;
     let mut keys = (0..).map(|number| format!("k{number}"));
     let key = keys.find(|key| (cluster.owner(key), cluster.stand_in(key)) == (0, node_count - 1)).unwrap();
-    put(&cluster, 0, &key, "old").await;
+    cluster.put(0, &key, "old").await.unwrap();
     (cluster, key)
-}
-
-async fn put(cluster: &Cluster, index: usize, key: &str, value: &str) {
-    let value = Value::from(value.to_owned());
-    cluster.groups[index].put(key, value, None, Condition::Always, TIMEOUT).await.unwrap();
 }
 
 /// Gives the nodes `at` a view of the `listed` nodes, of which `draining` is draining.
 fn set_view(cluster: &Cluster, at: &[usize], listed: &[usize], draining: Option<usize>) {
     let all = members_with_states(cluster, draining.map(|index| (index, Draining)).as_slice());
     let view = Members::new(listed.iter().map(|index| all[*index].clone())).unwrap();
-    at.iter().for_each(|index| cluster.nodes[*index].change_view(view.clone()).unwrap());
+    cluster.change_views(at, &view);
 }
 
 async fn assert_new_everywhere(cluster: &Cluster, key: &str) {
@@ -53,7 +48,7 @@ async fn with_write_on_a_replaced_owner(node_count: usize) -> (Cluster, String, 
     set_view(&cluster, &others, &others, None);
     sleep(SETTLE_WAIT).await;
     assert_eq!(text(&cluster.get(node_count - 1, &key).await.unwrap()), "old");
-    put(&cluster, 0, &key, "new").await;
+    cluster.put(0, &key, "new").await.unwrap();
     (cluster, key, claims)
 }
 
@@ -115,13 +110,13 @@ async fn owner_drops_its_value_if_the_view_of_its_successor_flaps_during_a_long_
     cluster.kill(0);
     set_view(&cluster, &[1], &[1], None);
     sleep(SETTLE_WAIT).await;
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     for listed in [&[0, 1][..], &[1], &[0, 1]] {
         set_view(&cluster, &[1], listed, None);
         sleep(Duration::from_millis(100)).await;
     }
     sleep(Duration::from_secs(31)).await;
-    cluster.network.add(cluster.nodes[0].name().clone(), cluster.nodes[0].service(Protocol::Grpc));
+    cluster.reconnect(0);
     assert_new_everywhere(&cluster, &key).await;
 }
 
@@ -132,7 +127,7 @@ async fn third_node_drops_a_value_that_it_got_from_an_owner_that_drained_while_a
     set_view(&cluster, &[0, 2], &[0, 2], None);
     set_view(&cluster, &[1], &[1], None);
     sleep(SETTLE_WAIT).await;
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     claims.disable();
     set_view(&cluster, &[1, 2], &[0, 1, 2], None);
     sleep(Duration::from_secs(1)).await;
@@ -156,8 +151,8 @@ async fn slots_that_went_back_to_their_owner_are_not_reloaded_again() {
     cluster.kill(0);
     set_view(&cluster, &[1], &[1], None);
     sleep(SETTLE_WAIT).await;
-    put(&cluster, 1, &key, "new").await;
-    cluster.network.add(cluster.nodes[0].name().clone(), cluster.nodes[0].service(Protocol::Grpc));
+    cluster.put(1, &key, "new").await.unwrap();
+    cluster.reconnect(0);
     set_view(&cluster, &[1], &[0, 1], None);
     sleep(Duration::from_millis(300)).await;
     assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "new");

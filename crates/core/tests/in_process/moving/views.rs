@@ -7,10 +7,10 @@ use std::{
 };
 
 use larder_core::{
-    Error, ErrorKind, GroupConfig, Member, Members, Membership, Node, NodeConfig, Ring,
+    Error, ErrorKind, GroupConfig, Member, Node,
     peer::{PeerClient, Transport},
     stats::Protocol,
-    testing::{clock::TokioClock, fake_peer::FakeNetwork, origin::FakeOrigin},
+    testing::{fake_peer::FakeNetwork, origin::FakeOrigin},
 };
 use tokio::{
     sync::watch,
@@ -18,12 +18,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{Cluster, TIMEOUT, members, names, run_ready_tasks, slot, text};
-
-fn set_view(cluster: &Cluster, index: usize, listed: &[usize]) {
-    let names: Vec<String> = listed.iter().map(|index| cluster.nodes[*index].name().to_string()).collect();
-    cluster.nodes[index].change_view(members(&names)).unwrap();
-}
+use crate::{Cluster, ManualMembership, TIMEOUT, members, names, node_config, run_ready_tasks, slot, text};
 
 #[tokio::test(start_paused = true)]
 async fn views_of_equal_members_are_equal_whatever_their_order() {
@@ -41,8 +36,8 @@ async fn views_of_equal_members_are_equal_whatever_their_order() {
 async fn nodes_with_different_views_act_as_stand_ins_and_do_not_loop() {
     let cluster = Cluster::new(2);
     // Each node believes that the other owns every slot.
-    set_view(&cluster, 0, &[1]);
-    set_view(&cluster, 1, &[0]);
+    cluster.set_views(&[0], &[1]);
+    cluster.set_views(&[1], &[0]);
     let started = Instant::now();
     let (one, other) = tokio::join!(cluster.get(0, "k"), cluster.get(1, "k"));
     for result in [one, other] {
@@ -58,8 +53,8 @@ async fn nodes_with_different_views_act_as_stand_ins_and_do_not_loop() {
 #[tokio::test(start_paused = true)]
 async fn get_fails_if_views_differ_and_there_is_no_origin() {
     let cluster = Cluster::without_origin(2);
-    set_view(&cluster, 0, &[1]);
-    set_view(&cluster, 1, &[0]);
+    cluster.set_views(&[0], &[1]);
+    cluster.set_views(&[1], &[0]);
     assert_eq!(cluster.get(0, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
 
@@ -67,20 +62,20 @@ async fn get_fails_if_views_differ_and_there_is_no_origin() {
 #[tokio::test(start_paused = true)]
 async fn get_without_a_stand_in_waits_for_views_to_converge() {
     let cluster = Cluster::without_origin(2);
-    set_view(&cluster, 0, &[1]);
-    set_view(&cluster, 1, &[0]);
+    cluster.set_views(&[0], &[1]);
+    cluster.set_views(&[1], &[0]);
     let get = cluster.spawn_get(0, "k");
     sleep(Duration::from_millis(200)).await;
     assert!(!get.is_finished());
-    set_view(&cluster, 1, &[1]);
+    cluster.set_views(&[1], &[1]);
     assert!(get.await.unwrap().unwrap().value.is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn groupcache_peers_with_different_views_respond_without_caching() {
     let cluster = Cluster::new(2);
-    set_view(&cluster, 0, &[1]);
-    set_view(&cluster, 1, &[0]);
+    cluster.set_views(&[0], &[1]);
+    cluster.set_views(&[1], &[0]);
     for node in &cluster.nodes {
         cluster.network.add(node.name().clone(), node.service(Protocol::Http));
     }
@@ -99,7 +94,7 @@ async fn load_spanning_an_owner_change_is_returned_but_not_cached() {
     let get = cluster.spawn_get(owner, "k");
     cluster.origin.wait_for_requests(1).await;
     let others: Vec<usize> = (0..3).filter(|index| *index != owner).collect();
-    set_view(&cluster, owner, &others);
+    cluster.set_views(&[owner], &others);
     cluster.origin.let_through(1);
     assert_eq!(text(&get.await.unwrap().unwrap()), "k=0");
     assert_eq!(cluster.groups[owner].store_stats().items(), 0);
@@ -110,10 +105,10 @@ async fn a_slot_that_comes_back_does_not_bring_old_values_back() {
     let cluster = Cluster::new(2);
     let owner = cluster.owner("k");
     cluster.get(owner, "k").await.unwrap();
-    set_view(&cluster, owner, &[1 - owner]);
+    cluster.set_views(&[owner], &[1 - owner]);
     assert_eq!(cluster.groups[owner].store_stats().main.evictions.moved, 1);
     cluster.origin.change("k");
-    set_view(&cluster, owner, &[0, 1]);
+    cluster.set_views(&[owner], &[0, 1]);
     assert_eq!(text(&cluster.get(owner, "k").await.unwrap()), "k=1");
 }
 
@@ -155,7 +150,7 @@ async fn view_changes_under_load_cause_no_wrong_responses() {
     for round in 0..20_usize {
         for index in 0..4 {
             let listed: Vec<usize> = (0..4).filter(|other| (round + index) % 5 != *other).collect();
-            set_view(&cluster, index, &listed);
+            cluster.set_views(&[index], &listed);
             run_ready_tasks().await;
         }
     }
@@ -169,15 +164,6 @@ async fn get_fails_with_a_retryable_error_in_an_empty_view() {
     cluster.nodes[0].change_view(larder_core::Members::default()).unwrap();
     let error = cluster.get(0, "k").await.unwrap_err();
     assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::OwnerUnreachable, true));
-}
-
-/// A member list controlled by the test.
-struct ManualMembership(watch::Sender<Members>);
-
-impl Membership for ManualMembership {
-    fn members(&self) -> watch::Receiver<Members> {
-        self.0.subscribe()
-    }
 }
 
 /// A transport that blocks the thread when it links to one given member, until the test resumes it.
@@ -207,15 +193,7 @@ async fn gets_are_served_while_a_large_view_is_computed() {
     let (resume, resume_rx) = mpsc::channel();
     let transport =
         BlockingTransport { network: FakeNetwork::default(), blocked_member: "n999", resume: Mutex::new(resume_rx) };
-    let config = NodeConfig {
-        name: "n0".into(),
-        http: "".into(),
-        ring: Ring::Slots,
-        incarnation: 1,
-        seed: 42,
-        clock: Arc::new(TokioClock::new()),
-        transport: Arc::new(transport),
-    };
+    let config = node_config("n0", transport);
     let node = Node::new(config, members(&thousand[..1])).unwrap();
     let origin = FakeOrigin::new(1);
     let group = node.open_group("g", GroupConfig::default(), Some(Arc::new(origin))).unwrap();

@@ -121,14 +121,14 @@ async fn group_opened_soon_after_a_handoff_does_not_wait_for_previous_owners_tha
 async fn newcomer_waits_for_the_member_that_served_alone() {
     let alone = start_static_nodes(disks(1), &FakeTable::new()).await;
     let pair = Cluster::without_origin(2);
-    let key = (0..).map(|number| format!("k{number}")).find(|key| pair.owner(key) == 1).unwrap();
+    let key = pair.key_owned_by(1);
     alone.table.set(&key, "old");
     alone.put(0, &key, "new").await.unwrap();
     let start_newcomer = async |disk| {
         let (network, disks) = (FakeNetwork::with_claims(), vec![alone.disks[0].restarted(), disk]);
         let run = WriteBehindCluster::with_membership(&network, disks, &GroupConfig::default(), &alone.table, true);
         run.kill(0);
-        drop(tokio::spawn(run.cluster.nodes[1].clone().claim_slots()));
+        run.cluster.spawn_claims(1);
         sleep(FAILOVER_WAIT).await;
         assert_eq!(run.cluster.get(1, &key).await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
         run
@@ -136,8 +136,8 @@ async fn newcomer_waits_for_the_member_that_served_alone() {
     // A restart does not end the wait.
     let first = start_newcomer(FakeRecords::new()).await;
     let run = start_newcomer(first.disks[1].restarted()).await;
-    reconnect(&run, 0);
-    drop(tokio::spawn(run.cluster.nodes[0].clone().claim_slots()));
+    run.cluster.reconnect(0);
+    run.cluster.spawn_claims(0);
     run.wait_for_value(1, &key, Some("new")).await;
     run.flush_all(&[1]).await;
     assert_eq!(run.table.row(&key), some("new"));
@@ -151,10 +151,10 @@ async fn newcomer_does_not_wait_for_a_lone_member_that_left() {
     let cluster = &fixture.cluster;
     fixture.table.set("k", "flushed");
     let view = members_with_states(cluster, &[(1, MemberState::Joining)]);
-    cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
+    cluster.change_all_views(&view);
     sleep(HANDOFF_WAIT).await;
     fixture.kill(0);
-    drop(tokio::spawn(cluster.nodes[1].clone().claim_slots()));
+    cluster.spawn_claims(1);
     fixture.shrink_view_to(&[1]);
     sleep(FAILOVER_WAIT).await;
     assert_eq!(text(&cluster.get(1, "k").await.unwrap()), "flushed");
@@ -166,9 +166,9 @@ async fn newcomer_asks_a_lone_member_again_after_a_failed_fetch() {
         let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
         let fixture = WriteBehindCluster::new(&network, disks(all.len()), &GroupConfig::default(), &table);
         let cluster = &fixture.cluster;
-        let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 1).unwrap();
+        let key = cluster.key_owned_by(1);
         fixture.shrink_view_to(&[0]);
-        drop(tokio::spawn(cluster.nodes[0].clone().claim_slots()));
+        cluster.spawn_claims(0);
         sleep(FAILOVER_WAIT).await;
         table.set(&key, "old");
         fixture.put(0, &key, "new").await.unwrap();
@@ -193,7 +193,7 @@ async fn lone_member_is_not_skipped_if_its_slots_move_on_before_their_recovery_s
     let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
     let fixture = WriteBehindCluster::new(&network, disks(3), &GroupConfig::default(), &table);
     let [lone, _last] = [0, 2].map(|index| open_group(&fixture, index, "late").unwrap());
-    let start = |index: usize| drop(tokio::spawn(fixture.cluster.nodes[index].clone().claim_slots()));
+    let start = |index: usize| drop(fixture.cluster.spawn_claims(index));
     fixture.shrink_view_to(&[0]);
     start(0);
     sleep(FAILOVER_WAIT).await;
@@ -285,7 +285,7 @@ async fn last_node_to_leave_a_cluster_that_stops_waits_for_the_others_after_a_re
     fixture = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &fixture.table);
     [owner, stand_in].into_iter().for_each(|index| fixture.kill(index));
     fixture.shrink_view_to(&[third]);
-    drop(tokio::spawn(fixture.cluster.nodes[third].clone().claim_slots()));
+    fixture.cluster.spawn_claims(third);
     sleep(FAILOVER_WAIT).await;
     assert_eq!(fixture.cluster.get(third, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
@@ -297,7 +297,7 @@ async fn joiner_does_not_wait_for_members_that_drained_before_it_served() {
     fixture.cluster = start_with_joiner(fixture.cluster).await;
     let states = [(0, MemberState::Draining), (1, MemberState::Draining), (3, MemberState::Joining)];
     let view = members_with_states(&fixture.cluster, &states);
-    fixture.cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
+    fixture.cluster.change_all_views(&view);
     sleep(FAILOVER_WAIT).await;
     (0..2).for_each(|index| fixture.kill(index));
     let rest = Members::new(view.iter().skip(2).cloned()).unwrap();
@@ -338,7 +338,7 @@ async fn nodes_that_drain_together_stay_until_their_successors_have_recovered() 
     // The leavers first hear of their successors while those are joining.
     fixture.shrink_view_to(&leavers);
     let view = members_with_states(&fixture.cluster, &[(3, MemberState::Joining), (4, MemberState::Joining)]);
-    fixture.cluster.nodes.iter().for_each(|node| node.change_view(view.clone()).unwrap());
+    fixture.cluster.change_all_views(&view);
     sleep(FAILOVER_WAIT).await;
     let filters = leavers.map(|index| MessageFilter::install(&fixture.cluster, index, is_fetch));
     serve_only(&fixture, &[0, 1, 2, 3, 4], &[3, 4]).await;

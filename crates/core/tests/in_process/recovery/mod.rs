@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     getting::leases::make_hot,
     message_filter::MessageFilter,
-    moving::handoff::{members_with_states, start_with_joiner, wait_until_settled},
+    moving::handoff::{members_with_states, start_with_joiner},
     replicated::{disks, start_nodes, start_static_nodes, three_nodes},
     writing::behind::{WriteBehindCluster, some},
     *,
@@ -35,7 +35,7 @@ const FAILOVER_WAIT: Duration = Duration::from_secs(10);
 /// the third node.
 async fn with_pending_write() -> (WriteBehindCluster, [usize; 3]) {
     let fixture = three_nodes().await;
-    let roles = [fixture.cluster.owner("k"), fixture.cluster.stand_in("k"), fixture.cluster.third_node("k")];
+    let roles = fixture.cluster.roles("k");
     fixture.put(roles[0], "k", "old").await.unwrap();
     sleep(HANDOFF_WAIT).await;
     (fixture, roles)
@@ -44,10 +44,7 @@ async fn with_pending_write() -> (WriteBehindCluster, [usize; 3]) {
 /// Gives every node a view in which the given node, if any, is draining.
 async fn drain(fixture: &WriteBehindCluster, index: Option<usize>) {
     let draining = index.map(|index| (index, MemberState::Draining));
-    for node in &fixture.cluster.nodes {
-        node.change_view(members_with_states(&fixture.cluster, draining.as_slice())).unwrap();
-    }
-    wait_until_settled(&fixture.cluster).await;
+    fixture.cluster.settle_with_states(draining.as_slice()).await;
     sleep(HANDOFF_WAIT).await;
 }
 
@@ -59,9 +56,7 @@ async fn serve_only(fixture: &WriteBehindCluster, present: &[usize], serving: &[
     let all = members_with_states(&fixture.cluster, &states);
     let listed = all.iter().filter(|member| present.iter().any(|index| *nodes[*index].name() == member.name));
     let view = Members::new(listed.cloned()).unwrap();
-    for index in present {
-        nodes[*index].change_view(view.clone()).unwrap();
-    }
+    fixture.cluster.change_views(present, &view);
     sleep(HANDOFF_WAIT).await;
 }
 
@@ -74,15 +69,9 @@ fn disk_full_error() -> Error {
     Error::new(ErrorKind::Overloaded, "the disk is full")
 }
 
-fn reconnect(fixture: &WriteBehindCluster, index: usize) {
-    let node = &fixture.cluster.nodes[index];
-    fixture.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
-}
-
 fn resume(fixture: &mut WriteBehindCluster, index: usize) {
-    reconnect(fixture, index);
-    fixture.cluster.claim_tasks[index] =
-        tokio::spawn(fixture.cluster.nodes[index].clone().claim_slots()).abort_handle();
+    fixture.cluster.reconnect(index);
+    fixture.cluster.resume_claims(index);
     fixture.record_tasks[index].abort();
     fixture.record_tasks[index] = tokio::spawn(fixture.cluster.nodes[index].clone().keep_records()).abort_handle();
 }
@@ -153,7 +142,7 @@ async fn previous_owner_dead_letters_records_older_than_its_own_horizon() {
     fixture.disks[owner].raise_horizon("g".into(), fixture.disks[stand_in].horizon("g")).await.unwrap();
     [stand_in, third].into_iter().for_each(|index| fixture.kill(index));
     let restarted = start_nodes(fixture.disks.iter().map(FakeRecords::restarted).collect(), &fixture.table, 0).await;
-    drop(tokio::spawn(restarted.cluster.nodes[owner].clone().claim_slots()));
+    restarted.cluster.spawn_claims(owner);
     restarted.shrink_view_to(&[owner]);
     sleep(FAILOVER_WAIT).await;
     assert_eq!(restarted.cluster.nodes[owner].take_over_records().without.len(), 2);
@@ -169,7 +158,7 @@ async fn stand_in_does_not_serve_a_replica_whose_flush_mark_it_missed() {
     fixture.put(owner, "k", "new").await.unwrap();
     fixture.flush_all(&[owner]).await;
     fixture.disks.iter().for_each(FakeRecords::forget_marks);
-    reconnect(&fixture, stand_in);
+    fixture.cluster.reconnect(stand_in);
     sleep(FAILOVER_WAIT).await;
     fixture.kill(owner);
     assert_eq!(fixture.cluster.get(stand_in, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
@@ -242,7 +231,7 @@ async fn pending_record_moves_to_a_joiner_that_was_refused_at_first() {
     let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
     let fixture = WriteBehindCluster::new(&network, disks(2), &GroupConfig::default(), &table);
     let (joiner, holder) = (fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
-    let start = |index: usize| drop(tokio::spawn(fixture.cluster.nodes[index].clone().claim_slots()));
+    let start = |index: usize| drop(fixture.cluster.spawn_claims(index));
     fixture.shrink_view_to(&[holder]);
     start(holder);
     sleep(FAILOVER_WAIT).await;
@@ -377,7 +366,7 @@ async fn replica_of_the_new_owner_survives_on_a_node_with_an_outdated_view() {
     let (fixture, [owner, stand_in, third]) = with_pending_write().await;
     send_replica(&fixture, owner, third, fixture.records(owner, "k").remove(0)).await;
     let draining = members_with_states(&fixture.cluster, &[(owner, MemberState::Draining)]);
-    [owner, stand_in].iter().for_each(|index| fixture.cluster.nodes[*index].change_view(draining.clone()).unwrap());
+    fixture.cluster.change_views(&[owner, stand_in], &draining);
     while !fixture.records(owner, "k").is_empty() {
         sleep(Duration::from_millis(1)).await;
     }

@@ -78,7 +78,7 @@ async fn horizon_stored_by_an_interrupted_start_counts_without_its_sender() {
     let (network, config) = (FakeNetwork::with_claims(), GroupConfig::default());
     let run = WriteBehindCluster::with_membership(&network, restarted_disks(&fixture), &config, &fixture.table, true);
     [stand_in, third].into_iter().for_each(|index| run.kill(index));
-    drop(tokio::spawn(run.cluster.nodes[owner].clone().claim_slots()));
+    run.cluster.spawn_claims(owner);
     sleep(FAILOVER_WAIT).await;
     assert_eq!(run.dead_letters(), [(owner, "k".to_owned())]);
 }
@@ -119,7 +119,7 @@ async fn static_restart_keeps_old_pending_writes_whose_stand_in_starts_late() {
     let (network, config) = (FakeNetwork::with_claims(), GroupConfig::default());
     let run = WriteBehindCluster::with_membership(&network, restarted_disks(&fixture), &config, &fixture.table, true);
     run.kill(stand_in);
-    [owner, third].iter().for_each(|index| drop(tokio::spawn(run.cluster.nodes[*index].clone().claim_slots())));
+    [owner, third].iter().for_each(|index| drop(run.cluster.spawn_claims(*index)));
     sleep(FAILOVER_WAIT).await;
     assert_eq!((run.dead_letters(), run.get(owner, "k").await), (Vec::new(), some("old")));
 }
@@ -127,14 +127,14 @@ async fn static_restart_keeps_old_pending_writes_whose_stand_in_starts_late() {
 #[tokio::test(start_paused = true)]
 async fn new_static_member_still_waits_for_its_peers_after_a_restart() {
     let (fixture, four) = (start_static_nodes(disks(3), &FakeTable::new()).await, Cluster::without_origin(4));
-    let key = (0..).map(|number| format!("k{number}")).find(|key| four.owner(key) == 3).unwrap();
+    let key = four.key_owned_by(3);
     fixture.put(0, &key, "new").await.unwrap();
     let mut disk = FakeRecords::new();
     for _ in 0..2 {
         let (network, disks) = (FakeNetwork::with_claims(), [restarted_disks(&fixture), vec![disk.clone()]].concat());
         let run = WriteBehindCluster::with_membership(&network, disks, &GroupConfig::default(), &fixture.table, true);
         (0..3).for_each(|index| run.kill(index));
-        drop(tokio::spawn(run.cluster.nodes[3].clone().claim_slots()));
+        run.cluster.spawn_claims(3);
         sleep(FAILOVER_WAIT).await;
         assert_eq!(run.cluster.get(3, &key).await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
         disk = disk.restarted();

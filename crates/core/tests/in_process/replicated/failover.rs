@@ -7,8 +7,7 @@ use super::*;
 async fn new_owner_serves_and_flushes_the_records_of_a_killed_owner() {
     let behind = three_nodes().await;
     behind.table.set("k", "old");
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     let write = async || {
         let op = WriteOp::Put { value: "new".into(), ttl: None };
         let options = WriteOptions { idempotency_key: Some("once".into()), ..WriteOptions::default() };
@@ -37,8 +36,7 @@ async fn new_owner_serves_and_flushes_the_records_of_a_killed_owner() {
 async fn lose_owner_and_stand_in() -> (WriteBehindCluster, usize, usize, usize) {
     let behind = three_nodes().await;
     behind.table.set("k", "old");
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.put(third, "k", "new").await.unwrap();
     behind.kill(owner);
     behind.kill(stand_in);
@@ -64,18 +62,12 @@ async fn slot_is_unavailable_until_the_owner_or_the_stand_in_returns() {
 #[tokio::test(start_paused = true)]
 async fn records_follow_their_slot_to_a_joiner() {
     let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
-    for node in &behind.cluster.nodes {
-        node.change_view(members_with_states(&behind.cluster, &[(3, MemberState::Joining)])).unwrap();
-    }
-    wait_until_settled(&behind.cluster).await;
+    behind.cluster.settle_with_states(&[(3, MemberState::Joining)]).await;
     let keys: Vec<String> = (0..40).map(|number| format!("k{number}")).collect();
     for key in &keys {
         behind.put(0, key, key).await.unwrap();
     }
-    for node in &behind.cluster.nodes {
-        node.change_view(members_with_states(&behind.cluster, &[])).unwrap();
-    }
-    wait_until_settled(&behind.cluster).await;
+    behind.cluster.settle_with_states(&[]).await;
     for key in &keys {
         behind.wait_for_value(1, key, Some(key)).await;
         behind.put(2, key, "newer").await.unwrap();
@@ -110,7 +102,7 @@ async fn takeover_skips_missing_members_and_reports_them() {
     let restarted = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &before.table);
     restarted.cluster.kill(stand_in);
     restarted.cluster.kill(restarted.cluster.third_node("k"));
-    drop(tokio::spawn(restarted.cluster.nodes[owner].clone().claim_slots()));
+    restarted.cluster.spawn_claims(owner);
     restarted.shrink_view_to(&[owner]);
     sleep(Duration::from_secs(10)).await;
     restarted.cluster.get(owner, "k").await.unwrap_err();
@@ -141,12 +133,10 @@ async fn slot_is_unavailable_after_a_double_failure_until_takeover() {
 async fn write_past_the_stand_in() -> (WriteBehindCluster, usize, usize) {
     let behind = three_nodes().await;
     behind.table.set("k", "old");
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.cluster.kill(stand_in);
     behind.put(owner, "k", "during the outage").await.unwrap();
-    let node = &behind.cluster.nodes[stand_in];
-    behind.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
+    behind.cluster.reconnect(stand_in);
     behind.put(owner, "k", "new").await.unwrap();
     assert_eq!([owner, stand_in, third].map(|index| behind.records(index, "k").len()), [2, 0, 2]);
     (behind, stand_in, third)
@@ -190,8 +180,7 @@ async fn takeover_keeps_a_replica_that_reached_the_stand_in_late() {
 #[tokio::test(start_paused = true)]
 async fn takeover_restores_reads_even_if_no_peer_can_store_replicas() {
     let behind = three_nodes().await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.put(third, "k", "new").await.unwrap();
     let is_replicated_to_owner =
         |key: &String| behind.cluster.owner(key) == stand_in && behind.cluster.stand_in(key) == owner;
@@ -215,8 +204,7 @@ async fn takeover_restores_reads_even_if_no_peer_can_store_replicas() {
 async fn fencing_origin_rejects_a_late_flush_from_the_previous_owner() {
     let behind = three_nodes().await;
     behind.table.enable_fencing();
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.put(owner, "k", "old").await.unwrap();
     // The owner is paused after it has sent its flush to the origin.
     behind.table.pause_writes();
@@ -250,9 +238,7 @@ async fn draining_node_hands_off_its_unflushed_records() {
         behind.put(0, &format!("k{number}"), "x").await.unwrap();
     }
     behind.disks[0].clear_flush_queue();
-    for node in &behind.cluster.nodes {
-        node.change_view(members_with_states(&behind.cluster, &[(0, MemberState::Draining)])).unwrap();
-    }
+    behind.cluster.set_states(&[(0, MemberState::Draining)]);
     let now = tokio::time::Instant::now();
     let remaining = behind.cluster.nodes[0].drain_records(now, now + Duration::from_secs(30)).await;
     assert_eq!(remaining, 0);

@@ -12,9 +12,7 @@ async fn start_with_latency(latency: Duration) -> WriteBehindCluster {
     let config = GroupConfig { capacity_bytes: 1 << 30, value_len_max: 80 * MIB, ..GroupConfig::default() };
     let network = FakeNetwork::with_claims().with_latency(latency);
     let mut behind = WriteBehindCluster::new(&network, disks(3), &config, &FakeTable::new());
-    for node in &behind.cluster.nodes {
-        behind.cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
-    }
+    behind.cluster.start_claims();
     wait_until_settled(&behind.cluster).await;
     behind
 }
@@ -22,8 +20,7 @@ async fn start_with_latency(latency: Duration) -> WriteBehindCluster {
 #[tokio::test(start_paused = true)]
 async fn large_value_is_replicated_and_recovered_intact() {
     let behind = three_nodes().await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     let long: String = (0..PIECE_LEN * 2 + 7).map(|at| char::from(b'a' + (at % 26) as u8)).collect();
     behind.put(owner, "k", &long).await.unwrap();
     behind.kill(owner);
@@ -53,8 +50,7 @@ async fn concurrent_large_values_take_turns() {
 #[tokio::test(start_paused = true)]
 async fn large_value_gets_a_new_replica_over_a_slow_link() {
     let behind = start_with_latency(Duration::from_millis(100)).await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     let value = Value::from("x".repeat(8 * MIB));
     behind.cluster.groups[owner].put("k", value, None, Condition::Always, 4 * TIMEOUT).await.unwrap();
     behind.kill(stand_in);
@@ -66,8 +62,7 @@ async fn large_value_gets_a_new_replica_over_a_slow_link() {
 #[tokio::test(start_paused = true)]
 async fn transfer_does_not_disturb_a_write_that_is_still_sending_its_value() {
     let behind = start_with_latency(Duration::from_millis(50)).await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.put(owner, "k", "small").await.unwrap();
     behind.disks[third].reject_appends(Some(Error::new(ErrorKind::Overloaded, "the disk is full")));
     let value = Value::from("x".repeat(8 * MIB));

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     getting::leases::make_hot,
-    moving::handoff::{members_with_states, wait_until_settled},
+    moving::handoff::wait_until_settled,
     writing::behind::{WriteBehindCluster, some},
     *,
 };
@@ -47,9 +47,7 @@ pub(super) async fn start_nodes(disks: Vec<FakeRecords>, table: &FakeTable, up: 
 pub(super) async fn start_static_nodes(disks: Vec<FakeRecords>, table: &FakeTable) -> WriteBehindCluster {
     let mut behind =
         WriteBehindCluster::with_membership(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), table, true);
-    for node in &behind.cluster.nodes {
-        behind.cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
-    }
+    behind.cluster.start_claims();
     wait_until_settled(&behind.cluster).await;
     behind
 }
@@ -81,10 +79,7 @@ impl WriteBehindCluster {
 
     /// Gives the listed nodes a view that contains only them.
     pub(super) fn shrink_view_to(&self, remaining: &[usize]) {
-        let names: Vec<String> = remaining.iter().map(|index| self.cluster.nodes[*index].name().to_string()).collect();
-        for index in remaining {
-            self.cluster.nodes[*index].change_view(members(&names)).unwrap();
-        }
+        self.cluster.set_views(remaining, remaining);
     }
 
     pub(super) async fn flush_all(&self, indexes: &[usize]) {

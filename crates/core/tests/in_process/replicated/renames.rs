@@ -44,7 +44,7 @@ async fn renamed_nodes_serve_once_all_journals_are_back() {
     sleep(TIMEOUT).await;
     two.get(0, "n0").await.unwrap_err();
     let third = start_as(&old, &[("z", 2)], &["x", "y", "z"]);
-    two.nodes.iter().for_each(|node| node.change_view(third.nodes[0].view().members().clone()).unwrap());
+    two.change_all_views(third.nodes[0].view().members());
     assert_serves_them(&two).await;
 }
 

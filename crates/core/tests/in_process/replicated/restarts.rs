@@ -6,8 +6,7 @@ use super::*;
 /// flush a newer value. Returns the indexes of the owner, the stand-in and the third node.
 async fn dead_owner_with_stale_record() -> (WriteBehindCluster, usize, usize, usize) {
     let behind = three_nodes().await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.put(owner, "k", "old").await.unwrap();
     behind.kill(owner);
     behind.shrink_view_to(&[stand_in, third]);
@@ -93,7 +92,7 @@ async fn restarted_node_waits_for_all_members_before_serving_or_flushing() {
     for index in [stand_in, third] {
         restarted.cluster.kill(index);
     }
-    let start = |index: usize| drop(tokio::spawn(restarted.cluster.nodes[index].clone().claim_slots()));
+    let start = |index: usize| drop(restarted.cluster.spawn_claims(index));
     start(owner);
     restarted.shrink_view_to(&[owner]);
     sleep(Duration::from_secs(10)).await;
@@ -106,9 +105,7 @@ async fn restarted_node_waits_for_all_members_before_serving_or_flushing() {
         assert_eq!(restarted.cluster.get(owner, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
         restarted.cluster.network.add(restarted.cluster.nodes[index].name().clone(), services[index].clone());
         start(index);
-        for node in &restarted.cluster.nodes {
-            node.change_view(members(&names)).unwrap();
-        }
+        restarted.cluster.change_all_views(&members(&names));
         sleep(Duration::from_secs(5)).await;
     }
     restarted.wait_for_value(owner, "k", Some("new")).await;
@@ -131,9 +128,7 @@ async fn node_that_lost_its_disk_recovers_records_from_its_peers() {
     let network = FakeNetwork::with_claims();
     let mut restarted =
         WriteBehindCluster::with_membership(&network, disks, &GroupConfig::default(), &before.table, true);
-    for node in &restarted.cluster.nodes {
-        restarted.cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
-    }
+    restarted.cluster.start_claims();
     let first = async {
         loop {
             if let Ok(answer) = restarted.cluster.get(owner, "k").await {
@@ -149,14 +144,11 @@ async fn node_that_lost_its_disk_recovers_records_from_its_peers() {
 #[tokio::test(start_paused = true)]
 async fn pending_record_moves_to_the_next_owner_regardless_of_age() {
     let behind = three_nodes().await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.put(owner, "k", "waits").await.unwrap();
     behind.disks[owner].clear_flush_queue();
     behind.advance_horizon(&[owner, stand_in, third]).await;
-    for node in &behind.cluster.nodes {
-        node.change_view(members_with_states(&behind.cluster, &[(owner, MemberState::Draining)])).unwrap();
-    }
+    behind.cluster.set_states(&[(owner, MemberState::Draining)]);
     behind.wait_for_value(stand_in, "k", Some("waits")).await;
     assert_eq!(behind.dead_letters(), []);
     behind.flush_all(&[stand_in, third]).await;
@@ -167,8 +159,7 @@ async fn pending_record_moves_to_the_next_owner_regardless_of_age() {
 #[tokio::test(start_paused = true)]
 async fn returning_record_older_than_the_horizon_becomes_a_dead_letter() {
     let behind = three_nodes().await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.put(owner, "k", "old").await.unwrap();
     behind.kill(owner);
     behind.shrink_view_to(&[stand_in, third]);
@@ -188,16 +179,14 @@ async fn returning_record_older_than_the_horizon_becomes_a_dead_letter() {
 #[tokio::test(start_paused = true)]
 async fn replica_that_missed_its_flush_mark_is_not_flushed_after_failover() {
     let behind = three_nodes().await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.put(owner, "k", "old").await.unwrap();
     behind.cluster.kill(stand_in);
     behind.put(owner, "k", "new").await.unwrap();
     behind.disks[owner].flush().await.unwrap();
     assert_eq!((behind.table.row("k"), behind.records(stand_in, "k").len()), (some("new"), 1));
     behind.disks.iter().for_each(FakeRecords::forget_marks);
-    let node = &behind.cluster.nodes[stand_in];
-    behind.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
+    behind.cluster.reconnect(stand_in);
     // The owner notices that the stand-in's replicas are incomplete and resynchronizes them.
     let horizon_received = async {
         while behind.disks[stand_in].horizon("g") == Version::ZERO {
@@ -267,8 +256,7 @@ async fn recovery_of_a_new_group_does_not_block_other_groups() {
     assert_eq!(behind.get(owner, "k").await, some("x"));
     behind.put(owner, "k", "y").await.unwrap();
     assert_eq!(later.get(key.as_str(), TIMEOUT).await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
-    let back = &behind.cluster.nodes[third];
-    behind.cluster.network.add(back.name().clone(), back.service(Protocol::Grpc));
+    behind.cluster.reconnect(third);
     sleep(Duration::from_secs(5)).await;
     assert_eq!(later.get(key.as_str(), TIMEOUT).await.unwrap().value, None);
 }

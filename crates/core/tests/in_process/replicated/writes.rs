@@ -6,8 +6,7 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn a_write_is_on_two_disks_before_it_is_acknowledged() {
     let behind = three_nodes().await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.disks[stand_in].hold_appends(true);
     let group = behind.cluster.groups[third].clone();
     let put = tokio::spawn(async move { group.put("k", Value::from("new"), None, Condition::Always, TIMEOUT).await });
@@ -82,10 +81,7 @@ async fn handoff_does_not_hide_a_record_that_the_new_owner_flushed() {
     behind.put(owner, "k", "old").await.unwrap();
     behind.flush_all(&[owner]).await;
     let put = behind.put_blocked_at_owner("k").await;
-    for node in &behind.cluster.nodes {
-        node.change_view(members_with_states(&behind.cluster, &[(owner, MemberState::Draining)])).unwrap();
-    }
-    wait_until_settled(&behind.cluster).await;
+    behind.cluster.settle_with_states(&[(owner, MemberState::Draining)]).await;
     let flushed = async {
         while behind.table.row("k") != some("new") {
             behind.disks[stand_in].flush().await.unwrap();
@@ -103,8 +99,7 @@ async fn handoff_does_not_hide_a_record_that_the_new_owner_flushed() {
 #[tokio::test(start_paused = true)]
 async fn replication_falls_back_to_the_next_member_or_fails_the_write() {
     let behind = three_nodes().await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.kill(stand_in);
     behind.put(owner, "k", "old").await.unwrap();
     assert_eq!(behind.records(third, "k")[0].holder, behind.replica_for(owner));
@@ -119,8 +114,7 @@ async fn replication_falls_back_to_the_next_member_or_fails_the_write() {
 #[tokio::test(start_paused = true)]
 async fn unconfirmed_replica_makes_the_write_indeterminate_but_readable() {
     let behind = three_nodes().await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.kill(third);
     behind.disks[stand_in].hold_appends(true);
     let refused = behind.put(owner, "k", "new").await.unwrap_err();
@@ -163,8 +157,7 @@ async fn hot_copies_are_dropped_before_a_write_is_acknowledged() {
 #[tokio::test(start_paused = true)]
 async fn flush_mark_is_re_replicated_after_a_view_change() {
     let behind = three_nodes().await;
-    let (owner, stand_in, third) =
-        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    let [owner, stand_in, third] = behind.cluster.roles("k");
     let version = behind.put(owner, "k", "new").await.unwrap();
     behind.flush_all(&[owner]).await;
     assert_eq!(behind.disks[third].flush_mark("g", "k"), None);

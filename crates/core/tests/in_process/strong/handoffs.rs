@@ -26,7 +26,7 @@ async fn key_not_handed_off_is_missing_only_after_the_previous_owner_departs() {
             false => assert_eq!(error_kind(result), ErrorKind::OwnerUnreachable),
             true => assert_eq!(result.unwrap().value, None),
         }
-        strong.cluster.network.add("n0", strong.cluster.nodes[0].service(Protocol::Grpc));
+        strong.cluster.reconnect(0);
         strong.cluster.network.release("n2");
         strong.prove_for(Duration::from_secs(2), &[2]).await;
         let result = strong.cluster.get(2, &key).await.unwrap();
@@ -103,7 +103,7 @@ async fn value_survives_two_moves_without_a_proof_in_between() {
 #[tokio::test(start_paused = true)]
 async fn draining_node_retries_the_handoff_until_it_succeeds() {
     let mut strong = StrongCluster::without_origin().await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     strong.put(0, &key, "v").await.unwrap();
     strong.prove_on_refresh();
     strong.prove_for(Duration::ZERO, &[0, 1]).await;
@@ -165,7 +165,7 @@ async fn release_counts_even_if_the_first_reply_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn late_handoff_from_a_draining_node_does_not_overwrite_newer_writes() {
     let mut strong = StrongCluster::without_origin().await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     strong.put(0, &key, "old").await.unwrap();
     let leaving = members_with_states(&strong.cluster, &[(0, MemberState::Draining), (2, MemberState::Joining)]);
     strong.cluster.network.remove("n0");
@@ -174,7 +174,7 @@ async fn late_handoff_from_a_draining_node_does_not_overwrite_newer_writes() {
     strong.publish_members(Members::new(without).unwrap(), &[1]).await;
     strong.prove_for(LEASE_TTL * 2, &[1]).await;
     strong.put(1, &key, "new").await.unwrap();
-    strong.cluster.network.add("n0", strong.cluster.nodes[0].service(Protocol::Grpc));
+    strong.cluster.reconnect(0);
     strong.publish_members(leaving, &[1]).await;
     strong.prove_for(LEASE_TTL * 2, &[0, 1]).await;
     assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "new");
@@ -195,7 +195,7 @@ async fn joiner_that_was_refused_once_still_waits_for_a_cut_off_holder() {
     strong.prove_on_refresh();
     assert!(strong.put(2, &key, "new").await.is_err(), "the holder is still a member, and has the old value");
 
-    strong.cluster.network.add("n0", strong.cluster.nodes[0].service(Protocol::Grpc));
+    strong.cluster.reconnect(0);
     strong.prove_for(LEASE_TTL * 2, &[0, 1, 2]).await;
     strong.put(2, &key, "new").await.unwrap();
 }

@@ -143,13 +143,8 @@ impl StrongCluster {
         sleep(Duration::from_millis(100)).await;
     }
 
-    fn key_owned_by(&self, owner: usize) -> String {
-        (0..1_000).map(|n| format!("k{n}")).find(|key| self.cluster.owner(key) == owner).unwrap()
-    }
-
     async fn put(&self, index: usize, key: &str, value: &str) -> Result<(), Error> {
-        let put = self.cluster.groups[index].put(key, Value::from(value.to_owned()), None, Condition::Always, TIMEOUT);
-        put.await.map(drop)
+        self.cluster.put(index, key, value).await.map(drop)
     }
 }
 
@@ -171,7 +166,7 @@ fn error_kind<T: std::fmt::Debug>(result: Result<T, Error>) -> ErrorKind {
 async fn nodes_with_a_proof_serve_reads_but_grant_no_leases() {
     let table = FakeTable::new();
     let strong = StrongCluster::start(&table).await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     strong.put(1, &key, "v").await.unwrap();
     for _ in 0..100 {
         let answer = strong.cluster.get(1, &key).await.unwrap();
@@ -186,7 +181,7 @@ async fn nodes_with_a_proof_serve_reads_but_grant_no_leases() {
 async fn reads_and_writes_fail_without_a_proof() {
     let table = FakeTable::new();
     let strong = StrongCluster::start(&table).await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     strong.put(0, &key, "v").await.unwrap();
     sleep(LEASE_TTL * 9 / 10 - Duration::from_millis(1)).await;
     assert_eq!(text(&strong.cluster.get(0, &key).await.unwrap()), "v");
@@ -202,7 +197,7 @@ async fn reads_and_writes_fail_without_a_proof() {
 async fn load_spanning_a_gap_in_proofs_is_not_returned_to_waiters() {
     let table = FakeTable::new();
     let strong = StrongCluster::start(&table).await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     table.set(&key, "old");
     table.pause_loads();
     let get = || {
@@ -232,7 +227,7 @@ async fn load_spanning_a_gap_in_proofs_is_not_returned_to_waiters() {
 async fn gap_in_proofs_drops_cached_values_and_blocks_reads_for_one_lease() {
     let table = FakeTable::new();
     let strong = StrongCluster::start(&table).await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     strong.put(0, &key, "old").await.unwrap();
     sleep(LEASE_TTL).await;
     table.set(&key, "new");
@@ -250,7 +245,7 @@ async fn slot_released_with_a_proof_is_served_after_the_next_proof() {
     let mut strong = StrongCluster::start(&table).await;
     let all = members_with_states(&strong.cluster, &[]);
     let target = Cluster::write_through(&FakeNetwork::default(), 3, &GroupConfig::default(), &table);
-    let key = (0..1_000).map(|n| format!("k{n}")).find(|key| target.owner(key) == 2).unwrap();
+    let key = target.key_owned_by(2);
     strong.put(0, &key, "v").await.unwrap();
     strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
     strong.publish_members(all, &[0, 1, 2]).await;
@@ -286,7 +281,7 @@ async fn lock_request_fetches_the_proof_for_a_slot_that_has_just_moved() {
 async fn last_proof_of_the_previous_owner_counts_until_it_expires() {
     let table = FakeTable::new();
     let target = Cluster::write_through(&FakeNetwork::default(), 3, &GroupConfig::default(), &table);
-    let key = (0..1_000).map(|n| format!("k{n}")).find(|key| target.owner(key) == 2).unwrap();
+    let key = target.key_owned_by(2);
     for (head_start, is_waited_for) in [(Duration::ZERO, false), (LEASE_TTL, true)] {
         let mut strong = StrongCluster::start(&table).await;
         let all = members_with_states(&strong.cluster, &[]);
@@ -308,7 +303,7 @@ async fn last_proof_of_the_previous_owner_counts_until_it_expires() {
 async fn new_owner_waits_for_the_proof_of_a_partitioned_owner_to_expire() {
     let table = FakeTable::new();
     let mut strong = StrongCluster::start(&table).await;
-    let (key, start) = (strong.key_owned_by(0), Instant::now());
+    let (key, start) = (strong.cluster.key_owned_by(0), Instant::now());
     strong.put(0, &key, "old").await.unwrap();
     strong.prove_for(Duration::ZERO, &[0, 1]).await;
     strong.cluster.network.hold("n0");
@@ -360,7 +355,7 @@ async fn node_delays_granting_locks_after_a_long_gap_in_proofs() {
 async fn strong_group_does_not_fall_back_to_a_stand_in() {
     let table = FakeTable::new();
     let strong = StrongCluster::start(&table).await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     table.set(&key, "v");
     strong.cluster.kill(0);
     assert_eq!(error_kind(strong.cluster.get(1, &key).await), ErrorKind::OwnerUnreachable);
@@ -388,7 +383,7 @@ async fn node_is_ready_after_its_first_proof_for_all_its_slots() {
 #[tokio::test(start_paused = true)]
 async fn values_without_an_origin_survive_a_registry_outage() {
     let strong = StrongCluster::without_origin().await;
-    let keys = [strong.key_owned_by(0), strong.key_owned_by(1)];
+    let keys = [strong.cluster.key_owned_by(0), strong.cluster.key_owned_by(1)];
     for (index, key) in keys.iter().enumerate() {
         strong.put(index, key, "v").await.unwrap();
     }
@@ -408,7 +403,7 @@ async fn values_without_an_origin_survive_a_registry_outage() {
 async fn value_overwritten_during_a_gap_in_proofs_is_never_served() {
     for dies in [false, true] {
         let mut strong = StrongCluster::without_origin().await;
-        let key = strong.key_owned_by(0);
+        let key = strong.cluster.key_owned_by(0);
         strong.put(0, &key, "old").await.unwrap();
         let with_joiner = members_with_states(&strong.cluster, &[(2, MemberState::Joining)]);
         let without = |name: &'static str| {
@@ -419,7 +414,7 @@ async fn value_overwritten_during_a_gap_in_proofs_is_never_served() {
         strong.publish_members(without("n0"), &[1, 2]).await;
         strong.prove_for(LEASE_TTL * 2, &[1, 2]).await;
         strong.put(1, &key, "new").await.unwrap();
-        strong.cluster.network.add("n0", strong.cluster.nodes[0].service(Protocol::Grpc));
+        strong.cluster.reconnect(0);
         if dies {
             strong.cluster.kill(1);
             strong.publish_members(without("n1"), &[0, 2]).await;

@@ -8,7 +8,7 @@ use super::*;
 async fn queued_write_does_not_reach_the_origin_after_the_proof_expires() {
     let table = FakeTable::new();
     let strong = StrongCluster::start(&table).await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     table.pause_writes();
     let put = |value: &'static str| {
         let (group, key) = (strong.cluster.groups[0].clone(), key.clone());
@@ -47,7 +47,7 @@ async fn get_concurrent_with_a_put_returns_the_version_of_the_put() {
             node.open_group_through("g", config(), Arc::new(MetadataLoader(table.clone())), Arc::new(table.clone()))
         });
         let strong = StrongCluster::from_cluster(cluster).await;
-        let key = strong.key_owned_by(0);
+        let key = strong.cluster.key_owned_by(0);
         table.set(&key, "v");
         table.pause_loads();
         table.pause_writes();
@@ -114,7 +114,7 @@ async fn group_invalidation_waits_for_the_proof_of_a_removed_owner_to_expire() {
     for (is_issuer_new, was_draining) in [(false, false), (true, false), (false, true)] {
         let table = FakeTable::new();
         let mut strong = StrongCluster::start(&table).await;
-        let key = strong.key_owned_by(0);
+        let key = strong.cluster.key_owned_by(0);
         let rest = without(&members_with_states(&strong.cluster, &[(2, MemberState::Joining)]), "n0");
         strong.publish_members(rest.clone(), &[2]).await;
         strong.prove_for(LEASE_TTL, &[0, 1, 2]).await;
@@ -172,7 +172,7 @@ async fn write_that_spans_a_gap_in_proofs_is_neither_acknowledged_nor_cached() {
     let (table, config) = (FakeTable::new(), GroupConfig { hard_timeout: 10 * LEASE_TTL, ..config() });
     let strong =
         StrongCluster::from_cluster(Cluster::write_through(&FakeNetwork::with_claims(), 3, &config, &table)).await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     table.pause_writes();
     let put = strong.cluster.groups[0].put(&key, Value::from("old"), None, Condition::Always, config.hard_timeout);
     let (written, ()) = tokio::join!(put, async {
@@ -189,7 +189,7 @@ async fn write_that_spans_a_gap_in_proofs_is_neither_acknowledged_nor_cached() {
 async fn retry_of_a_write_that_outlasted_its_proof_does_not_undo_a_later_write() {
     let table = FakeTable::new();
     let strong = StrongCluster::start(&table).await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     let put_once = || {
         let options = WriteOptions { idempotency_key: Some("once".into()), ..WriteOptions::default() };
         strong.cluster.groups[0].write(&key, WriteOp::Put { value: Value::from("first"), ttl: None }, options)
@@ -212,7 +212,7 @@ async fn retry_of_a_write_that_outlasted_its_proof_does_not_undo_a_later_write()
 async fn get_does_not_report_a_missing_row_while_its_delete_is_in_flight() {
     let table = FakeTable::new();
     let strong = StrongCluster::start(&table).await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     table.pause_loads();
     table.pause_writes();
     let get = strong.cluster.spawn_get(0, &key);
@@ -250,7 +250,7 @@ async fn slow_write_that_spans_a_join_succeeds() {
 async fn slow_write_is_indeterminate_if_the_node_that_inherited_its_guard_dies() {
     let table = FakeTable::new();
     let mut strong = StrongCluster::start(&table).await;
-    let (key, group) = (strong.key_owned_by(0), strong.cluster.groups[0].clone());
+    let (key, group) = (strong.cluster.key_owned_by(0), strong.cluster.groups[0].clone());
     let (draining, joining) = ((0, MemberState::Draining), (2, MemberState::Joining));
     table.pause_writes();
     let put = group.put(&key, Value::from("new"), None, Condition::IfAbsent, 2 * LEASE_TTL);
@@ -296,7 +296,7 @@ async fn slow_write_is_indeterminate_if_its_slot_moves_on_without_a_release() {
 async fn get_does_not_join_a_load_while_an_indeterminate_write_may_still_be_applied() {
     let table = FakeTable::new();
     let strong = StrongCluster::start(&table).await;
-    let key = strong.key_owned_by(0);
+    let key = strong.cluster.key_owned_by(0);
     table.set(&key, "old");
     table.set_write_mode(FakeWriteMode::Defer);
     assert_eq!(error_kind(strong.put(0, &key, "new").await), ErrorKind::Indeterminate);

@@ -61,9 +61,7 @@ impl WriteBehindCluster {
     }
 
     pub(crate) async fn put(&self, index: usize, key: &str, value: &str) -> Result<Version, Error> {
-        let value = Value::from(value.to_owned());
-        let version = self.cluster.groups[index].put(key, value, None, Condition::Always, TIMEOUT).await?;
-        Ok(version.unwrap())
+        Ok(self.cluster.put(index, key, value).await?.unwrap())
     }
 
     pub(crate) async fn delete(&self, index: usize, key: &str) -> Result<(), Error> {

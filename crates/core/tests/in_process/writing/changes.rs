@@ -177,7 +177,7 @@ async fn while_a_member_is_dead_the_others_invalidate_everything_once() {
 async fn listener_does_not_vouch_for_an_invalidation_that_never_reached_the_owner() {
     let mut fixture = FeedCluster::start().await;
     let FeedCluster { cluster, feed, .. } = &fixture;
-    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 2).unwrap();
+    let key = cluster.key_owned_by(2);
     feed.table.set(&key, "old");
     fixture.get_on_all_nodes(&key).await;
     // The owner becomes unreachable but keeps its cached value.
@@ -192,7 +192,7 @@ async fn listener_does_not_vouch_for_an_invalidation_that_never_reached_the_owne
     fixture.followers[1].abort();
     sleep(SETTLE_TIME).await;
     let cluster = &fixture.cluster;
-    cluster.network.add("n2", cluster.nodes[2].service(Protocol::Grpc));
+    cluster.reconnect(2);
     sleep(SETTLE_TIME).await;
     assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "new");
 }

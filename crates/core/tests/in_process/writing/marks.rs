@@ -19,7 +19,7 @@ use crate::*;
 use crate::{
     getting::leases::make_hot,
     message_filter::MessageFilter,
-    moving::handoff::{cluster_with_joiner, members_with_states, start_with_joiner, wait_until_settled},
+    moving::handoff::{cluster_with_joiner, members_with_states, start_with_joiner},
 };
 
 const LEASE: Duration = Duration::from_secs(1);
@@ -143,8 +143,7 @@ impl Loader for ReorderingLoader {
 #[tokio::test(start_paused = true)]
 async fn slow_load_does_not_overwrite_the_result_of_a_later_load() {
     let origin = Arc::new(ReorderingLoader::default());
-    let loader: Arc<dyn Loader> = origin.clone();
-    let cluster = Cluster::start(1, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
+    let cluster = Cluster::with_loader(1, &GroupConfig::default(), origin.clone());
     let early = cluster.spawn_get(0, "k");
     while origin.requests.load(Ordering::Relaxed) == 0 {
         tokio::task::yield_now().await;
@@ -181,9 +180,8 @@ impl Loader for UnchangedLoader {
 async fn revalidated_value_is_cached_unless_its_tag_was_invalidated_meanwhile() {
     for (tag, requests) in [("other", 2), ("own", 3)] {
         let origin = Arc::new(UnchangedLoader::default());
-        let loader: Arc<dyn Loader> = origin.clone();
         let config = GroupConfig { stale_if_error: 60 * LEASE, ..GroupConfig::default() };
-        let cluster = Cluster::start(1, &config, FakeOrigin::new(1), Some(&loader));
+        let cluster = Cluster::with_loader(1, &config, origin.clone());
         cluster.get(0, "k").await.unwrap();
         sleep(2 * LEASE).await;
         let get = cluster.spawn_get(0, "k");
@@ -241,15 +239,11 @@ async fn cluster_with_skewed_clock() -> Cluster {
     cluster
 }
 
-fn key_owned_by_first_node(cluster: &Cluster) -> String {
-    (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 0).unwrap()
-}
-
 /// A hot copy is stamped by its holder's clock, which may have advanced since other nodes last saw a timestamp from it.
 #[tokio::test(start_paused = true)]
 async fn hot_copy_stamped_by_a_fast_clock_is_still_invalidated() {
     let cluster = cluster_with_skewed_clock().await;
-    let key = key_owned_by_first_node(&cluster);
+    let key = cluster.key_owned_by(0);
     put(&cluster, &key, &["t"]).await;
     make_hot(&cluster, &key, &[1]).await;
     cluster.groups[2].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
@@ -263,7 +257,7 @@ async fn hot_copy_stamped_by_a_fast_clock_is_still_invalidated() {
 #[tokio::test(start_paused = true)]
 async fn hot_copy_leased_during_invalidation_is_dropped_despite_clock_skew() {
     let cluster = cluster_with_skewed_clock().await;
-    let key = key_owned_by_first_node(&cluster);
+    let key = cluster.key_owned_by(0);
     // This moves the owner's hybrid clock ahead of its wall clock, so its entries appear to have age zero.
     cluster.groups[2].invalidate_tags(&["other"], TIMEOUT).await.unwrap();
     put(&cluster, &key, &["t"]).await;
@@ -287,7 +281,7 @@ async fn hot_copy_leased_during_invalidation_is_dropped_despite_clock_skew() {
 #[tokio::test(start_paused = true)]
 async fn hot_copy_in_flight_while_clocks_are_collected_is_invalidated() {
     let cluster = cluster_with_skewed_clock().await;
-    let (key, names) = (key_owned_by_first_node(&cluster), names(4));
+    let (key, names) = (cluster.key_owned_by(0), names(4));
     put(&cluster, &key, &["t"]).await;
     // Make the key hot through node 3, so that the first response to node 1 carries a lease.
     make_hot(&cluster, &key, &[3]).await;
@@ -397,9 +391,7 @@ async fn frequent_invalidation_of_another_tag_does_not_prevent_caching() {
         }
     });
     for round in 0..100 {
-        for index in 0..3 {
-            assert_eq!(text(&cluster.get(index, "k").await.unwrap()), "0");
-        }
+        cluster.assert_first_three_read("k", "0").await;
         assert_eq!(slow.requests.load(Ordering::Relaxed), 1, "in round {round}");
         sleep(LOAD_TIME / 7).await;
     }
@@ -469,19 +461,12 @@ async fn rejoining_node_applies_the_invalidations_it_missed() {
     // Partition node 2 and remove it from the other nodes' view during the invalidation.
     network.hold("n2");
     let rest = [0, 1].map(|index| cluster.nodes[index].name().to_string());
-    for index in [0, 1] {
-        cluster.nodes[index].change_view(members(&rest)).unwrap();
-    }
+    cluster.change_views(&[0, 1], &members(&rest));
     cluster.groups[0].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
     network.release("n2");
-    for index in [0, 1] {
-        cluster.nodes[index].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
-    }
+    cluster.change_views(&[0, 1], &members_with_states(&cluster, &[(2, MemberState::Joining)]));
     sleep(Duration::from_secs(1)).await;
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[])).unwrap();
-    }
-    wait_until_settled(&cluster).await;
+    cluster.settle_with_states(&[]).await;
     for index in 0..3 {
         assert!(!has_value(&cluster, index, "k").await, "at {index}");
     }
@@ -516,7 +501,7 @@ async fn entry_in_transit_from_the_previous_owner_is_not_served_after_its_invali
     let key = (0..).map(|number| format!("k{number}")).find(moves).unwrap();
     put(&cluster, &key, &["t"]).await;
     let _pushes = MessageFilter::install(&cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
-    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
+    cluster.set_states(&[]);
     sleep(Duration::from_millis(100)).await;
     let to = cluster.nodes[2].identity().next_version().reading();
     let raise = async |index: usize| {

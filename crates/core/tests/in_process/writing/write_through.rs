@@ -21,10 +21,6 @@ fn three_nodes(table: &FakeTable) -> Cluster {
     Cluster::write_through(&FakeNetwork::default(), 3, &config, table)
 }
 
-async fn put(cluster: &Cluster, index: usize, value: &str) -> Result<Option<Version>, Error> {
-    cluster.groups[index].put("k", Value::from(value.to_owned()), None, Condition::Always, TIMEOUT).await
-}
-
 fn spawn_put(cluster: &Cluster, index: usize, value: &'static str) -> JoinHandle<Result<Option<Version>, Error>> {
     let group = cluster.groups[index].clone();
     tokio::spawn(async move { group.put("k", Value::from(value), None, Condition::Always, TIMEOUT).await })
@@ -40,7 +36,7 @@ async fn put_is_visible_at_the_origin_and_on_every_node() {
     let cluster = three_nodes(&table);
     let mut last = None;
     for (index, value) in ["one", "two", "three"].into_iter().enumerate() {
-        let version = put(&cluster, index, value).await.unwrap();
+        let version = cluster.put(index, "k", value).await.unwrap();
         assert!(version > last);
         last = version;
         assert_eq!(table.row("k").as_deref(), Some(value));
@@ -67,7 +63,7 @@ async fn load_racing_with_a_write_is_neither_cached_nor_joined() {
     let owner = cluster.owner("k");
     let early = cluster.spawn_get(owner, "k");
     table.wait_for_loads(1).await;
-    let written = put(&cluster, 0, "new").await.unwrap();
+    let written = cluster.put(0, "k", "new").await.unwrap();
     let late: Vec<_> = (0..3).map(|index| cluster.spawn_get(index, "k")).collect();
     for get in late {
         assert_eq!(text(&get.await.unwrap().unwrap()), "new");
@@ -140,13 +136,11 @@ async fn writes_to_one_key_are_serialized_without_blocking_other_keys() {
 async fn rejected_write_keeps_the_cached_value() {
     let table = FakeTable::new();
     let cluster = three_nodes(&table);
-    put(&cluster, 0, "old").await.unwrap();
+    cluster.put(0, "k", "old").await.unwrap();
     table.set_write_mode(FakeWriteMode::Reject);
-    let error = put(&cluster, 1, "new").await.unwrap_err();
+    let error = cluster.put(1, "k", "new").await.unwrap_err();
     assert_eq!((error.kind(), error.message()), (ErrorKind::Origin, "the table takes no such value"));
-    for index in 0..3 {
-        assert_eq!(text(&cluster.get(index, "k").await.unwrap()), "old");
-    }
+    cluster.assert_first_three_read("k", "old").await;
     assert_eq!(table.loads(), 0, "the copy stays");
 }
 
@@ -156,10 +150,10 @@ async fn key_is_served_uncached_for_a_while_after_an_indeterminate_write() {
     for (writing, seen) in [(FakeWriteMode::LoseResponse, "new"), (FakeWriteMode::Defer, "old")] {
         let table = FakeTable::new();
         let cluster = three_nodes(&table);
-        put(&cluster, 0, "old").await.unwrap();
+        cluster.put(0, "k", "old").await.unwrap();
         table.set_write_mode(writing);
         let start = Instant::now();
-        assert_eq!(put(&cluster, 1, "new").await.unwrap_err().kind(), ErrorKind::Indeterminate);
+        assert_eq!(cluster.put(1, "k", "new").await.unwrap_err().kind(), ErrorKind::Indeterminate);
         let owner = cluster.owner("k");
         let answer = cluster.get(owner, "k").await.unwrap();
         assert_eq!((text(&answer), was_stored(&answer)), (seen, false), "{writing:?}");
@@ -174,7 +168,7 @@ async fn key_is_served_uncached_for_a_while_after_an_indeterminate_write() {
 async fn write_to_a_hanging_origin_times_out_and_drops_the_cached_value() {
     let table = FakeTable::new();
     let cluster = three_nodes(&table);
-    put(&cluster, 0, "old").await.unwrap();
+    cluster.put(0, "k", "old").await.unwrap();
     table.set_write_mode(FakeWriteMode::Hang);
     let owner = cluster.owner("k");
     let start = Instant::now();
@@ -195,7 +189,7 @@ async fn fencing_conflict_drops_the_cached_value() {
     let table = FakeTable::new();
     table.enable_fencing();
     let cluster = three_nodes(&table);
-    put(&cluster, 0, "old").await.unwrap();
+    cluster.put(0, "k", "old").await.unwrap();
     let later = larder_core::version::HybridTime::from_bits(u64::MAX >> 1);
     let update = larder_core::Update {
         key: larder_core::Key::new("k").unwrap(),
@@ -205,7 +199,7 @@ async fn fencing_conflict_drops_the_cached_value() {
         deadline: Instant::now() + TIMEOUT,
     };
     larder_core::Store::update(&table, update).await.unwrap();
-    assert_eq!(put(&cluster, 0, "new").await.unwrap_err().kind(), ErrorKind::Indeterminate);
+    assert_eq!(cluster.put(0, "k", "new").await.unwrap_err().kind(), ErrorKind::Indeterminate);
     assert_eq!(text(&cluster.get(1, "k").await.unwrap()), "from elsewhere");
 }
 
@@ -214,7 +208,7 @@ async fn fencing_conflict_drops_the_cached_value() {
 async fn write_completes_after_its_caller_is_cancelled() {
     let table = FakeTable::new();
     let cluster = three_nodes(&table);
-    put(&cluster, 0, "old").await.unwrap();
+    cluster.put(0, "k", "old").await.unwrap();
     table.pause_writes();
     let owner = cluster.owner("k");
     let write = spawn_put(&cluster, owner, "new");
@@ -341,9 +335,7 @@ async fn invalidation_detaches_in_flight_loads_and_leaves_the_origin_unchanged()
         table.allow_loads(2);
         assert_eq!(text(&early.await.unwrap().unwrap()), "old");
         assert_eq!(text(&late.await.unwrap().unwrap()), "new");
-        for index in 0..3 {
-            assert_eq!(text(&cluster.get(index, "k").await.unwrap()), "new");
-        }
+        cluster.assert_first_three_read("k", "new").await;
         cluster.groups[requester].invalidate("k", TIMEOUT).await.unwrap();
     }
     assert_eq!(table.row("k").as_deref(), Some("new"));
@@ -364,7 +356,7 @@ async fn write_waits_until_its_version_is_reserved_on_disk() {
     assert_eq!(table.row("k").as_deref(), Some("new"));
     // The next version is beyond the reservation, and extending the reservation fails.
     reserve.delay(Error::new(ErrorKind::Overloaded, "the disk is full"));
-    assert_eq!(put(&cluster, 0, "newer").await.unwrap_err().kind(), ErrorKind::Overloaded);
+    assert_eq!(cluster.put(0, "k", "newer").await.unwrap_err().kind(), ErrorKind::Overloaded);
     assert_eq!(table.row("k").as_deref(), Some("new"));
     assert_eq!(cluster.get(0, "k").await.unwrap().version, Some(version));
 }
@@ -373,9 +365,9 @@ async fn write_waits_until_its_version_is_reserved_on_disk() {
 async fn load_that_starts_while_a_write_is_uncertain_is_not_cached_after_that_period() {
     let table = FakeTable::new();
     let cluster = three_nodes(&table);
-    put(&cluster, 0, "old").await.unwrap();
+    cluster.put(0, "k", "old").await.unwrap();
     table.set_write_mode(FakeWriteMode::Defer);
-    put(&cluster, 0, "new").await.unwrap_err();
+    cluster.put(0, "k", "new").await.unwrap_err();
     sleep(HARD_TIMEOUT * 3 / 4).await;
     table.pause_loads();
     let get = cluster.spawn_get(cluster.owner("k"), "k");

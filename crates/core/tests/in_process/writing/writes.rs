@@ -10,7 +10,6 @@ use std::sync::{
 use larder_core::{
     Clock, ErrorKind, GroupConfig, Moment, Node, Value,
     peer::Condition,
-    stats::Protocol,
     testing::{clock::TokioClock, fake_peer::FakeNetwork, origin::FakeOrigin},
 };
 use tokio::time::sleep;
@@ -97,7 +96,7 @@ async fn write_to_a_dead_owner_fails_as_unreachable() {
     let cluster = Cluster::without_origin(2);
     let owner = cluster.owner("k");
     cluster.kill(owner);
-    let put = cluster.groups[1 - owner].put("k", Value::from("x"), None, Condition::Always, TIMEOUT).await;
+    let put = cluster.put(1 - owner, "k", "x").await;
     assert_eq!(put.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
     assert_eq!(
         cluster.get(1 - owner, "k").await.unwrap_err().kind(),
@@ -109,7 +108,7 @@ async fn write_to_a_dead_owner_fails_as_unreachable() {
 #[tokio::test(start_paused = true)]
 async fn read_only_group_rejects_puts_and_delete_drops_cached_copies() {
     let cluster = Cluster::new(3);
-    let put = cluster.groups[0].put("k", Value::from("x"), None, Condition::Always, TIMEOUT).await;
+    let put = cluster.put(0, "k", "x").await;
     assert_eq!(put.unwrap_err().kind(), ErrorKind::ReadOnly);
     cluster.get(0, "k").await.unwrap();
     cluster.origin.change("k");
@@ -163,7 +162,7 @@ async fn at_most_two_loads_per_key_are_in_flight() {
 /// the load, so the owner must check the store again.
 #[tokio::test(start_paused = true)]
 async fn store_is_checked_again_after_ownership_is_confirmed() {
-    let cluster = moving::handoff::cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    let cluster = handoff::cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let owner = cluster.owner("k");
     put(&cluster, 0, "v").await;
     cluster.claim_tasks[owner].abort();
@@ -171,7 +170,7 @@ async fn store_is_checked_again_after_ownership_is_confirmed() {
     let group = &cluster.groups[owner];
     assert!(group.get_now(b"k").is_none(), "another node may have taken over");
     // A get of another key makes the node confirm its ownership.
-    let other = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == owner).unwrap();
+    let other = cluster.key_owned_by(owner);
     assert_eq!(cluster.get(owner, &other).await.unwrap().value, None);
     assert_eq!(text(&group.fetch(b"k", TIMEOUT).await.unwrap()), "v");
 }
@@ -215,9 +214,9 @@ async fn get_finds_the_value_wherever_the_node_is_paused() {
     });
     let (names, open) = (names(2), |node: &Node| node.open_group("g", GroupConfig::default(), None));
     let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
-    let cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, |_| clock.clone());
-    cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
-    cluster.groups[0].put("k", Value::from("v"), None, Condition::Always, TIMEOUT).await.unwrap();
+    let mut cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, |_| clock.clone());
+    cluster.start_claims();
+    cluster.put(0, "k", "v").await.unwrap();
     for reads in 1..100 {
         for group in &cluster.groups {
             clock.jump();
@@ -279,7 +278,7 @@ async fn write_reaches_an_owner_that_has_just_come_back() {
             cluster.get(other, "k").await.unwrap_err();
             sleep(Duration::from_millis(7)).await;
         }
-        cluster.network.add(cluster.nodes[owner].name().clone(), cluster.nodes[owner].service(Protocol::Grpc));
+        cluster.reconnect(owner);
         cluster.groups[other].delete("k", Condition::Always, TIMEOUT).await.unwrap();
     }
 }

@@ -38,7 +38,7 @@ async fn cluster_with_lease_before_join(table: &FakeTable, hot_lease: Duration) 
     let cluster = start_with_joiner(Cluster::write_through(&FakeNetwork::with_claims(), 3, &config, table)).await;
     sleep(config.hot_lease).await;
     let target = Cluster::write_through(&FakeNetwork::default(), 3, &config, table);
-    let key = (0..1_000).map(|n| format!("k{n}")).find(|key| target.owner(key) == 2).unwrap();
+    let key = target.key_owned_by(2);
     (cluster, key)
 }
 
@@ -56,20 +56,9 @@ async fn join(cluster: &Cluster) {
     wait_until_settled(cluster).await;
 }
 
-async fn change_all_views(cluster: &Cluster, states: &[(usize, MemberState)]) {
-    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(cluster, states)).unwrap());
-    wait_until_settled(cluster).await;
-}
-
 fn spawn_put(group: &Group, key: &str, value: &'static str) -> JoinHandle<Result<Option<Version>, Error>> {
     let (group, key) = (group.clone(), key.to_owned());
     tokio::spawn(async move { group.put(key, Value::from(value), None, Condition::Always, TIMEOUT).await })
-}
-
-async fn assert_all_nodes_read(cluster: &Cluster, key: &str, value: &str) {
-    for index in 0..3 {
-        assert_eq!(text(&cluster.get(index, key).await.unwrap()), value, "at {index}");
-    }
 }
 
 /// The previous owner invalidates the key at the new owner before it acknowledges the write (W3).
@@ -83,9 +72,7 @@ async fn new_owner_does_not_cache_a_row_that_the_previous_owner_is_writing() {
     let write = spawn_put(&cluster.groups[old_owner], &key, "new");
     table.wait_for_writes(1).await;
     join(&cluster).await;
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[])).unwrap();
-    }
+    cluster.set_states(&[]);
     // The new owner inherits the write guard, so it does not load the row that is about to change (C2).
     let get = cluster.spawn_get(2, &key);
     run_ready_tasks().await;
@@ -94,7 +81,7 @@ async fn new_owner_does_not_cache_a_row_that_the_previous_owner_is_writing() {
     write.await.unwrap().unwrap();
     // The new owner is notified when the write ends, so it does not wait for `hard_timeout` (W3).
     let acknowledged = Instant::now();
-    assert_all_nodes_read(&cluster, &key, "new").await;
+    cluster.assert_first_three_read(&key, "new").await;
     assert_eq!(text(&get.await.unwrap().unwrap()), "new");
     assert!(acknowledged.elapsed() < HARD_TIMEOUT / 2, "{:?}", acknowledged.elapsed());
 }
@@ -110,9 +97,7 @@ async fn conditional_write_sees_the_in_flight_write_of_the_previous_owner() {
     let write = spawn_put(&cluster.groups[old_owner], &key, "new");
     table.wait_for_writes(2).await;
     join(&cluster).await;
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[])).unwrap();
-    }
+    cluster.set_states(&[]);
     let conditional =
         cluster.groups[2].put(&key, Value::from("conditional"), None, Condition::IfVersion(before), TIMEOUT);
     let (conditional, _) = tokio::join!(conditional, async {
@@ -121,7 +106,7 @@ async fn conditional_write_sees_the_in_flight_write_of_the_previous_owner() {
     });
     assert_eq!(conditional.unwrap_err().kind(), ErrorKind::VersionMismatch);
     write.await.unwrap().unwrap();
-    assert_all_nodes_read(&cluster, &key, "new").await;
+    cluster.assert_first_three_read(&key, "new").await;
 }
 
 /// The previous owner dies before it can report the end of its write.
@@ -157,14 +142,12 @@ async fn queued_write_moves_to_the_new_owner() {
     let second = spawn_put(&cluster.groups[1 - old_owner], &key, "second");
     run_ready_tasks().await;
     join(&cluster).await;
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[])).unwrap();
-    }
+    cluster.set_states(&[]);
     table.allow_writes(2);
     let first = first.await.unwrap().unwrap();
     let second = second.await.unwrap().unwrap();
     assert!(first < second);
-    assert_all_nodes_read(&cluster, &key, "second").await;
+    cluster.assert_first_three_read(&key, "second").await;
     assert_eq!(table.row(&key).as_deref(), Some("second"));
 }
 
@@ -179,11 +162,9 @@ async fn idempotent_retry_at_the_new_owner_returns_the_original_result() {
     };
     let first = write(0, "one", Condition::Always).await.unwrap();
     join(&cluster).await;
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[])).unwrap();
-    }
+    cluster.set_states(&[]);
     assert_eq!(cluster.owner(&key), 2);
-    cluster.groups[2].put(&key, Value::from("two"), None, Condition::Always, TIMEOUT).await.unwrap();
+    cluster.put(2, &key, "two").await.unwrap();
     assert_eq!(write(2, "one", Condition::Always).await.unwrap(), first);
     assert_eq!(table.row(&key).as_deref(), Some("two"), "it was not done again");
     // The write's fingerprint was handed over too.
@@ -197,12 +178,10 @@ async fn versions_keep_increasing_at_a_new_owner() {
     let table = FakeTable::new();
     table.enable_fencing();
     let (cluster, key) = cluster_before_join(&table).await;
-    let before = cluster.groups[0].put(&key, Value::from("a"), None, Condition::Always, TIMEOUT).await.unwrap();
+    let before = cluster.put(0, &key, "a").await.unwrap();
     join(&cluster).await;
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[])).unwrap();
-    }
-    let after = cluster.groups[0].put(&key, Value::from("b"), None, Condition::Always, TIMEOUT).await.unwrap();
+    cluster.set_states(&[]);
+    let after = cluster.put(0, &key, "b").await.unwrap();
     assert!(after > before);
     let stale = cluster.groups[0].put(&key, Value::from("c"), None, Condition::IfVersion(before.unwrap()), TIMEOUT);
     assert_eq!(stale.await.unwrap_err().kind(), ErrorKind::VersionMismatch);
@@ -212,11 +191,9 @@ async fn versions_keep_increasing_at_a_new_owner() {
 #[tokio::test(start_paused = true)]
 async fn write_whose_slot_moves_during_the_append_is_redone_at_the_new_owner() {
     let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
-    let key = (0..).map(|number| format!("k{number}")).find(|key| behind.cluster.owner(key) == 3).unwrap();
+    let key = behind.cluster.key_owned_by(3);
     let change = |to: &[(usize, MemberState)]| {
-        for node in &behind.cluster.nodes {
-            node.change_view(members_with_states(&behind.cluster, to)).unwrap();
-        }
+        behind.cluster.set_states(to);
     };
     change(&[(3, MemberState::Joining)]);
     wait_until_settled(&behind.cluster).await;
@@ -244,11 +221,9 @@ async fn write_whose_slot_moves_during_the_append_is_redone_at_the_new_owner() {
 async fn write_whose_slot_left_and_returned_gets_a_new_version() {
     let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
     let cluster = &behind.cluster;
-    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 3).unwrap();
+    let key = cluster.key_owned_by(3);
     let change = |to: &[(usize, MemberState)]| {
-        for node in &cluster.nodes {
-            node.change_view(members_with_states(cluster, to)).unwrap();
-        }
+        cluster.set_states(to);
     };
     let put = |index: usize, value: &'static str| {
         let (group, key) = (cluster.groups[index].clone(), key.clone());
@@ -309,22 +284,18 @@ async fn write_confirmed_after_its_slot_returns_does_not_hide_newer_writes() {
         node.open_group_through("g", GroupConfig::default(), Arc::new(table.clone()), store.clone())
     });
     let cluster = start_with_joiner(cluster).await;
-    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 0).unwrap();
+    let key = cluster.key_owned_by(0);
     let first = spawn_put(&cluster.groups[0], &key, "first");
     table.wait_for_writes(1).await;
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
     network.hold(&names[0]);
     cluster.claim_tasks[0].abort();
-    for index in [1, 2] {
-        cluster.nodes[index].change_view(members(&names[1..3])).unwrap();
-    }
+    cluster.change_views(&[1, 2], &members(&names[1..3]));
     sleep(Duration::from_secs(3)).await;
     spawn_put(&cluster.groups[1], &key, "second").await.unwrap().unwrap();
-    for index in [1, 2] {
-        cluster.nodes[index].change_view(members_with_states(&cluster, &[(3, MemberState::Joining)])).unwrap();
-    }
+    cluster.change_views(&[1, 2], &members_with_states(&cluster, &[(3, MemberState::Joining)]));
     network.release(&names[0]);
-    let _driver = tokio::spawn(cluster.nodes[0].clone().claim_slots());
+    let _driver = cluster.spawn_claims(0);
     sleep(Duration::from_millis(500)).await;
     wait_until_settled(&cluster).await;
     store.release_ack.notify_one();
@@ -332,9 +303,7 @@ async fn write_confirmed_after_its_slot_returns_does_not_hide_newer_writes() {
     drop(first.await.unwrap());
     run_ready_tasks().await;
     assert_eq!(table.row(&key).as_deref(), Some("second"));
-    for index in 0..3 {
-        assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "second", "at {index}");
-    }
+    cluster.assert_first_three_read(&key, "second").await;
 }
 
 /// Returns whether the node cached the value that it just loaded.
@@ -359,14 +328,14 @@ async fn new_owner_does_not_cache_a_key_after_an_indeterminate_write() {
         table.wait_for_writes(1).await;
         run_ready_tasks().await;
         join(&cluster).await;
-        cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
+        cluster.set_states(&[]);
         let start = Instant::now();
         table.allow_writes(1);
         assert_eq!(write.await.unwrap().unwrap_err().kind(), ErrorKind::Indeterminate);
         let answer = cluster.get(2, &key).await.unwrap();
         assert_eq!((text(&answer), was_cached(&answer)), ("old", false), "{is_in_flight}");
         table.apply_deferred();
-        assert_all_nodes_read(&cluster, &key, "new").await;
+        cluster.assert_first_three_read(&key, "new").await;
         sleep(HARD_TIMEOUT - start.elapsed()).await;
         assert!(was_cached(&cluster.get(2, &key).await.unwrap()), "{is_in_flight}: it is settled by now");
     }
@@ -388,7 +357,7 @@ async fn write_completed_after_its_slot_moved_is_not_repeated() {
     let first = write(cluster.owner(&key), "first");
     table.wait_for_writes(1).await;
     join(&cluster).await;
-    cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
+    cluster.set_states(&[]);
     // One retry arrives during the write and one after it.
     let retry = write(2, "again");
     run_ready_tasks().await;
@@ -482,7 +451,7 @@ async fn idempotent_write_whose_slot_left_and_returned_keeps_its_record() {
     let put = spawn_put_once(&cluster.groups[owner], "k", Condition::Always);
     for states in [&[(owner, MemberState::Draining)][..], &[]] {
         run_ready_tasks().await;
-        change_all_views(cluster, states).await;
+        cluster.settle_with_states(states).await;
         sleep(Duration::from_millis(100)).await;
     }
     assert!(!put.is_finished());
@@ -506,7 +475,7 @@ async fn write_that_the_new_owner_has_recovered_is_not_reported_as_rejected() {
     let put = tokio::spawn(put);
     run_ready_tasks().await;
     let draining = members_with_states(cluster, &[(owner, MemberState::Draining)]);
-    cluster.nodes.iter().for_each(|node| node.change_view(draining.clone()).unwrap());
+    cluster.change_all_views(&draining);
     sleep(Duration::from_millis(100)).await;
     cluster.network.release(cluster.nodes[1 - owner].name());
     let result = put.await.unwrap().map_err(|error| error.kind());
@@ -566,14 +535,14 @@ async fn inherited_guard_lasts_for_the_latest_write_that_a_claim_reported() {
     table.pause_writes();
     let first = spawn_put(&cluster.groups[old_owner], &key, "first");
     table.wait_for_writes(1).await;
-    change_all_views(&cluster, &[]).await;
-    change_all_views(&cluster, &[(2, MemberState::Draining)]).await;
+    cluster.settle_with_states(&[]).await;
+    cluster.settle_with_states(&[(2, MemberState::Draining)]).await;
     table.allow_writes(1);
     first.await.unwrap().unwrap();
     sleep(HARD_TIMEOUT).await;
     let _second = spawn_put(&cluster.groups[old_owner], &key, "second");
     table.wait_for_writes(2).await;
-    change_all_views(&cluster, &[]).await;
+    cluster.settle_with_states(&[]).await;
     let get = cluster.spawn_get(2, &key);
     sleep(HARD_TIMEOUT * 2 / 3).await;
     table.allow_writes(1);
@@ -584,7 +553,7 @@ async fn inherited_guard_lasts_for_the_latest_write_that_a_claim_reported() {
 async fn write_that_is_too_large_to_cache_is_not_undone_by_the_handoff() {
     let (table, config) = (FakeTable::new(), GroupConfig { capacity_bytes: 1 << 20, ..GroupConfig::default() });
     let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 3, &config, &table);
-    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 2).unwrap();
+    let key = cluster.key_owned_by(2);
     let cluster = start_with_joiner(cluster).await;
     spawn_put(&cluster.groups[0], &key, "old").await.unwrap().unwrap();
     join(&cluster).await;
@@ -605,7 +574,7 @@ async fn record_that_the_new_owner_missed_is_dropped_if_the_repeated_write_fails
     let put = spawn_put(&cluster.groups[owner], "k", "new");
     disk.wait_for_appends(appends + 1).await;
     let draining = members_with_states(cluster, &[(owner, MemberState::Draining)]);
-    cluster.nodes.iter().for_each(|node| node.change_view(draining.clone()).unwrap());
+    cluster.change_all_views(&draining);
     sleep(Duration::from_millis(300)).await;
     cluster.kill(cluster.owner("k"));
     disk.hold_appends(false);
@@ -626,10 +595,10 @@ async fn late_notification_does_not_end_the_guard_of_another_write() {
         cluster.nodes[old_owner].change_view(members_with_states(&cluster, &[])).unwrap();
         table.allow_writes(1);
         sleep(Duration::from_millis(150)).await;
-        change_all_views(&cluster, &[]).await;
+        cluster.settle_with_states(&[]).await;
         let _second = spawn_put(&cluster.groups[2], &key, "second");
         table.wait_for_writes(2).await;
-        change_all_views(&cluster, &[(2, MemberState::Draining)]).await;
+        cluster.settle_with_states(&[(2, MemberState::Draining)]).await;
         let get = cluster.spawn_get(old_owner, &key);
         sleep(Duration::from_secs(1)).await;
         table.allow_writes(1);
@@ -656,7 +625,7 @@ async fn idempotency_results_of_a_busy_group_crowd_out_neither_guards_nor_newer_
     table.pause_writes();
     let write = spawn_put(&cluster.groups[old_owner], &key, "new");
     table.wait_for_writes(2).await;
-    change_all_views(&cluster, &[]).await;
+    cluster.settle_with_states(&[]).await;
     let condition = Condition::IfVersion(before.unwrap());
     let (conditional, ()) =
         tokio::join!(cluster.groups[2].put(&key, "other".into(), None, condition, TIMEOUT), async {
@@ -685,7 +654,7 @@ async fn guard_moves_with_a_redirect() {
     }
     run_ready_tasks().await;
     claims.disable();
-    change_all_views(&cluster, &[draining, joining]).await;
+    cluster.settle_with_states(&[draining, joining]).await;
     let second = cluster.groups[1].put(&key, Value::from("second"), None, Condition::IfAbsent, TIMEOUT);
     let (second, ()) = tokio::join!(second, async {
         sleep(Duration::from_secs(2)).await;
@@ -703,12 +672,12 @@ async fn queued_write_does_not_pass_the_previous_owners_write_when_its_slot_leav
     table.pause_writes();
     let first = spawn_put_once(&cluster.groups[cluster.owner(&key)], &key, Condition::IfAbsent);
     table.wait_for_writes(1).await;
-    change_all_views(&cluster, &[]).await;
+    cluster.settle_with_states(&[]).await;
     let second = cluster.groups[2].put(&key, Value::from("second"), None, Condition::IfAbsent, TIMEOUT);
     let (second, ()) = tokio::join!(second, async {
         run_ready_tasks().await;
-        change_all_views(&cluster, &[(2, MemberState::Draining)]).await;
-        change_all_views(&cluster, &[]).await;
+        cluster.settle_with_states(&[(2, MemberState::Draining)]).await;
+        cluster.settle_with_states(&[]).await;
         sleep(Duration::from_millis(100)).await;
         table.allow_writes(2);
     });
