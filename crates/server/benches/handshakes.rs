@@ -11,13 +11,14 @@ use std::{
     io::{BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpStream},
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
 use larder_bench::Scaled;
+use larder_testkit::child::KillOnDrop;
 use rustix::process::{Resource, Rlimit, getrlimit, nice, setrlimit};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned,
@@ -121,7 +122,7 @@ fn exchange(stream: &mut (impl Read + Write), request: &str, end: &str) {
 
 /// A `larder serve` process with a certificate and a token, killed on drop.
 struct Daemon {
-    process: Child,
+    _process: KillOnDrop,
     address: SocketAddr,
     tls: Arc<ClientConfig>,
     token: String,
@@ -144,7 +145,7 @@ impl Daemon {
         let mut process = larder(serve).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let address = lines.find_map(|line| line.ok()?.split_once("https://")?.1.parse().ok());
-        Self { process, address: address.unwrap(), tls, token }
+        Self { _process: KillOnDrop(process), address: address.unwrap(), tls, token }
     }
 
     fn request(&self, method: &str, rest: &str) -> String {
@@ -179,12 +180,5 @@ impl Daemon {
             }
         };
         runtime.block_on(async { (0..CLIENTS.get()).map(client).collect::<JoinSet<_>>().join_all().await })
-    }
-}
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        let status = self.process.kill().and_then(|()| self.process.wait());
-        drop(status);
     }
 }

@@ -8,7 +8,7 @@
 use std::{
     io::{Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -16,7 +16,7 @@ use std::{
 use axum::{Router, routing::get};
 use bytes::Bytes;
 use larder_bench::{Scaled, interleave};
-use larder_testkit::needs::is_available;
+use larder_testkit::{child::KillOnDrop, needs::is_available};
 
 const PATH: &str = "/v1/groups/default/keys/user:42";
 const VALUE: &[u8] = &[b'x'; 100];
@@ -60,7 +60,7 @@ fn gets_per_second(server: SocketAddr) -> f64 {
 
 /// A `larder serve` process on free ports, killed on drop.
 struct Daemon {
-    process: Child,
+    _process: KillOnDrop,
     listen: SocketAddr,
 }
 
@@ -73,7 +73,7 @@ impl Daemon {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        Self { process, listen }
+        Self { _process: KillOnDrop(process), listen }
     }
 
     /// Waits until the daemon accepts connections, then stores the test value.
@@ -92,12 +92,5 @@ impl Daemon {
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         assert!(response.starts_with("HTTP/1.1 204"), "{response}");
-    }
-}
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        let status = self.process.kill().and_then(|()| self.process.wait());
-        drop(status);
     }
 }

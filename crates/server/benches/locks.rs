@@ -10,7 +10,7 @@
 use std::{
     env,
     io::{BufRead, BufReader},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -25,6 +25,7 @@ use larder::{
 };
 use larder_bench::Scaled;
 use larder_testkit::{
+    child::KillOnDrop,
     needs::is_available,
     servers::{ConsulServer, EtcdServer, RedisServer, Server},
 };
@@ -125,7 +126,7 @@ fn library_variant(runtime: &Runtime, locks: Locks) -> Variant<'_> {
 
 /// A daemon configured with one of the lock backends.
 struct Daemon {
-    child: Child,
+    _child: KillOnDrop,
     clients: String,
     _dir: TempDir,
 }
@@ -143,7 +144,7 @@ impl Daemon {
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let clients =
             lines.map(Result::unwrap).find_map(|line| Some(line.trim().strip_prefix("clients")?.trim().to_owned()));
-        let daemon = Self { child, clients: clients.unwrap(), _dir: dir };
+        let daemon = Self { _child: KillOnDrop(child), clients: clients.unwrap(), _dir: dir };
         // The lock backend may still be starting.
         let deadline = Instant::now() + START_TIME_MAX;
         while !daemon.lock(&["--wait", "0s"]).status().unwrap().success() {
@@ -162,13 +163,6 @@ impl Daemon {
 
     fn cli_variant(&self) -> Variant<'_> {
         Variant { name: "larder lock *", cycle: Box::new(|| run_to_completion(&mut self.lock(&["--wait", "60s"]))) }
-    }
-}
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

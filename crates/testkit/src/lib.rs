@@ -7,11 +7,14 @@
 #![expect(missing_docs, reason = "only tests use these items, and many names say it all")]
 
 pub mod certificates;
+pub mod child;
 pub mod clock;
+pub mod env;
 pub mod http;
 pub mod isolation;
 pub mod log;
 pub mod loopback;
 pub mod needs;
+pub mod poll;
 pub mod proxy;
 pub mod servers;

@@ -4,7 +4,7 @@ use larder_core::{
     registered_membership_contract,
     testing::{clock::TokioClock, membership::registered::RegistryFixture},
 };
-use larder_testkit::loopback::own_address;
+use larder_testkit::{loopback::own_address, poll::poll_until};
 
 use super::*;
 
@@ -293,12 +293,10 @@ async fn restarted_first_node_rejoins_before_it_announces_itself() {
     let a = first().await;
     let b = nodes.start_serving(&FaultyNetwork::default(), "b").await;
     wait_for_members(&[&a, &b], "a b").await;
-    let is_written = async {
-        while SavedPeers::read(directory.path()).seeds().next().is_none() {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(Duration::from_secs(60), is_written).await.unwrap();
+    poll_until(Duration::from_secs(60), "saving the peers", async || {
+        SavedPeers::read(directory.path()).seeds().next().is_some()
+    })
+    .await;
     drop(a);
     assert_eq!(names(&first().await), "a b");
 }
@@ -328,12 +326,10 @@ async fn older_node_keeps_a_duplicate_name_when_clusters_merge() {
 async fn wait_for_address_of_a(nodes: &[&Gossip], address: &str) {
     let lists =
         |node: &Gossip| node.members().borrow().first().is_some_and(|a| (&*a.name, &*a.address) == ("a", address));
-    let agree = async {
-        while !nodes.iter().all(|node| lists(node)) {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(Duration::from_secs(60), agree).await.unwrap_or_else(|_| panic!("expected member a at {address}"));
+    poll_until(Duration::from_secs(60), &format!("finding member a at {address}"), async || {
+        nodes.iter().all(|node| lists(node))
+    })
+    .await;
 }
 
 /// Starts three nodes, partitions node `a` for `time`, then starts a replacement with the same name.

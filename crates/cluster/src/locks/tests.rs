@@ -12,6 +12,8 @@ use std::{
 };
 
 use larder_core::{Clock, LockGuard, LockService, Locks, testing::lock::LockBackend};
+#[cfg(any(feature = "etcd", feature = "redis"))]
+use larder_testkit::poll::poll_until;
 use larder_testkit::{clock::BootClock, servers::Server};
 use parking_lot::Mutex;
 use tokio::{
@@ -286,7 +288,7 @@ async fn next_holder_receives_the_previous_holders_note<S: LockServer>(server: S
 
 #[cfg(feature = "etcd")]
 mod by_etcd {
-    use larder_testkit::servers::EtcdServer;
+    use larder_testkit::{poll::poll_every, servers::EtcdServer};
 
     use super::*;
     use crate::EtcdConfig;
@@ -312,12 +314,7 @@ mod by_etcd {
     async fn waiters_are_served_in_order_and_the_queue_is_cleaned_up() {
         let server = EtcdServer::start();
         assert_served_in_order(&server, || queue_len(&server)).await;
-        within("an empty queue", async {
-            while queue_len(&server) > 0 {
-                sleep(Duration::from_millis(50)).await;
-            }
-        })
-        .await;
+        poll_every(Duration::from_millis(50), TEST_TIMEOUT, "an empty queue", async || queue_len(&server) == 0).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -599,12 +596,7 @@ mod by_redis {
         let nodes = [Locks::new(service(), BootClock), Locks::new(service(), BootClock)];
         let guard = acquire_with_retry(&nodes[0], "a").await;
         let contender = spawn_contender(&nodes[1], "a");
-        within("joining the queue", async {
-            while waiters_len(&server) == 0 {
-                sleep(Duration::from_millis(10)).await;
-            }
-        })
-        .await;
+        poll_until(TEST_TIMEOUT, "joining the queue", async || waiters_len(&server) > 0).await;
         assert!(guard.release().await.unwrap());
         assert!(within("the other's turn", contender).await.unwrap().release().await.unwrap());
 
@@ -708,12 +700,7 @@ async fn assert_served_in_order<S: LockServer>(server: &S, queue_len: impl Fn() 
             served.lock().push(number);
             assert!(guard.release().await.unwrap());
         });
-        within("joining the queue", async {
-            while queue_len() < number + 2 {
-                sleep(Duration::from_millis(10)).await;
-            }
-        })
-        .await;
+        poll_until(TEST_TIMEOUT, "joining the queue", async || queue_len() >= number + 2).await;
     }
     assert!(first.release().await.unwrap());
     while let Some(ended) = within("all turns", waiters.join_next()).await {

@@ -10,7 +10,10 @@ use larder_core::{
     placement::{Slot, SlotTable},
     testing::membership::registered::RegistryFixture,
 };
-use larder_testkit::proxy::{Mode, Proxy};
+use larder_testkit::{
+    poll::poll_every,
+    proxy::{Mode, Proxy},
+};
 use tokio::{
     sync::watch,
     task::{JoinHandle, JoinSet},
@@ -122,12 +125,7 @@ impl TestNode {
     pub(crate) async fn wait_for_proof_expiry(&self) {
         let proofs = self.membership.authority().unwrap();
         let holds = || proofs.borrow().as_ref().is_some_and(|proof| proof.holds_at(BootClock.now()));
-        within("the end of a proof", async {
-            while holds() {
-                sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        poll_every(Duration::from_millis(5), TEST_TIMEOUT, "the end of a proof", async || !holds()).await;
     }
 
     /// Records every member list that the node sees until it is dropped.

@@ -19,10 +19,8 @@ use larder_origin::{
     journal::{Journal, JournalConfig},
     storage::fake::FakeDisk,
 };
-use tokio::{
-    task::JoinSet,
-    time::{sleep, timeout},
-};
+use larder_testkit::poll::poll_every;
+use tokio::task::JoinSet;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -74,12 +72,7 @@ impl TestNode {
     }
 
     async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
-        let poll = async {
-            while !condition(self) {
-                sleep(Duration::from_millis(1)).await;
-            }
-        };
-        timeout(TIMEOUT, poll).await.unwrap();
+        poll_every(Duration::from_millis(1), TIMEOUT, "the condition", async || condition(self)).await;
     }
 
     async fn retry(&self, id: u64) -> Retried {
@@ -128,12 +121,10 @@ async fn refused_write_blocks_no_others_and_can_be_retried() {
     // Dead-lettering updates the counter and drops the cached value.
     running.wait_until(|running| running.group.stats().dead_letters.sum() == 1).await;
     assert!(origin.value(&key("k99")).is_some());
-    let dropped = async {
-        while running.group.get("poison", TIMEOUT).await.unwrap().value.is_some() {
-            sleep(Duration::from_millis(1)).await;
-        }
-    };
-    timeout(TIMEOUT, dropped).await.unwrap();
+    poll_every(Duration::from_millis(1), TIMEOUT, "dropping the value", async || {
+        running.group.get("poison", TIMEOUT).await.unwrap().value.is_none()
+    })
+    .await;
     let letters = running.behind.journal().dead_letters(0, 10).await.unwrap();
     let id = letters[0].id;
     origin.set_fault(&key("poison"), None);

@@ -10,7 +10,7 @@ use std::{
 };
 
 use larder_core::{
-    Error, Found, Key, LoadError, Loaded, Loader, Store, Update, UpdateError, loader_contract, store_contract,
+    Error, Found, Key, Loaded, Loader, Store, Update, UpdateError, loader_contract, store_contract,
     testing::{
         loader::{VALUE_LEN_MAX, request},
         store::{delete, put, version},
@@ -19,11 +19,7 @@ use larder_core::{
 use larder_origin::DirectoryOrigin;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
-use crate::{behind_contract::behind_contract, files::FileFixture};
-
-async fn load(origin: &DirectoryOrigin, key: impl AsRef<[u8]>) -> Result<Loaded, LoadError> {
-    origin.load(request(&Key::copy_from(key.as_ref()).unwrap())).await
-}
+use crate::{behind_contract::behind_contract, files::FileFixture, loads::load};
 
 type Directory = FileFixture<DirectoryOrigin>;
 

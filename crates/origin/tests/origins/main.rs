@@ -9,6 +9,7 @@ mod files;
 mod flush;
 mod http;
 mod journal;
+mod loads;
 mod logs;
 mod mock_server;
 mod object;

@@ -7,8 +7,8 @@ use std::{
 };
 
 use larder_core::{
-    Change, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
-    Version, loader_contract, store_contract,
+    Change, Error, ErrorKind, Found, Key, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value, Version,
+    loader_contract, store_contract,
     testing::{
         loader::{LoaderFixture, SECRET, request},
         store::{self, delete, put, update, version},
@@ -21,6 +21,7 @@ use ring::{digest, hmac};
 use crate::{
     behind_contract::behind_contract,
     files::FileFixture,
+    loads::load,
     mock_server::{MockResponse, RawRequest, Server},
 };
 
@@ -31,10 +32,6 @@ const VERSION: &str = "x-amz-meta-larderversion";
 
 fn key(name: impl AsRef<[u8]>) -> Key {
     Key::copy_from(name.as_ref()).unwrap()
-}
-
-async fn load(origin: &ObjectOrigin, name: &str) -> Result<Loaded, LoadError> {
-    origin.load(request(&key(name))).await
 }
 
 fn files() -> FileFixture<ObjectOrigin> {

@@ -17,7 +17,10 @@ use rusqlite::{Connection, params, types::Value as SqlValue};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::behind_contract::behind_contract;
+use crate::{
+    behind_contract::behind_contract,
+    loads::{load, load_many},
+};
 
 /// A database in a temporary directory, with a connection for the test to modify it.
 struct Database {
@@ -50,15 +53,6 @@ impl Database {
 }
 
 const SELECT: &str = "SELECT body FROM users WHERE id = $1";
-
-async fn load(origin: &SqliteOrigin, key: &str) -> Result<Loaded, LoadError> {
-    origin.load(request(&Key::copy_from(key.as_bytes()).unwrap())).await
-}
-
-async fn load_many(origin: &SqliteOrigin, keys: &[&str]) -> Vec<Found> {
-    let requests = keys.iter().map(|key| request(&Key::copy_from(key.as_bytes()).unwrap())).collect();
-    origin.load_many(requests).await.unwrap().into_iter().map(|result| result.unwrap().found).collect()
-}
 
 struct SqliteReadFixture {
     database: Database,

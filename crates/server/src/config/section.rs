@@ -146,9 +146,7 @@ impl<'a> Reader<'a> {
         table: &'a Table,
         errors: &'a mut ValidationErrors,
     ) -> Option<S> {
-        let mut reader = Self { path, location, table, errors };
-        reader.reject_unknown_keys(S::KEYS);
-        S::read(&mut reader)
+        Self::section_beside(&[], path, location, table, errors)
     }
 
     /// Like [`section`](Self::section), for a table whose keys are divided between two sections.

@@ -7,7 +7,8 @@ use std::{
 
 use futures_util::future::{join, join_all};
 use larder_testkit::{
-    http::client::{delete_key, get_key, within},
+    http::client::{delete_key, get_key},
+    poll::poll_every,
     servers::{RedisServer, postgres::PostgresServer},
 };
 use tokio::time::{Instant, sleep};
@@ -105,10 +106,8 @@ async fn assert_fresh(cluster: &Cluster, commit: impl Fn(u64)) {
     }));
     let writes = async {
         for (change, at) in (1..).zip(&committed.offsets_us) {
-            within(Duration::from_secs(30), "every node caches the value", async {
-                while change % CACHED_EVERY == 0 && awaited.iter().any(|awaited| awaited.load(SeqCst) != change) {
-                    sleep(Duration::from_millis(1)).await;
-                }
+            poll_every(Duration::from_millis(1), Duration::from_secs(30), "every node caches the value", async || {
+                change % CACHED_EVERY != 0 || awaited.iter().all(|awaited| awaited.load(SeqCst) == change)
             })
             .await;
             tokio::task::block_in_place(|| commit(change));

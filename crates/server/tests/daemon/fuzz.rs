@@ -6,7 +6,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use fastrand::Rng;
-use larder_testkit::http::client::get;
+use larder_testkit::{env::env_number, http::client::get};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -112,7 +112,7 @@ async fn fuzz(
     valid_request: fn(&mut Rng, usize, &str) -> String,
     is_expected: fn(usize, &RawResponse) -> bool,
 ) {
-    let rounds = std::env::var("LARDER_FUZZ_ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().expect("a number"));
+    let rounds = env_number("LARDER_FUZZ_ROUNDS").unwrap_or(ROUNDS);
     let mut running = JoinSet::new();
     for seed in 0..rounds {
         if running.len() == CONCURRENT_CONNECTIONS {

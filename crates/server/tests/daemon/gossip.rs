@@ -8,13 +8,14 @@ use larder_testkit::{
         origin::Origin,
     },
     loopback::ReservedPort,
+    poll::{POLL_INTERVAL, poll_until},
 };
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    process::{Daemon, POLL_INTERVAL, larder},
+    process::{Daemon, larder},
     support::{background_gets::BackgroundGets, gossip_relays::GossipRelays},
 };
 
@@ -107,12 +108,10 @@ pub(crate) async fn wait_for_members_within(timeout: Duration, nodes: &[&Daemon]
 /// Waits until each node has claimed its slots. Until then, a key's previous owner may load it too.
 pub(crate) async fn wait_until_settled(nodes: &[&Daemon]) {
     for node in nodes {
-        let settled = async {
-            while node.send(get("/v1/cluster")).await.json()["view"]["settled"] != true {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        within(CONVERGENCE_TIMEOUT, "a settled view", settled).await;
+        poll_until(CONVERGENCE_TIMEOUT, "a settled view", async || {
+            node.send(get("/v1/cluster")).await.json()["view"]["settled"] == true
+        })
+        .await;
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
     os::fd::OwnedFd,
     path::{Path, PathBuf},
-    process::{Child, ChildStdout, Command, Stdio},
+    process::{Child, ChildStdout, Command, Output, Stdio},
     time::Duration,
 };
 
@@ -14,6 +14,7 @@ use http_body_util::Full;
 use larder_testkit::{
     http::client::{HttpResponse, RequestError, get, request, send_request, within},
     isolation::raise_file_limit,
+    poll::poll_until,
 };
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
@@ -25,9 +26,6 @@ use tokio::{
 /// The startup timeout. Generous, to allow for busy machines.
 const START_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The interval for polling conditions that have no notification.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
 /// The start of a configuration whose listeners pick free ports.
 pub(crate) const FREE_PORTS: &str = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
 
@@ -36,6 +34,11 @@ const CONFIG_FILE_NAME: &str = "larder.toml";
 /// Returns a command that runs the `larder` binary.
 pub(crate) fn larder() -> Command {
     command_for(Path::new(env!("CARGO_BIN_EXE_larder")))
+}
+
+/// Runs `command` to its end without blocking the test's other tasks.
+pub(crate) async fn output_of(mut command: Command) -> Output {
+    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
 }
 
 fn command_for(binary: &Path) -> Command {
@@ -186,12 +189,7 @@ impl Daemon {
 
     /// Polls `/readyz` until it returns 200.
     pub(crate) async fn wait_until_ready(&self) {
-        within(START_TIME_MAX, "becoming ready", async {
-            while self.readiness_status().await != 200 {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        })
-        .await;
+        poll_until(START_TIME_MAX, "becoming ready", async || self.readiness_status().await == 200).await;
     }
 
     /// Returns the status of `/readyz`.
@@ -281,7 +279,7 @@ impl Drop for Daemon {
 }
 
 /// Writes `config` to a new temporary directory. Returns the directory and the file's path.
-fn write_config(config: &str) -> (TempDir, String) {
+pub(crate) fn write_config(config: &str) -> (TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(CONFIG_FILE_NAME);
     fs::write(&path, config).unwrap();

@@ -6,6 +6,7 @@ use http::Method;
 use larder_testkit::{
     certificates::SelfSigned,
     http::client::{get_key, put_key, request, within},
+    poll::poll_until,
     servers::{RedisServer, Server},
 };
 use tokio::time::sleep;
@@ -26,10 +27,8 @@ pub(crate) fn listening_group(server: &RedisServer, settings: &str) -> String {
 
 /// Waits until a node has enabled client tracking.
 pub(crate) async fn wait_for_tracking(server: &RedisServer) {
-    within(PROPAGATION_TIMEOUT, "a node listens", async {
-        while server.cli(&["INFO", "clients"]).contains("tracking_clients:0") {
-            sleep(Duration::from_millis(10)).await;
-        }
+    poll_until(PROPAGATION_TIMEOUT, "a node listens", async || {
+        !server.cli(&["INFO", "clients"]).contains("tracking_clients:0")
     })
     .await;
 }
@@ -65,10 +64,8 @@ async fn missed_changes_and_flushall_invalidate_but_keep_pending_writes() {
     run(&["ACL", "SETUSER", "default", "-client|tracking"]);
     assert_ne!(server.cli(&["CLIENT", "KILL", "TYPE", "normal"]).trim(), "0");
     run(&["SET", "p:k", "missed"]);
-    within(PROPAGATION_TIMEOUT, "the missing right is logged", async {
-        while !cluster.nodes.iter().any(|node| node.stderr().contains("+client|tracking")) {
-            sleep(Duration::from_millis(10)).await;
-        }
+    poll_until(PROPAGATION_TIMEOUT, "the missing right is logged", async || {
+        cluster.nodes.iter().any(|node| node.stderr().contains("+client|tracking"))
     })
     .await;
     run(&["ACL", "SETUSER", "default", "+@all"]);

@@ -12,10 +12,12 @@ use larder::{
     core::Membership,
 };
 use larder_testkit::{
+    env::env_number,
     http::{
         client::{GROUP, get, get_key, put_key, within},
         origin::Origin,
     },
+    poll::poll_every,
     servers::{ConsulServer, EtcdServer, Server},
 };
 use rustix::process::Signal;
@@ -51,8 +53,7 @@ const RESYNC_TIME_MAX: Duration = Duration::from_secs(45);
 const STAND_IN_TTL: Duration = Duration::from_secs(60);
 
 pub(crate) fn outage_duration() -> Duration {
-    let seconds = std::env::var("LARDER_OUTAGE_SECONDS");
-    seconds.map_or(OUTAGE, |seconds| Duration::from_secs(seconds.parse().expect("a number")))
+    env_number("LARDER_OUTAGE_SECONDS").map_or(OUTAGE, Duration::from_secs)
 }
 
 /// A server that nodes use for member discovery.
@@ -235,10 +236,8 @@ async fn strong_group_is_served_only_with_a_proof_of_authority(mut registry: imp
     // Rejections are temporary: the owner has to obtain a proof and wait out other nodes' leases.
     let put_all = async |value: &'static str| {
         for (key, node) in keys.iter().zip(nodes.iter().cycle()) {
-            within(CONVERGENCE_TIMEOUT, "a put", async {
-                while node.send(put_key(key, value)).await.status != 204 {
-                    sleep(RETRY_BACKOFF).await;
-                }
+            poll_every(RETRY_BACKOFF, CONVERGENCE_TIMEOUT, "a put", async || {
+                node.send(put_key(key, value)).await.status == 204
             })
             .await;
         }

@@ -4,21 +4,23 @@ use std::{process::Stdio, time::Duration};
 
 use http::Method;
 use larder::peer::grpc::api::{GetRequest, cache_client::CacheClient};
-use larder_testkit::http::{
-    channel::Channel,
-    client::{GROUP, get_key, key_path, request, within},
+use larder_testkit::{
+    http::{
+        channel::Channel,
+        client::{GROUP, get_key, key_path, request, within},
+    },
+    poll::poll_until,
 };
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines},
     process::{Child, ChildStdout, Command},
-    time::sleep,
 };
 
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
-    process::{Daemon, POLL_INTERVAL},
+    process::Daemon,
 };
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -160,12 +162,7 @@ async fn rejected_spans_are_reported_and_the_last_spans_are_sent_at_shutdown() {
     let mut receiver = Receiver::start(&["400"]).await;
     let daemon = receiver.standalone_daemon("sample_ratio = 1.0", &[]).await;
     assert!(daemon.send(get_key("k")).await.text().ends_with("-01"), "the node starts a trace");
-    within(TIME_MAX, "a warning", async {
-        while !daemon.stderr().contains("reason=the receiver answered 400") {
-            sleep(POLL_INTERVAL).await;
-        }
-    })
-    .await;
+    poll_until(TIME_MAX, "a warning", async || daemon.stderr().contains("reason=the receiver answered 400")).await;
 
     daemon.send(get_key("k")).await;
     daemon.signal(Signal::TERM);

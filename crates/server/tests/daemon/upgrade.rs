@@ -18,6 +18,7 @@ use http::Method;
 use larder_testkit::{
     http::client::{HttpResponse, request, send_request, within},
     loopback::ReservedPort,
+    poll::POLL_INTERVAL,
 };
 use rustix::process::Signal;
 use serde_json::json;
@@ -30,7 +31,7 @@ use tokio::{
 use crate::{
     gossip::{gossip_config, wait_for_members, wait_until_settled},
     locks::services::{acquire_request, parse_grant, renew_request},
-    process::{Daemon, POLL_INTERVAL},
+    process::Daemon,
     support::{
         gossip_relays::GossipRelays,
         sink::{Sink, SinkMode},

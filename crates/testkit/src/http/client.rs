@@ -46,6 +46,12 @@ impl HttpResponse {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 
+    /// Parses a page of metrics and returns the value of the sample with this name and labels.
+    pub fn sample(&self, sample: &str) -> i64 {
+        let value = self.text().lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' '));
+        value.unwrap_or_else(|| panic!("{sample} is missing: {}", self.text())).parse().unwrap()
+    }
+
     /// Parses an error response and returns its status and problem type.
     #[track_caller]
     pub fn problem(&self) -> (u16, String) {

@@ -5,4 +5,5 @@ pub mod client;
 pub mod moves;
 pub mod origin;
 pub mod scripted;
+pub mod server;
 pub mod traffic;

@@ -1,16 +1,17 @@
 //! An in-process HTTP origin that records requests and can hold back its responses.
 
-use std::{collections::HashMap, convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{Request, Response, StatusCode};
+use http::{Response, StatusCode};
 use http_body_util::Full;
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
 use tokio::{net::TcpListener, sync::watch};
 
-use super::client::{GROUP, origin_value, within};
+use super::{
+    client::{GROUP, origin_value, within},
+    server::serve,
+};
 
 /// The response delay for keys that start with `late`.
 pub const LATE_KEY_DELAY: Duration = Duration::from_millis(1_200);
@@ -40,7 +41,8 @@ impl Origin {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let state = Arc::new(OriginState { targets: watch::Sender::default(), open: watch::Sender::new(true) });
-        tokio::spawn(serve(listener, state.clone()));
+        let shared = state.clone();
+        tokio::spawn(serve(listener, move |request| respond(request.uri().to_string(), shared.clone())));
         Self { address, state }
     }
 
@@ -99,19 +101,7 @@ fn parse_key(target: &str) -> Vec<u8> {
     percent_decode_str(target.strip_prefix('/').unwrap()).collect()
 }
 
-async fn serve(listener: TcpListener, state: Arc<OriginState>) {
-    loop {
-        let (stream, _) = listener.accept().await.unwrap();
-        let state = state.clone();
-        let service = service_fn(move |request: Request<Incoming>| {
-            let state = state.clone();
-            async move { Ok::<_, Infallible>(respond(request.uri().to_string(), &state).await) }
-        });
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
-    }
-}
-
-async fn respond(target: String, state: &OriginState) -> Response<Full<Bytes>> {
+async fn respond(target: String, state: Arc<OriginState>) -> Response<Full<Bytes>> {
     let key = parse_key(&target);
     state.targets.send_modify(|targets| targets.push(target));
     // The sender lives as long as the test.

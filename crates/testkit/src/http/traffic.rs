@@ -24,15 +24,13 @@ use super::{
     client::{Connection, get, origin_value},
     origin::Origin,
 };
+use crate::poll::POLL_INTERVAL;
 
 /// A failed get is retried once, on another node.
 const ATTEMPTS_MAX: usize = 2;
 
 /// Longer than a node's default request timeout of ten seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The interval for polling the clients' progress.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The keys, concurrency and pace of the traffic.
 pub struct TrafficPlan {

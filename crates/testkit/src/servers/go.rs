@@ -4,7 +4,7 @@ use std::{
     fs,
     io::{BufRead, BufReader, Lines, Write},
     path::{Path, PathBuf},
-    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    process::{ChildStdin, ChildStdout, Command, Stdio},
     sync::OnceLock,
 };
 
@@ -14,7 +14,7 @@ use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use crate::loopback::own_address;
+use crate::{child::KillOnDrop, loopback::own_address};
 
 /// Where Debian puts the sources of Go packages.
 const GOPATH: &str = "/usr/share/gocode";
@@ -23,7 +23,7 @@ const GOPATH: &str = "/usr/share/gocode";
 pub struct GoNode {
     /// The URL that identifies the node to its peers.
     pub url: String,
-    child: Child,
+    _child: KillOnDrop,
     stdin: ChildStdin,
     stdout: Lines<BufReader<ChildStdout>>,
 }
@@ -46,7 +46,7 @@ impl GoNode {
             .expect("the program was just built");
         let stdin = child.stdin.take().expect("it is piped");
         let stdout = BufReader::new(child.stdout.take().expect("it is piped")).lines();
-        let mut node = Self { url: String::new(), child, stdin, stdout };
+        let mut node = Self { url: String::new(), _child: KillOnDrop(child), stdin, stdout };
         node.url = node.read_line();
         node
     }
@@ -72,13 +72,6 @@ impl GoNode {
         let (status, url) = fetch(&format!("{}/owner?key={}", self.url, escaped(key))).await;
         assert_eq!(status, StatusCode::OK);
         String::from_utf8(url.to_vec()).expect("a URL")
-    }
-}
-
-impl Drop for GoNode {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

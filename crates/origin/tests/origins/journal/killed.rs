@@ -3,13 +3,14 @@
 use std::{
     collections::BTreeSet,
     io::{BufRead, BufReader, Write},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
 use larder_origin::{
     journal::{Mark, path_in},
     storage::DiskStorage,
 };
+use larder_testkit::child::KillOnDrop;
 
 use super::*;
 
@@ -72,16 +73,6 @@ impl ChildReports {
             _ => self.settled[usize::try_from(caller).unwrap()] = number,
         }
         true
-    }
-}
-
-/// Kills the child even if the test fails.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 

@@ -11,8 +11,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use larder_core::{
-    Error, Found, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, loader_contract,
-    store_contract,
+    Error, Found, Key, LoadRequest, Loaded, Loader, Store, Update, UpdateError, loader_contract, store_contract,
     testing::{
         loader::{LoaderFixture, SECRET, request},
         store::{self, delete, put},
@@ -27,19 +26,13 @@ use pooled::{DEFAULT_POOL_SIZE, PgBouncer};
 use tokio::time::timeout;
 use tokio_postgres::types::ToSql;
 
-use crate::behind_contract::behind_contract;
+use crate::{
+    behind_contract::behind_contract,
+    loads::{load, load_many},
+};
 
 fn key(bytes: impl AsRef<[u8]>) -> Key {
     Key::copy_from(bytes.as_ref()).unwrap()
-}
-
-async fn load(origin: &PostgresOrigin, name: impl AsRef<[u8]>) -> Result<Loaded, LoadError> {
-    origin.load(request(&key(name))).await
-}
-
-async fn load_many(origin: &PostgresOrigin, keys: &[&str]) -> Vec<Found> {
-    let requests = keys.iter().map(|name| request(&key(name))).collect();
-    origin.load_many(requests).await.unwrap().into_iter().map(|result| result.unwrap().found).collect()
 }
 
 fn value(value: &'static str) -> Found {
@@ -592,7 +585,7 @@ async fn there_are_never_more_connections_than_configured() {
     let loads: Vec<_> = (0..20)
         .map(|_| {
             let origin = Arc::clone(&origin);
-            tokio::spawn(async move { load(&origin, "k").await.unwrap() })
+            tokio::spawn(async move { load(&*origin, "k").await.unwrap() })
         })
         .collect();
     let postgres =

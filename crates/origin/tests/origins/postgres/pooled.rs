@@ -6,7 +6,7 @@ use std::{
     net::SocketAddr,
     os::unix::process::CommandExt,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     thread,
 };
 
@@ -17,6 +17,7 @@ use larder_core::{
 };
 use larder_origin::{PostgresConfig, PostgresOrigin};
 use larder_testkit::{
+    child::KillOnDrop,
     loopback::free_address,
     servers::postgres::{PostgresServer, user},
 };
@@ -38,7 +39,7 @@ const READY: &str = "process up";
 
 /// A PgBouncer process, killed on drop.
 pub(crate) struct PgBouncer {
-    child: Child,
+    _child: KillOnDrop,
     pub(crate) address: SocketAddr,
 }
 
@@ -77,19 +78,11 @@ impl PgBouncer {
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
         assert!(lines.any(|line| line.contains(READY)), "pgbouncer ended");
         thread::spawn(move || lines.for_each(drop));
-        Self { child, address }
+        Self { _child: KillOnDrop(child), address }
     }
 
     pub(crate) fn url(&self) -> String {
         format!("postgres://larder@{}/postgres", self.address)
-    }
-}
-
-impl Drop for PgBouncer {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ended = self.child.kill();
-        self.child.wait().unwrap();
     }
 }
 

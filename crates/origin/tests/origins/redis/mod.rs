@@ -6,10 +6,9 @@ mod servers;
 use std::time::Duration;
 
 use larder_core::{
-    Change, Error, Found, Key, LoadError, Loaded, Loader, Store, Update, UpdateError, Value, loader_contract,
-    store_contract,
+    Change, Error, Found, Key, Loaded, Loader, Store, Update, UpdateError, Value, loader_contract, store_contract,
     testing::{
-        loader::{LoaderFixture, SECRET, request},
+        loader::{LoaderFixture, SECRET},
         store::{self, delete, put},
     },
 };
@@ -24,7 +23,7 @@ use tokio::{
     net::TcpListener,
 };
 
-use crate::behind_contract::behind_contract;
+use crate::{behind_contract::behind_contract, loads::load};
 
 fn key(name: impl AsRef<[u8]>) -> Key {
     Key::copy_from(name.as_ref()).unwrap()
@@ -107,10 +106,6 @@ behind_contract!(
     behind_writes,
     RedisFixture::new()
 );
-
-async fn load(origin: &RedisOrigin, name: &str) -> Result<Loaded, LoadError> {
-    origin.load(request(&key(name))).await
-}
 
 #[tokio::test]
 #[ignore = "needs redis"]

@@ -7,9 +7,10 @@ use larder_origin::{RedisConfig, RedisOrigin};
 use larder_testkit::{
     certificates::SelfSigned,
     loopback::ReservedPort,
+    poll::poll_every,
     servers::{RedisServer, Server},
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::{
     SECRET,
@@ -21,12 +22,7 @@ use super::{
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let poll = async {
-        while !condition() {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(TIMEOUT, poll).await.unwrap_or_else(|_| panic!("{description} takes too long"));
+    poll_every(Duration::from_millis(20), TIMEOUT, description, async || condition()).await;
 }
 
 /// Starts a cluster with the given slot ranges and waits until all nodes know each other.

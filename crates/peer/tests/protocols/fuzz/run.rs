@@ -1,7 +1,6 @@
 //! Runs fuzz cases concurrently and prints how to reproduce a failure.
 
 use std::{
-    env,
     panic::{AssertUnwindSafe, resume_unwind, set_hook, take_hook},
     sync::{
         Arc, Once,
@@ -12,6 +11,7 @@ use std::{
 
 use fastrand::Rng;
 use futures_util::FutureExt;
+use larder_testkit::env::env_number;
 use tokio::{
     task::{JoinError, JoinSet},
     time::{Instant, timeout},
@@ -28,11 +28,6 @@ const CASE_TIME_MAX: Duration = Duration::from_secs(30);
 pub(crate) type CaseResult = Result<(), String>;
 
 static PANICS: AtomicUsize = AtomicUsize::new(0);
-
-/// Reads a number from an environment variable set by `cargo xtask fuzz`.
-fn env_number(name: &str) -> Option<u64> {
-    env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number, not {text:?}")))
-}
 
 /// Runs the corpus for one side, followed by `count` mutated cases. If `LARDER_FUZZ_SECONDS` is set, runs mutated cases
 /// for that long instead.

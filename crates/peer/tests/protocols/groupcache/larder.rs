@@ -2,7 +2,6 @@
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -12,10 +11,8 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{Request, Response, StatusCode};
+use http::{Response, StatusCode};
 use http_body_util::Full;
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::TokioIo;
 use larder_core::{
     Clock, Error, LoadError, LoadRequest, Loaded, Loader, Member, Members, Moment, Node, NodeConfig, Value,
     group::{Group, GroupConfig},
@@ -23,13 +20,9 @@ use larder_core::{
     view::Ring,
 };
 use larder_peer::http::{HttpTransport, groupcache, headers, path};
-use larder_testkit::{loopback::own_address, servers::go::fetch};
+use larder_testkit::{http::server::serve, loopback::own_address, servers::go::fetch};
 use parking_lot::Mutex;
-use tokio::{
-    net::TcpListener,
-    task::{JoinHandle, JoinSet},
-    time::Instant,
-};
+use tokio::{net::TcpListener, task::JoinHandle, time::Instant};
 
 /// The group name used by both Larder and Go nodes.
 pub(crate) const GROUP: &str = "g";
@@ -141,25 +134,6 @@ impl LarderNode {
 impl Drop for LarderNode {
     fn drop(&mut self) {
         self.server.abort();
-    }
-}
-
-/// Serves HTTP until the task is aborted, which also closes its connections.
-async fn serve<A, Fut, B>(listener: TcpListener, answer: A)
-where
-    A: Fn(Request<Incoming>) -> Fut + Clone + Send + 'static,
-    Fut: Future<Output = Response<B>> + Send + 'static,
-    B: hyper::body::Body<Data = Bytes, Error = Infallible> + Send + 'static,
-{
-    let mut connections = JoinSet::new();
-    loop {
-        let (stream, _) = listener.accept().await.unwrap();
-        let answer = answer.clone();
-        let service = service_fn(move |request| {
-            let answer = answer(request);
-            async { Ok::<_, Infallible>(answer.await) }
-        });
-        connections.spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }
 

@@ -14,7 +14,10 @@ use larder_core::{
     peer::{PeerError, PeerResponse, PeerWrite, ReceivedGet, SendDecision, WriteOp},
     testing::peer::{EchoNode, found, get_request, get_with_send_hook, write},
 };
-use larder_testkit::proxy::{Mode, Proxy};
+use larder_testkit::{
+    poll::poll_every,
+    proxy::{Mode, Proxy},
+};
 use tokio::{
     net::TcpListener,
     sync::Semaphore,
@@ -59,12 +62,10 @@ async fn broken_connections_never_mix_up_responses() {
     assert_eq!(asked.into_inner(), 64 * 50);
     let answered = answered.into_inner();
     assert!(answered > 64 * 45, "{answered}: interrupted gets should be retried on the next connection");
-    let recovered = async {
-        while link.get(get_request("k")).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(Duration::from_secs(2), recovered).await.expect("the link heals by itself");
+    poll_every(Duration::from_millis(20), Duration::from_secs(2), "the link heals by itself", async || {
+        link.get(get_request("k")).await.is_ok()
+    })
+    .await;
 }
 
 #[tokio::test]

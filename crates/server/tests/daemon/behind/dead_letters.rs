@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::{
     operating::data_dir::{config, open_journal},
-    process::{Daemon, larder},
+    process::{Daemon, larder, output_of},
 };
 
 /// Creates a journal with four dead letters, the last of them superseded by a newer write. Returns the version of the
@@ -42,7 +42,7 @@ async fn create_dead_letters(dir: &Path) -> Version {
 async fn run_dead_letters_command(daemon: &Daemon, args: &[&str]) -> Output {
     let mut command = larder();
     command.arg("dead-letters").args(args).args(["--admin", &daemon.admin_address.to_string()]);
-    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
+    output_of(command).await
 }
 
 async fn send_admin_request(daemon: &Daemon, method: Method, path: &str) -> HttpResponse {

@@ -9,12 +9,15 @@ use std::{
     time::Duration,
 };
 
-use larder_testkit::http::client::{HttpResponse, get_key, put_key, within};
+use larder_testkit::{
+    http::client::{HttpResponse, get_key, put_key},
+    poll::poll_until,
+};
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 use tempfile::TempDir;
 
 use crate::{
-    process::{Daemon, POLL_INTERVAL},
+    process::Daemon,
     support::sink::{Sink, SinkMode, wait_for_metric},
 };
 
@@ -99,10 +102,8 @@ async fn full_disk_rejects_writes_loses_nothing_and_recovers_with_space() {
     assert_eq!(daemon.send(get_key(&acknowledged[0])).await.text(), value(&acknowledged[0]));
 
     fs::remove_file(disk.ballast()).unwrap();
-    within(RECOVERY_TIMEOUT, "a write with room for it", async {
-        while daemon.send(put_key("again", value("again"))).await.status != 204 {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    poll_until(RECOVERY_TIMEOUT, "a write with room for it", async || {
+        daemon.send(put_key("again", value("again"))).await.status == 204
     })
     .await;
     let (more, response) = fill(&daemon, "second").await;

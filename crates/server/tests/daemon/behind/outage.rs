@@ -13,11 +13,15 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use larder_testkit::http::client::{Connection, put_key, within};
+use larder_testkit::{
+    env::env_number,
+    http::client::{Connection, put_key, within},
+    poll::POLL_INTERVAL,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    process::{Daemon, POLL_INTERVAL},
+    process::Daemon,
     support::sink::{Sink, SinkMode, wait_for_metric},
 };
 
@@ -54,8 +58,7 @@ const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 fn outage_duration() -> Duration {
-    let seconds = std::env::var("LARDER_OUTAGE_SECONDS");
-    seconds.map_or(OUTAGE, |seconds| Duration::from_secs(seconds.parse().expect("a number")))
+    env_number("LARDER_OUTAGE_SECONDS").map_or(OUTAGE, Duration::from_secs)
 }
 
 /// The results of one writer.

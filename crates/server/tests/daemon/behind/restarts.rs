@@ -11,7 +11,10 @@ use std::{
 
 use futures_util::future::join_all;
 use larder::origin::journal::{self, JournalItem};
-use larder_testkit::http::client::{get_key, put_key, within};
+use larder_testkit::{
+    http::client::{get_key, put_key, within},
+    poll::{POLL_INTERVAL, poll_until},
+};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -19,7 +22,7 @@ use crate::{
     behind::three_nodes::{get_with_retry, has_all, put_with_retry, run_takeover},
     cluster::{Cluster, TransportKind},
     gossip::CONVERGENCE_TIMEOUT,
-    process::{Daemon, POLL_INTERVAL},
+    process::Daemon,
     support::sink::{Sink, SinkMode},
 };
 
@@ -282,10 +285,8 @@ async fn check_loss_of_two_nodes(discovery: DiscoveryMode) {
     put_all(&[&cluster[0], &cluster[1], &cluster[2]], &keys, "v").await;
     // If the stand-in started late or answers slowly, the owner stores the replica on the third node (B1). The stand-in
     // then gets its own only after the write is acknowledged.
-    within(CONVERGENCE_TIMEOUT, "replicating to the stand-in", async {
-        while !missing_from_journal(&survivor_dir, &keys).is_subset(&may_be_lost) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    poll_until(CONVERGENCE_TIMEOUT, "replicating to the stand-in", async || {
+        missing_from_journal(&survivor_dir, &keys).is_subset(&may_be_lost)
     })
     .await;
     (1..3).for_each(|node| cluster[node].kill());
@@ -339,21 +340,14 @@ async fn fencing_origin_rejects_a_late_flush_from_a_paused_node() {
     put_with_retry(&cluster[survivors[0]], "k", "new").await;
     sink.wait_for_rows("the successor's write", |rows| rows.get("k").is_some_and(|value| value == "new")).await;
     late.resume();
-    within(CONVERGENCE_TIMEOUT, "rejecting the late flush", async {
-        while sink.fenced_writes() == 0 {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    })
-    .await;
+    poll_until(CONVERGENCE_TIMEOUT, "rejecting the late flush", async || sink.fenced_writes() > 0).await;
     cluster[owner].signal(Signal::CONT);
     cluster.wait_for_view(&[0, 1, 2]).await;
     for node in &cluster.nodes {
         assert_eq!(get_with_retry(node, "k").await, "new");
     }
-    within(CONVERGENCE_TIMEOUT, "flushing the backlog", async {
-        while cluster.metric("larder_write_behind_pending").await > 0 {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    poll_until(CONVERGENCE_TIMEOUT, "flushing the backlog", async || {
+        cluster.metric("larder_write_behind_pending").await == 0
     })
     .await;
     assert_eq!(sink.row("k").as_deref(), Some("new"));

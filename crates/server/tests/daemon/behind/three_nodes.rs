@@ -2,13 +2,16 @@
 
 use std::{collections::HashMap, process::Output, sync::Arc, time::Duration};
 
-use larder_testkit::http::client::{get_key, put_key};
+use larder_testkit::{
+    http::client::{get_key, put_key},
+    poll::POLL_INTERVAL,
+};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
 use crate::{
     cluster::{Cluster, TransportKind},
-    process::{Daemon, POLL_INTERVAL, larder},
+    process::{Daemon, larder, output_of},
     support::sink::{Sink, SinkMode},
 };
 
@@ -53,7 +56,7 @@ pub(crate) async fn get_with_retry(node: &Daemon, key: &str) -> String {
 pub(crate) async fn run_takeover(node: &Daemon) -> Output {
     let mut command = larder();
     command.args(["takeover", "--admin", &node.admin_address.to_string()]);
-    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
+    output_of(command).await
 }
 
 pub(crate) fn has_all(keys: &[String], value: &str) -> impl Fn(&HashMap<String, String>) -> bool {

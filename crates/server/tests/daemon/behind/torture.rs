@@ -20,7 +20,11 @@ use std::{
 
 use fastrand::Rng;
 use futures_util::future::join_all;
-use larder_testkit::http::client::{HttpResponse, get_key, put_key, send_request, within};
+use larder_testkit::{
+    env::env_number,
+    http::client::{HttpResponse, get_key, put_key, send_request, within},
+    poll::{POLL_INTERVAL, poll_until},
+};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::{
@@ -30,7 +34,6 @@ use tokio::{
 
 use crate::{
     cluster::{Cluster, TransportKind},
-    process::POLL_INTERVAL,
     support::sink::{Sink, SinkMode},
 };
 
@@ -108,10 +111,6 @@ impl NodeFault {
             Self::KillAll => ((0..NODES).collect(), None),
         }
     }
-}
-
-fn env_number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|number| number.parse().expect("a number"))
 }
 
 fn rounds() -> usize {
@@ -218,12 +217,8 @@ impl BehindWorkload {
     /// Waits until `KEYS` more writes have been acknowledged.
     async fn wait_for_progress(&self) {
         let begin = self.acknowledged.load(Relaxed);
-        within(RECOVERY_TIME_MAX, "resuming writes", async {
-            while self.acknowledged.load(Relaxed) < begin + KEYS {
-                sleep(POLL_INTERVAL).await;
-            }
-        })
-        .await;
+        poll_until(RECOVERY_TIME_MAX, "resuming writes", async || self.acknowledged.load(Relaxed) >= begin + KEYS)
+            .await;
     }
 
     fn refresh_addresses(&self, cluster: &Cluster, paused: Option<usize>) {
@@ -345,12 +340,8 @@ impl BehindTorture {
     async fn verify(self) {
         let Self { name, cluster, sink, clients, seed, .. } = self;
         sink.set_mode(SinkMode::Healthy);
-        within(FLUSH_TIME_MAX, "the last flush", async {
-            while cluster.metric("larder_write_behind_pending").await > 0 {
-                sleep(POLL_INTERVAL).await;
-            }
-        })
-        .await;
+        poll_until(FLUSH_TIME_MAX, "the last flush", async || cluster.metric("larder_write_behind_pending").await == 0)
+            .await;
         let (applied, written) = (sink.applied_writes(), std::mem::take(&mut *clients.written.lock()));
         let count = |counter: &AtomicUsize| counter.load(Relaxed);
         let (acknowledged, refused, read) =

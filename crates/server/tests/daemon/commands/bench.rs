@@ -11,6 +11,7 @@ use larder_testkit::{
         origin::Origin,
     },
     loopback::ReservedPort,
+    poll::poll_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -18,7 +19,7 @@ use tokio::{io::AsyncWriteExt, net::TcpListener};
 
 use crate::{
     cluster::{Cluster, TransportKind},
-    process::{Daemon, POLL_INTERVAL, larder},
+    process::{Daemon, larder, output_of},
 };
 
 /// A generous timeout for a benchmark to start or finish.
@@ -203,7 +204,7 @@ async fn peer_flag_uses_the_peer_protocol() {
     // `LARDER_NODE` may be set for other commands, and must not conflict with `--peer`.
     let mut command = larder();
     command.env("LARDER_NODE", "http://127.0.0.1:1").arg("bench").args(args).args(["--group", GROUP]);
-    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
+    let output = output_of(command).await;
     let report = parse_report(&output, 0);
     assert_eq!((&report["found"], &report["protocol"]), (&report["gets"], &"grpc".into()));
     assert_eq!(node.send(get_key("key:29")).await.body.len(), 100);
@@ -330,10 +331,8 @@ async fn peer_flag_with_a_non_peer_address_explains_the_error() {
 
 /// Waits until the node is receiving the benchmark's requests.
 async fn wait_for_traffic(node: &Daemon) {
-    within(BENCH_TIMEOUT, "the first gets", async {
-        while node.metric("larder_server_requests_total").await + node.metric("larder_gets_total").await < 100 {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    poll_until(BENCH_TIMEOUT, "the first gets", async || {
+        node.metric("larder_server_requests_total").await + node.metric("larder_gets_total").await >= 100
     })
     .await;
 }
@@ -380,12 +379,7 @@ async fn interrupt_prints_a_partial_report() {
 async fn an_interrupt_before_the_first_get_leaves_nothing_to_report() {
     let node = start_node().await;
     let benchmark = start(&["--node", &url(&node), "--value-size", "1", "--keys", "1000000000"]);
-    within(BENCH_TIMEOUT, "the first put", async {
-        while node.send(get_key("key:100")).await.status != 200 {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    })
-    .await;
+    poll_until(BENCH_TIMEOUT, "the first put", async || node.send(get_key("key:100")).await.status == 200).await;
     kill_process(Pid::from_child(&benchmark), Signal::INT).unwrap();
     assert_fails(&wait_for_output(benchmark).await, 1, "stopped before anything was measured");
 }

@@ -6,11 +6,13 @@ use std::{
     io::{BufRead, BufReader, Write},
     net::{SocketAddr, TcpListener},
     os::unix::ffi::OsStrExt,
-    process::{Command, Output, Stdio},
+    process::{Output, Stdio},
     thread::{self, JoinHandle},
 };
 
 use larder_testkit::loopback::ReservedPort;
+
+use crate::process::{larder, write_config};
 
 /// A request received by a fake node.
 #[derive(Debug, PartialEq, Eq)]
@@ -82,12 +84,6 @@ fn read_request(stream: &mut impl BufRead) -> ReceivedRequest {
     let mut body = vec![0; len];
     stream.read_exact(&mut body).unwrap();
     ReceivedRequest { line: line.trim_end().trim_end_matches(" HTTP/1.1").to_owned(), body }
-}
-
-fn larder() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_larder"));
-    command.env_remove("LARDER_NODE").env_remove("LARDER_LOG").stdin(Stdio::null());
-    command
 }
 
 /// Runs `larder` against a node.
@@ -308,15 +304,6 @@ fn rejected_argument_is_quoted_without_its_password() {
             assert!(stderr.contains("db") && !stderr.contains("hunter2"), "{stderr}");
         }
     }
-}
-
-/// Writes a configuration file to a new temporary directory.
-fn write_config(text: &str) -> (tempfile::TempDir, String) {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("larder.toml");
-    fs::write(&path, text).unwrap();
-    let path = path.to_str().unwrap().to_owned();
-    (dir, path)
 }
 
 #[test]

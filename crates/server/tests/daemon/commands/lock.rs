@@ -1,17 +1,13 @@
 //! Black-box tests of `larder lock`: argument and signal forwarding, exit codes, and stopping the command before
 //! another client acquires the lock.
 
-use std::{
-    fs,
-    os::fd::OwnedFd,
-    path::Path,
-    process::{Child, Stdio},
-    time::Duration,
-};
+use std::{fs, os::fd::OwnedFd, path::Path, process::Stdio, time::Duration};
 
 use larder_testkit::{
+    child::KillOnDrop,
     http::client::within,
     loopback::ReservedPort,
+    poll::POLL_INTERVAL,
     servers::{ConsulServer, EtcdServer, RedisServer, Server},
 };
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -26,13 +22,13 @@ use crate::{
     locks::services::{
         LOCK_TIMEOUT, LockServer, acquire_request, by_each_lock_server, parse_grant, release_request, start_nodes,
     },
-    process::{Daemon, POLL_INTERVAL, larder},
+    process::{Daemon, larder, output_of},
 };
 
 /// A running `larder lock`, killed on drop. Its script needs no cleanup, because all test scripts terminate on their
 /// own.
 struct LockProcess {
-    child: Child,
+    child: KillOnDrop,
     lines: Lines<BufReader<Receiver>>,
 }
 
@@ -43,7 +39,7 @@ impl LockProcess {
         command.args(["lock", "job", "--node", &node]).args(flags).args(["--", "sh", "-c", script]);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let stdout = OwnedFd::from(child.stdout.take().unwrap());
-        Self { child, lines: BufReader::new(Receiver::from_owned_fd(stdout).unwrap()).lines() }
+        Self { child: KillOnDrop(child), lines: BufReader::new(Receiver::from_owned_fd(stdout).unwrap()).lines() }
     }
 
     /// Reads the next line of the command's stdout.
@@ -52,7 +48,7 @@ impl LockProcess {
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        kill_process(Pid::from_child(&self.child.0), signal).unwrap();
     }
 
     /// Waits for the exit code and Larder's lines on stderr. The shell's messages about killed jobs are filtered out.
@@ -62,20 +58,13 @@ impl LockProcess {
             use std::io::Read;
 
             let (mut locker, mut stderr) = (self, String::new());
-            let read = locker.child.stderr.take().unwrap().read_to_string(&mut stderr);
-            let status = locker.child.wait().unwrap();
+            let read = locker.child.0.stderr.take().unwrap().read_to_string(&mut stderr);
+            let status = locker.child.0.wait().unwrap();
             read.unwrap();
             let message: String = stderr.split_inclusive('\n').filter(|line| line.starts_with("larder: ")).collect();
             drop(sender.send((status.code(), message)));
         });
         within(LOCK_TIMEOUT, "the command's exit", exited).await.unwrap()
-    }
-}
-
-impl Drop for LockProcess {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -155,13 +144,13 @@ async fn failed_acquisition_prints_the_reason_and_has_a_distinct_exit_code() {
     for args in [&["lock", "job"][..], &["lock", "", "--", "true"], &["lock", "job", "true"]] {
         let mut command = larder();
         command.args(args);
-        assert_eq!(spawn_blocking(move || command.output().unwrap()).await.unwrap().status.code(), Some(2), "{args:?}");
+        assert_eq!(output_of(command).await.status.code(), Some(2), "{args:?}");
     }
     let closed_port = ReservedPort::reserve();
     let url = closed_port.address().to_string();
     let mut command = larder();
     command.args(["lock", "job", "--node", &url, "--", "true"]);
-    let output = spawn_blocking(move || command.output().unwrap()).await.unwrap();
+    let output = output_of(command).await;
     assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr).lines().count()), (Some(4), 1));
     let waiting = LockProcess::start(&node, &["--wait", "60s"], never);
     holder.signal(Signal::TERM);

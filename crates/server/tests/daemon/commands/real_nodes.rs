@@ -7,16 +7,16 @@ use std::{
 
 use larder_testkit::{
     http::{
-        client::{get_key, origin_value, within},
+        client::{get_key, origin_value},
         origin::Origin,
     },
     loopback::ReservedPort,
+    poll::poll_until,
 };
-use tokio::time::sleep;
 
 use crate::{
     cluster::{Cluster, TransportKind},
-    process::{Daemon, larder},
+    process::{Daemon, larder, output_of},
 };
 
 /// Enough time for a node to detect a change, even on a busy machine.
@@ -26,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(30);
 pub(crate) async fn run(node: &Daemon, args: &[&str]) -> Output {
     let mut command = larder();
     command.args(args).args(["--node", &format!("http://{}", node.client_address)]).stdin(Stdio::null());
-    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
+    output_of(command).await
 }
 
 #[track_caller]
@@ -93,10 +93,8 @@ async fn owner_and_status_show_the_cluster() {
 async fn killed_static_member_is_shown_as_unreachable_until_it_restarts() {
     let mut cluster = Cluster::start(TransportKind::Grpc, 3, "").await;
     let wait_for_reached = async |node: &Daemon, reached: u64| {
-        within(DEADLINE, "a node notices", async {
-            while node.metric(r#"larder_member_reached{member="c"}"#).await != reached {
-                sleep(Duration::from_millis(10)).await;
-            }
+        poll_until(DEADLINE, "a node notices", async || {
+            node.metric(r#"larder_member_reached{member="c"}"#).await == reached
         })
         .await;
     };
@@ -142,7 +140,7 @@ async fn command_errors_state_the_failure_and_give_cli_specific_advice() {
         let mut command = larder();
         command.args(line.split(' ')).stdin(std::fs::File::open(&long).unwrap());
         command.env("LARDER_NODE", address.to_string()).env("LARDER_ADMIN", address.to_string());
-        let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
+        let output = output_of(command).await;
         assert_exits_with(&output, code, "");
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(stderr.starts_with(&format!("larder: {fact}: ")) && stderr.contains(advice), "{line}: {stderr}");

@@ -11,15 +11,17 @@ use larder::{
     core::version::HybridTime,
     origin::journal::{Record, RecordKey},
 };
-use larder_testkit::http::client::{Connection, GROUP, HttpResponse, get_key, put_key, request, send_request, within};
+use larder_testkit::{
+    http::client::{Connection, GROUP, HttpResponse, get_key, put_key, request, send_request},
+    poll::poll_until,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tokio::time::sleep;
 
 use crate::{
     cluster::{Cluster, TransportKind},
     operating::data_dir::open_journal_in,
-    process::{Daemon, POLL_INTERVAL, larder},
+    process::{Daemon, larder, output_of},
 };
 
 /// Far longer than anything here takes on a busy machine.
@@ -33,13 +35,8 @@ const FREE_PORTS: &str = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\n
 const LIMITED: &str = "an-admin-of-one-group";
 const READER: &str = "a-reader-of-all-groups";
 
-async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    within(PATIENCE, what, async {
-        while !condition().await {
-            sleep(POLL_INTERVAL).await;
-        }
-    })
-    .await;
+async fn wait_until(what: &str, condition: impl AsyncFnMut() -> bool) {
+    poll_until(PATIENCE, what, condition).await;
 }
 
 /// Returns the first JSON response to `path` that satisfies `condition`.
@@ -114,8 +111,7 @@ async fn any_node_shows_the_hot_keys_and_the_history_from_before_anyone_watched(
     }
     let mut top = larder();
     top.args(["top", "--admin", &cluster[0].admin_address.to_string()]);
-    let top =
-        String::from_utf8(tokio::task::spawn_blocking(move || top.output().unwrap()).await.unwrap().stdout).unwrap();
+    let top = String::from_utf8(output_of(top).await.stdout).unwrap();
     assert!(top.contains(r"  \x1b[2Jhot") && top.matches(" 33.").count() >= 3 && !top.contains('\x1b'), "{top}");
     assert!(top.lines().all(|line| line.chars().count() <= 80), "{top}");
 
@@ -236,7 +232,7 @@ async fn demo_fits_80_columns_and_opens_the_console() {
     fs::set_permissions(&browser, fs::Permissions::from_mode(0o755)).unwrap();
     let mut demo = larder();
     demo.args(["demo", "--open", "--duration", "1100ms", "--keys", "100"]).env("BROWSER", browser);
-    let output = tokio::task::spawn_blocking(move || demo.output().unwrap()).await.unwrap();
+    let output = output_of(demo).await;
     let text = str::from_utf8(&output.stdout).unwrap();
     assert!(output.status.success() && text.lines().all(|line| line.chars().count() <= 80), "{output:?}");
     let console = text.lines().find_map(|line| line.strip_prefix("console: ")).unwrap();

@@ -17,7 +17,10 @@ use std::{
 use fastrand::Rng;
 use http::{Method, Request};
 use http_body_util::Full;
-use larder_testkit::http::client::{Connection, HttpResponse, RequestError, request};
+use larder_testkit::{
+    http::client::{Connection, HttpResponse, RequestError, request},
+    poll::POLL_INTERVAL,
+};
 use parking_lot::Mutex;
 use tokio::{
     task::JoinSet,
@@ -118,7 +121,7 @@ impl ClientPool {
     pub(crate) async fn wait_for_requests(&self, requests: usize) {
         let until = self.shared.history.len() + requests;
         while self.shared.history.len() < until {
-            sleep(crate::process::POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -2,7 +2,6 @@
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     net::SocketAddr,
     sync::{
         Arc,
@@ -15,8 +14,8 @@ use bytes::Bytes;
 use fastrand::Rng;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::TokioIo;
+use hyper::body::Incoming;
+use larder_testkit::http::server::{serve, status};
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, time::sleep};
 
@@ -55,7 +54,8 @@ impl Ledger {
         let address = listener.local_addr().unwrap();
         let rng = Mutex::new(Rng::with_seed(seed));
         let state = Arc::new(LedgerState { entries: Mutex::default(), last_id: AtomicU64::new(0), rng });
-        tokio::spawn(serve(listener, state.clone()));
+        let shared = state.clone();
+        tokio::spawn(serve(listener, move |request| respond(request, shared.clone())));
         Self { address, state }
     }
 
@@ -73,20 +73,8 @@ impl Ledger {
     }
 }
 
-async fn serve(listener: TcpListener, state: Arc<LedgerState>) {
-    loop {
-        let (stream, _) = listener.accept().await.unwrap();
-        let state = state.clone();
-        let service = service_fn(move |request: Request<Incoming>| {
-            let state = state.clone();
-            async move { Ok::<_, Infallible>(respond(request, &state).await) }
-        });
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
-    }
-}
-
 /// Handles a request with a random delay, either before or after applying it.
-async fn respond(request: Request<Incoming>, state: &LedgerState) -> Response<Full<Bytes>> {
+async fn respond(request: Request<Incoming>, state: Arc<LedgerState>) -> Response<Full<Bytes>> {
     let key = request.uri().path().trim_start_matches('/').to_owned();
     let (method, version) = (request.method().clone(), request.headers().get("larder-version").cloned());
     // A request with a truncated body is not applied.
@@ -131,10 +119,4 @@ impl LedgerState {
         *entry = LedgerEntry { id, version };
         status(StatusCode::NO_CONTENT)
     }
-}
-
-fn status(status: StatusCode) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::default());
-    *response.status_mut() = status;
-    response
 }

@@ -11,6 +11,7 @@ use fastrand::Rng;
 use futures_util::future::join_all;
 use http::Method;
 use larder_testkit::{
+    env::env_number,
     http::client::{GROUP, HttpResponse, get_key, key_path, put_key, request, within},
     proxy::{Mode, Proxy},
 };
@@ -50,10 +51,6 @@ const LINK_FAULT_TIME_MAX: Duration = Duration::from_secs(2);
 
 const ROUNDS: usize = 10;
 const WRITERS_PER_NODE: usize = 4;
-
-fn env_number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|number| number.parse().expect("a number"))
-}
 
 pub(super) fn seed() -> u64 {
     env_number("LARDER_TORTURE_SEED").unwrap_or(1)
@@ -150,8 +147,7 @@ fn use_origin_order(operations: &mut [Operation]) {
 /// Returns the number of gets that a node served from hot copies.
 async fn hot_hits(node: &Daemon, group: &str) -> u64 {
     let metrics = node.get_admin("/metrics").await;
-    let name = format!("larder_hits_total{{group=\"{group}\",tier=\"hot\"}} ");
-    metrics.text().lines().find_map(|line| line.strip_prefix(&name)).unwrap().parse().unwrap()
+    metrics.sample(&format!("larder_hits_total{{group=\"{group}\",tier=\"hot\"}}")).try_into().unwrap()
 }
 
 async fn start_three_nodes(ledger: &Ledger) -> Fleet {

@@ -12,6 +12,7 @@ use fastrand::Rng;
 use http::StatusCode;
 use http_body_util::BodyExt;
 use larder_server::http::{HttpLimits, Request, Response, serve};
+use larder_testkit::env::env_number;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -115,7 +116,7 @@ impl RawResponse {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listener_survives_thousands_of_malformed_connections() {
-    let rounds = std::env::var("LARDER_FUZZ_ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().expect("a number"));
+    let rounds = env_number("LARDER_FUZZ_ROUNDS").unwrap_or(ROUNDS);
     let seen = Arc::<Mutex<BTreeSet<String>>>::default();
     let handler = {
         let seen = seen.clone();

@@ -5,13 +5,14 @@ use larder_testkit::{
         client::{get_key, origin_value, within},
         origin::Origin,
     },
+    poll::poll_until,
     servers::{ConsulServer, EtcdServer, RedisServer},
 };
 
 use crate::{
     cluster::{Cluster, TransportKind},
     locks::services::{LOCK_TIMEOUT, LockServer, by_each_lock_server, wait_until_granting},
-    process::{Daemon, POLL_INTERVAL},
+    process::Daemon,
     support::concurrent_gets::ConcurrentGets,
 };
 
@@ -38,8 +39,7 @@ async fn start_isolated_pair(backend: &impl LockServer, origin: &Origin, load_lo
 /// Returns the node's count of load locks with the given result.
 async fn load_lock_count(node: &Daemon, result: &str) -> u64 {
     let metrics = node.get_admin("/metrics").await;
-    let prefix = format!("larder_load_locks_total{{group=\"g\",result=\"{result}\"}} ");
-    metrics.text().lines().find_map(|line| line.strip_prefix(&*prefix)).unwrap().parse().unwrap()
+    metrics.sample(&format!("larder_load_locks_total{{group=\"g\",result=\"{result}\"}}")).try_into().unwrap()
 }
 
 async fn get_cold_key_at_both_nodes(cluster: &Cluster, origin: &Origin) {
@@ -85,11 +85,6 @@ async fn strict_loads_nothing_without_a_lock(mut backend: impl LockServer) {
     }
     assert_eq!((origin.loads("cold"), cluster[0].send(get_key("warm")).await.status), (0, 200));
     backend.restart();
-    within(LOCK_TIMEOUT, "the service", async {
-        while cluster[1].send(get_key("cold")).await.status != 200 {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    })
-    .await;
+    poll_until(LOCK_TIMEOUT, "the service", async || cluster[1].send(get_key("cold")).await.status == 200).await;
     assert_eq!(origin.loads("cold"), 1);
 }

@@ -9,6 +9,7 @@ use std::{future::Future, net::SocketAddr, time::Duration};
 use futures_util::future::join_all;
 use larder_testkit::{
     http::client::{get, within},
+    poll::{POLL_INTERVAL, poll_until},
     proxy::{Mode, Proxy},
     servers::{ConsulServer, EtcdServer},
 };
@@ -21,7 +22,7 @@ use crate::{
     cluster::{Cluster, TransportKind},
     gossip::{gossip_config, join_with, start_first_node, wait_for_members},
     locks::services::{acquire_request, parse_grant, release_request, renew_request, wait_until_granting},
-    process::{Daemon, POLL_INTERVAL},
+    process::Daemon,
     registries::{LEASE_TTL, Registry, by_each_registry, outage_duration, start_at_with_flags},
     support::gossip_relays::GossipRelays,
 };
@@ -70,24 +71,14 @@ impl AcquiredLock {
     /// Retries until a renewal succeeds through each node, which requires their views to agree.
     async fn wait_until_renewed(&mut self, nodes: &[&Daemon]) {
         for node in nodes {
-            let renewed = async {
-                while self.renew(node).await != 200 {
-                    sleep(POLL_INTERVAL).await;
-                }
-            };
-            within(REGRANT_TIMEOUT, "a renewal", renewed).await;
+            poll_until(REGRANT_TIMEOUT, "a renewal", async || self.renew(node).await == 200).await;
         }
     }
 
     /// Waits until each node reports the lock as lost.
     pub(crate) async fn wait_until_lost(&mut self, nodes: &[&Daemon]) {
         for node in nodes {
-            let lost = async {
-                while self.renew(node).await != 409 {
-                    sleep(POLL_INTERVAL).await;
-                }
-            };
-            within(REGRANT_TIMEOUT, "the loss", lost).await;
+            poll_until(REGRANT_TIMEOUT, "the loss", async || self.renew(node).await == 409).await;
         }
     }
 
@@ -401,12 +392,7 @@ async fn owner_without_proof_grants_nothing_and_its_successor_waits<R: Registry>
 
     let set = |mode| [&relays[0].0, &relays[0].1, &relays[1].0].into_iter().for_each(|proxy| proxy.set(mode));
     set(Mode::Stall);
-    let no_proof = async {
-        while a_locks[0].renew(a).await != 503 {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    within(REGRANT_TIMEOUT, "expiry of the last proof", no_proof).await;
+    poll_until(REGRANT_TIMEOUT, "expiry of the last proof", async || a_locks[0].renew(a).await == 503).await;
     for lock in &mut a_locks {
         assert_eq!(lock.renew(a).await, 503, "{}", lock.name);
     }

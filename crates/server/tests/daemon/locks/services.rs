@@ -17,6 +17,7 @@ use larder_testkit::{
         channel::Channel,
         client::{Connection, HttpResponse, RequestError, request, within},
     },
+    poll::{POLL_INTERVAL, poll_every},
     servers::{ConsulServer, EtcdServer, RedisServer, Server},
 };
 use parking_lot::Mutex;
@@ -24,7 +25,7 @@ use serde_json::json;
 
 use crate::{
     locks::owners::{acquire, acquire_with_retry},
-    process::{Daemon, POLL_INTERVAL},
+    process::Daemon,
 };
 
 /// Longer than any lock operation, even on a busy machine.
@@ -266,11 +267,9 @@ async fn unavailable_lock_service_returns_503(mut backend: impl LockServer) {
     }
     assert_eq!(a.readiness_status().await, 200, "the node should stay ready");
     backend.restart();
-    within(LOCK_TIMEOUT, "the service", async {
-        // The lock survives the server's restart.
-        while a.send(renew_request("away", &token)).await.status != 200 {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+    // The lock survives the server's restart.
+    poll_every(Duration::from_millis(50), LOCK_TIMEOUT, "the service", async || {
+        a.send(renew_request("away", &token)).await.status == 200
     })
     .await;
     assert_eq!(a.send(release_request("away", &token)).await.status, 204);

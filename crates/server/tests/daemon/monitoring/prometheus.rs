@@ -10,13 +10,13 @@ use std::{
 
 use larder::{Clock, SystemClock};
 use larder_testkit::{
-    http::client::{get, send_request, within},
+    http::client::{get, send_request},
     loopback::ReservedPort,
+    poll::poll_every,
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::time::sleep;
 
 use super::read_from_repository;
 
@@ -64,10 +64,8 @@ impl Prometheus {
             .spawn()
             .expect("install Debian's prometheus");
         let prometheus = Self { port, child, dir };
-        within(PATIENCE, "the start of Prometheus", async {
-            while !send_request(prometheus.port.address(), get("/-/ready")).await.is_ok_and(|it| it.status == 200) {
-                sleep(QUERY_INTERVAL).await;
-            }
+        poll_every(QUERY_INTERVAL, PATIENCE, "the start of Prometheus", async || {
+            send_request(prometheus.port.address(), get("/-/ready")).await.is_ok_and(|it| it.status == 200)
         })
         .await;
         prometheus
@@ -88,12 +86,7 @@ impl Prometheus {
 
     /// Waits until an instant query returns a series.
     pub(super) async fn wait_for(&self, expression: &str) {
-        within(PATIENCE, expression, async {
-            while self.query(expression).await.is_empty() {
-                sleep(QUERY_INTERVAL).await;
-            }
-        })
-        .await;
+        poll_every(QUERY_INTERVAL, PATIENCE, expression, async || !self.query(expression).await.is_empty()).await;
     }
 
     pub(super) async fn label_values(&self, label: &str, selector: &str) -> Vec<String> {

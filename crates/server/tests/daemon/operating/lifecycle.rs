@@ -8,18 +8,16 @@ use larder_testkit::{
         origin::Origin,
     },
     loopback::ReservedPort,
+    poll::poll_until,
     servers::{EtcdServer, Server},
 };
 use rustix::process::Signal;
-use tokio::{
-    io::AsyncWriteExt,
-    time::{Instant, sleep},
-};
+use tokio::{io::AsyncWriteExt, time::Instant};
 
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
     gossip::CONVERGENCE_TIMEOUT,
-    process::{Daemon, POLL_INTERVAL, larder},
+    process::{Daemon, larder},
     registries::Registry,
 };
 
@@ -130,12 +128,8 @@ async fn node_waiting_for_its_registry_exits_on_signal() {
         [format!("discovery = 'etcd'\netcd = ['{url}']"), format!("discovery = 'consul'\nconsul = '{url}'")];
     for (registry, signal) in registries.into_iter().zip([Signal::TERM, Signal::INT]) {
         let node = Daemon::start_without_waiting(&node_config(&registry));
-        within(CONVERGENCE_TIMEOUT, "logging the registry error", async {
-            while !node.stderr().contains("can't be read") {
-                sleep(POLL_INTERVAL).await;
-            }
-        })
-        .await;
+        poll_until(CONVERGENCE_TIMEOUT, "logging the registry error", async || node.stderr().contains("can't be read"))
+            .await;
         node.signal(signal);
         assert_eq!(within(SHUTDOWN_TIMEOUT, "shutdown", node.exit_code()).await, Some(0), "{registry}");
     }

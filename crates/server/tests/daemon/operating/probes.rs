@@ -5,15 +5,15 @@ use std::time::Duration;
 use larder_testkit::{
     http::client::{get, put_key, send_request, within},
     loopback::free_addresses,
+    poll::poll_until,
 };
 use rustix::process::Signal;
-use tokio::time::sleep;
 
 use crate::{
     gossip::CONVERGENCE_TIMEOUT,
     locks::services::acquire_request,
     operating::reload::wait_for_log,
-    process::{Daemon, FREE_PORTS, POLL_INTERVAL},
+    process::{Daemon, FREE_PORTS},
     support::sink::{Sink, wait_for_metric},
 };
 
@@ -32,12 +32,7 @@ async fn node_that_waits_for_its_registry_is_healthy_but_not_ready() {
 async fn node_serves_but_is_not_ready_during_the_shutdown_delay() {
     let node = Daemon::start(&format!("{FREE_PORTS}shutdown_delay = '1h'\n[groups.g]")).await;
     node.signal(Signal::TERM);
-    within(CONVERGENCE_TIMEOUT, "becoming unready", async {
-        while node.readiness_status().await == 200 {
-            sleep(POLL_INTERVAL).await;
-        }
-    })
-    .await;
+    poll_until(CONVERGENCE_TIMEOUT, "becoming unready", async || node.readiness_status().await != 200).await;
     assert_eq!(node.send(put_key("k", "v")).await.status, 204);
     assert_eq!(node.send(acquire_request("job", Duration::from_secs(10), Duration::ZERO)).await.status, 200);
 }

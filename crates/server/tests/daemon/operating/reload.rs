@@ -1,9 +1,12 @@
 //! Configuration reloads in running daemons.
 
 use http::Method;
-use larder_testkit::http::{
-    client::{GROUP, get, get_key, origin_value, put_key, request, within},
-    origin::Origin,
+use larder_testkit::{
+    http::{
+        client::{GROUP, get, get_key, origin_value, put_key, request, within},
+        origin::Origin,
+    },
+    poll::poll_until,
 };
 use rustix::process::Signal;
 use serde_json::json;
@@ -12,18 +15,13 @@ use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
     gossip::{CONVERGENCE_TIMEOUT, get_all_keys, keys, wait_for_members},
     operating::lifecycle::SHUTDOWN_TIMEOUT,
-    process::{Daemon, FREE_PORTS, POLL_INTERVAL},
+    process::{Daemon, FREE_PORTS},
     support::sink::{Sink, SinkMode, wait_for_metric},
 };
 
 /// Waits until `text` appears `times` times in the daemon's log.
 pub(crate) async fn wait_for_log(node: &Daemon, text: &str, times: usize) {
-    within(SHUTDOWN_TIMEOUT, text, async {
-        while node.stderr().matches(text).count() < times {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    })
-    .await;
+    poll_until(SHUTDOWN_TIMEOUT, text, async || node.stderr().matches(text).count() >= times).await;
 }
 
 over_each_transport!(a_node_that_is_added_to_every_list_gets_its_share);

@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use larder_testkit::http::{
-    client::{get_key, origin_value, within},
-    origin::Origin,
+use larder_testkit::{
+    http::{
+        client::{get_key, origin_value, within},
+        origin::Origin,
+    },
+    poll::POLL_INTERVAL,
 };
 use rustix::process::Signal;
 use tokio::time::Instant;
 
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
-    process::POLL_INTERVAL,
     support::concurrent_gets::{ConcurrentGets, wait_for_earlier_requests},
 };
 

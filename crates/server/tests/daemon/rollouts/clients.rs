@@ -10,14 +10,14 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http::{Method, Request};
 use http_body_util::Full;
-use larder_testkit::http::client::{HttpResponse, get, request, send_request};
+use larder_testkit::{
+    http::client::{HttpResponse, get, request, send_request},
+    poll::POLL_INTERVAL,
+};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::deployment::{ADDED_GROUP, Deployment};
-use crate::{
-    locks::services::{acquire_request, parse_grant, release_request, renew_request},
-    process::POLL_INTERVAL,
-};
+use crate::locks::services::{acquire_request, parse_grant, release_request, renew_request};
 
 pub(super) const KEYS_PER_GROUP: usize = 200;
 const GROUPS: [&str; 4] = ["read", "through", "behind", "plain"];

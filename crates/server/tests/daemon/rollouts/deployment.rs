@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use larder_testkit::{
     http::client::{get, send_request, within},
     loopback::free_addresses,
+    poll::POLL_INTERVAL,
     servers::{EtcdServer, Server},
 };
 use rustix::process::Signal;
@@ -25,7 +26,7 @@ use crate::{
         reload::wait_for_log,
         secrets::{MountedSecret, ROTATED},
     },
-    process::{Daemon, POLL_INTERVAL},
+    process::Daemon,
     support::sink::Sink,
 };
 

@@ -50,7 +50,7 @@ async fn expiry_is_announced_by_metric_and_log_before_connections_fail() {
     let config = format!("[node]\n{FREE_PORTS}{}", security(&authority, "a", ""));
     let node = client.start(&config).await;
     let mut kept = client.connect(node.admin_address).await.unwrap();
-    let mut seconds_left = async || sample_value(&kept.send(as_token("all", get("/metrics"))).await.unwrap(), EXPIRY);
+    let mut seconds_left = async || kept.send(as_token("all", get("/metrics"))).await.unwrap().sample(EXPIRY);
     assert!((YEAR - 600..=YEAR).contains(&seconds_left().await));
 
     authority.issue("a", &[LOCALHOST], 8);

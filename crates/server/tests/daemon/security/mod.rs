@@ -16,15 +16,16 @@ use http_body_util::Full;
 use larder_testkit::{
     certificates::{Authority, YEAR},
     http::client::{Connection, HttpResponse, RequestError, get, request, within},
+    poll::poll_until,
 };
 use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, pem::PemObject},
 };
-use tokio::{net::TcpStream, time::sleep};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::process::{Daemon, POLL_INTERVAL};
+use crate::process::Daemon;
 
 /// Far longer than anything here takes on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -49,13 +50,8 @@ fn security(authority: &Authority, name: &str, extra: &str) -> String {
     format!("[security]\ncert = '{dir}/{name}.pem'\nkey = '{dir}/{name}-key.pem'\nca = '{dir}/ca.pem'\n{extra}\n{all}")
 }
 
-async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    within(PATIENCE, what, async {
-        while !condition().await {
-            sleep(POLL_INTERVAL).await;
-        }
-    })
-    .await;
+async fn wait_until(what: &str, condition: impl AsyncFnMut() -> bool) {
+    poll_until(PATIENCE, what, condition).await;
 }
 
 async fn wait_for_log(node: &Daemon, text: &str) {
@@ -116,14 +112,8 @@ impl Client {
     }
 
     async fn metric(&self, node: &Daemon, sample: &str) -> i64 {
-        sample_value(&self.send(node.admin_address, get("/metrics")).await, sample)
+        self.send(node.admin_address, get("/metrics")).await.sample(sample)
     }
-}
-
-/// Returns the value of the sample with this name and labels.
-fn sample_value(metrics: &HttpResponse, sample: &str) -> i64 {
-    let value = metrics.text().lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' '));
-    value.unwrap_or_else(|| panic!("{sample} is missing: {}", metrics.text())).parse().unwrap()
 }
 
 fn failures(reason: &str) -> String {

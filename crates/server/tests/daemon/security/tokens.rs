@@ -66,7 +66,7 @@ async fn reload_replaces_tokens_on_open_connections_but_never_removes_the_last()
     let report = Client::PLAIN.reload(&node, &opened).await;
     assert_eq!(report["changed"], serde_json::json!(["security.open_metrics", "security.tokens"]));
     assert_eq!((put("old").await.problem(), put("new").await.status), ((401, "unauthenticated".into()), 204));
-    assert_eq!(sample_value(&node.get_admin("/metrics").await, "larder_token_requests_total{token=\"new\"}"), 1);
+    assert_eq!(node.get_admin("/metrics").await.sample("larder_token_requests_total{token=\"new\"}"), 1);
 
     let report = Client::PLAIN.reload(&node, &format!("[node]\n{FREE_PORTS}[groups.g]\n[groups.private]")).await;
     assert_eq!(report["needs_restart"], serde_json::json!(["security.tokens"]));

@@ -16,7 +16,13 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use larder_testkit::http::client::{GROUP, within};
+use larder_testkit::{
+    http::{
+        client::{GROUP, within},
+        server::status,
+    },
+    poll::poll_until,
+};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use tokio::{
@@ -25,7 +31,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::process::{Daemon, POLL_INTERVAL};
+use crate::process::Daemon;
 
 /// How long to wait for an expected write. A failed flush is retried within 30 s.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -85,12 +91,7 @@ impl Drop for InFlightGuard<'_> {
 
 /// Polls until the metric `name` has the expected value.
 pub(crate) async fn wait_for_metric(daemon: &Daemon, name: &str, expected: u64) {
-    within(FLUSH_TIMEOUT, name, async {
-        while daemon.metric(name).await != expected {
-            sleep(POLL_INTERVAL).await;
-        }
-    })
-    .await;
+    poll_until(FLUSH_TIMEOUT, name, async || daemon.metric(name).await == expected).await;
 }
 
 /// A writable HTTP origin. It rejects puts of keys that start with `poison`.
@@ -324,10 +325,4 @@ impl Sink {
         });
         status(StatusCode::NO_CONTENT)
     }
-}
-
-fn status(status: StatusCode) -> Response<Full<Bytes>> {
-    let mut response = Response::default();
-    *response.status_mut() = status;
-    response
 }
