@@ -54,9 +54,14 @@ impl SlotGate {
     pub(crate) fn phase(&self, slot: Slot, key: &[u8]) -> SlotPhase {
         match self.cluster.ring() {
             Ring::Slots => self.ownership.phase(slot),
-            Ring::Groupcache if self.cluster.peek_view().is_mine(slot, key) => SlotPhase::Active,
-            Ring::Groupcache => SlotPhase::Inactive,
+            Ring::Groupcache => self.phase_by_view(slot, key),
         }
+    }
+
+    /// Kept out of line, so that a hit on the slot ring stays small.
+    #[inline(never)]
+    fn phase_by_view(&self, slot: Slot, key: &[u8]) -> SlotPhase {
+        if self.cluster.peek_view().is_mine(slot, key) { SlotPhase::Active } else { SlotPhase::Inactive }
     }
 
     /// Returns where to send a request for a key: normally its owner, but the current holder if a peer has taken one of

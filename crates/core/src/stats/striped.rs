@@ -30,7 +30,8 @@ thread_local! {
 
 #[inline(always)]
 fn thread_stripe() -> usize {
-    let stripe = STRIPE.get();
+    // Unlike `get`, this is inlined across codegen units.
+    let stripe = STRIPE.try_with(Cell::get).unwrap_or_default();
     if stripe < STRIPE_COUNT { stripe } else { assign_stripe() % STRIPE_COUNT }
 }
 

@@ -314,7 +314,7 @@ impl MemoryStore {
     }
 
     /// Returns why `entry` must no longer be served, or `None` if it is still live.
-    #[inline]
+    #[inline(always)]
     fn removal_reason(&self, entry: &Entry, now: Moment) -> Option<EvictionReason> {
         if entry.keep_until() <= now {
             Some(EvictionReason::Expired)
