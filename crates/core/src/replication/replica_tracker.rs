@@ -404,25 +404,20 @@ fn is_staying(view: &View, name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::{
-        Member, Members, NodeConfig, Ring,
+        NodeConfig,
         cluster::Cluster,
-        testing::{clock::TokioClock, fake_peer::FakeNetwork, fake_records::FakeRecords},
+        testing::{
+            fake_peer::FakeNetwork,
+            fake_records::FakeRecords,
+            node::{members, node_config},
+        },
     };
 
     /// Otherwise the source would drop the records and leave them on a single disk.
     #[test]
     fn records_recovered_during_a_transfer_are_replicated_again() {
-        let config = NodeConfig {
-            name: "a".into(),
-            http: "".into(),
-            ring: Ring::Slots,
-            incarnation: 1,
-            seed: 1,
-            clock: Arc::new(TokioClock::new()),
-            transport: Arc::new(FakeNetwork::with_claims().for_new_node()),
-        };
-        let members = ["a", "b"].map(|name| Member::new(name, name));
-        let cluster = Arc::new(Cluster::new(config, Members::new(members).unwrap()).unwrap());
+        let config = NodeConfig { seed: 1, ..node_config("a", FakeNetwork::with_claims().for_new_node()) };
+        let cluster = Arc::new(Cluster::new(config, members(&["a", "b"])).unwrap());
         let (ownership, view, b) = (Arc::new(SlotOwnership::new(cluster.name())), cluster.view(), Arc::from("b"));
         let tracker = ReplicaTracker::new(ownership, Arc::new(FakeRecords::new()));
         let slots: Vec<Slot> = Slot::all().take(2).collect();

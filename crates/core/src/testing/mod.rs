@@ -13,6 +13,7 @@ pub mod fuzz;
 pub mod loader;
 pub mod lock;
 pub mod membership;
+pub mod node;
 pub mod origin;
 pub mod peer;
 pub mod registry;

@@ -150,7 +150,7 @@ impl PeerService for EchoNode {
 }
 
 /// A peer service that handles gets with a closure.
-pub(super) struct GetHandler<F>(pub(super) F);
+pub struct GetHandler<F>(pub F);
 
 impl<F, Fut> PeerService for GetHandler<F>
 where
@@ -167,7 +167,7 @@ where
 }
 
 /// A peer service that handles writes with a closure.
-pub(super) struct WriteHandler<F>(pub(super) F);
+pub struct WriteHandler<F>(pub F);
 
 impl<F, Fut> PeerService for WriteHandler<F>
 where

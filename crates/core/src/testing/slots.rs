@@ -58,7 +58,7 @@ macro_rules! slots_transport_contract {
 }
 
 /// A peer service that handles slot calls with a closure.
-struct SlotCallHandler<F>(F);
+pub struct SlotCallHandler<F>(pub F);
 
 impl<F, Fut> PeerService for SlotCallHandler<F>
 where

@@ -22,12 +22,18 @@ mod writing;
 use std::{sync::Arc, time::Duration};
 
 use larder_core::{
-    Answer, Clock, Error, Group, GroupConfig, Loader, Member, MemberState, Members, Membership, Node, NodeConfig, Ring,
+    Answer, Clock, Error, Group, GroupConfig, Loader, Member, MemberState, Members, Membership, Node, NodeConfig,
     Value, Version,
-    peer::{Condition, Transport},
+    peer::Condition,
     placement::Slot,
     stats::Protocol,
-    testing::{clock::TokioClock, fake_peer::FakeNetwork, origin::FakeOrigin, table::FakeTable},
+    testing::{
+        clock::TokioClock,
+        fake_peer::FakeNetwork,
+        node::{members, node_config},
+        origin::FakeOrigin,
+        table::FakeTable,
+    },
 };
 use tokio::{sync::watch, task::AbortHandle};
 
@@ -35,6 +41,8 @@ use crate::moving::handoff::{members_with_states, wait_until_settled};
 
 /// Longer than any operation in these tests. Time is paused, so waiting costs nothing.
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+type PutTask = tokio::task::JoinHandle<Result<Option<Version>, Error>>;
 
 struct Cluster {
     network: FakeNetwork,
@@ -47,22 +55,6 @@ struct Cluster {
 
 fn names(count: usize) -> Vec<String> {
     (0..count).map(|index| format!("n{index}")).collect()
-}
-
-fn members(names: &[String]) -> Members {
-    Members::new(names.iter().map(|name| Member::new(name.as_str(), name.as_str()))).unwrap()
-}
-
-fn node_config(name: impl Into<Arc<str>>, transport: impl Transport + 'static) -> NodeConfig {
-    NodeConfig {
-        name: name.into(),
-        http: "".into(),
-        ring: Ring::Slots,
-        incarnation: 1,
-        seed: 42,
-        clock: Arc::new(TokioClock::new()),
-        transport: Arc::new(transport),
-    }
 }
 
 /// A member list controlled by the test.
@@ -270,6 +262,12 @@ impl Cluster {
     fn spawn_get(&self, index: usize, key: &str) -> tokio::task::JoinHandle<Result<Answer, Error>> {
         let (group, key) = (self.groups[index].clone(), key.to_owned());
         tokio::spawn(async move { group.get(key, TIMEOUT).await })
+    }
+
+    /// Runs a put in a separate task.
+    fn spawn_put(&self, index: usize, key: &str, value: &'static str) -> PutTask {
+        let (group, key) = (self.groups[index].clone(), key.to_owned());
+        tokio::spawn(async move { group.put(key, Value::from(value), None, Condition::Always, TIMEOUT).await })
     }
 }
 

@@ -137,6 +137,10 @@ impl Raw {
         self.send_bytes(framed(message));
     }
 
+    pub(crate) fn respond(&self, answers: impl IntoIterator<Item = proto::Answer>) {
+        self.send(&proto::Frame { answers: answers.into_iter().collect(), ..proto::Frame::default() }.encode_to_vec());
+    }
+
     pub(crate) fn send_bytes(&self, bytes: Bytes) {
         // If the peer has closed the stream, the next receive reports it.
         let _ = self.send.send(body::Frame::data(bytes));
@@ -178,6 +182,15 @@ impl Raw {
             ExchangeEvent::Frame(frame) => frame,
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Receives frames until they have brought `count` requests.
+    pub(crate) async fn requests(&mut self, count: usize) -> Vec<proto::Request> {
+        let mut requests = Vec::new();
+        while requests.len() < count {
+            requests.extend(self.frame().await.requests);
+        }
+        requests
     }
 
     /// Skips all remaining frames and returns the peer's reason for ending the exchange.
@@ -290,6 +303,11 @@ fn frame_channel() -> (FrameSender, FrameStream) {
 pub(crate) fn hello(wall_ms: u64) -> proto::Frame {
     let hello = proto::Hello { name: "b".into(), incarnation: 7, wall_ms, ..proto::Hello::default() };
     proto::Frame { hello: Some(hello), ..proto::Frame::default() }
+}
+
+/// Returns a frame of requests for the group `g`.
+pub(crate) fn frame(requests: Vec<proto::Request>) -> proto::Frame {
+    proto::Frame { groups: vec!["g".into()], requests, ..proto::Frame::default() }
 }
 
 /// Adds the gRPC length prefix to a message.

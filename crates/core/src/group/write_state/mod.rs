@@ -252,22 +252,17 @@ impl WriteState {
 mod tests {
     use super::*;
     use crate::{
-        Group, GroupConfig, Member, Members, Node, NodeConfig, Ring,
+        Group, GroupConfig, Node, NodeConfig,
         placement::Slot,
-        testing::{clock::TokioClock, fake_peer::FakeNetwork},
+        testing::{
+            fake_peer::FakeNetwork,
+            node::{members, node_config},
+        },
     };
 
     fn group() -> Group {
-        let config = NodeConfig {
-            name: "a".into(),
-            http: "".into(),
-            ring: Ring::Slots,
-            incarnation: 1,
-            seed: 1,
-            clock: Arc::new(TokioClock::new()),
-            transport: Arc::new(FakeNetwork::default()),
-        };
-        let node = Node::new(config, Members::new([Member::new("a", "a")]).unwrap()).unwrap();
+        let config = NodeConfig { seed: 1, ..node_config("a", FakeNetwork::default()) };
+        let node = Node::new(config, members(&["a"])).unwrap();
         node.open_group("g", GroupConfig::default(), None).unwrap()
     }
 

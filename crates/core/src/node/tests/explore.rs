@@ -9,7 +9,6 @@ use std::{
     cell::RefCell,
     io::{Write, stdout},
     rc::Rc,
-    sync::Arc,
     time::Duration,
 };
 
@@ -22,12 +21,12 @@ use tokio::{
 use crate::{
     Group, GroupConfig, Member,
     MemberState::{self, Draining, Joining, Serving},
-    Members, NodeConfig, Ring, Value,
+    Members, NodeConfig, Value,
     message::Condition,
     node::Node,
     stats::Protocol,
     support::{Rule, without_rule},
-    testing::{clock::TokioClock, fake_peer::FakeNetwork},
+    testing::{fake_peer::FakeNetwork, node::node_config},
 };
 
 const NODES: usize = 3;
@@ -189,13 +188,9 @@ fn members(list: &MemberList) -> Members {
 
 fn start(network: &FakeNetwork, number: usize, list: &MemberList) -> Group {
     let config = NodeConfig {
-        name: number.to_string().into(),
-        http: "".into(),
-        ring: Ring::Slots,
         incarnation: number as u32 + 1,
         seed: number as u64,
-        clock: Arc::new(TokioClock::new()),
-        transport: Arc::new(network.for_new_node()),
+        ..node_config(number.to_string(), network.for_new_node())
     };
     let node = Node::new(config, members(list)).unwrap();
     network.add(node.name().clone(), node.service(Protocol::Grpc));

@@ -9,30 +9,27 @@ use tokio::time::sleep;
 
 use super::Node;
 use crate::{
-    GroupConfig, Key, Member, Members, Moment, NodeConfig, Ring, Version,
+    GroupConfig, Key, Moment, NodeConfig, Version,
     cluster::ContactFailure,
     message::{CarriedLocks, ClaimResponse, PastWrite, ReleasedState, SlotsClaim},
     ownership::HANDOFF_TIME,
     placement::Slot,
     stats::Protocol,
-    testing::{clock::TokioClock, fake_peer::FakeNetwork},
+    testing::{
+        clock::TokioClock,
+        fake_peer::FakeNetwork,
+        node::{members, node_config},
+    },
     transfer::CLAIM_BACK_INTERVAL,
     types::{HybridTime, QUIET_PERIOD},
 };
 
-fn members(names: &[&str]) -> Members {
-    Members::new(names.iter().map(|name| Member::new(*name, *name))).expect("names")
-}
-
 fn node(network: &FakeNetwork, clock: &Arc<TokioClock>, name: &str, names: &[&str]) -> Node {
     let config = NodeConfig {
-        name: name.into(),
-        http: "".into(),
-        ring: Ring::Slots,
         incarnation: u32::from(name.as_bytes()[0]),
         seed: 1,
         clock: clock.clone(),
-        transport: Arc::new(network.for_new_node()),
+        ..node_config(name, network.for_new_node())
     };
     let node = Node::new(config, members(names)).expect("a node");
     network.add(node.name().clone(), node.service(Protocol::Grpc));

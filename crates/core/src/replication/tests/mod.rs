@@ -11,11 +11,13 @@ use tokio::{
 };
 
 use crate::{
-    Group, GroupConfig, Member, Members, Node, NodeConfig, PeerService, Ring, Value,
+    Group, GroupConfig, Member, Members, Node, NodeConfig, PeerService, Value,
     message::Condition,
     stats::Protocol,
     support::{Rule, without_rule},
-    testing::{clock::TokioClock, fake_peer::FakeNetwork, fake_records::FakeRecords, table::FakeTable},
+    testing::{
+        clock::TokioClock, fake_peer::FakeNetwork, fake_records::FakeRecords, node::node_config, table::FakeTable,
+    },
 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,13 +49,10 @@ impl WriteBehindCluster {
         let (mut nodes, mut groups) = (Vec::new(), Vec::new());
         for (place, disk) in disks.iter().enumerate() {
             let config = NodeConfig {
-                name: format!("n{place}").into(),
-                http: "".into(),
-                ring: Ring::Slots,
                 incarnation: place as u32 + 1,
                 seed: place as u64,
                 clock: clock.clone(),
-                transport: Arc::new(network.for_new_node()),
+                ..node_config(format!("n{place}"), network.for_new_node())
             };
             let node = Node::new(config, members(&[0, 1, 2])).expect("a node");
             node.set_records(Arc::new(disk.clone()), false).expect("the first");

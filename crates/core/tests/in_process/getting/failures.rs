@@ -113,9 +113,7 @@ async fn stand_in_caches_for_hot_lease_and_only_for_stand_in_requests() {
 
     // Once the owner is back, it serves the key again.
     cluster.origin.change("k");
-    cluster
-        .network
-        .add(cluster.nodes[owner].name().clone(), cluster.nodes[owner].service(larder_core::stats::Protocol::Grpc));
+    cluster.reconnect(owner);
     tokio::time::advance(Duration::from_secs(10)).await;
     assert_eq!(text(&cluster.get(stand_in, "k").await.unwrap()), "k=1");
 }

@@ -293,16 +293,13 @@ async fn ticket_id_works_once_and_only_for_its_key() {
 #[tokio::test(start_paused = true)]
 async fn ticket_ends_when_its_slot_moves_even_if_the_slot_returns() {
     let cluster = start(&GroupConfig::default()).await;
-    let change_views = async |states: &[(usize, larder_core::MemberState)]| {
-        cluster.settle_with_states(states).await;
-    };
     let joining = [(3, larder_core::MemberState::Joining)];
-    change_views(&[]).await;
+    cluster.settle_with_states(&[]).await;
     let key = cluster.key_owned_by(3);
     let overtaken = expect_ticket(cluster.groups[0].get_or_ticket(&key, Duration::from_secs(60), TIMEOUT).await);
-    change_views(&joining).await;
+    cluster.settle_with_states(&joining).await;
     cluster.groups[1].invalidate(&key, TIMEOUT).await.unwrap();
-    change_views(&[]).await;
+    cluster.settle_with_states(&[]).await;
     assert!(!overtaken.fill("old".into(), None).await.unwrap());
     assert_eq!(cluster.get(1, &key).await.unwrap().value, None);
 }

@@ -89,9 +89,7 @@ async fn acknowledged_write_is_visible_on_every_node() {
         let start = Instant::now();
         cluster.put(writer, &key, value).await.unwrap();
         assert!(start.elapsed() < LEASE / 2, "copies are revoked, not waited for");
-        for index in 0..3 {
-            assert_eq!(text(&cluster.get(index, &key).await.unwrap()), value);
-        }
+        cluster.assert_first_three_read(&key, value).await;
     }
     make_hot(&cluster, &key, &[1, 2]).await;
     cluster.groups[1].delete(&key, Condition::Always, TIMEOUT).await.unwrap();
@@ -123,8 +121,7 @@ async fn write_waits_out_the_lease_of_a_departed_holder() {
     let key = cluster.key_owned_by(0);
     cluster.put(0, &key, "old").await.unwrap();
     make_hot(&cluster, &key, &[1]).await;
-    let rest: Vec<String> = [0, 2, 3].map(|index| cluster.nodes[index].name().to_string()).into();
-    cluster.change_views(&[0, 2, 3], &members(&rest));
+    cluster.set_views(&[0, 2, 3], &[0, 2, 3]);
     let owner = cluster.owner(&key);
     assert_eq!(owner, 0);
     let start = Instant::now();
@@ -146,11 +143,7 @@ async fn hot_copy_revoked_in_transit_is_not_cached() {
     let early = cluster.spawn_get(1, &key);
     run_ready_tasks().await;
     assert_eq!(leases_granted(&cluster, 0), leases_before + 1, "the response carries a lease");
-    let writer = cluster.groups[0].clone();
-    let written = key.clone();
-    let write =
-        tokio::spawn(async move { writer.put(written, Value::from("new"), None, Condition::Always, TIMEOUT).await });
-    write.await.unwrap().unwrap();
+    cluster.spawn_put(0, &key, "new").await.unwrap().unwrap();
     cluster.network.release_responses("n0");
     assert_eq!(text(&early.await.unwrap().unwrap()), "old", "the get started before the write");
     assert_eq!(cluster.groups[1].store_stats().hot.items, 0);
@@ -258,13 +251,7 @@ async fn key_with_a_pending_write_stays_readable_while_its_owner_drains() {
     cluster.set_states(&[(0, MemberState::Draining)]);
     let owner = |key: &str| cluster.owner(key);
     // These writes block until the previous owner's leases expire.
-    let writes = keys.iter().map(|key| (key.clone(), cluster.groups[cluster.owner(key)].clone()));
-    let writes: Vec<_> = writes
-        .map(|(key, group)| {
-            let put = async move { group.put(key, Value::from("new"), None, Condition::Always, TIMEOUT).await };
-            tokio::spawn(put)
-        })
-        .collect();
+    let writes: Vec<_> = keys.iter().map(|key| cluster.spawn_put(owner(key), key, "new")).collect();
     cluster.nodes[0].handed_over().await;
     cluster.kill(0);
     let remaining = members_with_states(&cluster, &[]).iter().skip(1).cloned().collect::<Vec<_>>();

@@ -2,7 +2,6 @@
 //! returns.
 
 use larder_core::{
-    Value,
     claim::{ClaimResponse, PUSH_VALUE_LEN_MAX, SlotCall, SlotReply, SlotRequest, SlotsClaim},
     peer::Condition,
     placement::SlotSet,
@@ -133,11 +132,7 @@ async fn replaced_node_serves_nothing_until_it_receives_the_new_view() {
     cluster.put(1, &key, "new").await.unwrap();
     resume_first(&mut cluster);
     let early = cluster.spawn_get(0, &key);
-    let (group, changed) = (cluster.groups[0].clone(), key.clone());
-    let write = tokio::spawn(async move {
-        let value = Value::from("newer".to_owned());
-        group.put(changed, value, None, Condition::Always, TIMEOUT).await
-    });
+    let write = cluster.spawn_put(0, &key, "newer");
     sleep(Duration::from_secs(1)).await;
     assert!(!early.is_finished() && !write.is_finished());
     cluster.change_views(&[0], &member_list(SECOND_INCARNATION));

@@ -60,9 +60,7 @@ async fn nodes_starting_together_agree_on_one_owner_until_views_converge() {
             cluster.put(number % NODE_COUNT, &key, "early").await.unwrap();
             assert_value_everywhere(&cluster, &key, "early", "while each node sees the others as joining").await;
         }
-        for index in 0..NODE_COUNT {
-            cluster.nodes[index].change_view(view(|_| true)).unwrap();
-        }
+        cluster.change_all_views(&view(|_| true));
         for (number, key) in keys(30).enumerate() {
             let value = if number % 3 == 0 { "early" } else { "late" };
             if value == "late" {
@@ -194,9 +192,7 @@ async fn values_survive_if_their_new_owner_dies_before_the_handoff() {
         cluster.kill(2);
         cluster.claim_tasks[2].abort();
         for serving in [NODE_COUNT, 2] {
-            for node in &cluster.nodes[..2] {
-                node.change_view(members(&names(NODE_COUNT)[..serving])).unwrap();
-            }
+            cluster.change_views(&[0, 1], &members(&names(NODE_COUNT)[..serving]));
             sleep(wait).await;
         }
         for key in keys(60) {

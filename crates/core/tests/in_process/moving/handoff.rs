@@ -23,11 +23,15 @@ pub(crate) async fn cluster_with_joiner(count: usize, has_origin: bool, config: 
 }
 
 /// Marks the last node as joining, starts the claim tasks and waits until all claims complete.
-pub(crate) async fn start_with_joiner(mut cluster: Cluster) -> Cluster {
+pub(crate) async fn start_with_joiner(cluster: Cluster) -> Cluster {
     let last = cluster.nodes.len() - 1;
-    for node in &cluster.nodes {
-        node.change_view(members_with_states(&cluster, &[(last, MemberState::Joining)])).unwrap();
-        cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
+    start_with_states(cluster, &[(last, MemberState::Joining)]).await
+}
+
+async fn start_with_states(mut cluster: Cluster, states: &[(usize, MemberState)]) -> Cluster {
+    for index in 0..cluster.nodes.len() {
+        cluster.nodes[index].change_view(members_with_states(&cluster, states)).unwrap();
+        cluster.claim_tasks.push(cluster.spawn_claims(index));
     }
     wait_until_settled(&cluster).await;
     cluster
@@ -110,8 +114,7 @@ async fn handed_off_entries_are_freed_after_the_handoff_window() {
                 if has_origin {
                     cluster.get(0, &key).await.unwrap();
                 } else {
-                    let value = Value::from(format!("{key}=0"));
-                    cluster.groups[0].put(&key, value, None, Condition::Always, TIMEOUT).await.unwrap();
+                    cluster.put(0, &key, &format!("{key}=0")).await.unwrap();
                 }
             }
             cluster.settle_with_states(&[]).await;
@@ -165,10 +168,7 @@ async fn draining_node_hands_off_all_its_entries() {
     timeout(TIMEOUT, cluster.nodes[0].handed_over()).await.unwrap();
     cluster.nodes[0].change_view(members_with_states(&cluster, &without)).unwrap();
     cluster.kill(0);
-    for index in [1, 2] {
-        let rest = [1, 2].map(|index| cluster.nodes[index].name().to_string());
-        cluster.nodes[index].change_view(members(&rest)).unwrap();
-    }
+    cluster.set_views(&[1, 2], &[1, 2]);
     get_all(&cluster, &[1, 2]).await;
     assert_eq!(cluster.origin.requests(), KEYS);
 }
@@ -181,8 +181,7 @@ async fn killed_nodes_keys_are_reloaded_once_and_writable_after_a_lease() {
     let key = keys().into_iter().find(|key| cluster.owner(key) == 0).unwrap();
     cluster.kill(0);
     let start = Instant::now();
-    let rest = [1, 2].map(|index| cluster.nodes[index].name().to_string());
-    cluster.change_views(&[1, 2], &members(&rest));
+    cluster.set_views(&[1, 2], &[1, 2]);
     get_all(&cluster, &[1, 2]).await;
     cluster.groups[1].delete(&key, Condition::Always, TIMEOUT).await.unwrap();
     let waited = start.elapsed();
@@ -197,8 +196,7 @@ async fn killed_nodes_keys_are_reloaded_once_and_writable_after_a_lease() {
 async fn values_without_an_origin_move_as_well() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     for key in keys() {
-        let value = Value::from(format!("{key}=0"));
-        cluster.groups[0].put(&key, value, None, Condition::Always, TIMEOUT).await.unwrap();
+        cluster.put(0, &key, &format!("{key}=0")).await.unwrap();
     }
     cluster.set_states(&[]);
     get_all(&cluster, &[0, 1, 2, 3]).await;
@@ -249,10 +247,9 @@ async fn load_interrupted_by_a_claim_is_returned_but_not_cached() {
 
 /// Makes node 2 claim and overwrite a key that node 0 still owns in its own view. Returns the key.
 pub(crate) async fn steal_key(cluster: &Cluster) -> String {
-    let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
     let key = keys().into_iter().find(|key| cluster.owner(key) == 0 && cluster.stand_in(key) == 2).unwrap();
     cluster.put(0, &key, "old").await.unwrap();
-    cluster.nodes[2].change_view(members(&names[1..3])).unwrap();
+    cluster.set_views(&[2], &[1, 2]);
     sleep(Duration::from_secs(1)).await;
     cluster.put(2, &key, "new").await.unwrap();
     key
@@ -285,8 +282,7 @@ async fn slot_reclaimed_from_a_dead_node_does_not_serve_old_entries() {
     let cluster = start_with_joiner(cluster).await;
     let key = steal_key(&cluster).await;
     cluster.kill(2);
-    let remaining: Vec<_> = cluster.nodes[..2].iter().map(|node| node.name().to_string()).collect();
-    cluster.nodes[..2].iter().for_each(|node| node.change_view(members(&remaining)).unwrap());
+    cluster.set_views(&[0, 1], &[0, 1]);
     for index in 0..2 {
         assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "new", "at {index}");
     }
@@ -296,15 +292,12 @@ async fn slot_reclaimed_from_a_dead_node_does_not_serve_old_entries() {
 #[tokio::test(start_paused = true)]
 async fn writes_during_a_partition_are_recovered_from_a_slow_peer() {
     let cluster = cluster_with_joiner(2, false, &GroupConfig::default()).await;
-    let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
     cluster.settle_with_states(&[]).await;
     let key = keys().into_iter().find(|key| cluster.owner(key) == 1).unwrap();
     let alone = cluster.nodes[0].name();
     cluster.network.hold(alone);
-    cluster.nodes[0].change_view(members(&names[..1])).unwrap();
-    for node in &cluster.nodes[1..] {
-        node.change_view(members(&names[1..])).unwrap();
-    }
+    cluster.set_views(&[0], &[0]);
+    cluster.set_views(&[1, 2], &[1, 2]);
     sleep(Duration::from_millis(3_500)).await;
     cluster.put(0, &key, "new").await.unwrap();
 
@@ -319,17 +312,11 @@ async fn writes_during_a_partition_are_recovered_from_a_slow_peer() {
 #[tokio::test(start_paused = true)]
 async fn writes_on_two_nodes_that_started_together_are_merged() {
     let names = names(2);
-    let state = |is_joining| if is_joining { MemberState::Joining } else { MemberState::Serving };
-    let view = |joining: Option<usize>| {
-        let member = |(index, name): (usize, &String)| Member {
-            state: state(joining == Some(index)),
-            ..Member::new(name.as_str(), name.as_str())
-        };
-        Members::new(names.iter().enumerate().map(member)).unwrap()
-    };
+    let both = Cluster::without_origin(2);
+    let view = |index: usize| members_with_states(&both, &[(1 - index, MemberState::Joining)]);
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
     let network = FakeNetwork::with_claims();
-    let mut cluster = Cluster::with_views(&network, &names, FakeOrigin::new(1), |index| view(Some(1 - index)), open);
+    let mut cluster = Cluster::with_views(&network, &names, FakeOrigin::new(1), view, open);
     cluster.start_claims();
     wait_until_settled(&cluster).await;
     let keys: Vec<String> = keys().into_iter().take(20).collect();
@@ -337,7 +324,7 @@ async fn writes_on_two_nodes_that_started_together_are_merged() {
         let group = &cluster.groups[number % 2];
         group.put(key, Value::from(key.clone()), None, Condition::Always, TIMEOUT).await.unwrap();
     }
-    cluster.change_all_views(&view(None));
+    cluster.set_states(&[]);
     sleep(Duration::from_millis(500)).await;
     for (index, key) in (0..2).flat_map(|index| keys.iter().map(move |key| (index, key))) {
         assert_eq!(text(&cluster.get(index, key).await.unwrap()), key, "at {index}");
@@ -348,17 +335,13 @@ async fn writes_on_two_nodes_that_started_together_are_merged() {
 #[tokio::test(start_paused = true)]
 async fn earlier_write_does_not_hide_newer_values_of_a_returning_slot() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
-    let join_all_nodes = || {
-        cluster.set_states(&[]);
-    };
-    join_all_nodes();
-    wait_until_settled(&cluster).await;
+    cluster.settle_with_states(&[]).await;
     let key = keys().into_iter().find(|key| cluster.owner(key) == 3).unwrap();
     // Write during the handoff window.
     cluster.put(0, &key, "old").await.unwrap();
     cluster.settle_with_states(&[(3, MemberState::Draining)]).await;
     cluster.put(0, &key, "new").await.unwrap();
-    join_all_nodes();
+    cluster.set_states(&[]);
     for index in 0..4 {
         assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "new", "at {index}");
     }
@@ -408,23 +391,14 @@ async fn entries_follow_a_slot_that_moves_again_during_handoff() {
         let cluster = Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None);
         // Delay the pushes for longer than a slot waits for its entries.
         let relay = MessageFilter::install(&cluster, 1, |call| matches!(call, SlotCall::Push { .. }));
-        let at_first = [(1, MemberState::Joining), (2, MemberState::Joining)];
-        let drivers = cluster.nodes.iter().map(|node| {
-            node.change_view(members_with_states(&cluster, &at_first)).unwrap();
-            tokio::spawn(node.clone().claim_slots()).abort_handle()
-        });
-        let drivers: Vec<_> = drivers.collect();
-        wait_until_settled(&cluster).await;
+        let cluster = start_with_states(cluster, &[(1, MemberState::Joining), (2, MemberState::Joining)]).await;
         let value = |key: &str| Value::from(key.repeat(value_len / key.len()).into_bytes());
         for key in keys() {
             let put = cluster.groups[0].put(key.clone(), value(&key), None, Condition::Always, TIMEOUT);
             put.await.unwrap();
         }
-        for states in [members_with_states(&cluster, &[(2, MemberState::Joining)]), members_with_states(&cluster, &[])]
-        {
-            cluster.change_all_views(&states);
-            wait_until_settled(&cluster).await;
-        }
+        cluster.settle_with_states(&[(2, MemberState::Joining)]).await;
+        cluster.settle_with_states(&[]).await;
         assert_eq!(cluster.groups[1].store_stats().main.items, 0, "the slots moved before any entry arrived");
         relay.disable();
         if !reads_immediately {
@@ -438,7 +412,7 @@ async fn entries_follow_a_slot_that_moves_again_during_handoff() {
                 "{key} {reads_immediately} {value_len}"
             );
         }
-        drivers.iter().for_each(tokio::task::AbortHandle::abort);
+        cluster.claim_tasks.iter().for_each(AbortHandle::abort);
     }
 }
 
@@ -447,21 +421,12 @@ async fn entries_follow_a_slot_that_moves_again_during_handoff() {
 async fn handoff_to_a_joiner_survives_an_out_of_order_view_change() {
     let network = FakeNetwork::with_claims().with_latency(Duration::from_millis(5));
     let cluster = Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None);
+    let cluster = start_with_states(cluster, &[(1, MemberState::Joining), (2, MemberState::Joining)]).await;
     let joining = |indexes: &[usize]| {
         members_with_states(&cluster, &indexes.iter().map(|index| (*index, MemberState::Joining)).collect::<Vec<_>>())
     };
-    let drivers: Vec<_> = cluster
-        .nodes
-        .iter()
-        .map(|node| {
-            node.change_view(joining(&[1, 2])).unwrap();
-            tokio::spawn(node.clone().claim_slots()).abort_handle()
-        })
-        .collect();
-    wait_until_settled(&cluster).await;
     for key in keys() {
-        let put = cluster.groups[0].put(key.clone(), Value::from(key), None, Condition::Always, TIMEOUT);
-        put.await.unwrap();
+        cluster.put(0, &key, &key).await.unwrap();
     }
     cluster.nodes[1].change_view(joining(&[2])).unwrap();
     wait_until_settled(&cluster).await;
@@ -474,7 +439,7 @@ async fn handoff_to_a_joiner_survives_an_out_of_order_view_change() {
     for key in keys() {
         assert_eq!(text(&cluster.get(0, &key).await.unwrap()), key);
     }
-    drivers.iter().for_each(tokio::task::AbortHandle::abort);
+    cluster.claim_tasks.iter().for_each(AbortHandle::abort);
 }
 
 /// The joiner learns of the old invalidation just before the handoff, and must not apply it to newer values.
@@ -745,8 +710,7 @@ async fn claimer_that_finds_no_holder_waits_for_a_silent_member() {
             sleep(Duration::from_millis(200)).await;
             if does_target_leave {
                 cluster.kill(1);
-                let rest = members(&["n0".into(), "n2".into()]);
-                cluster.change_views(&[0, 2], &rest);
+                cluster.set_views(&[0, 2], &[0, 2]);
             }
             sleep(Duration::from_secs(2)).await;
             cluster.reconnect(0);

@@ -7,8 +7,7 @@ async fn paused_owner_does_not_flush_over_its_successors_writes() {
     for saw_removal in [false, true] {
         let (fixture, [owner, stand_in, third]) = with_replaced_owner().await;
         if saw_removal {
-            let others = [stand_in, third].map(|index| fixture.cluster.nodes[index].name().to_string());
-            fixture.cluster.nodes[owner].change_view(members(&others)).unwrap();
+            fixture.cluster.set_views(&[owner], &[stand_in, third]);
         }
         // The flusher's timer is the first to fire.
         drop(fixture.cluster.groups[owner].origin_turn().await);

@@ -189,8 +189,7 @@ async fn takeover_restores_reads_even_if_no_peer_can_store_replicas() {
     behind.kill(owner);
     behind.kill(third);
     // The only other member in the stand-in's view is dead, so the replicas that the owner held cannot be restored.
-    let remaining = [stand_in, third].map(|index| behind.cluster.nodes[index].name().to_string());
-    behind.cluster.nodes[stand_in].change_view(members(&remaining)).unwrap();
+    behind.cluster.set_views(&[stand_in], &[stand_in, third]);
     sleep(Duration::from_secs(10)).await;
     behind.cluster.get(stand_in, "k").await.unwrap_err();
     let takeover = behind.cluster.nodes[stand_in].take_over_records();

@@ -15,8 +15,7 @@ async fn write_is_replicated_in_the_final_view_after_two_view_changes() {
         behind.cluster.nodes.iter().position(|node| *node.name() == stand_in).unwrap()
     };
     behind.disks[stand_in()].hold_appends(true);
-    let group = behind.cluster.groups[owner].clone();
-    let put = tokio::spawn(async move { group.put("k", Value::from("new"), None, Condition::Always, TIMEOUT).await });
+    let put = behind.cluster.spawn_put(owner, "k", "new");
     for _ in 0..2 {
         let replica_holder = stand_in();
         behind.disks[replica_holder].wait_for_appends(1).await;
@@ -63,8 +62,7 @@ async fn writes_wait_until_lost_replicas_are_restored() {
         is_owned && was_owned && index.stand_in.as_ref() != Some(behind.cluster.nodes[replica_holder].name())
     };
     let other = (0..).map(|number| format!("o{number}")).find(is_replicated_elsewhere).unwrap();
-    let group = behind.cluster.groups[owner].clone();
-    let put = tokio::spawn(async move { group.put(other, Value::from("x"), None, Condition::Always, TIMEOUT).await });
+    let put = behind.cluster.spawn_put(owner, &other, "x");
     behind.disks[replica_holder].wait_for_appends(1).await;
     run_ready_tasks().await;
     assert!(!put.is_finished());

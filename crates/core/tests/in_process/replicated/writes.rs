@@ -8,8 +8,7 @@ async fn a_write_is_on_two_disks_before_it_is_acknowledged() {
     let behind = three_nodes().await;
     let [owner, stand_in, third] = behind.cluster.roles("k");
     behind.disks[stand_in].hold_appends(true);
-    let group = behind.cluster.groups[third].clone();
-    let put = tokio::spawn(async move { group.put("k", Value::from("new"), None, Condition::Always, TIMEOUT).await });
+    let put = behind.cluster.spawn_put(third, "k", "new");
     behind.disks[stand_in].wait_for_appends(1).await;
     assert_eq!(behind.holders("k"), [(owner, Holder::Owner)]);
     run_ready_tasks().await;
@@ -32,9 +31,7 @@ impl WriteBehindCluster {
     ) -> tokio::task::JoinHandle<Result<Option<Version>, larder_core::Error>> {
         let (owner, stand_in) = (self.cluster.owner(key), self.cluster.stand_in(key));
         self.disks[owner].hold_appends(true);
-        let group = self.cluster.groups[owner].clone();
-        let put = async move { group.put(key, Value::from("new"), None, Condition::Always, TIMEOUT).await };
-        let put = tokio::spawn(put);
+        let put = self.cluster.spawn_put(owner, key, "new");
         self.disks[stand_in].wait_for_appends(1).await;
         run_ready_tasks().await;
         assert_eq!(self.holders(key), [(stand_in, self.replica_for(owner))]);

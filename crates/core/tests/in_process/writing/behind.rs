@@ -307,8 +307,7 @@ async fn slow_disk_does_not_block_reads() {
     let fixture = WriteBehindCluster::single_node();
     fixture.put(0, "k", "old").await.unwrap();
     fixture.disks[0].hold_appends(true);
-    let group = fixture.cluster.groups[0].clone();
-    let put = tokio::spawn(async move { group.put("k", Value::from("new"), None, Condition::Always, TIMEOUT).await });
+    let put = fixture.cluster.spawn_put(0, "k", "new");
     fixture.disks[0].wait_for_appends(2).await;
     assert_eq!((fixture.get(0, "k").await, fixture.get(0, "other").await), (some("old"), None));
     sleep(TTL / 2).await;

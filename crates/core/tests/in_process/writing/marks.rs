@@ -65,10 +65,7 @@ async fn tag_invalidation_drops_hot_copies() {
     sleep(LEASE).await;
     put(&cluster, "k", &["t"]).await;
     let requester = cluster.third_node("k");
-    for _ in 0..40 {
-        cluster.get(requester, "k").await.unwrap();
-    }
-    assert_eq!(cluster.get(requester, "k").await.unwrap().outcome, Outcome::Hit(Tier::Hot));
+    make_hot(&cluster, "k", &[requester]).await;
     cluster.groups[cluster.owner("k")].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
     assert!(!has_value(&cluster, requester, "k").await);
 }
@@ -262,9 +259,7 @@ async fn hot_copy_leased_during_invalidation_is_dropped_despite_clock_skew() {
     cluster.groups[2].invalidate_tags(&["other"], TIMEOUT).await.unwrap();
     put(&cluster, &key, &["t"]).await;
     make_hot(&cluster, &key, &[3]).await;
-    let owner = crate::message_filter::MessageFilter::install(&cluster, 0, |call| {
-        matches!(call, larder_core::claim::SlotCall::Raise { .. })
-    });
+    let owner = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Raise { .. }));
     let grant_lease = async {
         sleep(LEASE / 2).await;
         owner.disable();
@@ -454,14 +449,10 @@ async fn rejoining_node_applies_the_invalidations_it_missed() {
     let cluster = start_with_joiner(Cluster::on_network(&network, 3, &config, FakeOrigin::new(1), None)).await;
     sleep(config.hot_lease).await;
     put(&cluster, "k", &["t"]).await;
-    for _ in 0..40 {
-        cluster.get(2, "k").await.unwrap();
-    }
-    assert_eq!(cluster.get(2, "k").await.unwrap().outcome, Outcome::Hit(Tier::Hot));
+    make_hot(&cluster, "k", &[2]).await;
     // Partition node 2 and remove it from the other nodes' view during the invalidation.
     network.hold("n2");
-    let rest = [0, 1].map(|index| cluster.nodes[index].name().to_string());
-    cluster.change_views(&[0, 1], &members(&rest));
+    cluster.set_views(&[0, 1], &[0, 1]);
     cluster.groups[0].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
     network.release("n2");
     cluster.change_views(&[0, 1], &members_with_states(&cluster, &[(2, MemberState::Joining)]));
@@ -482,8 +473,8 @@ async fn invalidation_waits_for_a_joining_node() {
     // The joining node fetches node 0's marks before it appears in node 0's view.
     cluster.nodes[0].change_view(members(&rest)).unwrap();
     let service = cluster.nodes[0].service(Protocol::Grpc);
-    let call = larder_core::claim::SlotCall::Marks { group: "g".into(), marks: Vec::new(), page: Some(0) };
-    service.slots(larder_core::claim::SlotRequest { from: "n2".into(), incarnation: 3, call }).await.unwrap();
+    let call = SlotCall::Marks { group: "g".into(), marks: Vec::new(), page: Some(0) };
+    service.slots(SlotRequest { from: "n2".into(), incarnation: 3, call }).await.unwrap();
     let group = cluster.groups[0].clone();
     let invalidation = tokio::spawn(async move { group.invalidate_all(TIMEOUT).await });
     sleep(Duration::from_secs(1)).await;

@@ -6,10 +6,7 @@ use larder_core::{
     peer::{Condition, WriteOp},
     testing::table::FakeWriteMode,
 };
-use tokio::{
-    task::JoinHandle,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use crate::*;
 
@@ -19,11 +16,6 @@ const HARD_TIMEOUT: Duration = Duration::from_secs(3);
 fn three_nodes(table: &FakeTable) -> Cluster {
     let config = GroupConfig { hard_timeout: HARD_TIMEOUT, hot_lease: Duration::ZERO, ..GroupConfig::default() };
     Cluster::write_through(&FakeNetwork::default(), 3, &config, table)
-}
-
-fn spawn_put(cluster: &Cluster, index: usize, value: &'static str) -> JoinHandle<Result<Option<Version>, Error>> {
-    let group = cluster.groups[index].clone();
-    tokio::spawn(async move { group.put("k", Value::from(value), None, Condition::Always, TIMEOUT).await })
 }
 
 fn was_stored(answer: &Answer) -> bool {
@@ -82,7 +74,7 @@ async fn no_load_starts_while_the_key_is_being_written() {
     let cluster = three_nodes(&table);
     table.set("k", "old");
     table.pause_writes();
-    let write = spawn_put(&cluster, 0, "new");
+    let write = cluster.spawn_put(0, "k", "new");
     table.wait_for_writes(1).await;
     let gets: Vec<_> = (0..3).map(|index| cluster.spawn_get(index, "k")).collect();
     run_ready_tasks().await;
@@ -92,7 +84,7 @@ async fn no_load_starts_while_the_key_is_being_written() {
     for get in gets {
         assert_eq!(text(&get.await.unwrap().unwrap()), "new");
     }
-    let write = spawn_put(&cluster, 0, "newer");
+    let write = cluster.spawn_put(0, "k", "newer");
     table.wait_for_writes(2).await;
     for index in 0..3 {
         assert_eq!(text(&cluster.get(index, "k").await.unwrap()), "new", "it is not acknowledged yet");
@@ -107,12 +99,10 @@ async fn writes_to_one_key_are_serialized_without_blocking_other_keys() {
     let table = FakeTable::new();
     let cluster = three_nodes(&table);
     table.pause_writes();
-    let writes: Vec<_> = ["a", "b", "c", "d"].into_iter().map(|value| spawn_put(&cluster, 0, value)).collect();
+    let writes: Vec<_> = ["a", "b", "c", "d"].into_iter().map(|value| cluster.spawn_put(0, "k", value)).collect();
     table.wait_for_writes(1).await;
     run_ready_tasks().await;
-    let other = cluster.groups[0].clone();
-    let other =
-        tokio::spawn(async move { other.put("other", Value::from("x"), None, Condition::Always, TIMEOUT).await });
+    let other = cluster.spawn_put(0, "other", "x");
     table.wait_for_writes(2).await;
     table.allow_writes(5);
     other.await.unwrap().unwrap();
@@ -211,7 +201,7 @@ async fn write_completes_after_its_caller_is_cancelled() {
     cluster.put(0, "k", "old").await.unwrap();
     table.pause_writes();
     let owner = cluster.owner("k");
-    let write = spawn_put(&cluster, owner, "new");
+    let write = cluster.spawn_put(owner, "k", "new");
     table.wait_for_writes(2).await;
     write.abort();
     table.allow_writes(1);
@@ -225,7 +215,7 @@ async fn write_that_times_out_in_the_queue_has_no_effect() {
     let cluster = three_nodes(&table);
     table.pause_writes();
     let owner = cluster.owner("k");
-    let first = spawn_put(&cluster, owner, "first");
+    let first = cluster.spawn_put(owner, "k", "first");
     table.wait_for_writes(1).await;
     let short_timeout = Duration::from_millis(500);
     let second = cluster.groups[owner].put("k", Value::from("second"), None, Condition::Always, short_timeout).await;
@@ -349,7 +339,7 @@ async fn write_waits_until_its_version_is_reserved_on_disk() {
     let owner = &cluster.nodes[cluster.owner("k")];
     let reserve = owner.identity().reserve();
     reserve.begin();
-    let write = spawn_put(&cluster, 0, "new");
+    let write = cluster.spawn_put(0, "k", "new");
     run_ready_tasks().await;
     reserve.extend(owner.identity().reading());
     let version = write.await.unwrap().unwrap().unwrap();

@@ -113,9 +113,7 @@ async fn read_only_group_rejects_puts_and_delete_drops_cached_copies() {
     cluster.get(0, "k").await.unwrap();
     cluster.origin.change("k");
     cluster.groups[0].delete("k", Condition::Always, TIMEOUT).await.unwrap();
-    for index in 0..3 {
-        assert_eq!(text(&cluster.get(index, "k").await.unwrap()), "k=1");
-    }
+    cluster.assert_first_three_read("k", "k=1").await;
 }
 
 /// A load that is in flight when its key is deleted must not cache the old value again.

@@ -14,7 +14,6 @@ use larder_core::{
 };
 use tokio::{
     sync::Notify,
-    task::JoinHandle,
     time::{Instant, sleep},
 };
 
@@ -56,11 +55,6 @@ async fn join(cluster: &Cluster) {
     wait_until_settled(cluster).await;
 }
 
-fn spawn_put(group: &Group, key: &str, value: &'static str) -> JoinHandle<Result<Option<Version>, Error>> {
-    let (group, key) = (group.clone(), key.to_owned());
-    tokio::spawn(async move { group.put(key, Value::from(value), None, Condition::Always, TIMEOUT).await })
-}
-
 /// The previous owner invalidates the key at the new owner before it acknowledges the write (W3).
 #[tokio::test(start_paused = true)]
 async fn new_owner_does_not_cache_a_row_that_the_previous_owner_is_writing() {
@@ -69,7 +63,7 @@ async fn new_owner_does_not_cache_a_row_that_the_previous_owner_is_writing() {
     let old_owner = cluster.owner(&key);
     table.set(&key, "old");
     table.pause_writes();
-    let write = spawn_put(&cluster.groups[old_owner], &key, "new");
+    let write = cluster.spawn_put(old_owner, &key, "new");
     table.wait_for_writes(1).await;
     join(&cluster).await;
     cluster.set_states(&[]);
@@ -92,9 +86,9 @@ async fn conditional_write_sees_the_in_flight_write_of_the_previous_owner() {
     let table = FakeTable::new();
     let (cluster, key) = cluster_before_join(&table).await;
     let old_owner = cluster.owner(&key);
-    let before = spawn_put(&cluster.groups[old_owner], &key, "before").await.unwrap().unwrap().unwrap();
+    let before = cluster.spawn_put(old_owner, &key, "before").await.unwrap().unwrap().unwrap();
     table.pause_writes();
-    let write = spawn_put(&cluster.groups[old_owner], &key, "new");
+    let write = cluster.spawn_put(old_owner, &key, "new");
     table.wait_for_writes(2).await;
     join(&cluster).await;
     cluster.set_states(&[]);
@@ -117,7 +111,7 @@ async fn inherited_write_guard_expires_after_hard_timeout() {
     let old_owner = cluster.owner(&key);
     table.set(&key, "old");
     table.set_write_mode(FakeWriteMode::Hang);
-    let _write = spawn_put(&cluster.groups[old_owner], &key, "new");
+    let _write = cluster.spawn_put(old_owner, &key, "new");
     table.wait_for_writes(1).await;
     join(&cluster).await;
     // The write goes on in its own task, so keep it from reporting to any node.
@@ -137,9 +131,9 @@ async fn queued_write_moves_to_the_new_owner() {
     let (cluster, key) = cluster_before_join(&table).await;
     let old_owner = cluster.owner(&key);
     table.pause_writes();
-    let first = spawn_put(&cluster.groups[old_owner], &key, "first");
+    let first = cluster.spawn_put(old_owner, &key, "first");
     table.wait_for_writes(1).await;
-    let second = spawn_put(&cluster.groups[1 - old_owner], &key, "second");
+    let second = cluster.spawn_put(1 - old_owner, &key, "second");
     run_ready_tasks().await;
     join(&cluster).await;
     cluster.set_states(&[]);
@@ -192,20 +186,15 @@ async fn versions_keep_increasing_at_a_new_owner() {
 async fn write_whose_slot_moves_during_the_append_is_redone_at_the_new_owner() {
     let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
     let key = behind.cluster.key_owned_by(3);
-    let change = |to: &[(usize, MemberState)]| {
-        behind.cluster.set_states(to);
-    };
-    change(&[(3, MemberState::Joining)]);
-    wait_until_settled(&behind.cluster).await;
+    behind.cluster.settle_with_states(&[(3, MemberState::Joining)]).await;
     let old_owner = behind.cluster.owner(&key);
     behind.put(old_owner, &key, "old").await.unwrap();
     let disk = &behind.disks[old_owner];
     disk.hold_appends(true);
     let appends_before = disk.appends();
-    let put = spawn_put(&behind.cluster.groups[old_owner], &key, "new");
+    let put = behind.cluster.spawn_put(old_owner, &key, "new");
     disk.wait_for_appends(appends_before + 1).await;
-    change(&[]);
-    wait_until_settled(&behind.cluster).await;
+    behind.cluster.settle_with_states(&[]).await;
     run_ready_tasks().await;
     assert!(!put.is_finished());
     disk.hold_appends(false);
@@ -222,9 +211,6 @@ async fn write_whose_slot_left_and_returned_gets_a_new_version() {
     let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
     let cluster = &behind.cluster;
     let key = cluster.key_owned_by(3);
-    let change = |to: &[(usize, MemberState)]| {
-        cluster.set_states(to);
-    };
     let put = |index: usize, value: &'static str| {
         let (group, key) = (cluster.groups[index].clone(), key.clone());
         // The interim owner guards the key for as long as the first write may take.
@@ -236,14 +222,12 @@ async fn write_whose_slot_left_and_returned_gets_a_new_version() {
     let appends_before = disk.appends();
     let first = put(3, "first");
     disk.wait_for_appends(appends_before + 1).await;
-    change(&[(3, MemberState::Draining)]);
-    wait_until_settled(cluster).await;
+    cluster.settle_with_states(&[(3, MemberState::Draining)]).await;
     let interim_owner = cluster.owner(&key);
     let second = put(interim_owner, "second").await.unwrap().unwrap();
     // Create a lease, so that the first write is still waiting for it to expire when the slot and its records return.
     make_hot(cluster, &key, &[(0..3).find(|index| *index != interim_owner).unwrap()]).await;
-    change(&[]);
-    wait_until_settled(cluster).await;
+    cluster.settle_with_states(&[]).await;
     disk.hold_appends(false);
     let first = first.await.unwrap().unwrap();
     assert!(first > second);
@@ -285,14 +269,14 @@ async fn write_confirmed_after_its_slot_returns_does_not_hide_newer_writes() {
     });
     let cluster = start_with_joiner(cluster).await;
     let key = cluster.key_owned_by(0);
-    let first = spawn_put(&cluster.groups[0], &key, "first");
+    let first = cluster.spawn_put(0, &key, "first");
     table.wait_for_writes(1).await;
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
     network.hold(&names[0]);
     cluster.claim_tasks[0].abort();
     cluster.change_views(&[1, 2], &members(&names[1..3]));
     sleep(Duration::from_secs(3)).await;
-    spawn_put(&cluster.groups[1], &key, "second").await.unwrap().unwrap();
+    cluster.spawn_put(1, &key, "second").await.unwrap().unwrap();
     cluster.change_views(&[1, 2], &members_with_states(&cluster, &[(3, MemberState::Joining)]));
     network.release(&names[0]);
     let _driver = cluster.spawn_claims(0);
@@ -324,7 +308,7 @@ async fn new_owner_does_not_cache_a_key_after_an_indeterminate_write() {
         if is_in_flight {
             table.pause_writes();
         }
-        let write = spawn_put(&cluster.groups[old_owner], &key, "new");
+        let write = cluster.spawn_put(old_owner, &key, "new");
         table.wait_for_writes(1).await;
         run_ready_tasks().await;
         join(&cluster).await;
@@ -374,10 +358,10 @@ async fn write_completed_after_its_slot_moved_is_not_repeated() {
 async fn end_write_before_the_claim(table: &FakeTable, mode: FakeWriteMode) -> (Cluster, String, Version) {
     let (cluster, key) = cluster_before_join(table).await;
     let old_owner = cluster.owner(&key);
-    let before = spawn_put(&cluster.groups[old_owner], &key, "before").await.unwrap().unwrap().unwrap();
+    let before = cluster.spawn_put(old_owner, &key, "before").await.unwrap().unwrap().unwrap();
     table.set_write_mode(mode);
     table.pause_writes();
-    let _write = spawn_put(&cluster.groups[old_owner], &key, "new");
+    let _write = cluster.spawn_put(old_owner, &key, "new");
     table.wait_for_writes(2).await;
     cluster.nodes[old_owner].change_view(members_with_states(&cluster, &[])).unwrap();
     table.allow_writes(1_000);
@@ -407,7 +391,7 @@ async fn uncertain_write_disables_caching_at_a_new_owner_that_claims_too_late_to
     assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "new");
 }
 
-fn spawn_put_once(group: &Group, key: &str, condition: Condition) -> JoinHandle<Result<Option<Version>, Error>> {
+fn spawn_put_once(group: &Group, key: &str, condition: Condition) -> PutTask {
     let options = WriteOptions { condition, idempotency_key: Some("once".into()), timeout: TIMEOUT };
     let (group, key, op) = (group.clone(), key.to_owned(), WriteOp::Put { value: Value::from("new"), ttl: None });
     tokio::spawn(async move { group.write(key, op, options).await })
@@ -509,7 +493,7 @@ async fn conditional_write_succeeds_if_it_ends_while_its_slot_is_blocked() {
 async fn replay_drops_a_cached_value_that_the_write_may_not_have_replaced() {
     let table = FakeTable::new();
     let (cluster, key) = cluster_before_join(&table).await;
-    spawn_put(&cluster.groups[0], &key, "old").await.unwrap().unwrap();
+    cluster.spawn_put(0, &key, "old").await.unwrap().unwrap();
     table.set(&key, "new");
     let notification = PeerWrite {
         group: "g".into(),
@@ -533,14 +517,14 @@ async fn inherited_guard_lasts_for_the_latest_write_that_a_claim_reported() {
     let (cluster, key) = cluster_before_join(&table).await;
     let old_owner = cluster.owner(&key);
     table.pause_writes();
-    let first = spawn_put(&cluster.groups[old_owner], &key, "first");
+    let first = cluster.spawn_put(old_owner, &key, "first");
     table.wait_for_writes(1).await;
     cluster.settle_with_states(&[]).await;
     cluster.settle_with_states(&[(2, MemberState::Draining)]).await;
     table.allow_writes(1);
     first.await.unwrap().unwrap();
     sleep(HARD_TIMEOUT).await;
-    let _second = spawn_put(&cluster.groups[old_owner], &key, "second");
+    let _second = cluster.spawn_put(old_owner, &key, "second");
     table.wait_for_writes(2).await;
     cluster.settle_with_states(&[]).await;
     let get = cluster.spawn_get(2, &key);
@@ -555,7 +539,7 @@ async fn write_that_is_too_large_to_cache_is_not_undone_by_the_handoff() {
     let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 3, &config, &table);
     let key = cluster.key_owned_by(2);
     let cluster = start_with_joiner(cluster).await;
-    spawn_put(&cluster.groups[0], &key, "old").await.unwrap().unwrap();
+    cluster.spawn_put(0, &key, "old").await.unwrap().unwrap();
     join(&cluster).await;
     let large = Value::from(vec![b'x'; 2 << 20]);
     cluster.groups[2].put(&key, large.clone(), None, Condition::Always, TIMEOUT).await.unwrap();
@@ -571,7 +555,7 @@ async fn record_that_the_new_owner_missed_is_dropped_if_the_repeated_write_fails
     let disk = &behind.disks[owner];
     disk.hold_appends(true);
     let appends = disk.appends();
-    let put = spawn_put(&cluster.groups[owner], "k", "new");
+    let put = cluster.spawn_put(owner, "k", "new");
     disk.wait_for_appends(appends + 1).await;
     let draining = members_with_states(cluster, &[(owner, MemberState::Draining)]);
     cluster.change_all_views(&draining);
@@ -590,13 +574,13 @@ async fn late_notification_does_not_end_the_guard_of_another_write() {
         let (cluster, key) = cluster_with_lease_before_join(&table, hot_lease).await;
         let old_owner = cluster.owner(&key);
         table.pause_writes();
-        let _first = spawn_put(&cluster.groups[old_owner], &key, "first");
+        let _first = cluster.spawn_put(old_owner, &key, "first");
         table.wait_for_writes(1).await;
         cluster.nodes[old_owner].change_view(members_with_states(&cluster, &[])).unwrap();
         table.allow_writes(1);
         sleep(Duration::from_millis(150)).await;
         cluster.settle_with_states(&[]).await;
-        let _second = spawn_put(&cluster.groups[2], &key, "second");
+        let _second = cluster.spawn_put(2, &key, "second");
         table.wait_for_writes(2).await;
         cluster.settle_with_states(&[(2, MemberState::Draining)]).await;
         let get = cluster.spawn_get(old_owner, &key);
@@ -623,7 +607,7 @@ async fn idempotency_results_of_a_busy_group_crowd_out_neither_guards_nor_newer_
     sleep(Duration::from_millis(1)).await;
     let before = spawn_put_once(&cluster.groups[old_owner], &key, Condition::IfAbsent).await.unwrap().unwrap();
     table.pause_writes();
-    let write = spawn_put(&cluster.groups[old_owner], &key, "new");
+    let write = cluster.spawn_put(old_owner, &key, "new");
     table.wait_for_writes(2).await;
     cluster.settle_with_states(&[]).await;
     let condition = Condition::IfVersion(before.unwrap());
@@ -696,7 +680,7 @@ async fn value_loaded_during_a_late_claim_expires_after_a_lease_even_if_the_cloc
     let _claims = MessageFilter::install(&cluster, old_owner, |call| matches!(call, SlotCall::Claim(_)));
     cluster.nodes[2].change_view(members_with_states(&cluster, &[])).unwrap();
     assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "old");
-    spawn_put(&cluster.groups[old_owner], &key, "new").await.unwrap().unwrap();
+    cluster.spawn_put(old_owner, &key, "new").await.unwrap().unwrap();
     sleep(GroupConfig::default().hot_lease).await;
     assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "new");
 }
@@ -714,7 +698,7 @@ async fn put_cannot_reuse_the_idempotency_key_of_an_invalidation() {
 async fn replay_leaves_the_version_of_a_later_put_valid() {
     let (cluster, key) = cluster_before_join(&FakeTable::new()).await;
     spawn_put_once(&cluster.groups[0], &key, Condition::Always).await.unwrap().unwrap();
-    let later = spawn_put(&cluster.groups[0], &key, "later").await.unwrap().unwrap();
+    let later = cluster.spawn_put(0, &key, "later").await.unwrap().unwrap();
     spawn_put_once(&cluster.groups[0], &key, Condition::Always).await.unwrap().unwrap();
     assert_eq!(cluster.get(0, &key).await.unwrap().version, later);
 }

@@ -198,8 +198,8 @@ fn error_response(error: Error) -> Response<Body> {
 #[cfg(test)]
 mod tests {
     use larder_core::{
-        Members, NodeConfig, Ring,
-        testing::{clock::TokioClock, fake_locks::FakeLocks, fake_peer::FakeNetwork},
+        Members, NodeConfig,
+        testing::{clock::TokioClock, fake_locks::FakeLocks, fake_peer::FakeNetwork, node::node_config},
     };
 
     use super::*;
@@ -224,15 +224,7 @@ mod tests {
 
     #[tokio::test]
     async fn client_connections_are_limited() {
-        let config = NodeConfig {
-            name: "a".into(),
-            http: "".into(),
-            ring: Ring::Slots,
-            incarnation: 1,
-            seed: 1,
-            clock: Arc::new(TokioClock::new()),
-            transport: Arc::new(FakeNetwork::default()),
-        };
+        let config = NodeConfig { seed: 1, ..node_config("a", FakeNetwork::default()) };
         let node = Node::new(config, Members::default()).unwrap();
         let locks = Locks::new(FakeLocks::new(TokioClock::new()), TokioClock::new());
         let clients = ClientServices::new(node, locks, Arc::new(|| true), watch::channel(false).1);

@@ -9,8 +9,14 @@ use std::{
 };
 
 use larder_core::{
-    Group, GroupConfig, Locks, Member, Members, Node, NodeConfig, Ring,
-    testing::{clock::TokioClock, fake_locks::FakeLocks, fake_peer::FakeNetwork, origin::FakeOrigin},
+    Group, GroupConfig, Locks, Node, NodeConfig,
+    testing::{
+        clock::TokioClock,
+        fake_locks::FakeLocks,
+        fake_peer::FakeNetwork,
+        node::{members, node_config},
+        origin::FakeOrigin,
+    },
 };
 use larder_peer::grpc::{
     api::{DeleteRequest, GetManyRequest, GetRequest, PutRequest, cache_client::CacheClient},
@@ -52,17 +58,8 @@ impl TestServer {
         let network = FakeNetwork::default();
         let clock = TokioClock::new();
         let locks = FakeLocks::new(clock);
-        let config = NodeConfig {
-            name: "a".into(),
-            http: "".into(),
-            ring: Ring::Slots,
-            incarnation: 1,
-            seed: 42,
-            clock: Arc::new(clock),
-            transport: Arc::new(network.clone()),
-        };
-        let members = Members::new(names.iter().map(|name| Member::new(*name, *name))).unwrap();
-        let node = Node::new(config, members).unwrap();
+        let config = NodeConfig { clock: Arc::new(clock), ..node_config("a", network.clone()) };
+        let node = Node::new(config, members(names)).unwrap();
         // Use limits high enough that many large values fit in any shard and loads never queue.
         let (capacity_bytes, origin_concurrency) = (4 << 30, 10_000);
         let settings =

@@ -8,8 +8,14 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use larder_core::{
-    GroupConfig, Locks, Member, Members, Node, NodeConfig, Ring,
-    testing::{clock::TokioClock, fake_locks::FakeLocks, fake_peer::FakeNetwork, fuzz::cases},
+    GroupConfig, Locks, Node, NodeConfig,
+    testing::{
+        clock::TokioClock,
+        fake_locks::FakeLocks,
+        fake_peer::FakeNetwork,
+        fuzz::cases,
+        node::{members, node_config},
+    },
 };
 use larder_peer::grpc::{api, serve_node};
 use prost::Message;
@@ -53,16 +59,8 @@ fn calls() -> [(&'static str, Vec<u8>); 8] {
 #[tokio::test]
 async fn fuzz_calls() {
     let clock = TokioClock::new();
-    let config = NodeConfig {
-        name: "a".into(),
-        http: "".into(),
-        ring: Ring::Slots,
-        incarnation: 1,
-        seed: 1,
-        clock: Arc::new(clock),
-        transport: Arc::new(FakeNetwork::default()),
-    };
-    let node = Node::new(config, Members::new([Member::new("a", "a")]).unwrap()).unwrap();
+    let config = NodeConfig { seed: 1, clock: Arc::new(clock), ..node_config("a", FakeNetwork::default()) };
+    let node = Node::new(config, members(&["a"])).unwrap();
     node.open_group("g", GroupConfig::default(), None).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -211,7 +211,6 @@ async fn respond_correctly(raw: &mut Raw) -> ControlFlow<()> {
             };
             Answer { id: request.id, outcome: Some(outcome) }
         });
-        let answers = answers.collect();
-        raw.send(&Frame { answers, ..Frame::default() }.encode_to_vec());
+        raw.respond(answers);
     }
 }

@@ -23,7 +23,7 @@ use tokio::{sync::Semaphore, time::timeout};
 use crate::{
     fuzz::ALLOCATOR,
     node::{link, node},
-    raw::{self, Raw, RawNode, framed},
+    raw::{self, Raw, RawNode, frame, framed},
 };
 
 const MIB: usize = 1 << 20;
@@ -80,10 +80,6 @@ impl PeerService for GatedService {
             Ok(None)
         })
     }
-}
-
-fn frame(requests: Vec<Request>) -> Frame {
-    Frame { groups: vec!["g".into()], requests, ..Frame::default() }
 }
 
 fn request(id: u64, key: impl Into<Bytes>, op: Op) -> Request {
@@ -268,8 +264,7 @@ async fn nested_list_of_empty_elements_does_not_amplify_memory() {
         let mut raw = peer.greet().await;
         let id = raw.frame().await.requests[0].id;
         let claimed = proto::Claimed { answers: empty(limits::RESPONSE_FRAME_LEN_MAX), ..proto::Claimed::default() };
-        let answers = vec![Answer { id, outcome: Some(Outcome::Claimed(claimed)) }];
-        raw.send(&Frame { answers, ..Frame::default() }.encode_to_vec());
+        raw.respond([Answer { id, outcome: Some(Outcome::Claimed(claimed)) }]);
         raw
     };
     let recall = SlotRequest {
@@ -294,8 +289,7 @@ async fn chunked_response_to_a_write_is_not_buffered() {
         let mut raw = peer.greet().await;
         let id = raw.frame().await.requests[0].id;
         let found = proto::Found { chunked_len: u64::MAX, ..proto::Found::default() };
-        let answers = vec![Answer { id, outcome: Some(Outcome::Found(found)) }];
-        raw.send(&Frame { answers, ..Frame::default() }.encode_to_vec());
+        raw.respond([Answer { id, outcome: Some(Outcome::Found(found)) }]);
         let piece = Frame { chunks: vec![Chunk { id, data: vec![0; limits::CHUNK_LEN].into() }], ..Frame::default() };
         let piece = framed(&piece.encode_to_vec());
         (0..400).for_each(|_| raw.send_bytes(piece.clone()));
@@ -307,7 +301,7 @@ async fn chunked_response_to_a_write_is_not_buffered() {
     let (alive, ()) = tokio::join!(link.probe(deadline()), async {
         let id = raw.frame().await.requests[0].id;
         let pong = Answer { id, outcome: Some(Outcome::Pong(proto::Ping {})) };
-        raw.send(&Frame { answers: vec![pong], ..Frame::default() }.encode_to_vec());
+        raw.respond([pong]);
     });
     assert!(alive.is_ok());
     gauge.assert_below(32 * MIB);
@@ -329,13 +323,10 @@ async fn incomplete_chunked_responses_are_limited() {
     };
     let mut answers: Vec<_> = (0..REQUEST_COUNT).map(send_get).collect();
     let mut raw = peer.greet().await;
-    let mut sent = Vec::new();
-    while sent.len() < REQUEST_COUNT {
-        sent.extend(raw.frame().await.requests);
-    }
+    let sent = raw.requests(REQUEST_COUNT).await;
     let found = proto::Found { chunked_len: LEN as u64, ..proto::Found::default() };
     let announced = sent.iter().map(|sent| Answer { id: sent.id, outcome: Some(Outcome::Found(found.clone())) });
-    raw.send(&Frame { answers: announced.collect(), ..Frame::default() }.encode_to_vec());
+    raw.respond(announced);
     for sent in sent {
         let chunks = vec![Chunk { id: sent.id, data: vec![0; 1_000].into() }];
         raw.send(&Frame { chunks, ..Frame::default() }.encode_to_vec());

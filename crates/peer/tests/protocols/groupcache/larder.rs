@@ -14,9 +14,10 @@ use futures_util::future::BoxFuture;
 use http::{Response, StatusCode};
 use http_body_util::Full;
 use larder_core::{
-    Clock, Error, LoadError, LoadRequest, Loaded, Loader, Member, Members, Moment, Node, NodeConfig, Value,
+    Clock, Error, LoadError, LoadRequest, Loaded, Loader, Moment, Node, NodeConfig, Value,
     group::{Group, GroupConfig},
     stats::Protocol,
+    testing::node::{members, node_config},
     view::Ring,
 };
 use larder_peer::http::{HttpTransport, groupcache, headers, path};
@@ -102,16 +103,13 @@ impl LarderNode {
         static INCARNATION: AtomicU32 = AtomicU32::new(1);
         let clock = Arc::new(TestClock(Instant::now()));
         let config = NodeConfig {
-            name: url.into(),
-            http: "".into(),
             ring: Ring::Groupcache,
             incarnation: INCARNATION.fetch_add(1, Ordering::Relaxed),
             seed: 7,
             clock: clock.clone(),
-            transport: Arc::new(HttpTransport::new()),
+            ..node_config(url, HttpTransport::new())
         };
-        let members = Members::new(urls.iter().map(|url| Member::new(*url, *url))).unwrap();
-        let node = Node::new(config, members).unwrap();
+        let node = Node::new(config, members(urls)).unwrap();
         let loader = Arc::new(OriginLoader(origin.to_owned()));
         let group = node.open_group(GROUP, GroupConfig::default(), Some(loader)).unwrap();
         let service = node.service(Protocol::Http);

@@ -4,32 +4,23 @@ use futures_util::future::join_all;
 use larder_core::testing::peer::{found, get_request};
 use larder_peer::grpc::{
     limits::{DISPATCH_BATCH_DIVISOR, DISPATCH_BATCH_MIN},
-    proto::{Answer, Found, Frame, Request, answer::Outcome},
+    proto::{Answer, Found, Request, answer::Outcome},
 };
-use prost::Message;
 
 use crate::{
-    node::{WALL_MS, link},
-    raw::{Raw, RawNode, hello},
+    node::link,
+    raw::{Raw, RawNode},
 };
 
 /// Enough callers that the lane dispatches their responses in several batches.
 const CALLERS: usize = DISPATCH_BATCH_DIVISOR * DISPATCH_BATCH_MIN;
-
-async fn receive_requests(raw: &mut Raw, count: usize) -> Vec<Request> {
-    let mut requests = Vec::new();
-    while requests.len() < count {
-        requests.extend(raw.frame().await.requests);
-    }
-    requests
-}
 
 fn respond(raw: &Raw, requests: &[Request]) {
     let answers = requests.iter().map(|request| {
         let value = Some(request.key.clone());
         Answer { id: request.id, outcome: Some(Outcome::Found(Found { value, ..Found::default() })) }
     });
-    raw.send(&Frame { answers: answers.collect(), ..Frame::default() }.encode_to_vec());
+    raw.respond(answers);
 }
 
 #[tokio::test]
@@ -46,17 +37,15 @@ async fn callers_send_new_requests_before_the_whole_frame_is_dispatched() {
             })
         })
         .collect();
-    let mut raw = peer.accept().await;
-    raw.expect_hello().await;
-    raw.send(&hello(WALL_MS).encode_to_vec());
-    let requests = receive_requests(&mut raw, CALLERS).await;
+    let mut raw = peer.greet().await;
+    let requests = raw.requests(CALLERS).await;
     let sent = link.batch_sizes().unwrap().snapshot();
     assert_eq!((sent.count, sent.sum), (1, CALLERS as u64), "queued requests should share one frame");
     respond(&raw, &requests);
     let next = raw.frame().await.requests;
     assert_eq!(next.len(), CALLERS / DISPATCH_BATCH_DIVISOR);
     respond(&raw, &next);
-    let rest = receive_requests(&mut raw, CALLERS - next.len()).await;
+    let rest = raw.requests(CALLERS - next.len()).await;
     respond(&raw, &rest);
     join_all(callers).await.into_iter().for_each(|caller| caller.unwrap());
     assert_eq!(link.batch_sizes().unwrap().snapshot().sum, 2 * CALLERS as u64);

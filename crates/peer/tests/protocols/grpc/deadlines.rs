@@ -10,7 +10,7 @@ use larder_core::{
 };
 use larder_peer::grpc::{
     limits::DEADLINE_MAX,
-    proto::{self, Answer, Frame, Request, answer::Outcome, request::Op},
+    proto::{self, Answer, Request, answer::Outcome, request::Op},
 };
 use parking_lot::Mutex;
 use prost::Message;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     node::{WALL_MS, link, node},
-    raw::{Raw, RawNode, hello},
+    raw::{Raw, RawNode, frame, hello},
 };
 
 /// A service that records the key and deadline of every request.
@@ -45,10 +45,6 @@ fn get() -> Op {
     Op::Get(proto::Get { value_len_max: 1024, ..proto::Get::default() })
 }
 
-fn encode_frame(requests: Vec<Request>) -> Vec<u8> {
-    Frame { groups: vec!["g".into()], requests, ..Frame::default() }.encode_to_vec()
-}
-
 #[tokio::test]
 async fn expired_request_is_rejected_without_being_served() {
     let recorder = Arc::new(RecordingService::default());
@@ -56,7 +52,7 @@ async fn expired_request_is_rejected_without_being_served() {
     let put = proto::Put { value: "v".into(), ..proto::Put::default() };
     let expired = [get(), Op::Put(put), Op::Delete(proto::Delete::default())];
     let expired = expired.into_iter().zip(1..).map(|(op, id)| request(id, 0, op));
-    raw.send(&encode_frame(expired.chain([request(4, 1_000, get())]).collect()));
+    raw.send(&frame(expired.chain([request(4, 1_000, get())]).collect()).encode_to_vec());
     let mut answers: Vec<Answer> = Vec::new();
     while answers.len() < 4 {
         answers.extend(raw.frame().await.answers);
@@ -76,7 +72,7 @@ async fn expired_request_is_rejected_without_being_served() {
 async fn timeout_is_capped_at_one_minute() {
     let recorder = Arc::new(RecordingService::default());
     let mut raw = Raw::hello(node(recorder.clone()).await.0).await;
-    raw.send(&encode_frame(vec![request(1, u64::MAX, get())]));
+    raw.send(&frame(vec![request(1, u64::MAX, get())]).encode_to_vec());
     raw.frame().await;
     assert!(recorder.0.lock()[0].1 <= Instant::now() + DEADLINE_MAX);
 }
@@ -106,6 +102,6 @@ async fn request_carries_the_time_remaining_when_it_is_sent() {
     assert!((5_000 - took_ms..=5_000 - WAITED.as_millis() as u64).contains(left_ms), "{left_ms}");
     let answer = proto::Found { value: Some("v".into()), ..proto::Found::default() };
     let answer = Answer { id: *id, outcome: Some(Outcome::Found(answer)) };
-    raw.send(&Frame { answers: vec![answer], ..Frame::default() }.encode_to_vec());
+    raw.respond([answer]);
     assert_eq!(long.await.unwrap().unwrap(), found("v"));
 }

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::{
     node::{link, node},
-    raw::{Raw, RawNode},
+    raw::{Raw, RawNode, frame},
 };
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -58,10 +58,6 @@ impl PeerService for MostlyCachedService {
 
 fn request(id: u64, key: &'static str, op: Op) -> Request {
     Request { id, key: key.into(), left_ms: 60_000, op: Some(op), ..Request::default() }
-}
-
-fn frame(requests: Vec<Request>) -> Frame {
-    Frame { groups: vec!["g".into()], requests, ..Frame::default() }
 }
 
 #[tokio::test]

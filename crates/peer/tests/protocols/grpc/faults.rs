@@ -8,11 +8,10 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use larder_core::{
-    Error, PeerService, Version,
-    peer::{PeerError, PeerResponse, PeerWrite, ReceivedGet, SendDecision, WriteOp},
-    testing::peer::{EchoNode, found, get_request, get_with_send_hook, write},
+    peer::{PeerError, ReceivedGet, SendDecision, WriteOp},
+    testing::peer::{EchoNode, GetHandler, found, get_request, get_with_send_hook, write},
 };
 use larder_testkit::{
     poll::poll_every,
@@ -87,19 +86,11 @@ async fn unresponsive_peer_is_detected_before_the_deadline() {
 #[tokio::test]
 #[ignore = "needs an idle machine"]
 async fn slow_peer_is_not_treated_as_unresponsive() {
-    struct SlowService;
-    impl PeerService for SlowService {
-        fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
-            Box::pin(async move {
-                tokio::time::sleep(Duration::from_millis(2_500)).await;
-                EchoNode.serve_get(request).await
-            })
-        }
-        fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
-            EchoNode.write(write)
-        }
-    }
-    let (address, _node) = node(Arc::new(SlowService)).await;
+    let slow = GetHandler(|request: ReceivedGet| async move {
+        tokio::time::sleep(Duration::from_millis(2_500)).await;
+        Ok(found(request.key.to_bytes()))
+    });
+    let (address, _node) = node(Arc::new(slow)).await;
     assert_eq!(link(address).get(get_request("k")).await.unwrap(), found("k"));
 }
 

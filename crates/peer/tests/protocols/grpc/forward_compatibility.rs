@@ -6,11 +6,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use larder_core::{
-    Error, ErrorKind, Member, Members, PeerService, Version,
-    peer::{PeerError, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, WriteOp},
-    testing::peer::{EchoNode, deadline, found, get_request, write},
+    Error, ErrorKind, Member, Members, Version,
+    peer::{PeerError, PeerMeta, PeerResponse, PeerWrite, WriteOp},
+    testing::peer::{WriteHandler, deadline, found, get_request, write},
 };
 use larder_peer::grpc::proto::{self, Answer, Chunk, Frame, Request, answer::Outcome, condition::When, request::Op};
 use prost::Message;
@@ -157,22 +156,12 @@ fn nested_mut<'a>(message: &'a mut DynamicMessage, name: &str) -> &'a mut Dynami
     }
 }
 
-/// A service that accepts writes and asserts that each value repeats the first byte of its key.
-struct CheckingService;
-
-impl PeerService for CheckingService {
-    fn serve_get(&self, question: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
-        EchoNode.serve_get(question)
+/// Accepts a write and asserts that its value repeats the first byte of its key.
+async fn check_write(write: PeerWrite) -> Result<Option<Version>, Error> {
+    if let WriteOp::Put { value, .. } = &write.op {
+        assert!(value.iter().all(|byte| *byte == write.key.as_bytes()[0]));
     }
-
-    fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
-        Box::pin(async move {
-            if let WriteOp::Put { value, .. } = &write.op {
-                assert!(value.iter().all(|byte| *byte == write.key.as_bytes()[0]));
-            }
-            Ok(None)
-        })
-    }
+    Ok(None)
 }
 
 fn request(id: u64, key: &'static str, op: Op) -> Request {
@@ -188,7 +177,7 @@ fn frame(requests: Vec<Request>) -> Frame {
 }
 
 async fn connect_as_newer(newer: &NewerSchema) -> Raw {
-    let (address, _) = node(Arc::new(CheckingService)).await;
+    let (address, _) = node(Arc::new(WriteHandler(check_write))).await;
     let mut raw = Raw::begin(address, &newer.encode(&hello(WALL_MS))).await.unwrap();
     raw.expect_hello().await;
     raw
@@ -262,10 +251,7 @@ async fn accept_as_newer(other: &mut RawNode, newer: &NewerSchema, count: usize)
     let mut raw = other.accept().await;
     raw.expect_hello().await;
     raw.send(&newer.encode(&hello(WALL_MS)));
-    let mut requests = Vec::new();
-    while requests.len() < count {
-        requests.extend(raw.frame().await.requests);
-    }
+    let requests = raw.requests(count).await;
     (raw, requests)
 }
 

@@ -18,16 +18,12 @@ use tokio::{net::TcpListener, time::timeout};
 
 use crate::{
     node::{WALL_MS, link, node, standing, transport},
-    raw::{Raw, hello},
+    raw::{Raw, frame, hello},
 };
 
 fn get(id: u64, key: &str) -> Request {
     let op = proto::Get { value_len_max: 1 << 20, ..proto::Get::default() };
     Request { id, group: 0, key: key.to_owned().into(), left_ms: 10_000, op: Some(Op::Get(op)), ..Request::default() }
-}
-
-fn frame(requests: Vec<Request>) -> Frame {
-    Frame { groups: vec!["g".into()], requests, ..Frame::default() }
 }
 
 async fn start_echo_node() -> SocketAddr {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     node::{WALL_MS, link, node},
-    raw::{Raw, RawNode, connect, hello},
+    raw::{Raw, RawNode, connect, frame, hello},
 };
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
@@ -97,7 +97,7 @@ fn get_frame(id: u64) -> Vec<u8> {
     let op = Op::Get(proto::Get { value_len_max: EIGHT_MIB as u64, ..proto::Get::default() });
     let key = if id == 0 { "big".into() } else { format!("key {id}").into() };
     let request = Request { id, group: 0, key, left_ms: 60_000, op: Some(op), ..Request::default() };
-    Frame { groups: vec!["g".into()], requests: vec![request], ..Frame::default() }.encode_to_vec()
+    frame(vec![request]).encode_to_vec()
 }
 
 fn chunk_bytes(frame: &Frame) -> usize {

@@ -60,8 +60,6 @@ async fn request_says_when_it_was_sent_on_the_responders_clock() {
     tokio::spawn(async move { link.get(get_request("k")).await });
     let mut raw = node.accept().await;
     raw.expect_hello().await;
-    let mut hello = Frame { responder_time: RESPONDER_TIME, ..hello(WALL_MS) };
-    hello.hello.as_mut().unwrap().name = "b".into();
-    raw.send(&hello.encode_to_vec());
+    raw.send(&Frame { responder_time: RESPONDER_TIME, ..hello(WALL_MS) }.encode_to_vec());
     assert_eq!(raw.frame().await.responder_time, RESPONDER_TIME);
 }

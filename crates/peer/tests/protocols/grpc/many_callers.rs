@@ -8,11 +8,10 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use larder_core::{
-    Error, PeerService, Version,
-    peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, SendDecision},
-    testing::peer::{EchoNode, found, get_request, get_with_send_hook},
+    peer::{PeerError, PeerGet, ReceivedGet, SendDecision},
+    testing::peer::{EchoNode, GetHandler, found, get_request, get_with_send_hook},
 };
 use larder_peer::grpc::limits;
 use tokio::{
@@ -28,34 +27,18 @@ const CALLERS: usize = 10_000;
 /// The maximum delay between a timer's deadline and when it fires.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
 
-/// A service that handles every get with a closure.
-struct ClosureService<F>(F);
-
-impl<F> PeerService for ClosureService<F>
-where
-    F: Fn(ReceivedGet) -> BoxFuture<'static, Result<PeerResponse, Error>> + Send + Sync + 'static,
-{
-    fn serve_get(&self, question: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
-        (self.0)(question)
-    }
-
-    fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
-        EchoNode.write(write)
-    }
-}
-
 #[tokio::test]
 #[ignore = "needs an idle machine"]
 async fn ten_thousand_callers_are_all_answered() {
     let (gate, received) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicUsize::new(0)));
     let (gate_handle, received_count) = (gate.clone(), received.clone());
-    let service = ClosureService(move |question: ReceivedGet| -> BoxFuture<'static, _> {
+    let service = GetHandler(move |question: ReceivedGet| {
         let (gate, received) = (gate.clone(), received.clone());
-        Box::pin(async move {
+        async move {
             received.fetch_add(1, Ordering::Relaxed);
             drop(gate.acquire().await);
             Ok(found(question.key.to_bytes()))
-        })
+        }
     });
     let (address, _node) = node(Arc::new(service)).await;
     let link = link(address);
@@ -105,16 +88,14 @@ async fn no_caller_starves_under_heavy_load() {
 #[tokio::test(start_paused = true)]
 async fn no_caller_waits_past_its_deadline_under_heavy_load() {
     let start = Instant::now();
-    let service = ClosureService(|question: ReceivedGet| -> BoxFuture<'static, _> {
-        Box::pin(async move {
-            let number: u64 = str::from_utf8(question.key.as_bytes()).unwrap().parse().unwrap();
-            match number % 3 {
-                0 => sleep_until(question.deadline - Duration::from_millis(number % 50)).await,
-                1 => std::future::pending().await,
-                _ => {}
-            }
-            Ok(found(question.key.to_bytes()))
-        })
+    let service = GetHandler(|question: ReceivedGet| async move {
+        let number: u64 = str::from_utf8(question.key.as_bytes()).unwrap().parse().unwrap();
+        match number % 3 {
+            0 => sleep_until(question.deadline - Duration::from_millis(number % 50)).await,
+            1 => std::future::pending().await,
+            _ => {}
+        }
+        Ok(found(question.key.to_bytes()))
     });
     let (address, _node) = node(Arc::new(service)).await;
     let link = link(address);

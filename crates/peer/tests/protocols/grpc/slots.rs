@@ -5,17 +5,18 @@ use std::{future::ready, net::SocketAddr, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
-    Error, Member, Members, Membership, NodeConfig, PeerService, Ring, Version,
+    Error, Member, Members, Membership, PeerService, Version,
     claim::{
         ClaimResponse, PUSH_ENTRIES_MAX, PUSH_VALUE_LEN_MAX, ReleasedState, SlotCall, SlotReply, SlotRequest,
         SlotsClaim,
     },
     lock::{CarriedLocks, LockCall, LockName, LockReply, LockToken},
-    peer::{PeerError, PeerResponse, PeerWrite, ReceivedGet},
+    peer::PeerError,
     placement::{Slot, SlotSet},
     testing::{
-        clock::TokioClock,
-        peer::{EchoNode, deadline, found, get_request},
+        node::node_config,
+        peer::{deadline, found, get_request},
+        slots::SlotCallHandler,
     },
 };
 use larder_peer::grpc::{
@@ -28,26 +29,14 @@ use tokio::{net::TcpListener, sync::watch, time::timeout};
 
 use crate::{
     node::{link, node},
-    raw::{Raw, RawNode},
+    raw::{Raw, RawNode, frame},
 };
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A service that confirms every slot request.
-struct ConfirmingService;
-
-impl PeerService for ConfirmingService {
-    fn serve_get(&self, question: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
-        EchoNode.serve_get(question)
-    }
-
-    fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
-        EchoNode.write(write)
-    }
-
-    fn slots(&self, _: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
-        Box::pin(ready(Ok(SlotReply::Confirmed)))
-    }
+/// Returns a service that confirms every slot request.
+fn confirming_service() -> Arc<dyn PeerService> {
+    Arc::new(SlotCallHandler(|_: SlotRequest| ready(Ok(SlotReply::Confirmed))))
 }
 
 fn slots() -> Bytes {
@@ -79,10 +68,6 @@ fn get(id: u64) -> Request {
     Request { key: "k".into(), ..request(id, Op::Get(get)) }
 }
 
-fn frame(requests: Vec<Request>) -> Frame {
-    Frame { groups: vec!["g".into()], requests, ..Frame::default() }
-}
-
 /// Receives `count` responses and returns them sorted by request ID.
 async fn receive_responses(raw: &mut Raw, count: usize) -> Vec<Outcome> {
     let mut answers = Vec::new();
@@ -95,7 +80,7 @@ async fn receive_responses(raw: &mut Raw, count: usize) -> Vec<Outcome> {
 
 #[tokio::test]
 async fn only_malformed_slot_requests_are_rejected() {
-    let mut raw = Raw::hello(node(Arc::new(ConfirmingService)).await.0).await;
+    let mut raw = Raw::hello(node(confirming_service()).await.0).await;
     let short = || slots().slice(1..);
     let long = || vec![0; 2_049].into();
     let given_up = Some(proto::GivenUp::default());
@@ -182,7 +167,7 @@ async fn only_malformed_slot_requests_are_rejected() {
 
 #[tokio::test]
 async fn a_peek_without_its_term_is_refused() {
-    let mut raw = Raw::hello(node(Arc::new(ConfirmingService)).await.0).await;
+    let mut raw = Raw::hello(node(confirming_service()).await.0).await;
     let peek = |term| {
         let asked_as = proto::AskedAs::Before.into();
         Op::Get(proto::Get { asked_as, value_len_max: 100, term })
@@ -201,18 +186,13 @@ async fn claim_with_outcome(outcome: Outcome) -> Result<SlotReply, PeerError> {
     let link = link(other.address);
     let node = async {
         let mut raw = other.greet().await;
-        let mut requests = Vec::new();
-        while requests.len() < 2 {
-            requests.extend(raw.frame().await.requests);
-        }
+        let requests = raw.requests(2).await;
         let found = proto::Found { value: Some("v".into()), ..proto::Found::default() };
         let convert = |request: &Request| match request.op {
             Some(Op::Claim(_)) => outcome.clone(),
             _ => Outcome::Found(found.clone()),
         };
-        let answers =
-            requests.iter().map(|request| Answer { id: request.id, outcome: Some(convert(request)) }).collect();
-        raw.send(&Frame { answers, ..Frame::default() }.encode_to_vec());
+        raw.respond(requests.iter().map(|request| Answer { id: request.id, outcome: Some(convert(request)) }));
         raw
     };
     let claim = SlotsClaim {
@@ -338,19 +318,11 @@ async fn start_node_counting_refreshes() -> (SocketAddr, watch::Receiver<usize>)
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let members = Members::new([Member::new("b", address.to_string())]).unwrap();
-    let config = NodeConfig {
-        name: "b".into(),
-        http: "".into(),
-        ring: Ring::Slots,
-        incarnation: 1,
-        seed: 42,
-        clock: Arc::new(TokioClock::new()),
-        transport: Arc::new(GrpcTransport::new()),
-    };
+    let config = node_config("b", GrpcTransport::new());
     let node = larder_core::Node::new(config, members.clone()).unwrap();
     let (refreshes, refresh_count) = watch::channel(0);
     tokio::spawn(node.clone().follow(Arc::new(CountingMembership { list: watch::Sender::new(members), refreshes })));
-    tokio::spawn(serve(listener, Arc::new(ConfirmingService), node.identity().clone(), std::future::pending()));
+    tokio::spawn(serve(listener, confirming_service(), node.identity().clone(), std::future::pending()));
     (address, refresh_count)
 }
 
@@ -374,31 +346,21 @@ async fn unknown_view_delays_gets_but_not_slot_requests() {
     timeout(TEST_TIMEOUT, refresh_count.wait_for(|refreshes| *refreshes > before)).await.unwrap().unwrap();
 }
 
-/// A service whose lock acquisitions wait forever. Counts them.
-struct ContendedLock(watch::Sender<u32>);
-
-impl PeerService for ContendedLock {
-    fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
-        EchoNode.serve_get(request)
-    }
-
-    fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
-        EchoNode.write(write)
-    }
-
-    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+/// Returns a service whose lock acquisitions wait forever. It counts them in `waiters`.
+fn contended_lock(waiters: watch::Sender<u32>) -> Arc<dyn PeerService> {
+    Arc::new(SlotCallHandler(move |request: SlotRequest| -> BoxFuture<'static, Result<SlotReply, Error>> {
         if let SlotCall::Lock(LockCall::Acquire { .. }) = request.call {
-            self.0.send_modify(|waiters| *waiters += 1);
+            waiters.send_modify(|waiters| *waiters += 1);
             return Box::pin(std::future::pending());
         }
         Box::pin(ready(Ok(SlotReply::Lock(LockReply::Released(true)))))
-    }
+    }))
 }
 
 #[tokio::test]
 async fn more_lock_waiters_than_streams_do_not_block_the_release() {
     let (counter, mut waiters) = watch::channel(0);
-    let link = link(node(Arc::new(ContendedLock(counter))).await.0);
+    let link = link(node(contended_lock(counter)).await.0);
     let (name, token) = (LockName::new("l").unwrap(), LockToken::new("t").unwrap());
     let send =
         |call| link.slots(SlotRequest { from: "a".into(), incarnation: 1, call: SlotCall::Lock(call) }, deadline());

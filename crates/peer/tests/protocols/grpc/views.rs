@@ -11,10 +11,10 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use larder_core::{
-    GroupConfig, Key, Member, Members, Membership, Node, NodeConfig, Ring, Transport,
+    GroupConfig, Key, Member, Members, Membership, Node, Transport,
     peer::{PeerGet, PeerResponse, ReceiverRole},
     stats::Protocol,
-    testing::{clock::TokioClock, origin::FakeOrigin},
+    testing::{node::node_config, origin::FakeOrigin},
 };
 use larder_peer::grpc::{GrpcTransport, serve};
 use tokio::{
@@ -47,19 +47,12 @@ fn members(list: &[(&str, SocketAddr)]) -> Members {
     Members::new(list.iter().map(|(name, address)| Member::new(*name, address.to_string()))).unwrap()
 }
 
-fn node(name: &str, transport: &Arc<GrpcTransport>, list: Members) -> Node {
-    let config = NodeConfig {
-        name: name.into(),
-        http: "".into(),
-        ring: Ring::Slots,
-        incarnation: 1,
-        seed: 42,
-        clock: Arc::new(TokioClock::new()),
-        transport: transport.clone(),
-    };
+fn node(name: &str, list: Members) -> (Node, Arc<dyn Transport>) {
+    let config = node_config(name, GrpcTransport::new());
+    let transport = config.transport.clone();
     let node = Node::new(config, list).unwrap();
     node.open_group("g", GroupConfig::default(), Some(Arc::new(FakeOrigin::new(1)))).unwrap();
-    node
+    (node, transport)
 }
 
 #[tokio::test]
@@ -68,8 +61,7 @@ async fn request_with_unknown_view_waits_for_one_membership_refresh() {
     let (address, dead_address) = (listener.local_addr().unwrap(), SocketAddr::from(([127, 0, 0, 1], 1)));
     let (before, later) =
         (members(&[("a", address), ("c", dead_address)]), members(&[("a", address), ("b", dead_address)]));
-    let (server_transport, client_transport) = (Arc::new(GrpcTransport::new()), Arc::new(GrpcTransport::new()));
-    let (server, client) = (node("a", &server_transport, before.clone()), node("b", &client_transport, later.clone()));
+    let ((server, _), (client, client_transport)) = (node("a", before.clone()), node("b", later.clone()));
     let refreshes = Arc::new(AtomicUsize::new(0));
     let membership = Arc::new(LazyMembership { list: watch::Sender::new(before), later, refreshes: refreshes.clone() });
     tokio::spawn(server.clone().follow(membership));

@@ -13,7 +13,7 @@ use super::{
     wire::{SimWire, WireAction, WirePort, WireStep, WireStepKind, name, text},
 };
 use crate::{
-    Clock, Error, Key, Member, MemberState, Members, Moment, Node, NodeConfig, Ring, Value,
+    Clock, Error, Key, Member, MemberState, Members, Moment, Node, NodeConfig, Value,
     flight::UNDER_WAY_MAX,
     group::{Group, config::GroupConfig},
     message::Condition,
@@ -21,7 +21,7 @@ use crate::{
     placement::Slot,
     stats::Protocol,
     store::Tier,
-    testing::clock::TokioClock,
+    testing::{clock::TokioClock, node::node_config},
 };
 
 const GROUP: &str = "g";
@@ -200,13 +200,10 @@ impl WriteSimCluster {
         let incarnation = self.wire.incarnation(index);
         let port = WirePort { wire: self.wire.clone(), index, incarnation };
         let config = NodeConfig {
-            name: name(index),
-            http: "".into(),
-            ring: Ring::Slots,
             incarnation: u32::try_from(index + 1).expect("few") + 8 * u32::try_from(incarnation).expect("few"),
             seed: 42 + index as u64,
             clock: self.clock.clone(),
-            transport: Arc::new(port.clone()),
+            ..node_config(name(index), port.clone())
         };
         let node = Node::new(config, self.members(self.views[index])).expect("a node");
         self.wire.serve(index, node.service(Protocol::Grpc));
