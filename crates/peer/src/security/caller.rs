@@ -139,9 +139,7 @@ impl Caller {
 
     /// Refuses a caller with a token, for a request that only nodes may send.
     pub fn require_no_token(&self) -> Result<(), Error> {
-        self.0
-            .as_ref()
-            .map_or(Ok(()), |holder| Err(holder.refuse("does not make its holder a node: remove Larder-Passed-On")))
+        self.require_that(self.is_unrestricted(), "does not make its holder a node: remove Larder-Passed-On")
     }
 
     #[inline]

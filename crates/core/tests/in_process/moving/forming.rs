@@ -144,7 +144,7 @@ async fn new_node_defers_to_old_owners_until_their_lists_include_it() {
         };
         let network = FakeNetwork::with_claims().with_latency(LATENCY);
         let all = names(NODE_COUNT);
-        let list = |index: usize| members(if index == 2 { &all } else { &all[..2] });
+        let list = |index: usize| members(if index == 2 { &all[..] } else { &all[..2] });
         let mut cluster = Cluster::with_views(&network, &all, FakeOrigin::new(1), list, open);
         for index in [0, 1] {
             cluster.claim_tasks.push(cluster.spawn_claims(index));

@@ -28,6 +28,12 @@ pub(super) struct HealthService {
     pub(super) shutting_down: watch::Receiver<bool>,
 }
 
+impl HealthService {
+    fn watcher(&self) -> HealthWatcher {
+        HealthWatcher { is_ready: self.is_ready.clone(), shutting_down: self.shutting_down.clone(), last_sent: None }
+    }
+}
+
 /// The state of one `Watch` stream.
 struct HealthWatcher {
     is_ready: ReadinessCheck,
@@ -74,12 +80,7 @@ impl Health for HealthService {
         if !SERVICES.contains(&request.get_ref().service.as_str()) {
             return Err(Status::not_found("there is no such service: list them by reflection"));
         }
-        let watcher = HealthWatcher {
-            is_ready: self.is_ready.clone(),
-            shutting_down: self.shutting_down.clone(),
-            last_sent: None,
-        };
-        Ok(Response::new(response(watcher.status())))
+        Ok(Response::new(response(self.watcher().status())))
     }
 
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
@@ -89,12 +90,8 @@ impl Health for HealthService {
     #[inline]
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let is_known = SERVICES.contains(&request.get_ref().service.as_str());
-        let watcher = HealthWatcher {
-            is_ready: self.is_ready.clone(),
-            shutting_down: self.shutting_down.clone(),
-            last_sent: None,
-        };
-        let statuses = stream::unfold(watcher, |mut watcher| async move { Some((watcher.next().await?, watcher)) });
+        let statuses =
+            stream::unfold(self.watcher(), |mut watcher| async move { Some((watcher.next().await?, watcher)) });
         let statuses = statuses.map(move |status| if is_known { status } else { ServingStatus::ServiceUnknown });
         Ok(Response::new(statuses.map(|status| Ok(response(status))).boxed()))
     }

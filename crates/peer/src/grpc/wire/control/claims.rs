@@ -44,14 +44,8 @@ pub(super) fn parse_claim(claim: proto::Claim) -> Result<SlotsClaim, Error> {
         None if sent_by.is_empty() => None,
         _ => return Err(invalid("sent_by and given_up must be set together")),
     };
-    let acted = parse_optional_version(acted);
-    Ok(SlotsClaim {
-        term: parse_term(term)?,
-        last_active_term: acted,
-        redirected_by,
-        is_polite,
-        slots: parse_slots(&slots)?,
-    })
+    let last_active_term = parse_optional_version(acted);
+    Ok(SlotsClaim { term: parse_term(term)?, last_active_term, redirected_by, is_polite, slots: parse_slots(&slots)? })
 }
 
 pub(super) fn encode_claimed(responses: Vec<(SlotSet, ClaimResponse)>, released: &ReleasedState) -> proto::Claimed {
