@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, StatusCode, Uri};
+use http::{HeaderValue, Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use larder_core::{Error, ErrorKind, Excerpt};
 use larder_net::{
@@ -12,12 +12,13 @@ use larder_net::{
 };
 use parking_lot::Mutex;
 use rustls::ClientConfig;
+use serde_json::Value;
 use tokio::time::timeout;
 
 use super::{ConsulScope, encode_segment};
 use crate::{
     ConsulConfig,
-    registry::{RegistryError, redact_url},
+    registry::{RegistryError, parse_base_url, redact_url},
     tls::tls_config,
 };
 
@@ -29,6 +30,9 @@ const ERROR_EXCERPT_LEN_MAX: usize = 300;
 
 /// How long to keep an idle connection. Longer than the polling interval, so reads reuse the connection.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Consul adds up to 1/16 of a blocking query's wait time as jitter.
+const WAIT_JITTER_DIVISOR: u32 = 16;
 
 const TOKEN_HEADER: &str = "x-consul-token";
 
@@ -42,7 +46,7 @@ const FILTERED_HEADER: &str = "x-consul-results-filtered-by-acls";
 pub(crate) struct ConsulClient {
     access: Mutex<AgentAccess>,
     url: String,
-    connect_time_max: Duration,
+    pub(super) request_time_max: Duration,
     /// The datacenter, partition and namespace query parameters added to every request.
     scope: String,
 }
@@ -81,42 +85,47 @@ pub(crate) struct ConsulResponse {
 impl ConsulClient {
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Invalid`] if the URL is not an HTTP(S) base URL or the token is not a valid header value.
-    pub(crate) fn new(
-        url: &str,
-        token: Option<&str>,
-        scope: &ConsulScope,
-        tls: ClientConfig,
-        connect_time_max: Duration,
-    ) -> Result<Self, Error> {
-        let base_url = url.trim_end_matches('/');
-        let is_valid = base_url.parse::<Uri>().is_ok_and(|uri| {
-            let has_no_path = uri.path_and_query().is_none_or(|path| path == "/");
-            has_no_path && uri.host().is_some() && matches!(uri.scheme_str(), Some("http" | "https"))
-        });
-        if !is_valid {
+    /// Returns [`ErrorKind::Invalid`] if the URL, the token or a TLS file is invalid.
+    pub(crate) fn new(config: &ConsulConfig, scope: &ConsulScope, request_time_max: Duration) -> Result<Self, Error> {
+        let ConsulConfig { url, token, tls, .. } = config;
+        let tls = tls_config(url.starts_with("https:"), tls)?;
+        if parse_base_url(url).is_none() {
             let url = redact_url(url);
             let message =
                 format!("{url:?} is not a valid Consul agent URL: expected a URL such as \"http://127.0.0.1:8500\"");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let access = Mutex::new(AgentAccess::new(token, tls, connect_time_max)?);
+        let access = Mutex::new(AgentAccess::new(token.as_deref(), tls, request_time_max)?);
         let ConsulScope { datacenter, partition, namespace } = scope;
         let parameters = [("dc", datacenter), ("partition", partition), ("ns", namespace)];
         let scope =
             parameters.iter().filter_map(|(name, value)| Some(format!("{name}={}", encode_segment(value.as_deref()?))));
-        Ok(Self { access, url: base_url.to_owned(), connect_time_max, scope: scope.collect::<Vec<_>>().join("&") })
+        let url = url.trim_end_matches('/').to_owned();
+        Ok(Self { access, url, request_time_max, scope: scope.collect::<Vec<_>>().join("&") })
     }
 
     /// Makes later requests on new connections, with the token and the TLS files of `config`.
     pub(crate) fn set_credentials(&self, config: &ConsulConfig) -> Result<(), Error> {
         let tls = tls_config(self.url.starts_with("https:"), &config.tls)?;
-        *self.access.lock() = AgentAccess::new(config.token.as_deref(), tls, self.connect_time_max)?;
+        *self.access.lock() = AgentAccess::new(config.token.as_deref(), tls, self.request_time_max)?;
         Ok(())
     }
 
+    pub(crate) async fn get(&self, path: &str) -> Result<ConsulResponse, RegistryError> {
+        self.request(Method::GET, path, None, self.request_time_max).await
+    }
+
+    /// Sends a blocking query, whose `path` tells Consul to respond after `wait` at the latest.
+    pub(crate) async fn get_blocking(&self, path: &str, wait: Duration) -> Result<ConsulResponse, RegistryError> {
+        self.request(Method::GET, path, None, wait + wait / WAIT_JITTER_DIVISOR + self.request_time_max).await
+    }
+
+    pub(crate) async fn put(&self, path: &str, body: Option<Value>) -> Result<ConsulResponse, RegistryError> {
+        self.request(Method::PUT, path, body.map(|body| body.to_string().into_bytes()), self.request_time_max).await
+    }
+
     /// Sends a request and waits up to `time_max` for the complete response.
-    pub(crate) async fn request(
+    async fn request(
         &self,
         method: Method,
         path: &str,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use larder_core::Member;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::registry::RegistryMetadata;
 
@@ -107,7 +107,7 @@ pub(super) fn members(instances: &[ServiceInstance]) -> impl Iterator<Item = Mem
 }
 
 /// Builds the body of a registration request. If the check is new to the agent, it starts out passing for `ttl`.
-pub(super) fn registration(id: &str, service: &str, me: &Member, ttl: Duration, deregister_after: Duration) -> Vec<u8> {
+pub(super) fn registration(id: &str, service: &str, me: &Member, ttl: Duration, deregister_after: Duration) -> Value {
     let RegistryMetadata { incarnation, address, http, weight, zone, state } = RegistryMetadata::from(me);
     let (host, port) = address.rsplit_once(':').unwrap_or((&address, ""));
     json!({
@@ -132,8 +132,6 @@ pub(super) fn registration(id: &str, service: &str, me: &Member, ttl: Duration, 
             "DeregisterCriticalServiceAfter": format!("{}s", deregister_after.as_secs()),
         },
     })
-    .to_string()
-    .into_bytes()
 }
 
 #[cfg(test)]
@@ -142,9 +140,8 @@ mod tests {
 
     use super::*;
 
-    fn health_entry(id: &str, me: &Member, created: u64, statuses: &[&str]) -> serde_json::Value {
+    fn health_entry(id: &str, me: &Member, created: u64, statuses: &[&str]) -> Value {
         let entry = registration(id, "larder", me, Duration::from_secs(5), Duration::from_secs(60));
-        let entry: serde_json::Value = serde_json::from_slice(&entry).unwrap();
         json!({
             "Node": { "Node": "machine" },
             "Service": { "ID": id, "Service": "larder", "Meta": entry["Meta"], "CreateIndex": created },
@@ -156,7 +153,7 @@ mod tests {
         Member { incarnation, ..Member::new(name, address) }
     }
 
-    fn read(entries: &[serde_json::Value]) -> Vec<Member> {
+    fn read(entries: &[Value]) -> Vec<Member> {
         let body = serde_json::to_vec(entries).unwrap();
         members(&parse(&body).unwrap()).collect()
     }
@@ -173,7 +170,6 @@ mod tests {
         let read = read(&[health_entry("larder-a", &member, 7, &["passing", "passing"])]);
         assert_eq!(read.as_slice(), std::slice::from_ref(&member));
         let entry = registration("id", "larder", &member, Duration::from_millis(2500), Duration::from_secs(60));
-        let entry: serde_json::Value = serde_json::from_slice(&entry).unwrap();
         assert_eq!((&entry["Address"], &entry["Port"]), (&json!("::1"), &json!(5274)));
         assert_eq!(entry["Check"]["TTL"], "2500ms");
     }

@@ -20,30 +20,23 @@ pub(crate) mod fake;
 mod fuzz;
 mod instances;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use http::{Method, StatusCode};
+use http::StatusCode;
 use larder_core::{Clock, Error, ErrorKind, Excerpt, Member, Members};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::{Instant, sleep};
 
-use self::{
-    client::{ConsulClient, ConsulResponse},
-    instances::ServiceInstance,
-};
+use self::{client::ConsulClient, instances::ServiceInstance};
 use crate::{
     TlsFiles,
     registry::{RegisterOutcome, Registrant, Registry, RegistryError, redact_url, request_time_max},
-    tls::tls_config,
 };
 
 /// The wait time of a blocking query. The member list is polled every second regardless.
 const BLOCKING_QUERY_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// Consul adds up to 1/16 of a blocking query's wait time as jitter.
-const WAIT_JITTER_DIVISOR: u32 = 16;
 
 /// How often to check whether the agent has synced a registration to the servers.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -197,23 +190,20 @@ pub struct ConsulRegistry {
     /// This node's instance ID, which is unique per incarnation.
     id: String,
     lease_ttl: Duration,
-    request_time_max: Duration,
 }
 
 impl ConsulRegistry {
     fn new(config: ConsulConfig, scope: &ConsulScope, me: &Member) -> Result<Self, Error> {
-        let ConsulConfig { url, service, token, tls, lease_ttl } = config;
+        let service = &config.service;
         let is_label = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
         if !(1..=SERVICE_LEN_MAX).contains(&service.len()) || !service.bytes().all(is_label) {
             let message =
                 format!("{service:?} is not a valid Consul service name: use 1 to 63 letters, digits and \"-\"");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let request_time_max = request_time_max(lease_ttl);
-        let tls = tls_config(url.starts_with("https:"), &tls)?;
-        let client = ConsulClient::new(&url, token.as_deref(), scope, tls, request_time_max)?;
+        let client = ConsulClient::new(&config, scope, request_time_max(config.lease_ttl))?;
         let id = format!("{service}-{}-{:08x}", me.name, me.incarnation);
-        Ok(Self { client, service, id, lease_ttl, request_time_max })
+        Ok(Self { client, service: config.service, id, lease_ttl: config.lease_ttl })
     }
 }
 
@@ -235,7 +225,7 @@ impl Registry for ConsulRegistry {
         let ttl = self.lease_ttl;
         let entry = instances::registration(&self.id, &self.service, me, ttl, DEREGISTER_AFTER.max(ttl));
         let path = "/v1/agent/service/register?replace-existing-checks=true";
-        self.client.request(Method::PUT, path, Some(entry), self.request_time_max).await?.error_for_status()?;
+        self.client.put(path, Some(entry)).await?.error_for_status()?;
         // Re-registering keeps the status of an existing check, so an expired check would stay critical without this
         // renewal. The reads below verify the result.
         let _is_known = self.renew().await?;
@@ -244,7 +234,7 @@ impl Registry for ConsulRegistry {
             // address until the old one turns critical.
             let _best_effort = self.deregister_instance(&previous.id).await;
         }
-        let deadline = Instant::now() + self.request_time_max;
+        let deadline = Instant::now() + self.client.request_time_max;
         while Instant::now() < deadline {
             let (listed, _) = self.read_instances().await?;
             match instances::name_holder(&listed, &me.name) {
@@ -263,7 +253,7 @@ impl Registry for ConsulRegistry {
 
     async fn renew(&self) -> Result<bool, RegistryError> {
         let path = format!("/v1/agent/check/pass/{}", encode_segment(&format!("service:{}", self.id)));
-        let response = self.client.request(Method::PUT, &path, None, self.request_time_max).await?;
+        let response = self.client.put(&path, None).await?;
         match response.status {
             StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => response.error_for_status().map(|_| true),
             // The agent handles this call locally, so any other failure means that it does not know the check.
@@ -285,9 +275,8 @@ impl Registry for ConsulRegistry {
         // A query with index 0 would not block.
         let (service, index, wait) = (&self.service, since.max(1), BLOCKING_QUERY_TIME_MAX.as_secs());
         let path = format!("/v1/health/service/{service}?index={index}&wait={wait}s");
-        let time_max = BLOCKING_QUERY_TIME_MAX + BLOCKING_QUERY_TIME_MAX / WAIT_JITTER_DIVISOR + self.request_time_max;
         // Ignore the body. The caller follows up with a consistent read.
-        self.client.request(Method::GET, &path, None, time_max).await?.error_for_status().map(|_| ())
+        self.client.get_blocking(&path, BLOCKING_QUERY_TIME_MAX).await?.error_for_status().map(|_| ())
     }
 }
 
@@ -295,7 +284,7 @@ impl ConsulRegistry {
     /// Returns the service's healthy instances and the Consul index of the read.
     async fn read_instances(&self) -> Result<(Vec<ServiceInstance>, u64), RegistryError> {
         let path = format!("/v1/health/service/{}?consistent", self.service);
-        let response = self.get(&path).await?.error_for_status()?;
+        let response = self.client.get(&path).await?.error_for_status()?;
         // If the token lacks read permission, Consul omits instances instead of returning an error.
         if (response.is_filtered || response.is_empty_list())
             && let Some(permission) = self.find_missing_permission(response.is_filtered).await?
@@ -317,20 +306,16 @@ impl ConsulRegistry {
     async fn find_missing_permission(&self, is_filtered: bool) -> Result<Option<String>, RegistryError> {
         let service = format!("service:read for the service {:?}", self.service);
         let node = "node:read for all nodes";
-        let own_instance = self.get(&format!("/v1/agent/service/{}", encode_segment(&self.id))).await?;
+        let own_instance = self.client.get(&format!("/v1/agent/service/{}", encode_segment(&self.id))).await?;
         Ok(match own_instance.status {
             StatusCode::FORBIDDEN => Some(service),
             StatusCode::OK if is_filtered => Some(node.to_owned()),
             // The catalog always contains the agent's own machine, so an empty list must be filtered.
             StatusCode::OK => {
-                self.get("/v1/catalog/nodes").await?.error_for_status()?.is_empty_list().then(|| node.to_owned())
+                self.client.get("/v1/catalog/nodes").await?.error_for_status()?.is_empty_list().then(|| node.to_owned())
             }
             _ => is_filtered.then(|| format!("{service} and {node}")),
         })
-    }
-
-    async fn get(&self, path: &str) -> Result<ConsulResponse, RegistryError> {
-        self.client.request(Method::GET, path, None, self.request_time_max).await
     }
 
     /// Deregisters this node because `holder` owns the name.
@@ -342,7 +327,7 @@ impl ConsulRegistry {
     /// Deregisters an instance from the agent. An unknown instance is not an error.
     async fn deregister_instance(&self, id: &str) -> Result<(), RegistryError> {
         let path = format!("/v1/agent/service/deregister/{}", encode_segment(id));
-        let response = self.client.request(Method::PUT, &path, None, self.request_time_max).await?;
+        let response = self.client.put(&path, None).await?;
         let is_unknown = response.status == StatusCode::NOT_FOUND || response.is_error_containing("Unknown service");
         if is_unknown { Ok(()) } else { response.error_for_status().map(|_| ()) }
     }

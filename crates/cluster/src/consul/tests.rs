@@ -11,6 +11,7 @@ use larder_testkit::{
 };
 
 use super::{
+    client::ConsulResponse,
     fake::{FakeConsul, ReadPermissions},
     *,
 };
@@ -30,6 +31,10 @@ impl RegistryServer for ConsulServer {
     }
 }
 
+fn config(url: &str, token: Option<&str>) -> ConsulConfig {
+    ConsulConfig { token: token.map(str::to_owned), lease_ttl: TTL, ..ConsulConfig::new(url) }
+}
+
 fn consul(config: ConsulConfig, me: Member) -> Consul {
     let seed = u64::from(me.incarnation);
     Consul::new(config, me, BootClock, seed).unwrap()
@@ -37,17 +42,18 @@ fn consul(config: ConsulConfig, me: Member) -> Consul {
 
 /// Creates a bare registry client with no background tasks.
 fn registry(url: &str, token: Option<&str>, me: &Member) -> ConsulRegistry {
-    let config = ConsulConfig { token: token.map(str::to_owned), lease_ttl: TTL, ..ConsulConfig::new(url) };
-    ConsulRegistry::new(config, &ConsulScope::default(), me).unwrap()
+    ConsulRegistry::new(config(url, token), &ConsulScope::default(), me).unwrap()
+}
+
+pub(crate) fn admin_client(url: &str, token: Option<&str>) -> ConsulClient {
+    ConsulClient::new(&config(url, token), &ConsulScope::default(), TEST_TIMEOUT).unwrap()
 }
 
 /// Sends an administrative PUT to the agent, retrying until it succeeds.
-async fn admin_put(server: &ConsulServer, token: &str, path: &str, body: serde_json::Value) -> serde_json::Value {
-    let tls = tls_config(false, &TlsFiles::default()).unwrap();
-    let client = ConsulClient::new(&server.url(), Some(token), &ConsulScope::default(), tls, TEST_TIMEOUT).unwrap();
+pub(crate) async fn admin_put(client: &ConsulClient, path: &str, body: serde_json::Value) -> serde_json::Value {
     let done = async {
         loop {
-            let response = client.request(Method::PUT, path, Some(body.to_string().into_bytes()), TEST_TIMEOUT).await;
+            let response = client.put(path, Some(body.clone())).await;
             if let Ok(response) = response.and_then(ConsulResponse::error_for_status) {
                 return serde_json::from_slice(&response.body).unwrap();
             }
@@ -115,16 +121,12 @@ async fn no_proof_while_the_agent_cannot_reach_its_servers() {
 async fn registration_requires_an_authorized_token() {
     let master = "6d1a4c0e-53f6-4f0c-9a4e-0c6c1f3a8b11";
     let server = ConsulServer::start_with_master(master);
-    let config = |token: Option<&str>| {
-        let token = token.map(str::to_owned);
-        ConsulConfig { token, lease_ttl: TTL, ..ConsulConfig::new(server.url()) }
-    };
-    let good = Arc::new(consul(config(Some(master)), member("a")));
+    let good = Arc::new(consul(config(&server.url(), Some(master)), member("a")));
     let mut node = TestNode::announce(good, member("a")).await;
     node.wait_for_members("a").await;
     node.wait_for_new_proof().await;
     for wrong in [None, Some("00000000-0000-0000-0000-000000000001")] {
-        let stranger = consul(config(wrong), member("b"));
+        let stranger = consul(config(&server.url(), wrong), member("b"));
         let message = expect_refusal(within("the refusal", stranger.announce(MemberState::Serving)).await);
         assert!(message.contains("403") || message.contains("ermission denied"), "{message}");
     }
@@ -184,7 +186,7 @@ async fn invalid_configuration_is_rejected() {
         assert!(message.contains(expected), "{message}");
     }
     let proxy = Proxy::before("127.0.0.1:9".parse().unwrap()).await;
-    let alone = consul(ConsulConfig { lease_ttl: TTL, ..ConsulConfig::new(proxy.url()) }, member("a"));
+    let alone = consul(config(&proxy.url(), None), member("a"));
     assert_eq!(alone.members().borrow().len(), 1, "starting must not require Consul");
     alone.leave().await;
 }
@@ -220,10 +222,7 @@ async fn live_node_stays_listed_while_consul_syncs_late() {
 async fn acl_filtering_keeps_members_and_logs_the_missing_permission() {
     let log = LogCapture::start();
     let consul = FakeConsul::start().await;
-    let join = |name: &str| {
-        let config = ConsulConfig { lease_ttl: TTL, ..ConsulConfig::new(consul.url()) };
-        Arc::new(Consul::new(config, member(name), BootClock, 1).unwrap())
-    };
+    let join = |name: &str| Arc::new(Consul::new(config(&consul.url(), None), member(name), BootClock, 1).unwrap());
     let mut node = TestNode::announce(join("a"), member("a")).await;
     node.wait_for_members("a").await;
     for (permissions, permission) in
@@ -246,17 +245,17 @@ async fn acl_filtering_keeps_members_and_logs_the_missing_permission() {
 async fn missing_permission_is_detected_with_a_real_agent() {
     let master = "6d1a4c0e-53f6-4f0c-9a4e-0c6c1f3a8b11";
     let server = ConsulServer::start_with_master(master);
+    let admin = admin_client(&server.url(), Some(master));
     let token = async |name: &str, rules: &str| {
         let policy = serde_json::json!({ "Name": name, "Rules": rules });
-        let _made = admin_put(&server, master, "/v1/acl/policy", policy).await;
+        let _made = admin_put(&admin, "/v1/acl/policy", policy).await;
         let token = serde_json::json!({ "Policies": [{ "Name": name }] });
-        let created = admin_put(&server, master, "/v1/acl/token", token).await;
+        let created = admin_put(&admin, "/v1/acl/token", token).await;
         created["SecretID"].as_str().unwrap().to_owned()
     };
     let writer = token("writer", "service \"larder\" { policy = \"write\" }").await;
     let reader = token("reader", "node_prefix \"\" { policy = \"read\" }").await;
-    let via =
-        |token: &str| ConsulConfig { token: Some(token.to_owned()), lease_ttl: TTL, ..ConsulConfig::new(server.url()) };
+    let via = |token: &str| config(&server.url(), Some(token));
     let message =
         expect_refusal(within("the refusal", consul(via(&writer), member("b")).announce(MemberState::Serving)).await);
     assert!(message.contains("needs node:read"), "{message}");
@@ -269,10 +268,9 @@ async fn missing_permission_is_detected_with_a_real_agent() {
 #[tokio::test]
 async fn requests_include_datacenter_partition_and_namespace() {
     let fake = FakeConsul::start().await;
-    let config = |url: String| ConsulConfig { lease_ttl: TTL, ..ConsulConfig::new(url) };
     let scope =
         ConsulScope { datacenter: Some("dc2".into()), partition: Some("shops".into()), namespace: Some("a b".into()) };
-    let membership = Consul::in_scope(config(fake.url()), &scope, member("a"), BootClock, 1).unwrap();
+    let membership = Consul::in_scope(config(&fake.url(), None), &scope, member("a"), BootClock, 1).unwrap();
     let node = TestNode::announce(Arc::new(membership), member("a")).await;
     node.membership.leave().await;
     let requests = fake.requests();
@@ -282,14 +280,13 @@ async fn requests_include_datacenter_partition_and_namespace() {
 #[tokio::test]
 #[ignore = "needs consul"]
 async fn agent_accepts_its_datacenter_and_refuses_enterprise_scopes() {
-    let config = |url: String| ConsulConfig { lease_ttl: TTL, ..ConsulConfig::new(url) };
     let scope =
         ConsulScope { datacenter: Some("dc2".into()), partition: Some("shops".into()), namespace: Some("a b".into()) };
     let server = ConsulServer::start();
     let here = ConsulScope { datacenter: Some("dc1".into()), ..ConsulScope::default() };
-    let membership = Consul::in_scope(config(server.url()), &here, member("a"), BootClock, 1).unwrap();
+    let membership = Consul::in_scope(config(&server.url(), None), &here, member("a"), BootClock, 1).unwrap();
     let _node = TestNode::announce(Arc::new(membership), member("a")).await;
-    let nowhere = Consul::in_scope(config(server.url()), &scope, member("b"), BootClock, 1).unwrap();
+    let nowhere = Consul::in_scope(config(&server.url(), None), &scope, member("b"), BootClock, 1).unwrap();
     let message = expect_refusal(within("the refusal", nowhere.announce(MemberState::Serving)).await);
     assert!(message.contains("Enterprise"), "{message}");
 }

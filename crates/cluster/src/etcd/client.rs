@@ -23,7 +23,7 @@ use tower_service::Service;
 use super::proto::{AuthenticateRequest, auth_client::AuthClient};
 use crate::{
     EtcdConfig,
-    registry::{RegistryError, redact_url},
+    registry::{RegistryError, parse_base_url, redact_url},
     tls::tls_config,
 };
 
@@ -75,23 +75,21 @@ pub(crate) struct EtcdConnection {
 }
 
 impl EtcdClient {
-    /// Creates a client that starts with the endpoint at index `first`.
+    /// Creates a client without connecting. `seed` selects the first endpoint.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Invalid`] if the number of endpoints is out of range or a URL is invalid.
-    pub(crate) fn new(
-        endpoints: &[String],
-        first: usize,
-        tls: ClientConfig,
-        user: Option<(String, String)>,
-        request_time_max: Duration,
-    ) -> Result<Self, Error> {
+    /// Returns [`ErrorKind::Invalid`] if the number of endpoints is out of range, or a URL or TLS file is invalid.
+    pub(crate) fn new(config: EtcdConfig, seed: u64, request_time_max: Duration) -> Result<Self, Error> {
+        let EtcdConfig { endpoints, user, tls, .. } = config;
+        let tls = tls_config(is_https(&endpoints), &tls)?;
         if !(1..=ENDPOINTS_MAX).contains(&endpoints.len()) {
             let message = format!("{} etcd endpoints: expected 1 to {ENDPOINTS_MAX}", endpoints.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let endpoints = endpoints.iter().map(|url| parse_endpoint(url)).collect::<Result<Vec<_>, _>>()?;
+        // Spread the nodes across the endpoints.
+        let first = usize::try_from(seed % ENDPOINTS_MAX as u64).unwrap_or_default();
         let connection = EtcdConnection::new(endpoints[first % endpoints.len()].clone(), &tls, request_time_max);
         let current = Mutex::new(ActiveConnection { generation: first, connection, tls, user });
         Ok(Self { endpoints, request_time_max, current })
@@ -282,12 +280,7 @@ fn is_stale_token_error(status: &Status) -> bool {
 
 /// Parses an endpoint URL: a scheme, a host and an optional port.
 fn parse_endpoint(url: &str) -> Result<Uri, Error> {
-    let uri = url.trim_end_matches('/').parse::<Uri>().ok();
-    uri.filter(|uri| {
-        let is_bare = uri.path_and_query().is_none_or(|path| path == "/");
-        is_bare && uri.host().is_some() && matches!(uri.scheme_str(), Some("http" | "https"))
-    })
-    .ok_or_else(|| {
+    parse_base_url(url).ok_or_else(|| {
         let url = redact_url(url);
         let message = format!("{url:?} is not a valid etcd endpoint: expected a URL such as \"http://127.0.0.1:2379\"");
         Error::new(ErrorKind::Invalid, message)
@@ -295,7 +288,7 @@ fn parse_endpoint(url: &str) -> Result<Uri, Error> {
 }
 
 /// Returns whether any endpoint uses TLS.
-pub(crate) fn is_https(endpoints: &[String]) -> bool {
+fn is_https(endpoints: &[String]) -> bool {
     endpoints.iter().any(|url| url.starts_with("https:"))
 }
 

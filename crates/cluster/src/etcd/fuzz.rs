@@ -76,12 +76,7 @@ async fn fuzz_responses_and_events() {
     })
     .await;
     let (config, ttl) = (EtcdConfig::new([&server.url]), Duration::from_secs(5));
-    let registry = EtcdRegistry {
-        client: EtcdClient::new(&config.endpoints, 0, tls_config(false, &config.tls).unwrap(), None, ttl).unwrap(),
-        members_prefix: b"/larder/members/".into(),
-        lease_ttl: ttl,
-        lease: Mutex::default(),
-    };
+    let registry = EtcdRegistry::new(config.clone(), 0, ttl).unwrap();
     let locks = EtcdLocks::new(config, TokioClock::new(), 1).unwrap();
     let me = Member::new("a", "a:1");
     for case in cases(&corpus, 60) {

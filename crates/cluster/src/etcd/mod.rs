@@ -23,9 +23,9 @@ use tonic::{Code, Status};
 
 pub use self::client::ENDPOINTS_MAX;
 use self::{
-    client::{EtcdClient, is_https},
+    client::EtcdClient,
     proto::{
-        Compare, KeyValue, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+        Compare, KeyValue, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest,
         compare::{CompareResult, CompareTarget, TargetUnion},
         request_op::Request,
         response_op::Response,
@@ -34,7 +34,6 @@ use self::{
 use crate::{
     TlsFiles,
     registry::{RegisterOutcome, Registrant, Registry, RegistryError, RegistryMetadata, redact_url, request_time_max},
-    tls::tls_config,
 };
 
 /// etcd's messages and gRPC clients, generated from `proto/etcd/etcd.proto`.
@@ -145,17 +144,8 @@ impl Registrant<EtcdRegistry> {
     /// Returns [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if an endpoint is not a valid URL or a TLS file
     /// cannot be read.
     pub fn new(config: EtcdConfig, me: Member, clock: impl Clock, seed: u64) -> Result<Self, Error> {
-        let EtcdConfig { endpoints, prefix, user, tls, lease_ttl } = config;
-        let tls = tls_config(is_https(&endpoints), &tls)?;
-        let request_time_max = request_time_max(lease_ttl);
-        // Spread the nodes across the endpoints.
-        let first = usize::try_from(seed % ENDPOINTS_MAX as u64).unwrap_or_default();
-        let registry = EtcdRegistry {
-            client: EtcdClient::new(&endpoints, first, tls, user, request_time_max)?,
-            members_prefix: format!("{prefix}members/").into(),
-            lease_ttl,
-            lease: Mutex::default(),
-        };
+        let lease_ttl = config.lease_ttl;
+        let registry = EtcdRegistry::new(config, seed, request_time_max(lease_ttl))?;
         Self::spawn(registry, "etcd", me, lease_ttl, Arc::new(clock), seed)
     }
 
@@ -238,7 +228,7 @@ impl Registry for EtcdRegistry {
     async fn read(&self) -> Result<Members, RegistryError> {
         let request = RangeRequest {
             range_end: prefix_range_end(&self.members_prefix),
-            ..self.range(self.members_prefix.clone())
+            ..read_request(self.members_prefix.clone())
         };
         let response = self.client.range(request, LIST_LEN_MAX).await?;
         let rank = response.header.map_or(0, |header| header.revision).unsigned_abs();
@@ -257,6 +247,12 @@ impl Registry for EtcdRegistry {
 }
 
 impl EtcdRegistry {
+    fn new(config: EtcdConfig, seed: u64, request_time_max: Duration) -> Result<Self, Error> {
+        let (members_prefix, lease_ttl) = (format!("{}members/", config.prefix).into_bytes(), config.lease_ttl);
+        let client = EtcdClient::new(config, seed, request_time_max)?;
+        Ok(Self { client, members_prefix, lease_ttl, lease: Mutex::default() })
+    }
+
     /// Returns this node's lease, creating it if necessary.
     async fn ensure_lease(&self) -> Result<i64, Status> {
         if let Some(lease) = *self.lease.lock() {
@@ -274,32 +270,13 @@ impl EtcdRegistry {
     /// Atomically puts the key if its revision matches `expected`. Returns `None` on success. On a mismatch, returns
     /// `Some` with the current entry, if there is one.
     async fn put_if(&self, expected: TargetUnion, put: PutRequest) -> Result<Option<Option<KeyValue>>, Status> {
-        let target = match expected {
-            TargetUnion::CreateRevision(_) => CompareTarget::Create,
-            TargetUnion::ModRevision(_) => CompareTarget::Mod,
-        };
         let request = TxnRequest {
-            compare: vec![Compare {
-                result: CompareResult::Equal.into(),
-                target: target.into(),
-                key: put.key.clone(),
-                target_union: Some(expected),
-            }],
-            failure: vec![RequestOp { request: Some(Request::RequestRange(self.range(put.key.clone()))) }],
-            success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
+            compare: vec![compare_revision(&put.key, expected)],
+            failure: vec![op(Request::RequestRange(read_request(put.key.clone())))],
+            success: vec![op(Request::RequestPut(put))],
         };
         let response = self.client.txn(request).await?;
-        if response.succeeded {
-            return Ok(None);
-        }
-        let first = response.responses.into_iter().next().and_then(|response| response.response);
-        let Some(Response::ResponseRange(found)) = first else { return Ok(Some(None)) };
-        Ok(Some(found.kvs.into_iter().next()))
-    }
-
-    /// Builds a linearizable read request for `key`.
-    fn range(&self, key: Vec<u8>) -> RangeRequest {
-        RangeRequest { key, ..RangeRequest::default() }
+        Ok(if response.succeeded { None } else { Some(first_read_key(response)) })
     }
 
     /// Parses a member from its etcd entry. Returns `None` if the entry is malformed.
@@ -323,4 +300,31 @@ pub(crate) fn prefix_range_end(prefix: &[u8]) -> Vec<u8> {
         *last = last.saturating_add(1);
     }
     end
+}
+
+pub(crate) fn op(request: Request) -> RequestOp {
+    RequestOp { request: Some(request) }
+}
+
+/// Builds a linearizable read request for `key`.
+pub(crate) fn read_request(key: Vec<u8>) -> RangeRequest {
+    RangeRequest { key, ..RangeRequest::default() }
+}
+
+/// Returns the first key that a transaction read.
+pub(crate) fn first_read_key(answer: TxnResponse) -> Option<KeyValue> {
+    answer.responses.into_iter().find_map(|response| match response.response {
+        Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
+        _ => None,
+    })
+}
+
+/// Builds the transaction condition that `key` has the expected revision.
+pub(crate) fn compare_revision(key: &[u8], expected: TargetUnion) -> Compare {
+    let target = match expected {
+        TargetUnion::CreateRevision(_) => CompareTarget::Create,
+        TargetUnion::ModRevision(_) => CompareTarget::Mod,
+    };
+    let result = CompareResult::Equal.into();
+    Compare { result, target: target.into(), key: key.to_vec(), target_union: Some(expected) }
 }

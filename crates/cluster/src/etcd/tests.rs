@@ -110,7 +110,7 @@ async fn compacted_history_counts_as_a_change() {
     let put = server.ctl(&["put", "elsewhere", "1", "-w", "json"]);
     let revision = serde_json::from_str::<serde_json::Value>(&put).unwrap()["header"]["revision"].to_string();
     let _compacted = server.ctl(&["compaction", &revision]);
-    let registry = registry(&[server.url()], &TlsFiles::default());
+    let registry = registry(&server, TlsFiles::default());
     within("the compaction notice", registry.wait_for_change(start_rank)).await.unwrap();
     proxy.set(Mode::Pass);
     partitioned.wait_for_members("abc").await;
@@ -122,10 +122,9 @@ async fn compacted_history_counts_as_a_change() {
 async fn killing_the_etcd_leader_does_not_change_the_members() {
     let mut servers = EtcdServer::start_cluster::<3>();
     let urls: Vec<String> = servers.iter().map(EtcdServer::url).collect();
-    let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
     // Use a longer lease to leave time for the election.
     let connect = |name: &str| {
-        let config = EtcdConfig { lease_ttl: 3 * TTL, ..EtcdConfig::new(urls.iter().copied()) };
+        let config = EtcdConfig { lease_ttl: 3 * TTL, ..EtcdConfig::new(&urls) };
         Etcd::new(config, member(name), BootClock, u64::from(name.as_bytes()[0])).unwrap()
     };
     let mut nodes = Vec::new();
@@ -259,7 +258,7 @@ async fn repeated_registration_failure_is_logged_once() {
 async fn idle_connection_stays_open() {
     let server = EtcdServer::start();
     let _is_there = server.ctl(&["endpoint", "status"]);
-    let registry = registry(&[server.url()], &TlsFiles::default());
+    let registry = registry(&server, TlsFiles::default());
     let rank = within("a read", registry.read()).await.unwrap().rank();
     let changed = tokio::time::timeout(Duration::from_secs(16), registry.wait_for_change(rank)).await;
     assert!(changed.is_err(), "{changed:?}");
@@ -281,19 +280,14 @@ async fn mutual_tls_authenticates_both_ends() {
     node.wait_for_members("a").await;
     node.wait_for_new_proof().await;
     for wrong in [TlsFiles { ca: Some(stranger.ca()), ..tls.clone() }, TlsFiles { cert: None, key: None, ..tls }] {
-        let failure = registry(&[server.url()], &wrong).read().await.unwrap_err();
+        let failure = registry(&server, wrong).read().await.unwrap_err();
         assert!(matches!(failure, RegistryError::Unavailable(_)), "{failure}");
     }
 }
 
 /// Creates a bare registry client with no background tasks.
-fn registry(urls: &[String], tls: &TlsFiles) -> EtcdRegistry {
-    EtcdRegistry {
-        client: EtcdClient::new(urls, 0, tls_config(is_https(urls), tls).unwrap(), None, TEST_TIMEOUT).unwrap(),
-        members_prefix: b"/larder/members/".to_vec(),
-        lease_ttl: TTL,
-        lease: Mutex::default(),
-    }
+fn registry(server: &EtcdServer, tls: TlsFiles) -> EtcdRegistry {
+    EtcdRegistry::new(EtcdConfig { tls, lease_ttl: TTL, ..EtcdConfig::new([server.url()]) }, 0, TEST_TIMEOUT).unwrap()
 }
 
 /// A proxy to etcd that forwards everything except watch events.

@@ -22,14 +22,7 @@
 //! has confirmed the leader. If both report term T, the leader of T was in office from before the keep-alive until the
 //! read began, so it handled the keep-alive.
 
-use std::{
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -42,26 +35,21 @@ use tokio::time::sleep;
 use tonic::{Code, Status};
 
 use super::{
-    Acquisitions, BACKOFF_MAX, LockDriver, REQUEST_TIME_MAX, WaitLimit, keep_alive::renew_until_expired, refused_error,
+    Acquisitions, Backoffs, LockDriver, REQUEST_TIME_MAX, WaitLimit, keep_alive::renew_until_expired, refused_error,
     unavailable_error,
 };
-use crate::{
-    backoff::Backoff,
-    etcd::{
-        ENDPOINTS_MAX, EtcdConfig,
-        client::{EtcdClient, is_https},
-        prefix_range_end,
-        proto::{
-            Compare, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
-            TxnRequest, TxnResponse, WatchCreateRequest,
-            compare::{CompareResult, CompareTarget, TargetUnion},
-            event::EventType,
-            range_request::{SortOrder, SortTarget},
-            request_op::Request,
-            response_op::Response,
-        },
+use crate::etcd::{
+    EtcdConfig,
+    client::EtcdClient,
+    compare_revision, first_read_key, op, prefix_range_end,
+    proto::{
+        DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, WatchCreateRequest,
+        compare::TargetUnion::CreateRevision,
+        event::EventType,
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
     },
-    tls::tls_config,
+    read_request,
 };
 
 /// The maximum number of concurrent acquisitions per node. Each waiter uses one watch and one lease.
@@ -110,16 +98,12 @@ impl EtcdLocks {
     /// Returns [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if an endpoint is not a valid URL or a TLS file
     /// cannot be read.
     pub fn new(config: EtcdConfig, clock: impl Clock, seed: u64) -> Result<Self, Error> {
-        let EtcdConfig { endpoints, prefix, user, tls, lease_ttl: _ } = config;
-        let tls = tls_config(is_https(&endpoints), &tls)?;
-        // Spread the nodes across the endpoints.
-        let first = usize::try_from(seed % ENDPOINTS_MAX as u64).unwrap_or_default();
         let etcd = EtcdLockDriver {
-            client: EtcdClient::new(&endpoints, first, tls, user, REQUEST_TIME_MAX)?,
-            prefix: format!("{prefix}locks/"),
-            notes_prefix: format!("{prefix}lock-notes/"),
+            prefix: format!("{}locks/", config.prefix),
+            notes_prefix: format!("{}lock-notes/", config.prefix),
+            client: EtcdClient::new(config, seed, REQUEST_TIME_MAX)?,
             clock: Arc::new(clock),
-            seed: AtomicU64::new(seed),
+            backoffs: Backoffs { seed: seed.into() },
         };
         Ok(Self { etcd: Arc::new(etcd), acquisitions: Acquisitions::new(ACQUISITIONS_MAX) })
     }
@@ -153,7 +137,7 @@ impl LockService for EtcdLocks {
     fn gone<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, ()> {
         Box::pin(async {
             let Some(queue_entry) = self.etcd.parse_token(name, token) else { return };
-            let mut backoff = self.etcd.backoff();
+            let mut backoff = self.etcd.backoffs.create();
             loop {
                 match self.etcd.watch_entry(&queue_entry).await {
                     Ok(false) => return,
@@ -173,7 +157,7 @@ struct EtcdLockDriver {
     /// The prefix of all note keys.
     notes_prefix: String,
     clock: Arc<dyn Clock>,
-    seed: AtomicU64,
+    backoffs: Backoffs,
 }
 
 /// One contender's key in a lock's queue.
@@ -216,7 +200,7 @@ impl LockDriver for EtcdLockDriver {
 
     async fn release(&self, name: &LockName, token: &LockToken) -> Result<bool, Error> {
         let Some(QueueEntry { key, lease, create_revision }) = self.parse_token(name, token) else { return Ok(false) };
-        let compare = vec![compare_create_revision(&key, create_revision)];
+        let compare = vec![compare_revision(&key, CreateRevision(create_revision))];
         let delete = Request::RequestDeleteRange(DeleteRangeRequest { key, range_end: Vec::new() });
         let success = vec![op(delete), op(Request::RequestRange(read_request(self.note_key(name))))];
         let request = TxnRequest { compare, success, failure: Vec::new() };
@@ -246,13 +230,10 @@ impl EtcdLockDriver {
         let fence = u64::try_from(create_revision).ok().filter(|fence| (1..=FENCE_MAX).contains(fence));
         let fence = fence.ok_or_else(|| Status::internal("etcd's revision is out of range for a fencing token"))?;
         let queue_entry = QueueEntry { key, lease, create_revision };
-        let position = self.wait_until_first(&queue, &queue_entry, ttl, wait_limit).await?;
-        if !matches!(position, QueuePosition::First) {
-            return Ok(if matches!(position, QueuePosition::Expired) {
-                EtcdAttempt::EntryLost
-            } else {
-                EtcdAttempt::Held
-            });
+        match self.wait_until_first(&queue, &queue_entry, ttl, wait_limit).await? {
+            QueuePosition::First => {}
+            QueuePosition::Behind => return Ok(EtcdAttempt::Held),
+            QueuePosition::Expired => return Ok(EtcdAttempt::EntryLost),
         }
         let Some(hold) = self.renew_and_verify(&queue_entry).await? else { return Ok(EtcdAttempt::EntryLost) };
         let token = format!("{:x}.{fence:x}", lease.cast_unsigned());
@@ -270,7 +251,7 @@ impl EtcdLockDriver {
         let (key, value) = (self.note_key(request.name()), request.note().to_vec());
         let read = Request::RequestRange(read_request(key.clone()));
         let write = Request::RequestPut(PutRequest { key, value, lease: queue_entry.lease });
-        let compare = vec![compare_create_revision(&queue_entry.key, queue_entry.create_revision)];
+        let compare = vec![compare_revision(&queue_entry.key, CreateRevision(queue_entry.create_revision))];
         let exchange = TxnRequest { compare, success: vec![op(read), op(write)], failure: Vec::new() };
         let previous = self.client.txn(exchange).await.ok().and_then(first_read_key);
         previous.map_or_else(Bytes::new, |entry| entry.value.into())
@@ -288,7 +269,7 @@ impl EtcdLockDriver {
         let renew =
             || async { self.client.keep_alive(queue_entry.lease).await.ok().map(|keep_alive| keep_alive.is_some()) };
         let mut keep_alive = pin!(renew_until_expired(ttl, renew));
-        let mut backoff = self.backoff();
+        let mut backoff = self.backoffs.create();
         loop {
             let ahead = match self.find_predecessor(queue, queue_entry).await {
                 Ok(None) => return Ok(QueuePosition::First),
@@ -352,13 +333,9 @@ impl EtcdLockDriver {
         for _ in 0..PROOF_ATTEMPTS_MAX {
             let sent = self.clock.now();
             let Some(keep_alive) = self.client.keep_alive(queue_entry.lease).await? else { return Ok(None) };
-            let found = self.read_entry(queue_entry).await?;
-            if !contains_entry(&found, queue_entry) {
-                return Ok(None);
-            }
-            if raft_term(keep_alive.header)
-                .is_some_and(|term| found.header.is_some_and(|header| header.raft_term == term))
-            {
+            let Some(read) = self.find_entry(queue_entry).await? else { return Ok(None) };
+            // Term 0 means that there has been no leader or that none was reported.
+            if read.raft_term > 0 && keep_alive.header.is_some_and(|header| header.raft_term == read.raft_term) {
                 return Ok(Some(Hold { sent, ttl: seconds(keep_alive.ttl) }));
             }
         }
@@ -368,17 +345,18 @@ impl EtcdLockDriver {
     /// Returns `false` if the entry no longer exists. Otherwise waits until it may have been deleted and returns
     /// `true`.
     async fn watch_entry(&self, queue_entry: &QueueEntry) -> Result<bool, Status> {
-        let found = self.read_entry(queue_entry).await?;
-        if !contains_entry(&found, queue_entry) {
-            return Ok(false);
-        }
-        self.wait_for_delete(queue_entry.key.clone(), found.header.map_or(0, |header| header.revision)).await?;
+        let Some(read) = self.find_entry(queue_entry).await? else { return Ok(false) };
+        self.wait_for_delete(queue_entry.key.clone(), read.revision).await?;
         Ok(true)
     }
 
-    /// Makes a linearizable read of the entry's key.
-    async fn read_entry(&self, queue_entry: &QueueEntry) -> Result<RangeResponse, Status> {
-        self.client.range(read_request(queue_entry.key.clone()), RESPONSE_LEN_MAX).await
+    /// Makes a linearizable read of the entry's key. Returns the response's header if the key still has the entry's
+    /// create revision and lease.
+    async fn find_entry(&self, queue_entry: &QueueEntry) -> Result<Option<ResponseHeader>, Status> {
+        let QueueEntry { key, lease, create_revision } = queue_entry;
+        let RangeResponse { header, kvs } = self.client.range(read_request(key.clone()), RESPONSE_LEN_MAX).await?;
+        let exists = kvs.first().is_some_and(|kv| kv.create_revision == *create_revision && kv.lease == *lease);
+        Ok(exists.then_some(header.unwrap_or_default()))
     }
 
     /// Returns the key prefix of a lock's queue.
@@ -398,11 +376,6 @@ impl EtcdLockDriver {
         let lease = lease.cast_signed();
         Some(QueueEntry { key: entry_key(&self.queue_prefix(name), lease), lease, create_revision })
     }
-
-    /// Creates a backoff with a different seed for each task.
-    fn backoff(&self) -> Backoff {
-        Backoff::new(BACKOFF_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
-    }
 }
 
 /// A contender's position in the queue when its wait ends.
@@ -416,49 +389,9 @@ fn entry_key(queue: &[u8], lease: i64) -> Vec<u8> {
     [queue, format!("{:016x}", lease.cast_unsigned()).as_bytes()].concat()
 }
 
-fn op(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
-
-/// Builds a request to read a single key.
-fn read_request(key: Vec<u8>) -> RangeRequest {
-    RangeRequest { key, ..RangeRequest::default() }
-}
-
-/// Returns the first key that a transaction read.
-fn first_read_key(answer: TxnResponse) -> Option<KeyValue> {
-    answer.responses.into_iter().find_map(|response| match response.response {
-        Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
-        _ => None,
-    })
-}
-
 /// Parses a hex number, accepting only the canonical form (lowercase, no leading zeros).
 fn parse_hex(text: &str) -> Option<u64> {
     u64::from_str_radix(text, 16).ok().filter(|number| format!("{number:x}") == text)
-}
-
-/// Builds the transaction condition that `key` has the given create revision.
-fn compare_create_revision(key: &[u8], create_revision: i64) -> Compare {
-    Compare {
-        result: CompareResult::Equal.into(),
-        target: CompareTarget::Create.into(),
-        key: key.to_vec(),
-        target_union: Some(TargetUnion::CreateRevision(create_revision)),
-    }
-}
-
-/// Returns whether the response contains this entry, with the same create revision and lease.
-fn contains_entry(found: &RangeResponse, queue_entry: &QueueEntry) -> bool {
-    found
-        .kvs
-        .first()
-        .is_some_and(|entry| entry.create_revision == queue_entry.create_revision && entry.lease == queue_entry.lease)
-}
-
-/// Returns the Raft term of a response. Term 0 means that there has been no leader or that none was reported.
-fn raft_term(header: Option<ResponseHeader>) -> Option<u64> {
-    header.map(|header| header.raft_term).filter(|term| *term > 0)
 }
 
 fn seconds(ttl: i64) -> Duration {

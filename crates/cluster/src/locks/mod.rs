@@ -18,7 +18,14 @@ mod redis;
 #[cfg(test)]
 mod tests;
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::future::{BoxFuture, ready};
 use larder_core::{
@@ -36,6 +43,7 @@ pub use self::consul::{ConsulLocks, SESSION_TTL_MIN as CONSUL_SESSION_TTL_MIN};
 pub use self::etcd::EtcdLocks;
 #[cfg(feature = "redis")]
 pub use self::redis::{RedisConfig, RedisLocks};
+use crate::backoff::Backoff;
 
 /// The timeout for one request to a backend. Backends respond in milliseconds, and a lost renewal must leave time to
 /// retry within a typical lock TTL.
@@ -75,6 +83,17 @@ impl WaitLimit<'_> {
             () = self.reply.closed() => {}
             () = sleep_until(self.deadline) => {}
         }
+    }
+}
+
+/// Creates a backoff with a different seed for each task.
+struct Backoffs {
+    seed: AtomicU64,
+}
+
+impl Backoffs {
+    fn create(&self) -> Backoff {
+        Backoff::new(BACKOFF_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
     }
 }
 

@@ -4,17 +4,12 @@
 //! never to win a race.
 
 use std::{
-    sync::{
-        atomic::{AtomicU64, AtomicUsize, Ordering},
-        mpsc,
-    },
+    sync::{atomic::AtomicUsize, mpsc},
     thread,
 };
 
 use larder_core::{Clock, LockGuard, LockService, Locks, testing::lock::LockBackend};
-#[cfg(any(feature = "etcd", feature = "redis"))]
-use larder_testkit::poll::poll_until;
-use larder_testkit::{clock::BootClock, servers::Server};
+use larder_testkit::{clock::BootClock, poll::poll_until, servers::Server};
 use parking_lot::Mutex;
 use tokio::{
     task::{JoinHandle, JoinSet},
@@ -22,12 +17,10 @@ use tokio::{
 };
 
 use super::*;
+use crate::registry::tests::{TEST_TIMEOUT, within};
 
 /// Short, but longer than the scheduling pauses of a busy machine.
 const TTL: Duration = Duration::from_secs(2);
-
-/// A generous timeout for steps that normally take milliseconds or a few TTLs.
-const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The size of the contention test: contenders, nodes and total acquisitions.
 const CONTENDER_COUNT: usize = 9;
@@ -91,10 +84,6 @@ impl FencedResource {
         *seen = fence.max(*seen);
         is_accepted
     }
-}
-
-async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
-    timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("{what} takes too long"))
 }
 
 /// Acquires a lock, retrying while the server is unavailable (for example, just after a restart).
@@ -286,7 +275,6 @@ async fn next_holder_receives_the_previous_holders_note<S: LockServer>(server: S
     assert_eq!(take(0, "a", "d").await.note_before(), "c");
 }
 
-#[cfg(feature = "etcd")]
 mod by_etcd {
     use larder_testkit::{poll::poll_every, servers::EtcdServer};
 
@@ -332,21 +320,19 @@ mod by_etcd {
     }
 }
 
-#[cfg(feature = "consul")]
 mod by_consul {
-    use http::Method;
     use larder_core::lock::{LockName, LockToken};
     use larder_testkit::servers::ConsulServer;
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
     use crate::{
-        ConsulConfig, ConsulScope,
+        ConsulConfig,
         consul::{
-            client::{ConsulClient, ConsulResponse},
+            client::ConsulClient,
             fake::FakeConsul,
+            tests::{admin_client, admin_put},
         },
-        tls::tls_config,
     };
 
     impl LockServer for ConsulServer {
@@ -362,11 +348,6 @@ mod by_consul {
 
     each_lock_scenario!(all, ConsulServer, "needs consul");
 
-    fn client(url: &str) -> ConsulClient {
-        let tls = tls_config(false, &Default::default()).unwrap();
-        ConsulClient::new(url, None, &ConsulScope::default(), tls, TEST_TIMEOUT).unwrap()
-    }
-
     /// Simulates a node of an older version, which escapes lock names with `%`.
     struct LegacyNode {
         client: ConsulClient,
@@ -375,28 +356,16 @@ mod by_consul {
 
     impl LegacyNode {
         async fn connect(url: &str) -> Self {
-            let client = client(url);
-            let create = async {
-                loop {
-                    let body = json!({ "TTL": "10000ms", "LockDelay": "0ms", "Behavior": "delete", "NodeChecks": [] });
-                    let body = Some(body.to_string().into_bytes());
-                    let answer = client.request(Method::PUT, "/v1/session/create", body, TEST_TIMEOUT).await;
-                    if let Ok(answer) = answer.and_then(ConsulResponse::error_for_status) {
-                        let session: Value = serde_json::from_slice(&answer.body).unwrap();
-                        return session["ID"].as_str().unwrap().to_owned();
-                    }
-                    sleep(Duration::from_millis(20)).await;
-                }
-            };
-            let session = within("a session", create).await;
-            Self { client, session }
+            let client = admin_client(url, None);
+            let body = json!({ "TTL": "10000ms", "LockDelay": "0ms", "Behavior": "delete", "NodeChecks": [] });
+            let session = admin_put(&client, "/v1/session/create", body).await;
+            Self { client, session: session["ID"].as_str().unwrap().to_owned() }
         }
 
         async fn try_lock(&self) -> bool {
             let key = "larder/locks/nightly%2Djob";
             let lock = json!([{ "KV": { "Verb": "lock", "Key": key, "Value": "", "Session": self.session } }]);
-            let body = Some(lock.to_string().into_bytes());
-            self.client.request(Method::PUT, "/v1/txn", body, TEST_TIMEOUT).await.unwrap().status.is_success()
+            self.client.put("/v1/txn", Some(lock)).await.unwrap().status.is_success()
         }
     }
 
@@ -494,17 +463,12 @@ mod by_consul {
         let (one, other) = (server.locks(), server.locks());
         let guard = acquire_with_retry(&one, "a").await;
         let contender = spawn_contender(&other, "a");
-        let client = client(&server.url());
+        let client = admin_client(&server.url(), None);
         let session = |what: &str| format!("/v1/session/{what}/{}", guard.token().as_str());
-        let reply = client
-            .request(Method::GET, &session("info"), None, TEST_TIMEOUT)
-            .await
-            .unwrap()
-            .error_for_status()
-            .unwrap();
+        let reply = client.get(&session("info")).await.unwrap().error_for_status().unwrap();
         let reply = String::from_utf8_lossy(&reply.body).into_owned();
         assert!(!reply.contains("serfHealth"), "the session must not depend on Serf health: {reply}");
-        client.request(Method::PUT, &session("destroy"), None, TEST_TIMEOUT).await.unwrap().error_for_status().unwrap();
+        client.put(&session("destroy"), None).await.unwrap().error_for_status().unwrap();
         within("the loss", guard.lost()).await;
         assert!(!contender.is_finished(), "the lock-delay is not over");
         assert!(within("the other's turn", contender).await.unwrap().fence() > guard.fence());
@@ -518,7 +482,6 @@ mod by_consul {
     }
 }
 
-#[cfg(feature = "redis")]
 mod by_redis {
     use larder_testkit::{certificates::Authority, servers::RedisServer};
 
@@ -687,7 +650,6 @@ mod by_redis {
 }
 
 /// Enqueues waiters one at a time and checks that they acquire the lock in that order.
-#[cfg(any(feature = "etcd", feature = "redis"))]
 async fn assert_served_in_order<S: LockServer>(server: &S, queue_len: impl Fn() -> usize) {
     let nodes: Vec<Locks> = (0..NODE_COUNT).map(|_| server.locks()).collect();
     let first = acquire_with_retry(&nodes[0], "a").await;

@@ -94,6 +94,14 @@ pub trait Registry: Send + Sync + 'static {
     fn wait_for_change(&self, since: u64) -> impl Future<Output = Result<(), RegistryError>> + Send;
 }
 
+/// Parses a URL that has only an HTTP(S) scheme, a host and an optional port.
+#[cfg(any(feature = "consul", feature = "etcd"))]
+pub(crate) fn parse_base_url(url: &str) -> Option<http::Uri> {
+    let uri: http::Uri = url.trim_end_matches('/').parse().ok()?;
+    let has_no_path = uri.path_and_query().is_none_or(|path| path == "/");
+    (has_no_path && uri.host().is_some() && matches!(uri.scheme_str(), Some("http" | "https"))).then_some(uri)
+}
+
 /// Returns `url` without its user information, query and fragment, which may hold secrets. It need not be valid.
 #[cfg(any(feature = "consul", feature = "etcd"))]
 pub(crate) fn redact_url(url: &str) -> String {

@@ -29,19 +29,12 @@
 
 mod names;
 
-use std::{
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{Method, StatusCode};
+use http::StatusCode;
 use larder_core::{
     Clock, Error, ErrorKind, LockService, Moment,
     lock::{Acquired, FENCE_MAX, Grant, Hold, LOCK_TTL_MAX, LockName, LockRequest, LockToken},
@@ -53,17 +46,15 @@ use tokio::{sync::Mutex, time::sleep};
 
 use self::names::{escape_name, is_session_id, parse_session_id};
 use super::{
-    Acquisitions, BACKOFF_MAX, LockDriver, REQUEST_TIME_MAX, WaitLimit, keep_alive::renew_until_expired, refused_error,
+    Acquisitions, Backoffs, LockDriver, REQUEST_TIME_MAX, WaitLimit, keep_alive::renew_until_expired, refused_error,
     unavailable_error,
 };
 use crate::{
-    backoff::Backoff,
     consul::{
         ConsulConfig, ConsulScope,
         client::{ConsulClient, ConsulResponse},
     },
     registry::RegistryError,
-    tls::tls_config,
 };
 
 /// The default of Consul's `session_ttl_min` setting, the shortest session TTL it accepts.
@@ -75,9 +66,6 @@ const ACQUISITIONS_MAX: usize = 128;
 
 /// How long a blocking query waits.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(30);
-
-/// Consul adds up to 1/16 of a blocking query's wait time as jitter.
-const WAIT_JITTER_DIVISOR: u32 = 16;
 
 /// The retry interval when a blocking query cannot detect the release: during a lock-delay, or while an older node
 /// holds only the legacy key.
@@ -146,15 +134,13 @@ impl ConsulLocks {
             let message = "Consul's minimum session ttl exceeds the maximum lock ttl: use 60 s or less";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let ConsulConfig { url, service, token, tls, lease_ttl: _ } = config;
-        let tls = tls_config(url.starts_with("https:"), &tls)?;
         let consul = ConsulLockDriver {
-            client: ConsulClient::new(&url, token.as_deref(), &scope, tls, REQUEST_TIME_MAX)?,
+            client: ConsulClient::new(&config, &scope, REQUEST_TIME_MAX)?,
             scope,
-            prefix: format!("{service}/locks/"),
+            prefix: config.service + "/locks/",
             session_ttl_min,
             clock: Arc::new(clock),
-            seed: AtomicU64::new(seed),
+            backoffs: Backoffs { seed: seed.into() },
             note_session: Mutex::default(),
         };
         Ok(Self { consul: Arc::new(consul), acquisitions: Acquisitions::new(ACQUISITIONS_MAX) })
@@ -195,7 +181,7 @@ struct ConsulLockDriver {
     prefix: String,
     session_ttl_min: Duration,
     clock: Arc<dyn Clock>,
-    seed: AtomicU64,
+    backoffs: Backoffs,
     /// The ID and creation time of the session that holds this node's notes.
     note_session: Mutex<Option<(String, Moment)>>,
 }
@@ -313,14 +299,14 @@ impl ConsulLockDriver {
             "NodeChecks": [],
             "ServiceChecks": [],
         });
-        let response = self.request(Method::PUT, "/v1/session/create", Some(body)).await?.error_for_status()?;
+        let response = self.client.put("/v1/session/create", Some(body)).await?.error_for_status()?;
         let session = Some(parse_response::<SessionInfo>(&response)?.id).filter(|id| is_session_id(id));
         session.ok_or_else(|| RegistryError::Unavailable("Consul returned an invalid session ID".to_owned()))
     }
 
     /// Destroys a session. Best effort: otherwise it expires on its own.
     async fn destroy_session(&self, session: &str) {
-        let _ended = self.request(Method::PUT, &format!("/v1/session/destroy/{session}"), None).await;
+        let _ended = self.client.put(&format!("/v1/session/destroy/{session}"), None).await;
     }
 
     /// Tries to lock the keys until it succeeds or the wait limit is reached. Errors after the first attempt are
@@ -336,7 +322,7 @@ impl ConsulLockDriver {
         let mut attempt = Ok(if is_held { ConsulAttempt::HeldByOther } else { self.try_lock(keys, session).await? });
         let renew = || async { self.renew_session(session).await.ok().map(|ttl| ttl.is_some()) };
         let mut keep_alive = pin!(renew_until_expired(ttl, renew));
-        let mut backoff = self.backoff();
+        let mut backoff = self.backoffs.create();
         while !matches!(attempt, Ok(ConsulAttempt::Granted(_) | ConsulAttempt::SessionLost)) && !wait_limit.is_reached()
         {
             let retry_is_due = async {
@@ -408,7 +394,7 @@ impl ConsulLockDriver {
     }
 
     async fn transact(&self, operations: impl Iterator<Item = Value>) -> Result<ConsulResponse, RegistryError> {
-        self.request(Method::PUT, "/v1/txn?consistent", Some(operations.collect())).await
+        self.client.put("/v1/txn?consistent", Some(operations.collect())).await
     }
 
     /// Waits until no other session holds `key`. `session` itself may hold it, if a timed-out attempt arrived late.
@@ -427,9 +413,11 @@ impl ConsulLockDriver {
     /// Reads a key. Returns its entry, if any, and the Consul index of the read.
     async fn read_key(&self, key: &str, query: &str) -> Result<(Option<KvEntry>, u64), RegistryError> {
         let path = format!("/v1/kv/{key}?{query}");
-        let time_max = QUERY_TIME_MAX + QUERY_TIME_MAX / WAIT_JITTER_DIVISOR + REQUEST_TIME_MAX;
-        let time_max = if query.contains("wait=") { time_max } else { REQUEST_TIME_MAX };
-        let response = self.client.request(Method::GET, &path, None, time_max).await?;
+        let response = if query.contains("wait=") {
+            self.client.get_blocking(&path, QUERY_TIME_MAX).await?
+        } else {
+            self.client.get(&path).await?
+        };
         if response.status == StatusCode::NOT_FOUND {
             return Ok((None, response.index));
         }
@@ -482,7 +470,7 @@ impl ConsulLockDriver {
 
     /// Renews a session and returns its TTL, or `None` if it no longer exists.
     async fn renew_session(&self, session: &str) -> Result<Option<Duration>, RegistryError> {
-        let response = self.request(Method::PUT, &format!("/v1/session/renew/{session}"), None).await?;
+        let response = self.client.put(&format!("/v1/session/renew/{session}"), None).await?;
         if response.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
@@ -538,11 +526,6 @@ impl ConsulLockDriver {
         Ok(session)
     }
 
-    async fn request(&self, method: Method, path: &str, body: Option<Value>) -> Result<ConsulResponse, RegistryError> {
-        let body = body.map(|body| body.to_string().into_bytes());
-        self.client.request(method, path, body, REQUEST_TIME_MAX).await
-    }
-
     fn keys(&self, name: &LockName) -> LockKeys {
         let [key, legacy] =
             [escape_name(name.as_bytes()), percent_encode(name.as_bytes(), NON_ALPHANUMERIC).to_string()]
@@ -555,22 +538,17 @@ impl ConsulLockDriver {
     fn note_key(&self, name: &LockName) -> String {
         format!("{}note/{}/", self.prefix, escape_name(name.as_bytes()))
     }
-
-    /// Creates a backoff with a different seed for each task.
-    fn backoff(&self) -> Backoff {
-        Backoff::new(BACKOFF_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
-    }
 }
 
 /// Parses a JSON response. Some endpoints wrap a single object in an array, so this unwraps the first element.
 fn parse_response<T: for<'a> Deserialize<'a>>(response: &ConsulResponse) -> Result<T, RegistryError> {
-    let parsed = match serde_json::from_slice(&response.body) {
-        Ok(Value::Array(list)) => list.into_iter().next().unwrap_or_default(),
-        Ok(value) => value,
-        Err(error) => return Err(RegistryError::Unavailable(format!("can't parse Consul's response: {error}"))),
+    let invalid =
+        |error: serde_json::Error| RegistryError::Unavailable(format!("can't parse Consul's response: {error}"));
+    let parsed = match serde_json::from_slice::<Value>(&response.body).map_err(invalid)? {
+        Value::Array(list) => list.into_iter().next().unwrap_or_default(),
+        value => value,
     };
-    serde_json::from_value(parsed)
-        .map_err(|error| RegistryError::Unavailable(format!("can't parse Consul's response: {error}")))
+    serde_json::from_value(parsed).map_err(invalid)
 }
 
 fn to_lock_error(failure: RegistryError) -> Error {

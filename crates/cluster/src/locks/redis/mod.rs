@@ -19,14 +19,7 @@
 mod connector;
 mod scripts;
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, future::BoxFuture};
 use larder_core::{
@@ -48,8 +41,8 @@ use self::{
     connector::RedisConnector,
     scripts::{ACQUIRE, CANCEL, RELEASE, RENEW},
 };
-use super::{Acquisitions, BACKOFF_MAX, LockDriver, REQUEST_TIME_MAX, WaitLimit, refused_error, unavailable_error};
-use crate::{TlsFiles, backoff::Backoff};
+use super::{Acquisitions, Backoffs, LockDriver, REQUEST_TIME_MAX, WaitLimit, refused_error, unavailable_error};
+use crate::TlsFiles;
 
 /// The maximum number of concurrent acquisitions per node. Each costs a few hundred bytes, and all waiters of a lock
 /// retry when it is released.
@@ -173,7 +166,7 @@ impl RedisLocks {
             prefix: config.prefix,
             clock: Arc::new(clock),
             rng: Mutex::new(fastrand::Rng::with_seed(seed)),
-            seed: AtomicU64::new(seed),
+            backoffs: Backoffs { seed: seed.into() },
             notifier: ReleaseNotifier::default(),
         });
         let mut tasks = JoinSet::new();
@@ -211,7 +204,7 @@ struct RedisLockDriver {
     prefix: String,
     clock: Arc<dyn Clock>,
     rng: Mutex<fastrand::Rng>,
-    seed: AtomicU64,
+    backoffs: Backoffs,
     notifier: ReleaseNotifier,
 }
 
@@ -269,7 +262,7 @@ impl RedisLockDriver {
         let mut listener = self.notifier.register(request.name());
         // Fail fast if the first attempt fails. Later errors are retried until the wait limit.
         let mut attempt = Ok(self.try_acquire(token_prefix, request).await?);
-        let mut backoff = self.backoff();
+        let mut backoff = self.backoffs.create();
         loop {
             let delay = match &attempt {
                 Ok(RedisAttempt::Busy(time)) => {
@@ -295,15 +288,8 @@ impl RedisLockDriver {
 
     async fn try_acquire(&self, token_prefix: &str, request: &LockRequest) -> Result<RedisAttempt, Error> {
         let (name, ttl) = (request.name(), request.ttl());
-        let note_key = self.key("note", name);
-        let keys = [
-            &self.key("lock", name),
-            &self.fence_key(),
-            &self.key("queue", name),
-            &self.key("places", name),
-            &note_key,
-        ];
-        let mut command = script(ACQUIRE, &keys.map(Vec::as_slice));
+        let [lock, queue, places, note] = ["lock", "queue", "places", "note"].map(|kind| self.key(kind, name));
+        let mut command = script(ACQUIRE, &[&lock, &self.fence_key(), &queue, &places, &note]);
         let entry_ttl = if request.wait().is_zero() { Duration::ZERO } else { QUEUE_ENTRY_TTL };
         command
             .arg(token_prefix)
@@ -360,7 +346,7 @@ impl RedisLockDriver {
 
     /// Subscribes to release notifications and wakes the local waiters. Resubscribes only when there are waiters.
     async fn listen(self: Arc<Self>) {
-        let mut backoff = self.backoff();
+        let mut backoff = self.backoffs.create();
         loop {
             self.notifier.wait_for_waiters().await;
             match self.subscribe().await {
@@ -417,11 +403,6 @@ impl RedisLockDriver {
 
     fn channel(&self) -> String {
         format!("{}freed", self.prefix)
-    }
-
-    /// Creates a backoff with a different seed for each task.
-    fn backoff(&self) -> Backoff {
-        Backoff::new(BACKOFF_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
     }
 }
 
