@@ -62,6 +62,10 @@ pub(crate) fn warn_of_several_rows(limit: &LogLimit, statement: &str) {
     }
 }
 
+pub(crate) fn no_upsert_error() -> ConfigError {
+    ConfigError::new("upsert_many", "needs upsert for writes that can't be batched: set upsert too")
+}
+
 /// The error of a put that changed no row and left none. Another writer may yet insert the row.
 pub(crate) fn no_row_error(database: &str) -> UpdateError {
     let message = format!("the {database} origin's upsert changed no row, and the key has none: insert the row first");

@@ -32,7 +32,7 @@ use self::{
     tls::PostgresTls,
     url::PostgresUrl,
 };
-use crate::{ConfigError, SqlFormat};
+use crate::{ConfigError, SqlFormat, sql::no_upsert_error};
 
 /// The default pool size. Databases perform better with few connections, and ten nodes with ten each fit PostgreSQL's
 /// default limit.
@@ -205,10 +205,7 @@ impl PostgresConfig {
             return Err(ConfigError::new("connections_max", "must be at least 1"));
         }
         if self.sql.upsert.is_none() && self.sql.upsert_many.is_some() {
-            return Err(ConfigError::new(
-                "upsert_many",
-                "needs upsert for writes that can't be batched: set upsert too",
-            ));
+            return Err(no_upsert_error());
         }
         PostgresUrl::parse(&self.url)
     }
@@ -325,16 +322,9 @@ impl Loader for PostgresOrigin {
             {
                 found = select_one(&connection, &request.key).await;
             }
-            match found {
-                Ok(value) => {
-                    connection.release();
-                    Ok(self.sql.format.to_loaded(value, request.value_len_max)?)
-                }
-                Err(error) => {
-                    connection.release_after_error(&error);
-                    Err(load_error(&error).into())
-                }
-            }
+            connection.release_after(found.as_ref().err());
+            let value = found.map_err(|error| load_error(&error))?;
+            Ok(self.sql.format.to_loaded(value, request.value_len_max)?)
         })
     }
 
@@ -361,19 +351,9 @@ impl Loader for PostgresOrigin {
             {
                 found = select_all(&connection, &keys).await;
             }
-            match found {
-                Ok(found) => {
-                    connection.release();
-                    let results = requests.iter().zip(found);
-                    Ok(results
-                        .map(|(request, value)| Ok(self.sql.format.to_loaded(value, request.value_len_max)?))
-                        .collect())
-                }
-                Err(error) => {
-                    connection.release_after_error(&error);
-                    Err(load_error(&error).into())
-                }
-            }
+            connection.release_after(found.as_ref().err());
+            let results = requests.iter().zip(found.map_err(|error| load_error(&error))?);
+            Ok(results.map(|(request, value)| Ok(self.sql.format.to_loaded(value, request.value_len_max)?)).collect())
         })
     }
 }

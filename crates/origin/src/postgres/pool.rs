@@ -339,8 +339,9 @@ impl PooledConnection {
         }
     }
 
-    /// Returns the connection to the pool if it is still usable after `error`, and closes it otherwise.
-    pub(super) fn release_after_error(mut self, error: &PostgresError) {
+    /// Returns the connection to the pool if it is still usable after `error`, if any, and closes it otherwise.
+    pub(super) fn release_after(mut self, error: Option<&PostgresError>) {
+        let Some(error) = error else { return self.release() };
         // The connection survives only errors of severity ERROR.
         if error.as_db_error().is_some_and(|db_error| db_error.parsed_severity() == Some(Severity::Error)) {
             self.release();

@@ -46,7 +46,7 @@ impl PostgresOrigin {
         {
             outcome = apply_update(&connection, &update).await;
         }
-        release_connection(connection, outcome.as_ref().err());
+        connection.release_after(outcome.as_ref().err());
         to_update_result(&outcome, &self.sql)
     }
 
@@ -87,7 +87,7 @@ impl PostgresOrigin {
         }
         // Prefer a connection error, since any one of those makes the connection unusable.
         let errors = outcome.iter().filter_map(|outcome| outcome.as_ref().err());
-        release_connection(connection, errors.max_by_key(|error| error.as_db_error().is_none()));
+        connection.release_after(errors.max_by_key(|error| error.as_db_error().is_none()));
         let mut outcome = outcome.iter().map(|outcome| to_update_result(outcome, &self.sql));
         results.into_iter().filter_map(|result| result.or_else(|| outcome.next())).collect()
     }
@@ -136,13 +136,6 @@ async fn apply_in_batches(
         }
     }
     Ok(())
-}
-
-fn release_connection(connection: PooledConnection, error: Option<&Error>) {
-    match error {
-        None => connection.release(),
-        Some(error) => connection.release_after_error(error),
-    }
 }
 
 /// Applies one update in its own transaction.

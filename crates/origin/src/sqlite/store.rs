@@ -13,10 +13,14 @@ use super::{
     SelectStatement, SqliteConfig, SqliteOrigin,
     key::KeyColumn,
     load,
+    read_pool::error_message,
     statement::{WriteParameters, WriteStatement},
     writer::{SqliteWriter, TransactionError},
 };
-use crate::{ConfigError, sql::no_row_error};
+use crate::{
+    ConfigError,
+    sql::{no_row_error, no_upsert_error},
+};
 
 /// The write connection and its statements.
 pub(super) struct SqliteWriteContext {
@@ -59,16 +63,13 @@ impl SqliteWriteContext {
     pub(super) fn open(config: &SqliteConfig, select: &Arc<SelectStatement>) -> Result<Option<Self>, ConfigError> {
         let SqliteConfig { upsert, delete, upsert_many, .. } = config;
         if upsert.is_none() && upsert_many.is_some() {
-            return Err(ConfigError::new(
-                "upsert_many",
-                "needs upsert for writes that can't be batched: set upsert too",
-            ));
+            return Err(no_upsert_error());
         }
         if upsert.is_none() && delete.is_none() {
             return Ok(None);
         }
         let open_error = |error: rusqlite::Error| {
-            let message = super::read_pool::error_message(&error);
+            let message = error_message(&error);
             ConfigError::new("url", format!("{} can't be opened for writing: {message}", config.database()))
         };
         let writer = SqliteWriter::open(config.database()).map_err(open_error)?;
@@ -205,10 +206,7 @@ impl SqliteStatements {
         if matches!(error.sqlite_error_code(), None | Some(ErrorCode::Unknown))
             && statements.any(|sql| connection.prepare(sql).is_err())
         {
-            return rusqlite::Error::SqliteFailure(
-                ffi::Error::new(ffi::SQLITE_SCHEMA),
-                Some(super::read_pool::error_message(&error)),
-            );
+            return rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_SCHEMA), Some(error_message(&error)));
         }
         error
     }
@@ -237,16 +235,11 @@ impl SqliteOrigin {
     async fn write(&self, update: Update) -> Result<(), UpdateError> {
         let SqliteWriteContext { writer, statements } = self.writes()?;
         let statements = Arc::clone(statements);
-        // A conflict changes nothing, so committing it is harmless.
-        let outcome = writer
-            .transact(move |connection| {
-                statements
-                    .apply(connection, &update)
-                    .map(Some)
-                    .map_err(|error| statements.blame_schema(connection, error))
-            })
-            .await?;
-        outcome.map_or(Ok(()), Result::from)
+        let apply = move |connection: &Connection| {
+            // A conflict changes nothing, so committing it is harmless.
+            statements.apply(connection, &update).map(Some).map_err(|error| statements.blame_schema(connection, error))
+        };
+        writer.transact(apply).await?.map_or(Ok(()), Result::from)
     }
 
     async fn write_many(&self, updates: Vec<Update>) -> Vec<Result<(), UpdateError>> {

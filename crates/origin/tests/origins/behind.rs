@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use larder_core::{
-    Change, ErrorKind, Group, GroupConfig, Key, Member, Members, Node, NodeConfig, Ring, Value, Version,
+    Change, ErrorKind, Group, GroupConfig, Member, Members, Node, NodeConfig, Ring, Value, Version,
     behind::{Record, RecordKey, Records},
     peer::Condition,
     stats::Protocol,
@@ -21,6 +21,8 @@ use larder_origin::{
 };
 use larder_testkit::poll::poll_every;
 use tokio::task::JoinSet;
+
+use crate::loads::key;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -82,10 +84,6 @@ impl TestNode {
     fn pending(&self) -> u64 {
         self.group.record_stats().unwrap().pending
     }
-}
-
-fn key(name: &str) -> Key {
-    Key::new(name.to_owned()).unwrap()
 }
 
 #[tokio::test]

@@ -4,8 +4,7 @@
 //! `behind_contract!` generates one test for each behaviour below. It uses the same fixture as the store contract,
 //! which the origin must pass first.
 
-use std::time::Duration;
-use std::{future::pending, sync::Arc};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use larder_core::{
@@ -21,10 +20,13 @@ use larder_origin::{
     journal::{Journal, JournalConfig, Record, RecordKey, path_in},
     storage::DiskStorage,
 };
+use larder_testkit::poll::poll_every;
 use tokio::{
     sync::{Semaphore, mpsc, oneshot},
-    time::{Instant, sleep, timeout},
+    time::Instant,
 };
+
+use crate::loads::key;
 
 const GROUP: &str = "g";
 
@@ -115,15 +117,10 @@ impl FlushFixture {
         let letters = self.journal.dead_letters(0, 1000).await.unwrap();
         letters.into_iter().map(|letter| letter.record.id.place.key).collect()
     }
+}
 
-    async fn wait_until(&self, what: &str, condition: impl AsyncFn(&Self) -> bool) {
-        let poll = async {
-            while !condition(self).await {
-                sleep(Duration::from_millis(5)).await;
-            }
-        };
-        timeout(TEST_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
-    }
+async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    poll_every(Duration::from_millis(5), TEST_TIMEOUT, what, async || condition()).await;
 }
 
 /// Runs `work` with a new journal that flushes to `origin`.
@@ -144,10 +141,6 @@ async fn behind(origin: &impl StoreFixture, work: impl AsyncFnOnce(&FlushFixture
     }
     running.abort();
     behind.journal.close().await;
-}
-
-fn key(name: &str) -> Key {
-    Key::new(name.to_owned()).unwrap()
 }
 
 async fn load_from_origin(origin: &impl StoreFixture, key: &Key) -> Option<Vec<u8>> {
@@ -182,7 +175,7 @@ pub(crate) async fn newest_change_of_each_key_reaches_origin(origin: &impl Store
 
 /// A rejected record becomes a dead letter, and the rest of its batch reaches the origin.
 pub(crate) async fn only_rejected_record_becomes_dead_letter(origin: &impl StoreFixture) {
-    let (refused, others) = (key("refused"), (0..20).map(|number| key(&format!("beside-{number}"))));
+    let (refused, others) = (key("refused"), (0..20).map(|number| key(format!("beside-{number}"))));
     let others: Vec<Key> = others.collect();
     if !origin.reject(&refused) {
         return;
@@ -208,7 +201,7 @@ pub(crate) async fn temporary_failure_is_retried(origin: &impl StoreFixture) {
     }
     behind(origin, async |behind| {
         behind.put(&unavailable, b"value", 1).await;
-        behind.wait_until("a retry", async |behind| behind.flush.stats().failed >= 2).await;
+        wait_until("a retry", || behind.flush.stats().failed >= 2).await;
         assert!(behind.dead_letter_keys().await.is_empty() && behind.flush.pending() == 1);
     })
     .await;
@@ -225,7 +218,7 @@ pub(crate) async fn hanging_write_does_not_block_others(origin: &impl StoreFixtu
         for key in &others {
             behind.put(key, b"value", 1).await;
         }
-        behind.wait_until("the other keys to be flushed", async |behind| behind.flush.pending() == 1).await;
+        wait_until("the other keys to be flushed", || behind.flush.pending() == 1).await;
         for key in &others {
             assert_eq!(load_from_origin(origin, key).await.as_deref(), Some(&b"value"[..]), "{key:?}");
         }
@@ -238,22 +231,14 @@ macro_rules! behind_contract {
     ($(#[$attribute:meta])? $name:ident, $arrange:expr) => {
         mod $name {
             use super::*;
-            crate::behind_contract::behind_contract!(
-                @tests cfg_attr(test, $($attribute,)? tokio::test), $arrange,
+            larder_core::contract_tests!(
+                crate::behind_contract, cfg_attr(test, $($attribute,)? tokio::test), $arrange,
                 newest_change_of_each_key_reaches_origin
                 only_rejected_record_becomes_dead_letter
                 temporary_failure_is_retried
                 hanging_write_does_not_block_others
             );
         }
-    };
-    (@tests $attributes:meta, $arrange:expr, $($behaviour:ident)*) => {
-        $(
-            #[$attributes]
-            async fn $behaviour() {
-                crate::behind_contract::$behaviour(&$arrange).await;
-            }
-        )*
     };
 }
 pub(crate) use behind_contract;

@@ -19,7 +19,11 @@ use larder_core::{
 use larder_origin::DirectoryOrigin;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
-use crate::{behind_contract::behind_contract, files::FileFixture, loads::load};
+use crate::{
+    behind_contract::behind_contract,
+    files::FileFixture,
+    loads::{key, load},
+};
 
 type Directory = FileFixture<DirectoryOrigin>;
 
@@ -244,10 +248,6 @@ async fn concurrent_loads_all_succeed() {
 
 async fn apply(origin: &DirectoryOrigin, update: Update) -> Result<(), UpdateError> {
     origin.update(update).await
-}
-
-fn key(bytes: impl AsRef<[u8]>) -> Key {
-    Key::copy_from(bytes.as_ref()).unwrap()
 }
 
 fn expect_refused(result: Result<(), UpdateError>) -> String {

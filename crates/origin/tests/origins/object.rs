@@ -21,7 +21,7 @@ use ring::{digest, hmac};
 use crate::{
     behind_contract::behind_contract,
     files::FileFixture,
-    loads::load,
+    loads::{key, load},
     mock_server::{MockResponse, RawRequest, Server},
 };
 
@@ -29,10 +29,6 @@ const KEY_ID: &str = "larder";
 
 /// The metadata header that carries an object's version.
 const VERSION: &str = "x-amz-meta-larderversion";
-
-fn key(name: impl AsRef<[u8]>) -> Key {
-    Key::copy_from(name.as_ref()).unwrap()
-}
 
 fn files() -> FileFixture<ObjectOrigin> {
     let open = |folder: &Path| ObjectOrigin::open(ObjectConfig::new(format!("file://{}", folder.display()))).unwrap();

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::{
     behind_contract::behind_contract,
-    loads::{load, load_many},
+    loads::{key, load, load_many},
 };
 
 /// A database in a temporary directory, with a connection for the test to modify it.
@@ -53,6 +53,7 @@ impl Database {
 }
 
 const SELECT: &str = "SELECT body FROM users WHERE id = $1";
+const SELECT_MANY: &str = "SELECT id, body FROM users WHERE id IN (SELECT value FROM json_each($1))";
 
 struct SqliteReadFixture {
     database: Database,
@@ -137,9 +138,7 @@ async fn text_blobs_and_numbers_are_values_and_null_is_not_found() {
 async fn a_batch_is_one_statement() {
     let database = Database::users();
     // `select` always fails, so any result must come from `select_many`.
-    let origin = database
-        .open_many("SELECT json('{' || $1)", "SELECT id, body FROM users WHERE id IN (SELECT value FROM json_each($1))")
-        .unwrap();
+    let origin = database.open_many("SELECT json('{' || $1)", SELECT_MANY).unwrap();
     load(&origin, "42").await.unwrap_err();
     let found = load_many(&origin, &["7", "42"]).await;
     assert_eq!(found, [Found::Value("Bo".into()), Found::Value("Ada".into())]);
@@ -148,9 +147,8 @@ async fn a_batch_is_one_statement() {
 #[tokio::test]
 async fn equivalent_keys_give_the_same_result_alone_and_in_a_batch() {
     let database = Database::users();
-    let by_id = "SELECT id, body FROM users WHERE id IN (SELECT value FROM json_each($1))";
     let by_asked = "SELECT asked.value, body FROM json_each($1) AS asked JOIN users ON users.id = asked.value";
-    for select_many in [by_id, by_asked] {
+    for select_many in [SELECT_MANY, by_asked] {
         let origin = database.open_many(SELECT, select_many).unwrap();
         let keys = ["42", "042", " 42", "42.0", "43", "7"];
         for (key, in_batch) in keys.iter().zip(load_many(&origin, &keys).await) {
@@ -164,8 +162,7 @@ async fn equivalent_keys_give_the_same_result_alone_and_in_a_batch() {
 async fn oversized_value_does_not_fail_the_rest_of_a_batch() {
     let database = Database::users();
     database.writer.execute("UPDATE users SET body = zeroblob(5000) WHERE id = 7", []).unwrap();
-    let origin =
-        database.open_many(SELECT, "SELECT id, body FROM users WHERE id IN (SELECT value FROM json_each($1))").unwrap();
+    let origin = database.open_many(SELECT, SELECT_MANY).unwrap();
     let mut requests: Vec<_> = ["7", "42"].map(|key| request(&Key::new(key).unwrap())).into();
     requests.iter_mut().for_each(|request| request.value_len_max = 100);
     let results = origin.load_many(requests).await.unwrap();
@@ -188,8 +185,7 @@ async fn value_over_the_sqlite_length_limit_is_too_large() {
 async fn row_over_the_sqlite_length_limit_fails_only_its_own_get() {
     let database = Database::users();
     database.writer.execute("UPDATE users SET body = zeroblob(100000000) WHERE id = 7", []).unwrap();
-    let select_many = "SELECT id, body FROM users WHERE id IN (SELECT value FROM json_each($1))";
-    let origin = Arc::new(database.open_many(SELECT, select_many).unwrap());
+    let origin = Arc::new(database.open_many(SELECT, SELECT_MANY).unwrap());
     let node_config = NodeConfig {
         name: "a".into(),
         http: "".into(),
@@ -357,12 +353,12 @@ async fn replaced_database_file_is_reopened_for_reads_and_writes() {
     let config = SqliteConfig::new(&database.url, SELECT_WRITTEN).upsert(UPSERT);
     let origin = SqliteOrigin::open(config).unwrap();
     for name in ["first", "second"] {
-        apply(&origin, put(&key("k"), "old", 1)).await.unwrap();
+        origin.update(put(&key("k"), "old", 1)).await.unwrap();
         assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("old"));
         let other = Database::new(&format!("{CREATE_WRITTEN}; INSERT INTO written VALUES ('k', '{name}', '')"));
         std::fs::rename(&other.url, &database.url).unwrap();
         assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value(name));
-        apply(&origin, put(&key("new"), name, 1)).await.unwrap();
+        origin.update(put(&key("new"), name, 1)).await.unwrap();
         let stored: String =
             other.writer.query_row("SELECT value FROM written WHERE key = 'new'", [], |row| row.get(0)).unwrap();
         assert_eq!(stored, name);
@@ -390,7 +386,7 @@ async fn changed_symlink_target_is_followed() {
     std::os::unix::fs::symlink(&new.url, &link).unwrap();
     for origin in &origins {
         assert_eq!(load(origin, "k").await.unwrap(), Loaded::value("new"));
-        apply(origin, put(&key("k"), "new", 1)).await.unwrap();
+        origin.update(put(&key("k"), "new", 1)).await.unwrap();
     }
     assert_eq!(load(&old.open(SELECT_WRITTEN).unwrap(), "k").await.unwrap(), Loaded::value("old"));
 }
@@ -399,19 +395,19 @@ async fn changed_symlink_target_is_followed() {
 async fn replaced_database_is_not_opened_with_the_old_wal() {
     let database = Database::new(&format!("PRAGMA journal_mode = WAL; {CREATE_WRITTEN}"));
     let origin = SqliteOrigin::open(SqliteConfig::new(&database.url, SELECT_WRITTEN).upsert(UPSERT)).unwrap();
-    apply(&origin, put(&key("k"), "old", 1)).await.unwrap();
+    origin.update(put(&key("k"), "old", 1)).await.unwrap();
     assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("old"));
     let other = Database::new(&format!("{CREATE_WRITTEN}; INSERT INTO written VALUES ('k', 'new', '')"));
     std::fs::rename(&other.url, &database.url).unwrap();
     for log in ["-wal", "-shm"] {
         let error = load(&origin, "k").await.unwrap_err().to_string();
         assert!(error.contains("delete the database's -wal and -shm files"), "{error}");
-        let error = apply(&origin, put(&key("k"), "mixed", 2)).await.unwrap_err();
+        let error = origin.update(put(&key("k"), "mixed", 2)).await.unwrap_err();
         assert!(matches!(&error, UpdateError::Unreached(_)) && error.to_string().contains("-wal"), "{error}");
         std::fs::remove_file(format!("{}{log}", database.url)).unwrap();
     }
     assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("new"));
-    apply(&origin, put(&key("k"), "newer", 3)).await.unwrap();
+    origin.update(put(&key("k"), "newer", 3)).await.unwrap();
     assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("newer"));
 }
 
@@ -541,14 +537,6 @@ store_contract!(writes_that_are_fenced, SqliteWriteFixture::fenced());
 behind_contract!(behind_writes, SqliteWriteFixture::plain());
 behind_contract!(behind_writes_in_batches, SqliteWriteFixture::in_batches(7));
 
-async fn apply(origin: &SqliteOrigin, update: Update) -> Result<(), UpdateError> {
-    origin.update(update).await
-}
-
-fn key(name: &str) -> Key {
-    Key::copy_from(name.as_bytes()).unwrap()
-}
-
 fn expect_refused(result: Result<(), UpdateError>) -> String {
     let Err(UpdateError::Refused(error) | UpdateError::Unreached(error)) = result else { panic!("{result:?}") };
     error.to_string()
@@ -558,9 +546,9 @@ fn expect_refused(result: Result<(), UpdateError>) -> String {
 async fn older_write_does_not_resurrect_a_soft_deleted_row() {
     const KEEP: &str = "UPDATE written SET value = NULL, version = $3 WHERE key = $1 AND version <= $3";
     let written = SqliteWriteFixture::new(|config| config.upsert(FENCED_UPSERT).delete(KEEP));
-    apply(&written.origin, put(&key("k"), "v", 1)).await.unwrap();
-    apply(&written.origin, delete(&key("k"), 3)).await.unwrap();
-    let late = apply(&written.origin, put(&key("k"), "late", 2)).await;
+    written.origin.update(put(&key("k"), "v", 1)).await.unwrap();
+    written.origin.update(delete(&key("k"), 3)).await.unwrap();
+    let late = written.origin.update(put(&key("k"), "late", 2)).await;
     assert!(matches!(late, Err(UpdateError::Conflict)), "{late:?}");
     assert_eq!(written.stored("k").await, Found::Nothing);
 }
@@ -583,7 +571,7 @@ async fn text_is_written_as_text_and_all_else_as_a_blob() {
             written.database.writer.query_row(sql, [name], |row| row.get(0)).unwrap()
         };
         assert_eq!(type_of(), in_batch, "{name}");
-        apply(&written.origin, put(&key(name), value, 2)).await.unwrap();
+        written.origin.update(put(&key(name), value, 2)).await.unwrap();
         assert_eq!(type_of(), in_batch, "{name}");
     }
 }
@@ -593,7 +581,7 @@ async fn a_batch_is_one_statement_and_one_transaction() {
     // `upsert` always fails, so any success must come from `upsert_many`.
     let refused = "INSERT INTO written VALUES ($1, json('{' || $2), '')";
     let written = SqliteWriteFixture::new(|config| config.upsert(refused).delete(DELETE).upsert_many(UPSERT_MANY));
-    apply(&written.origin, put(&key("a"), "1", 1)).await.unwrap_err();
+    written.origin.update(put(&key("a"), "1", 1)).await.unwrap_err();
     let batch = vec![put(&key("a"), "1", 1), delete(&key("c"), 1), put(&key("b"), "2", 1)];
     let results = written.origin.update_many(batch).await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");
@@ -609,23 +597,23 @@ async fn immediate_and_deferred_constraint_violations_are_refused() {
     let small = SqliteConfig::new(&written.database.url, "SELECT value FROM small WHERE key = $1")
         .upsert("INSERT INTO small VALUES ($1, $2)");
     let small = SqliteOrigin::open(small).unwrap();
-    let message = expect_refused(apply(&small, put(&key("k"), "long", 1)).await);
+    let message = expect_refused(small.update(put(&key("k"), "long", 1)).await);
     assert!(message.contains("275"), "SQLITE_CONSTRAINT_CHECK: {message}");
     let referencing = SqliteConfig::new(&written.database.url, "SELECT key FROM of WHERE key = $1")
         .upsert("INSERT INTO of SELECT $1 WHERE $2 <> ''");
     let referencing = SqliteOrigin::open(referencing).unwrap();
-    let message = expect_refused(apply(&referencing, put(&key("k"), "v", 1)).await);
+    let message = expect_refused(referencing.update(put(&key("k"), "v", 1)).await);
     assert!(message.contains("787"), "SQLITE_CONSTRAINT_FOREIGNKEY: {message}");
     assert_eq!(load(&referencing, "k").await.unwrap().found, Found::Nothing);
-    apply(&written.origin, put(&key("k"), "v", 1)).await.unwrap();
-    apply(&referencing, put(&key("k"), "v", 2)).await.unwrap();
+    written.origin.update(put(&key("k"), "v", 1)).await.unwrap();
+    referencing.update(put(&key("k"), "v", 2)).await.unwrap();
 }
 
 #[tokio::test]
 async fn write_waits_for_another_writers_lock() {
     let written = SqliteWriteFixture::plain();
     written.database.writer.execute_batch("BEGIN IMMEDIATE").unwrap();
-    let mut waiting = Box::pin(apply(&written.origin, put(&key("k"), "v", 1)));
+    let mut waiting = written.origin.update(put(&key("k"), "v", 1));
     // Longer than one attempt, so a write that did not retry would fail by now.
     timeout(Duration::from_millis(300), &mut waiting).await.unwrap_err();
     assert_eq!(written.stored("k").await, Found::Nothing);
@@ -638,11 +626,11 @@ async fn write_waits_for_another_writers_lock() {
 async fn write_cancelled_while_waiting_is_never_applied() {
     let written = SqliteWriteFixture::plain();
     written.database.writer.execute_batch("BEGIN IMMEDIATE").unwrap();
-    let cancelled = apply(&written.origin, put(&key("given up"), "v", 1));
+    let cancelled = written.origin.update(put(&key("given up"), "v", 1));
     timeout(Duration::from_millis(50), cancelled).await.unwrap_err();
     written.database.writer.execute_batch("COMMIT").unwrap();
     // There is only one write connection, so this runs after the cancelled write.
-    apply(&written.origin, put(&key("k"), "v", 2)).await.unwrap();
+    written.origin.update(put(&key("k"), "v", 2)).await.unwrap();
     assert_eq!(written.stored("given up").await, Found::Nothing);
 }
 
@@ -669,7 +657,7 @@ async fn poison_write_is_isolated_in_few_transactions() {
         u32::from_be_bytes(head[24..28].try_into().unwrap())
     };
     let before = changes();
-    let batch = (0..100).map(|index| put(&key(&format!("k{index}")), "v", 1)).collect();
+    let batch = (0..100).map(|index| put(&key(format!("k{index}")), "v", 1)).collect();
     for (index, result) in written.origin.update_many(batch).await.into_iter().enumerate() {
         match index == 17 {
             true => drop(expect_refused(result)),
@@ -685,14 +673,14 @@ async fn write_without_a_configured_statement_is_refused() {
     let database = Database::users();
     let read_only = database.open(SELECT).unwrap();
     assert!(!read_only.takes_writes());
-    let message = expect_refused(apply(&read_only, put(&key("42"), "v", 1)).await);
+    let message = expect_refused(read_only.update(put(&key("42"), "v", 1)).await);
     assert!(message.contains("set its upsert"), "{message}");
     let config = SqliteConfig::new(&database.url, SELECT).upsert("UPDATE users SET body = $2 WHERE id = $1");
     let origin = SqliteOrigin::open(config).unwrap();
     assert!(origin.takes_writes() && !origin.fences());
-    let message = expect_refused(apply(&origin, delete(&key("42"), 1)).await);
+    let message = expect_refused(origin.update(delete(&key("42"), 1)).await);
     assert!(message.contains("set its delete"), "{message}");
-    apply(&origin, put(&key("42"), "Eve", 1)).await.unwrap();
+    origin.update(put(&key("42"), "Eve", 1)).await.unwrap();
     assert_eq!(load(&origin, "42").await.unwrap(), Loaded::value("Eve"));
 }
 

@@ -26,12 +26,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{
     behind_contract::behind_contract,
+    loads::key,
     mock_server::{MockResponse, RawRequest, Server},
 };
-
-fn key(bytes: impl AsRef<[u8]>) -> Key {
-    Key::copy_from(bytes.as_ref()).unwrap()
-}
 
 fn origin(server: &Server) -> HttpOrigin {
     HttpOrigin::new(HttpConfig::new(format!("http://{}/v/{{key}}", server.addr()))).unwrap()

@@ -28,12 +28,8 @@ use tokio_postgres::types::ToSql;
 
 use crate::{
     behind_contract::behind_contract,
-    loads::{load, load_many},
+    loads::{key, load, load_many},
 };
-
-fn key(bytes: impl AsRef<[u8]>) -> Key {
-    Key::copy_from(bytes.as_ref()).unwrap()
-}
 
 fn value(value: &'static str) -> Found {
     Found::Value(value.into())

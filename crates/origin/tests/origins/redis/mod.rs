@@ -23,11 +23,10 @@ use tokio::{
     net::TcpListener,
 };
 
-use crate::{behind_contract::behind_contract, loads::load};
-
-fn key(name: impl AsRef<[u8]>) -> Key {
-    Key::copy_from(name.as_ref()).unwrap()
-}
+use crate::{
+    behind_contract::behind_contract,
+    loads::{key, load},
+};
 
 struct RedisFixture {
     origin: RedisOrigin,
