@@ -213,29 +213,24 @@ impl From<PrepareError> for ConnectError {
 }
 
 pub(super) fn connect_error(error: &PostgresError) -> ConnectError {
+    let bad_url = |message: String| ConnectError::Misconfigured(ConfigError::new("url", message));
     match error.as_db_error() {
         // SQLSTATE classes: 28 is authentication, 3D is an unknown database, 42 is privileges.
-        Some(db_error) if ["28", "3D", "42"].contains(&&sqlstate(db_error)[..2]) => ConnectError::Misconfigured(
-            ConfigError::new("url", format!("was rejected by the server: {}", Excerpt(db_error.message()))),
-        ),
+        Some(db_error) if ["28", "3D", "42"].contains(&&sqlstate(db_error)[..2]) => {
+            bad_url(format!("was rejected by the server: {}", Excerpt(db_error.message())))
+        }
         // PgBouncer rejects `options` by default, and rejects transactions in statement pooling mode.
         Some(db_error)
             if ["startup parameter", "statement pooling"].iter().any(|phrase| db_error.message().contains(phrase)) =>
         {
-            ConnectError::Misconfigured(ConfigError::new(
-                "url",
-                format!("names a pooler that rejected the connection: {}", Excerpt(db_error.message())),
-            ))
+            bad_url(format!("names a pooler that rejected the connection: {}", Excerpt(db_error.message())))
         }
         Some(db_error) => {
             let message = format!("the PostgreSQL origin is not ready (SQLSTATE {}): see its log", sqlstate(db_error));
             ConnectError::NotReady(Error::origin(message).with_reason(db_error.message()))
         }
         None if error.to_string() == "invalid configuration" || error.to_string() == "authentication error" => {
-            ConnectError::Misconfigured(ConfigError::new(
-                "url",
-                format!("was rejected by the server: {}", root_cause(error)),
-            ))
+            bad_url(format!("was rejected by the server: {}", root_cause(error)))
         }
         None if error.to_string() == "error performing TLS handshake" => ConnectError::Unavailable(format!(
             "{}; set the trusted certificates with ca_file, or with sslrootcert and sslmode in url",

@@ -183,17 +183,8 @@ impl PreparedStatements {
             Ok((select, many))
         };
         let upserts = async {
-            let upsert =
-                PreparedWrite::new(client, "upsert", sql.upsert.as_deref(), WriteSignature::KeyAndValue, use_names)
-                    .await?;
-            let many = PreparedWrite::new(
-                client,
-                "upsert_many",
-                sql.upsert_many.as_deref(),
-                WriteSignature::Arrays,
-                use_names,
-            )
-            .await?;
+            let upsert = PreparedWrite::new(client, sql, WriteSignature::KeyAndValue, use_names).await?;
+            let many = PreparedWrite::new(client, sql, WriteSignature::Arrays, use_names).await?;
             let fences =
                 |write: &Option<PreparedWrite>| write.as_ref().is_some_and(|write| write.version_type.is_some());
             if many.is_some() && fences(&many) != fences(&upsert) {
@@ -202,7 +193,7 @@ impl PreparedStatements {
             }
             Ok((upsert, many))
         };
-        let delete = PreparedWrite::new(client, "delete", sql.delete.as_deref(), WriteSignature::Key, use_names);
+        let delete = PreparedWrite::new(client, sql, WriteSignature::Key, use_names);
         let ((select, select_many), (upsert, upsert_many), delete) = try_join3(selects, upserts, delete).await?;
         Ok(Self { select, select_many, upsert, delete, upsert_many })
     }
@@ -262,17 +253,11 @@ fn invalid_statement<T>(setting: &'static str, message: String) -> Result<T, Pre
 /// Classifies the type of a parameter or column, and fails if it is unsupported.
 fn check_type(setting: &'static str, label: &str, sql_type: &Type, is_array: bool) -> Result<ColumnType, PrepareError> {
     let column_type = if is_array { ColumnType::from_array_type(sql_type) } else { ColumnType::from_type(sql_type) };
-    let expected =
-        if is_array { format!("an array of {}", ColumnType::EXPECTED) } else { ColumnType::EXPECTED.to_owned() };
-    column_type.map_or_else(
-        || {
-            invalid_statement(
-                setting,
-                format!("{label} has unsupported type {}: cast it to {expected}", sql_type.name()),
-            )
-        },
-        Ok,
-    )
+    if let Some(column_type) = column_type {
+        return Ok(column_type);
+    }
+    let expected = format!("{}{}", if is_array { "an array of " } else { "" }, ColumnType::EXPECTED);
+    invalid_statement(setting, format!("{label} has unsupported type {}: cast it to {expected}", sql_type.name()))
 }
 
 /// In the row format, compares the columns of `select_many` with those of `select`.
@@ -339,12 +324,16 @@ enum WriteSignature {
 impl PreparedWrite {
     async fn new(
         client: &Client,
-        setting: &'static str,
-        sql: Option<&str>,
+        statements: &SqlStatements,
         signature: WriteSignature,
         use_names: bool,
     ) -> Result<Option<Self>, PrepareError> {
-        let Some(sql) = sql else { return Ok(None) };
+        let (setting, sql) = match signature {
+            WriteSignature::Key => ("delete", &statements.delete),
+            WriteSignature::KeyAndValue => ("upsert", &statements.upsert),
+            WriteSignature::Arrays => ("upsert_many", &statements.upsert_many),
+        };
+        let Some(sql) = sql.as_deref() else { return Ok(None) };
         // A delete doesn't use $2, so PostgreSQL can't infer its type.
         let types: &[Type] = if signature == WriteSignature::Key { &[unspecified_type(), Type::TEXT] } else { &[] };
         let statement = prepare(client, setting, sql, types).await?;
@@ -371,13 +360,8 @@ impl PreparedWrite {
         let new_handle =
             if signature == WriteSignature::KeyAndValue { StatementHandle::for_upsert } else { StatementHandle::new };
         let is_call = sql.split_whitespace().next().is_some_and(|word| word.eq_ignore_ascii_case("call"));
-        Ok(Some(Self {
-            is_call,
-            statement: new_handle(sql, statement, use_names),
-            key_type,
-            value_type,
-            version_type: version,
-        }))
+        let statement = new_handle(sql, statement, use_names);
+        Ok(Some(Self { statement, key_type, value_type, version_type: version, is_call }))
     }
 
     /// Runs the statement and returns the number of rows changed.
@@ -386,7 +370,7 @@ impl PreparedWrite {
         let key = BindParameter { column_type: self.key_type, bytes: key };
         let value = BindParameter { column_type: self.value_type, bytes: value };
         let version = BindParameter { column_type: ColumnType::Text, bytes: version.as_bytes() };
-        self.run_with(client, &key, &value, &version).await
+        self.run_with(client, [&key, &value, &version]).await
     }
 
     /// Runs a batch statement with parallel arrays and returns the number of rows changed.
@@ -399,17 +383,11 @@ impl PreparedWrite {
     ) -> Result<u64, Error> {
         let (keys, values) = (BindParameter::array(self.key_type, keys), BindParameter::array(self.value_type, values));
         let versions: Vec<&[u8]> = versions.iter().map(String::as_bytes).collect();
-        self.run_with(client, &keys, &values, &BindParameter::array(ColumnType::Text, &versions)).await
+        self.run_with(client, [&keys, &values, &BindParameter::array(ColumnType::Text, &versions)]).await
     }
 
-    async fn run_with(
-        &self,
-        client: &Client,
-        key: &(dyn ToSql + Sync),
-        value: &(dyn ToSql + Sync),
-        version: &(dyn ToSql + Sync),
-    ) -> Result<u64, Error> {
-        let parameters = [key, value, version];
+    /// Binds the key, the value and, if the statement takes it, the version.
+    async fn run_with(&self, client: &Client, parameters: [&(dyn ToSql + Sync); 3]) -> Result<u64, Error> {
         self.statement.execute(client, &parameters[..self.statement.types().len()]).await
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use larder_core::{
-    Error, Found, Key, Loaded, Loader, Store, Update, UpdateError, loader_contract, store_contract,
+    Error, Found, Key, Loaded, Loader, Store, UpdateError, loader_contract, store_contract,
     testing::{
         loader::{VALUE_LEN_MAX, request},
         store::{delete, put, version},
@@ -125,10 +125,10 @@ async fn writes_and_deletes_follow_internal_symlinks() {
     symlink("sites/current", directory.path("live")).unwrap();
     for (name, key) in [("page", "sites/current/page"), ("new/page", "sites/current/new/page"), ("page", "live/page")] {
         let file = directory.path("releases/2").join(name);
-        apply(&directory.origin, put(&self::key(key), "value", 1)).await.unwrap();
+        directory.origin.update(put(&self::key(key), "value", 1)).await.unwrap();
         assert_eq!(fs::read(&file).unwrap(), b"value", "{key}");
         assert_eq!(directory.found(key).await, Found::Value("value".into()));
-        apply(&directory.origin, delete(&self::key(key), 2)).await.unwrap();
+        directory.origin.update(delete(&self::key(key), 2)).await.unwrap();
         assert!(!file.exists(), "{key}");
         assert_eq!(directory.found(key).await, Found::Nothing);
     }
@@ -246,10 +246,6 @@ async fn concurrent_loads_all_succeed() {
     }
 }
 
-async fn apply(origin: &DirectoryOrigin, update: Update) -> Result<(), UpdateError> {
-    origin.update(update).await
-}
-
 fn expect_refused(result: Result<(), UpdateError>) -> String {
     let Err(UpdateError::Refused(error)) = result else { panic!("{result:?}") };
     error.to_string()
@@ -278,11 +274,11 @@ fn list_names(root: &Path) -> Vec<String> {
 async fn writes_create_subdirectories_and_leave_no_temporary_files() {
     let directory = directory();
     for (name, sequence) in [("de/x/home", 1), ("de/x/away", 2), ("de/home", 3), ("de/x/home", 4)] {
-        apply(&directory.origin, put(&key(name), name, sequence)).await.unwrap();
+        directory.origin.update(put(&key(name), name, sequence)).await.unwrap();
         assert_eq!(fs::read(directory.path(name)).unwrap(), name.as_bytes());
     }
-    apply(&directory.origin, delete(&key("de/x/away"), 5)).await.unwrap();
-    apply(&directory.origin, delete(&key("fr/x/away"), 5)).await.unwrap();
+    directory.origin.update(delete(&key("de/x/away"), 5)).await.unwrap();
+    directory.origin.update(delete(&key("fr/x/away"), 5)).await.unwrap();
     assert_eq!(list_names(directory.dir.path()), ["de", "home", "home", "x"]);
 }
 
@@ -292,13 +288,9 @@ async fn put_with_an_invalid_file_name_is_refused() {
     fs::create_dir(directory.path("folder")).unwrap();
     fs::write(directory.path("file"), "value").unwrap();
     let long = "n".repeat(256);
-    for name in
-        ["", "..", "../outside", "a//b", "/a", "a/", "a/./b", "nul\0", "folder", "file/x", &long, ".larder-tmp-x"]
-            .into_iter()
-            .filter(|name| !name.is_empty())
-    {
-        expect_refused(apply(&directory.origin, put(&key(name), "v", 1)).await);
-        apply(&directory.origin, delete(&key(name), 2)).await.unwrap();
+    for name in ["..", "../outside", "a//b", "/a", "a/", "a/./b", "nul\0", "folder", "file/x", &long, ".larder-tmp-x"] {
+        expect_refused(directory.origin.update(put(&key(name), "v", 1)).await);
+        directory.origin.update(delete(&key(name), 2)).await.unwrap();
         assert_eq!(directory.found(name).await, Found::Nothing, "{name}");
     }
     assert_eq!(list_names(directory.dir.path()), ["file", "folder"]);
@@ -317,12 +309,12 @@ async fn writes_cannot_escape_the_directory() {
     symlink("../outside/file", root.join("link")).unwrap();
     let origin = DirectoryOrigin::open(&root).unwrap();
     for name in ["out/file", "absolute/file", "out/new"] {
-        expect_refused(apply(&origin, put(&key(name), "v", 1)).await);
+        expect_refused(origin.update(put(&key(name), "v", 1)).await);
         // There is nothing inside to delete.
-        let _result = apply(&origin, delete(&key(name), 2)).await;
+        let _result = origin.update(delete(&key(name), 2)).await;
     }
     // The put replaces the symlink, not its target.
-    apply(&origin, put(&key("link"), "inside", 3)).await.unwrap();
+    origin.update(put(&key("link"), "inside", 3)).await.unwrap();
     assert_eq!(load(&origin, "link").await.unwrap(), Loaded::value("inside"));
     assert_eq!(fs::read(outside.join("file")).unwrap(), b"as it was");
     assert_eq!(list_names(&outside), ["file"]);
@@ -337,10 +329,10 @@ async fn temporary_files_are_not_accessible_as_keys() {
         fs::write(directory.path(name), "half").unwrap();
         assert_eq!(directory.found(name).await, Found::Nothing);
     }
-    apply(&directory.origin, put(&key("k"), "whole", 1)).await.unwrap();
+    directory.origin.update(put(&key("k"), "whole", 1)).await.unwrap();
     assert_eq!(directory.found("k").await, Found::Value("whole".into()));
     for name in &names {
-        apply(&directory.origin, delete(&key(name), 2)).await.unwrap();
+        directory.origin.update(delete(&key(name), 2)).await.unwrap();
         assert_eq!(fs::read(directory.path(name)).unwrap(), b"half");
     }
 }
@@ -349,10 +341,10 @@ async fn temporary_files_are_not_accessible_as_keys() {
 async fn readers_never_see_a_partial_write() {
     let directory = directory();
     let value = |byte: u8| vec![byte; VALUE_LEN_MAX];
-    apply(&directory.origin, put(&key("k"), value(0), 1)).await.unwrap();
+    directory.origin.update(put(&key("k"), value(0), 1)).await.unwrap();
     let writes = async {
         for sequence in 1..20_u8 {
-            apply(&directory.origin, put(&key("k"), value(sequence), sequence.into())).await.unwrap();
+            directory.origin.update(put(&key("k"), value(sequence), sequence.into())).await.unwrap();
         }
     };
     let reads = async {
@@ -374,8 +366,8 @@ async fn write_to_a_full_disk_is_retryable_and_keeps_the_old_value() {
     let disk = directory.path("disk");
     fs::create_dir(&disk).unwrap();
     rustix::mount::mount("larder", &disk, "tmpfs", rustix::mount::MountFlags::empty(), Some(c"size=64k")).unwrap();
-    apply(&directory.origin, put(&key("disk/k"), "small", 1)).await.unwrap();
-    let result = apply(&directory.origin, put(&key("disk/k"), vec![0; VALUE_LEN_MAX], 2)).await;
+    directory.origin.update(put(&key("disk/k"), "small", 1)).await.unwrap();
+    let result = directory.origin.update(put(&key("disk/k"), vec![0; VALUE_LEN_MAX], 2)).await;
     let (found, names) = (directory.found("disk/k").await, list_names(&disk));
     rustix::mount::unmount(&disk, rustix::mount::UnmountFlags::DETACH).unwrap();
     let message = expect_unreached(result);
@@ -389,7 +381,7 @@ async fn write_to_a_missing_directory_is_retryable() {
     let directory = directory();
     let origin = DirectoryOrigin::open(directory.dir.path()).unwrap();
     fs::remove_dir(directory.dir.path()).unwrap();
-    let message = expect_unreached(apply(&origin, put(&key("k"), "v", 1)).await);
+    let message = expect_unreached(origin.update(put(&key("k"), "v", 1)).await);
     assert!(message.contains("directory can't be opened"), "{message}");
     fs::create_dir(directory.dir.path()).unwrap();
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use larder_core::{
-    Change, Error, ErrorKind, Found, Key, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value, Version,
+    Change, Error, ErrorKind, Found, Key, LoadRequest, Loaded, Loader, Store, UpdateError, Value, Version,
     loader_contract, store_contract,
     testing::{
         loader::{LoaderFixture, SECRET, request},
@@ -128,10 +128,6 @@ impl S3 {
 
     fn object(&self, name: &str) -> Option<Object> {
         self.bucket.lock().unwrap().objects.get(name.as_bytes()).cloned()
-    }
-
-    async fn write(&self, update: Update) -> Result<(), UpdateError> {
-        self.origin.update(update).await
     }
 }
 
@@ -311,21 +307,21 @@ behind_contract!(behind_writes_of_s3, S3::start().await);
 async fn object_stores_its_version_and_older_writes_conflict() {
     let s3 = S3::start().await;
     let value = Value::new("new").with_content_type("text/x-odd");
-    s3.write(update(&key("k"), Change::Put(value), 5)).await.unwrap();
+    s3.origin.update(update(&key("k"), Change::Put(value), 5)).await.unwrap();
     let stored = s3.object("k").unwrap();
     assert_eq!(stored.version.unwrap().parse::<Version>().unwrap(), version(5));
     assert_eq!(stored.content_type.as_deref(), Some("text/x-odd"));
     for older in [put(&key("k"), "old", 4), delete(&key("k"), 4)] {
-        let result = s3.write(older).await;
+        let result = s3.origin.update(older).await;
         assert!(matches!(result, Err(UpdateError::Conflict)), "{result:?}");
         assert_eq!(s3.object("k").unwrap().body, b"new");
     }
     // Both a retry of the same version and a newer version succeed.
     for sequence in [5, 6] {
-        s3.write(put(&key("k"), "newer", sequence)).await.unwrap();
+        s3.origin.update(put(&key("k"), "newer", sequence)).await.unwrap();
         assert_eq!(s3.object("k").unwrap().body, b"newer");
     }
-    s3.write(delete(&key("k"), 7)).await.unwrap();
+    s3.origin.update(delete(&key("k"), 7)).await.unwrap();
     assert!(s3.object("k").is_none());
 }
 
@@ -339,7 +335,7 @@ async fn put_that_loses_a_race_checks_the_version_again() {
     };
     for (seen, racing, done) in [(None, 9, false), (None, 3, true), (Some(2), 9, false), (Some(2), 3, true)] {
         s3.set_up_race(seen.map(other), other(racing));
-        let result = s3.write(put(&key("k"), "mine", 5)).await;
+        let result = s3.origin.update(put(&key("k"), "mine", 5)).await;
         match done {
             true => assert!(result.is_ok(), "{result:?}"),
             false => assert!(matches!(result, Err(UpdateError::Conflict)), "{result:?}"),
@@ -353,14 +349,14 @@ async fn put_that_loses_a_race_checks_the_version_again() {
 #[tokio::test]
 async fn store_without_conditional_puts_needs_them_disabled() {
     let s3 = S3::start_with(Conditions::Unsupported, |config| config).await;
-    let result = s3.write(put(&key("k"), "v", 1)).await;
+    let result = s3.origin.update(put(&key("k"), "v", 1)).await;
     let Err(UpdateError::Unreached(error)) = result else { panic!("{result:?}") };
     assert!(error.to_string().contains("aws_conditional_put"), "{error}");
     assert!(s3.object("k").is_none());
 
     let s3 = S3::unconditional().await;
     for sequence in [5, 4] {
-        s3.write(put(&key("k"), sequence.to_string(), sequence)).await.unwrap();
+        s3.origin.update(put(&key("k"), sequence.to_string(), sequence)).await.unwrap();
     }
     let stored = s3.object("k").unwrap();
     assert_eq!((&stored.body[..], stored.version), (&b"4"[..], None), "the last write wins and stores no version");
@@ -370,8 +366,8 @@ async fn store_without_conditional_puts_needs_them_disabled() {
 #[tokio::test]
 async fn older_write_conflicts_even_if_the_store_ignores_conditions() {
     let s3 = S3::start_with(Conditions::Ignored, |config| config).await;
-    s3.write(put(&key("k"), "new", 5)).await.unwrap();
-    let result = s3.write(put(&key("k"), "old", 4)).await;
+    s3.origin.update(put(&key("k"), "new", 5)).await.unwrap();
+    let result = s3.origin.update(put(&key("k"), "old", 4)).await;
     assert!(matches!(result, Err(UpdateError::Conflict)), "{result:?}");
     assert_eq!(s3.object("k").unwrap().body, b"new");
 }
@@ -381,7 +377,7 @@ async fn names_with_empty_segments_are_distinct_objects() {
     let s3 = S3::start().await;
     let names = ["a/b", "a//b", "folder", "folder/", "/a"];
     for name in names {
-        s3.write(put(&key(name), name, 1)).await.unwrap();
+        s3.origin.update(put(&key(name), name, 1)).await.unwrap();
     }
     for name in names {
         assert_eq!(s3.object(name).unwrap().body, name.as_bytes());
@@ -393,18 +389,18 @@ async fn names_with_empty_segments_are_distinct_objects() {
 #[tokio::test]
 async fn unchanged_object_is_not_downloaded_again() {
     let s3 = S3::start().await;
-    s3.write(put(&key("k"), "value", 1)).await.unwrap();
+    s3.origin.update(put(&key("k"), "value", 1)).await.unwrap();
     let Found::Value(value) = load(&s3.origin, "k").await.unwrap().found else { panic!("expected a value") };
     let again = || LoadRequest { previous: Some(value.clone()), ..request(&key("k")) };
     assert_eq!(s3.origin.load(again()).await.unwrap().found, Found::Unchanged);
-    s3.write(put(&key("k"), "other", 2)).await.unwrap();
+    s3.origin.update(put(&key("k"), "other", 2)).await.unwrap();
     assert!(matches!(s3.origin.load(again()).await.unwrap().found, Found::Value(value) if &value[..] == b"other"));
 }
 
 #[tokio::test]
 async fn a_value_over_the_limit_is_refused_before_it_is_read() {
     let s3 = S3::start().await;
-    s3.write(put(&key("k"), "value", 1)).await.unwrap();
+    s3.origin.update(put(&key("k"), "value", 1)).await.unwrap();
     let small = LoadRequest { value_len_max: 4, ..request(&key("k")) };
     let error = s3.origin.load(small).await.unwrap_err();
     assert_eq!(error.downcast_ref::<Error>().map(Error::kind), Some(ErrorKind::TooLarge));
@@ -488,12 +484,10 @@ async fn gzip_is_decoded_and_other_compression_is_an_error() {
 async fn throttled_request_is_retried() {
     let slow = "503 Slow Down";
     for (busy_len, is_found) in [(2, true), (usize::MAX, false)] {
-        let (seen, received) = (Arc::new(Mutex::new(0)), Arc::new(Mutex::new(0)));
-        let counted = Arc::clone(&received);
+        let seen = Mutex::new(0);
         let server = Server::start(move |_| {
             let mut seen = seen.lock().unwrap();
             *seen += 1;
-            *counted.lock().unwrap() = *seen;
             match *seen > busy_len {
                 true => error_response("404 Not Found", "NoSuchKey"),
                 false => error_response(slow, "SlowDown"),
@@ -505,7 +499,7 @@ async fn throttled_request_is_retried() {
             Ok(found) => assert!(is_found && found == Loaded::nothing()),
             Err(error) => assert!(!is_found && error.to_string().contains("503"), "{error}"),
         }
-        assert!((3..10).contains(&*received.lock().unwrap()));
+        assert!((3..10).contains(&server.requests().len()));
     }
 }
 

@@ -633,15 +633,9 @@ async fn passwords_and_certificates_are_verified_and_never_revealed() {
 async fn write_interrupted_by_server_shutdown_has_an_unknown_outcome() {
     let mut written = PostgresWriteFixture::plain();
     assert!(written.inject_fault(&key("hang"), "hang"));
-    let origin = Arc::new(std::mem::replace(
-        &mut written.0.origin,
-        PostgresOrigin::new(PostgresConfig::new("host=h", SELECT)).unwrap(),
-    ));
+    let origin = written.0.origin;
     let update: Update = put(&key("hang"), "v", 1);
-    let changing = tokio::spawn({
-        let origin = Arc::clone(&origin);
-        async move { origin.update(update).await }
-    });
+    let changing = tokio::spawn(async move { origin.update(update).await });
     let asleep = "SELECT 1 FROM pg_stat_activity WHERE application_name = $1 AND wait_event = 'PgSleep'";
     while written.0.admin.run_with(asleep, vec![Box::new("larder")]) == 0 {
         tokio::task::yield_now().await;

@@ -39,10 +39,6 @@ impl RedisFixture {
         let origin = RedisOrigin::new(RedisConfig::new(server.socket_url(SECRET)).prefix("p:")).unwrap();
         Self { origin, server }
     }
-
-    fn run<T: redis::FromRedisValue>(&self, args: &[&[u8]]) -> T {
-        self.server.run(args)
-    }
 }
 
 impl LoaderFixture for RedisFixture {
@@ -51,7 +47,7 @@ impl LoaderFixture for RedisFixture {
     }
 
     fn put(&self, key: &Key, value: &[u8]) -> bool {
-        self.run::<String>(&[b"SET", &[b"p:", key.as_bytes()].concat(), value]) == "OK"
+        self.server.run::<String>(&[b"SET", &[b"p:", key.as_bytes()].concat(), value]) == "OK"
     }
 
     fn hang(&self, _: &Key) -> bool {
@@ -59,7 +55,7 @@ impl LoaderFixture for RedisFixture {
     }
 
     fn fail(&self, key: &Key) -> bool {
-        self.run::<i64>(&[b"SADD", &[b"p:", key.as_bytes()].concat(), SECRET.as_bytes()]) == 1
+        self.server.run::<i64>(&[b"SADD", &[b"p:", key.as_bytes()].concat(), SECRET.as_bytes()]) == 1
     }
 }
 
@@ -78,7 +74,7 @@ impl store::StoreFixture for RedisFixture {
     }
 
     fn fail_temporarily(&self, _: &Key) -> bool {
-        self.run::<String>(&[b"CONFIG", b"SET", b"maxmemory", b"1"]) == "OK"
+        self.server.run::<String>(&[b"CONFIG", b"SET", b"maxmemory", b"1"]) == "OK"
     }
 
     fn disconnect_on_put(&self, _: &Key) -> bool {
@@ -113,7 +109,7 @@ async fn requests_fail_while_the_server_is_down_and_recover_afterwards() {
     for _ in 0..2 {
         redis.origin.update(put(&key("k"), "v", 1)).await.unwrap();
         assert_eq!(load(&redis.origin, "k").await.unwrap(), Loaded::value("v"));
-        assert_eq!(redis.run::<String>(&[b"GET", b"p:k"]), "v");
+        assert_eq!(redis.server.run::<String>(&[b"GET", b"p:k"]), "v");
         redis.server.kill();
         // The first load may fail differently, because it discovers the broken connection.
         let _result = load(&redis.origin, "k").await;
@@ -133,7 +129,7 @@ async fn requests_fail_while_the_server_is_down_and_recover_afterwards() {
 #[ignore = "needs redis"]
 async fn closed_idle_connection_does_not_fail_a_request() {
     let redis = RedisFixture::new();
-    let close = || assert!(redis.run::<i64>(&[b"CLIENT", b"KILL", b"TYPE", b"normal", b"SKIPME", b"yes"]) > 0);
+    let close = || assert!(redis.server.run::<i64>(&[b"CLIENT", b"KILL", b"TYPE", b"normal", b"SKIPME", b"yes"]) > 0);
     redis.origin.update(put(&key("k"), "v", 1)).await.unwrap();
     for number in 2..12 {
         close();
@@ -152,7 +148,7 @@ async fn closed_idle_connection_does_not_fail_a_request() {
 async fn write_without_permission_is_retryable() {
     let redis = RedisFixture::new();
     redis.origin.update(put(&key("k"), "v", 1)).await.unwrap();
-    assert_eq!(redis.run::<String>(&[b"ACL", b"SETUSER", b"default", b"resetkeys", b"%R~*"]), "OK");
+    assert_eq!(redis.server.run::<String>(&[b"ACL", b"SETUSER", b"default", b"resetkeys", b"%R~*"]), "OK");
     for update in [put(&key("k"), "new", 2), delete(&key("k"), 3)] {
         let result = redis.origin.update(update).await;
         assert!(matches!(result, Err(UpdateError::Unreached(_))), "{result:?}");
@@ -164,10 +160,10 @@ async fn write_without_permission_is_retryable() {
 #[ignore = "needs redis"]
 async fn wrong_type_error_affects_only_its_key() {
     let redis = RedisFixture::new();
-    redis.run::<i64>(&[b"SADD", b"p:set", b"member"]);
+    redis.server.run::<i64>(&[b"SADD", b"p:set", b"member"]);
     let error = load(&redis.origin, "set").await.unwrap_err();
     assert!(error.downcast_ref::<Error>().unwrap().is_about_one_key(), "{error}");
-    assert_eq!(redis.run::<String>(&[b"ACL", b"SETUSER", b"default", b"-get"]), "OK");
+    assert_eq!(redis.server.run::<String>(&[b"ACL", b"SETUSER", b"default", b"-get"]), "OK");
     let error = load(&redis.origin, "set").await.unwrap_err();
     assert!(!error.downcast_ref::<Error>().unwrap().is_about_one_key(), "{error}");
 }
@@ -179,11 +175,11 @@ async fn client_reconnects_when_the_server_becomes_a_replica() {
     let (redis, other) = (RedisFixture::new(), RedisServer::with_password(&[]));
     redis.origin.update(put(&key("k"), "old", 1)).await.unwrap();
     let (host, port) = (other.address().ip().to_string(), other.address().port().to_string());
-    assert_eq!(redis.run::<String>(&[b"REPLICAOF", host.as_bytes(), port.as_bytes()]), "OK");
+    assert_eq!(redis.server.run::<String>(&[b"REPLICAOF", host.as_bytes(), port.as_bytes()]), "OK");
     std::fs::rename(other.socket(), redis.server.socket()).unwrap();
     redis.origin.update(put(&key("k"), "new", 2)).await.unwrap();
     assert_eq!(load(&redis.origin, "k").await.unwrap(), Loaded::value("new"));
-    assert_eq!(redis.run::<String>(&[b"GET", b"p:k"]), "new");
+    assert_eq!(redis.server.run::<String>(&[b"GET", b"p:k"]), "new");
 }
 
 #[tokio::test]
