@@ -11,7 +11,6 @@ mod support;
 
 use std::{
     convert::Infallible,
-    env,
     path::Path,
     sync::Arc,
     time::{Duration, Instant},
@@ -56,19 +55,8 @@ const FLUSH_RECORDS: Scaled<usize> = Scaled::new(20_000, 500);
 const FLUSH_ROUNDS: Scaled<usize> = Scaled::new(5, 1);
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// A benchmark's name and function.
-type Benchmark = (&'static str, fn(&Runtime));
-
 fn main() {
-    let selected: Vec<String> = env::args().skip(1).filter(|argument| !argument.starts_with("--")).collect();
-    let is_selected = |part: &str| selected.is_empty() || selected.iter().any(|selected| selected == part);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let parts: [Benchmark; 3] = [("put", put), ("callers", callers), ("flush", flush)];
-    for (name, part) in parts {
-        if is_selected(name) {
-            part(&runtime);
-        }
-    }
+    support::run_selected(&[("put", put), ("callers", callers), ("flush", flush)]);
 }
 
 // One caller
@@ -195,23 +183,22 @@ fn flush(runtime: &Runtime) {
         "\n{} changes of {VALUE_LEN} B that are flushed, beside a loop of batches of the same",
         FLUSH_RECORDS.get()
     );
-    flush_to::<Sqlite>(runtime);
+    flush_to(runtime, "SQLite", Sqlite::start);
     if is_available("postgres") {
-        flush_to::<Postgres>(runtime);
-        flush_to::<PostgresInMemory>(runtime);
+        flush_to(runtime, "PostgreSQL", || with_table(PostgresServer::start_synced()));
+        flush_to(runtime, "PostgreSQL in memory", || with_table(PostgresServer::start()));
     }
 }
 
-fn flush_to<O: Origin>(runtime: &Runtime) {
+fn flush_to<O: Origin>(runtime: &Runtime, name: &str, start: impl Fn() -> O) {
     for nodes in [1, 2] {
         let mut rounds = Rounds::new();
         for _ in 0..FLUSH_ROUNDS.get() {
-            let (plain, behind) = (O::start(), O::start());
+            let (plain, behind) = (start(), start());
             rounds.add([runtime.block_on(direct_write_rate(&plain)), runtime.block_on(flush_rate(&behind, nodes))]);
         }
         println!(
-            "{:<21} {nodes} nodes   a second: loop {:.0}, flushed {:.0}   flushed / loop {}",
-            O::NAME,
+            "{name:<21} {nodes} nodes   a second: loop {:.0}, flushed {:.0}   flushed / loop {}",
             rounds.median(0),
             rounds.median(1),
             rounds.ratio(1, 0)
@@ -268,9 +255,7 @@ async fn flush_rate(origin: &impl Origin, nodes: usize) -> f64 {
 
 /// A flush target: an initially empty table that rejects older versions.
 trait Origin {
-    const NAME: &str;
     type Store: Store;
-    fn start() -> Self;
     fn store(&self) -> Self::Store;
 }
 
@@ -283,10 +268,7 @@ struct Sqlite {
     dir: TempDir,
 }
 
-impl Origin for Sqlite {
-    const NAME: &str = "SQLite";
-    type Store = SqliteOrigin;
-
+impl Sqlite {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let database = rusqlite::Connection::open(dir.path().join("users.db")).unwrap();
@@ -294,6 +276,10 @@ impl Origin for Sqlite {
         database.execute_batch(sql).unwrap();
         Self { dir }
     }
+}
+
+impl Origin for Sqlite {
+    type Store = SqliteOrigin;
 
     fn store(&self) -> SqliteOrigin {
         let newer = "ON CONFLICT DO UPDATE SET body = excluded.body, version = excluded.version WHERE excluded.version >= version";
@@ -304,48 +290,20 @@ impl Origin for Sqlite {
     }
 }
 
-/// A local PostgreSQL server that syncs to disk as usual.
-struct Postgres(PostgresServer);
-
-impl Origin for Postgres {
-    const NAME: &str = "PostgreSQL";
-    type Store = PostgresOrigin;
-
-    fn start() -> Self {
-        Self(with_table(PostgresServer::start_synced()))
-    }
-
-    fn store(&self) -> PostgresOrigin {
-        postgres(&self.0)
-    }
-}
-
-/// A local PostgreSQL server that keeps its data in memory and never syncs.
-struct PostgresInMemory(PostgresServer);
-
-impl Origin for PostgresInMemory {
-    const NAME: &str = "PostgreSQL in memory";
-    type Store = PostgresOrigin;
-
-    fn start() -> Self {
-        Self(with_table(PostgresServer::start()))
-    }
-
-    fn store(&self) -> PostgresOrigin {
-        postgres(&self.0)
-    }
-}
-
 fn with_table(server: PostgresServer) -> PostgresServer {
     server.admin().run("CREATE TABLE users (id text PRIMARY KEY, body bytea, version text)");
     server
 }
 
-fn postgres(server: &PostgresServer) -> PostgresOrigin {
-    let newer = "ON CONFLICT (id) DO UPDATE SET body = excluded.body, version = excluded.version WHERE excluded.version >= users.version";
-    let many = "INSERT INTO users SELECT * FROM unnest($1::text[], $2::bytea[], $3::text[])";
-    let config = PostgresConfig::new(server.url(), SELECT).upsert(format!("{UPSERT} {newer}")).delete(DELETE);
-    PostgresOrigin::new(config.upsert_many(format!("{many} {newer}"))).unwrap()
+impl Origin for PostgresServer {
+    type Store = PostgresOrigin;
+
+    fn store(&self) -> PostgresOrigin {
+        let newer = "ON CONFLICT (id) DO UPDATE SET body = excluded.body, version = excluded.version WHERE excluded.version >= users.version";
+        let many = "INSERT INTO users SELECT * FROM unnest($1::text[], $2::bytea[], $3::text[])";
+        let config = PostgresConfig::new(self.url(), SELECT).upsert(format!("{UPSERT} {newer}")).delete(DELETE);
+        PostgresOrigin::new(config.upsert_many(format!("{many} {newer}"))).unwrap()
+    }
 }
 
 // Nodes with journals

@@ -10,7 +10,6 @@ mod support;
 
 use std::{
     convert::Infallible,
-    env,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -61,19 +60,8 @@ const FLASH_STEPS: Scaled<usize> = Scaled::new(8, 2);
 /// The target for the owner's load, as a multiple of the mean load per node.
 const FLASH_THRESHOLD: f64 = 1.5;
 
-/// A benchmark's name and function.
-type Benchmark = (&'static str, fn(&Runtime));
-
 fn main() {
-    let selected: Vec<String> = env::args().skip(1).filter(|argument| !argument.starts_with("--")).collect();
-    let is_selected = |part: &str| selected.is_empty() || selected.iter().any(|selected| selected == part);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let parts: [Benchmark; 5] = [("put", put), ("hot", hot), ("flash", flash), ("reads", reads), ("tag", tag)];
-    for (name, part) in parts {
-        if is_selected(name) {
-            part(&runtime);
-        }
-    }
+    support::run_selected(&[("put", put), ("hot", hot), ("flash", flash), ("reads", reads), ("tag", tag)]);
 }
 
 // Put versus get

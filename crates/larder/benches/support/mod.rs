@@ -1,10 +1,11 @@
 //! Benchmark helpers: an in-process cluster over loopback gRPC, test keys, and statistics across rounds.
 
-use std::{future::pending, time::Duration};
+use std::{env, future::pending, time::Duration};
 
 use larder::{Member, Node, NodeBuilder, Value, cluster::Static, peer::grpc};
 use tokio::{
     net::TcpListener,
+    runtime::Runtime,
     task::{JoinSet, yield_now},
     time::timeout,
 };
@@ -14,6 +15,20 @@ pub(crate) const GROUP: &str = "users";
 pub(crate) const VALUE_LEN: usize = 100;
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
+
+/// A benchmark's name and function.
+type Benchmark = (&'static str, fn(&Runtime));
+
+/// Runs the benchmarks that the command line names, or all if it names none.
+pub(crate) fn run_selected(benchmarks: &[Benchmark]) {
+    let selected: Vec<String> = env::args().skip(1).filter(|argument| !argument.starts_with("--")).collect();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    for &(name, run) in benchmarks {
+        if selected.is_empty() || selected.iter().any(|selected| selected == name) {
+            run(&runtime);
+        }
+    }
+}
 
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
