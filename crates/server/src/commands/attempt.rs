@@ -48,20 +48,16 @@ impl Attempt {
         group: &str,
         request: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        match request.await {
-            Ok(answer) => Ok(answer),
-            Err(failure) => Err(self.explain_for_group(node, group, failure).await),
-        }
-    }
-
-    /// Like [`explain`](Self::explain), with advice specific to `group`.
-    pub(super) async fn explain_for_group(&self, node: &NodeUrl, group: &str, mut failure: Failure) -> Failure {
+        let mut failure = match request.await {
+            Ok(answer) => return Ok(answer),
+            Err(failure) => failure,
+        };
         if let Some((_, problem)) = &failure.refusal
             && let Some(advice) = advice(node, group, problem).await
         {
             failure.message = advice;
         }
-        self.explain(failure)
+        Err(self.explain(failure))
     }
 }
 

@@ -1,7 +1,8 @@
 //! The command implementations, one per file, and their shared error type.
 
 use std::{
-    fmt, io,
+    fmt,
+    io::{self, Write},
     path::Path,
     process::ExitCode,
     time::{Duration, SystemTime},
@@ -107,8 +108,6 @@ impl Failure {
 
     /// Prints the message to stderr and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
-        use io::Write;
-
         // If stderr is closed, the exit code still signals the failure.
         for line in self.message.lines() {
             let _ = writeln!(io::stderr(), "larder: {line}");
@@ -158,8 +157,6 @@ fn format_timestamp(ms: u64) -> String {
 
 /// Writes to stdout. Ignores a closed pipe, since a reader such as `head` may exit early.
 fn print(bytes: &[u8]) -> Result<(), Failure> {
-    use io::Write;
-
     let mut stdout = io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {

@@ -75,12 +75,8 @@ impl Target for HttpTarget {
     }
 
     async fn put(&self, key: Key, value: Bytes) -> Result<(), Failure> {
-        let Err(failure) = self.client.request(Method::PUT, &key_path(&self.group, &key), value).await else {
-            return Ok(());
-        };
-        Err(Attempt::change(key_name(&self.group, &key), "set")
-            .explain_for_group(&self.node, &self.group, failure)
-            .await)
+        let (path, attempt) = (key_path(&self.group, &key), Attempt::change(key_name(&self.group, &key), "set"));
+        attempt.run_in_group(&self.node, &self.group, self.client.request(Method::PUT, &path, value)).await.map(drop)
     }
 }
 

@@ -121,7 +121,7 @@ async fn populate<T: Target>(target: &T, args: &BenchArgs) -> Result<(), Failure
 }
 
 /// Generates load until it finishes or is interrupted. Returns the results so far and whether it was interrupted.
-async fn run_load<T: Target>(target: T, args: &BenchArgs, interrupt: impl Future + Unpin) -> (Report, bool) {
+async fn run_load<T: Target>(target: T, args: &BenchArgs, mut interrupt: impl Future + Unpin) -> (Report, bool) {
     let callers = args.concurrency;
     let pace = match args.rate {
         Some(per_second) => Pace::Open { callers, per_second },
@@ -141,7 +141,6 @@ async fn run_load<T: Target>(target: T, args: &BenchArgs, interrupt: impl Future
     let bar = BenchProgress::for_duration(args.duration);
     let start = Instant::now();
     let mut ticks = interval(DRAW_INTERVAL);
-    let mut interrupt = interrupt;
     loop {
         tokio::select! {
             report = load.ended() => return (report, false),

@@ -159,8 +159,7 @@ impl PeerTarget {
                  uses TLS, a node's certificate with --cert"
             ));
         };
-        let members = cluster["members"].as_array().into_iter().flatten();
-        let me = members.into_iter().find(|member| member["name"] == cluster["self"]);
+        let me = cluster["members"].as_array().into_iter().flatten().find(|member| member["name"] == cluster["self"]);
         match me.map(|me| (me["peer"].as_str(), me["http"].as_str())) {
             Some((Some(peer), Some(http))) if peer != http => Failure::failed(format!(
                 "{address} is where a node serves clients, and {peer} is where it serves other nodes: measure it with \

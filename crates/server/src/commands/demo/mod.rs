@@ -15,7 +15,7 @@ use tokio::{signal::ctrl_c, task::JoinSet, time::Instant};
 
 use self::{
     cluster::{ClusterCounts, DemoCluster, ORIGIN_DELAY},
-    screen::Screen,
+    screen::{Screen, ScreenSnapshot},
 };
 use super::{Failure, run_multi_threaded};
 use crate::{cli::DemoArgs, logging};
@@ -130,8 +130,9 @@ async fn run_load(
             _ = ticks.tick() => {
                 let now = Instant::now();
                 let counts = cluster.counts();
-                let elapsed = now - start;
-                screen.show(&counts, &last.1, now - last.0, &load.so_far(), elapsed, plan.duration)?;
+                let (since_last, elapsed) = (now - last.0, now - start);
+                let (report, duration) = (&load.so_far(), plan.duration);
+                screen.show(&ScreenSnapshot { counts: &counts, last: &last.1, since_last, report, elapsed, duration })?;
                 last = (now, counts);
             }
         }

@@ -44,22 +44,13 @@ impl Screen {
     }
 
     /// Displays the current statistics. Rates cover `since_last`, while latencies cover the whole run.
-    pub(super) fn show(
-        &mut self,
-        counts: &ClusterCounts,
-        last: &ClusterCounts,
-        since_last: Duration,
-        report: &Report,
-        elapsed: Duration,
-        duration: Duration,
-    ) -> Result<(), Failure> {
-        let snapshot = ScreenSnapshot { counts, last, since_last, report, elapsed, duration };
+    pub(super) fn show(&mut self, snapshot: &ScreenSnapshot<'_>) -> Result<(), Failure> {
         if self.live {
             return self
-                .draw(&snapshot)
+                .draw(snapshot)
                 .map_err(|error| Failure::failed(format!("the terminal can't be drawn on: {error}")));
         }
-        self.print(&snapshot);
+        self.print(snapshot);
         Ok(())
     }
 
@@ -108,13 +99,13 @@ impl Drop for Screen {
 }
 
 /// The data for one screen update.
-struct ScreenSnapshot<'a> {
-    counts: &'a ClusterCounts,
-    last: &'a ClusterCounts,
-    since_last: Duration,
-    report: &'a Report,
-    elapsed: Duration,
-    duration: Duration,
+pub(super) struct ScreenSnapshot<'a> {
+    pub(super) counts: &'a ClusterCounts,
+    pub(super) last: &'a ClusterCounts,
+    pub(super) since_last: Duration,
+    pub(super) report: &'a Report,
+    pub(super) elapsed: Duration,
+    pub(super) duration: Duration,
 }
 
 impl ScreenSnapshot<'_> {

@@ -127,12 +127,8 @@ async fn supervise(
     let now = SystemClock.now();
     let kill_at = node.held_until().max(now + GRACE_MIN).min(now + GRACE_MAX);
     let code = tokio::select! {
-        code = child.wait_for_group() => Some(code?),
-        () = wait_until(kill_at) => None,
-    };
-    let code = match code {
-        Some(code) => code,
-        None => {
+        code = child.wait_for_group() => code?,
+        () = wait_until(kill_at) => {
             child.signal(Signal::KILL);
             child.wait().await?
         }
