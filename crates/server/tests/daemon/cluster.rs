@@ -66,19 +66,8 @@ impl Cluster {
 
     /// Starts `len` nodes, each with its own data directory under `data`.
     pub(crate) async fn with_data(transport: TransportKind, len: usize, groups: &str, data: &Path) -> Self {
-        Self::with_data_and_flags(transport, len, groups, data, &[]).await
-    }
-
-    /// Like `with_data`, and passes `flags` on the first start.
-    pub(crate) async fn with_data_and_flags(
-        transport: TransportKind,
-        len: usize,
-        groups: &str,
-        data: &Path,
-        flags: &[&str],
-    ) -> Self {
         let list = &"abcdefgh"[..len];
-        Self::start_static(transport, &vec![list; len], groups, Some(data), flags).await
+        Self::start_static(transport, &vec![list; len], groups, Some(data), &[]).await
     }
 
     /// Starts one node per entry of `lists`. Each entry is that node's member list, one letter per member.
@@ -91,7 +80,8 @@ impl Cluster {
         Self::start_static(transport, lists, groups, None, flags).await
     }
 
-    async fn start_static(
+    /// Like `with_flags`, and gives each node its own data directory under `data`.
+    pub(crate) async fn start_static(
         transport: TransportKind,
         lists: &[&str],
         groups: &str,
@@ -148,6 +138,14 @@ impl Cluster {
     /// Restarts a killed node with the same name and address and an empty cache.
     pub(crate) async fn restart(&mut self, index: usize) {
         self.nodes[index] = Daemon::start(&self.configs[index]).await;
+    }
+
+    /// Kills all nodes, then restarts one after the other.
+    pub(crate) async fn kill_and_restart_all(&mut self) {
+        self.nodes.iter_mut().for_each(Daemon::kill);
+        for index in 0..self.nodes.len() {
+            self.restart(index).await;
+        }
     }
 
     /// Like `restart`, but doesn't wait for readiness, which may depend on other nodes.

@@ -6,18 +6,12 @@
 use std::{net::SocketAddr, time::Duration};
 
 use fastrand::Rng;
-use larder_testkit::{env::env_number, http::client::get};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    task::JoinSet,
-    time::timeout,
-};
+use larder_testkit::http::client::get;
 
 use crate::{
     process::Daemon,
     support::{
-        malformed_requests::{Script, generate_script},
+        malformed_requests::{Script, generate_script, run_rounds},
         raw_response::RawResponse,
     },
 };
@@ -25,9 +19,6 @@ use crate::{
 const ROUNDS: u64 = 600;
 
 const CONCURRENT_CONNECTIONS: usize = 64;
-
-/// The limit on the number of chunks that a script is split into.
-const PIECES_MAX: usize = 20;
 
 /// The time limit for one connection.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(20);
@@ -55,32 +46,6 @@ fn valid_admin_request(rng: &mut Rng, _: usize, _: &str) -> String {
 /// Returns a path in an unknown group. The error response contains `id`.
 fn target(id: usize) -> String {
     format!("/v1/groups/n{id}/keys/k")
-}
-
-/// Sends a script and returns the bytes received, or `None` if the client disconnected without reading.
-async fn play(rng: &mut Rng, script: &Script, address: SocketAddr) -> Option<Vec<u8>> {
-    let mut stream = TcpStream::connect(address).await.expect("the daemon is there");
-    stream.set_nodelay(true).unwrap();
-    let (mut read, mut write) = stream.split();
-    let pieces = if rng.bool() { 1 } else { rng.usize(2..PIECES_MAX) };
-    let piece = script.bytes.len().div_ceil(pieces);
-    let writing = async {
-        for piece in script.bytes.chunks(piece) {
-            // An error means that the daemon closed the connection. Its responses are read below.
-            if write.write_all(piece).await.is_err() {
-                break;
-            }
-            tokio::task::yield_now().await;
-        }
-        let _ = write.shutdown().await;
-    };
-    if rng.u8(..20) == 0 {
-        writing.await;
-        return None;
-    }
-    let mut bytes = Vec::new();
-    let _ = tokio::join!(writing, read.read_to_end(&mut bytes));
-    Some(bytes)
 }
 
 fn check_responses(seed: u64, script: &Script, mut bytes: Vec<u8>, is_expected: fn(usize, &RawResponse) -> bool) {
@@ -112,24 +77,14 @@ async fn fuzz(
     valid_request: fn(&mut Rng, usize, &str) -> String,
     is_expected: fn(usize, &RawResponse) -> bool,
 ) {
-    let rounds = env_number("LARDER_FUZZ_ROUNDS").unwrap_or(ROUNDS);
-    let mut running = JoinSet::new();
-    for seed in 0..rounds {
-        if running.len() == CONCURRENT_CONNECTIONS {
-            running.join_next().await.expect("some").expect("a good round");
+    let round = |seed| async move {
+        let mut rng = Rng::with_seed(seed);
+        let script = generate_script(&mut rng, SMUGGLED, target, valid_request);
+        if let Some(bytes) = script.play(&mut rng, address, false).await {
+            check_responses(seed, &script, bytes, is_expected);
         }
-        running.spawn(async move {
-            let mut rng = Rng::with_seed(seed);
-            let script = generate_script(&mut rng, SMUGGLED, target, valid_request);
-            let played = timeout(ROUND_TIME_MAX, play(&mut rng, &script, address)).await;
-            if let Some(bytes) = played.unwrap_or_else(|_| panic!("seed {seed} hangs")) {
-                check_responses(seed, &script, bytes, is_expected);
-            }
-        });
-    }
-    while let Some(result) = running.join_next().await {
-        result.expect("a good round");
-    }
+    };
+    run_rounds(ROUNDS, CONCURRENT_CONNECTIONS, ROUND_TIME_MAX, round).await;
     assert_eq!(daemon.send(get(SMUGGLED_PATH)).await.status, 404, "a body was taken for a request");
     assert_eq!(daemon.readiness_status().await, 200);
     assert!(!daemon.stderr().contains("panicked"), "{}", daemon.stderr());

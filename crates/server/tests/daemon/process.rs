@@ -41,6 +41,13 @@ pub(crate) async fn output_of(mut command: Command) -> Output {
     tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
 }
 
+/// Runs `larder` with `args` until it exits.
+pub(crate) async fn run_larder(args: &[&str]) -> Output {
+    let mut command = larder();
+    command.args(args);
+    output_of(command).await
+}
+
 fn command_for(binary: &Path) -> Command {
     raise_file_limit();
     let mut command = Command::new(binary);
@@ -285,6 +292,11 @@ pub(crate) fn write_config(config: &str) -> (TempDir, String) {
     fs::write(&path, config).unwrap();
     let path = path.to_str().unwrap().to_owned();
     (dir, path)
+}
+
+/// Returns the configuration of a single node with its data under `dir`. `rest` continues the `[node]` section.
+pub(crate) fn config_with_data(dir: &Path, rest: &str) -> String {
+    format!("{FREE_PORTS}name = 'a'\ndata_dir = {:?}\n{rest}", dir.join("data"))
 }
 
 fn stderr_path(dir: &TempDir) -> impl AsRef<Path> + use<> {

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::{
     cluster::{Cluster, TransportKind},
-    process::Daemon,
+    process::{Daemon, FREE_PORTS},
 };
 
 /// Far below the group's ttl, and enough for a busy machine.
@@ -85,8 +85,8 @@ async fn locks_use_the_configured_certificates() {
     let url = server.serve_tls(&clients.cert_file, &servers.cert_file, &servers.key_file);
     let [ca, cert, key] = [&servers.cert_file, &clients.cert_file, &clients.key_file].map(|path| path.display());
     let node = Daemon::start(&format!(
-        "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n\
-         [cluster]\nlocks = 'redis'\nredis = '{url}'\nredis_ca = '{ca}'\nredis_cert = '{cert}'\nredis_key = '{key}'"
+        "{FREE_PORTS}[cluster]\nlocks = 'redis'\nredis = '{url}'\n\
+         redis_ca = '{ca}'\nredis_cert = '{cert}'\nredis_key = '{key}'"
     ))
     .await;
     let granted = node.send(request(Method::POST, "/v1/locks/job", &[], "{}")).await;

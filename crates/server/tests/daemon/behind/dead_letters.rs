@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::{
     operating::data_dir::{config, open_journal},
-    process::{Daemon, larder, output_of},
+    process::{Daemon, run_larder},
 };
 
 /// Creates a journal with four dead letters, the last of them superseded by a newer write. Returns the version of the
@@ -40,9 +40,7 @@ async fn create_dead_letters(dir: &Path) -> Version {
 }
 
 async fn run_dead_letters_command(daemon: &Daemon, args: &[&str]) -> Output {
-    let mut command = larder();
-    command.arg("dead-letters").args(args).args(["--admin", &daemon.admin_address.to_string()]);
-    output_of(command).await
+    run_larder(&[&["dead-letters"][..], args, &["--admin", &daemon.admin_address.to_string()]].concat()).await
 }
 
 async fn send_admin_request(daemon: &Daemon, method: Method, path: &str) -> HttpResponse {

@@ -7,7 +7,11 @@ use std::{fs, path::Path, process::Command};
 
 use larder_testkit::http::client::{get_key, put_key};
 
-use crate::{commands::real_nodes::run, process::Daemon, support::sink::Sink};
+use crate::{
+    commands::real_nodes::run,
+    process::{Daemon, config_with_data},
+    support::sink::Sink,
+};
 
 /// The environment variable that holds the flag file's path.
 const FLAG_FILE_ENV: &str = "LARDER_TEST_SYNCS_FAIL";
@@ -42,11 +46,8 @@ fn build_preload_library(dir: &Path) -> String {
 #[tokio::test]
 async fn node_rejects_writes_after_a_disk_failure_until_restarted() {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
-    let (data_dir, flag) = (dir.path().join("data"), dir.path().join("fails"));
-    let group = sink.group("write_delay = '1h'");
-    let config = format!(
-        "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {data_dir:?}\n{group}"
-    );
+    let flag = dir.path().join("fails");
+    let config = config_with_data(dir.path(), &sink.group("write_delay = '1h'"));
     let library = build_preload_library(dir.path());
     let envs = [("LD_PRELOAD", library.as_str()), (FLAG_FILE_ENV, flag.to_str().unwrap())];
     let mut daemon = Daemon::start_with_env(&config, &envs).await;

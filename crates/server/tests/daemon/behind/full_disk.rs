@@ -17,7 +17,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 use tempfile::TempDir;
 
 use crate::{
-    process::Daemon,
+    process::{Daemon, config_with_data},
     support::sink::{Sink, SinkMode, wait_for_metric},
 };
 
@@ -61,10 +61,7 @@ impl Drop for Tmpfs {
 }
 
 fn config(disk: &Path, sink: &Sink) -> String {
-    let (data_dir, group) = (disk.join("data"), sink.group("capacity = '256MiB'\nwrite_delay = '10ms'"));
-    format!(
-        "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {data_dir:?}\n{group}"
-    )
+    config_with_data(disk, &sink.group("capacity = '256MiB'\nwrite_delay = '10ms'"))
 }
 
 fn value(key: &str) -> String {

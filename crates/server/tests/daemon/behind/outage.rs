@@ -21,7 +21,7 @@ use larder_testkit::{
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    process::Daemon,
+    process::{Daemon, config_with_data},
     support::sink::{Sink, SinkMode, wait_for_metric},
 };
 
@@ -108,13 +108,10 @@ async fn run_writer(writer: usize, daemon: Arc<Daemon>, shared: Arc<SharedWriter
 #[ignore = "needs an idle machine"]
 async fn outage_rejects_writers_promptly_and_recovery_respects_the_origin_budget() {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
-    let data_dir = dir.path().join("data");
     let group = sink.group(&format!(
         "capacity = '{CAPACITY} B'\nwrite_delay = '50ms'\norigin_concurrency = {CONCURRENCY}\norigin_budget = {BUDGET}"
     ));
-    let config = format!(
-        "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {data_dir:?}\n{group}"
-    );
+    let config = config_with_data(dir.path(), &group);
     let (daemon, shared) = (Arc::new(Daemon::start(&config).await), Arc::<SharedWriterState>::default());
 
     sink.set_mode(SinkMode::Failing);

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use crate::{
     operating::data_dir::open_journal,
-    process::Daemon,
+    process::{Daemon, config_with_data},
     support::sink::{Sink, wait_for_metric},
 };
 
@@ -55,13 +55,6 @@ async fn fill_journal(dir: &Path, valid: usize, poison: usize) {
         journal.append_all(records.to_vec()).await.unwrap();
     }
     journal.close().await;
-}
-
-fn config(dir: &Path, group: &str) -> String {
-    let data_dir = dir.join("data");
-    format!(
-        "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {data_dir:?}\n{group}"
-    )
 }
 
 /// The keys of all dead letters.
@@ -129,7 +122,7 @@ async fn count_flush_transactions(valid: usize, poison: usize) -> usize {
     let (dir, database) = (create_temp_dir(), Database::new());
     fill_journal(dir.path(), valid, poison).await;
     let before = database.transactions();
-    let daemon = Daemon::start(&config(dir.path(), &database.group())).await;
+    let daemon = Daemon::start(&config_with_data(dir.path(), &database.group())).await;
     wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
     assert_eq!(database.rows(), valid, "all valid writes should be applied");
     let dead = dead_letters(&daemon).await;
@@ -155,7 +148,7 @@ async fn unbatched_poison_write_costs_one_request() {
     let (dir, sink) = (create_temp_dir(), Sink::start().await);
     let valid = valid_write_count();
     fill_journal(dir.path(), valid, 10).await;
-    let daemon = Daemon::start(&config(dir.path(), &sink.group("write_delay = '1ms'"))).await;
+    let daemon = Daemon::start(&config_with_data(dir.path(), &sink.group("write_delay = '1ms'"))).await;
     wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
     assert_eq!(sink.applied_writes().len(), valid, "each valid write should be applied once");
     assert_eq!(sink.writes(), valid + 10, "poison writes should not be retried");

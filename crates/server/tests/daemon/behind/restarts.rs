@@ -30,7 +30,7 @@ const KEYS: usize = 24;
 
 /// How the nodes discover each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum DiscoveryMode {
+pub(super) enum DiscoveryMode {
     Static,
     Gossip,
 }
@@ -48,7 +48,7 @@ async fn start_cluster(discovery: DiscoveryMode, len: usize, sink: &Sink, dir: &
 }
 
 /// Starts a write-behind cluster whose origin is failing.
-async fn start_with_failing_origin(discovery: DiscoveryMode, len: usize) -> (Cluster, Arc<Sink>, TempDir) {
+pub(super) async fn start_with_failing_origin(discovery: DiscoveryMode, len: usize) -> (Cluster, Arc<Sink>, TempDir) {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
     sink.set_mode(SinkMode::Failing);
     let cluster = start_cluster(discovery, len, &sink, dir.path()).await;

@@ -7,7 +7,7 @@ use tokio::time::interval;
 
 use crate::{
     operating::{lifecycle::SHUTDOWN_TIMEOUT, reload::wait_for_log},
-    process::Daemon,
+    process::{Daemon, config_with_data},
     support::sink::{Sink, SinkMode, wait_for_metric},
 };
 
@@ -19,12 +19,7 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Returns the configuration of a node that journals to the given directory and flushes to `sink`.
 fn config(dir: &Path, sink: &Sink, settings: &str) -> String {
-    let data_dir = dir.join("data");
-    let group = sink.group(settings);
-    format!(
-        "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {data_dir:?}\n\
-         drain_timeout = '2s'\n{group}"
-    )
+    config_with_data(dir, &format!("drain_timeout = '2s'\n{}", sink.group(settings)))
 }
 
 async fn put(daemon: &Daemon, key: &str, value: impl Into<String>) {

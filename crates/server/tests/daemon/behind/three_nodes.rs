@@ -1,30 +1,21 @@
 //! Write-behind on three nodes: each write is stored on two disks and survives node crashes.
 
-use std::{collections::HashMap, process::Output, sync::Arc, time::Duration};
+use std::{collections::HashMap, process::Output, time::Duration};
 
 use larder_testkit::{
     http::client::{get_key, put_key},
     poll::POLL_INTERVAL,
 };
-use tempfile::TempDir;
 use tokio::time::Instant;
 
 use crate::{
-    cluster::{Cluster, TransportKind},
-    process::{Daemon, larder, output_of},
-    support::sink::{Sink, SinkMode},
+    behind::restarts::{DiscoveryMode, start_with_failing_origin},
+    process::{Daemon, run_larder},
+    support::sink::SinkMode,
 };
 
 /// How long to retry a request before failing the test.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Starts three write-behind nodes with a failing origin. Returns the cluster, the origin and the data directory.
-async fn start_three_nodes(settings: &str) -> (Cluster, Arc<Sink>, TempDir) {
-    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
-    sink.set_mode(SinkMode::Failing);
-    let cluster = Cluster::with_data(TransportKind::Grpc, 3, &sink.group(settings), dir.path()).await;
-    (cluster, sink, dir)
-}
 
 /// Puts a key, retrying until the node acknowledges the write.
 pub(crate) async fn put_with_retry(node: &Daemon, key: &str, value: &str) {
@@ -54,9 +45,7 @@ pub(crate) async fn get_with_retry(node: &Daemon, key: &str) -> String {
 }
 
 pub(crate) async fn run_takeover(node: &Daemon) -> Output {
-    let mut command = larder();
-    command.args(["takeover", "--admin", &node.admin_address.to_string()]);
-    output_of(command).await
+    run_larder(&["takeover", "--admin", &node.admin_address.to_string()]).await
 }
 
 pub(crate) fn has_all(keys: &[String], value: &str) -> impl Fn(&HashMap<String, String>) -> bool {
@@ -68,7 +57,7 @@ pub(crate) fn has_all(keys: &[String], value: &str) -> impl Fn(&HashMap<String, 
 /// (B4).
 #[tokio::test]
 async fn acknowledged_write_reaches_the_origin_after_its_owner_is_killed() {
-    let (mut cluster, sink, _dir) = start_three_nodes("write_delay = '10ms'").await;
+    let (mut cluster, sink, _dir) = start_with_failing_origin(DiscoveryMode::Static, 3).await;
     let keys = cluster.keys_owned_by(1, "k", 5).await;
     for key in &keys {
         put_with_retry(&cluster[0], key, "v").await;
@@ -88,7 +77,7 @@ async fn acknowledged_write_reaches_the_origin_after_its_owner_is_killed() {
 
 #[tokio::test]
 async fn takeover_reports_whether_writes_are_lost() {
-    let (cluster, _sink, _dir) = start_three_nodes("write_delay = '10ms'").await;
+    let (cluster, _sink, _dir) = start_with_failing_origin(DiscoveryMode::Static, 3).await;
     put_with_retry(&cluster[0], "k", "v").await;
     let output = run_takeover(&cluster[0]).await;
     let message = String::from_utf8(output.stdout).unwrap();

@@ -323,7 +323,8 @@ impl BehindTorture {
             let started = Instant::now();
             self.run_round(fault, mode, self.uses_gossip && cycle.is_multiple_of(2)).await;
             *fault_counts.entry(fault).or_default() += 1;
-            log_round(self.name, round, fault, mode, started);
+            let (name, elapsed) = (self.name, started.elapsed());
+            eprintln!("{name}: round {round}, {fault:?} while the origin is {mode:?}, took {elapsed:?}");
             // Propagate the panic of any reader that saw a stale value.
             while let Some(result) = running.try_join_next() {
                 result.unwrap();
@@ -401,10 +402,6 @@ impl BehindTorture {
             }
         }
     }
-}
-
-fn log_round(name: &str, round: usize, fault: NodeFault, mode: SinkMode, started: Instant) {
-    eprintln!("{name}: round {round}, {fault:?} while the origin is {mode:?}, took {:?}", started.elapsed());
 }
 
 #[tokio::test]

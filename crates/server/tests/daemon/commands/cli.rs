@@ -10,9 +10,9 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use larder_testkit::loopback::ReservedPort;
+use larder_testkit::{child::KillOnDrop, loopback::ReservedPort};
 
-use crate::process::{larder, write_config};
+use crate::process::{FREE_PORTS, larder, write_config};
 
 /// A request received by a fake node.
 #[derive(Debug, PartialEq, Eq)]
@@ -29,18 +29,21 @@ struct FakeNode {
 
 impl FakeNode {
     fn with_responses(responses: Vec<Vec<u8>>) -> Self {
+        let mut responses = responses.into_iter();
+        Self::start(responses.len(), move |_| responses.next().unwrap())
+    }
+
+    /// Answers `count` requests, each with the response that `respond` returns for its request line.
+    fn start(count: usize, mut respond: impl FnMut(&str) -> Vec<u8> + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let server_thread = thread::spawn(move || {
-            let answer = |answer: Vec<u8>| {
-                let (mut socket, _) = listener.accept().unwrap();
-                let server_thread = read_request(&mut BufReader::new(&socket));
-                socket.write_all(&answer).unwrap();
-                server_thread
-            };
-            responses.into_iter().map(answer).collect()
-        });
-        Self { address, server_thread }
+        let answer = move |_| {
+            let (mut socket, _) = listener.accept().unwrap();
+            let request = read_request(&mut BufReader::new(&socket));
+            socket.write_all(&respond(&request.line)).unwrap();
+            request
+        };
+        Self { address, server_thread: thread::spawn(move || (0..count).map(answer).collect()) }
     }
 
     /// Starts a node that sends one response with this status, media type and body.
@@ -366,23 +369,14 @@ const LOCKS: &str = r#"{"locks":[{"name":"nightly","node":"b","fence":7,"ttl_lef
 
 /// Starts a node that serves the three requests of `status`, in any order.
 fn start_status_node() -> FakeNode {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    let server_thread = thread::spawn(move || {
-        let serve = |_| {
-            let (mut socket, _) = listener.accept().unwrap();
-            let server_thread = read_request(&mut BufReader::new(&socket));
-            let body = match server_thread.line.rsplit('/').next() {
-                Some("cluster") => CLUSTER,
-                Some("locks") => LOCKS,
-                _ => GROUPS,
-            };
-            socket.write_all(&encode_response(200, "application/json", body.as_bytes())).unwrap();
-            server_thread
+    FakeNode::start(3, |line| {
+        let body = match line.rsplit('/').next() {
+            Some("cluster") => CLUSTER,
+            Some("locks") => LOCKS,
+            _ => GROUPS,
         };
-        (0..3).map(serve).collect()
-    });
-    FakeNode { address, server_thread }
+        encode_response(200, "application/json", body.as_bytes())
+    })
 }
 
 #[test]
@@ -571,7 +565,7 @@ fn check_warns_about_a_missing_redis_certificate() {
 
 /// A `larder serve` process that is killed on drop.
 struct ServerProcess {
-    process: std::process::Child,
+    _process: KillOnDrop,
     client_address: String,
 }
 
@@ -584,21 +578,13 @@ impl ServerProcess {
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let clients =
             lines.map(Result::unwrap).find_map(|line| Some(line.trim().strip_prefix("clients")?.trim().to_owned()));
-        Self { process, client_address: clients.unwrap() }
-    }
-}
-
-impl Drop for ServerProcess {
-    fn drop(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
+        Self { _process: KillOnDrop(process), client_address: clients.unwrap() }
     }
 }
 
 #[test]
 fn set_gives_the_value_its_own_ttl() {
-    let node = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
-    let serving = ServerProcess::start(&format!("{node}[groups.plain]\nttl = '1h'\nttl_jitter = 0.0"));
+    let serving = ServerProcess::start(&format!("{FREE_PORTS}[groups.plain]\nttl = '1h'\nttl_jitter = 0.0"));
     let set = |ttl: &[&str]| {
         larder().args(["set", "plain", "k", "v", "--node", &serving.client_address]).args(ttl).output().unwrap()
     };
@@ -616,10 +602,9 @@ fn set_gives_the_value_its_own_ttl() {
 #[test]
 fn not_found_advice_depends_on_whether_the_group_has_an_origin() {
     let dir = tempfile::tempdir().unwrap();
-    let node = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
     let dir = dir.path().display();
     let groups = format!("[groups.plain]\n[groups.files.origin]\nkind = 'directory'\npath = '{dir}'");
-    let serving = ServerProcess::start(&format!("{node}data_dir = '{dir}'\n{groups}"));
+    let serving = ServerProcess::start(&format!("{FREE_PORTS}data_dir = '{dir}'\n{groups}"));
     let advice = [
         ("plain", "check the key, or put a value there with `larder set`, as it may have expired or been evicted"),
         ("files", "check the key, or add it at the group's origin, which does not have it"),

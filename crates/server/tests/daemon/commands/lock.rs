@@ -22,7 +22,7 @@ use crate::{
     locks::services::{
         LOCK_TIMEOUT, LockServer, acquire_request, by_each_lock_server, parse_grant, release_request, start_nodes,
     },
-    process::{Daemon, larder, output_of},
+    process::{Daemon, larder, run_larder},
 };
 
 /// A running `larder lock`, killed on drop. Its script needs no cleanup, because all test scripts terminate on their
@@ -53,8 +53,7 @@ impl LockProcess {
 
     /// Waits for the exit code and Larder's lines on stderr. The shell's messages about killed jobs are filtered out.
     async fn wait(self) -> (Option<i32>, String) {
-        let (sender, exited) = tokio::sync::oneshot::channel();
-        spawn_blocking(move || {
+        let exited = spawn_blocking(move || {
             use std::io::Read;
 
             let (mut locker, mut stderr) = (self, String::new());
@@ -62,7 +61,7 @@ impl LockProcess {
             let status = locker.child.0.wait().unwrap();
             read.unwrap();
             let message: String = stderr.split_inclusive('\n').filter(|line| line.starts_with("larder: ")).collect();
-            drop(sender.send((status.code(), message)));
+            (status.code(), message)
         });
         within(LOCK_TIMEOUT, "the command's exit", exited).await.unwrap()
     }
@@ -108,15 +107,8 @@ async fn command_receives_the_fence_and_its_exit_code_is_propagated() {
 async fn arguments_and_stdin_are_passed_through_unchanged() {
     let (_redis, node) = with_redis().await;
     let url = format!("http://{}", node.client_address);
-    let output = spawn_blocking(move || {
-        let mut command = larder();
-        command
-            .args(["lock", "a/b ü", "--node", &url, "--", "printf", "%s,", "a b", "$HOME", "--wait"])
-            .output()
-            .unwrap()
-    });
-    assert_eq!(output.await.unwrap().stdout, b"a b,$HOME,--wait,");
-    let url = format!("http://{}", node.client_address);
+    let output = run_larder(&["lock", "a/b ü", "--node", &url, "--", "printf", "%s,", "a b", "$HOME", "--wait"]).await;
+    assert_eq!(output.stdout, b"a b,$HOME,--wait,");
     let output = spawn_blocking(move || {
         use std::io::Write;
 
@@ -142,15 +134,11 @@ async fn failed_acquisition_prints_the_reason_and_has_a_distinct_exit_code() {
         assert_eq!(LockProcess::start(&node, &flags, never).wait().await.0, Some(2), "{flags:?}");
     }
     for args in [&["lock", "job"][..], &["lock", "", "--", "true"], &["lock", "job", "true"]] {
-        let mut command = larder();
-        command.args(args);
-        assert_eq!(output_of(command).await.status.code(), Some(2), "{args:?}");
+        assert_eq!(run_larder(args).await.status.code(), Some(2), "{args:?}");
     }
     let closed_port = ReservedPort::reserve();
     let url = closed_port.address().to_string();
-    let mut command = larder();
-    command.args(["lock", "job", "--node", &url, "--", "true"]);
-    let output = output_of(command).await;
+    let output = run_larder(&["lock", "job", "--node", &url, "--", "true"]).await;
     assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr).lines().count()), (Some(4), 1));
     let waiting = LockProcess::start(&node, &["--wait", "60s"], never);
     holder.signal(Signal::TERM);

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use crate::{
     cluster::{Cluster, TransportKind},
     operating::data_dir::open_journal_in,
-    process::{Daemon, larder, output_of},
+    process::{Daemon, FREE_PORTS, larder, output_of},
 };
 
 /// Far longer than anything here takes on a busy machine.
@@ -29,8 +29,6 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Enough gets for a key to be sampled as hot.
 const GETS: u64 = 600;
-
-const FREE_PORTS: &str = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
 
 const LIMITED: &str = "an-admin-of-one-group";
 const READER: &str = "a-reader-of-all-groups";

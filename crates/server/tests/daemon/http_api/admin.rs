@@ -27,17 +27,18 @@ fn operations(api: &Api, draining: &watch::Sender<bool>) -> Operations {
     Operations { draining: draining.clone(), reload: Reload::new(config, None, api.clone()), journal: None }
 }
 
+fn serve_admin(api: &Api, draining: &watch::Sender<bool>) -> Server {
+    Server::with_handler(api.admin(operations(api, draining)), HttpLimits::default())
+}
+
 async fn post(admin: &Server, path: &str) -> RawResponse {
-    let mut client = admin.connect();
-    client.send(format!("POST {path} HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n")).await;
-    client.read_response().await.expect("an answer")
+    admin.connect().round_trip(format!("POST {path} HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n")).await
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_serving_member_is_healthy_and_ready_until_it_drains() {
     let daemon = TestNode::start().await;
-    let admin =
-        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let admin = serve_admin(&daemon.api, &daemon.draining);
     for path in ["/healthz", "/readyz"] {
         assert_eq!(admin.get(path).await.status, 200, "{path}");
     }
@@ -60,7 +61,7 @@ async fn node_missing_from_the_member_list_is_not_ready() {
         max_ages: Default::default(),
         draining: watched,
     });
-    let admin = Server::with_handler(api.admin(operations(&api, &draining)), HttpLimits::default());
+    let admin = serve_admin(&api, &draining);
     assert_eq!(admin.get("/healthz").await.status, 200);
     assert_eq!(admin.get("/readyz").await.status, 503);
 }
@@ -100,8 +101,7 @@ async fn metrics_reflect_the_requests_served() {
     }
     daemon.request("PUT", "/v1/groups/plain/keys/k", "", "x").await;
     daemon.request("DELETE", "/v1/groups/plain/keys/k", "", "").await;
-    let admin =
-        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let admin = serve_admin(&daemon.api, &daemon.draining);
     let response = admin.get("/metrics").await;
     assert!(response.header("content-type").starts_with("application/openmetrics-text; version=1.0.0"));
     assert!(response.text().ends_with("# EOF\n"));
@@ -142,17 +142,14 @@ async fn metrics_reflect_the_requests_served() {
 
 /// Gets `/metrics` with the given `Accept` header.
 async fn metrics(admin: &Server, accept: &str) -> RawResponse {
-    let mut client = admin.connect();
-    client.send(format!("GET /metrics HTTP/1.1\r\nHost: h\r\nAccept: {accept}\r\n\r\n")).await;
-    client.read_response().await.expect("an answer")
+    admin.connect().round_trip(format!("GET /metrics HTTP/1.1\r\nHost: h\r\nAccept: {accept}\r\n\r\n")).await
 }
 
 #[tokio::test(start_paused = true)]
 async fn metrics_format_follows_the_accept_header() {
     let daemon = TestNode::start().await;
     daemon.get("/v1/groups/users/keys/1").await;
-    let admin =
-        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let admin = serve_admin(&daemon.api, &daemon.draining);
     for accept in ["*/*", "text/html,*/*;q=0.8", PROMETHEUS_ACCEPTS] {
         let response = metrics(&admin, accept).await;
         assert!(response.header("content-type").starts_with("application/openmetrics-text; version=1.0.0"), "{accept}");
@@ -180,8 +177,7 @@ const PROMETHEUS_ACCEPTS: &str = "application/openmetrics-text;version=1.0.0,app
 async fn promtool_finds_nothing_wrong_with_the_metrics() {
     let daemon = TestNode::start().await;
     daemon.get("/v1/groups/users/keys/1").await;
-    let admin =
-        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let admin = serve_admin(&daemon.api, &daemon.draining);
     let text = metrics(&admin, "text/plain").await;
     let mut promtool = Command::new("promtool")
         .args(["check", "metrics"])
@@ -200,8 +196,7 @@ async fn promtool_finds_nothing_wrong_with_the_metrics() {
 #[tokio::test(start_paused = true)]
 async fn process_metrics_are_exported() {
     let daemon = TestNode::start().await;
-    let admin =
-        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let admin = serve_admin(&daemon.api, &daemon.draining);
     let response = metrics(&admin, "text/plain").await;
     let samples = samples(response.text());
     let sample = |name: &str| samples.iter().find(|sample| sample.0 == name).unwrap_or_else(|| panic!("no {name}")).1;
@@ -222,8 +217,7 @@ async fn node_with_a_strong_group_is_not_ready_without_a_proof() {
     let daemon = TestNode::start().await;
     let config = GroupConfig { consistency: Consistency::Strong, ..GroupConfig::default() };
     daemon.node.core().open_group("strong", config, None).unwrap();
-    let admin =
-        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let admin = serve_admin(&daemon.api, &daemon.draining);
     let ready = admin.get("/readyz").await;
     assert_eq!((ready.status, &*ready.problem()), (503, "no-authority"));
 }

@@ -323,8 +323,7 @@ async fn read_only_group_returns_405_for_put_and_invalidates_on_delete() {
     daemon.get(path).await;
     let mut client = daemon.connect();
     // The server responds without waiting for the body.
-    client.send(format!("PUT {path} HTTP/1.1\r\nHost: h\r\nContent-Length: 5\r\n\r\n")).await;
-    let refused = client.read_response().await.unwrap();
+    let refused = client.round_trip(format!("PUT {path} HTTP/1.1\r\nHost: h\r\nContent-Length: 5\r\n\r\n")).await;
     assert_eq!((refused.status, &*refused.problem()), (405, "read-only"));
     assert_eq!(refused.header("allow"), "GET, HEAD, DELETE");
     assert_eq!(daemon.request("DELETE", path, "", "").await.status, 204);
@@ -354,25 +353,22 @@ async fn slow_or_truncated_body_is_not_stored() {
         let mut client = daemon.connect();
         let start = tokio::time::Instant::now();
         client.send(format!("{head}{framing}")).await;
-        let dribble = async {
-            loop {
-                tokio::time::sleep(Duration::from_millis(500)).await;
-                if tokio::io::AsyncWriteExt::write_all(&mut client.0, b"x").await.is_err() {
-                    break;
-                }
-                if start.elapsed() > Duration::from_millis(2_100) {
-                    break;
-                }
+        loop {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            if tokio::io::AsyncWriteExt::write_all(&mut client.0, b"x").await.is_err() {
+                break;
             }
-        };
-        dribble.await;
+            if start.elapsed() > Duration::from_millis(2_100) {
+                break;
+            }
+        }
         let response = client.read_response().await.unwrap();
         assert_eq!((response.status, &*response.problem()), (504, "timed-out"));
         assert!(client.read_response().await.is_none());
     }
     let mut client = daemon.connect();
-    client.send(format!("{head}Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\nzz\r\n")).await;
-    assert_eq!(client.read_response().await.unwrap().problem(), "bad-request");
+    let malformed = client.round_trip(format!("{head}Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\nzz\r\n")).await;
+    assert_eq!(malformed.problem(), "bad-request");
     assert_eq!(daemon.get("/v1/groups/plain/keys/k").await.status, 404);
 }
 
@@ -381,8 +377,7 @@ async fn a_value_over_its_limit_is_refused_before_it_is_read() {
     let daemon = TestNode::start().await;
     let head = "PUT /v1/groups/plain/keys/k HTTP/1.1\r\nHost: h\r\n";
     let mut with_length = daemon.connect();
-    with_length.send(format!("{head}Content-Length: {}\r\n\r\n", (8 << 20) + 1)).await;
-    let response = with_length.read_response().await.unwrap();
+    let response = with_length.round_trip(format!("{head}Content-Length: {}\r\n\r\n", (8 << 20) + 1)).await;
     assert_eq!((response.status, &*response.problem()), (413, "too-large"));
 
     let mut chunked = daemon.connect();
@@ -452,8 +447,9 @@ async fn keys_and_values_do_not_get_into_the_log() {
     if passed_in_own_process() {
         return;
     }
-    let log = LogBuffer::default();
-    let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::INFO).with_writer(log.clone()).finish();
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let writer = log.reopen().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::INFO).with_writer(writer).finish();
     let _guard = tracing::subscriber::set_default(subscriber);
     tracing::info!("the log is heard");
     let daemon = TestNode::start().await;
@@ -465,30 +461,7 @@ async fn keys_and_values_do_not_get_into_the_log() {
     }
     daemon.connect().send(format!("GET /{secret} HTTP/9.9\r\n{secret}\r\n\r\n")).await;
     daemon.request("GET", "/v1/groups/users/keys/broken", "", "").await;
-    let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+    let text = std::fs::read_to_string(log.path()).unwrap();
     assert!(text.contains("the log is heard"));
     assert!(!text.contains(secret), "{text}");
-}
-
-/// Captures log output in memory.
-#[derive(Clone, Default)]
-struct LogBuffer(Arc<std::sync::Mutex<Vec<u8>>>);
-
-impl std::io::Write for LogBuffer {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
-impl tracing_subscriber::fmt::MakeWriter<'_> for LogBuffer {
-    type Writer = Self;
-
-    fn make_writer(&self) -> Self {
-        self.clone()
-    }
 }

@@ -122,9 +122,7 @@ impl Server {
 
     /// Sends one GET on a new connection.
     pub(crate) async fn get(&self, path: &str) -> RawResponse {
-        let mut client = self.connect();
-        client.send(&get(path)).await;
-        client.read_response().await.expect("an answer")
+        self.connect().round_trip(get(path)).await
     }
 
     /// Sends `bytes` and reads responses until the connection closes.
@@ -150,6 +148,12 @@ pub(crate) struct Client(pub(crate) DuplexStream);
 impl Client {
     pub(crate) async fn send(&mut self, bytes: impl AsRef<[u8]>) {
         self.0.write_all(bytes.as_ref()).await.expect("the server reads");
+    }
+
+    /// Sends `bytes` and reads one response.
+    pub(crate) async fn round_trip(&mut self, bytes: impl AsRef<[u8]>) -> RawResponse {
+        self.send(bytes).await;
+        self.read_response().await.expect("an answer")
     }
 
     /// Reads the next response. Returns `None` if the connection is closed.

@@ -24,8 +24,7 @@ async fn a_refused_request_with_a_short_body_leaves_its_connection_usable() {
         // Python and curl send the body in a separate packet after the headers.
         client.send(format!("{line}\r\nHost: h\r\nContent-Length: 5\r\n\r\n")).await;
         sleep(BODY_DELAY).await;
-        client.send("hello").await;
-        let refused = client.read_response().await.unwrap();
+        let refused = client.round_trip("hello").await;
         assert_eq!((refused.status, refused.closes_connection()), (status, false), "{line}");
         client.send(get("/v1/groups/users/keys/next")).await;
         assert_eq!(client.read_response().await.expect("the connection stays open").text(), "user next", "{line}");
@@ -48,8 +47,7 @@ async fn rejection_closes_the_connection_if_the_body_is_large_or_missing() {
         (format!("{refused_put}Content-Length: 5\r\nExpect: 100-continue\r\n\r\n"), 405),
     ] {
         let (mut client, start) = (daemon.connect(), Instant::now());
-        client.send(&head).await;
-        let refused = client.read_response().await.unwrap();
+        let refused = client.round_trip(&head).await;
         assert_eq!((refused.status, refused.closes_connection()), (status, true), "{head}");
         assert!(start.elapsed() < Duration::from_millis(300), "{head} took {:?}", start.elapsed());
         assert!(client.read_response().await.is_none(), "{head}");

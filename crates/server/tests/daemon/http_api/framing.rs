@@ -154,8 +154,7 @@ async fn buffered_unread_body_is_skipped() {
     let server = Server::start(HttpLimits::default());
     let unread = "GET /unread HTTP/1.1\r\nHost: h\r\nContent-Length: 4\r\n\r\nbody";
     let mut client = server.connect();
-    client.send(format!("{unread}{}", get("/next"))).await;
-    assert_eq!(client.read_response().await.unwrap().text(), "/unread");
+    assert_eq!(client.round_trip(format!("{unread}{}", get("/next"))).await.text(), "/unread");
     assert_eq!(client.read_response().await.unwrap().text(), "/next");
 }
 
@@ -165,8 +164,7 @@ async fn large_unread_body_closes_the_connection_without_being_parsed() {
     let body = get("/smuggled").repeat(10_000);
     let head = format!("POST /unread HTTP/1.1\r\nHost: h\r\nContent-Length: {}\r\n\r\n", body.len());
     let mut client = server.connect();
-    client.send(head + &body[..1000]).await;
-    let response = client.read_response().await.unwrap();
+    let response = client.round_trip(head + &body[..1000]).await;
     assert_eq!((response.status, response.closes_connection()), (200, true));
     let _ = client.0.write_all(&body.as_bytes()[1000..]).await;
     assert!(client.read_response().await.is_none());
@@ -195,6 +193,5 @@ async fn continue_is_sent_when_the_handler_reads_the_body() {
     let mut interim_response = [0; 25];
     client.0.read_exact(&mut interim_response).await.unwrap();
     assert_eq!(&interim_response, b"HTTP/1.1 100 Continue\r\n\r\n");
-    client.send("hello").await;
-    assert_eq!(client.read_response().await.unwrap().text(), "hello");
+    assert_eq!(client.round_trip("hello").await.text(), "hello");
 }

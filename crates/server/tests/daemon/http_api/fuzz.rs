@@ -12,18 +12,16 @@ use fastrand::Rng;
 use http::StatusCode;
 use http_body_util::BodyExt;
 use larder_server::http::{HttpLimits, Request, Response, serve};
-use larder_testkit::env::env_number;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     sync::oneshot,
-    task::JoinSet,
     time::timeout,
 };
 
 use crate::{
     http_api::client::{RawResponse, get},
-    support::malformed_requests::{Script, generate_script},
+    support::malformed_requests::{Script, generate_script, run_rounds},
 };
 
 const ROUNDS: u64 = 2_000;
@@ -32,9 +30,6 @@ const CONCURRENT_CONNECTIONS: usize = 128;
 
 /// The body timeout. The handler must enforce it, because the listener doesn't.
 const BODY_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// The limit on chunks per script. Low enough that the listener never times out while they are sent.
-const PIECES_MAX: usize = 20;
 
 /// The time limit for one connection, far above the listener's timeouts in this test.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(30);
@@ -54,32 +49,9 @@ fn valid_request(rng: &mut Rng, id: usize, body: &str) -> String {
 async fn run_round(seed: u64, address: std::net::SocketAddr) {
     let mut rng = Rng::with_seed(seed);
     let script = generate_script(&mut rng, SMUGGLED, |id| format!("/{id}"), valid_request);
-    let mut stream = TcpStream::connect(address).await.expect("the server is there");
-    stream.set_nodelay(true).unwrap();
-    let (mut read, mut write) = stream.split();
-    let pieces = if rng.bool() { 1 } else { rng.usize(2..PIECES_MAX) };
-    let piece = script.bytes.len().div_ceil(pieces);
-    let disconnects_early = rng.u8(..20) == 0;
-    let keeps_open = rng.u8(..80) == 0;
-    let writing = async {
-        for piece in script.bytes.chunks(piece) {
-            // An error means that the server closed the connection. Its responses are read below.
-            if write.write_all(piece).await.is_err() {
-                break;
-            }
-            tokio::task::yield_now().await;
-        }
-        if !keeps_open {
-            let _ = write.shutdown().await;
-        }
-    };
-    if disconnects_early {
-        writing.await;
-        return;
+    if let Some(bytes) = script.play(&mut rng, address, true).await {
+        check_responses(seed, &script, bytes);
     }
-    let mut bytes = Vec::new();
-    let _ = tokio::join!(writing, read.read_to_end(&mut bytes));
-    check_responses(seed, &script, bytes);
 }
 
 fn check_responses(seed: u64, script: &Script, mut bytes: Vec<u8>) {
@@ -116,7 +88,6 @@ impl RawResponse {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listener_survives_thousands_of_malformed_connections() {
-    let rounds = env_number("LARDER_FUZZ_ROUNDS").unwrap_or(ROUNDS);
     let seen = Arc::<Mutex<BTreeSet<String>>>::default();
     let handler = {
         let seen = seen.clone();
@@ -152,18 +123,7 @@ async fn listener_survives_thousands_of_malformed_connections() {
         let _ = stopped.await;
     }));
 
-    let mut running = JoinSet::new();
-    for seed in 0..rounds {
-        if running.len() == CONCURRENT_CONNECTIONS {
-            running.join_next().await.expect("some").expect("a good round");
-        }
-        running.spawn(async move {
-            timeout(ROUND_TIME_MAX, run_round(seed, address)).await.unwrap_or_else(|_| panic!("seed {seed} hangs"));
-        });
-    }
-    while let Some(result) = running.join_next().await {
-        result.expect("a good round");
-    }
+    run_rounds(ROUNDS, CONCURRENT_CONNECTIONS, ROUND_TIME_MAX, |seed| run_round(seed, address)).await;
     assert!(!seen.lock().unwrap().contains("/smuggled"));
     round_trip(address).await;
     stop.send(()).unwrap();

@@ -44,8 +44,7 @@ async fn idle_connection_is_closed_after_a_minute() {
     let server = Server::start(HttpLimits::default());
     let mut client = server.connect();
     for _ in 0..3 {
-        client.send(get("/again")).await;
-        assert_eq!(client.read_response().await.unwrap().text(), "/again");
+        assert_eq!(client.round_trip(get("/again")).await.text(), "/again");
         sleep(59 * SECOND).await;
     }
     assert_about(client.wait_for_close().await, SECOND);
@@ -55,8 +54,7 @@ async fn idle_connection_is_closed_after_a_minute() {
 async fn header_timeout_of_a_later_request_starts_at_its_first_byte() {
     let server = Server::start(HttpLimits::default());
     let mut client = server.connect();
-    client.send(get("/first")).await;
-    client.read_response().await.unwrap();
+    client.round_trip(get("/first")).await;
     sleep(40 * SECOND).await;
     client.send("GET /half").await;
     sleep(9 * SECOND).await;
@@ -69,11 +67,9 @@ async fn header_timeout_of_a_later_request_starts_at_its_first_byte() {
 async fn connection_stays_open_while_the_handler_runs() {
     let server = Server::start(HttpLimits::default());
     let mut client = server.connect();
-    client.send(get("/five-minutes") + "GET /next HTT").await;
-    assert_eq!(client.read_response().await.unwrap().text(), "done");
+    assert_eq!(client.round_trip(get("/five-minutes") + "GET /next HTT").await.text(), "done");
     sleep(9 * SECOND).await;
-    client.send("P/1.1\r\nHost: h\r\n\r\n").await;
-    assert_eq!(client.read_response().await.unwrap().text(), "/next");
+    assert_eq!(client.round_trip("P/1.1\r\nHost: h\r\n\r\n").await.text(), "/next");
     assert_about(client.wait_for_close().await, 60 * SECOND);
 }
 
@@ -125,12 +121,10 @@ async fn connections_over_the_limit_get_503_and_are_closed() {
     let mut first = server.connect();
     let mut second = server.connect();
     for client in [&mut first, &mut second] {
-        client.send(get("/in")).await;
-        assert_eq!(client.read_response().await.unwrap().status, 200);
+        assert_eq!(client.round_trip(get("/in")).await.status, 200);
     }
     let mut third = server.connect();
-    third.send(get("/out")).await;
-    let refused = third.read_response().await.unwrap();
+    let refused = third.round_trip(get("/out")).await;
     assert_eq!(refused.status, 503);
     assert!(
         refused.problem() == "overloaded" && refused.head.contains("retry-after: 1") && refused.closes_connection()
@@ -141,10 +135,8 @@ async fn connections_over_the_limit_get_503_and_are_closed() {
     drop(first);
     tokio::task::yield_now().await;
     let mut fourth = server.connect();
-    fourth.send(get("/in-again")).await;
-    assert_eq!(fourth.read_response().await.unwrap().status, 200);
-    second.send(get("/still-in")).await;
-    assert_eq!(second.read_response().await.unwrap().status, 200);
+    assert_eq!(fourth.round_trip(get("/in-again")).await.status, 200);
+    assert_eq!(second.round_trip(get("/still-in")).await.status, 200);
 }
 
 #[tokio::test(start_paused = true)]

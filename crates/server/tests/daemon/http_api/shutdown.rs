@@ -11,8 +11,7 @@ use crate::http_api::client::{Server, get};
 async fn shutdown_finishes_running_requests_and_closes_idle_connections() {
     let mut server = Server::start(HttpLimits::default());
     let mut idle = server.connect();
-    idle.send(get("/idle")).await;
-    idle.read_response().await.unwrap();
+    idle.round_trip(get("/idle")).await;
     let mut running = server.connect();
     running.send(get("/gate") + &get("/never")).await;
     let start = Instant::now();
@@ -80,11 +79,9 @@ async fn half_closed_connection_has_one_second_to_get_its_response() {
 async fn handler_panic_closes_only_its_own_connection() {
     let server = Server::start(HttpLimits::default());
     let mut other = server.connect();
-    other.send(get("/one")).await;
-    other.read_response().await.unwrap();
+    other.round_trip(get("/one")).await;
     assert!(server.exchange(get("/panic")).await.is_empty());
-    other.send(get("/two")).await;
-    assert_eq!(other.read_response().await.unwrap().text(), "/two");
+    assert_eq!(other.round_trip(get("/two")).await.text(), "/two");
     assert_eq!(server.get("/three").await.text(), "/three");
 }
 
@@ -95,8 +92,7 @@ async fn rejected_clients_input_is_drained_for_one_second() {
     let start = Instant::now();
     client.send("PUT /k HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n").await;
     // This exceeds the pipe's capacity, so it only completes if the server keeps reading.
-    client.send(vec![b'x'; 1 << 20]).await;
-    let response = client.read_response().await.unwrap();
+    let response = client.round_trip(vec![b'x'; 1 << 20]).await;
     assert_eq!(response.status, 400);
     assert!(client.read_response().await.is_none());
     while client.0.write_all(b"x").await.is_ok() {

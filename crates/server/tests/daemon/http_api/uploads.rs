@@ -50,8 +50,7 @@ async fn small_bodies_are_not_blocked_by_stalled_uploads() {
     }
     let mut chunked = daemon.connect();
     let head = "PUT /v1/groups/plain/keys/chunked HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n";
-    chunked.send(format!("{head}2000\r\n{longest}\r\n0\r\n\r\n")).await;
-    assert_eq!(chunked.read_response().await.unwrap().status, 204);
+    assert_eq!(chunked.round_trip(format!("{head}2000\r\n{longest}\r\n0\r\n\r\n")).await.status, 204);
     assert_eq!(daemon.get("/v1/groups/plain/keys/chunked").await.text(), longest);
     assert!(start.elapsed() < Duration::from_millis(5), "they waited {:?}", start.elapsed());
 }
@@ -66,8 +65,7 @@ async fn large_bodies_wait_for_upload_capacity_then_get_503() {
     let chunked = format!("Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{long}\r\n0\r\n\r\n", long.len());
     for body in [&with_length, &chunked] {
         let mut client = daemon.connect();
-        client.send(format!("{head}Larder-Timeout-Ms: 1000\r\n{body}")).await;
-        let refused = client.read_response().await.unwrap();
+        let refused = client.round_trip(format!("{head}Larder-Timeout-Ms: 1000\r\n{body}")).await;
         assert_eq!((refused.status, &*refused.problem(), refused.header("retry-after")), (503, "overloaded", "1"));
     }
     let mut waiting = daemon.connect();

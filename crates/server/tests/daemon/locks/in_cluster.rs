@@ -3,7 +3,7 @@
 use std::{fs, time::Duration};
 
 use futures_util::future::join_all;
-use larder_testkit::http::client::{get, within};
+use larder_testkit::http::client::{HttpResponse, get, within};
 use rustix::process::Signal;
 
 use crate::{
@@ -36,21 +36,18 @@ fn name(number: usize) -> String {
     format!("lock/{number}")
 }
 
+async fn request_all(node: &Daemon) -> Vec<HttpResponse> {
+    join_all((0..LOCKS_LEN).map(|number| node.send(acquire_request(&name(number), TTL, Duration::ZERO)))).await
+}
+
 /// Acquires all test locks through `node` and returns their tokens and fences.
 async fn acquire_all(node: &Daemon) -> Vec<(String, u64)> {
-    let responses =
-        join_all((0..LOCKS_LEN).map(|number| node.send(acquire_request(&name(number), TTL, Duration::ZERO)))).await;
-    responses.iter().map(parse_grant).collect()
+    request_all(node).await.iter().map(parse_grant).collect()
 }
 
 /// Asserts that none of the test locks can be acquired.
 async fn assert_all_held(node: &Daemon) {
-    for (number, response) in
-        join_all((0..LOCKS_LEN).map(|number| node.send(acquire_request(&name(number), TTL, Duration::ZERO))))
-            .await
-            .iter()
-            .enumerate()
-    {
+    for (number, response) in request_all(node).await.iter().enumerate() {
         assert!(matches!(response.status, 409 | 503), "a second holder of {}: {response:?}", name(number));
     }
 }
@@ -79,12 +76,7 @@ async fn lock_has_no_second_holder_across_node_restarts() {
     for node in &cluster.nodes {
         assert_all_held(node).await;
     }
-    for index in 0..3 {
-        cluster[index].kill();
-    }
-    for index in 0..3 {
-        cluster.restart(index).await;
-    }
+    cluster.kill_and_restart_all().await;
     for node in &cluster.nodes {
         assert_all_held(node).await;
     }

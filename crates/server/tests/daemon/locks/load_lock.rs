@@ -2,7 +2,7 @@
 
 use larder_testkit::{
     http::{
-        client::{get_key, origin_value, within},
+        client::{get_key, within},
         origin::Origin,
     },
     poll::poll_until,
@@ -47,9 +47,7 @@ async fn get_cold_key_at_both_nodes(cluster: &Cluster, origin: &Origin) {
     let gets = ConcurrentGets::start(cluster, &[0, 1], vec!["cold".to_owned(); 200]).await;
     origin.wait_for_requests(1).await;
     origin.release();
-    for (key, response) in within(LOCK_TIMEOUT, "the crowd", gets.responses()).await {
-        assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
-    }
+    gets.assert_all_succeed(LOCK_TIMEOUT).await;
 }
 
 async fn load_lock_gives_one_load_when_views_differ(backend: impl LockServer) {

@@ -135,6 +135,12 @@ async fn locks_owned_by(node: &Daemon) -> Vec<String> {
     listing["locks"].as_array().unwrap().iter().map(|lock| lock["name"].as_str().unwrap().to_owned()).collect()
 }
 
+/// Splits `locks` into those that `node` owns and the rest.
+async fn split_by_owner(locks: Vec<AcquiredLock>, node: &Daemon) -> (Vec<AcquiredLock>, Vec<AcquiredLock>) {
+    let owned = locks_owned_by(node).await;
+    locks.into_iter().partition(|lock| owned.contains(&lock.name))
+}
+
 /// Asserts that none of the locks can be acquired through `node`.
 async fn assert_none_granted(node: &Daemon, names: impl Iterator<Item = &String>) {
     join_all(names.map(async |name| {
@@ -175,10 +181,7 @@ async fn killed_owners_locks_are_regranted_only_after_expiry() {
     let b = join_with("b", &[&a], "").await;
     let mut c = join_with("c", &[&a], "").await;
     wait_for_members(&[&a, &b, &c], &["a", "b", "c"]).await;
-    let locks = acquire_all(&a).await;
-    let c_locks = locks_owned_by(&c).await;
-    let (mut lost, mut others): (Vec<AcquiredLock>, Vec<AcquiredLock>) =
-        locks.into_iter().partition(|lock| c_locks.contains(&lock.name));
+    let (mut lost, mut others) = split_by_owner(acquire_all(&a).await, &c).await;
     assert!(!lost.is_empty() && !others.is_empty());
     c.kill();
     // Check both before and after the crash is detected.
@@ -213,12 +216,7 @@ async fn killed_owners_locks_are_regranted_only_after_expiry() {
 async fn locks_are_regranted_only_after_expiry_following_a_full_restart() {
     let mut cluster = Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &["--first-start"]).await;
     let locks = acquire_all(&cluster[0]).await;
-    for index in 0..3 {
-        cluster[index].kill();
-    }
-    for index in 0..3 {
-        cluster.restart(index).await;
-    }
+    cluster.kill_and_restart_all().await;
     for node in &cluster.nodes {
         assert_none_granted(node, locks.iter().map(|lock| &lock.name)).await;
     }
@@ -240,12 +238,7 @@ async fn new_cluster_grants_immediately_but_a_restarted_one_waits() {
     let names: Vec<String> = names().collect();
     join_all(names.iter().map(|name| acquire_with_retry(&cluster[0], name, TTL))).await;
     assert!(start.elapsed() < QUIET_PERIOD / 2, "{:?}", start.elapsed());
-    for index in 0..3 {
-        cluster[index].kill();
-    }
-    for index in 0..3 {
-        cluster.restart(index).await;
-    }
+    cluster.kill_and_restart_all().await;
     for node in &cluster.nodes {
         assert_none_granted(node, names.iter()).await;
     }
@@ -298,10 +291,7 @@ async fn proxied_listeners(relays: &GossipRelays, index: usize) -> (String, Prox
 async fn partitioned_owner_keeps_granting_and_other_side_uses_higher_fences() {
     let (relays, proxies, [a, b]) = start_partitionable_pair().await;
     wait_for_members(&[&a, &b], &["a", "b"]).await;
-    let locks = acquire_all(&a).await;
-    let b_locks = locks_owned_by(&b).await;
-    let (mut b_locks, mut a_locks): (Vec<AcquiredLock>, Vec<AcquiredLock>) =
-        locks.into_iter().partition(|lock| b_locks.contains(&lock.name));
+    let (mut b_locks, mut a_locks) = split_by_owner(acquire_all(&a).await, &b).await;
     assert!(!a_locks.is_empty() && !b_locks.is_empty());
     relays.partition();
     proxies.iter().for_each(|proxy| proxy.set(Mode::Stall));
@@ -382,10 +372,7 @@ async fn owner_without_proof_grants_nothing_and_its_successor_waits<R: Registry>
     }
     let (a, b) = (&nodes[0], &nodes[1]);
     wait_for_members(&[a, b], &["a", "b"]).await;
-    let locks = acquire_all(b).await;
-    let a_locks = locks_owned_by(a).await;
-    let (mut a_locks, mut b_locks): (Vec<AcquiredLock>, Vec<AcquiredLock>) =
-        locks.into_iter().partition(|lock| a_locks.contains(&lock.name));
+    let (mut a_locks, mut b_locks) = split_by_owner(acquire_all(b).await, a).await;
     let freed = a_locks.pop().unwrap();
     assert!(!a_locks.is_empty() && !b_locks.is_empty());
     assert_eq!(b.send(release_request(&freed.name, &freed.token)).await.status, 204);

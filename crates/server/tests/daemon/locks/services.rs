@@ -10,7 +10,8 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use http::Method;
+use http::{Method, Request};
+use http_body_util::Full;
 use larder::peer::grpc::api::{AcquireRequest, ReleaseRequest, RenewRequest, lock_client::LockClient};
 use larder_testkit::{
     http::{
@@ -25,7 +26,7 @@ use serde_json::json;
 
 use crate::{
     locks::owners::{acquire, acquire_with_retry},
-    process::Daemon,
+    process::{Daemon, FREE_PORTS},
 };
 
 /// Longer than any lock operation, even on a busy machine.
@@ -80,10 +81,7 @@ impl LockServer for RedisServer {
 
 /// Starts `N` independent nodes that share a lock server, and waits until locks are available.
 pub(crate) async fn start_nodes<const N: usize>(backend: &impl LockServer) -> [Daemon; N] {
-    let config = format!(
-        "[node]\nlisten = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"\nadmin = \"127.0.0.1:0\"\n[cluster]\n{}",
-        backend.cluster_settings()
-    );
+    let config = format!("{FREE_PORTS}[cluster]\n{}", backend.cluster_settings());
     let nodes: Vec<Daemon> = join_all([(); N].map(|()| Daemon::start(&config))).await;
     wait_until_granting(&nodes[0]).await;
     nodes.try_into().unwrap_or_else(|_| panic!("as many as were started"))
@@ -104,20 +102,16 @@ pub(crate) async fn wait_until_granting(node: &Daemon) {
     .await;
 }
 
-pub(crate) fn acquire_request(
-    name: &str,
-    ttl: Duration,
-    wait: Duration,
-) -> http::Request<http_body_util::Full<bytes::Bytes>> {
+pub(crate) fn acquire_request(name: &str, ttl: Duration, wait: Duration) -> Request<Full<bytes::Bytes>> {
     let body = json!({ "ttl_ms": ttl.as_millis(), "wait_ms": wait.as_millis() }).to_string();
     request(Method::POST, &format!("/v1/locks/{name}"), &[], body)
 }
 
-pub(crate) fn renew_request(name: &str, token: &str) -> http::Request<http_body_util::Full<bytes::Bytes>> {
+pub(crate) fn renew_request(name: &str, token: &str) -> Request<Full<bytes::Bytes>> {
     request(Method::PUT, &format!("/v1/locks/{name}"), &[], json!({ "token": token }).to_string())
 }
 
-pub(crate) fn release_request(name: &str, token: &str) -> http::Request<http_body_util::Full<bytes::Bytes>> {
+pub(crate) fn release_request(name: &str, token: &str) -> Request<Full<bytes::Bytes>> {
     request(Method::DELETE, &format!("/v1/locks/{name}?token={token}"), &[], "")
 }
 
@@ -193,8 +187,8 @@ fn turns_each() -> usize {
     std::env::var("LARDER_LOCK_TURNS").map_or(TURNS, |turns| turns.parse().expect("a number"))
 }
 
-async fn nine_contenders_on_three_nodes_take_turns(backend: impl LockServer) {
-    check_contention(&start_nodes(&backend).await, grants_in_order(&backend)).await;
+async fn nine_contenders_on_three_nodes_take_turns<S: LockServer>(backend: S) {
+    check_contention(&start_nodes(&backend).await, S::IS_FIFO).await;
 }
 
 pub(crate) async fn check_contention(nodes: &[Daemon; 3], is_fifo: bool) {
@@ -229,10 +223,6 @@ pub(crate) async fn check_contention(nodes: &[Daemon; 3], is_fifo: bool) {
         *turns.entry(*contender).or_insert(0) += 1;
     }
     assert!(turns.len() == CONTENDERS && turns.values().all(|turns| *turns == turns_each), "{turns:?}");
-}
-
-fn grants_in_order<K: LockServer>(_backend: &K) -> bool {
-    K::IS_FIFO
 }
 
 async fn disconnected_waiter_does_not_hold_the_lock(backend: impl LockServer) {

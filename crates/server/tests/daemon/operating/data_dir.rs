@@ -16,7 +16,7 @@ use crate::{
     cluster::{Cluster, TransportKind},
     locks::services::{LOCK_TIMEOUT, acquire_request, parse_grant, wait_until_granting},
     operating::lifecycle::run_failing_serve,
-    process::Daemon,
+    process::{Daemon, config_with_data},
 };
 
 /// Enough locks that each of two nodes owns some.
@@ -27,12 +27,10 @@ const FENCE_EPOCH_MS: u64 = 1_735_689_600_000;
 
 /// Returns the configuration of a node that writes through to `dir/origin` and stores its state in `dir/data`.
 pub(crate) fn config(dir: &Path) -> String {
-    let (data_dir, origin) = (dir.join("data"), dir.join("origin"));
+    let origin = dir.join("origin");
     fs::create_dir_all(&origin).unwrap();
-    format!(
-        "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {data_dir:?}\n\
-         [groups.g]\nwrite = 'through'\n[groups.g.origin]\nkind = 'directory'\npath = {origin:?}\n"
-    )
+    let group = format!("[groups.g]\nwrite = 'through'\n[groups.g.origin]\nkind = 'directory'\npath = {origin:?}\n");
+    config_with_data(dir, &group)
 }
 
 async fn put(daemon: &Daemon, value: &str) -> Version {
@@ -99,8 +97,8 @@ async fn clean_shutdown_releases_the_data_directory() {
 }
 
 /// Returns the one-line error of a node that fails to start.
-async fn startup_error(config: String) -> String {
-    let output = tokio::task::spawn_blocking(move || run_failing_serve(&config)).await.unwrap();
+async fn startup_error(config: &str) -> String {
+    let output = run_failing_serve(config).await;
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!((output.status.code(), stderr.lines().count()), (Some(1), 1), "{stderr}");
     stderr
@@ -111,13 +109,13 @@ async fn unusable_data_directory_is_reported_at_startup() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let daemon = Daemon::start(&config).await;
-    let message = startup_error(config.clone()).await;
+    let message = startup_error(&config).await;
     assert!(message.contains("node.data_dir") && message.contains("is open in another process"), "{message}");
     assert!(put(&daemon, "value").await > Version::ZERO, "the first node should keep running");
     drop(daemon);
 
     fs::write(path_in(dir.path().join("data")), "something else").unwrap();
-    let message = startup_error(config.clone()).await;
+    let message = startup_error(&config).await;
     assert!(
         message.contains("node.data_dir") && message.contains("is damaged") && message.contains("larder journal check"),
         "{message}"
@@ -125,7 +123,7 @@ async fn unusable_data_directory_is_reported_at_startup() {
 
     fs::remove_dir_all(dir.path().join("data")).unwrap();
     fs::write(dir.path().join("data"), "a file").unwrap();
-    let message = startup_error(config).await;
+    let message = startup_error(&config).await;
     assert!(message.contains("node.data_dir") && message.contains("can't be opened"), "{message}");
 }
 
@@ -143,7 +141,8 @@ async fn fences_keep_increasing_after_the_wall_clock_is_set_back() {
     let mut fences = [(ahead_ms - FENCE_EPOCH_MS) * 4_096 - 1; LOCKS_LEN];
     for _ in 0..3 {
         // `--first-start` skips the wait for locks granted before the restart.
-        let cluster = Cluster::with_data_and_flags(TransportKind::Grpc, 2, "", dir.path(), &["--first-start"]).await;
+        let cluster =
+            Cluster::start_static(TransportKind::Grpc, &["ab"; 2], "", Some(dir.path()), &["--first-start"]).await;
         wait_until_granting(&cluster[0]).await;
         for (number, last) in fences.iter_mut().enumerate() {
             let response =

@@ -1,6 +1,6 @@
 //! Daemon startup and shutdown.
 
-use std::{fs, net::TcpStream, process::Output, time::Duration};
+use std::{net::TcpStream, process::Output, time::Duration};
 
 use larder_testkit::{
     http::{
@@ -17,7 +17,7 @@ use tokio::{io::AsyncWriteExt, time::Instant};
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
     gossip::CONVERGENCE_TIMEOUT,
-    process::{Daemon, larder},
+    process::{Daemon, FREE_PORTS, run_larder, write_config},
     registries::Registry,
 };
 
@@ -25,11 +25,9 @@ use crate::{
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs `larder serve` with a configuration that must fail at startup.
-pub(crate) fn run_failing_serve(config: &str) -> Output {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("larder.toml");
-    fs::write(&path, config).unwrap();
-    let output = larder().arg("serve").arg("--config").arg(path).output().unwrap();
+pub(crate) async fn run_failing_serve(config: &str) -> Output {
+    let (_dir, path) = write_config(config);
+    let output = run_larder(&["serve", "--config", &path]).await;
     assert!(output.stdout.is_empty(), "the daemon started unexpectedly: {output:?}");
     output
 }
@@ -63,7 +61,7 @@ kind = \"carrier pigeon\"
         listen.address(),
         admin.address()
     );
-    let output = tokio::task::spawn_blocking(move || run_failing_serve(&config)).await.unwrap();
+    let output = run_failing_serve(&config).await;
     assert_eq!(output.status.code(), Some(1));
     let stderr = String::from_utf8(output.stderr).unwrap();
     for (line, key) in [
@@ -92,10 +90,8 @@ async fn unusable_origin_is_reported_at_startup() {
     for origin in
         ["kind = 'directory'\npath = '/nowhere'", "kind = 'sqlite'\nurl = '/nowhere/x.db'\nselect = 'SELECT $1'"]
     {
-        let config = format!(
-            "[node]\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\n[groups.g.origin]\n{origin}\n"
-        );
-        let output = tokio::task::spawn_blocking(move || run_failing_serve(&config)).await.unwrap();
+        let config = format!("{FREE_PORTS}[groups.g.origin]\n{origin}\n");
+        let output = run_failing_serve(&config).await;
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains("groups.g.origin") && stderr.contains("/nowhere"), "{stderr}");
@@ -104,9 +100,7 @@ async fn unusable_origin_is_reported_at_startup() {
 
 /// Returns the configuration of a node on free ports, with the given `[cluster]` section.
 fn node_config(cluster: &str) -> String {
-    format!(
-        "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndrain_timeout = '2s'\n[cluster]\n{cluster}\n"
-    )
+    format!("{FREE_PORTS}name = 'a'\ndrain_timeout = '2s'\n[cluster]\n{cluster}\n")
 }
 
 #[tokio::test]
@@ -114,7 +108,7 @@ fn node_config(cluster: &str) -> String {
 async fn a_node_that_cannot_open_an_origin_never_joins_its_cluster() {
     let etcd = EtcdServer::start();
     let config = node_config(&etcd.discovery_settings()) + "[groups.g.origin]\nkind = 'directory'\npath = '/nowhere'\n";
-    let (output, etcd) = tokio::task::spawn_blocking(move || (run_failing_serve(&config), etcd)).await.unwrap();
+    let output = run_failing_serve(&config).await;
     assert_eq!(output.status.code(), Some(1));
     let entries = etcd.ctl(&["get", "--prefix", "/larder/members/", "--keys-only"]);
     assert_eq!(entries.trim(), "", "the failed node left a registration behind");
@@ -165,7 +159,7 @@ async fn port_in_use_is_reported_with_its_config_key() {
         let others = ["listen", "admin", "peer"].into_iter().filter(|other| *other != key);
         let others = others.map(|other| format!("{other} = '127.0.0.1:0'\n")).collect::<String>();
         let config = format!("[node]\n{key} = '{address}'\n{others}");
-        let output = tokio::task::spawn_blocking(move || run_failing_serve(&config)).await.unwrap();
+        let output = run_failing_serve(&config).await;
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains(&address.to_string()) && stderr.contains(&format!("node.{key}")), "{stderr}");
@@ -255,9 +249,7 @@ async fn check_graceful_shutdown(transport: TransportKind, trigger: impl AsyncFn
 #[ignore = "needs an idle machine"]
 async fn requests_exceeding_drain_timeout_are_aborted() {
     let origin = Origin::start().await;
-    let config =
-        "[node]\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndrain_timeout = '700ms'\n";
-    let daemon = Daemon::start(&format!("{config}{}", origin.group(""))).await;
+    let daemon = Daemon::start(&format!("{FREE_PORTS}drain_timeout = '700ms'\n{}", origin.group(""))).await;
     origin.hold();
     let mut connection = Connection::open(daemon.client_address).await.unwrap();
     let running = tokio::spawn(async move { connection.send(get_key("key")).await });
@@ -299,8 +291,7 @@ async fn second_signal_exits_immediately() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn crowd_that_connects_to_a_stalled_node_with_few_descriptors_is_served() {
-    let config = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n[groups.g]";
-    let daemon = Daemon::start_with_file_limit(128, config).await;
+    let daemon = Daemon::start_with_file_limit(128, &format!("{FREE_PORTS}[groups.g]")).await;
     daemon.signal(Signal::STOP);
     let mut connections = Vec::new();
     for _ in 0..400 {

@@ -8,7 +8,7 @@ use larder_testkit::http::{
 };
 use tokio::time::Instant;
 
-use crate::process::Daemon;
+use crate::process::{Daemon, FREE_PORTS};
 
 const MIB: usize = 1 << 20;
 const CAPACITY: usize = 64 * MIB;
@@ -33,7 +33,7 @@ fn value_len(random: &mut fastrand::Rng) -> usize {
 }
 
 fn config(groups: &str) -> String {
-    format!("[node]\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\n{groups}")
+    format!("{FREE_PORTS}{groups}")
 }
 
 /// Puts `total` bytes of values and reads some back. Returns the peak resident memory.

@@ -85,9 +85,7 @@ async fn all_waiters_get_the_value_if_the_owner_is_killed_mid_load(transport: Tr
     cluster[2].kill();
     origin.wait_for_requests(2).await;
     origin.release();
-    for (_, response) in within(DEADLINE, "the crowd", gets.responses()).await {
-        assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
-    }
+    gets.assert_all_succeed(DEADLINE).await;
     assert_eq!(origin.loads(&key), 2, "the owner's load and the stand-in's");
 
     // A dead owner causes one fast failure and is then skipped.
@@ -148,9 +146,7 @@ async fn owner_that_hangs_mid_load_is_bypassed(transport: TransportKind) {
     cluster[2].signal(Signal::STOP);
     origin.wait_for_requests(2).await;
     origin.release();
-    for (_, response) in within(DEADLINE, "the crowd", gets.responses()).await {
-        assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
-    }
+    gets.assert_all_succeed(DEADLINE).await;
     assert!(start.elapsed() < FAILOVER_TIME_MAX, "{:?}", start.elapsed());
     assert_eq!(origin.loads(&key), 2, "the owner's load and the stand-in's");
 }

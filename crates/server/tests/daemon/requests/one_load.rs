@@ -57,9 +57,7 @@ async fn concurrent_gets_of_many_keys_cause_one_load_per_key(transport: Transpor
     let gets = ConcurrentGets::start(&cluster, &[0, 1, 2], keys).await;
     origin.wait_for_requests(32).await;
     origin.release();
-    for (key, response) in within(TIME_MAX, "the crowd", gets.responses()).await {
-        assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
-    }
+    gets.assert_all_succeed(TIME_MAX).await;
     assert_eq!(origin.request_paths().len(), 32);
     assert_eq!(cluster.metric("larder_origin_requests_total").await, 32);
 }
@@ -82,9 +80,7 @@ async fn client_disconnect_does_not_affect_other_waiters(transport: TransportKin
         assert!(leaving.await.is_err(), "it has not been answered");
         wait_for_earlier_requests(&cluster, leaves_from).await;
         origin.release();
-        for (key, response) in within(TIME_MAX, "the crowd", gets.responses()).await {
-            assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
-        }
+        gets.assert_all_succeed(TIME_MAX).await;
         assert_eq!(origin.loads(requested), 1);
         origin.hold();
     }

@@ -1,8 +1,8 @@
 //! Sends many concurrent gets, each on its own connection.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use larder_testkit::http::client::{Connection, GROUP, HttpResponse, RequestError, get, get_key};
+use larder_testkit::http::client::{Connection, GROUP, HttpResponse, RequestError, get, get_key, origin_value, within};
 use tokio::{
     sync::{Barrier, Semaphore},
     task::JoinSet,
@@ -13,14 +13,8 @@ use crate::cluster::Cluster;
 /// The limit on concurrent connection attempts. Smaller than a listener's backlog.
 const CONNECTING_MAX: usize = 128;
 
-/// The outcome of one caller's get.
-pub(crate) struct CallerResult {
-    pub(crate) key: String,
-    pub(crate) result: Result<HttpResponse, RequestError>,
-}
-
 /// A set of concurrent gets in flight.
-pub(crate) struct ConcurrentGets(JoinSet<CallerResult>);
+pub(crate) struct ConcurrentGets(JoinSet<(String, Result<HttpResponse, RequestError>)>);
 
 impl ConcurrentGets {
     /// Opens one connection per key, round-robin over `nodes`, then sends all the gets simultaneously.
@@ -39,7 +33,7 @@ impl ConcurrentGets {
                 drop(permit);
                 start.wait().await;
                 let result = connection.send(get_key(&key)).await;
-                CallerResult { key, result }
+                (key, result)
             });
         }
         start.wait().await;
@@ -49,14 +43,16 @@ impl ConcurrentGets {
         Self(tasks)
     }
 
-    /// Waits for every caller's result.
-    pub(crate) async fn results(self) -> Vec<CallerResult> {
-        self.0.join_all().await
-    }
-
     /// Waits for every response. Panics if a connection failed.
     pub(crate) async fn responses(self) -> Vec<(String, HttpResponse)> {
-        self.results().await.into_iter().map(|caller| (caller.key, caller.result.unwrap())).collect()
+        self.0.join_all().await.into_iter().map(|(key, result)| (key, result.unwrap())).collect()
+    }
+
+    /// Asserts that every caller gets the origin's value for its key within `time`.
+    pub(crate) async fn assert_all_succeed(self, time: Duration) {
+        for (key, response) in within(time, "the crowd", self.responses()).await {
+            assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
+        }
     }
 }
 

@@ -1,6 +1,18 @@
-//! Generates malformed HTTP requests from a seed.
+//! Generates malformed HTTP requests from a seed, and sends them.
+
+use std::{net::SocketAddr, time::Duration};
 
 use fastrand::Rng;
+use larder_testkit::env::env_number;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    task::JoinSet,
+    time::timeout,
+};
+
+/// The limit on chunks per script. Low enough that the listener never times out while they are sent.
+const PIECES_MAX: usize = 20;
 
 const HOSTILE_HEADERS: &[&str] = &[
     "Content-Length: 3\r\nTransfer-Encoding: chunked\r\n",
@@ -28,6 +40,54 @@ pub(crate) struct Script {
     pub(crate) len: usize,
     /// The number of leading requests that are valid and must get a response.
     pub(crate) valid_count: usize,
+}
+
+impl Script {
+    /// Sends the script in random chunks and returns the responses, or `None` if the client chose to disconnect early.
+    /// With `may_stay_open`, the client sometimes leaves closing the connection to the server.
+    pub(crate) async fn play(&self, rng: &mut Rng, address: SocketAddr, may_stay_open: bool) -> Option<Vec<u8>> {
+        let mut stream = TcpStream::connect(address).await.expect("the server is there");
+        stream.set_nodelay(true).unwrap();
+        let (mut read, mut write) = stream.split();
+        let pieces = if rng.bool() { 1 } else { rng.usize(2..PIECES_MAX) };
+        let disconnects_early = rng.u8(..20) == 0;
+        let keeps_open = may_stay_open && rng.u8(..80) == 0;
+        let writing = async {
+            for piece in self.bytes.chunks(self.bytes.len().div_ceil(pieces)) {
+                // An error means that the server closed the connection. Its responses are read below.
+                if write.write_all(piece).await.is_err() {
+                    break;
+                }
+                tokio::task::yield_now().await;
+            }
+            if !keeps_open {
+                let _ = write.shutdown().await;
+            }
+        };
+        if disconnects_early {
+            writing.await;
+            return None;
+        }
+        let mut bytes = Vec::new();
+        let _ = tokio::join!(writing, read.read_to_end(&mut bytes));
+        Some(bytes)
+    }
+}
+
+/// Runs `round` once for each seed. `LARDER_FUZZ_ROUNDS` overrides `rounds`.
+pub(crate) async fn run_rounds<F>(rounds: u64, concurrency: usize, time_max: Duration, round: impl Fn(u64) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let mut running = JoinSet::<()>::new();
+    for seed in 0..env_number("LARDER_FUZZ_ROUNDS").unwrap_or(rounds) {
+        if running.len() == concurrency {
+            running.join_next().await.expect("some").expect("a good round");
+        }
+        let round = round(seed);
+        running.spawn(async move { timeout(time_max, round).await.unwrap_or_else(|_| panic!("seed {seed} hangs")) });
+    }
+    running.join_all().await;
 }
 
 /// Generates a few pipelined requests. `valid_count` builds a valid request from an ID and a body, and `target` builds
