@@ -44,31 +44,22 @@ impl CacheControl {
                 b"stale-while-revalidate" => shorten(&mut found.stale_while_revalidate),
                 b"stale-if-error" => shorten(&mut found.stale_if_error),
                 b"min-fresh" => found.min_fresh = found.min_fresh.max(Some(time)),
-                b"no-store" => found.no_store = true,
-                b"no-cache" => found.no_cache = true,
-                b"private" => found.private = true,
                 b"public" => found.public = true,
                 b"must-revalidate" => found.must_revalidate = true,
                 b"proxy-revalidate" => found.proxy_revalidate = true,
                 b"only-if-cached" => found.only_if_cached = true,
-                name if HeaderName::from_bytes(name).is_err() => {
-                    found.is_malformed = true;
-                    found.no_store |= names_prohibition(name);
-                }
-                _ => {}
+                name => found.is_malformed |= HeaderName::from_bytes(name).is_err(),
             }
         }
-        let mut unquoted = list(headers, &header::CACHE_CONTROL).filter(|directive| !directive.contains(&b'"'));
-        found.no_store |=
-            unquoted.any(|directive| directive.split(|&byte| byte == b';').skip(1).any(names_prohibition));
+        // A wrong separator, as in `max-age=60; private`, must not hide a prohibition.
+        for word in split(headers, &header::CACHE_CONTROL, b",; \t") {
+            let name = word.split(|&byte| byte == b'=').next().unwrap_or_default();
+            found.no_store |= name.eq_ignore_ascii_case(b"no-store");
+            found.no_cache |= name.eq_ignore_ascii_case(b"no-cache");
+            found.private |= name.eq_ignore_ascii_case(b"private");
+        }
         found
     }
-}
-
-/// A wrong separator, as in `private; max-age=60`, must not hide a prohibition.
-fn names_prohibition(text: &[u8]) -> bool {
-    let mut words = text.split(|&byte| !byte.is_ascii_alphanumeric() && byte != b'-');
-    words.any(|word| ["no-store", "no-cache", "private"].iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())))
 }
 
 /// Returns the name of each `Cache-Control` directive as it was sent, and its argument if that is a number.
@@ -86,12 +77,16 @@ pub fn age(headers: &HeaderMap) -> Option<Duration> {
 
 /// Returns the members of a comma-separated list, from all lines of a header. A comma in quotes separates nothing.
 pub fn list<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-    let members = headers.get_all(name).into_iter().flat_map(|line| {
+    split(headers, name, b",")
+}
+
+fn split<'a>(headers: &'a HeaderMap, name: &HeaderName, at: &'a [u8]) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let members = headers.get_all(name).into_iter().flat_map(move |line| {
         let (mut is_quoted, mut is_escaped) = (false, false);
         line.as_bytes().split(move |&byte| {
             is_quoted ^= byte == b'"' && !is_escaped;
             is_escaped = byte == b'\\' && is_quoted && !is_escaped;
-            byte == b',' && !is_quoted
+            at.contains(&byte) && !is_quoted
         })
     });
     members.map(<[u8]>::trim_ascii).filter(|member| !member.is_empty())

@@ -160,10 +160,12 @@ mod tests {
 
     #[test]
     fn wrong_separator_hides_no_prohibition_and_adds_none() {
-        for line in ["Private; max-age=60", "no-store no-cache", "max-age=60, public;no-cache", "max-age=60; private"] {
+        for line in ["Private; max-age=60", "no-store no-cache", "max-age=6, a=5 no-store", r#"a="b"; private="c""#] {
             assert_eq!((ttl_secs(&[line], None), reuse(line).no_store), (Some(0), true), "{line}");
         }
-        assert_eq!(ttl_secs(&["public; max-age=60"], None), None);
+        let line = "max-age=60, public;no-cache";
+        assert_eq!((ttl_secs(&[line], None), reuse(line).no_store), (Some(0), false));
+        assert_eq!(ttl_secs(&["public; max-age=60; x_private; scope=private"], None), None);
     }
 
     #[test]
