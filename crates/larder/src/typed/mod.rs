@@ -97,7 +97,14 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     /// - [`ErrorKind::OwnerUnreachable`] if they are not a `V`, and are an unflushed write.
     pub async fn get(&self, key: impl AsKey<K>) -> Result<Option<V>, Error> {
         let (key, group) = (KeyBuffer::of(&key), self.group.core());
-        let answer = match group.get_now(&key) {
+        let cached = group.get_now(&key);
+        // The usual hit moves neither the answer nor the value.
+        if let Some(answer) = &cached
+            && let found @ Ok(Some(_)) = self.decode(&key, answer)
+        {
+            return found;
+        }
+        let answer = match cached {
             Some(answer) => answer,
             None => {
                 self.check_key(&key)?;
