@@ -1,11 +1,9 @@
 //! Former names of public methods, hidden from the docs. `cargo xtask api` fails if one is lost.
 
-use std::sync::Arc;
-
 use tokio::time::Instant;
 
 use crate::{
-    Key, Member, Node, NodeIdentity,
+    Key, Member, NodeIdentity,
     flight::{Flights, JoinOutcome, Leader, Writer},
 };
 
@@ -54,21 +52,6 @@ impl<T> Writer<T> {
 impl Member {
     pub fn is_run(&self, incarnation: u32) -> bool {
         self.matches_incarnation(incarnation)
-    }
-}
-
-#[doc(hidden)]
-impl Node {
-    pub fn has_begun_to_prove(&self) -> bool {
-        self.has_established_authority()
-    }
-
-    pub fn standing(&self) -> &Arc<NodeIdentity> {
-        self.identity()
-    }
-
-    pub async fn meet_members(&self) {
-        self.discover_http_addresses().await;
     }
 }
 

@@ -175,3 +175,19 @@ impl Node {
         &**self.0.cluster.clock()
     }
 }
+
+/// Former names, which keep existing programs compiling.
+#[doc(hidden)]
+impl Node {
+    pub fn has_begun_to_prove(&self) -> bool {
+        self.has_established_authority()
+    }
+
+    pub fn standing(&self) -> &Arc<NodeIdentity> {
+        self.identity()
+    }
+
+    pub async fn meet_members(&self) {
+        self.discover_http_addresses().await;
+    }
+}
