@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request, Response, header::CONTENT_TYPE};
+use http_body_util::BodyExt;
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use larder_core::{Locks, Node, NodeIdentity, PeerService, stats::Protocol};
@@ -213,7 +214,11 @@ impl ConnectionRouter {
             let stream = self.streams.open_exchange();
             return Ok(match self.security.require_node(&self.remote).await {
                 Ok(()) => self.exchanges.handle(request, stream).await,
-                Err(error) => status::from_error(error).into_http(),
+                Err(error) => {
+                    // Until it has sent its hello, hyper's client would report the closing instead of the reason.
+                    let _hello = timeout(limits::HELLO_TIMEOUT, request.into_body().frame()).await;
+                    status::from_error(error).into_http()
+                }
             });
         }
         let Some(clients) = &self.clients else { return Ok(unimplemented()) };

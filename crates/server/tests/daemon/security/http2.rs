@@ -2,7 +2,7 @@
 
 use futures_util::{FutureExt, stream};
 use http_body_util::{BodyExt, StreamBody};
-use hyper::client::conn::http2::handshake;
+use hyper::{body::Frame, client::conn::http2::handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use larder::http_api::UPLOAD_LEN_MAX;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -55,4 +55,23 @@ async fn uploads_that_wait_for_memory_do_not_block_a_small_one() {
         assert_eq!(small.status(), 204, "after upload {number}");
     }
     assert!(unanswered.iter_mut().all(|upload| upload.now_or_never().is_none()));
+}
+
+#[tokio::test]
+async fn refused_peer_keeps_its_connection_until_it_has_sent_its_hello() {
+    let node = Client::PLAIN.start(&format!("[node]\n{FREE_PORTS}{}", token("all", "may = ['read']"))).await;
+    let stream = TcpStream::connect(node.peer_address.unwrap()).await.unwrap();
+    let (mut sender, connection) = handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
+    tokio::spawn(connection);
+    let call = |path: &str| request(Method::POST, &format!("http://larder{path}"), &[], vec![0; 5]);
+    let (send_hello, hello) = tokio::sync::oneshot::channel();
+    let late_hello = StreamBody::new(hello.map(|hello| Ok(Frame::data(hello.unwrap()))).into_stream());
+    let exchange = sender.send_request(call(larder::PeerEndpoint::PATH).map(|_| late_hello.boxed()));
+    wait_for_log(&node, "only nodes may send this request").await;
+    // The second call would follow the node's notice that it closes the connection.
+    for _ in 0..2 {
+        sender.send_request(call("/grpc.health.v1.Health/Check").map(BodyExt::boxed)).await.unwrap();
+    }
+    send_hello.send(Bytes::from_static(&[0; 5])).unwrap();
+    assert_eq!(exchange.await.unwrap().headers()["grpc-status"], "7");
 }
