@@ -13,20 +13,20 @@ tests:
     input_series:
       - series: 'larder_gets_total{job="larder",instance="a",group="dropped"}'
         values: 0+600x100
-      - series: 'larder_loads_total{job="larder",instance="a",group="dropped",source="origin"}'
-        values: 0+60x70 4800+600x29
+      - series: 'larder_cluster_hits_total{job="larder",instance="a",group="dropped"}'
+        values: 0+540x70 37800+0x29
       - series: 'larder_gets_total{job="larder",instance="a",group="low"}'
         values: 0+600x100
-      - series: 'larder_loads_total{job="larder",instance="a",group="low",source="origin"}'
-        values: 0+540x100
+      - series: 'larder_cluster_hits_total{job="larder",instance="a",group="low"}'
+        values: 0+60x100
       - series: 'larder_gets_total{job="larder",instance="a",group="quiet"}'
         values: 0+30x100
-      - series: 'larder_loads_total{job="larder",instance="a",group="quiet",source="origin"}'
-        values: 0+0x70 30+30x29
+      - series: 'larder_cluster_hits_total{job="larder",instance="a",group="quiet"}'
+        values: 0+30x70 2100+0x29
       - series: 'larder_gets_total{job="larder",instance="a",group="paused"}'
         values: 0+600x50 30000+0x20 30600+600x29
-      - series: 'larder_loads_total{job="larder",instance="a",group="paused",source="origin"}'
-        values: 0+60x50 3000+0x20 3060+60x29
+      - series: 'larder_cluster_hits_total{job="larder",instance="a",group="paused"}'
+        values: 0+540x50 27000+0x20 27540+540x29
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 76m

@@ -12,9 +12,12 @@ groups:
       - record: job_group:larder_origin_loads:rate5m
         expr: sum by (job, group) (rate(larder_loads_total{source="origin"}[5m]))
 
-      # The share of gets that cost the origin no load, whichever node had the value.
+      - record: job_group:larder_cluster_hits:rate5m
+        expr: sum by (job, group) (rate(larder_cluster_hits_total[5m]))
+
+      # The share of gets that were answered from memory, whichever node had the value.
       - record: job_group:larder_hit_ratio:rate5m
-        expr: clamp_min(1 - job_group:larder_origin_loads:rate5m / (job_group:larder_gets:rate5m > 0), 0)
+        expr: job_group:larder_cluster_hits:rate5m / (job_group:larder_gets:rate5m > 0)
 
       - record: job_group:larder_origin_error_ratio:rate2m
         expr: |
@@ -30,7 +33,7 @@ groups:
       - alert: LarderHitRatioDropped
         expr: |
           job_group:larder_hit_ratio:rate5m
-            < 1 - sum_over_time(job_group:larder_origin_loads:rate5m[1h] offset 10m)
+            < sum_over_time(job_group:larder_cluster_hits:rate5m[1h] offset 10m)
                 / sum_over_time(job_group:larder_gets:rate5m[1h] offset 10m) - 0.2
           and job_group:larder_gets:rate5m > 1
         for: 5m

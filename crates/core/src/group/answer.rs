@@ -99,12 +99,26 @@ impl Answer {
         Duration::from_millis(wall_ms.saturating_sub(self.load_start.wall_ms()))
     }
 
-    /// Formats the outcome as an HTTP `Cache-Status` header value (RFC 9211).
+    /// Returns whether the answer came from memory, this node's or the owner's. The hit ratio counts these, whereas
+    /// [`outcome`](Self::outcome) describes only this node.
+    #[inline]
+    #[must_use]
+    pub fn is_cluster_hit(&self) -> bool {
+        match self.outcome {
+            Outcome::Hit(_) | Outcome::Stale { .. } => true,
+            Outcome::Miss { source, .. } => {
+                source == Source::Peer && self.load_start == mark_owner_hit(self.load_start)
+            }
+        }
+    }
+
+    /// Formats the outcome as an HTTP `Cache-Status` header value (RFC 9211). A hit at the owner is listed first, as
+    /// the cache that is nearer to the origin.
     ///
     /// ```
     /// use larder_core::Answer;
     ///
-    /// fn was_cached(answer: &Answer) -> bool {
+    /// fn was_cached_here(answer: &Answer) -> bool {
     ///     answer.cache_status().starts_with("larder; hit")
     /// }
     /// ```
@@ -121,9 +135,14 @@ impl Answer {
                 return Cow::Owned(format!("larder; hit; ttl=-{seconds}; detail=stale"));
             }
             // Only the caller that started the fetch sees `stored`.
-            (Outcome::Miss { collapsed: true, .. }, _) => "larder; fwd=uri-miss; collapsed",
-            (Outcome::Miss { stored: true, .. }, _) => "larder; fwd=uri-miss; stored",
-            (Outcome::Miss { .. }, _) => "larder; fwd=uri-miss",
+            (Outcome::Miss { collapsed, stored, .. }, _) => match (self.is_cluster_hit(), collapsed, stored) {
+                (false, true, _) => "larder; fwd=uri-miss; collapsed",
+                (false, false, true) => "larder; fwd=uri-miss; stored",
+                (false, false, false) => "larder; fwd=uri-miss",
+                (true, true, _) => "larder-owner; hit, larder; fwd=uri-miss; collapsed",
+                (true, false, true) => "larder-owner; hit, larder; fwd=uri-miss; stored",
+                (true, false, false) => "larder-owner; hit, larder; fwd=uri-miss",
+            },
         })
     }
 
@@ -136,6 +155,15 @@ impl Answer {
         let meta = self.version.map(|version| PeerMeta { version, age, ttl_left, load_start: self.load_start });
         PeerResponse::Found { value: self.value, meta, lease: None }
     }
+}
+
+/// Notes in the load start of a peer's value that the peer had it cached.
+///
+/// Programs construct [`Answer`] and [`Outcome`], so neither can gain a field. That load start is an estimate in whole
+/// milliseconds, which leaves the timestamp's counter unused.
+#[inline]
+pub(super) const fn mark_owner_hit(load_start: HybridTime) -> HybridTime {
+    HybridTime::from_bits(load_start.to_bits() | u16::MAX as u64)
 }
 
 /// The smallest remaining ttl reported to a peer for a fresh value.

@@ -136,7 +136,7 @@ use crate::{
     origin::Origin,
     ownership::{Authority, SlotGate, SlotOwnership},
     placement::Slot,
-    stats::{Counter, GroupStats},
+    stats::{Counter, GroupStats, Striped},
     store::StoreStats,
     trace::Tracer,
 };
@@ -198,6 +198,8 @@ struct GroupInner {
     /// `None` if the group has an origin.
     fills: Option<Fills>,
     undecodable: Counter,
+    /// The misses that the owner answered from its store.
+    owner_hits: Striped,
 }
 
 /// The result that a flight delivers to its waiters.
@@ -268,6 +270,7 @@ impl Group {
             spans: GroupSpans::new(&host, &cache),
             fills: (!cache.has_origin()).then(|| Fills::new(&cache)),
             undecodable: Counter::default(),
+            owner_hits: Striped::default(),
             cluster: host.cluster,
             gate: host.gate,
             host: host.node,
@@ -390,6 +393,13 @@ impl Group {
     #[must_use]
     pub fn stats(&self) -> &GroupStats {
         self.0.cache.stats()
+    }
+
+    /// Returns how many of this node's [gets](GroupStats::gets) were [answered from memory](Answer::is_cluster_hit).
+    #[must_use]
+    pub fn cluster_hits(&self) -> u64 {
+        let stats = self.stats();
+        stats.hits_main.sum() + stats.hits_hot.sum() + stats.stale_hits.sum() + self.0.owner_hits.sum()
     }
 
     /// Returns the size and eviction statistics of the local store.

@@ -22,6 +22,13 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         read: |sources, samples| sources.each_group(|name, group| samples.count(&[name], group.stats().gets())),
     },
     MetricFamily {
+        name: "larder_cluster_hits",
+        kind: MetricType::Counter,
+        labels: &["group"],
+        help: "Gets answered from memory, this node's or the owner's",
+        read: |sources, samples| sources.each_group(|name, group| samples.count(&[name], group.cluster_hits())),
+    },
+    MetricFamily {
         name: "larder_hits",
         kind: MetricType::Counter,
         labels: &["group", "tier"],

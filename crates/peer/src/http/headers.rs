@@ -17,6 +17,8 @@ pub const TIMEOUT_MS: HeaderName = HeaderName::from_static("larder-timeout-ms");
 pub const TTL_MS: HeaderName = HeaderName::from_static("larder-ttl-ms");
 /// Time since the value's load began, in milliseconds.
 pub const AGE_MS: HeaderName = HeaderName::from_static("larder-age-ms");
+/// The hybrid timestamp at which the load began. An owner omits it for a value that it had cached.
+const LOAD_START: HeaderName = HeaderName::from_static("larder-load-start");
 /// The value's media type, for responses whose `Content-Type` describes the enclosing message.
 pub const VALUE_TYPE: HeaderName = HeaderName::from_static("larder-value-type");
 /// Maximum size of [`VALUE_TYPE`], in bytes. It exceeds the longest media type that fits in the headers of a client's
@@ -176,6 +178,9 @@ pub(super) fn parse_header_lines(headers: &HeaderMap) -> Vec<u8> {
 pub(super) fn put_meta(headers: &mut HeaderMap, meta: &PeerMeta) {
     headers.insert(header::ETAG, etag(meta.version));
     headers.insert(AGE_MS, millis(meta.age));
+    if meta.load_start != HybridTime::default() {
+        headers.insert(LOAD_START, meta.load_start.to_bits().into());
+    }
     if let Some(ttl_left) = meta.ttl_left {
         // Round up, because zero would mark the value as stale.
         headers.insert(TTL_MS, millis(ttl_left.saturating_add(Duration::from_nanos(999_999))));
@@ -185,7 +190,7 @@ pub(super) fn put_meta(headers: &mut HeaderMap, meta: &PeerMeta) {
 /// Returns `None` unless both the version and the age are present. golang/groupcache sends neither.
 pub(super) fn parse_meta(headers: &HeaderMap) -> Option<PeerMeta> {
     Some(PeerMeta {
-        load_start: HybridTime::default(),
+        load_start: headers.get(LOAD_START).and_then(parse_value).map(HybridTime::from_bits).unwrap_or_default(),
         version: headers.get(header::ETAG).and_then(parse_etag)?,
         age: parse_millis(headers, &AGE_MS)?,
         ttl_left: parse_millis(headers, &TTL_MS),

@@ -70,10 +70,15 @@ const COUNTERS: [(&str, &str); 9] = [
 
 fn counters_table(groups: &Value) -> Table {
     let names = COUNTERS.map(|(name, _)| name);
-    let mut table = table(&[&["group"], names.as_slice()].concat(), &names);
+    let columns = [&["group"], names.as_slice(), &["hit ratio"]].concat();
+    let mut table = table(&columns, &columns[1..]);
     for group in groups["groups"].as_array().into_iter().flatten() {
         let cells = COUNTERS.map(|(_, pointer)| group.pointer(pointer).map_or("-".to_owned(), text));
-        table.add_row(std::iter::once(text(&group["name"])).chain(cells));
+        let ratio = match ["cluster_hits", "gets"].map(|name| group["counters"][name].as_f64()) {
+            [Some(hits), Some(gets)] if gets > 0.0 => format!("{:.1}%", 100.0 * hits / gets),
+            _ => "-".to_owned(),
+        };
+        table.add_row(std::iter::once(text(&group["name"])).chain(cells).chain([ratio]));
     }
     table
 }

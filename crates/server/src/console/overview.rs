@@ -62,7 +62,7 @@ impl GroupTotals {
         add(&mut all_gets, &latency[1]);
         json!({
             "gets_per_second": rounded(*gets),
-            "hit_ratio": (*gets > 0.0).then(|| rounded(hits / gets)),
+            "hit_ratio": (*gets > 0.0).then(|| rounded((hits / gets).min(1.0))),
             "loads_per_second": rounded(*loads),
             "p99_seconds": quantile(&all_gets, 0.99),
             "items": items,

@@ -41,14 +41,14 @@ struct CounterReading {
 impl CounterReading {
     fn of(group: &Group) -> Self {
         let stats = group.stats();
-        let hits = stats.hits_main.sum() + stats.hits_hot.sum() + stats.stale_hits.sum();
+        let hits = group.cluster_hits();
         let gets = |outcome| stats.get_durations.of(outcome);
         let latency = [
             buckets(&[GetOutcome::Hit, GetOutcome::Hot, GetOutcome::Stale].map(gets)),
             buckets(&[GetOutcome::Miss, GetOutcome::Error].map(gets)),
             buckets(&[&stats.origin_load.duration, &stats.origin_load_many.duration]),
         ];
-        let counts = [hits + stats.misses.sum(), hits, stats.loads.of(Source::Origin).sum()];
+        let counts = [stats.gets(), hits, stats.loads.of(Source::Origin).sum()];
         Self { at: Instant::now(), counts, latency }
     }
 }

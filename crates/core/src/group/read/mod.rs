@@ -317,7 +317,12 @@ impl Group {
         let count = match answer.outcome {
             Outcome::Hit(tier) => stats.hits(tier).increment(),
             Outcome::Stale { .. } => stats.stale_hits.increment(),
-            Outcome::Miss { .. } => stats.misses.increment(),
+            Outcome::Miss { .. } => {
+                if answer.is_cluster_hit() {
+                    self.0.owner_hits.add(1);
+                }
+                stats.misses.increment()
+            }
         };
         self.0.hot_keys.sample_get(key, count);
     }

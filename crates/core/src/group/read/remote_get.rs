@@ -10,8 +10,9 @@ use crate::{
     cluster::KeyRoute,
     flight::{Leader, Sealed},
     group::{
-        FlightResult, Group, JoinedFlight, ROUTE_TRIES_MAX, answer::FetchedValue, owner_unstable_error,
-        split_join_outcome, unreachable_error, wait_error,
+        FlightResult, Group, JoinedFlight, ROUTE_TRIES_MAX,
+        answer::{FetchedValue, mark_owner_hit},
+        owner_unstable_error, split_join_outcome, unreachable_error, wait_error,
     },
     message::{PeerError, PeerGet, PeerMeta, PeerResponse, ReceiverRole},
     placement::Slot,
@@ -92,8 +93,8 @@ impl Group {
                 },
             };
             match result {
-                Ok(PeerResponse::Found { value, meta, lease: _ }) => {
-                    return FlightResult::Fetched(self.accept_peer_value(value, meta, self.read_clocks()));
+                Ok(PeerResponse::Found { value, meta, lease }) => {
+                    return FlightResult::Fetched(self.accept_peer_value(value, meta, lease, self.read_clocks()));
                 }
                 Ok(PeerResponse::NotOwner { to, .. }) => {
                     // Follow the first redirect immediately. After that, back off so that the views can converge.
@@ -200,8 +201,8 @@ impl Group {
     /// Extracts the value from a peer's response. Returns `None` if the peer does not serve the key.
     pub(super) fn value_from_response(&self, response: PeerResponse) -> Option<FetchedValue> {
         match response {
-            PeerResponse::Found { value, meta, lease: _ } => {
-                Some(self.accept_peer_value(value, meta, self.read_clocks()))
+            PeerResponse::Found { value, meta, lease } => {
+                Some(self.accept_peer_value(value, meta, lease, self.read_clocks()))
             }
             PeerResponse::NotOwner { .. } | PeerResponse::NotHeld => None,
         }
@@ -213,7 +214,13 @@ impl Group {
 
     /// Counts a value received from a peer at `now` and converts its age and ttl to local time.
     #[inline]
-    fn accept_peer_value(&self, value: Option<Value>, meta: Option<PeerMeta>, now: Now) -> FetchedValue {
+    fn accept_peer_value(
+        &self,
+        value: Option<Value>,
+        meta: Option<PeerMeta>,
+        lease: Option<Duration>,
+        now: Now,
+    ) -> FetchedValue {
         self.0.cache.stats().loads.of(Source::Peer).add(1);
         let fresh_until = match meta.and_then(|meta| meta.ttl_left) {
             Some(left) if left.is_zero() => FetchedValue::STALE,
@@ -221,6 +228,9 @@ impl Group {
             None => Moment::NEVER,
         };
         let load_start = HybridTime::before(now.wall_ms, meta.map_or(Duration::ZERO, |meta| meta.age));
+        // An owner that has the value cached either leases it or omits its load start.
+        let was_cached = lease.is_some() || meta.is_some_and(|meta| meta.load_start == HybridTime::default());
+        let load_start = if was_cached { mark_owner_hit(load_start) } else { load_start };
         let version = meta.map(|meta| meta.version);
         FetchedValue { value, version, load_start, fresh_until, source: Source::Peer, stored: false }
     }
@@ -296,7 +306,7 @@ impl Requester for FirstOwnerRequest {
         let lease_start = if is_enabled(Rule::L1) { *sent_at } else { now.moment };
         let result = match response {
             Ok(PeerResponse::Found { value, meta, lease }) => {
-                let fetched = group.accept_peer_value(value, meta, now);
+                let fetched = group.accept_peer_value(value, meta, lease, now);
                 let Some(lease) = lease else { return leader.deliver(FlightResult::Fetched(fetched)) };
                 return leader.complete(|attached| {
                     let receives_revocations = || !group.0.cluster.peek_view().has_duplicate_name();

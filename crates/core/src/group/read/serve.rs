@@ -53,7 +53,7 @@ impl Group {
         self.0.hot_copies.lease_hot_keys(&requests, &mut found, now);
         let replies = requests.into_iter().zip(found).map(|(request, found)| match found {
             Some(mut answer) => {
-                // Without a lease the requester caches nothing, so omit the load start to save bytes.
+                // Without a lease the requester caches nothing, so omit the load start. That also tells it of the hit.
                 if let (ReceiverRole::Owner, PeerResponse::Found { meta: Some(meta), lease: None, .. }) =
                     (request.asked_as, &mut answer)
                 {

@@ -52,6 +52,29 @@ async fn only_the_owner_caches_a_key() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn hit_at_the_owner_counts_as_a_hit_unlike_a_shared_load() {
+    let cluster = Cluster::new(3);
+    let (owner, third) = (cluster.owner("k"), cluster.third_node("k"));
+    cluster.origin.close_gate();
+    let first = cluster.spawn_get(owner, "k");
+    cluster.origin.wait_for_requests(1).await;
+    let second = cluster.spawn_get(third, "k");
+    run_ready_tasks().await;
+    cluster.origin.let_through(1);
+    assert!(!first.await.unwrap().unwrap().is_cluster_hit());
+    assert_eq!(second.await.unwrap().unwrap().cache_status(), "larder; fwd=uri-miss");
+
+    assert_eq!(cluster.get(third, "k").await.unwrap().cache_status(), "larder-owner; hit, larder; fwd=uri-miss");
+    // Enough gets for a lease, and then for hits of the copy.
+    for _ in 0..100 {
+        assert!(cluster.get(third, "k").await.unwrap().is_cluster_hit());
+    }
+    let group = &cluster.groups[third];
+    assert!(group.stats().hits_hot.sum() > 0);
+    assert_eq!((group.stats().gets(), group.cluster_hits()), (102, 101));
+}
+
 /// A caller must not join a request that was already sent: the response could predate a write that the caller knows
 /// about (G2).
 #[tokio::test(start_paused = true)]

@@ -35,6 +35,7 @@ fn group(group: &Group) -> Value {
         },
         "counters": {
             "gets": stats.gets(),
+            "cluster_hits": group.cluster_hits(),
             "hits": { "main": stats.hits_main.sum(), "hot": stats.hits_hot.sum() },
             "stale_hits": stats.stale_hits.sum(),
             "misses": stats.misses.sum(),

@@ -91,7 +91,7 @@ function showHotKeys(keys, isMasked) {
 function showLatency(kinds, bounds) {
   if (!kinds) return show("latency");
   const width = byId("latency").clientWidth;
-  const rows = [["Hits", kinds.hits, "c0"], ["Misses", kinds.misses, "c1"], ["Origin", kinds.origin, "c2"]];
+  const rows = [["Local hits", kinds.hits, "c0"], ["Other gets", kinds.misses, "c1"], ["Origin", kinds.origin, "c2"]];
   const range = (index) => (index < bounds.length ? `up to ${latency(bounds[index])}` : `over ${latency(bounds.at(-1))}`);
   const decades = bounds.map((bound, index) => [(index + 1) / (bounds.length + 1), latency(bound)]).filter((_, index) => index % 3 === 0);
   show("latency",

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use crate::{
     cluster::{Cluster, TransportKind},
     operating::data_dir::open_journal_in,
-    process::{Daemon, FREE_PORTS, larder, output_of},
+    process::{Daemon, FREE_PORTS, larder, output_of, run_larder},
 };
 
 /// Far longer than anything here takes on a busy machine.
@@ -124,6 +124,29 @@ async fn any_node_shows_the_hot_keys_and_the_history_from_before_anyone_watched(
     let (second_id, second) = next_event(&cluster[0], &first_id).await;
     assert!(first_id != second_id && gets(&second) <= 2 * GETS, "{second}");
     assert_eq!((first["owners"].as_array().unwrap().len(), second.get("owners")), (16_384, None));
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn header_metric_status_and_console_agree_on_the_hits() {
+    let cluster = Cluster::start(TransportKind::Grpc, 2, &format!("[groups.{GROUP}]")).await;
+    let mut statuses = Vec::new();
+    for owner in 0..2 {
+        let key = cluster.key_owned_by(owner, "k").await;
+        statuses.push(cluster[0].send(get_key(&key)).await.header("cache-status").contains("; hit"));
+        wait_until("the put", async || cluster[0].send(put_key(&key, "v")).await.status == 204).await;
+        statuses.push(cluster[0].send(get_key(&key)).await.header("cache-status").contains("; hit"));
+    }
+    assert_eq!(statuses, [false, true, false, true]);
+    assert_eq!(cluster.metric("larder_cluster_hits_total").await, 2);
+    let status = run_larder(&["status", "--node", &cluster[0].client_address.to_string()]).await;
+    assert!(String::from_utf8_lossy(&status.stdout).contains(" 50.0%"), "{status:?}");
+    wait_until("the history", async || {
+        let (_, event) = next_event(&cluster[1], "").await;
+        let steps = event["history"]["groups"][GROUP].as_array().into_iter().flatten();
+        steps.map(|step| step[2].as_u64().unwrap()).sum::<u64>() == 2
+    })
+    .await;
 }
 
 #[tokio::test]

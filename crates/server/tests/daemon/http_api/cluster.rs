@@ -108,6 +108,8 @@ async fn peer_requests_are_served_on_the_client_listener() {
     assert_eq!(from_other.header("cache-status"), "larder; fwd=uri-miss");
     let stats = pair.nodes[1].core().group("users").unwrap();
     assert_eq!(stats.stats().server_requests.of(larder_core::stats::Protocol::Http).sum(), 1);
+    let again = pair.send(0, &format!("GET /v1/groups/users/keys/{key} HTTP/1.1\r\n\r\n")).await;
+    assert_eq!(again.header("cache-status"), "larder-owner; hit, larder; fwd=uri-miss");
 
     let as_go = pair.send(1, &format!("GET /_groupcache/users/{key} HTTP/1.1\r\n\r\n")).await;
     assert_eq!((as_go.status, as_go.header("content-type")), (200, "application/x-protobuf"));

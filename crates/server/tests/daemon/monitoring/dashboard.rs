@@ -42,6 +42,7 @@ fn every_panel_has_its_own_place_a_description_and_a_unit() {
         }
         for target in items(&panel["targets"]) {
             assert!(text(&target["expr"]).contains(r#"job="$cluster""#), "{title} mixes clusters");
+            assert!(panel["type"] != "stat" || target["instant"] == true, "{title} outlives a dead cluster");
         }
     }
     assert!(ids.len() > 40, "found only {} panels", ids.len());
