@@ -64,4 +64,4 @@ pub use types::{
     clock,
 };
 #[doc(hidden)]
-pub use {identity::NodeIdentity as Standing, support::LogLimit};
+pub use {cluster::MemberEvent, identity::NodeIdentity as Standing, support::LogLimit};

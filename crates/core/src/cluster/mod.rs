@@ -4,6 +4,7 @@
 mod contact;
 pub mod health;
 mod known_members;
+mod member_events;
 mod peer;
 mod roll_call;
 pub mod view;
@@ -21,6 +22,7 @@ pub(crate) use self::{
     view::{KeyRoute, no_owner_error},
 };
 pub use self::{
+    member_events::MemberEvent,
     peer::{Peer, PeerStats},
     roll_call::RollCall,
     view::{Ring, View},

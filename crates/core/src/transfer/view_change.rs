@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::{NodeState, reconciler::Reconciler};
 use crate::{
     Error, Member, Members, Moment, View,
-    cluster::{Cluster, NewMembers, ServingStatus},
+    cluster::{Cluster, MemberEvent, NewMembers, ServingStatus},
     group::GroupRegistry,
     locks::LockOwner,
     ownership::{Authority, PurgeExemptions, SlotOwnership},
@@ -59,6 +59,7 @@ impl ViewChanger {
             return Ok(());
         }
         let new = self.cluster.next_view(&old, members)?;
+        MemberEvent::between(old.members(), new.members()).for_each(|(member, event)| event.log(member));
         tracing::info!(members = new.members().len(), digest = format_args!("{:016x}", new.digest()), "view changed");
         let new = Arc::new(new);
         let ownership = &self.ownership;

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use larder_core::View;
+use larder_core::{MemberEvent, View};
 
 use super::samples::{STEP_MS, STEPS_MAX};
 
@@ -37,21 +37,8 @@ impl MemberChanges {
             return;
         }
         let old = std::mem::replace(&mut self.view, view.clone());
-        let (old, new) = (old.members(), view.members());
-        for member in old.iter().filter(|member| new.position(&member.name).is_none()) {
-            self.note(&member.name, LEFT, now_ms);
-        }
-        for member in new.iter() {
-            match old.position(&member.name).map(|index| &old[index]) {
-                None => self.note(&member.name, "joined", now_ms),
-                Some(before) if before.incarnation != member.incarnation => {
-                    self.note(&member.name, "restarted", now_ms);
-                }
-                Some(before) if before.state != member.state => {
-                    self.note(&member.name, &format!("is {}", member.state), now_ms);
-                }
-                Some(_) => {}
-            }
+        for (member, event) in MemberEvent::between(old.members(), view.members()) {
+            self.note(&member.name, &event.to_string(), now_ms);
         }
     }
 

@@ -1,0 +1,88 @@
+//! [`MemberEvent`]: what has happened to each member between two lists, for the log and the console.
+
+use std::fmt;
+
+use crate::{Excerpt, Member, MemberState, Members};
+
+/// A difference between two member lists. Its text completes a sentence that begins with the member's name.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum MemberEvent {
+    /// Only the new list has the member.
+    Joined,
+    /// Another process has its name.
+    Restarted,
+    /// It has another state.
+    Became(MemberState),
+    /// It has drained, or was taken off a list that an operator keeps.
+    Left,
+    /// It is gone without having drained.
+    Lost,
+}
+
+impl MemberEvent {
+    /// Lists the members that differ, the departed ones first.
+    pub fn between<'a>(old: &'a Members, new: &'a Members) -> impl Iterator<Item = (&'a Member, Self)> {
+        let departures = old.iter().filter(|member| new.position(&member.name).is_none()).map(|member| {
+            // A member without an incarnation never announces its state.
+            let is_lost = member.state == MemberState::Serving && member.incarnation != 0;
+            (member, if is_lost { Self::Lost } else { Self::Left })
+        });
+        departures.chain(new.iter().filter_map(|member| {
+            let event = match old.position(&member.name).map(|index| &old[index]) {
+                None => Self::Joined,
+                Some(before) if before.incarnation != member.incarnation => Self::Restarted,
+                Some(before) if before.state != member.state => Self::Became(member.state),
+                Some(_) => return None,
+            };
+            Some((member, event))
+        }))
+    }
+
+    pub(crate) fn log(self, member: &Member) {
+        let (member, address) = (Excerpt(&member.name), Excerpt(&member.address));
+        match self {
+            Self::Lost => tracing::warn!(%member, %address, "a member left without draining: it crashed or is cut off"),
+            _ => tracing::info!(%member, %address, "a member {self}"),
+        }
+    }
+}
+
+impl fmt::Display for MemberEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Joined => f.write_str("joined"),
+            Self::Restarted => f.write_str("restarted"),
+            Self::Became(state) => write!(f, "is {state}"),
+            Self::Left | Self::Lost => f.write_str("left"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use MemberEvent::*;
+    use MemberState::{Draining, Serving};
+
+    use super::*;
+
+    #[test]
+    fn only_a_member_that_could_have_announced_a_drain_is_lost() {
+        let list = |member: Option<(u32, MemberState)>| {
+            let member = member.map(|(incarnation, state)| Member { incarnation, state, ..Member::new("a", "a:1") });
+            Members::new(member).unwrap()
+        };
+        for (old, new, expected) in [
+            (None, Some((1, Serving)), Some(Joined)),
+            (Some((1, Serving)), Some((1, Serving)), None),
+            (Some((1, Serving)), Some((2, Serving)), Some(Restarted)),
+            (Some((1, Serving)), Some((1, Draining)), Some(Became(Draining))),
+            (Some((1, Draining)), None, Some(Left)),
+            (Some((0, Serving)), None, Some(Left)),
+            (Some((1, Serving)), None, Some(Lost)),
+        ] {
+            let event = MemberEvent::between(&list(old), &list(new)).next().map(|(_, event)| event);
+            assert_eq!(event, expected, "{old:?} to {new:?}");
+        }
+    }
+}
