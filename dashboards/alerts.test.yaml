@@ -245,3 +245,64 @@ tests:
         exp_samples:
           - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderCertificateExpiring",severity="warning",instance="a"}'
             value: 1
+
+  - name: failing gets and writes fire, unlike a small share
+    interval: 1m
+    input_series:
+      - series: 'larder_gets_total{job="larder",instance="a",group="failing"}'
+        values: 0+100x20
+      - series: 'larder_failed_requests_total{job="larder",instance="a",group="failing",op="get"}'
+        values: 0+0x5 10+10x14
+      - series: 'larder_writes_total{job="larder",instance="a",group="failing",result="ok"}'
+        values: 0+0x20
+      - series: 'larder_failed_requests_total{job="larder",instance="a",group="failing",op="write"}'
+        values: 0+0x5 1+1x14
+      - series: 'larder_gets_total{job="larder",instance="a",group="few"}'
+        values: 0+1000x20
+      - series: 'larder_failed_requests_total{job="larder",instance="a",group="few",op="get"}'
+        values: 0+1x20
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderRequestsFailing",severity="critical",group="failing",op="get"}'
+            value: 1
+          - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderRequestsFailing",severity="critical",group="failing",op="write"}'
+            value: 1
+
+  - name: a recovery that waits fires, unlike one that ends
+    interval: 1m
+    input_series:
+      - series: 'larder_write_behind_waiting_slots{job="larder",instance="a"}'
+        values: 0 5461+0x9
+      - series: 'larder_write_behind_waiting_slots{job="larder",instance="b"}'
+        values: 0 5461 0+0x8
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 2m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 3m
+        exp_samples:
+          - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderRecoveryWaiting",severity="critical",instance="a"}'
+            value: 1
+
+  - name: a failed reload fires, unless it is mended soon
+    interval: 1m
+    input_series:
+      - series: 'larder_problems{job="larder",instance="a",kind="reload"}'
+        values: 0 1+0x9
+      - series: 'larder_problems{job="larder",instance="b",kind="reload"}'
+        values: 0 1 1 0+0x7
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 5m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderReloadFailed",severity="warning",instance="a",kind="reload"}'
+            value: 1

@@ -43,6 +43,19 @@ groups:
           summary: "The hit ratio of {{ $labels.group }} has dropped to {{ $value | humanizePercentage }}."
           runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderhitratiodropped
 
+      - alert: LarderRequestsFailing
+        expr: |
+          sum by (job, group, op) (rate(larder_failed_requests_total{op="get"}[2m]))
+            > ignoring (op) group_left () 0.01 * sum by (job, group) (rate(larder_gets_total[2m]))
+          or sum by (job, group, op) (rate(larder_failed_requests_total{op="write"}[2m]))
+            > ignoring (op) group_left () 0.01 * sum by (job, group) (rate(larder_writes_total[2m]))
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanize }} {{ $labels.op }}s of {{ $labels.group }} fail every second."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderrequestsfailing
+
       - alert: LarderOriginErrors
         expr: job_group:larder_origin_error_ratio:rate2m > 0.05
         for: 5m
@@ -90,6 +103,15 @@ groups:
           summary: "A write to {{ $labels.group }} has waited {{ $value | humanizeDuration }} for the origin."
           runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderwritebehindlagging
 
+      - alert: LarderRecoveryWaiting
+        expr: larder_write_behind_waiting_slots > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} cannot serve {{ $value }} slots until other members answer."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderrecoverywaiting
+
       - alert: LarderDeadLetters
         expr: larder_write_behind_dead_letters > 0
         labels:
@@ -134,6 +156,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} runs, but is not ready."
           runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#lardernodenotready
+
+      - alert: LarderReloadFailed
+        expr: larder_problems{kind="reload"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} could not reload its configuration."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderreloadfailed
 
       - alert: LarderCertificateExpiring
         expr: larder_certificate_expiry_seconds < 7 * 86400

@@ -95,8 +95,6 @@ use std::{
     time::Duration,
 };
 
-#[doc(hidden)]
-pub use self::read::IsReadable;
 use self::{
     admission::GroupAdmission,
     answer::FetchedValue,
@@ -128,6 +126,8 @@ pub(crate) use self::{
     registry::{GroupRegistry, unknown_group_error},
     write::GroupWriteMode,
 };
+#[doc(hidden)]
+pub use self::{insight::FailedRequests, read::IsReadable};
 pub use crate::message::{TIMEOUT_MAX, TicketCall, TicketOp};
 use crate::{
     Error, ErrorKind, Key, Loader, Locks, Moment, View,
@@ -200,6 +200,7 @@ struct GroupInner {
     undecodable: Counter,
     /// The misses that the owner answered from its store.
     owner_hits: Striped,
+    failed: FailedRequests,
 }
 
 /// The result that a flight delivers to its waiters.
@@ -271,6 +272,7 @@ impl Group {
             fills: (!cache.has_origin()).then(|| Fills::new(&cache)),
             undecodable: Counter::default(),
             owner_hits: Striped::default(),
+            failed: FailedRequests::default(),
             cluster: host.cluster,
             gate: host.gate,
             host: host.node,

@@ -76,6 +76,13 @@ impl Node {
         self.0.write_behind.get().map(|replication| replication.force_takeover()).unwrap_or_default()
     }
 
+    /// Returns the slots that wait for a recovery, and the members that [a takeover](Self::take_over_records) would give
+    /// up on.
+    #[must_use]
+    pub fn pending_takeover(&self) -> Takeover {
+        self.0.write_behind.get().map(|replication| replication.pending_takeover()).unwrap_or_default()
+    }
+
     /// Runs write-behind maintenance: recovers the records of newly active slots and keeps each record on two disks.
     ///
     /// Poll this for as long as the node is in the cluster. Returns immediately if the node has no journal.

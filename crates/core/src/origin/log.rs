@@ -2,17 +2,32 @@
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
-use crate::{Excerpt, LogLimit};
+use crate::{Error, Excerpt, LogLimit, UpdateError, stats::Failures};
 
 pub(crate) struct OriginLog {
     group: Arc<str>,
     address: Option<Box<str>>,
     limit: LogLimit,
+    pub(crate) failures: Failures,
 }
 
 impl OriginLog {
     pub(super) fn new(group: Arc<str>, address: Option<&str>) -> Self {
-        Self { group, address: address.map(Box::from), limit: LogLimit::default() }
+        Self { group, address: address.map(Box::from), limit: LogLimit::default(), failures: Failures::default() }
+    }
+
+    pub(super) fn load_failed(&self, error: &Error) {
+        self.failed("load", error, error.reason());
+        if !error.is_about_one_key() {
+            self.failures.add(error, error.reason());
+        }
+    }
+
+    /// Counts a failed write against the origin, unless that has only turned down this change.
+    pub(crate) fn count_failed_write(&self, error: &UpdateError) {
+        if matches!(error, UpdateError::Unreached(_) | UpdateError::Unknown(_)) {
+            self.failures.add(error, error.reason());
+        }
     }
 
     /// Logs that a `request`, such as "load", failed. `reason` is the origin's own.

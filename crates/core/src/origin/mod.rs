@@ -197,6 +197,7 @@ impl Origin {
         stats.results.of(label).add(1);
         if let Err(error) = &result {
             self.log.failed("write", error, error.reason());
+            self.log.count_failed_write(error);
         }
         match (span, &result) {
             (None, _) => {}
@@ -303,7 +304,7 @@ impl Origin {
         let mut unanswered: Vec<usize> = (0..keys.len()).filter(|&place| !is_answered[place]).collect();
         if let Some(error) = &mut fatal_error {
             let failed: Vec<&Key> = unanswered.iter().map(|&place| &keys[place]).collect();
-            self.log.failed("load", &*error, error.reason());
+            self.log.load_failed(error);
             // The error may be about any key of the batch.
             *error = error_of_others(error);
             self.breaker.record_batch_failure(&failed, error, permit.acquired_at, permit.response_count);
@@ -424,7 +425,7 @@ impl Origin {
             // A key that the loader rejects is the client's mistake, and says nothing about the origin.
             Err(error) if error.is_invalid() => {}
             Err(error) => {
-                self.log.failed("load", error, error.reason());
+                self.log.load_failed(error);
                 self.breaker.record_failure(key, error, permit.acquired_at, permit.response_count);
             }
         }

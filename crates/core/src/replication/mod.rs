@@ -115,6 +115,10 @@ impl Replication {
         &self.server
     }
 
+    pub(crate) fn pending_takeover(&self) -> Takeover {
+        self.recoverer.pending_takeover()
+    }
+
     pub(crate) fn force_takeover(&self) -> Takeover {
         self.recoverer.take_over_records()
     }

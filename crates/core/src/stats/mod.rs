@@ -1,11 +1,14 @@
 //! Counters and histograms. The daemon exports them as metrics, so the core needs no metrics library.
 
+mod failures;
 mod histogram;
 mod sizes;
 mod striped;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+#[doc(hidden)]
+pub use failures::Failures;
 pub use histogram::{BOUNDS_SECONDS, Histogram, HistogramSnapshot};
 pub use sizes::{BOUNDS as SIZE_BOUNDS, Sizes, SizesSnapshot};
 pub use striped::Striped;

@@ -1,6 +1,10 @@
 //! [`NodeApi`], which handles a node's client and monitoring requests.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
 
 use http::{HeaderMap, Request, StatusCode, header, request::Parts};
 use larder_core::{
@@ -25,7 +29,7 @@ use super::{
         get_many::{self, GetManyRequest},
         get_response, invalidate,
         locks::LockApi,
-        node_info,
+        node_info::{self, ProblemSource},
         write::HttpWrite,
     },
     exposition::Exporter,
@@ -53,6 +57,7 @@ pub struct NodeApi {
     security: Security,
     exporter: Exporter,
     commit: &'static str,
+    problem_source: OnceLock<Weak<dyn ProblemSource>>,
 }
 
 impl NodeApi {
@@ -72,6 +77,7 @@ impl NodeApi {
             security,
             exporter,
             commit: COMMIT,
+            problem_source: OnceLock::new(),
         }
     }
 
@@ -97,6 +103,15 @@ impl NodeApi {
     #[must_use]
     pub fn unready_when(self, stopping: watch::Receiver<bool>) -> Self {
         Self { draining: stopping, ..self }
+    }
+
+    /// Sets where the metrics and `/v1/cluster` get the current problems. Only the first call counts.
+    pub fn set_problem_source(&self, source: Weak<dyn ProblemSource>) {
+        self.problem_source.get_or_init(|| source);
+    }
+
+    fn problem_source(&self) -> Option<Arc<dyn ProblemSource>> {
+        self.problem_source.get()?.upgrade()
     }
 
     /// Returns the node that is served.
@@ -140,6 +155,7 @@ impl NodeApi {
                     security: self.security.stats(),
                     is_ready: self.check_ready().is_ok(),
                     commit: self.commit,
+                    problems: self.problem_source().map(|source| source.count_own()).unwrap_or_default(),
                 };
                 self.exporter.respond(sources, request).await
             }
@@ -190,7 +206,14 @@ impl NodeApi {
             ClientRoute::GetMany(group) => self.get_many(group, &parts.headers, body).await,
             ClientRoute::Invalidate(group) => self.invalidate(group, &parts.headers, body).await,
             ClientRoute::Groups => Ok(json(&node_info::groups(&self.groups_covered_by(&caller)))),
-            ClientRoute::Cluster => Ok(json(&node_info::cluster(node).await)),
+            ClientRoute::Cluster => {
+                let mut cluster = node_info::cluster(node).await;
+                let wants_problems = parts.uri.query().unwrap_or_default().split('&').any(|it| it == "problems=true");
+                if let Some(source) = self.problem_source().filter(|_| wants_problems) {
+                    cluster["problems"] = source.list_all(&caller).await;
+                }
+                Ok(json(&cluster))
+            }
             ClientRoute::Owner(target) => {
                 let (group, _) = self.group(target.group)?;
                 let key = route::key(&group, target, &parts.uri)?;

@@ -29,6 +29,7 @@ pub use access::refuse_other_sites;
 pub use api::{NodeApi, no_content};
 pub use body::{Body, RequestBody, SHORT_LEN_MAX, UPLOAD_LEN_MAX};
 pub use client_eof::ClientEof;
+pub use endpoints::node_info::ProblemSource;
 use http::{HeaderValue, header};
 pub use json::json;
 pub use problem::{PROBLEMS, Problem, ProblemKind, help_page};

@@ -75,6 +75,13 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         },
     },
     MetricFamily {
+        name: "larder_write_behind_waiting_slots",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "Slots that this node can't serve in write-behind groups until it has other members' unflushed writes",
+        read: |sources, samples| samples.gauge(&[], sources.node.pending_takeover().slots as u64),
+    },
+    MetricFamily {
         name: "larder_write_behind_failed",
         kind: MetricType::Gauge,
         labels: &[],

@@ -58,6 +58,18 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         },
     },
     MetricFamily {
+        name: "larder_failed_requests",
+        kind: MetricType::Counter,
+        labels: &["group", "op"],
+        help: "Gets and writes of this node's callers that failed through no fault of the request",
+        read: |sources, samples| {
+            sources.each_group(|name, group| {
+                samples.count(&[name, "get"], group.failed_requests().gets.sum())?;
+                samples.count(&[name, "write"], group.failed_requests().writes.sum())
+            })
+        },
+    },
+    MetricFamily {
         name: "larder_loads",
         kind: MetricType::Counter,
         labels: &["group", "source"],
@@ -264,6 +276,13 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         labels: &[],
         help: "1 if `/readyz` returns 200, otherwise 0",
         read: |sources, samples| samples.gauge(&[], sources.is_ready.into()),
+    },
+    MetricFamily {
+        name: "larder_problems",
+        kind: MetricType::Gauge,
+        labels: &["kind"],
+        help: "The daemon's current problems, which `larder status` explains",
+        read: |sources, samples| sources.problems.iter().try_for_each(|(kind, count)| samples.gauge(&[kind], *count)),
     },
     MetricFamily {
         name: "larder_view_digest",

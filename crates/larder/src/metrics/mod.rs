@@ -44,6 +44,7 @@ impl Node {
             security: self.security().stats(),
             is_ready: readiness::check(self.core(), *self.draining().borrow()).is_ok(),
             commit: COMMIT,
+            problems: Vec::new(),
         };
         sources.text(MetricsFormat::Text)
     }
@@ -72,6 +73,8 @@ pub(crate) struct MetricSources {
     pub(crate) security: SecurityStats,
     pub(crate) is_ready: bool,
     pub(crate) commit: &'static str,
+    /// The number of problems of each kind. Only a daemon looks for them.
+    pub(crate) problems: Vec<(&'static str, u64)>,
 }
 
 impl MetricSources {

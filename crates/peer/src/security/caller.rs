@@ -91,6 +91,12 @@ impl Caller {
         self.0.is_none()
     }
 
+    /// Returns whether the caller has `permission` in its groups.
+    #[must_use]
+    pub fn may(&self, permission: Permission) -> bool {
+        self.0.as_ref().is_none_or(|holder| holder.may(permission))
+    }
+
     /// Returns whether the caller's token applies to `group`.
     #[must_use]
     pub fn covers(&self, group: &[u8]) -> bool {

@@ -1,6 +1,6 @@
 //! [`GroupHost`]: opens and closes a daemon's groups, at its start and on a reload.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use larder::{
@@ -63,6 +63,8 @@ struct Flushing {
     behind: Option<Behind>,
     /// Recovers and replicates records, if the node was started without them.
     task: JoinSet<()>,
+    /// The `write_delay` of each group that writes behind.
+    delays: BTreeMap<String, Duration>,
     is_stopping: bool,
 }
 
@@ -82,6 +84,10 @@ impl GroupHost {
         self.journal.is_some()
     }
 
+    pub(crate) fn write_delay(&self, group: &str) -> Option<Duration> {
+        self.flushing.lock().delays.get(group).copied()
+    }
+
     pub(crate) fn open(
         &self,
         name: &str,
@@ -96,6 +102,7 @@ impl GroupHost {
             }
             (WriteMode::Behind, Some(loader), Some(store)) => {
                 self.start_flushing()?;
+                self.flushing.lock().delays.insert(name.to_owned(), config.write_delay);
                 self.node.open_group_behind(name, settings, loader, store, config.write_delay)?
             }
             (_, loader, _) => self.node.open_group(name, settings, loader)?,
@@ -124,7 +131,9 @@ impl GroupHost {
     /// Closes all of the named groups, or none if one has unflushed writes.
     pub(crate) fn close(&self, names: &[Arc<str>]) -> Result<(), Error> {
         self.node.close_groups(names)?;
-        self.origins.lock().retain(|name, _| names.iter().all(|closed| **closed != **name));
+        let stays = |name: &String| names.iter().all(|closed| **closed != **name);
+        self.flushing.lock().delays.retain(|name, _| stays(name));
+        self.origins.lock().retain(|name, _| stays(name));
         Ok(())
     }
 

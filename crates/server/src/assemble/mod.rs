@@ -328,7 +328,12 @@ async fn assemble_parts(
     let parts = LiveParts { groups: Arc::downgrade(&groups), cluster: clients, tracing, runtime: Handle::current() };
     let reload = Reload::of_daemon(*running, list, gossip_keys, Some(parts), api.clone());
     let external_locks = (config.cluster.locks != LockBackend::Cluster).then(|| locks.clone());
-    let console = DaemonParts { external_locks, masks_keys: whole.observability.console.mask_keys };
+    let console = DaemonParts {
+        external_locks,
+        masks_keys: whole.observability.console.mask_keys,
+        groups: Arc::downgrade(&groups),
+        reload: reload.clone(),
+    };
     Ok(Some(Daemon {
         node,
         groups,

@@ -1,13 +1,19 @@
-//! `larder status`: the cluster, its groups and the locks that are held, as one node sees them.
+//! `larder status`: the cluster's problems, and its members, groups and held locks as one node sees them.
 
 use comfy_table::{CellAlignment, Table, presets};
 use larder_core::Excerpt;
 use serde_json::{Value, json};
 
-use super::{Failure, attempt::Attempt, client::get_json, print, run_single_threaded};
+use super::{
+    Failure,
+    attempt::Attempt,
+    client::get_json,
+    print, run_single_threaded,
+    top::{PLAIN_WIDTH, problem_lines},
+};
 use crate::cli::StatusArgs;
 
-/// Prints the members, the groups' counters, and the locks if there are any.
+/// Prints the problems, the members, the groups' counters, and the locks if there are any.
 ///
 /// # Errors
 ///
@@ -22,7 +28,7 @@ pub fn run(args: &StatusArgs) -> Result<(), Failure> {
                 locks => locks,
             }
         };
-        tokio::try_join!(get_json(node, "/v1/cluster"), get_json(node, "/v1/groups"), locks)
+        tokio::try_join!(get_json(node, "/v1/cluster?problems=true"), get_json(node, "/v1/groups"), locks)
     })
     .map_err(|failure| Attempt::read("the status").explain(failure))?;
     if args.json {
@@ -35,7 +41,9 @@ pub fn run(args: &StatusArgs) -> Result<(), Failure> {
         Value::String(failure) => format!("the journal has failed: {}\n", Excerpt(failure)),
         _ => String::new(),
     };
-    let mut output = format!("{heading}\n{failure}\n{}\n\n{}\n", members_table(&cluster), counters_table(&groups));
+    let problems = problem_lines(&cluster["problems"], PLAIN_WIDTH);
+    let mut output: String = problems.iter().map(|line| format!("{line}\n")).collect();
+    output += &format!("{heading}\n{failure}\n{}\n\n{}\n", members_table(&cluster), counters_table(&groups));
     if let Some(held) = locks_table(&locks) {
         output += &format!("\n{held}\n");
     }

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use super::{
     Console,
+    problems::PROBLEMS_MAX,
     report::{BehindReport, GroupReport, HOT_KEYS_MAX, LISTED_MAX, NodeReport, Question, encode},
     text::show,
 };
@@ -67,6 +68,7 @@ impl Console {
             uptime_s: self.started.elapsed().as_secs(),
             view: node.view().digest(),
             unready,
+            findings: self.checks.lock().findings().take(PROBLEMS_MAX).cloned().collect(),
             is_masked,
             groups,
             history_until,

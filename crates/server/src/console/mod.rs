@@ -1,8 +1,9 @@
 //! The console: what the whole cluster is doing, for the page at `GET /`, `larder top` and `GET /v1/hotkeys`.
 //!
-//! Every node samples its own counters (`samples.rs`) and describes itself on request (`local.rs`, `report.rs`). While a
-//! viewer is asking, its node collects those reports from all members (`gather.rs`) and adds them up (`overview.rs`,
-//! `history.rs`). `routes.rs` handles the HTTP requests, and `page/` holds the browser's files.
+//! Every node samples its own counters (`samples.rs`), looks for `problems/`, and describes itself on request
+//! (`local.rs`, `report.rs`). While a viewer is asking, its node collects those reports from all members (`gather.rs`)
+//! and adds them up (`overview.rs`, `history.rs`). `routes.rs` handles the HTTP requests, and `page/` holds the
+//! browser's files.
 
 mod changes;
 mod gather;
@@ -10,6 +11,7 @@ mod history;
 mod local;
 mod overview;
 mod page;
+mod problems;
 mod report;
 mod routes;
 mod samples;
@@ -24,7 +26,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use larder::{http_api::NodeApi, origin::journal::Journal};
+use larder::{
+    http_api::{NodeApi, ProblemSource},
+    origin::journal::Journal,
+    peer::security::Caller,
+};
 use larder_core::{Error, ErrorKind, Locks, Node, Reporter, peer::PeerError};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -33,10 +39,14 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval},
 };
 
-use self::{changes::MemberChanges, gather::Gatherer, report::Question, samples::Samples};
+use self::{
+    changes::MemberChanges, gather::Gatherer, overview::Overview, problems::NodeChecks, report::Question,
+    samples::Samples,
+};
 pub(crate) use self::{page::PageFile, routes::ConsoleRoute};
+use crate::{assemble::GroupHost, reload::Reload};
 
-/// How often an unwatched node looks for a new view, and checks whether a sample is due.
+/// How often an unwatched node looks for problems and a new view, and checks whether a sample is due.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The most responses that are built at once. They share the blocking threads with view changes and the journal, and
@@ -54,6 +64,7 @@ pub(crate) struct Console {
     started: Instant,
     samples: Mutex<Samples>,
     changes: Mutex<MemberChanges>,
+    checks: Mutex<NodeChecks>,
     gatherer: Gatherer,
     render_turns: Arc<Semaphore>,
     inspect_turns: Semaphore,
@@ -64,6 +75,8 @@ pub(crate) struct DaemonParts {
     /// The client of etcd, Consul or Redis, if that service manages the locks.
     pub(crate) external_locks: Option<Locks>,
     pub(crate) masks_keys: bool,
+    pub(crate) groups: Weak<GroupHost>,
+    pub(crate) reload: Reload,
 }
 
 impl Console {
@@ -77,11 +90,13 @@ impl Console {
             started: Instant::now(),
             samples: Mutex::new(Samples::new(&node)),
             changes: Mutex::new(MemberChanges::new(node.view())),
+            checks: Mutex::default(),
             gatherer: Gatherer::default(),
             render_turns: Arc::new(Semaphore::new(RENDERS_MAX)),
             inspect_turns: Semaphore::new(INSPECTIONS_MAX),
         });
         let reporter: Weak<Self> = Arc::downgrade(&console);
+        console.api.set_problem_source(reporter.clone());
         node.set_reporter(reporter);
         console
     }
@@ -99,6 +114,9 @@ impl Console {
                 let node = console.node();
                 console.samples.lock().sample_if_due(node);
                 console.changes.lock().note_view(&node.view(), node.clock().wall_ms());
+                if let Some(daemon) = console.daemon.get() {
+                    console.checks.lock().repeat(&console, daemon);
+                }
             }
         }
     }
@@ -131,6 +149,19 @@ impl Console {
 impl Reporter for Console {
     fn report(&self, question: Bytes) -> BoxFuture<'_, Result<Bytes, Error>> {
         Box::pin(async move { self.reply_to(&report::decode(&question)?).await })
+    }
+}
+
+impl ProblemSource for Console {
+    fn count_own(&self) -> Vec<(&'static str, u64)> {
+        self.checks.lock().counts()
+    }
+
+    fn list_all(self: Arc<Self>, caller: &Caller) -> BoxFuture<'_, serde_json::Value> {
+        Box::pin(async move {
+            let round = self.gathering(None).await;
+            Overview { round: &round, caller, node: self.node().name(), is_masked: self.masks_keys() }.problems()
+        })
     }
 }
 

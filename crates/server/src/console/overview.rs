@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use larder::peer::security::Caller;
+use larder::peer::security::{Caller, Permission};
 use larder_core::{Member, placement::Slot, stats::BOUNDS_SECONDS};
 use serde_json::{Value, json};
 
 use super::{
     changes::LEFT,
     gather::{Contact, Gathering, MemberStatus, STEPS_REPEATED},
+    problems,
     report::{BehindReport, GroupReport, LISTED_MAX, NodeReport},
     samples::{BUCKETS, STEP_MS, STEPS_MAX},
     text::{escape, mask},
@@ -117,6 +118,19 @@ impl Overview<'_> {
         self.is_masked || self.reports().any(|(_, report)| report.is_masked)
     }
 
+    /// Lists the problems of the whole cluster.
+    pub(super) fn problems(&self) -> Value {
+        let (is_admin, is_masked) = (self.caller.may(Permission::Admin), self.masks_keys());
+        let findings = self.reports().flat_map(|(node, report)| report.findings.iter().map(move |it| (node, it)));
+        problems::list(findings.filter_map(|(node, finding)| {
+            let (group, mut finding) = (finding.topic.group.as_deref(), finding.clone());
+            let is_covered = self.caller.covers(group.unwrap_or_default().as_bytes());
+            // A group's error may quote a key, and any other the settings of all groups.
+            finding.detail.take_if(|_| !is_admin || !is_covered || is_masked && group.is_some());
+            (is_covered || group.is_none()).then_some((node, finding))
+        }))
+    }
+
     /// Returns the body of `GET /v1/overview`.
     pub(super) fn to_json(&self) -> Value {
         let Gathering { view, now_ms, changes, .. } = self.round;
@@ -126,6 +140,7 @@ impl Overview<'_> {
         let mut overview = json!({
             "node": self.node,
             "now_ms": now_ms,
+            "problems": self.problems(),
             "view": format!("{:016x}", view.digest()),
             "is_masked": is_masked,
             "totals": GroupTotals::of(self.reports().flat_map(|(_, report)| self.groups_of(report))).to_json(),

@@ -10,6 +10,8 @@ use larder_core::{Error, ErrorKind, Excerpt, GROUPS_MAX, check_group_name};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
+use super::problems::{Finding, PROBLEMS_MAX};
+
 /// The most hot keys that a report has per group.
 pub(super) const HOT_KEYS_MAX: usize = 100;
 
@@ -40,6 +42,7 @@ pub(super) struct NodeReport {
     pub(super) view: u64,
     /// Why the node is not ready, if it is not.
     pub(super) unready: Option<String>,
+    pub(super) findings: Vec<Finding>,
     /// Whether the node's hot keys are masked.
     pub(super) is_masked: bool,
     pub(super) groups: Vec<GroupReport>,
@@ -65,6 +68,7 @@ impl NodeReport {
             row.as_object().is_some_and(|fields| !fields.values().any(|field| field.is_object() || field.is_array()))
         };
         let is_valid = self.groups.len() <= GROUPS_MAX
+            && self.findings.len() <= PROBLEMS_MAX
             && self.groups.iter().all(|group| is_plausible(group) && names.insert(&group.name))
             && [&self.locks, &self.dead_letters].iter().all(|it| it.len() <= LISTED_MAX && it.iter().all(is_flat_row));
         if is_valid { Ok(self) } else { Err(malformed("a report exceeds its limits")) }

@@ -19,7 +19,7 @@ const PAGE: Endpoint = Endpoint {
 const OVERVIEW: Endpoint = Endpoint {
     path: "/v1/overview",
     methods: READ_METHODS,
-    description: "The members, groups, hot keys, locks and dead letters of the whole cluster, as `larder top` shows them. \
+    description: "The problems, members, groups, hot keys, locks and dead letters of the whole cluster, as `larder top` shows them. \
             At most a second old.",
 };
 const EVENTS: Endpoint = Endpoint {

@@ -68,6 +68,8 @@ pub struct Reloaded {
 pub struct Reload {
     read: Arc<ReadConfigFn>,
     running: Arc<Mutex<ReloadTarget>>,
+    /// Not part of `running`, whose lock is held during I/O.
+    last_failure: Arc<Mutex<Option<Failure>>>,
 }
 
 /// The active configuration and the components that a reload updates.
@@ -98,7 +100,11 @@ impl Reload {
     ) -> Self {
         let unchanged = config.clone();
         let running = ReloadTarget { config, list, gossip_keys, parts, api };
-        Self { read: Arc::new(move || Ok(unchanged.clone())), running: Arc::new(Mutex::new(running)) }
+        Self {
+            read: Arc::new(move || Ok(unchanged.clone())),
+            running: Arc::new(Mutex::new(running)),
+            last_failure: Arc::default(),
+        }
     }
 
     /// Sets the function that reads the new configuration.
@@ -120,9 +126,16 @@ impl Reload {
         // Lock before reading, so that a concurrent reload cannot overwrite a newer configuration with an older one.
         let mut running = self.running.lock();
         let rotated = running.refresh_secrets();
-        let mut reloaded = running.apply(&(self.read)()?)?;
+        let applied = (self.read)().and_then(|new| running.apply(&new));
+        *self.last_failure.lock() = applied.as_ref().err().cloned();
+        let mut reloaded = applied?;
         reloaded.changed.extend(rotated);
         Ok(reloaded)
+    }
+
+    /// Returns why the last reload failed, if it did.
+    pub(crate) fn last_failure(&self) -> Option<Failure> {
+        self.last_failure.lock().clone()
     }
 
     /// Keeps the secrets and certificates of origins, registries and tracing in step with their files.

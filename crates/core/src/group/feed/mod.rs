@@ -76,7 +76,7 @@ impl Group {
 
 impl FeedFollower {
     async fn follow(&self) -> Infallible {
-        let (mut backoff, mut logged) = (BACKOFF_MIN, String::new());
+        let mut backoff = BACKOFF_MIN;
         loop {
             while self.is_outranked_by(|peer| peer.is_candidate).await {
                 *self.state.phase.lock() = FeedPhase::Idle;
@@ -88,9 +88,9 @@ impl FeedFollower {
             if let Err(error) = result {
                 // Also log when the error changes, for example from a closed connection to a missing permission.
                 let error = error.to_string();
+                let logged = std::mem::replace(&mut *self.state.error.lock(), error.clone());
                 if backoff == BACKOFF_MIN || started.elapsed() > BACKOFF_MAX || error != logged {
                     tracing::warn!(group = %self.group.name(), %error, "the origin's change feed is unavailable");
-                    logged = error;
                 }
                 backoff = if started.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
                 sleep(self.group.0.cluster.jittered(backoff)).await;

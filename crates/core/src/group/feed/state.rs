@@ -35,6 +35,8 @@ const BEATS: usize = (SILENCE_MAX.as_millis() / BEAT_INTERVAL.as_millis()) as us
 pub(super) struct FollowerState {
     pub(super) queue: InvalidationQueue,
     pub(super) phase: Mutex<FeedPhase>,
+    /// Why the last subscription failed.
+    pub(super) error: Mutex<String>,
     /// The last beats of the present subscription. Counting them leaves out any time for which the process was paused.
     pub(super) beats: Mutex<VecDeque<Instant>>,
 }
@@ -91,6 +93,11 @@ impl FeedState {
 
     pub(crate) fn is_connected(&self) -> Option<bool> {
         Some(matches!(*self.follower()?.phase.lock(), FeedPhase::Unvouched | FeedPhase::Current))
+    }
+
+    pub(crate) fn failure(&self) -> Option<String> {
+        let follower = self.follower().filter(|follower| *follower.phase.lock() == FeedPhase::Failed)?;
+        Some(follower.error.lock().clone())
     }
 
     pub(crate) fn status(&self) -> FeedStatus {

@@ -138,7 +138,7 @@ impl Group {
         };
         match &fill {
             Ok(Some(Fill::Found(answer))) => self.count_answer(key, answer),
-            _ => self.count_miss(key),
+            fill => self.count_miss(key, fill.as_ref().err()),
         }
         fill
     }

@@ -2,6 +2,7 @@
 
 mod curve;
 mod events;
+mod failures;
 mod hot_keys;
 mod spans;
 
@@ -14,5 +15,6 @@ pub(super) use self::{
 pub use self::{
     curve::{CurvePoint, MissRatioCurve},
     events::{EVENTS_MAX, Event, GroupEvents},
+    failures::FailedRequests,
     hot_keys::{HOT_KEYS_MAX, HotKey},
 };

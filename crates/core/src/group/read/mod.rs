@@ -328,7 +328,10 @@ impl Group {
     }
 
     /// Counts a get that ended without an answer.
-    pub(super) fn count_miss(&self, key: &[u8]) {
+    pub(super) fn count_miss(&self, key: &[u8], error: Option<&Error>) {
+        if let Some(error) = error {
+            self.0.failed.gets.add_request(error);
+        }
         self.0.hot_keys.sample_get(key, self.0.cache.stats().misses.increment());
     }
 
@@ -336,7 +339,7 @@ impl Group {
     fn count_get_result(&self, key: &[u8], answer: Result<Answer, Error>) -> Result<Answer, Error> {
         match &answer {
             Ok(answer) => self.count_answer(key, answer),
-            Err(_) => self.count_miss(key),
+            Err(error) => self.count_miss(key, Some(error)),
         }
         answer
     }

@@ -192,16 +192,22 @@ impl Drop for OriginWriteTimer<'_> {
     }
 }
 
-fn result_label<'a>(mut results: impl Iterator<Item = &'a Result<(), UpdateError>>) -> RequestResult {
-    if results.all(Result::is_ok) { RequestResult::Ok } else { RequestResult::Error }
+impl OriginWriteTimer<'_> {
+    fn finish(mut self, results: &[Result<(), UpdateError>]) {
+        let error = results.iter().find_map(|result| result.as_ref().err());
+        self.result = if error.is_some() { RequestResult::Error } else { RequestResult::Ok };
+        if let Some((origin, error)) = self.group.0.origin.get().zip(error) {
+            origin.log.count_failed_write(error);
+        }
+    }
 }
 
 impl Store for MeteredStore {
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
         Box::pin(async move {
-            let mut timer = self.start_timer();
+            let timer = self.start_timer();
             let result = self.store.update(update).await;
-            timer.result = result_label(std::iter::once(&result));
+            timer.finish(std::slice::from_ref(&result));
             result
         })
     }
@@ -212,9 +218,9 @@ impl Store for MeteredStore {
 
     fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
         Box::pin(async move {
-            let mut timer = self.start_timer();
+            let timer = self.start_timer();
             let results = self.store.update_many(updates).await;
-            timer.result = result_label(results.iter());
+            timer.finish(&results);
             results
         })
     }

@@ -161,13 +161,14 @@ impl Group {
         let (group, key) = (self.name().clone(), Key::copy_from(key.as_ref())?);
         let write = PeerWrite { group, key, op, condition, idempotency_key, deadline, trace: None };
         self.check_write(&write)?;
-        if let Some(permit) = CallPermit::current() {
-            return self.write_nested(permit, write).await;
-        }
-        if let Some(span) = self.0.spans.start_write(&write) {
-            return self.route_write_traced(span, write).await;
-        }
-        self.route_write(write).await
+        let written = if let Some(permit) = CallPermit::current() {
+            self.write_nested(permit, write).await
+        } else if let Some(span) = self.0.spans.start_write(&write) {
+            self.route_write_traced(span, write).await
+        } else {
+            self.route_write(write).await
+        };
+        written.inspect_err(|error| self.0.failed.writes.add_request(error))
     }
 
     /// Writes for a loader or a writer.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
-use super::Recoverer;
+use super::{Recoverer, Recovery};
 use crate::{Excerpt, placement::SlotSet};
 
 /// The result of a forced takeover: the slots that stopped waiting, and the members whose records were given up.
@@ -33,23 +33,30 @@ impl fmt::Display for Takeover {
 }
 
 impl Recoverer {
+    /// Returns what a takeover would do now.
+    pub(crate) fn pending_takeover(&self) -> Takeover {
+        self.sum_up_waiting(|_| {})
+    }
+
     /// Makes all recoveries finish without the members that have not responded.
     pub(crate) fn take_over_records(&self) -> Takeover {
-        let mut recoveries = self.recoveries.lock();
+        let takeover = self.sum_up_waiting(|recovery| recovery.is_forced = true);
+        self.tracker.changed.send_replace(());
+        tracing::warn!("{takeover}");
+        takeover
+    }
+
+    fn sum_up_waiting(&self, visit: fn(&mut Recovery)) -> Takeover {
         let (mut slots, mut without) = (SlotSet::default(), BTreeSet::new());
-        for recovery in recoveries.iter_mut() {
+        for recovery in self.recoveries.lock().iter_mut() {
             // Skip slots that have moved. Their new owners are told which members are missing.
             let held = self.ownership.still_held(&recovery.slots.pairs());
             if !held.is_empty() {
-                recovery.is_forced = true;
+                visit(recovery);
                 slots = slots.union(&held);
                 without.extend(recovery.sources.pending().iter().cloned());
             }
         }
-        drop(recoveries);
-        self.tracker.changed.send_replace(());
-        let takeover = Takeover { slots: slots.len(), without: without.into_iter().collect() };
-        tracing::warn!("{takeover}");
-        takeover
+        Takeover { slots: slots.len(), without: without.into_iter().collect() }
     }
 }

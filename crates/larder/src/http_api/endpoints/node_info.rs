@@ -1,9 +1,20 @@
 //! JSON responses that describe a node's groups, the cluster's members and a key's owner.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use larder_core::{Group, KeyPlace, Node, stats::Source, store::Policy};
+use larder_peer::security::Caller;
 use serde_json::{Value, json};
+
+/// The part of a daemon that knows what is wrong. An embedded node has none.
+pub trait ProblemSource: Send + Sync {
+    /// Returns how many problems of each kind this node has.
+    fn count_own(&self) -> Vec<(&'static str, u64)>;
+
+    /// Lists the problems of the whole cluster that `caller` may see.
+    fn list_all(self: Arc<Self>, caller: &Caller) -> BoxFuture<'_, Value>;
+}
 
 /// Builds the response to `GET /v1/groups`.
 pub(crate) fn groups(groups: &[Group]) -> Value {

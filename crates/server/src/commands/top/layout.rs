@@ -7,6 +7,8 @@ use ratatui::{
 };
 use serde_json::Value;
 
+use super::problem_lines;
+
 /// The number of hot keys in a plain listing.
 const HOT_KEYS_PLAIN: usize = 10;
 
@@ -42,7 +44,8 @@ pub(super) fn lines(overview: &Value, width: usize, height: Option<usize>) -> Ve
 
     let [hits, gets, loads, p99, _] = total_cells(totals);
     let summary = format!("{gets} gets/s, {hits} hits, {loads} loads/s, p99 {p99}; asked {}", text(&overview["node"]));
-    let mut lines = vec![Line::from(fit(&summary, width)).bold(), Line::default(), heading("node", "share", "state")];
+    let mut lines = problem_lines(&overview["problems"], width);
+    lines.extend([Line::from(fit(&summary, width)).bold(), Line::default(), heading("node", "share", "state")]);
     for member in members {
         let state = Span::raw(fit(&text(&member["state"]), STATE_WIDTH - 2));
         let state = match member["state"].as_str() {
@@ -56,12 +59,7 @@ pub(super) fn lines(overview: &Value, width: usize, height: Option<usize>) -> Ve
 
     lines.extend([Line::default(), heading("group", "items", "unflushed")]);
     for group in groups {
-        let behind = &group["write_behind"];
-        let unflushed = match behind["dead_letters"].as_u64() {
-            None => Span::raw("-"),
-            Some(0) => Span::raw(count(&behind["pending"])),
-            Some(_) => Span::raw(format!("{} dead", count(&behind["dead_letters"]))).red(),
-        };
+        let unflushed = Span::raw(count(&group["write_behind"]["pending"]));
         let cells = row(&text(&group["name"]), &count(&group["totals"]["items"]), total_cells(&group["totals"]));
         lines.push(Line::from(vec![cells.into(), unflushed]));
     }
@@ -141,6 +139,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn dead_letters_come_first_and_do_not_hide_pending_writes() {
+        let overview = json!({
+            "problems": [{ "summary": "2 dead letters", "nodes": ["a"], "action": "Retry\u{1b} them. ".repeat(9) }],
+            "groups": [{ "name": "g", "write_behind": { "pending": 17, "dead_letters": 2 } }],
+        });
+        let lines: Vec<String> = lines(&overview, 80, None).iter().map(Line::to_string).collect();
+        assert_eq!(lines[0], "! 2 dead letters");
+        assert!(lines.iter().any(|line| line.starts_with("g ") && line.ends_with(" 17")), "{lines:#?}");
+        assert!(lines.iter().all(|line| line.len() <= 80 && !line.contains('\u{1b}')), "{lines:#?}");
+    }
 
     #[test]
     fn long_wide_and_hostile_names_stay_within_the_width() {

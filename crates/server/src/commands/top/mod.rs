@@ -1,7 +1,8 @@
-//! `larder top`: the members, groups and hot keys of the whole cluster. Live on a terminal, and one plain listing
-//! otherwise.
+//! `larder top`: the problems, members, groups and hot keys of the whole cluster. Live on a terminal, and one plain
+//! listing otherwise.
 
 mod layout;
+mod problems;
 
 use std::{
     io::{self, IsTerminal},
@@ -25,6 +26,7 @@ use tokio::{
     time::sleep,
 };
 
+pub(super) use self::problems::problem_lines;
 use super::{Failure, client::NodeClient, print, run_single_threaded};
 use crate::cli::AdminArgs;
 
@@ -34,7 +36,7 @@ const PATH: &str = "/v1/overview";
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The width of the plain listing.
-const PLAIN_WIDTH: usize = 80;
+pub(super) const PLAIN_WIDTH: usize = 80;
 
 /// How many key presses may wait while the screen is drawn.
 const INPUT_QUEUE_LEN: usize = 16;

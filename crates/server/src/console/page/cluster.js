@@ -1,4 +1,4 @@
-// The panels about the whole cluster: totals, members, ownership, write-behind and locks.
+// The panels about the whole cluster: problems, totals, members, ownership, write-behind and locks.
 
 import { clock, count, duration, empty, h, latency, percent, plural, show, size, table, term } from "./dom.js";
 
@@ -21,6 +21,7 @@ export const memberLabel = (name) => (name == null ? "–" : [h(`i.swatch.${colo
 const toneOf = (state) => ({ serving: "good", unreachable: "bad", left: "bad", "no report": "soft" })[state] ?? "warn";
 
 export function showCluster(overview, view) {
+  showProblems(overview);
   showTotals(overview);
   showMembers(overview);
   showOwnership(overview, view);
@@ -28,7 +29,17 @@ export function showCluster(overview, view) {
   showLocks(overview);
 }
 
-function showTotals({ totals, members, groups, dead_letters: listed }) {
+function showProblems({ problems = [], now_ms: now }) {
+  const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", null, part) : part));
+  show("problems", problems.map(({ kind, group, member, summary, nodes, since_ms: since, detail, action, runbook }) =>
+    h("li", { "data-id": `${kind} ${group ?? member}` },
+      h("p", null, h("b.state.bad", null, summary), h("span.soft", null, `on ${nodes.join(", ")}, for ${duration(now - since)}`)),
+      detail && h("p.key.soft", null, detail),
+      h("p", null, withCode(action), " ", h("a", { href: runbook, target: "_blank", rel: "noreferrer" }, "Runbook")))));
+  show("alerts", problems.length ? h("a.bad", { href: "#problems" }, plural(problems.length, "problem")) : h("a.good", null, "No problems"));
+}
+
+function showTotals({ totals }) {
   const figure = (name, value, note) => term(name, [value, note && h("small", null, note)]);
   const { gets_per_second: gets, loads_per_second: loads } = totals;
   show("totals",
@@ -37,15 +48,6 @@ function showTotals({ totals, members, groups, dead_letters: listed }) {
     figure("Origin loads/s", count(loads), gets > 0 && `${percent(loads / gets)} of gets`),
     figure("Latency, p99", latency(totals.p99_seconds)),
     figure("Memory", size(totals.bytes), `of ${size(totals.capacity_bytes)}`));
-
-  const troubled = members.filter(({ state }) => !["serving", "left", "no report"].includes(state));
-  const counted = groups.reduce((sum, group) => sum + (group.write_behind?.dead_letters ?? 0), 0);
-  // A dead letter may belong to a group that no longer writes behind.
-  const letters = Math.max(counted, listed?.length ?? 0);
-  const summary = troubled.length === 1 ? `${troubled[0].name}: ${troubled[0].state}` : `${troubled.length} members need a look`;
-  show("alerts",
-    troubled.length > 0 && h("a.warn", { href: "#members" }, summary),
-    letters > 0 && h("a.bad", { href: "#dead-letters" }, plural(letters, "dead letter")));
 }
 
 function showMembers({ members, changes }) {

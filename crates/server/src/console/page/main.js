@@ -30,6 +30,7 @@ function render() {
 function showConnection(tone, text) {
   show("connection", h(`span.state.${tone}`, null, text));
   main.classList.toggle("outdated", tone === "bad");
+  byId("alerts").hidden = tone === "bad";
 }
 
 async function follow() {

@@ -2,6 +2,7 @@
 
 mod chromium;
 mod page;
+mod problems;
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 

@@ -39,11 +39,14 @@ async fn page_follows_the_members_finds_a_hot_key_and_retries_a_dead_letter() {
     browser.wait_for("#inspection tbody tr", |rows| rows.iter().any(|row| row.contains("owner's5 B"))).await;
 
     // The dead letter is in another node's journal.
+    let is_named = |problems: &[String]| problems.iter().any(|problem| problem == "The group orders has 1 dead letter");
+    assert!(browser.wait_for("main > :first-child b", is_named).await < problems::NAMED_WITHIN);
     browser.wait_for("#dead-letters .key", |keys| keys == ["orders/order"]).await;
     browser.enter("[data-action=retry]", "").await;
     browser.wait_for("#letter-result", |texts| texts == ["Retried orders/order."]).await;
     wait_until("the flush", async || fs::read(dir.path().join("origin/order")).is_ok_and(|it| it == b"42")).await;
     assert_eq!(c.get_admin("/v1/dead-letters").await.json()["dead_letters"], json!([]));
+    browser.wait_for("#alerts, #problems", |texts| texts == ["No problems"]).await;
 
     let mut d = join("d", Some(&a), dir.path()).await;
     let joined = browser.wait_for("#members .state", |states| states == ["serving"; 4]).await;

@@ -48,6 +48,7 @@ async fn each_alert_fires_for_its_fault_alone_and_every_panel_has_data() {
     prometheus.wait_for("time() - min(min_over_time(timestamp(up)[1h:1s])) >= 120").await;
     workload.stop().await;
     watch.expect_silence(&cluster).await;
+    remove_two_lost_nodes(&mut cluster, &mut watch).await;
 
     assert_eq!(watch.fired, rule_names("alert").into_iter().collect(), "an alert has no fault in this test");
     for name in rule_names("record") {
@@ -65,6 +66,8 @@ async fn fail_each_group(cluster: &WatchedCluster, workload: &Workload, watch: &
         "LarderHitRatioDropped pages",
         "LarderOriginBudgetExhausted reports",
         "LarderOriginErrors users",
+        "LarderRequestsFailing reports",
+        "LarderRequestsFailing users",
         "LarderWriteBehindLagging g",
     ];
     watch.expect_firing(cluster, &alerts).await;
@@ -85,11 +88,14 @@ async fn misconfigure(cluster: &WatchedCluster, watch: &mut AlertWatch<'_>) {
     assert_eq!(cluster.nodes[0].send(put_key("poison", "x")).await.status, 204);
     cluster.issue_certificate("3d");
     cluster.set_members(2, &["a", "c"]).await;
+    cluster.nodes[2].rewrite_config("no configuration");
+    assert_eq!(cluster.nodes[2].post_admin("/v1/reload").await.status, 400);
     let alerts = [
         "LarderCertificateExpiring a",
         "LarderCertificateExpiring b",
         "LarderCertificateExpiring c",
         "LarderDeadLetters g",
+        "LarderReloadFailed c",
         "LarderSplitViews larder",
     ];
     watch.expect_firing(cluster, &alerts).await;
@@ -123,6 +129,13 @@ async fn lose_a_node(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
     watch.expect_firing(cluster, &["LarderNodeDown c"]).await;
     cluster.restart(2).await;
     watch.expect_silence(cluster).await;
+}
+
+/// Leaves node `a` with slots whose unflushed writes may be only on the other two.
+async fn remove_two_lost_nodes(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    cluster.set_members(0, &["a"]).await;
+    watch.expect_firing(cluster, &["LarderNodeDown b", "LarderNodeDown c", "LarderRecoveryWaiting a"]).await;
 }
 
 /// Asserts that Prometheus has counted what the clients sent and the origins received, once the load has stopped.
@@ -206,15 +219,19 @@ impl AlertWatch<'_> {
         let fired = self.alerts(&format!("max_over_time(ALERTS{{alertstate='firing'}}[{period_ms}ms])")).await;
         for alert in fired.difference(&self.caused) {
             // A starved machine can stall a node until its peers or Prometheus give up on it. The alert is then right.
-            let is_stalled = match alert.split_once(' ') {
+            let is_right = match alert.split_once(' ') {
                 Some(("LarderNodeUnreachable", member)) => cluster.has_logged_unreachable(member),
                 Some(("LarderNodeDown", node)) => {
                     let timeouts = format!("max_over_time(scrape_duration_seconds{{instance='{node}'}}[1h]) >= 1");
                     !self.prometheus.query(&timeouts).await.is_empty()
                 }
+                // Writes also fail while their owner is away or in dispute.
+                Some(("LarderRequestsFailing", "g")) => {
+                    ["LarderNodeUnreachable c", "LarderSplitViews larder"].iter().any(|it| self.caused.contains(*it))
+                }
                 _ => false,
             };
-            assert!(is_stalled, "{alert} fired without a fault");
+            assert!(is_right, "{alert} fired without a fault");
         }
         fired
     }

@@ -1,0 +1,46 @@
+//! [`Failures`]: a count of failures, with the reason for the latest.
+
+use std::fmt::Display;
+
+use parking_lot::Mutex;
+
+use super::Counter;
+use crate::{Error, ErrorKind, Excerpt};
+
+/// The failures of one kind of request.
+#[derive(Default, Debug)]
+pub struct Failures {
+    count: Counter,
+    latest: Mutex<String>,
+}
+
+impl Failures {
+    /// Counts a failure. `reason` is the origin's own.
+    pub(crate) fn add(&self, error: &dyn Display, reason: Option<&str>) {
+        // Of failures that happen at once, any will do.
+        if let Some(mut latest) = self.latest.try_lock() {
+            *latest = reason.map_or_else(|| error.to_string(), |reason| format!("{error} ({reason})"));
+        }
+        self.count.add(1);
+    }
+
+    /// Counts a caller's failed request, unless the request itself was at fault.
+    #[cold]
+    pub(crate) fn add_request(&self, error: &Error) {
+        if error.is_retryable() || matches!(error.kind(), ErrorKind::Origin | ErrorKind::Indeterminate) {
+            self.add(error, None);
+        }
+    }
+
+    /// Returns the number of failures so far.
+    #[must_use]
+    pub fn sum(&self) -> u64 {
+        self.count.sum()
+    }
+
+    /// Returns an [`Excerpt`] of the latest error. It may quote a key.
+    #[must_use]
+    pub fn latest(&self) -> String {
+        Excerpt(&*self.latest.lock()).to_string()
+    }
+}

@@ -1,0 +1,247 @@
+//! [`NodeChecks`]: decides what is wrong with this node, and since when.
+
+use std::{collections::BTreeMap, mem, time::Duration};
+
+use humantime::format_duration;
+use larder_core::{
+    ErrorKind, Excerpt, Group, MemberState,
+    stats::{Failures, RequestResult},
+};
+use tokio::time::Instant;
+
+use super::{Finding, FindingKind, FindingTopic};
+use crate::console::{Console, DaemonParts};
+
+/// How long a recovery, an unreachable member or a node that is not ready may last. Every deploy has brief ones.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
+
+/// Failures are over after this time without one. A failing origin is probed more often.
+const QUIET_TIME: Duration = Duration::from_secs(5);
+
+/// How long an origin counts as failing if it has not been asked since.
+const UNASKED_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// How long a write may wait beyond its group's `write_delay`.
+const FLUSH_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How long before its end a certificate is due, as in the alert.
+const RENEWAL_SECONDS: i64 = 7 * 86_400;
+
+/// The findings of the last check, and what the next one compares with.
+#[derive(Default)]
+pub(in crate::console) struct NodeChecks {
+    /// Each with the time at which it was first found.
+    findings: BTreeMap<FindingTopic, (Instant, Finding)>,
+    runs: BTreeMap<FindingTopic, FailureRun>,
+    certificate: CertificateWatch,
+}
+
+impl NodeChecks {
+    /// Returns the current findings, the gravest first.
+    pub(in crate::console) fn findings(&self) -> impl Iterator<Item = &Finding> {
+        use FindingKind::{Member, NotReady, Recovery};
+        self.findings.values().filter_map(|(found_at, finding)| {
+            let may_settle = matches!(finding.topic.kind, Recovery | Member | NotReady);
+            (!may_settle || found_at.elapsed() >= SETTLING_TIME).then_some(finding)
+        })
+    }
+
+    pub(in crate::console) fn counts(&self) -> Vec<(&'static str, u64)> {
+        let count = |kind| self.findings().filter(|finding| finding.topic.kind == kind).count() as u64;
+        FindingKind::KNOWN.map(|(kind, label, _)| (label, count(kind))).into()
+    }
+
+    /// Checks the node again.
+    pub(in crate::console) fn repeat(&mut self, console: &Console, daemon: &DaemonParts) {
+        let (node, last) = (console.node(), mem::take(self));
+        let mut check = NodeCheck { last, next: self, now_ms: node.clock().wall_ms() };
+        check.members(console);
+        check.settings(console, daemon);
+        let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
+        for group in node.groups() {
+            check.requests(&group);
+            other_letters = other_letters.saturating_sub(check.records(&group, daemon));
+        }
+        if other_letters > 0 {
+            check.found(FindingKind::DeadLetters.of_node(), other_letters, None);
+        }
+    }
+}
+
+impl FindingKind {
+    fn of_node(self) -> FindingTopic {
+        FindingTopic { kind: self, group: None, member: None }
+    }
+
+    fn of_group(self, group: &Group) -> FindingTopic {
+        FindingTopic { group: Some(group.name().to_string()), ..self.of_node() }
+    }
+
+    fn of_member(self, name: &str) -> FindingTopic {
+        FindingTopic { member: Some(name.to_owned()), ..self.of_node() }
+    }
+}
+
+/// A check in progress. What it does not carry over from `last` is forgotten.
+struct NodeCheck<'a> {
+    last: NodeChecks,
+    next: &'a mut NodeChecks,
+    now_ms: u64,
+}
+
+impl NodeCheck<'_> {
+    fn found(&mut self, topic: FindingTopic, count: u64, detail: Option<String>) {
+        let earlier = self.last.findings.get(&topic).map(|(found_at, finding)| (*found_at, finding.since_ms));
+        let (found_at, since_ms) = earlier.unwrap_or((Instant::now(), self.now_ms));
+        let detail = detail.map(|detail| Excerpt(detail).to_string());
+        self.next.findings.insert(topic.clone(), (found_at, Finding { topic, since_ms, count, detail }));
+    }
+
+    fn members(&mut self, console: &Console) {
+        let (node, view) = (console.node(), console.node().view());
+        for member in view.members().iter().filter(|member| member.state != MemberState::Draining) {
+            if view.peer(&member.name).is_some_and(|peer| peer.unreached_for().is_some()) {
+                self.found(FindingKind::Member.of_member(&member.name), 1, Some(format!("at {}", member.address)));
+            }
+        }
+        let waiting = node.pending_takeover();
+        if !waiting.without.is_empty() {
+            let detail = format!("unflushed writes may be on {}", waiting.without.join(", "));
+            self.found(FindingKind::Recovery.of_node(), waiting.slots as u64, Some(detail));
+        }
+        if let Some(reason) = console.api.check_ready().err().filter(|it| it.kind() != ErrorKind::Draining.into()) {
+            self.found(FindingKind::NotReady.of_member(node.name()), 1, Some(reason.detail().to_owned()));
+        }
+    }
+
+    fn settings(&mut self, console: &Console, daemon: &DaemonParts) {
+        if let Some(failure) = daemon.reload.last_failure() {
+            self.found(FindingKind::Reload.of_node(), 1, Some(failure.to_string().replace('\n', "; ")));
+        }
+        let Some(seconds_left) = console.api.security().stats().expiry_seconds else { return };
+        self.next.certificate = self.last.certificate;
+        if self.next.certificate.is_due(seconds_left) {
+            let detail = match u64::try_from(seconds_left) {
+                Ok(left) => format!("expires in {}", format_duration(Duration::from_secs(left.next_multiple_of(60)))),
+                Err(_) => "has expired".to_owned(),
+            };
+            let topic = FindingKind::Certificate.of_member(console.node().name());
+            self.found(topic, 1, Some(format!("it or its authority {detail}")));
+        }
+    }
+
+    fn requests(&mut self, group: &Group) {
+        self.failures(FindingKind::Gets.of_group(group), &group.failed_requests().gets, None);
+        self.failures(FindingKind::Writes.of_group(group), &group.failed_requests().writes, None);
+        if let Some(failures) = group.origin_failures() {
+            let calls = [&group.stats().origin_load, &group.stats().origin_load_many, &group.stats().origin_write];
+            let successes = calls.iter().map(|calls| calls.results.of(RequestResult::Ok).sum()).sum();
+            self.failures(FindingKind::Origin.of_group(group), failures, Some(successes));
+        }
+        if let Some(error) = group.feed_failure() {
+            self.found(FindingKind::ChangeFeed.of_group(group), 1, Some(error));
+        }
+    }
+
+    fn failures(&mut self, topic: FindingTopic, failures: &Failures, successes: Option<u64>) {
+        let mut run = self.last.runs.remove(&topic).unwrap_or_default();
+        if let count @ 1.. = run.update(failures.sum(), successes) {
+            self.found(topic.clone(), count, Some(failures.latest()));
+        }
+        self.next.runs.insert(topic, run);
+    }
+
+    /// Checks a write-behind group, and returns the number of its dead letters.
+    fn records(&mut self, group: &Group, daemon: &DaemonParts) -> u64 {
+        let Some(stats) = group.record_stats() else { return 0 };
+        let age = Duration::from_secs(stats.oldest_ms.map_or(0, |oldest| self.now_ms.saturating_sub(oldest)) / 1_000);
+        let write_delay = daemon.groups.upgrade().and_then(|groups| groups.write_delay(group.name()));
+        if write_delay.is_some_and(|delay| age >= delay + FLUSH_TIME_MAX) {
+            let detail = format!("the oldest has waited {}", format_duration(age));
+            self.found(FindingKind::Flush.of_group(group), stats.pending, Some(detail));
+        }
+        if stats.dead_letters > 0 {
+            self.found(FindingKind::DeadLetters.of_group(group), stats.dead_letters, None);
+        }
+        stats.dead_letters
+    }
+}
+
+/// Follows a counter of failures, to tell when they begin and end.
+#[derive(Default)]
+struct FailureRun {
+    /// The counters at the last update.
+    failures: u64,
+    successes: Option<u64>,
+    /// The failures of the current run, and the time of the last.
+    len: u64,
+    failed_at: Option<Instant>,
+    /// Whether anything has succeeded since about then.
+    has_succeeded: bool,
+}
+
+impl FailureRun {
+    /// Returns the length of the run, or 0 if it is over. If `successes` are counted, it takes one to end a run early.
+    fn update(&mut self, failures: u64, successes: Option<u64>) -> u64 {
+        let new = failures.saturating_sub(mem::replace(&mut self.failures, failures));
+        if new > 0 {
+            (self.len, self.failed_at, self.has_succeeded) = (self.len + new, Some(Instant::now()), false);
+        }
+        let before = mem::replace(&mut self.successes, successes).unwrap_or(0);
+        self.has_succeeded |= successes.is_none_or(|successes| successes > before);
+        let quiet_time = if self.has_succeeded { QUIET_TIME } else { UNASKED_TIME_MAX };
+        if self.failed_at.is_some_and(|at| at.elapsed() >= quiet_time) {
+            self.len = 0;
+        }
+        self.len
+    }
+}
+
+/// Learns from renewals how long certificates live, because an issuer such as SPIRE never grants a week.
+#[derive(Default, Clone, Copy)]
+struct CertificateWatch {
+    seconds_left: Option<i64>,
+    /// The seconds that were left after the last renewal.
+    life: Option<i64>,
+}
+
+impl CertificateWatch {
+    fn is_due(&mut self, seconds_left: i64) -> bool {
+        // A smaller gain is a correction of the clock.
+        if self.seconds_left.replace(seconds_left).is_some_and(|before| seconds_left > before + before.abs() / 4) {
+            self.life = Some(seconds_left);
+        }
+        // Issuers renew with a half or a third of the life left.
+        seconds_left < self.life.map_or(RENEWAL_SECONDS, |life| RENEWAL_SECONDS.min(life / 4))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn failures_end_after_a_success_and_a_quiet_time_or_after_a_minute() {
+        let mut run = FailureRun::default();
+        for (seconds, failures, successes, len) in [
+            (1, 0, 5, 0),
+            (1, 2, 5, 2),
+            (59, 2, 5, 2),
+            (1, 2, 5, 0),
+            (1, 3, 5, 1),
+            (1, 4, 5, 2),
+            (4, 4, 6, 2),
+            (1, 4, 6, 0),
+        ] {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            assert_eq!(run.update(failures, Some(successes)), len, "{failures} and {successes} after {seconds} s");
+        }
+    }
+
+    #[test]
+    fn short_lived_certificate_is_due_only_when_its_renewal_is_late() {
+        let mut watch = CertificateWatch::default();
+        let is_due = [1_800, 1_801, 3_600, 1_200, 899, -1].map(|seconds_left| watch.is_due(seconds_left));
+        assert_eq!(is_due, [true, true, false, false, true, true]);
+    }
+}

@@ -1,0 +1,172 @@
+//! The list of current problems, which the page, `larder top`, `larder status` and the metrics show.
+//!
+//! Each node checks itself once a second (`checks.rs`) and puts the findings in its report. This file merges the
+//! members' findings, and words them.
+
+mod checks;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+pub(super) use self::checks::NodeChecks;
+
+/// The most findings in a report, and the most problems in a list. The gravest are kept.
+pub(super) const PROBLEMS_MAX: usize = 100;
+
+const RUNBOOK: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/docs/operating/runbook.md");
+
+/// In the order of the list: causes come before their effects, and what can wait comes last.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum FindingKind {
+    Recovery,
+    Member,
+    NotReady,
+    Origin,
+    ChangeFeed,
+    Gets,
+    Writes,
+    Flush,
+    DeadLetters,
+    Reload,
+    Certificate,
+    /// Only a later version knows this kind.
+    #[serde(other)]
+    Other,
+}
+
+impl FindingKind {
+    /// Each kind with its label in the metrics and its alert.
+    const KNOWN: [(Self, &str, &str); 11] = [
+        (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
+        (Self::Member, "member", "LarderNodeUnreachable"),
+        (Self::NotReady, "not_ready", "LarderNodeNotReady"),
+        (Self::Origin, "origin", "LarderOriginErrors"),
+        (Self::ChangeFeed, "change_feed", "LarderChangeFeedDown"),
+        (Self::Gets, "gets", "LarderRequestsFailing"),
+        (Self::Writes, "writes", "LarderRequestsFailing"),
+        (Self::Flush, "flush", "LarderWriteBehindLagging"),
+        (Self::DeadLetters, "dead_letters", "LarderDeadLetters"),
+        (Self::Reload, "reload", "LarderReloadFailed"),
+        (Self::Certificate, "certificate", "LarderCertificateExpiring"),
+    ];
+
+    const fn action(self) -> &'static str {
+        match self {
+            Self::Recovery => {
+                "Start those members with their data_dir. If it is lost, run `larder takeover` on each node that waits."
+            }
+            Self::Member => "Start it, or remove it from the member list. If it runs, check the network and the logs.",
+            Self::NotReady => "Mend the cause. Load balancers send the node nothing until then.",
+            Self::Origin => {
+                "Check the origin, and the group's settings for it. Don't restart nodes: they hold the cache."
+            }
+            Self::ChangeFeed => {
+                "Check the origin and its permissions. While no node listens, only the ttl ends old values."
+            }
+            Self::Gets | Self::Writes => "Mend any problem above first. Otherwise the error says what to do.",
+            Self::Flush => "Check that the origin takes writes, and fast enough. They are safe as long as data_dir is.",
+            Self::DeadLetters => {
+                "See `larder dead-letters list --cluster`, mend the cause, and run `larder dead-letters retry --all`."
+            }
+            Self::Reload => "Mend the cause and run `larder reload`. Until then, a restart may fail too.",
+            Self::Certificate => "Renew it. The node picks up the new files without a restart.",
+            Self::Other => "Ask that node.",
+        }
+    }
+}
+
+/// What a problem is about. Findings of the same topic are one problem, over time and across nodes.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct FindingTopic {
+    kind: FindingKind,
+    pub(super) group: Option<String>,
+    member: Option<String>,
+}
+
+/// A problem as one node sees it.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub(super) struct Finding {
+    pub(super) topic: FindingTopic,
+    since_ms: u64,
+    /// The number of requests, writes or slots that are affected.
+    count: u64,
+    /// The latest error, or other particulars. It may quote a key or the configuration.
+    pub(super) detail: Option<String>,
+}
+
+impl Finding {
+    fn summary(&self) -> String {
+        let FindingTopic { kind, group, member } = &self.topic;
+        let name = group.as_deref().or(member.as_deref()).unwrap_or_default();
+        let counted = |noun| format!("{} {noun}{}", self.count, if self.count == 1 { "" } else { "s" });
+        match kind {
+            FindingKind::Recovery => format!("Write-behind can't serve {} until other members answer", counted("slot")),
+            FindingKind::Member => format!("The member {name} can't be reached"),
+            FindingKind::NotReady => format!("The member {name} is not ready"),
+            FindingKind::Origin => format!("The origin of {name} has failed {}", counted("request")),
+            FindingKind::ChangeFeed => format!("The change feed of {name} is down"),
+            FindingKind::Gets => format!("{} of {name} failed", counted("get")),
+            FindingKind::Writes => format!("{} to {name} failed", counted("write")),
+            FindingKind::Flush => format!("The flush of {name} is overdue, with {}", counted("pending write")),
+            FindingKind::DeadLetters if group.is_none() => format!("Former groups have {}", counted("dead letter")),
+            FindingKind::DeadLetters => format!("The group {name} has {}", counted("dead letter")),
+            FindingKind::Reload => "The last reload of the configuration failed".to_owned(),
+            FindingKind::Certificate => format!("The certificate of {name} needs renewal"),
+            FindingKind::Other => "A node of a later version reports a problem".to_owned(),
+        }
+    }
+}
+
+/// Merges findings, each with the name of its node, into the list of problems.
+pub(super) fn list<'a>(findings: impl Iterator<Item = (&'a str, Finding)>) -> Value {
+    let mut merged = BTreeMap::new();
+    for (node, finding) in findings {
+        let (count, since_ms) = (finding.count, finding.since_ms);
+        let (sum, nodes) = merged.entry(finding.topic.clone()).or_insert((Finding { count: 0, ..finding }, Vec::new()));
+        (sum.count, sum.since_ms) = (sum.count.saturating_add(count), sum.since_ms.min(since_ms));
+        nodes.push(node);
+    }
+    let problems = merged.into_iter().take(PROBLEMS_MAX).map(|(topic, (finding, nodes))| {
+        let alert = FindingKind::KNOWN.iter().find(|(kind, ..)| *kind == topic.kind).map_or("", |(.., alert)| alert);
+        json!({
+            "kind": topic.kind,
+            "group": topic.group,
+            "member": topic.member,
+            "nodes": nodes,
+            "since_ms": finding.since_ms,
+            "summary": finding.summary(),
+            "detail": finding.detail,
+            "action": topic.kind.action(),
+            "runbook": format!("{RUNBOOK}#{}", alert.to_lowercase()),
+        })
+    });
+    problems.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn findings_of_one_topic_are_one_problem_and_causes_come_first() {
+        let findings = [("a", "gets", 9), ("b", "gets", 7), ("b", "origin", 8), ("c", "from_a_later_version", 1)];
+        let problems = list(findings.into_iter().map(|(node, kind, since_ms)| {
+            let finding = json!({ "topic": { "kind": kind, "group": "g" }, "since_ms": since_ms, "count": 2 });
+            (node, serde_json::from_value(finding).unwrap())
+        }));
+        assert_eq!([0, 1, 2].map(|index| &problems[index]["kind"]), ["origin", "gets", "other"]);
+        let gets = ["summary", "nodes", "since_ms"].map(|field| problems[1][field].clone());
+        assert_eq!(gets, [json!("4 gets of g failed"), json!(["a", "b"]), json!(7)]);
+    }
+
+    #[test]
+    fn each_kind_has_one_name_and_an_alert() {
+        let rules = include_str!("../../../../../dashboards/alerts.yaml");
+        for (kind, label, alert) in FindingKind::KNOWN {
+            assert!(json!(kind) == label && rules.contains(&format!("- alert: {alert}\n")), "{kind:?}");
+        }
+    }
+}

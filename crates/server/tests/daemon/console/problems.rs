@@ -1,0 +1,160 @@
+//! Causes each problem, finds it named in time, mends it, and sees it go.
+
+use futures_util::{FutureExt, future::join_all};
+use larder_testkit::{
+    certificates::{Authority, YEAR},
+    poll::poll_every,
+    servers::{RedisServer, Server},
+};
+
+use super::*;
+use crate::{
+    process::config_with_data,
+    support::sink::{Sink, SinkMode},
+};
+
+pub(super) const NAMED_WITHIN: Duration = Duration::from_secs(10);
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+async fn problems(node: &Daemon) -> Vec<Value> {
+    node.get_admin("/v1/overview").await.json()["problems"].as_array().unwrap().clone()
+}
+
+/// Returns the problem of this kind, once `node` lists it.
+async fn named(node: &Daemon, kind: &str) -> Value {
+    let mut found = None;
+    poll_every(CHECK_INTERVAL, NAMED_WITHIN, kind, async || {
+        found = problems(node).await.into_iter().find(|problem| problem["kind"] == kind);
+        found.is_some()
+    })
+    .await;
+    found.unwrap()
+}
+
+async fn all_gone(node: &Daemon, what: &str) {
+    poll_every(CHECK_INTERVAL, PATIENCE / 2, what, async || problems(node).await.is_empty()).await;
+}
+
+#[track_caller]
+fn assert_says(problem: &Value, field: &str, text: &str) {
+    assert!(problem[field].as_str().unwrap().contains(text), "{problem}");
+}
+
+/// The cases mostly wait, so they run together.
+#[tokio::test]
+#[ignore = "needs redis, an idle machine"]
+async fn each_problem_is_named_within_ten_seconds_and_gone_once_mended() {
+    let cases = [
+        failing_origin().boxed_local(),
+        dead_change_feed().boxed_local(),
+        stalled_flush_and_dead_letter().boxed_local(),
+        two_lost_members().boxed_local(),
+        failed_reload_and_old_certificate().boxed_local(),
+    ];
+    join_all(cases).await;
+}
+
+async fn failing_origin() {
+    let sink = Sink::start().await;
+    let cluster = Cluster::start(TransportKind::Grpc, 2, &sink.group("").replace("behind", "through")).await;
+    let key = cluster.key_owned_by(1, "k").await;
+    sink.set_mode(SinkMode::Failing);
+    assert_eq!(cluster[0].send(get_key(&key)).await.status, 502);
+    assert!(cluster[0].send(put_key(&key, "v")).await.status >= 500);
+    assert_eq!(named(&cluster[1], "gets").await["nodes"], json!(["a"]));
+    assert_says(&named(&cluster[1], "writes").await, "summary", "1 write to g failed");
+    let origin = named(&cluster[0], "origin").await;
+    assert_eq!([&origin["group"], &origin["nodes"]], [&json!(GROUP), &json!(["b"])]);
+    assert_says(&origin, "detail", "503");
+    assert_eq!(cluster.metric(r#"larder_problems{kind="origin"}"#).await, 1);
+    assert_eq!(cluster.metric("larder_failed_requests_total").await, 2);
+    let (client, admin) = (cluster[0].client_address.to_string(), cluster[0].admin_address.to_string());
+    for command in [["status", "--node", &client], ["top", "--admin", &admin]] {
+        let output = run_larder(&command).await;
+        assert!(output.stdout.starts_with(b"! The origin of g has failed"), "{output:?}");
+    }
+
+    sink.set_mode(SinkMode::Healthy);
+    wait_until("a load", async || cluster[0].send(get_key(&key)).await.status == 404).await;
+    all_gone(&cluster[0], "the origin's recovery").await;
+}
+
+async fn dead_change_feed() {
+    let mut redis = RedisServer::start();
+    let origin = format!("[groups.g.origin]\nkind = 'redis'\nurl = '{}'\nlisten = true", redis.url());
+    let node = Daemon::start(&format!("{FREE_PORTS}{origin}")).await;
+    redis.kill();
+    assert_eq!(named(&node, "change_feed").await["group"], GROUP);
+    redis.restart();
+    all_gone(&node, "the feed's return").await;
+}
+
+async fn stalled_flush_and_dead_letter() {
+    let (sink, dir) = (Sink::start().await, tempfile::tempdir().unwrap());
+    let node =
+        Daemon::start(&config_with_data(dir.path(), &sink.group("write_delay = '0s'\nhard_timeout = '1m'"))).await;
+    sink.set_mode(SinkMode::Hanging);
+    assert_eq!(node.send(put_key("poison", "v")).await.status, 204);
+    assert_says(&named(&node, "flush").await, "summary", "1 pending write");
+    sink.set_mode(SinkMode::Healthy);
+    assert_says(&named(&node, "dead_letters").await, "summary", "g has 1 dead letter");
+    assert_eq!(send_admin(&node, Method::DELETE, "/v1/dead-letters/1", &[]).await.status, 204);
+    all_gone(&node, "the dead letter's end").await;
+}
+
+async fn two_lost_members() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::with_data(TransportKind::Grpc, 3, &behind_group(dir.path()), dir.path()).await;
+    wait_until("the first recovery", async || cluster.metric("larder_write_behind_waiting_slots").await == 0).await;
+    cluster[1].kill();
+    assert_eq!(named(&cluster[0], "member").await["member"], "b");
+    cluster[2].kill();
+    cluster.set_member_list(0, "a");
+    assert_eq!(cluster[0].post_admin("/v1/reload").await.status, 200);
+    assert_says(&named(&cluster[0], "recovery").await, "detail", "b, c");
+    assert!(cluster[0].metric("larder_write_behind_waiting_slots").await > 0);
+    assert!(cluster[0].stderr().contains("a member left member=c"));
+    // The slots of the two members arrive at different times.
+    let has_all_slots = async || cluster[0].metric("larder_write_behind_waiting_slots").await > 10_000;
+    wait_until("the claims", has_all_slots).await;
+    assert_eq!(cluster[0].post_admin("/v1/takeover").await.status, 200);
+    all_gone(&cluster[0], "the takeover").await;
+}
+
+async fn failed_reload_and_old_certificate() {
+    let authority = Authority::new();
+    let ([cert, key], ca) = (authority.issue("a", &["127.0.0.1"], 3_600), authority.ca());
+    let config = format!("{FREE_PORTS}[security]\ninsecure = true\ncert = {cert:?}\nkey = {key:?}\nca = {ca:?}\n");
+    let node = Daemon::start(&config).await;
+    assert_says(&named(&node, "certificate").await, "detail", "expires in 1h");
+    node.rewrite_config(&format!("{config}[groups.g]\nttl = 'soon'"));
+    node.signal(Signal::HUP);
+    assert_says(&named(&node, "reload").await, "detail", "groups.g.ttl");
+    node.rewrite_config(&config);
+    authority.issue("a", &["127.0.0.1"], YEAR);
+    node.signal(Signal::HUP);
+    all_gone(&node, "the renewal and the reload").await;
+}
+
+#[tokio::test]
+async fn token_sees_the_problems_of_its_groups_and_only_an_admin_their_errors() {
+    let origin = larder_testkit::http::origin::Origin::start().await;
+    let origins =
+        [GROUP, "private"].map(|it| format!("[groups.{it}.origin]\nkind = 'http'\nurl = '{}{{key}}'\n", origin.url()));
+    let node = Daemon::start(&(config_with_tokens() + &origins.concat())).await;
+    let get = async |token: &str, path: &str| {
+        node.send(request(Method::GET, path, &[("authorization", &format!("Bearer {token}"))], "")).await
+    };
+    for group in [GROUP, "private"] {
+        assert_eq!(get(READER, &format!("/v1/groups/{group}/keys/broken")).await.status, 502);
+    }
+    let failing_origins = async |token| {
+        let cluster = get(token, "/v1/cluster?problems=true").await.json();
+        let origins = cluster["problems"].as_array().unwrap().iter().filter(|problem| problem["kind"] == "origin");
+        origins.map(|problem| json!([problem["group"], problem["detail"].is_string()])).collect::<Value>()
+    };
+    wait_until("both origins", async || failing_origins(READER).await == json!([[GROUP, false], ["private", false]]))
+        .await;
+    assert_eq!(failing_origins(LIMITED).await, json!([[GROUP, true]]));
+}
