@@ -29,13 +29,12 @@ const JOURNAL_TIME_MAX: Duration = Duration::from_millis(300);
 
 impl Console {
     pub(super) async fn reply_to(&self, question: &Question) -> Result<Bytes, Error> {
+        let letters = DeadLetterApi { node: self.node(), journal: self.journal.as_ref() };
         match question {
             Question::State { history_after } => encode(&self.describe_node(*history_after).await),
             Question::Entry { group, key } => encode(&self.describe_entry(group, key)),
-            Question::DeadLetter { id, is_retry } => {
-                let letters = DeadLetterApi { node: self.node(), journal: self.journal.as_ref() };
-                encode(&letters.settle(*id, *is_retry).await?)
-            }
+            Question::DeadLetter { id, is_retry } => encode(&letters.settle(*id, *is_retry).await?),
+            Question::DeadLetters { after, len_max } => encode(&letters.page(*after, *len_max).await?),
         }
     }
 

@@ -30,6 +30,8 @@ pub(super) enum Question {
     Entry { group: String, key: Vec<u8> },
     /// Asks the node to retry or drop one of its dead letters. The reply is a `LetterOutcome`.
     DeadLetter { id: u64, is_retry: bool },
+    /// Asks for a page of the node's dead letters, as the admin API lists them.
+    DeadLetters { after: u64, len_max: usize },
 }
 
 /// A node's description of itself.

@@ -10,6 +10,7 @@ use larder::{
 };
 use larder_core::{Error, ErrorKind, Excerpt, Key, group::TIMEOUT_DEFAULT, peer::PeerError};
 use percent_encoding::percent_decode_str;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::{task::spawn_blocking, time::Instant};
 
@@ -154,12 +155,21 @@ impl Console {
         is_retry: bool,
         named: Option<&str>,
     ) -> Result<LetterOutcome, Problem> {
+        self.ask_named(named, &Question::DeadLetter { id, is_retry }).await
+    }
+
+    /// Returns a page of the dead letters of the member `named`, or else of this node.
+    pub(crate) async fn list_letters(&self, after: u64, len_max: usize, named: Option<&str>) -> Result<Value, Problem> {
+        self.ask_named(named, &Question::DeadLetters { after, len_max }).await
+    }
+
+    async fn ask_named<T: DeserializeOwned>(&self, named: Option<&str>, question: &Question) -> Result<T, Problem> {
         let member =
             named.map_or_else(|| (**self.node().name()).into(), |it| percent_decode_str(it).decode_utf8_lossy());
         if *member != **self.node().name() && self.node().view().peer(&member).is_none() {
             return Err(Problem::bad_request("The path must name a member, as listed by GET /v1/cluster."));
         }
-        let reply = self.ask(&member, &Question::DeadLetter { id, is_retry }, Instant::now() + SETTLE_TIMEOUT).await;
+        let reply = self.ask(&member, question, Instant::now() + SETTLE_TIMEOUT).await;
         reply.map_err(|error| {
             let kind = match &error {
                 PeerError::Remote(error) if named.is_none() => return error.into(),

@@ -15,7 +15,7 @@ use tokio::{sync::watch, task::spawn_blocking};
 use super::{
     Problem, ProblemKind, Request, Response,
     admin_route::{AdminRoute, match_admin_route},
-    dead_letters::DeadLetterApi,
+    dead_letters::{DeadLetterApi, parse_page},
     listener::Handler,
 };
 use crate::{console::Console, reload::Reload};
@@ -108,7 +108,10 @@ impl Admin {
                 let without: Vec<&str> = takeover.without.iter().map(|name| &**name).collect();
                 Ok(json(&json!({ "slots": takeover.slots, "without": without, "told": takeover.to_string() })))
             }
-            AdminRoute::DeadLetters => letters.list(parts.uri.query()).await,
+            AdminRoute::DeadLetters(member) => {
+                let (after, len_max) = parse_page(parts.uri.query().unwrap_or_default())?;
+                Ok(json(&Box::pin(self.console.list_letters(after, len_max, member)).await?))
+            }
             AdminRoute::DeadLetter(id) => letters.show(id).await,
             AdminRoute::DropDeadLetter(member, id) => self.settle_letter(id, false, member).await,
             AdminRoute::RetryDeadLetter(member, id) => self.settle_letter(id, true, member).await,

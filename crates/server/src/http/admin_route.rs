@@ -76,6 +76,11 @@ const RETRY: Endpoint = Endpoint {
 };
 // Each node numbers its own dead letters. The member is part of the path, because an older node would ignore a query
 // and drop its own letter.
+const MEMBERS_DEAD_LETTERS: Endpoint = Endpoint {
+    path: "/v1/members/{name}/dead-letters",
+    methods: READ_METHODS,
+    description: "Lists the dead letters of that member, like `/v1/dead-letters`.",
+};
 const MEMBERS_DEAD_LETTER: Endpoint = Endpoint {
     path: "/v1/members/{name}/dead-letters/{id}",
     methods: "DELETE",
@@ -95,7 +100,7 @@ const TAKEOVER: Endpoint = Endpoint {
 };
 
 /// The endpoints of the admin listener.
-pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 16] = [
+pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 17] = [
     &PAGE,
     &HEALTH,
     &READY,
@@ -109,6 +114,7 @@ pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 16] = [
     &DEAD_LETTERS,
     &DEAD_LETTER,
     &RETRY,
+    &MEMBERS_DEAD_LETTERS,
     &MEMBERS_DEAD_LETTER,
     &MEMBERS_RETRY,
     &TAKEOVER,
@@ -122,9 +128,9 @@ pub(super) enum AdminRoute<'a> {
     Console(ConsoleRoute),
     Drain,
     Reload,
-    DeadLetters,
     DeadLetter(u64),
-    /// This and the next name a member, unless the dead letter is this node's.
+    /// This and the next two name a member, unless the dead letters are this node's.
+    DeadLetters(Option<&'a str>),
     DropDeadLetter(Option<&'a str>, u64),
     RetryDeadLetter(Option<&'a str>, u64),
     Takeover,
@@ -139,6 +145,9 @@ pub(super) fn match_admin_route<'a>(method: &Method, path: &'a str) -> Result<Ad
     if let Some(file) = PageFile::at(path) {
         return require_get_or_head(method, &PAGE).map(|()| AdminRoute::Page(file));
     }
+    if let Some(member) = path.strip_prefix("/v1/members/").and_then(|rest| rest.strip_suffix("/dead-letters")) {
+        return require_get_or_head(method, &MEMBERS_DEAD_LETTERS).map(|()| AdminRoute::DeadLetters(Some(member)));
+    }
     let console = |endpoint, route| require_get_or_head(method, endpoint).map(|()| AdminRoute::Console(route));
     let of_member = path.strip_prefix("/v1/members/").and_then(|rest| rest.split_once("/dead-letters/"));
     match path {
@@ -149,7 +158,7 @@ pub(super) fn match_admin_route<'a>(method: &Method, path: &'a str) -> Result<Ad
         "/v1/drain" => require_post(method, &DRAIN).map(|()| AdminRoute::Drain),
         "/v1/reload" => require_post(method, &RELOAD).map(|()| AdminRoute::Reload),
         "/v1/takeover" => require_post(method, &TAKEOVER).map(|()| AdminRoute::Takeover),
-        "/v1/dead-letters" => require_get_or_head(method, &DEAD_LETTERS).map(|()| AdminRoute::DeadLetters),
+        "/v1/dead-letters" => require_get_or_head(method, &DEAD_LETTERS).map(|()| AdminRoute::DeadLetters(None)),
         _ => match (path.strip_prefix("/v1/dead-letters/"), of_member) {
             (Some(rest), _) => match_dead_letter_route(method, None, rest),
             (_, Some((member, rest))) => match_dead_letter_route(method, Some(member), rest),

@@ -12,7 +12,7 @@ use larder::{
         journal::{DeadLetter, Journal, JournalError, PAGE_LEN_MAX},
     },
 };
-use larder_core::{Error, Node, group::TIMEOUT_DEFAULT};
+use larder_core::{Error, Node, REPORT_LEN_MAX, group::TIMEOUT_DEFAULT};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -20,6 +20,9 @@ use super::{Problem, ProblemKind, Response};
 
 /// The default page size.
 const PAGE_LEN: usize = 100;
+
+/// The size at which a page ends early, so that it can travel to another node.
+const PAGE_BYTES_MAX: usize = REPORT_LEN_MAX / 2;
 
 /// Handles requests under `/v1/dead-letters`.
 pub(crate) struct DeadLetterApi<'a> {
@@ -29,17 +32,21 @@ pub(crate) struct DeadLetterApi<'a> {
 }
 
 impl DeadLetterApi<'_> {
-    /// Handles `GET /v1/dead-letters`.
-    pub(super) async fn list(&self, query: Option<&str>) -> Result<Response, Problem> {
-        let (after, len_max) = parse_page(query.unwrap_or_default())?;
+    /// Returns the body of `GET /v1/dead-letters`.
+    pub(crate) async fn page(&self, after: u64, len_max: usize) -> Result<Value, Error> {
         let letters = match self.journal {
-            Some(journal) => journal.dead_letters(after, len_max).await.map_err(Error::from)?,
+            Some(journal) => journal.dead_letters(after, len_max.min(PAGE_LEN_MAX)).await?,
             None => Vec::new(),
         };
-        // Large values can make a page short, so only an empty page marks the end.
-        let next = letters.last().map(|letter| letter.id);
-        let letters: Vec<Value> = letters.iter().map(letter_json).collect();
-        Ok(json(&json!({ "dead_letters": letters, "next": next })))
+        let mut bytes = 0;
+        let letters = letters.iter().map(letter_json).take_while(|letter| {
+            let has_room = bytes < PAGE_BYTES_MAX;
+            bytes += letter.to_string().len();
+            has_room
+        });
+        let letters: Vec<Value> = letters.collect();
+        // Large letters can make a page short, so only an empty page marks the end.
+        Ok(json!({ "dead_letters": letters, "next": letters.last().map(|letter| &letter["id"]) }))
     }
 
     /// Handles `GET /v1/dead-letters/{id}`.
@@ -102,7 +109,8 @@ impl LetterOutcome {
             }
             Self::Unknown if member.is_none() => Err(not_found(id)),
             Self::Unknown => {
-                let detail = format!("That member has no dead letter {id}: GET /v1/overview lists the oldest of each.");
+                let detail =
+                    format!("That member has no dead letter {id}: GET its dead-letters to list those that it has.");
                 Err(Problem::new(ProblemKind::UnknownDeadLetter, detail))
             }
         }
@@ -144,7 +152,7 @@ fn letter_json(letter: &DeadLetter) -> Value {
 }
 
 /// Parses the pagination parameters `after` and `n`.
-fn parse_page(query: &str) -> Result<(u64, usize), Problem> {
+pub(super) fn parse_page(query: &str) -> Result<(u64, usize), Problem> {
     let (mut after, mut len_max) = (0, PAGE_LEN);
     for part in query.split('&').filter(|part| !part.is_empty()) {
         match part.split_once('=') {

@@ -1,6 +1,6 @@
 //! Listing, retrying and dropping dead letters through the admin API and the CLI.
 
-use std::{fs, path::Path, process::Output};
+use std::{fs, path::Path, process::Output, time::Duration};
 
 use http::Method;
 use larder::{
@@ -8,12 +8,17 @@ use larder::{
     core::version::HybridTime,
     origin::journal::{Mark, Record, RecordKey},
 };
-use larder_testkit::http::client::{HttpResponse, get_key, request, send_request};
+use larder_testkit::{
+    http::client::{HttpResponse, get_key, request, send_request},
+    poll::poll_until,
+};
 use serde_json::json;
 
 use crate::{
-    operating::data_dir::{config, open_journal},
+    cluster::{Cluster, TransportKind},
+    operating::data_dir::{config, open_journal, open_journal_in},
     process::{Daemon, run_larder},
+    support::sink::Sink,
 };
 
 /// Creates a journal with four dead letters, the last of them superseded by a newer write. Returns the version of the
@@ -141,6 +146,46 @@ async fn cli_lists_shows_retries_and_drops_dead_letters() {
         String::from_utf8(run_dead_letters_command(&daemon, &["list"]).await.stdout).unwrap().lines().count(),
         2
     );
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn any_node_lists_all_dead_letters_and_retries_the_newest_of_each_key() {
+    let (sink, dir) = (Sink::start().await, tempfile::tempdir().unwrap());
+    for (member, key, age_ms) in [("b", "k", 2), ("b", "l", 1), ("c", "k", 1), ("c", "l", 2), ("c", "poison", 1)] {
+        let journal = open_journal_in(&dir.path().join(member)).await;
+        let version = Version::new(HybridTime::from_bits((1_750_000_000_000 - age_ms) << 16), 7);
+        let id = RecordKey::new("g", Key::copy_from(key.as_bytes()).unwrap()).at(version);
+        journal.append_all(vec![Record::new(id.clone(), Change::Put(member.into()))]).await.unwrap();
+        journal.bury(vec![(id, "no such table".into())]).await.unwrap();
+        journal.close().await;
+    }
+    let group = sink.group("").replace("behind", "through");
+    let mut cluster = Cluster::with_data(TransportKind::Grpc, 3, &group, dir.path()).await;
+    crate::gossip::wait_until_settled(&cluster.nodes.iter().collect::<Vec<_>>()).await;
+    let run = async |node: &Daemon, line: &str| {
+        let output = run_dead_letters_command(node, &line.split(' ').collect::<Vec<_>>()).await;
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        (output.status.code().unwrap(), stdout, stderr)
+    };
+    let has_hint = async || run(&cluster[0], "list").await.2.contains("--cluster");
+    poll_until(Duration::from_secs(60), "the hint at other members", has_hint).await;
+    let (_, listed, _) = run(&cluster[0], "list --cluster").await;
+    let starts: Vec<&str> = listed.lines().map(|line| &line[..9]).collect();
+    assert_eq!(starts, ["b  1  g/k", "b  2  g/l", "c  1  g/k", "c  2  g/l", "c  3  g/p"]);
+
+    assert!(run(&cluster[0], "retry --all --group other").await.1.starts_with("retried 0,"));
+    let (code, stdout, stderr) = run(&cluster[0], "retry --all").await;
+    assert!(
+        code == 1 && stdout.starts_with("retried 2, and dropped 2") && stderr.contains("3 of c"),
+        "{stdout}{stderr}"
+    );
+    assert_eq!(["k", "l"].map(|key| sink.row(key).unwrap()), ["c", "b"]);
+    cluster[1].kill();
+    let (code, stdout, stderr) = run(&cluster[0], "list --cluster").await;
+    assert!(code == 1 && stdout.starts_with("c  3") && stderr.contains("letters of b"), "{stdout}{stderr}");
+    assert_eq!(run(&cluster[0], "drop 3 --member c").await.0, 0);
+    assert_eq!(run(&cluster[2], "list").await.1, "");
 }
 
 #[tokio::test]
