@@ -73,5 +73,5 @@ async fn refused_peer_keeps_its_connection_until_it_has_sent_its_hello() {
         sender.send_request(call("/grpc.health.v1.Health/Check").map(BodyExt::boxed)).await.unwrap();
     }
     send_hello.send(Bytes::from_static(&[0; 5])).unwrap();
-    assert_eq!(exchange.await.unwrap().headers()["grpc-status"], "7");
+    assert_eq!(exchange.await.unwrap().headers()["grpc-status"], "16");
 }
