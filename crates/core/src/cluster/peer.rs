@@ -161,7 +161,8 @@ impl Peer {
     }
 
     /// Probes the peer and updates its health, so that no request has to discover a failure.
-    pub(crate) async fn check_health(&self) {
+    #[doc(hidden)]
+    pub async fn check_health(&self) {
         if self.is_alive().await {
             self.health.mark_up();
         } else {

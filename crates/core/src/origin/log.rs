@@ -23,9 +23,10 @@ impl OriginLog {
         }
     }
 
-    /// Counts a failed write against the origin, unless that has only turned down this change.
-    pub(crate) fn count_failed_write(&self, error: &UpdateError) {
-        if matches!(error, UpdateError::Unreached(_) | UpdateError::Unknown(_)) {
+    /// Counts a request with these results against the origin, unless that has at most turned down single changes.
+    pub(crate) fn count_failed_write(&self, results: &[Result<(), UpdateError>]) {
+        let mut errors = results.iter().filter_map(|result| result.as_ref().err());
+        if let Some(error) = errors.find(|it| matches!(it, UpdateError::Unreached(_) | UpdateError::Unknown(_))) {
             self.failures.add(error, error.reason());
         }
     }

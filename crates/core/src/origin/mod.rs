@@ -197,7 +197,7 @@ impl Origin {
         stats.results.of(label).add(1);
         if let Err(error) = &result {
             self.log.failed("write", error, error.reason());
-            self.log.count_failed_write(error);
+            self.log.count_failed_write(slice::from_ref(&result));
         }
         match (span, &result) {
             (None, _) => {}

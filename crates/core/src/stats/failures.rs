@@ -24,7 +24,7 @@ impl Failures {
         self.count.add(1);
     }
 
-    /// Counts a caller's failed request, unless the request itself was at fault.
+    /// Counts a caller's failed request, unless it was malformed or its condition was not met.
     #[cold]
     pub(crate) fn add_request(&self, error: &Error) {
         if error.is_retryable() || matches!(error.kind(), ErrorKind::Origin | ErrorKind::Indeterminate) {

@@ -61,7 +61,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         name: "larder_failed_requests",
         kind: MetricType::Counter,
         labels: &["group", "op"],
-        help: "Gets and writes of this node's callers that failed through no fault of the request",
+        help: "Gets and writes of this node's callers that the cluster or the origin failed or refused",
         read: |sources, samples| {
             sources.each_group(|name, group| {
                 samples.count(&[name, "get"], group.failed_requests().gets.sum())?;

@@ -168,15 +168,25 @@ impl Console {
         let question = Question::State { history_after: self.gatherer.replies.lock().history.cursor(&name) };
         let reply = self.ask::<NodeReport>(&name, &question, Instant::now() + REPLY_TIMEOUT).await;
         let reply = reply.and_then(|report| report.checked().map_err(PeerError::Remote));
+        let doubted =
+            self.node().view().peer(&name).filter(|it| reply.is_err() || it.unreached_for().is_some()).cloned();
+        self.store_reply(&name, reply);
+        // The list of problems would otherwise wait for a request that happens to go to this member.
+        if let Some(peer) = doubted {
+            peer.check_health().await;
+        }
+    }
+
+    fn store_reply(&self, name: &str, reply: Result<NodeReport, PeerError>) {
         let now_ms = self.node().clock().wall_ms();
         let mut replies = self.gatherer.replies.lock();
         let CollectedReplies { members, history, has_changed_old_step } = &mut *replies;
-        let Some(status) = members.get_mut(&name) else { return };
+        let Some(status) = members.get_mut(name) else { return };
         let was_unreachable = matches!(status.contact, Contact::Unreachable(_));
         (status.contact, status.report) = match reply {
             Ok(mut report) => {
                 let step = now_ms / STEP_MS;
-                let earliest = Arc::make_mut(history).add(&name, &mut report, step);
+                let earliest = Arc::make_mut(history).add(name, &mut report, step);
                 // One step less than is repeated, because the next round may fall into the next step.
                 *has_changed_old_step |= earliest.is_some_and(|earliest| earliest + STEPS_REPEATED - 1 < step);
                 status.reported_at = Some(Instant::now());
@@ -188,8 +198,8 @@ impl Console {
         };
         status.is_asked = false;
         match (was_unreachable, matches!(status.contact, Contact::Unreachable(_))) {
-            (false, true) => self.changes.lock().note(&name, "is unreachable", now_ms),
-            (true, false) => self.changes.lock().note(&name, "is reachable again", now_ms),
+            (false, true) => self.changes.lock().note(name, "is unreachable", now_ms),
+            (true, false) => self.changes.lock().note(name, "is reachable again", now_ms),
             _ => {}
         }
     }

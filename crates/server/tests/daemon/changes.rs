@@ -96,7 +96,7 @@ async fn assert_fresh(cluster: &Cluster, commit: impl Fn(u64)) {
             let response = node.send(get_key("k")).await;
             let value: u64 = response.text().parse().unwrap();
             assert!(value >= required, "{value} was answered after {required} had been there for {STALENESS_MAX:?}");
-            if response.header("cache-status").contains("hit") {
+            if response.header("cache-status").starts_with("larder; hit") {
                 hits += 1;
                 awaited.store(value + 1, SeqCst);
             }

@@ -2,7 +2,7 @@
 
 use crate::{Group, stats::Failures};
 
-/// The requests of this node's callers that failed through no fault of theirs.
+/// The requests of this node's callers that the cluster or the origin failed or refused.
 #[derive(Default, Debug)]
 #[non_exhaustive]
 pub struct FailedRequests {

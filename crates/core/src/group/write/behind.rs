@@ -189,15 +189,17 @@ impl Drop for OriginWriteTimer<'_> {
         let stats = &self.group.0.cache.stats().origin_write;
         stats.duration.observe(self.group.now().since(self.start));
         stats.results.of(self.result).add(1);
+        if let Some(origin) = self.group.0.origin.get().filter(|_| self.result == RequestResult::Timeout) {
+            origin.log.failures.add(&"the origin did not answer a write in time", None);
+        }
     }
 }
 
 impl OriginWriteTimer<'_> {
     fn finish(mut self, results: &[Result<(), UpdateError>]) {
-        let error = results.iter().find_map(|result| result.as_ref().err());
-        self.result = if error.is_some() { RequestResult::Error } else { RequestResult::Ok };
-        if let Some((origin, error)) = self.group.0.origin.get().zip(error) {
-            origin.log.count_failed_write(error);
+        self.result = if results.iter().all(Result::is_ok) { RequestResult::Ok } else { RequestResult::Error };
+        if let Some(origin) = self.group.0.origin.get() {
+            origin.log.count_failed_write(results);
         }
     }
 }

@@ -29,14 +29,19 @@ export function showCluster(overview, view) {
   showLocks(overview);
 }
 
-function showProblems({ problems = [], now_ms: now }) {
+function showProblems({ problems = [], members, now_ms: now }) {
   const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", null, part) : part));
   show("problems", problems.map(({ kind, group, member, summary, nodes, since_ms: since, detail, action, runbook }) =>
     h("li", { "data-id": `${kind} ${group ?? member}` },
       h("p", null, h("b.state.bad", null, summary), h("span.soft", null, `on ${nodes.join(", ")}, for ${duration(now - since)}`)),
       detail && h("p.key.soft", null, detail),
       h("p", null, withCode(action), " ", h("a", { href: runbook, target: "_blank", rel: "noreferrer" }, "Runbook")))));
-  show("alerts", problems.length ? h("a.bad", { href: "#problems" }, plural(problems.length, "problem")) : h("a.good", null, "No problems"));
+  // The list may lack what is wrong with these.
+  const others = members.filter(({ state }) => !["serving", "left"].includes(state));
+  show("alerts",
+    problems.length > 0 && h("a.bad", { href: "#problems" }, plural(problems.length, "problem")),
+    others.length > 0 && h("a.warn", { href: "#members" }, `${others[0].name}: ${others[0].state}`, others.length > 1 && `, and ${others.length - 1} more`),
+    problems.length + others.length === 0 && h("a.good", null, "No problems"));
 }
 
 function showTotals({ totals }) {

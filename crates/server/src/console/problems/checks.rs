@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{Finding, FindingKind, FindingTopic};
 use crate::console::{Console, DaemonParts};
 
-/// How long a recovery, an unreachable member or a node that is not ready may last. Every deploy has brief ones.
+/// How long the states that every deploy or reconnection passes through may last.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 /// Failures are over after this time without one. A failing origin is probed more often.
@@ -39,9 +39,9 @@ pub(in crate::console) struct NodeChecks {
 impl NodeChecks {
     /// Returns the current findings, the gravest first.
     pub(in crate::console) fn findings(&self) -> impl Iterator<Item = &Finding> {
-        use FindingKind::{Member, NotReady, Recovery};
+        use FindingKind::{ChangeFeed, Member, NotReady, Recovery};
         self.findings.values().filter_map(|(found_at, finding)| {
-            let may_settle = matches!(finding.topic.kind, Recovery | Member | NotReady);
+            let may_settle = matches!(finding.topic.kind, Recovery | Member | NotReady | ChangeFeed);
             (!may_settle || found_at.elapsed() >= SETTLING_TIME).then_some(finding)
         })
     }

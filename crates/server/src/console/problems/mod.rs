@@ -86,6 +86,13 @@ pub(super) struct FindingTopic {
     member: Option<String>,
 }
 
+impl FindingTopic {
+    /// Returns whether the detail may quote a key or the configuration.
+    pub(super) const fn has_private_detail(&self) -> bool {
+        !matches!(self.kind, FindingKind::Recovery | FindingKind::Member | FindingKind::Certificate)
+    }
+}
+
 /// A problem as one node sees it.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub(super) struct Finding {
@@ -93,7 +100,7 @@ pub(super) struct Finding {
     since_ms: u64,
     /// The number of requests, writes or slots that are affected.
     count: u64,
-    /// The latest error, or other particulars. It may quote a key or the configuration.
+    /// The latest error, or other particulars.
     pub(super) detail: Option<String>,
 }
 

@@ -50,6 +50,7 @@ async fn each_problem_is_named_within_ten_seconds_and_gone_once_mended() {
         dead_change_feed().boxed_local(),
         stalled_flush_and_dead_letter().boxed_local(),
         two_lost_members().boxed_local(),
+        lost_member_of_an_idle_http_cluster().boxed_local(),
         failed_reload_and_old_certificate().boxed_local(),
     ];
     join_all(cases).await;
@@ -60,15 +61,18 @@ async fn failing_origin() {
     let cluster = Cluster::start(TransportKind::Grpc, 2, &sink.group("").replace("behind", "through")).await;
     let key = cluster.key_owned_by(1, "k").await;
     sink.set_mode(SinkMode::Failing);
-    assert_eq!(cluster[0].send(get_key(&key)).await.status, 502);
-    assert!(cluster[0].send(put_key(&key, "v")).await.status >= 500);
-    assert_eq!(named(&cluster[1], "gets").await["nodes"], json!(["a"]));
-    assert_says(&named(&cluster[1], "writes").await, "summary", "1 write to g failed");
+    poll_every(CHECK_INTERVAL, NAMED_WITHIN, "failed gets and writes", async || {
+        assert!(cluster[0].send(get_key(&key)).await.status >= 500);
+        assert!(cluster[0].send(put_key(&key, "v")).await.status >= 500);
+        let at_caller = problems(&cluster[1]).await.into_iter().filter(|problem| problem["nodes"] == json!(["a"]));
+        at_caller.map(|problem| problem["kind"].clone()).eq(["gets", "writes"])
+    })
+    .await;
     let origin = named(&cluster[0], "origin").await;
     assert_eq!([&origin["group"], &origin["nodes"]], [&json!(GROUP), &json!(["b"])]);
     assert_says(&origin, "detail", "503");
     assert_eq!(cluster.metric(r#"larder_problems{kind="origin"}"#).await, 1);
-    assert_eq!(cluster.metric("larder_failed_requests_total").await, 2);
+    assert_eq!(cluster.metric("larder_failed_requests_total").await, 2 * cluster.metric("larder_gets_total").await);
     let (client, admin) = (cluster[0].client_address.to_string(), cluster[0].admin_address.to_string());
     for command in [["status", "--node", &client], ["top", "--admin", &admin]] {
         let output = run_larder(&command).await;
@@ -104,22 +108,33 @@ async fn stalled_flush_and_dead_letter() {
 }
 
 async fn two_lost_members() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::with_data(TransportKind::Grpc, 3, &behind_group(dir.path()), dir.path()).await;
-    wait_until("the first recovery", async || cluster.metric("larder_write_behind_waiting_slots").await == 0).await;
+    let (sink, dir) = (Sink::start().await, tempfile::tempdir().unwrap());
+    let mut cluster = Cluster::with_data(TransportKind::Grpc, 3, &sink.group(""), dir.path()).await;
+    for owner in 0..3 {
+        let key = cluster.key_owned_by(owner, "k").await;
+        wait_until("the first recovery", async || cluster[0].send(get_key(&key)).await.status == 404).await;
+    }
+    let others_slots = 16_384 - cluster[0].metric("larder_owned_slots").await;
     cluster[1].kill();
     assert_eq!(named(&cluster[0], "member").await["member"], "b");
     cluster[2].kill();
     cluster.set_member_list(0, "a");
     assert_eq!(cluster[0].post_admin("/v1/reload").await.status, 200);
     assert_says(&named(&cluster[0], "recovery").await, "detail", "b, c");
-    assert!(cluster[0].metric("larder_write_behind_waiting_slots").await > 0);
     assert!(cluster[0].stderr().contains("a member left member=c"));
     // The slots of the two members arrive at different times.
-    let has_all_slots = async || cluster[0].metric("larder_write_behind_waiting_slots").await > 10_000;
+    let has_all_slots = async || cluster[0].metric("larder_write_behind_waiting_slots").await >= others_slots;
     wait_until("the claims", has_all_slots).await;
     assert_eq!(cluster[0].post_admin("/v1/takeover").await.status, 200);
     all_gone(&cluster[0], "the takeover").await;
+}
+
+async fn lost_member_of_an_idle_http_cluster() {
+    let mut cluster = Cluster::start(TransportKind::Http, 2, "").await;
+    cluster[1].kill();
+    assert_eq!(named(&cluster[0], "member").await["member"], "b");
+    cluster.restart(1).await;
+    all_gone(&cluster[0], "the member's return").await;
 }
 
 async fn failed_reload_and_old_certificate() {
