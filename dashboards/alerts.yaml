@@ -15,9 +15,12 @@ groups:
       - record: job_group:larder_cluster_hits:rate5m
         expr: sum by (job, group) (rate(larder_cluster_hits_total[5m]))
 
-      # The share of gets that were answered from memory, whichever node had the value.
+      # The share of gets that were answered from memory, whichever node had the value. It leaves out the gets of
+      # older nodes, which don't count such hits.
       - record: job_group:larder_hit_ratio:rate5m
-        expr: job_group:larder_cluster_hits:rate5m / (job_group:larder_gets:rate5m > 0)
+        expr: |
+          job_group:larder_cluster_hits:rate5m
+          / (sum by (job, group) (rate(larder_gets_total[5m]) and larder_cluster_hits_total) > 0)
 
       - record: job_group:larder_origin_error_ratio:rate2m
         expr: |

@@ -17,7 +17,7 @@ pub const TIMEOUT_MS: HeaderName = HeaderName::from_static("larder-timeout-ms");
 pub const TTL_MS: HeaderName = HeaderName::from_static("larder-ttl-ms");
 /// Time since the value's load began, in milliseconds.
 pub const AGE_MS: HeaderName = HeaderName::from_static("larder-age-ms");
-/// The hybrid timestamp at which the load began. An owner omits it for a value that it had cached.
+/// The hybrid timestamp at which the load began. An owner sends 0 for a value that it had cached.
 const LOAD_START: HeaderName = HeaderName::from_static("larder-load-start");
 /// The value's media type, for responses whose `Content-Type` describes the enclosing message.
 pub const VALUE_TYPE: HeaderName = HeaderName::from_static("larder-value-type");
@@ -178,9 +178,7 @@ pub(super) fn parse_header_lines(headers: &HeaderMap) -> Vec<u8> {
 pub(super) fn put_meta(headers: &mut HeaderMap, meta: &PeerMeta) {
     headers.insert(header::ETAG, etag(meta.version));
     headers.insert(AGE_MS, millis(meta.age));
-    if meta.load_start != HybridTime::default() {
-        headers.insert(LOAD_START, meta.load_start.to_bits().into());
-    }
+    headers.insert(LOAD_START, meta.load_start.to_bits().into());
     if let Some(ttl_left) = meta.ttl_left {
         // Round up, because zero would mark the value as stale.
         headers.insert(TTL_MS, millis(ttl_left.saturating_add(Duration::from_nanos(999_999))));
@@ -189,9 +187,11 @@ pub(super) fn put_meta(headers: &mut HeaderMap, meta: &PeerMeta) {
 
 /// Returns `None` unless both the version and the age are present. golang/groupcache sends neither.
 pub(super) fn parse_meta(headers: &HeaderMap) -> Option<PeerMeta> {
+    let version = headers.get(header::ETAG).and_then(parse_etag)?;
     Some(PeerMeta {
-        load_start: headers.get(LOAD_START).and_then(parse_value).map(HybridTime::from_bits).unwrap_or_default(),
-        version: headers.get(header::ETAG).and_then(parse_etag)?,
+        // An older node sends none, and must not seem to have had the value cached.
+        load_start: headers.get(LOAD_START).and_then(parse_value).map_or(version.reading(), HybridTime::from_bits),
+        version,
         age: parse_millis(headers, &AGE_MS)?,
         ttl_left: parse_millis(headers, &TTL_MS),
     })
