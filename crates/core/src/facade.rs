@@ -5,8 +5,6 @@ pub mod behind {
 
     #[doc(hidden)]
     pub use self::RecordKey as Place;
-    #[doc(hidden)]
-    pub use crate::message::JournalIds;
     pub use crate::{
         group::journal::{RecordStats, Records, UNFLUSHED_PART},
         message::{
@@ -15,6 +13,8 @@ pub mod behind {
         },
         replication::Takeover,
     };
+    #[doc(hidden)]
+    pub use crate::{message::JournalIds, replication::TOO_OLD_TO_FLUSH_REASON};
 }
 
 pub mod changes {

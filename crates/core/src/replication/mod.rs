@@ -33,7 +33,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub use self::recovery::takeover::Takeover;
+pub use self::recovery::{TOO_OLD_TO_FLUSH_REASON, takeover::Takeover};
 use self::{
     history::JournalHistory, journal_ids::KnownJournals, recovery::Recoverer, replica_tracker::ReplicaTracker,
     replicator::Replicator, server::ReplicaServer,

@@ -48,8 +48,9 @@ pub(crate) fn list_cluster(args: &DeadLettersArgs) -> Result<(), Failure> {
     run_single_threaded(visit_cluster(&node, |letter| print_letter(&letter, args.json)))
 }
 
-/// Retries each key's newest dead letter in the cluster, and then drops the key's older ones.
-pub(crate) fn retry_all(admin: &NodeUrl, group: Option<&str>) -> Result<(), Failure> {
+/// Retries each key's newest dead letter in the cluster, and then drops the key's older ones. Unless `is_forced`, it leaves
+/// the keys that may have been written since.
+pub(crate) fn retry_all(admin: &NodeUrl, group: Option<&str>, is_forced: bool) -> Result<(), Failure> {
     run_single_threaded(async {
         let node = NodeClient::for_admin(admin.clone());
         let (mut by_key, mut count) = (BTreeMap::<_, Vec<_>>::new(), 0);
@@ -57,11 +58,9 @@ pub(crate) fn retry_all(admin: &NodeUrl, group: Option<&str>) -> Result<(), Fail
         visit_cluster(&node, |letter| {
             let text = |name: &str| letter[name].as_str().unwrap_or_default().to_owned();
             if let Some(id) = letter["id"].as_u64().filter(|_| group.is_none_or(|group| letter["group"] == group)) {
-                by_key.entry(["group", "key", "key_b64"].map(text)).or_default().push((
-                    text("version"),
-                    text("node"),
-                    id,
-                ));
+                let is_safe = is_forced || letter["may_be_outdated"] == false;
+                let letters = by_key.entry(["group", "key", "key_b64"].map(text)).or_default();
+                letters.push((text("version"), text("node"), id, is_safe));
                 count += 1;
             }
             if count > SORTED_MAX {
@@ -73,7 +72,12 @@ pub(crate) fn retry_all(admin: &NodeUrl, group: Option<&str>) -> Result<(), Fail
         let (mut retried, mut dropped) = (0, 0);
         for mut letters in by_key.into_values() {
             letters.sort_unstable();
-            for (rank, (_, member, id)) in letters.iter().rev().enumerate() {
+            for (rank, (_, member, id, is_safe)) in letters.iter().rev().enumerate() {
+                if rank == 0 && !is_safe {
+                    let advice = "may undo a later write: check the origin, then drop it or add --force";
+                    Failure::failed(format!("dead letter {id} of {} {advice}", Excerpt(member))).report();
+                    break;
+                }
                 match settle(&node, Some(member), *id, rank == 0).await {
                     Ok(()) if rank == 0 => retried += 1,
                     Ok(()) => dropped += 1,
@@ -85,7 +89,8 @@ pub(crate) fn retry_all(admin: &NodeUrl, group: Option<&str>) -> Result<(), Fail
                 }
             }
         }
-        print(format!("retried {retried}, and dropped {dropped} older ones of the same keys\n").as_bytes())?;
+        let summary = format!("retried {retried}, and dropped {dropped} older ones of the same keys");
+        print(format!("{summary}; any that the origin refuses again will return\n").as_bytes())?;
         match count - retried - dropped {
             0 => Ok(()),
             left => {

@@ -173,7 +173,10 @@ impl Console {
         reply.map_err(|error| {
             let kind = match &error {
                 PeerError::Remote(error) if named.is_none() => return error.into(),
-                _ if is_unsupported(&error) => ErrorKind::Invalid,
+                _ if is_unsupported(&error) => {
+                    let advice = "if it is an older version or uses the HTTP transport, use its own admin port";
+                    return Problem::bad_request(format!("Node {member:?} refused ({}): {advice}.", Excerpt(error)));
+                }
                 PeerError::Remote(error) | PeerError::Unexplained(error) => error.kind(),
                 PeerError::Unreachable { sent: false, .. } => ErrorKind::OwnerUnreachable,
                 PeerError::Unreachable { .. } | PeerError::TimedOut => ErrorKind::Indeterminate,

@@ -59,8 +59,8 @@ const DEAD_LETTERS: Endpoint = Endpoint {
     path: "/v1/dead-letters",
     methods: READ_METHODS,
     description: "The writes that this node abandoned because the origin rejected them: `{\"dead_letters\":[…],\"next\":17}`, the oldest first, each \
-            with `id`, `group`, `key` (or `key_b64`), `version`, `op`, `len`, `content_type`, `ttl_ms`, `idempotency_key`, `reason`, `written_ms` and \
-            `buried_ms`. `?n=` sets the page size (default 100, at most 1,024). To continue, set `?after=` to the previous page's `next`, \
+            with `id`, `group`, `key` (or `key_b64`), `version`, `op`, `len`, `content_type`, `ttl_ms`, `idempotency_key`, `reason`, `written_ms`, \
+            `buried_ms` and `may_be_outdated`. `?n=` sets the page size (default 100, at most 1,024). To continue, set `?after=` to the previous page's `next`, \
             until that is null.",
 };
 const DEAD_LETTER: Endpoint = Endpoint {

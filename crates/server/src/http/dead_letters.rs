@@ -12,7 +12,7 @@ use larder::{
         journal::{DeadLetter, Journal, JournalError, PAGE_LEN_MAX},
     },
 };
-use larder_core::{Error, Node, REPORT_LEN_MAX, group::TIMEOUT_DEFAULT};
+use larder_core::{Error, Node, REPORT_LEN_MAX, behind::TOO_OLD_TO_FLUSH_REASON, group::TIMEOUT_DEFAULT};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -39,11 +39,12 @@ impl DeadLetterApi<'_> {
             None => Vec::new(),
         };
         let mut bytes = 0;
-        let letters = letters.iter().map(letter_json).take_while(|letter| {
-            let has_room = bytes < PAGE_BYTES_MAX;
-            bytes += letter.to_string().len();
-            has_room
-        });
+        let letters =
+            letters.iter().map(|letter| letter_json(letter, self.may_be_outdated(letter))).take_while(|letter| {
+                let has_room = bytes < PAGE_BYTES_MAX;
+                bytes += letter.to_string().len();
+                has_room
+            });
         let letters: Vec<Value> = letters.collect();
         // Large letters can make a page short, so only an empty page marks the end.
         Ok(json!({ "dead_letters": letters, "next": letters.last().map(|letter| &letter["id"]) }))
@@ -53,12 +54,21 @@ impl DeadLetterApi<'_> {
     pub(super) async fn show(&self, id: u64) -> Result<Response, Problem> {
         let Some(journal) = self.journal else { return Err(not_found(id)) };
         let letter = journal.dead_letter(id).await.map_err(Error::from)?.ok_or_else(|| not_found(id))?;
-        let mut object = letter_json(&letter);
+        let mut object = letter_json(&letter, self.may_be_outdated(&letter));
         object["value"] = match &letter.record.change {
             Change::Put(value) => STANDARD.encode(value).into(),
             Change::Delete => Value::Null,
         };
         Ok(json(&object))
+    }
+
+    /// Returns whether the key may have a later write that this node's journal does not show.
+    fn may_be_outdated(&self, letter: &DeadLetter) -> bool {
+        let (place, version) = (&letter.record.id.place, letter.record.id.version);
+        *letter.reason == *TOO_OLD_TO_FLUSH_REASON
+            || self.journal.is_some_and(|journal| version <= journal.horizon_of(&place.group))
+            || !self.node.view().is_mine(place.slot, place.key.as_bytes())
+            || !self.node.group(&place.group).is_ok_and(|group| group.writes_behind())
     }
 
     /// Retries or drops a dead letter.
@@ -123,7 +133,7 @@ fn not_found(id: u64) -> Problem {
 }
 
 /// Converts a dead letter to JSON, without its value.
-fn letter_json(letter: &DeadLetter) -> Value {
+fn letter_json(letter: &DeadLetter, may_be_outdated: bool) -> Value {
     let DeadLetter { id, record, reason, buried_ms } = letter;
     let value = match &record.change {
         Change::Put(value) => Some(value),
@@ -141,6 +151,7 @@ fn letter_json(letter: &DeadLetter) -> Value {
         "reason": &**reason,
         "written_ms": record.written_ms,
         "buried_ms": buried_ms,
+        "may_be_outdated": may_be_outdated,
     });
     let key = record.id.place.key.as_bytes();
     let (name, key) = match str::from_utf8(key) {

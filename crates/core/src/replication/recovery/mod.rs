@@ -46,7 +46,7 @@ use crate::{
 const JOURNAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The dead letter reason for a recovered record that is too old to flush.
-const TOO_OLD_TO_FLUSH_REASON: &str = "the write came back late and may already have been flushed and overwritten: check the origin, then retry or drop it";
+pub const TOO_OLD_TO_FLUSH_REASON: &str = "the write came back late and may already have been flushed and overwritten: check the origin, then retry or drop it";
 
 /// The timeout for asking a member to drop obsolete records. On failure it just keeps them longer.
 const FORGET_TIMEOUT: Duration = Duration::from_secs(2);

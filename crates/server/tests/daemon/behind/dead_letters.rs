@@ -72,7 +72,7 @@ async fn dead_letters_are_listed_shown_retried_and_dropped() {
     let expected = json!({
         "id": 1, "group": "g", "key": "put", "version": version.to_string(), "op": "put", "len": 6, "content_type": null, "ttl_ms": null,
         "idempotency_key": null, "reason": "no such table", "written_ms": 1_750_000_000_000_u64,
-        "buried_ms": first["buried_ms"],
+        "buried_ms": first["buried_ms"], "may_be_outdated": true,
     });
     assert!(first == expected && first["buried_ms"].as_u64() > Some(1_750_000_000_000), "{first}");
     assert!(third["key_b64"] == "/y8uLi9i" && third.get("key").is_none(), "{third}");
@@ -174,8 +174,11 @@ async fn any_node_lists_all_dead_letters_and_retries_the_newest_of_each_key() {
     let starts: Vec<&str> = listed.lines().map(|line| &line[..9]).collect();
     assert_eq!(starts, ["b  1  g/k", "b  2  g/l", "c  1  g/k", "c  2  g/l", "c  3  g/p"]);
 
-    assert!(run(&cluster[0], "retry --all --group other").await.1.starts_with("retried 0,"));
-    let (code, stdout, stderr) = run(&cluster[0], "retry --all").await;
+    assert!(run(&cluster[0], "retry --all --force --group other").await.1.starts_with("retried 0,"));
+    // The journals of a group that writes through know of no later writes.
+    let (code, _, stderr) = run(&cluster[0], "retry --all").await;
+    assert_eq!((code, stderr.matches("may undo a later write").count(), sink.writes()), (1, 3, 0), "{stderr}");
+    let (code, stdout, stderr) = run(&cluster[0], "retry --all --force").await;
     assert!(
         code == 1 && stdout.starts_with("retried 2, and dropped 2") && stderr.contains("3 of c"),
         "{stdout}{stderr}"

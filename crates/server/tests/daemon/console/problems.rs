@@ -103,7 +103,10 @@ async fn stalled_flush_and_dead_letter() {
     assert_says(&named(&node, "flush").await, "summary", "1 pending write");
     sink.set_mode(SinkMode::Healthy);
     assert_says(&named(&node, "dead_letters").await, "summary", "g has 1 dead letter");
-    assert_eq!(send_admin(&node, Method::DELETE, "/v1/dead-letters/1", &[]).await.status, 204);
+    let retried = run_larder(&["dead-letters", "retry", "--all", "--admin", &node.admin_address.to_string()]).await;
+    assert!(retried.status.success() && retried.stdout.starts_with(b"retried 1,"), "{retried:?}");
+    wait_until("the second refusal", async || node.get_admin("/v1/dead-letters/2").await.status == 200).await;
+    assert_eq!(send_admin(&node, Method::DELETE, "/v1/dead-letters/2", &[]).await.status, 204);
     all_gone(&node, "the dead letter's end").await;
 }
 
