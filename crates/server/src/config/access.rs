@@ -11,6 +11,7 @@ use larder_core::GROUPS_MAX;
 use super::{
     difference::Differences,
     document::{Entry, Value},
+    effective::HIDDEN,
     error::ValidationErrors,
     keys::{PEM_FILE, SecurityConfig},
     origin::Secret,
@@ -109,6 +110,10 @@ impl ValueKind for SecurityTable {
     fn take_live(&self, old: &mut SecurityConfig, new: &SecurityConfig, differences: &mut Differences<'_>) {
         differences.at("insecure", false).compare_and_apply(old, new);
     }
+
+    fn show(&self, value: &Value) -> toml::Value {
+        Nested::<AccessConfig>::new().show(value)
+    }
 }
 
 section! {
@@ -132,9 +137,14 @@ section! {
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct ConfiguredToken {
     token: Token,
-    /// The token's name, if its secret is shorter than [`TOKEN_LEN_ADVISED`].
-    pub(super) short_name: Option<String>,
+    pub(super) name: String,
+    /// Whether the secret is shorter than [`TOKEN_LEN_ADVISED`].
+    pub(super) is_short: bool,
+    /// The names and patterns in `groups`.
+    pub(super) groups: Vec<String>,
 }
+
+const TOKEN_TABLES: List<Nested<TokenConfig>> = List { element: Nested::new(), len_max: TOKENS_MAX };
 
 /// Parses `[[security.tokens]]`. It never quotes a value of the wrong shape, which is likely to be a secret.
 struct TokenList;
@@ -167,7 +177,7 @@ impl ValueKind for TokenList {
                 return None;
             }
         };
-        let configs = List { element: Nested::<TokenConfig>::new(), len_max: TOKENS_MAX }.read(path, &entry, errors)?;
+        let configs = TOKEN_TABLES.read(path, &entry, errors)?;
         let mut tokens = Vec::new();
         for (index, (config, element)) in configs.into_iter().zip(elements).enumerate() {
             let path = format!("{path}[{index}]");
@@ -180,19 +190,24 @@ impl ValueKind for TokenList {
         let checked = Token::check_all(&tokens.iter().map(|it| it.token.clone()).collect::<Vec<_>>());
         checked.map(|()| tokens).map_err(|error| errors.add(location, path, error.message())).ok()
     }
+
+    fn show(&self, value: &Value) -> toml::Value {
+        TOKEN_TABLES.show(value)
+    }
 }
 
 impl TokenConfig {
     /// Returns `None` unless exactly one of `token` and `sha256` is set.
     fn hash(self) -> Option<ConfiguredToken> {
         let Self { name, token, sha256, may, groups } = self;
-        let short_name = token.as_ref().filter(|it| it.reveal().len() < TOKEN_LEN_ADVISED).map(|_| name.clone());
+        let is_short = token.as_ref().is_some_and(|it| it.reveal().len() < TOKEN_LEN_ADVISED);
         let token = match (token, sha256) {
-            (Some(secret), None) => Token::new(name, secret.reveal()).may(may),
-            (None, Some(sha256)) => Token::from_sha256(name, sha256).may(may),
+            (Some(secret), None) => Token::new(name.clone(), secret.reveal()).may(may),
+            (None, Some(sha256)) => Token::from_sha256(name.clone(), sha256).may(may),
             _ => return None,
         };
-        Some(ConfiguredToken { token: groups.into_iter().fold(token, Token::groups), short_name })
+        let token = groups.iter().cloned().fold(token, Token::groups);
+        Some(ConfiguredToken { token, name, is_short, groups: groups.unwrap_or_default() })
     }
 }
 
@@ -229,5 +244,10 @@ impl Scalar for Sha256Text {
         let text = if let Value::Text(text) = value { text.trim_ascii() } else { "" };
         let digest = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
         digest.ok_or_else(|| ValueError::Custom(format!("expected {}", self.expected())))
+    }
+
+    /// A weak token could be guessed from its hash.
+    fn redact(&self, _: &str) -> String {
+        HIDDEN.to_owned()
     }
 }

@@ -13,9 +13,10 @@ use larder::peer::security::SecuritySettings;
 
 use super::{
     Config, Difference, Discovery, OriginOptions, Override, ValidationErrors,
-    access::{AccessConfig, TOKEN_LEN_ADVISED},
+    access::{AccessConfig, ConfiguredToken, TOKEN_LEN_ADVISED},
     difference::Differences,
-    document::{Document, Entry, Value},
+    document::{Document, Entry, Table, Value},
+    environment::{self, Variable},
     error::Location,
     expand_home,
     node_options::{ClusterOptions, NodeOptions},
@@ -60,11 +61,13 @@ pub struct DaemonConfig {
     pub(crate) observability: ObservabilityConfig,
     /// By the name of the group.
     pub(crate) origin_options: BTreeMap<String, OriginOptions>,
-    node_options: Option<NodeOptions>,
+    node_options: NodeOptions,
     cluster_options: Option<ClusterOptions>,
     pub(super) written: WrittenConfig,
     /// The files that hold a secret, each with the key that names the file or stands in it.
     secret_files: Vec<(String, PathBuf)>,
+    /// The warnings about the file and the environment themselves.
+    source_warnings: Vec<String>,
 }
 
 impl From<Config> for DaemonConfig {
@@ -75,10 +78,11 @@ impl From<Config> for DaemonConfig {
             access,
             observability: ObservabilityConfig::default(),
             origin_options: BTreeMap::new(),
-            node_options: None,
+            node_options: NodeOptions::default(),
             cluster_options: None,
             written: WrittenConfig::default(),
             secret_files: Vec::new(),
+            source_warnings: Vec::new(),
         }
     }
 }
@@ -90,7 +94,12 @@ impl DaemonConfig {
     ///
     /// Returns all errors, ordered by line.
     pub fn load(path: Option<&Path>, overrides: &[Override]) -> Result<Self, ValidationErrors> {
-        Self::parse_from(path, &path.map_or(Ok(String::new()), read_file)?, overrides)
+        Self::parse_from(path, &path.map_or(Ok(String::new()), read_file)?, &[], overrides)
+    }
+
+    /// Like [`load`](Self::load), with the `LARDER_*` variables of this process between the file and `overrides`.
+    pub(crate) fn load_with_environment(path: Option<&Path>, overrides: &[Override]) -> Result<Self, ValidationErrors> {
+        Self::parse_from(path, &path.map_or(Ok(String::new()), read_file)?, &environment::of_process(), overrides)
     }
 
     /// Parses a configuration from `text` and applies `overrides`.
@@ -99,12 +108,20 @@ impl DaemonConfig {
     ///
     /// Returns all errors, ordered by line.
     pub fn parse(text: &str, overrides: &[Override]) -> Result<Self, ValidationErrors> {
-        Self::parse_from(None, text, overrides)
+        Self::parse_from(None, text, &[], overrides)
     }
 
-    fn parse_from(path: Option<&Path>, text: &str, overrides: &[Override]) -> Result<Self, ValidationErrors> {
+    pub(super) fn parse_from(
+        path: Option<&Path>,
+        text: &str,
+        variables: &[Variable],
+        overrides: &[Override],
+    ) -> Result<Self, ValidationErrors> {
         let mut errors = ValidationErrors::default();
         let mut document = Document::parse(text, &mut errors);
+        let empty_file = path.filter(|_| document.root.value.as_table().is_some_and(Table::is_empty));
+        let mut warnings = environment::apply(variables, overrides, &mut document, &mut errors);
+        warnings.extend(empty_file.map(|path| format!("{} is empty: check that it is the right file", path.display())));
         for flag in overrides {
             document.set(flag, &mut errors);
         }
@@ -116,6 +133,7 @@ impl DaemonConfig {
             let violations = rules::check(daemon, &document, &errors);
             errors.append(violations);
             find_secret_files("", &document.root, path, &mut daemon.secret_files);
+            daemon.source_warnings = warnings;
         }
         errors.sort();
         daemon.filter(|_| errors.is_empty()).ok_or(errors)
@@ -139,7 +157,12 @@ impl DaemonConfig {
     }
 
     pub(crate) fn shutdown_delay(&self) -> Duration {
-        self.node_options.as_ref().map_or(Duration::ZERO, |node| node.shutdown_delay)
+        self.node_options.shutdown_delay
+    }
+
+    /// Returns how long a request must take to be logged, or `None` if the access log is off.
+    pub(crate) fn access_log_threshold(&self) -> Option<Duration> {
+        self.node_options.access_log.then_some(self.node_options.access_log_threshold)
     }
 
     pub(crate) fn dns_server(&self) -> Option<SocketAddr> {
@@ -152,8 +175,8 @@ impl DaemonConfig {
             "a Config can't hold certificates and tokens: parse a DaemonConfig instead"
         } else if self.observability != ObservabilityConfig::default() {
             "a Config can't hold [console] and [tracing]: parse a DaemonConfig instead"
-        } else if self.node_options.is_some() || self.cluster_options.is_some() {
-            "a Config can't hold node.shutdown_delay and cluster.dns_server: parse a DaemonConfig instead"
+        } else if self.node_options != NodeOptions::default() || self.cluster_options.is_some() {
+            "a Config can't hold shutdown_delay, the access log and dns_server: parse a DaemonConfig instead"
         } else if !self.origin_options.is_empty() {
             "a Config can't hold all of these origins' keys: parse a DaemonConfig instead"
         } else {
@@ -172,7 +195,7 @@ impl DaemonConfig {
             }
         }
         let mut found = Differences::new(&mut differences);
-        found.at("node.shutdown_delay", false).compare_and_apply(&mut self.node_options, &new.node_options);
+        self.node_options.take_live(&new.node_options, &mut found.at("node", false));
         found.at("cluster.dns_server", false).compare_and_apply(&mut self.cluster_options, &new.cluster_options);
         let observability = &new.observability;
         // The config has already reported this key.
@@ -182,6 +205,23 @@ impl DaemonConfig {
         differences
     }
 
+    /// Returns a warning for each setting that is valid but has no effect, and so is probably a mistake.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let exists = |pattern: &str| match pattern.strip_suffix('*') {
+            Some(start) => self.config.groups.keys().any(|name| name.starts_with(start)),
+            None => self.config.groups.contains_key(pattern),
+        };
+        let mut warnings = self.source_warnings.clone();
+        for ConfiguredToken { name, groups, .. } in &self.access.tokens {
+            warnings.extend(groups.iter().filter(|group| !exists(group)).map(|group| {
+                format!(
+                    "the token {name:?} is for {group:?}, but there is no such group: correct the name or add the group"
+                )
+            }));
+        }
+        warnings
+    }
+
     /// Returns what protects the node less than its operator may think. Looks at the modes of files.
     pub(crate) fn security_warnings(&self) -> Vec<String> {
         let Self { config, access, secret_files, .. } = self;
@@ -189,7 +229,7 @@ impl DaemonConfig {
         let public = secret_files.iter().filter(|(_, path)| is_public(path)).map(|(key, path)| {
             format!("{key}: every user of this machine may read {0}: run chmod o-r {0}", path.display())
         });
-        let short = access.tokens.iter().filter_map(|token| token.short_name.as_ref()).map(|name| {
+        let short = access.tokens.iter().filter(|token| token.is_short).map(|ConfiguredToken { name, .. }| {
             format!(
                 "the token {name:?} has fewer than {TOKEN_LEN_ADVISED} characters: make one with `larder cert token`"
             )
@@ -217,7 +257,7 @@ fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConf
         Some((name.clone(), OriginOptions::read(&group.origin, &format!("groups.{name}.origin"), entry, errors)?))
     });
     let origin_options = origin_options.collect();
-    let table_of = |name: &str| if let Value::Table(table) = &table.get(name)?.value { Some(table) } else { None };
+    let table_of = |name: &str| table.get(name)?.value.as_table();
     let node_options = table_of("node").and_then(|table| Reader::unless_default("node", table, errors));
     let cluster_options = table_of("cluster").and_then(|table| Reader::unless_default("cluster", table, errors));
     Some(DaemonConfig {
@@ -225,15 +265,16 @@ fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConf
         access,
         observability,
         origin_options,
-        node_options,
+        node_options: node_options.unwrap_or_default(),
         cluster_options,
         written: WrittenConfig::new(document),
         secret_files: Vec::new(),
+        source_warnings: Vec::new(),
     })
 }
 
 pub(super) fn child<'a>(entry: &'a Entry, name: &str) -> Option<&'a Entry> {
-    if let Value::Table(table) = &entry.value { table.get(name) } else { None }
+    entry.value.as_table()?.get(name)
 }
 
 /// Collects the files with secrets that `entry`, the value of `key`, names. `source` is the configuration file.

@@ -1,6 +1,6 @@
 //! [`Document`], the unvalidated configuration with the source location of each value.
 //!
-//! It merges the file with command-line overrides and does not know which keys are valid.
+//! It merges the file with variables and flags, and does not know which keys are valid.
 
 use std::{collections::BTreeMap, fmt, ops::Range};
 
@@ -36,7 +36,7 @@ pub(super) enum Value {
     Table(Table),
     Array(Vec<Entry>),
     Text(String),
-    /// Unquoted text from a flag or a default. Its type depends on the key.
+    /// Unquoted text from a flag, a variable or a default. Its type depends on the key.
     Plain(String),
     /// Unquoted text read from the environment variable or file in `source`. Never displayed, since it may be a secret.
     Fetched {
@@ -55,6 +55,18 @@ impl Value {
     pub(super) fn parse_toml(text: &str) -> Option<Self> {
         let value = DeValue::parse(text).ok()?;
         Some(convert(value.get_ref(), &|_| Location::Unwritten, 0))
+    }
+
+    /// Reads the text of a flag, a variable or a default. Unless it is a table or an array, the key decides its type.
+    pub(super) fn untyped(text: &str) -> Self {
+        match Self::parse_toml(text.trim()) {
+            Some(value @ (Self::Table(_) | Self::Array(_))) => value,
+            _ => Self::Plain(text.to_owned()),
+        }
+    }
+
+    pub(super) fn as_table(&self) -> Option<&Table> {
+        if let Self::Table(table) = self { Some(table) } else { None }
     }
 
     /// Returns what to quote if this value stands in place of a table with secrets.
@@ -146,7 +158,7 @@ impl std::str::FromStr for Override {
 }
 
 /// A parsed but unvalidated configuration.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Document {
     pub(super) root: Entry,
 }
@@ -167,7 +179,7 @@ impl Document {
         Self { root }
     }
 
-    /// Applies a command-line override.
+    /// Applies a flag or a variable.
     pub(super) fn set(&mut self, flag: &Override, errors: &mut ValidationErrors) {
         let location = Location::Flag(flag.flag);
         let names: Vec<&str> = flag.key.split('.').collect();
@@ -175,10 +187,7 @@ impl Document {
             errors.add(location, flag.key.as_str(), "this is not a key: expected a dotted path such as node.workers");
             return;
         }
-        let value = match Value::parse_toml(&flag.value) {
-            Some(value @ (Value::Table(_) | Value::Array(_))) => value,
-            _ => Value::Plain(flag.value.clone()),
-        };
+        let value = Value::untyped(&flag.value);
         let mut entry = &mut self.root;
         for name in &names {
             if !matches!(entry.value, Value::Table(_)) {
@@ -205,10 +214,7 @@ impl Document {
 
     /// Returns the entry at the dotted path `key`.
     pub(super) fn get(&self, key: &str) -> Option<&Entry> {
-        key.split('.').try_fold(&self.root, |entry, name| match &entry.value {
-            Value::Table(table) => table.get(name),
-            _ => None,
-        })
+        key.split('.').try_fold(&self.root, |entry, name| entry.value.as_table()?.get(name))
     }
 
     /// Returns the location of `key`, or of its nearest enclosing table if the key is absent.

@@ -1,7 +1,7 @@
 //! [`ValidationErrors`] collects all errors in a configuration in one pass.
 //!
-//! Each error gives the key, its location and the expected value. It never quotes the contents of an environment
-//! variable or referenced file, which may be a secret.
+//! Each error gives the key, its location and the expected value. It never quotes a value that was read with `env:` or
+//! `file:`, which may be a secret.
 
 use std::{cmp::Ordering, fmt};
 
@@ -13,7 +13,7 @@ pub const ERRORS_MAX: usize = 200;
 /// The source location of a configuration value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Location {
-    /// A command-line flag, such as `--set`.
+    /// A command-line flag, such as `--set`, or a variable, such as `LARDER_NODE_LISTEN`.
     Flag(&'static str),
     /// A line of the configuration file, starting at 1.
     Line(usize),
@@ -171,7 +171,7 @@ impl ValidationErrors {
         self.errors.is_empty()
     }
 
-    /// Returns whether every error comes from the command line rather than the file.
+    /// Returns whether every error comes from a flag or a variable rather than the file.
     #[must_use]
     pub fn are_all_in_flags(&self) -> bool {
         self.errors.iter().all(|error| matches!(error.place, Location::Flag(_)))

@@ -1,4 +1,4 @@
-//! Parses a TOML file and command-line flags into typed structs, and reports every error with its key and line.
+//! Parses a TOML file, variables and flags into typed structs, and reports every error with its key and line.
 //!
 //! `keys.rs`, `access.rs`, `node_options.rs`, `observability.rs` and `origin*.rs` define all keys. The parser, the
 //! defaults and `docs/reference/configuration.md` are derived from them. `values/` validates individual values, and
@@ -10,6 +10,8 @@ mod access;
 mod daemon;
 mod difference;
 mod document;
+mod effective;
+mod environment;
 mod error;
 mod keys;
 mod node_name;

@@ -6,7 +6,7 @@ use std::{net::SocketAddr, time::Duration};
 use super::{
     difference::Differences,
     section::{Default, Key, Optional, Presence, Reader, Section, section},
-    values::kind::{DurationRange, Text},
+    values::kind::{Boolean, DurationRange, Text},
 };
 
 const NAME_SERVER: Text = Text {
@@ -14,12 +14,24 @@ const NAME_SERVER: Text = Text {
     is_valid: |text| text.parse::<SocketAddr>().is_ok(),
 };
 
+const UP_TO_AN_HOUR: DurationRange = DurationRange { min: Duration::ZERO, max: Duration::from_secs(3600) };
+
 section! {
     /// More keys of `[node]`.
     pub(crate) struct NodeOptions {
         /// How long a node that is told to stop keeps serving while `/readyz` fails, so that load balancers can turn
         /// away from it. `drain_timeout` starts afterwards.
-        shutdown_delay: Duration = DurationRange { min: Duration::ZERO, max: Duration::from_secs(3600) }, Default("0s");
+        shutdown_delay: Duration = UP_TO_AN_HOUR, Default("0s");
+        /// Whether requests to `listen` are [logged](../operating/operations.md#the-access-log), with their keys.
+        access_log: bool = Boolean, Default("false"), live;
+        /// With `access_log`, only requests that take at least this long are logged.
+        access_log_threshold: Duration = UP_TO_AN_HOUR, Default("0s"), live;
+    }
+}
+
+impl std::default::Default for NodeOptions {
+    fn default() -> Self {
+        Self { shutdown_delay: Duration::ZERO, access_log: false, access_log_threshold: Duration::ZERO }
     }
 }
 

@@ -11,6 +11,7 @@ use std::{
 use super::{
     difference::Differences,
     document::{Entry, Override, Value},
+    effective::{hide_in_url, show_table},
     error::ValidationErrors,
     origin_options::{HttpOptions, ObjectOptions, RedisOptions, SqlOptions},
     section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
@@ -284,6 +285,17 @@ impl ValueKind for OriginTable {
             }
         })
     }
+
+    fn show(&self, value: &Value) -> toml::Value {
+        let written = value.as_table().and_then(|table| table.get("kind"));
+        // The kind selects the other keys, so it is resolved even if it is a reference. Its errors have been reported.
+        let kind = written.and_then(|kind| KIND.read("", kind, &mut ValidationErrors::default()));
+        let name = KIND.0.iter().find(|keyword| Some(keyword.1) == kind).map(|keyword| keyword.0);
+        let keys = self.tables().into_iter().find(|table| table.variant == name).map(|table| table.keys);
+        let mut table = show_table(&keys.unwrap_or_default(), value);
+        table.extend(written.map(|kind| ("kind".to_owned(), KIND.show(&kind.value))));
+        table.into()
+    }
 }
 
 /// A string that is redacted in `Debug` output.
@@ -371,6 +383,10 @@ impl Scalar for KeyUrl {
             ValueError::Unexpected
         })
     }
+
+    fn redact(&self, text: &str) -> String {
+        hide_in_url(text)
+    }
 }
 
 /// The path or URI of an SQLite database.
@@ -426,6 +442,10 @@ impl Scalar for PostgresUrl {
         }
         Err(ValueError::Custom(format!("expected {}", self.expected())))
     }
+
+    fn redact(&self, text: &str) -> String {
+        hide_in_url(text)
+    }
 }
 
 /// The schemes that an object store's URL may have.
@@ -467,6 +487,10 @@ impl Scalar for StoreUrl {
     fn is_literal(&self, text: &str) -> bool {
         text.starts_with("file:///")
     }
+
+    fn redact(&self, text: &str) -> String {
+        hide_in_url(text)
+    }
 }
 
 /// Checks only the syntax. The store decides which options exist.
@@ -495,6 +519,10 @@ impl Scalar for RedisUrl {
             Value::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected()))),
             _ => Err(ValueError::Unexpected),
         }
+    }
+
+    fn redact(&self, text: &str) -> String {
+        hide_in_url(text)
     }
 }
 

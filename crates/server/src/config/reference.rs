@@ -43,6 +43,17 @@ pub(super) fn path_of_key(name: &str) -> Option<String> {
     })
 }
 
+/// Returns the dotted path of every key in a table, with `NAME` in place of a group's name.
+pub(super) fn key_paths() -> Vec<String> {
+    // Tokens are elements of an array, so their keys have no path.
+    let tables = tables().into_iter().filter(|table| table.path != "security.tokens");
+    let paths = tables.flat_map(|ReferenceTable { path, table }| {
+        let names = table.keys.into_iter().map(|key| key.name).chain(table.variant.map(|_| "kind"));
+        names.map(move |name| format!("{path}.{name}"))
+    });
+    paths.collect()
+}
+
 /// Returns the table, name and TOML default of every key that has a default, except origin keys.
 #[cfg(test)]
 pub(super) fn defaults() -> Vec<(String, &'static str, String)> {

@@ -32,6 +32,10 @@ impl WrittenConfig {
     pub(super) fn new(document: &Document) -> Self {
         Self(Some(Arc::new(document.root.clone())))
     }
+
+    pub(super) fn root(&self) -> Option<&Entry> {
+        self.0.as_deref()
+    }
 }
 
 impl PartialEq for WrittenConfig {
@@ -71,7 +75,7 @@ pub(crate) struct SecretWatch {
 impl SecretWatch {
     /// Starts to watch the table at the dotted path `key`. Call this before a client reads the files of `settings`.
     pub(crate) fn new(config: &DaemonConfig, key: String, settings: &impl HasSecrets) -> Self {
-        let written = config.written.0.as_deref().and_then(|root| key.split('.').try_fold(root, child));
+        let written = config.written.root().and_then(|root| key.split('.').try_fold(root, child));
         let mut references = written.map(referenced_files).unwrap_or_default();
         // A pipe can be read only once.
         let can_reread = !references.is_empty() && references.iter().all(|path| path.is_file());

@@ -19,6 +19,8 @@ pub(super) struct Key {
     pub(super) meaning: &'static [&'static str],
     pub(super) kind: &'static dyn Describe,
     pub(super) shown: DefaultColumn,
+    /// The kind's [`ValueKind::show`].
+    pub(super) show: fn(&Value) -> toml::Value,
     /// Whether the key can be reloaded without a restart.
     pub(super) live: bool,
 }
@@ -57,10 +59,7 @@ impl<K: ValueKind> Presence<K> for Default {
 
     fn take(&self, kind: &K, name: &str, reader: &mut Reader<'_>) -> Option<K::Output> {
         reader.read(kind, name).or_else(|| {
-            let value = match Value::parse_toml(self.0) {
-                Some(value @ Value::Table(_)) => value,
-                _ => Value::Plain(self.0.to_owned()),
-            };
+            let value = Value::untyped(self.0);
             kind.read(&reader.path_of(name), &Entry { location: Location::Unwritten, value }, reader.errors)
         })
     }
@@ -247,6 +246,7 @@ macro_rules! section {
                     meaning: &[$($meaning),+],
                     kind: &$kind,
                     shown: $presence.shown(),
+                    show: |value| $crate::config::values::kind::ValueKind::show(&$kind, value),
                     live: section!(@live $($live)?),
                 },)*
             ];

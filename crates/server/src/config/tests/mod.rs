@@ -1,7 +1,9 @@
 //! Tests for parsing valid configurations, and shared helpers.
 
 mod defaults;
+mod effective;
 mod encodings;
+mod environment;
 mod errors;
 mod flags;
 mod secrets;

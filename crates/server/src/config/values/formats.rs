@@ -12,7 +12,7 @@ use super::{
     indirect,
     kind::{Describe, Scalar, Text, ValueError},
 };
-use crate::config::document::Value;
+use crate::config::{document::Value, effective::HIDDEN};
 
 /// The longest node name, zone or host name, in bytes; a DNS name has at most 253.
 const NAME_BYTES_MAX: usize = 253;
@@ -225,6 +225,10 @@ impl Scalar for GossipKeyText {
         }
         let is_valid = keys.len() <= KEYS_MAX && keys.iter().any(Option::is_some);
         is_valid.then_some(GossipKey(keys)).ok_or_else(invalid)
+    }
+
+    fn redact(&self, _: &str) -> String {
+        HIDDEN.to_owned()
     }
 }
 

@@ -25,6 +25,12 @@ pub(crate) fn resolve(value: &Value) -> Result<Option<Value>, String> {
     Ok(Some(Value::Fetched { text: fetched, source: text.clone() }))
 }
 
+/// Returns the text of `value` if it is a reference.
+pub(crate) fn as_reference(value: &Value) -> Option<&str> {
+    let (Value::Text(text) | Value::Plain(text)) = value else { return None };
+    (text.starts_with("env:") || text.starts_with("file:")).then_some(text)
+}
+
 fn read_env(name: &str) -> Result<String, String> {
     // `env::var` accepts these names, but no variable can have them.
     if name.is_empty() || name.contains(['=', '\0']) {

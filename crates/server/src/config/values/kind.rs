@@ -1,6 +1,7 @@
 //! The types of configuration values. Each [`ValueKind`] parses a value and describes the input it expects.
 
 use std::{
+    any::TypeId,
     collections::BTreeMap,
     fmt,
     marker::PhantomData,
@@ -13,8 +14,10 @@ use super::{
     units::{self, DurationError},
 };
 use crate::config::{
+    Secret,
     difference::Differences,
     document::{Entry, Value},
+    effective::{HIDDEN, show_table},
     error::{ValidationErrors, nearest},
     section::{Key, Reader, Section},
 };
@@ -48,6 +51,9 @@ pub(crate) trait ValueKind: Describe {
     /// Parses `entry` and records any errors.
     fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output>;
 
+    /// Renders a value that [`read`](Self::read) has accepted, with its defaults and without its secrets.
+    fn show(&self, value: &Value) -> toml::Value;
+
     /// Records how `new` differs from `old` and applies the reloadable changes. By default, compares the value as a
     /// whole.
     fn take_live(&self, old: &mut Self::Output, new: &Self::Output, differences: &mut Differences<'_>) {
@@ -58,7 +64,7 @@ pub(crate) trait ValueKind: Describe {
 /// A type that holds a single value, which may be given as an `env:` or `file:` reference.
 pub(crate) trait Scalar: Describe {
     /// The parsed value.
-    type Value: PartialEq + Clone;
+    type Value: PartialEq + Clone + 'static;
 
     /// Validates and converts a typed TOML value.
     fn parse(&self, value: &Value) -> Result<Self::Value, ValueError>;
@@ -66,6 +72,12 @@ pub(crate) trait Scalar: Describe {
     /// Returns whether the text is a literal value even though it looks like a reference.
     fn is_literal(&self, _text: &str) -> bool {
         false
+    }
+
+    /// Returns what may be shown of a valid text. By default, that is nothing of a [`Secret`] and all of anything else.
+    fn redact(&self, text: &str) -> String {
+        let is_secret = TypeId::of::<Self::Value>() == TypeId::of::<Secret>() && !text.is_empty();
+        if is_secret { HIDDEN } else { text }.to_owned()
     }
 }
 
@@ -116,6 +128,24 @@ impl<S: Scalar> ValueKind for S {
                 }
                 None
             }
+        }
+    }
+
+    fn show(&self, value: &Value) -> toml::Value {
+        if let Some(reference) = indirect::as_reference(value).filter(|text| !self.is_literal(text)) {
+            return reference.into();
+        }
+        match value {
+            Value::Plain(text) => match Value::parse_toml(text).filter(|typed| self.parse(typed).is_ok()) {
+                Some(typed) => self.show(&typed),
+                None => self.redact(text).into(),
+            },
+            Value::Text(text) => self.redact(text).into(),
+            Value::Integer(number) => (*number).into(),
+            Value::Float(number) => (*number).into(),
+            Value::Boolean(flag) => (*flag).into(),
+            Value::Array(elements) => Vec::from_iter(elements.iter().map(|it| self.show(&it.value))).into(),
+            Value::Table(_) | Value::Fetched { .. } | Value::Other(_) => HIDDEN.into(),
         }
     }
 }
@@ -169,7 +199,7 @@ impl<T: fmt::Display> Describe for IntegerRange<T> {
     }
 }
 
-impl<T: Clone + TryFrom<i64> + PartialOrd + fmt::Display> Scalar for IntegerRange<T> {
+impl<T: Clone + TryFrom<i64> + PartialOrd + fmt::Display + 'static> Scalar for IntegerRange<T> {
     type Value = T;
 
     fn parse(&self, value: &Value) -> Result<T, ValueError> {
@@ -256,7 +286,7 @@ impl<T: Copy + TryInto<u64>> Describe for SizeRange<T> {
     }
 }
 
-impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64>> Scalar for SizeRange<T> {
+impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64> + 'static> Scalar for SizeRange<T> {
     type Value = T;
 
     fn parse(&self, value: &Value) -> Result<T, ValueError> {
@@ -388,6 +418,9 @@ impl<K: ValueKind> ValueKind for List<K> {
         {
             elements.iter_mut().for_each(|element| element.inherit_source(&entry));
             entry.value = Value::Array(elements);
+        } else if let Some(values) = comma_separated(&entry.value) {
+            entry.value =
+                Value::Array(values.into_iter().map(|value| Entry { location: entry.location, value }).collect());
         }
         let Value::Array(entries) = &entry.value else {
             errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
@@ -404,6 +437,21 @@ impl<K: ValueKind> ValueKind for List<K> {
         }
         (read.len() == entries.len()).then_some(read)
     }
+
+    fn show(&self, value: &Value) -> toml::Value {
+        let elements = match (indirect::as_reference(value), value) {
+            (Some(reference), _) => return reference.into(),
+            (None, Value::Array(elements)) => elements.iter().map(|element| element.value.clone()).collect(),
+            (None, value) => comma_separated(value).unwrap_or_default(),
+        };
+        Vec::from_iter(elements.iter().map(|element| self.element.show(element))).into()
+    }
+}
+
+/// Splits the `a, b` of a flag or a variable. Text with quotation marks is more likely a mistyped array.
+fn comma_separated(value: &Value) -> Option<Vec<Value>> {
+    let Value::Plain(text) = value else { return None };
+    (!text.contains(['"', '\''])).then(|| text.split(',').map(|word| Value::Plain(word.trim().to_owned())).collect())
 }
 
 /// A table that is parsed into a [`Section`].
@@ -446,6 +494,10 @@ impl<S: Section> ValueKind for Nested<S> {
 
     fn take_live(&self, old: &mut S, new: &S, differences: &mut Differences<'_>) {
         old.take_live(new, differences);
+    }
+
+    fn show(&self, value: &Value) -> toml::Value {
+        show_table(&[S::KEYS, self.rest].concat(), value).into()
     }
 }
 
@@ -504,5 +556,10 @@ impl<K: ValueKind> ValueKind for NameMap<K> {
         for name in new.keys().filter(|name| !old.contains_key(*name)) {
             differences.at(name, false).record();
         }
+    }
+
+    fn show(&self, value: &Value) -> toml::Value {
+        let entries = value.as_table().into_iter().flatten();
+        toml::Value::Table(entries.map(|(name, entry)| (name.clone(), self.values.show(&entry.value))).collect())
     }
 }

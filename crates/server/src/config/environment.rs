@@ -1,0 +1,166 @@
+//! Maps variables such as `LARDER_GROUPS_USERS_TTL` to the keys that they set.
+//!
+//! An underscore may stand for a dot, a hyphen or itself, so a name is matched against the keys that exist. Other
+//! programs set `LARDER_*` variables too, so a variable that fits no key is never an error.
+
+use std::{collections::BTreeSet, env, ffi::OsString, sync::LazyLock};
+
+use super::{
+    Location, Override, ValidationErrors,
+    document::{Document, Value},
+    error::nearest,
+    reference,
+};
+
+const PREFIX: &str = "LARDER_";
+
+/// The start of a group's keys in [`reference::key_paths`].
+const ANY_GROUP: &str = "groups.NAME.";
+
+/// The tables with free names, each with the character that separates the words of such a name.
+const NAME_MAPS: [(&str, &str); 2] = [(".headers", "-"), (".options", "_")];
+
+/// A variable's name and value. The name is static, because it becomes a [`Location`].
+pub(super) type Variable = (&'static str, OsString);
+
+/// Returns the variables of this process that start with `LARDER_`.
+pub(super) fn of_process() -> Vec<Variable> {
+    static NAMES: LazyLock<Vec<String>> = LazyLock::new(|| {
+        env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(|name| name.starts_with(PREFIX)).collect()
+    });
+    NAMES.iter().filter_map(|name| Some((name.as_str(), env::var_os(name)?))).collect()
+}
+
+/// Sets the keys that `variables` name in `file`. `flags` are not applied, but they may name groups and read variables.
+/// Returns a warning for each variable that looks like a misspelt key.
+pub(super) fn apply(
+    variables: &[Variable],
+    flags: &[Override],
+    file: &mut Document,
+    errors: &mut ValidationErrors,
+) -> Vec<String> {
+    let mut referenced = BTreeSet::new();
+    collect_references(&file.root.value, &mut referenced);
+    for text in flags.iter().map(|flag| &*flag.value).chain(variables.iter().filter_map(|(_, value)| value.to_str())) {
+        collect_references(&Value::untyped(text), &mut referenced);
+    }
+    let (keys, mut overrides, mut warnings) = (KeyFinder::new(file, flags), Vec::new(), Vec::new());
+    for &(name, ref value) in variables {
+        if value.is_empty() || referenced.contains(name) || is_service_link(name, &value.to_string_lossy()) {
+            continue;
+        }
+        let words = name.strip_prefix(PREFIX).unwrap_or_default().to_ascii_lowercase();
+        match (keys.find(&words).as_slice(), value.to_str()) {
+            ([], _) => {
+                warnings.extend(keys.advice(&words).map(|it| format!("{name} fits no key and is ignored; {it}")))
+            }
+            ([key], Some(value)) => overrides.push(Override::new(name, key, value)),
+            ([key], None) => errors.add(Location::Flag(name), key, "expected UTF-8 text"),
+            (several, _) => {
+                let message = format!("this fits {}: use the file or --set instead", several.join(" and "));
+                errors.add(Location::Flag(name), "", message);
+            }
+        }
+    }
+    // A whole table goes before the keys in it.
+    overrides.sort_by(|one, other| one.key.cmp(&other.key));
+    overrides.iter().for_each(|variable| file.set(variable, errors));
+    warnings
+}
+
+/// Finds keys by their *words*: a variable's name in lower case, without its prefix.
+struct KeyFinder {
+    paths: Vec<String>,
+    /// The file and the flags, which tell how the names of groups and headers are written.
+    named: Document,
+}
+
+impl KeyFinder {
+    fn new(file: &Document, flags: &[Override]) -> Self {
+        let mut named = file.clone();
+        // A flag's errors are reported when it is applied to the real document.
+        flags.iter().for_each(|flag| named.set(flag, &mut ValidationErrors::default()));
+        Self { paths: reference::key_paths(), named }
+    }
+
+    /// Returns the paths that `words` may mean. There are several only if they fit several configured groups.
+    fn find(&self, words: &str) -> Vec<String> {
+        let Some(words) = words.strip_prefix("groups_") else { return Vec::from_iter(self.find_in("", "", words)) };
+        let in_group = |name: &str, rest| self.find_in(ANY_GROUP, &format!("groups.{name}."), rest);
+        let splits = || words.match_indices('_').map(|(at, _)| (&words[..at], &words[at + 1..]));
+        let configured: Vec<String> = splits()
+            .flat_map(|(name, rest)| self.names_in("groups", name).filter_map(move |name| in_group(name, rest)))
+            .collect();
+        if !configured.is_empty() {
+            return configured;
+        }
+        // A new group gets the shortest name, so that `users_negative_ttl` is not the `ttl` of `users_negative`.
+        let mut valid = splits().filter(|(name, _)| larder_core::check_group_name(name).is_ok());
+        Vec::from_iter(valid.find_map(|(name, rest)| in_group(name, rest)))
+    }
+
+    /// Searches the paths that start with `pattern`, and returns the match with `table` in place of `pattern`.
+    fn find_in(&self, pattern: &str, table: &str, words: &str) -> Option<String> {
+        self.paths.iter().filter_map(|path| path.strip_prefix(pattern)).find_map(|key| {
+            let (rest, path) = (words.strip_prefix(&key.replace('.', "_"))?, format!("{table}{key}"));
+            if rest.is_empty() {
+                return Some(path);
+            }
+            let (_, separator) = NAME_MAPS.iter().find(|(end, _)| path.ends_with(end))?;
+            let name = rest.strip_prefix('_').filter(|name| !name.is_empty())?;
+            let name = self.names_in(&path, name).next().cloned().unwrap_or_else(|| name.replace('_', separator));
+            Some(format!("{path}.{name}"))
+        })
+    }
+
+    /// Returns the names in the table at `path` that `words` spell.
+    fn names_in(&self, path: &str, words: &str) -> impl Iterator<Item = &String> {
+        let names = self.named.get(path).and_then(|entry| entry.value.as_table()).into_iter().flat_map(|it| it.keys());
+        names.filter(move |name| name.eq_ignore_ascii_case(words) || name.replace('-', "_").eq_ignore_ascii_case(words))
+    }
+
+    /// Returns advice if `words` start with a table's name. Any other variable is not meant for the configuration.
+    fn advice(&self, words: &str) -> Option<String> {
+        let (table, key) = words.split_once('_')?;
+        let mut keys = self.paths.iter().filter_map(|path| path.strip_prefix(table)?.strip_prefix('.')).peekable();
+        keys.peek()?;
+        Some(match nearest(key, keys.filter(|key| !key.contains('.'))) {
+            Some(near) => format!("did you mean {PREFIX}{}?", format!("{table}_{near}").to_ascii_uppercase()),
+            None => "see docs/reference/configuration.md".to_owned(),
+        })
+    }
+}
+
+/// Collects the variables that `value` reads with `env:`.
+fn collect_references(value: &Value, names: &mut BTreeSet<String>) {
+    match value {
+        Value::Table(table) => table.values().for_each(|entry| collect_references(&entry.value, names)),
+        Value::Array(elements) => elements.iter().for_each(|entry| collect_references(&entry.value, names)),
+        Value::Text(text) | Value::Plain(text) => names.extend(text.strip_prefix("env:").map(str::to_owned)),
+        _ => {}
+    }
+}
+
+/// Returns whether Kubernetes sets such a variable for a service, as it sets `LARDER_NODE_PORT` for `larder-node`.
+fn is_service_link(name: &str, value: &str) -> bool {
+    let is_protocol = |word: &str| ["tcp", "udp", "sctp"].iter().any(|protocol| word.eq_ignore_ascii_case(protocol));
+    let words: Vec<&str> = name.split('_').collect();
+    name.ends_with("_SERVICE_HOST")
+        || name.ends_with("_PORT") && value.split_once("://").is_some_and(|(scheme, _)| is_protocol(scheme))
+        || words.windows(2).any(|words| words == ["SERVICE", "PORT"])
+        || words.windows(3).any(|words| words[0] == "PORT" && is_protocol(words[2]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_key_has_a_variable_of_its_own() {
+        let keys = KeyFinder::new(&Document::parse("", &mut ValidationErrors::default()), &[]);
+        assert!(keys.paths.len() > 100);
+        for path in keys.paths.iter().map(|path| path.replace("NAME", "my_users")) {
+            assert_eq!(keys.find(&path.replace('.', "_")), [path]);
+        }
+    }
+}
