@@ -30,7 +30,7 @@ pub enum Distribution {
 
 /// The error for a string that is neither `uniform` nor `zipf:` followed by a valid exponent.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-#[error("`{0}` is not a distribution: write `uniform`, or `zipf:0.99` with an exponent of 0 or more")]
+#[error("`{}` is not a distribution: write `uniform`, or `zipf:0.99` with an exponent of 0 or more", .0.escape_debug())]
 pub struct DistributionError(String);
 
 impl FromStr for Distribution {

@@ -10,7 +10,7 @@
 use std::{
     ffi::OsString,
     fs::{self, File},
-    io::{self, Write},
+    io::{self, Read, Write},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -31,6 +31,9 @@ const COVERAGE_MIN: Duration = Duration::from_secs(LOCK_WAIT_MAX.as_secs() + LOC
 
 /// Extra time added to the recorded expiry, so that the file is synced at most once per this interval.
 const COVERAGE_MARGIN: Duration = Duration::from_secs(60);
+
+/// How much of the file is read. It holds one number of at most 20 digits.
+const FILE_BYTES_MAX: u64 = 64;
 
 /// A file that records the time by which all locks granted by a node will have expired.
 pub struct LockExpiryFile {
@@ -59,7 +62,7 @@ impl LockExpiryFile {
     /// ```
     pub fn open(dir: &Path, node: &str) -> io::Result<Self> {
         let path = dir.join(format!("locks-{node}"));
-        let until_ms: u64 = match fs::read_to_string(&path) {
+        let until_ms: u64 = match File::open(&path).and_then(|file| io::read_to_string(file.take(FILE_BYTES_MAX))) {
             // If the file is corrupt, assume that locks are still held.
             Ok(text) => text.trim().parse().unwrap_or(u64::MAX),
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,

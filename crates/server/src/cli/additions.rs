@@ -3,17 +3,76 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{Arg, ArgAction, ArgMatches, Args, CommandFactory, Subcommand, parser::ValueSource};
+use clap::{Arg, ArgAction, ArgMatches, CommandFactory, Subcommand, parser::ValueSource};
+use clap_complete::Shell;
 use larder::peer::security::{CertificateFiles, SecuritySettings};
 
-use super::{Cli, Command, DeadLettersCommand, path_parser, positive_duration};
+use super::{
+    AdminArgs, Cli, Command, DeadLettersCommand, duration, from_matches, manuals, path_parser, positive_duration,
+};
 use crate::{
-    commands::{Credentials, Failure, NodeUrl, cert::CertCommand, demo::DemoOptions, top::TopArgs},
+    commands::{
+        self, Credentials, Failure, NodeUrl, cert::CertCommand, check::CheckOptions, control, demo::DemoOptions,
+        top::TopArgs,
+    },
     config::Secret,
 };
 
-pub(super) const CERT: &str = "cert";
-pub(super) const TOP: &str = "top";
+// A doc comment here would replace the description of `larder` itself.
+#[derive(Subcommand)]
+enum AddedCommand {
+    /// Shows the members, groups and hot keys of the whole cluster, live.
+    Top(TopArgs),
+    /// Exits with 0 if a node is ready to serve. Needs no token.
+    Ready(AdminArgs),
+    /// Makes a node read its configuration again, and prints what changed.
+    Reload(AdminArgs),
+    /// Makes a node hand over its keys and stop, and waits until it has left.
+    Drain {
+        #[command(flatten)]
+        admin: AdminArgs,
+        /// How long to wait. With 0s, only starts the drain.
+        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
+        wait: Duration,
+    },
+    /// Creates certificates and tokens for a small cluster.
+    #[command(subcommand)]
+    Cert(CertCommand),
+    /// Prints the script that completes commands and options in a shell.
+    Completions {
+        /// The shell that will load the script.
+        shell: Shell,
+    },
+    /// Writes a man page for each command.
+    Man {
+        /// The directory for the pages, which is created if it is missing.
+        #[arg(value_parser = path_parser())]
+        dir: PathBuf,
+    },
+}
+
+/// Runs the command, unless [`Cli`] can hold it.
+pub(super) fn run(matches: &ArgMatches) -> Option<Result<(), Failure>> {
+    let added = AddedOptions::of(matches);
+    match matches.subcommand_name()? {
+        "check" => Some(commands::check::run_with(&added.check_options())),
+        name => AddedCommand::has_subcommand(name).then(|| from_matches::<AddedCommand>(matches).run(&added)),
+    }
+}
+
+impl AddedCommand {
+    fn run(self, added: &AddedOptions<'_>) -> Result<(), Failure> {
+        match self {
+            Self::Top(mut args) => added.attach_to(&mut args.admin.url).and_then(|()| commands::top::run(&args)),
+            Self::Ready(admin) => control::ready(added.url_of(admin)?),
+            Self::Reload(admin) => control::reload(added.url_of(admin)?),
+            Self::Drain { admin, wait } => control::drain(added.url_of(admin)?, wait),
+            Self::Cert(command) => commands::cert::run(&command),
+            Self::Completions { shell } => manuals::print_completions(shell),
+            Self::Man { dir } => manuals::write_man_pages(&dir),
+        }
+    }
+}
 
 /// Returns the whole command line.
 pub(super) fn command_line() -> clap::Command {
@@ -29,26 +88,34 @@ pub(super) fn command_line() -> clap::Command {
             .action(ArgAction::Append)
             .requires("cert"),
     ];
-    let cert = CertCommand::augment_subcommands(clap::Command::new(CERT))
-        .about("Creates certificates and tokens for a small cluster")
-        .subcommand_required(true)
-        .arg_required_else_help(true);
-    let top = TopArgs::augment_args(clap::Command::new(TOP))
-        .about("Shows the members, groups and hot keys of the whole cluster, live");
-    let open = Arg::new("open").long("open").action(ArgAction::SetTrue).help(
+    let seed = option("seed", "N", "Selects the sequence of keys, to repeat a run. Random by default")
+        .value_parser(clap::value_parser!(u64));
+    let checks = [
+        switch("print", "Prints the effective configuration as TOML, with secrets hidden"),
+        switch("strict", "Fails if there is a warning"),
+    ];
+    let optional_file = |config: Arg| config.required(false).required_unless_present_any(["print", "strict"]);
+    let open = switch(
+        "open",
         "Opens the console in a browser. Without --duration, a light load then runs until Ctrl-C, for up to an hour",
     );
-    let command = Cli::command().subcommand(top).mut_subcommands(|command| match command.get_name() {
-        "set" => command.arg(&ttl),
-        "demo" => command.arg(&open),
-        "bench" => command.args(&as_node),
-        _ => command,
-    });
-    command.mut_subcommands(with_credential_options).subcommand(cert)
+    let command =
+        AddedCommand::augment_subcommands(Cli::command()).mut_subcommands(|command| match command.get_name() {
+            "set" => command.arg(&ttl),
+            "demo" => command.arg(&open),
+            "bench" => command.arg(&seed).args(&as_node),
+            "check" => command.mut_arg("config", optional_file).args(&checks),
+            _ => command,
+        });
+    command.mut_subcommands(with_credential_options)
 }
 
 fn option(name: &'static str, value_name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).value_name(value_name).help(help)
+}
+
+fn switch(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
 }
 
 /// Adds `--token` and `--ca` to each command that talks to a node.
@@ -60,9 +127,9 @@ fn with_credential_options(command: clap::Command) -> clap::Command {
     let token = option("token", "TOKEN", "The token to send. Prefer the variable, since other users can see arguments");
     let ca =
         option("ca", "FILE", "The authority of the node's certificate. An address without a scheme then uses https");
-    command
-        .arg(token.env("LARDER_TOKEN").hide_env_values(true).allow_hyphen_values(true))
-        .arg(ca.env("LARDER_CA").value_parser(clap::builder::OsStringValueParser::new()))
+    let token = token.env("LARDER_TOKEN").hide_env_values(true).allow_hyphen_values(true);
+    let token = (command.get_name() != "ready").then_some(token);
+    command.args(token).arg(ca.env("LARDER_CA").value_parser(clap::builder::OsStringValueParser::new()))
 }
 
 /// The values of the added options.
@@ -78,12 +145,25 @@ impl<'a> AddedOptions<'a> {
         self.0.try_get_one(name).ok().flatten().cloned()
     }
 
+    fn has(&self, switch: &str) -> bool {
+        self.get(switch) == Some(true)
+    }
+
+    fn check_options(&self) -> CheckOptions {
+        let set = self.0.get_many("set").into_iter().flatten().cloned().collect();
+        CheckOptions { config: self.get("config"), set, prints: self.has("print"), is_strict: self.has("strict") }
+    }
+
+    pub(super) fn seed(&self) -> Option<u64> {
+        self.get("seed")
+    }
+
     pub(super) fn ttl(&self) -> Option<Duration> {
         self.get("ttl")
     }
 
     pub(super) fn demo_options(&self) -> DemoOptions {
-        let opens_console = self.get("open") == Some(true);
+        let opens_console = self.has("open");
         let is_steady = opens_console && self.0.value_source("duration") == Some(ValueSource::DefaultValue);
         DemoOptions { opens_console, is_steady }
     }
@@ -132,7 +212,11 @@ impl<'a> AddedOptions<'a> {
         self.attach_to(url)
     }
 
-    pub(super) fn attach_to(&self, url: &mut NodeUrl) -> Result<(), Failure> {
+    fn url_of(&self, mut admin: AdminArgs) -> Result<NodeUrl, Failure> {
+        self.attach_to(&mut admin.url).map(|()| admin.url)
+    }
+
+    fn attach_to(&self, url: &mut NodeUrl) -> Result<(), Failure> {
         url.set_credentials(self.credentials()?).map_err(Failure::usage)
     }
 }

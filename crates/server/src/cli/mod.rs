@@ -4,21 +4,22 @@
 
 use std::{env, ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
 
-use clap::{ArgGroup, Args, FromArgMatches, Parser, Subcommand, builder::TypedValueParser};
+use clap::{ArgGroup, ArgMatches, Args, FromArgMatches, Parser, Subcommand, builder::TypedValueParser};
 use larder_bench::{CALLERS_MAX, Distribution};
 use larder_core::{
     Key,
     lock::{LOCK_TTL_MIN, LockName, LockRequest},
 };
 
-use self::additions::{AddedOptions, CERT, TOP, command_line};
+use self::additions::{AddedOptions, command_line};
 use crate::{
-    commands::{self, NodeUrl, cert::CertCommand, top::TopArgs},
+    commands::{self, Failure, NodeUrl, VALUE_LEN_MAX},
     config::{self, Config, DaemonConfig, DurationError, Override, ValidationErrors},
     logging::LogFormat,
 };
 
 mod additions;
+mod manuals;
 
 /// A distributed read-through cache: one load of a key serves every caller on every node.
 #[derive(Parser, Debug)]
@@ -67,12 +68,12 @@ pub enum Command {
     DeadLetters(DeadLettersCommand),
 }
 
-/// Removes a URL's password from an error that quotes a rejected argument.
+/// Removes a URL's password and control characters from an error that quotes a rejected argument.
 fn hide_credentials(mut error: clap::Error) -> clap::Error {
     use clap::error::{ContextKind, ContextValue};
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
         if let Some(ContextValue::String(text)) = error.get(kind) {
-            error.insert(kind, ContextValue::String(crate::config::without_credentials(text)));
+            error.insert(kind, ContextValue::String(commands::escaped(config::without_credentials(text).as_bytes())));
         }
     }
     error
@@ -82,18 +83,10 @@ fn hide_credentials(mut error: clap::Error) -> clap::Error {
 #[must_use]
 pub fn main() -> ExitCode {
     let matches = command_line().try_get_matches().unwrap_or_else(|error| hide_credentials(error).exit());
-    let exit = |error: clap::Error| -> ! { error.format(&mut command_line()).exit() };
-    if let Some(matches) = matches.subcommand_matches(CERT) {
-        let command = CertCommand::from_arg_matches(matches).unwrap_or_else(|error| exit(error));
-        return commands::cert::run(&command).map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS);
+    if let Some(result) = additions::run(&matches) {
+        return exit_code(result);
     }
-    if let Some(matches) = matches.subcommand_matches(TOP) {
-        let mut args = TopArgs::from_arg_matches(matches).unwrap_or_else(|error| exit(error));
-        let result = AddedOptions::of(matches).attach_to(&mut args.admin.url).and_then(|()| commands::top::run(&args));
-        return result.map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS);
-    }
-    let (mut cli, added) =
-        (Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit(error)), AddedOptions::of(&matches));
+    let (mut cli, added) = (from_matches::<Cli>(&matches), AddedOptions::of(&matches));
     if let Err(failure) = added.add_credentials(&mut cli.command) {
         return failure.report();
     }
@@ -115,7 +108,7 @@ pub fn main() -> ExitCode {
         },
         Command::Status(args) => commands::status::run(&args),
         Command::Bench(args) => {
-            added.node_security().and_then(|settings| commands::bench::run_as_node(&args, settings))
+            added.node_security().and_then(|settings| commands::bench::run_with(&args, settings, added.seed()))
         }
         Command::Journal(JournalCommand::List(args)) => commands::journal::list(&args),
         Command::Journal(JournalCommand::Check(args)) => commands::journal::check(&args),
@@ -127,10 +120,15 @@ pub fn main() -> ExitCode {
             DeadLettersCommand::Drop(args) => commands::dead_letters::drop_letter(&args),
         },
     };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(),
-    }
+    exit_code(result)
+}
+
+fn from_matches<T: FromArgMatches>(matches: &ArgMatches) -> T {
+    T::from_arg_matches(matches).unwrap_or_else(|error| error.format(&mut command_line()).exit())
+}
+
+fn exit_code(result: Result<(), Failure>) -> ExitCode {
+    result.map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
 }
 
 /// Logging options.
@@ -173,6 +171,7 @@ pub struct ServeArgs {
     #[arg(long)]
     pub first_start: bool,
     /// Sets any configuration key by its dotted path. May be repeated; the last value wins.
+    /// Variables such as LARDER_GROUPS_USERS_TTL set keys too: they override the file, and flags override them.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub set: Vec<Override>,
     /// Logging options.
@@ -181,11 +180,11 @@ pub struct ServeArgs {
 }
 
 impl ServeArgs {
-    /// Loads the configuration file and applies the flags on top of it.
+    /// Loads the configuration file, and applies the `LARDER_*` variables and then the flags on top of it.
     ///
     /// # Errors
     ///
-    /// Returns every error found in the file and the flags.
+    /// Returns every error found in the file, the variables and the flags.
     pub fn load(&self) -> Result<Config, ValidationErrors> {
         self.load_all()?.into_config()
     }
@@ -194,7 +193,7 @@ impl ServeArgs {
     ///
     /// # Errors
     ///
-    /// Returns every error found in the file and the flags.
+    /// Returns every error found in the file, the variables and the flags.
     pub fn load_all(&self) -> Result<DaemonConfig, ValidationErrors> {
         let flags = [
             ("--listen", "node.listen", &self.listen),
@@ -208,7 +207,7 @@ impl ServeArgs {
         let join = join.map(|(key, value)| Override::new("--join", key, value));
         let overrides: Vec<Override> =
             self.origin.iter().cloned().chain(flags).chain(join).chain(self.set.iter().cloned()).collect();
-        DaemonConfig::load(self.config.as_deref(), &overrides)
+        DaemonConfig::load_with_environment(self.config.as_deref(), &overrides)
     }
 }
 
@@ -517,9 +516,6 @@ pub(crate) fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
     clap::builder::PathBufValueParser::new()
         .try_map(|path| config::expand_home(path.into_os_string()).map(PathBuf::from))
 }
-
-/// The maximum value size for a benchmark. No group accepts larger values.
-const VALUE_LEN_MAX: u64 = 1 << 30;
 
 fn value_len(text: &str) -> Result<usize, String> {
     match text.parse() {

@@ -1,23 +1,30 @@
 //! `larder check`: validates a configuration.
 
-use std::{
-    fs::File,
-    io::{self, Write},
-};
+use std::{fs::File, path::PathBuf};
 
 use larder::peer::{
     grpc::limits::{PARTIAL_LEN_MAX, READY_LEN_MAX},
     security::Security,
 };
 
-use super::{Failure, print};
+use super::{Failure, print, print_error};
 use crate::{
     advertised_host,
     assemble::missing_resource,
     cli::CheckArgs,
-    config::{Config, DaemonConfig, Discovery, LockBackend, Transport},
+    config::{Config, DaemonConfig, Discovery, LockBackend, Override, Transport},
     memory,
 };
+
+/// [`CheckArgs`] with the options that it cannot hold.
+pub(crate) struct CheckOptions {
+    pub(crate) config: Option<PathBuf>,
+    pub(crate) set: Vec<Override>,
+    /// Whether the effective configuration replaces the summary.
+    pub(crate) prints: bool,
+    /// Whether a warning is a failure.
+    pub(crate) is_strict: bool,
+}
 
 /// Prints every error with its line, or a summary if the configuration is valid. Missing files and insufficient memory
 /// are only warnings on stderr, because the configuration may be meant for another machine.
@@ -26,23 +33,39 @@ use crate::{
 ///
 /// Fails if the file is invalid or cannot be read.
 pub fn run(args: &CheckArgs) -> Result<(), Failure> {
-    let path = args.config.as_path();
-    let whole = DaemonConfig::load(Some(path), &args.set);
-    let whole = whole.map_err(|errors| Failure::invalid_config(Some(path), &errors))?;
+    run_with(&CheckOptions {
+        config: Some(args.config.clone()),
+        set: args.set.clone(),
+        prints: false,
+        is_strict: false,
+    })
+}
+
+pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
+    let path = options.config.as_deref();
+    let whole = DaemonConfig::load_with_environment(path, &options.set);
+    let whole = whole.map_err(|errors| Failure::invalid_config(path, &errors))?;
     let config = whole.config();
     advertised_host::check(config)?;
-    let groups: Vec<&str> = config.groups.keys().map(String::as_str).collect();
-    let (path, groups) = (path.display(), groups.join(", "));
-    print(format!("{path} is right; its groups: {groups}\n").as_bytes())?;
-    let certificates = check_certificates(&whole).err();
+    let warnings = warnings(&whole);
+    let fails = options.is_strict && !warnings.is_empty();
+    if options.prints {
+        print(whole.effective_toml().as_bytes())?;
+    } else if !fails {
+        let groups: Vec<&str> = config.groups.keys().map(String::as_str).collect();
+        let subject = path.map_or("the configuration".into(), |path| path.to_string_lossy());
+        print(format!("{subject} is right; its groups: {}\n", groups.join(", ")).as_bytes())?;
+    }
+    warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
+    if fails { Err(Failure::failed("--strict allows no warnings")) } else { Ok(()) }
+}
+
+fn warnings(whole: &DaemonConfig) -> Vec<String> {
+    let (config, certificates) = (whole.config(), check_certificates(whole).err());
     let certificates = certificates.map(|error| format!("serve would not start: security: {error}"));
     let warnings = startup_warnings(config).into_iter().chain(certificates).chain(memory::capacity_warning(config));
     let warnings = warnings.chain(whole.security_warnings()).map(|warning| format!("on this machine, {warning}"));
-    for warning in warnings.chain(unforwardable_values(config)) {
-        // Drop the warning if stderr is closed.
-        let _ = writeln!(io::stderr(), "larder: warning: {warning}");
-    }
-    Ok(())
+    warnings.chain(unforwardable_values(config)).chain(whole.warnings()).collect()
 }
 
 /// Returns a warning for each group that allows larger values than the link between nodes carries.

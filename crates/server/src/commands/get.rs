@@ -1,20 +1,20 @@
-//! `larder get`: prints a key's value unmodified.
+//! `larder get`: prints a key's value, unmodified unless stdout is a terminal.
 
 use std::io::{self, IsTerminal};
 
 use bytes::Bytes;
 use http::Method;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Limited};
 
 use super::{
-    Failure,
+    Failure, VALUE_LEN_MAX,
     attempt::{Attempt, key_name},
     client::{RESPONSE_TIMEOUT, key_path, send_request},
     print, run_single_threaded,
 };
 use crate::cli::KeyArgs;
 
-/// Streams the value to stdout, and appends a newline if stdout is a terminal.
+/// Streams the value to stdout. A terminal gets it with control characters escaped, and with a newline.
 ///
 /// # Errors
 ///
@@ -25,7 +25,8 @@ pub fn run(args: &KeyArgs) -> Result<(), Failure> {
         let request = send_request(&args.node.url, Method::GET, &path, Bytes::new());
         let attempt = Attempt::read(key_name(&args.group, &args.key));
         let response = attempt.run_in_group(&args.node.url, &args.group, request).await?;
-        let mut body = response.into_body();
+        let mut body = Limited::new(response.into_body(), VALUE_LEN_MAX as usize);
+        let (is_terminal, mut pending) = (io::stdout().is_terminal(), Vec::new());
         while let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, body.frame())
             .await
             .map_err(|_| Failure::failed("timed out reading the value: the output is incomplete"))?
@@ -33,10 +34,18 @@ pub fn run(args: &KeyArgs) -> Result<(), Failure> {
             let frame = frame.map_err(|error| {
                 Failure::failed(format!("the transfer was interrupted, so the output is incomplete: {error}"))
             })?;
-            if let Some(bytes) = frame.data_ref() {
-                print(bytes)?;
+            match frame.data_ref() {
+                Some(bytes) if is_terminal => {
+                    // A frame may end within a character, whose halves would be escaped as invalid.
+                    pending.extend_from_slice(bytes);
+                    let unfinished = pending.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
+                    print(pending.drain(..pending.len() - unfinished).as_slice())?;
+                }
+                Some(bytes) => print(bytes)?,
+                None => {}
             }
         }
-        if io::stdout().is_terminal() { print(b"\n") } else { Ok(()) }
+        pending.extend(is_terminal.then_some(b'\n'));
+        print(&pending)
     })
 }

@@ -2,7 +2,6 @@
 
 use std::{
     fmt,
-    io::{self, Write},
     path::Path,
     process::ExitCode,
     time::{Duration, SystemTime},
@@ -20,6 +19,7 @@ pub mod bench;
 pub(crate) mod cert;
 pub mod check;
 mod client;
+pub(crate) mod control;
 mod credentials;
 pub mod dead_letters;
 pub mod demo;
@@ -33,10 +33,16 @@ pub mod serve;
 pub mod set;
 pub mod status;
 pub mod takeover;
+mod terminal;
 pub(crate) mod top;
 
 pub use client::NodeUrl;
 pub(crate) use credentials::Credentials;
+use terminal::{error_lines, print_error};
+pub(crate) use terminal::{escaped, print};
+
+/// The largest value that a command reads or makes. No group accepts a larger one.
+pub(crate) const VALUE_LEN_MAX: u64 = 1 << 30;
 
 /// The exit code of a failed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -108,17 +114,13 @@ impl Failure {
 
     /// Prints the message to stderr and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
-        // If stderr is closed, the exit code still signals the failure.
-        for line in self.message.lines() {
-            let _ = writeln!(io::stderr(), "larder: {line}");
-        }
+        print_error(&self.message);
         ExitCode::from(self.exit as u8)
     }
 
     /// Like [`report`](Self::report), but never blocks, so that a daemon exits even if its stderr is not being read.
     pub(crate) fn report_nonblocking(&self) -> ExitCode {
-        let lines: String = self.message.lines().map(|line| format!("larder: {line}\n")).collect();
-        Output::stderr().write_lines(lines.as_bytes());
+        Output::stderr().write_lines(error_lines(&self.message).as_bytes());
         ExitCode::from(self.exit as u8)
     }
 }
@@ -153,15 +155,4 @@ fn run_multi_threaded<T>(future: impl Future<Output = Result<T, Failure>>) -> Re
 fn format_timestamp(ms: u64) -> String {
     let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms));
     time.map_or_else(|| ms.to_string(), |time| humantime::format_rfc3339_millis(time).to_string())
-}
-
-/// Writes to stdout. Ignores a closed pipe, since a reader such as `head` may exit early.
-fn print(bytes: &[u8]) -> Result<(), Failure> {
-    let mut stdout = io::stdout().lock();
-    match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(Failure::failed(format!("stdout can't be written: {error}")))
-        }
-        _ => Ok(()),
-    }
 }

@@ -9,15 +9,15 @@ use bytes::Bytes;
 use http::{HeaderName, Method};
 
 use super::{
-    Exit, Failure,
+    Exit, Failure, VALUE_LEN_MAX,
     attempt::{Attempt, fetch_setting, key_name},
-    client::{NodeClient, key_path},
+    client::{NodeClient, get_json, key_path, owner_path},
     run_single_threaded,
 };
 use crate::cli::{KeyArgs, SetArgs};
 
-/// The maximum size of a value read from stdin. No group accepts larger values.
-const VALUE_BYTES_MAX: u64 = 1 << 30;
+/// How much of stdin is read before the node is asked for the group's limit. Most values need no such request.
+const UNCHECKED_BYTES_MAX: u64 = 1 << 20;
 
 /// The largest body that a node still reads completely after rejecting the request. With a larger body, the connection
 /// may close before the error response arrives.
@@ -38,13 +38,16 @@ pub fn run(args: SetArgs) -> Result<(), Failure> {
 ///
 /// As for [`run`].
 pub fn run_with_ttl(args: SetArgs, ttl: Option<Duration>) -> Result<(), Failure> {
-    let value = match args.value {
-        Some(value) if value != "-" => Bytes::from(value.into_encoded_bytes()),
-        _ => from_stdin()?,
+    let SetArgs { key, value } = args;
+    let set = async {
+        let value = match value {
+            Some(value) if value != "-" => value.into_encoded_bytes(),
+            _ => from_stdin(&key).await?,
+        };
+        put(&key, value.into(), ttl).await
     };
-    let key = args.key;
     let attempt = Attempt::change(key_name(&key.group, &key.key), "set");
-    run_single_threaded(attempt.run_in_group(&key.node.url, &key.group, put(&key, value, ttl)))
+    run_single_threaded(attempt.run_in_group(&key.node.url, &key.group, set))
 }
 
 async fn put(args: &KeyArgs, value: Bytes, ttl: Option<Duration>) -> Result<(), Failure> {
@@ -63,23 +66,44 @@ async fn put(args: &KeyArgs, value: Bytes, ttl: Option<Duration>) -> Result<(), 
         && let Some(len_max) = fetch_setting(node, group, "max_value_bytes").await.and_then(|max| max.as_u64())
         && len > len_max
     {
-        let name = key_name(group, &args.key);
-        return Err(Failure::failed(format!(
-            "{name} was not set: the value has {len} bytes and the group takes {len_max}; shorten it, or raise groups.{group}.max_value"
-        )));
+        return Err(too_long(args, &len.to_string(), len_max));
     }
     Err(failure)
 }
 
-fn from_stdin() -> Result<Bytes, Failure> {
+/// Reads stdin, but little more than the group accepts, because it may have no end.
+async fn from_stdin(args: &KeyArgs) -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
-    io::stdin()
-        .lock()
-        .take(VALUE_BYTES_MAX + 1)
-        .read_to_end(&mut value)
-        .map_err(|error| Failure::failed(format!("stdin can't be read: {error}")))?;
-    if value.len() as u64 > VALUE_BYTES_MAX {
-        return Err(Failure::failed(format!("the value is too long: the limit is {VALUE_BYTES_MAX} bytes")));
+    let mut ends_within = |len_max: u64| {
+        let read = io::stdin().take((len_max + 1).saturating_sub(value.len() as u64)).read_to_end(&mut value);
+        read.map(|_| value.len() as u64 <= len_max)
+            .map_err(|error| Failure::failed(format!("stdin can't be read: {error}")))
+    };
+    if !ends_within(UNCHECKED_BYTES_MAX)? {
+        let len_max = value_len_max(args).await?;
+        if !ends_within(len_max)? {
+            return Err(too_long(args, &format!("at least {}", value.len()), len_max));
+        }
     }
-    Ok(value.into())
+    Ok(value)
+}
+
+/// Asks the node for the group's limit. Fails as a put would if the node is unreachable or does not offer the group.
+async fn value_len_max(KeyArgs { node, group, key }: &KeyArgs) -> Result<u64, Failure> {
+    let listed = fetch_setting(&node.url, group, "max_value_bytes").await.and_then(|max| max.as_u64());
+    // The list does not say why it lacks a group, but this request does. A proxy may refuse both and still pass puts.
+    if listed.is_none()
+        && let Err(failure) = get_json(&node.url, &owner_path(group, key)).await
+        && (failure.refusal.is_some() || failure.exit == Exit::Unreachable)
+    {
+        return Err(failure);
+    }
+    Ok(listed.map_or(VALUE_LEN_MAX, |listed| listed.min(VALUE_LEN_MAX)))
+}
+
+fn too_long(KeyArgs { group, key, .. }: &KeyArgs, len: &str, len_max: u64) -> Failure {
+    let name = key_name(group, key);
+    Failure::failed(format!(
+        "{name} was not set: the value has {len} bytes and the group takes {len_max}; shorten it, or raise groups.{group}.max_value"
+    ))
 }

@@ -49,18 +49,20 @@ trait Target: Send + Sync + 'static {
 ///
 /// Fails if the node or group does not exist, the keys cannot be written, or any get fails.
 pub fn run(args: &BenchArgs) -> Result<(), Failure> {
-    run_as_node(args, SecuritySettings::default())
+    run_with(args, SecuritySettings::default(), None)
 }
 
-/// Like [`run`], with the certificate that `--peer` shows.
-pub(crate) fn run_as_node(args: &BenchArgs, settings: SecuritySettings) -> Result<(), Failure> {
+/// Like [`run`], with the certificate that `--peer` shows, and the seed if it is not to be random.
+pub(crate) fn run_with(args: &BenchArgs, settings: SecuritySettings, seed: Option<u64>) -> Result<(), Failure> {
+    // 32 bits are short to type, and exact in every reader of JSON.
+    let seed = seed.unwrap_or_else(|| fastrand::u32(..).into());
     let security = Security::new(settings).map_err(|error| Failure::usage(error.to_string()))?;
     run_multi_threaded(async {
         match &args.peer {
-            Some(address) => bench(PeerTarget::new(address, &args.group, security)?, args).await,
+            Some(address) => bench(PeerTarget::new(address, &args.group, security)?, args, seed).await,
             None => {
                 let node = args.node().map_err(|error| Failure::usage(format!("LARDER_NODE: {error}")))?;
-                bench(HttpTarget::new(node, &args.group), args).await
+                bench(HttpTarget::new(node, &args.group), args, seed).await
             }
         }
     })
@@ -71,7 +73,7 @@ fn key(prefix: &str, index: u64) -> Result<Key, larder_core::Error> {
     Key::new(format!("{prefix}{index}"))
 }
 
-async fn bench<T: Target>(target: T, args: &BenchArgs) -> Result<(), Failure> {
+async fn bench<T: Target>(target: T, args: &BenchArgs, seed: u64) -> Result<(), Failure> {
     let mut interrupt = pin!(tokio::signal::ctrl_c());
     let prepared = async {
         // The last key is the longest.
@@ -85,11 +87,11 @@ async fn bench<T: Target>(target: T, args: &BenchArgs) -> Result<(), Failure> {
         _ = &mut interrupt => return Err(Failure::failed("stopped before anything was measured")),
     }
     let name = target.name();
-    let (report, interrupted) = run_load(target, args, interrupt).await;
+    let (report, interrupted) = run_load(target, args, seed, interrupt).await;
     let output = if args.json {
-        screen::json(args, &name, &report, interrupted)
+        screen::json(args, seed, &name, &report, interrupted)
     } else {
-        screen::summary(args, &name, &report, interrupted)
+        screen::summary(args, seed, &name, &report, interrupted)
     };
     print(output.as_bytes())?;
     if report.failed > 0 {
@@ -121,13 +123,20 @@ async fn populate<T: Target>(target: &T, args: &BenchArgs) -> Result<(), Failure
 }
 
 /// Generates load until it finishes or is interrupted. Returns the results so far and whether it was interrupted.
-async fn run_load<T: Target>(target: T, args: &BenchArgs, mut interrupt: impl Future + Unpin) -> (Report, bool) {
+async fn run_load<T: Target>(
+    target: T,
+    args: &BenchArgs,
+    seed: u64,
+    mut interrupt: impl Future + Unpin,
+) -> (Report, bool) {
     let callers = args.concurrency;
     let pace = match args.rate {
         Some(per_second) => Pace::Open { callers, per_second },
         None => Pace::Closed { callers },
     };
-    let plan = Plan { distribution: args.dist, keys: args.keys, pace, duration: args.duration, seed: 1 };
+    // Callers count up from the plan's seed, so runs with the seeds 1 and 2 would otherwise share nearly all keys.
+    let seed = fastrand::Rng::with_seed(seed).u64(..);
+    let plan = Plan { distribution: args.dist, keys: args.keys, pace, duration: args.duration, seed };
     let (target, prefix) = (Arc::new(target), Arc::<str>::from(args.prefix.as_str()));
     let mut load = Load::start(&plan, move |index| {
         let (target, prefix) = (target.clone(), prefix.clone());

@@ -52,7 +52,7 @@ impl Drop for BenchProgress {
 }
 
 /// Formats the results as human-readable text.
-pub(super) fn summary(args: &BenchArgs, target: &str, report: &Report, interrupted: bool) -> String {
+pub(super) fn summary(args: &BenchArgs, seed: u64, target: &str, report: &Report, interrupted: bool) -> String {
     let BenchArgs { group, prefix, keys, dist, concurrency, .. } = args;
     let Report { gets, found, not_found, failed, seconds, gets_per_second, latency, .. } = report;
     let Latency { p50_us, p90_us, p99_us, p999_us, max_us } = *latency;
@@ -80,6 +80,7 @@ pub(super) fn summary(args: &BenchArgs, target: &str, report: &Report, interrupt
     line("failed", &format!("{failed}{reasons}"));
     let [p50, p90, p99, p999, max] = [p50_us, p90_us, p99_us, p999_us, max_us].map(format_micros);
     line("latency", &format!("p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p999}  max {max}"));
+    line("seed", &seed.to_string());
     if args.rate.is_some() && *seconds > (args.duration + OVERTIME_MAX).as_secs_f64() {
         line("note", "the rate was not kept: too much for the node, for this machine, or for so many at once");
     }
@@ -100,6 +101,7 @@ struct JsonReport<'a> {
     keys: u64,
     prefix: &'a str,
     dist: String,
+    seed: u64,
     value_size: Option<usize>,
     concurrency: usize,
     rate: Option<f64>,
@@ -110,7 +112,7 @@ struct JsonReport<'a> {
 }
 
 /// Formats the results as one line of JSON.
-pub(super) fn json(args: &BenchArgs, target: &str, report: &Report, interrupted: bool) -> String {
+pub(super) fn json(args: &BenchArgs, seed: u64, target: &str, report: &Report, interrupted: bool) -> String {
     let output = JsonReport {
         target,
         protocol: if args.peer.is_some() { "grpc" } else { "http" },
@@ -118,6 +120,7 @@ pub(super) fn json(args: &BenchArgs, target: &str, report: &Report, interrupted:
         keys: args.keys,
         prefix: &args.prefix,
         dist: args.dist.to_string(),
+        seed,
         value_size: args.value_size,
         concurrency: args.concurrency,
         rate: args.rate,

@@ -7,11 +7,7 @@
 mod child;
 mod http_locks;
 
-use std::{
-    io::{self, Write},
-    sync::Arc,
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use larder::SystemClock;
 use larder_core::{Clock, ErrorKind, Locks, Moment, lock::LockGuard};
@@ -26,7 +22,7 @@ use self::{
     child::{Child, SIGNAL_EXIT_BASE},
     http_locks::HttpLocks,
 };
-use super::{Exit, Failure, run_single_threaded};
+use super::{Exit, Failure, print_error, run_single_threaded};
 use crate::cli::LockArgs;
 
 /// The longest time that a command gets to clean up after losing its lock. It gets less if the TTL expires sooner.
@@ -185,10 +181,4 @@ fn failure(args: &LockArgs, error: &larder_core::Error) -> Failure {
         _ => Exit::Failed,
     };
     Failure::new(exit, format!("the lock {:?} was not acquired: {}", args.name, error.message()))
-}
-
-/// Prints a message to stderr.
-fn print_error(message: &str) {
-    // If stderr is closed, the exit code still signals the failure.
-    let _ = writeln!(io::stderr(), "larder: {message}");
 }

@@ -45,10 +45,10 @@ async fn peer_address(node: &Daemon) -> String {
     me["peer"].as_str().unwrap().to_owned()
 }
 
-/// Starts a benchmark. The group defaults to [`GROUP`].
+/// Starts a benchmark with a fixed seed. The group defaults to [`GROUP`].
 fn start(args: &[&str]) -> Child {
     let mut command = larder();
-    command.arg("bench").args(args);
+    command.args(["bench", "--seed", "1"]).args(args);
     if !args.contains(&"--group") {
         command.args(["--group", GROUP]);
     }
@@ -141,6 +141,23 @@ async fn open_loop_measures_latency_from_the_scheduled_time() {
 }
 
 #[tokio::test]
+async fn runs_ask_for_other_keys_unless_they_share_a_seed() {
+    let origin = Origin::start().await;
+    let node = start_with_transport("grpc", &origin.group("")).await;
+    let one_get = "bench --group g --json --dist uniform --keys 1000000000000 --concurrency 1 --rate 1 --duration 1s";
+    let run = async |seed: &[&str]| {
+        let mut command = larder();
+        command.args(one_get.split(' ')).args(["--node", &url(&node)]).args(seed);
+        parse_report(&output_of(command).await, 0)["seed"].to_string()
+    };
+    let seed = run(&[]).await;
+    run(&["--seed", &seed]).await;
+    assert_eq!(origin.loads_by_key().len(), 1);
+    run(&[]).await;
+    assert_eq!(origin.loads_by_key().len(), 2);
+}
+
+#[tokio::test]
 async fn json_report_has_the_expected_fields() {
     let node = start_node().await;
     let report = parse_report(&bench(&["--node", &url(&node), "--duration", "50ms", "--json"]).await, 0);
@@ -148,7 +165,7 @@ async fn json_report_has_the_expected_fields() {
     assert_eq!(
         fields(&report),
         "concurrency dist duration_seconds failed failures found gets gets_per_second group interrupted keys latency \
-         not_found prefix protocol rate seconds target value_size"
+         not_found prefix protocol rate seconds seed target value_size"
     );
     assert_eq!(fields(&report["latency"]), "max_us p50_us p90_us p999_us p99_us");
     for (name, value) in [
@@ -181,7 +198,11 @@ async fn text_report_has_the_expected_lines() {
     );
     let stdout = String::from_utf8(output.stdout).unwrap();
     let names: Vec<&str> = stdout.lines().map(|line| line.split("  ").next().unwrap()).collect();
-    assert_eq!(names, ["asked", "written", "load", "gets", "found", "not found", "failed", "latency"], "{stdout}");
+    assert_eq!(
+        names,
+        ["asked", "written", "load", "gets", "found", "not found", "failed", "latency", "seed"],
+        "{stdout}"
+    );
     let line = |name: &str| stdout.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim();
     assert_eq!(line("asked"), format!("{}, group g, keys key:0 to key:4, zipf:0.99", url(&node)));
     // The elapsed time varies, but must agree with the number of gets and their rate.

@@ -2,5 +2,7 @@
 
 mod bench;
 mod cli;
+mod control;
 mod lock;
 pub(super) mod real_nodes;
+mod streams;

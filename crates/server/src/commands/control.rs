@@ -1,0 +1,63 @@
+//! `larder ready`, `larder reload` and `larder drain`: what a service manager or a deploy script asks of a node.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use tokio::time::{sleep, timeout};
+
+use super::{Failure, NodeUrl, attempt::Attempt, client::NodeClient, print, run_single_threaded};
+
+const READY_PATH: &str = "/readyz";
+
+/// How often `larder drain` checks whether the node has left.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Succeeds if the node is ready, and otherwise fails with the node's reason.
+pub(crate) fn ready(node: NodeUrl) -> Result<(), Failure> {
+    match run_single_threaded(NodeClient::for_admin(node).request(Method::GET, READY_PATH, Bytes::new())) {
+        Ok(_) => print(b"ready\n"),
+        Err(Failure { refusal: Some((StatusCode::SERVICE_UNAVAILABLE, _)), message, .. }) => {
+            Err(Failure::failed(format!("not ready: {message}")))
+        }
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Makes the node read its configuration again, and prints the keys that differ.
+pub(crate) fn reload(node: NodeUrl) -> Result<(), Failure> {
+    let reloaded =
+        run_single_threaded(NodeClient::for_admin(node).request_json(Method::POST, "/v1/reload", Bytes::new()))
+            .map_err(|failure| Attempt::change("the configuration", "reloaded").explain(failure))?;
+    let mut text = String::new();
+    for (field, label) in [("changed", "changed"), ("needs_restart", "needs a restart")] {
+        let keys = reloaded[field].as_array().into_iter().flatten().filter_map(|key| key.as_str());
+        text.extend(keys.map(|key| format!("{label}: {key}\n")));
+    }
+    print(if text.is_empty() { "nothing changed\n" } else { &text }.as_bytes())
+}
+
+/// Starts a drain, and waits up to `wait` for the node to leave.
+pub(crate) fn drain(node: NodeUrl, wait: Duration) -> Result<(), Failure> {
+    let client = NodeClient::for_admin(node);
+    run_single_threaded(async {
+        let started = client.request(Method::POST, "/v1/drain", Bytes::new()).await;
+        started.map_err(|failure| Attempt::change("the drain", "started").explain(failure))?;
+        if wait.is_zero() {
+            return print(b"draining\n");
+        }
+        timeout(wait, wait_until_gone(&client)).await.map_err(|_| {
+            let wait = humantime::format_duration(wait);
+            Failure::failed(format!("the node is still draining after {wait}: see its log, or wait longer with --wait"))
+        })?;
+        print(b"drained\n")
+    })
+}
+
+/// A draining node is never ready and closes its admin listener last. A node that is ready there is its successor.
+async fn wait_until_gone(client: &NodeClient) {
+    while client.send(Method::GET, READY_PATH, Bytes::new()).await.is_ok_and(|response| !response.status().is_success())
+    {
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,103 @@
+//! The commands that install, check, probe, reload and drain a node.
+
+use std::process::{Command, Output};
+
+use crate::process::{Daemon, FREE_PORTS, larder, run_larder, write_config};
+
+const TOKEN: &str = "a-long-enough-secret";
+
+/// Asserts the exit code, and returns stdout and stderr.
+#[track_caller]
+fn texts(output: Output, code: i32) -> (String, String) {
+    assert_eq!(output.status.code(), Some(code), "{output:?}");
+    (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
+}
+
+async fn ask(node: &Daemon, args: &[&str]) -> Output {
+    run_larder(&[args, &["--admin", &node.admin_address.to_string()]].concat()).await
+}
+
+#[tokio::test]
+async fn ready_needs_no_token_and_fails_once_a_drain_has_begun() {
+    let tokens = format!("[{{ name = 'ops', token = '{TOKEN}', may = ['admin'] }}]");
+    let variables = [("LARDER_SECURITY_TOKENS", &*tokens), ("LARDER_NODE_SHUTDOWN_DELAY", "1h")];
+    let node = Daemon::start_with_env(FREE_PORTS, &variables).await;
+    assert!(texts(ask(&node, &["drain"]).await, 1).1.contains("the drain was not started: the token is missing"));
+    assert_eq!(texts(ask(&node, &["ready"]).await, 0).0, "ready\n");
+    assert_eq!(texts(ask(&node, &["drain", "--token", TOKEN, "--wait", "0s"]).await, 0).0, "draining\n");
+    assert!(texts(ask(&node, &["ready"]).await, 1).1.starts_with("larder: not ready: "));
+    assert!(texts(ask(&node, &["drain", "--token", TOKEN, "--wait", "50ms"]).await, 1).1.contains("still draining"));
+}
+
+#[tokio::test]
+async fn drain_returns_once_the_node_has_left() {
+    // No other test can take a port of this address after the node has released it.
+    let address = larder_testkit::loopback::own_address();
+    let node =
+        Daemon::start_with_flags(FREE_PORTS, &["--admin", &address.to_string(), "--set", "node.shutdown_delay=300ms"])
+            .await;
+    assert_eq!(texts(ask(&node, &["drain"]).await, 0).0, "drained\n");
+    assert_eq!(ask(&node, &["ready"]).await.status.code(), Some(4));
+    assert_eq!(node.exit_code().await, Some(0));
+}
+
+#[tokio::test]
+async fn reload_keeps_the_variables_and_prints_changes_or_every_error() {
+    let node = Daemon::start_with_env(&format!("{FREE_PORTS}[groups.g]"), &[("LARDER_GROUPS_G_TTL", "5m")]).await;
+    assert_eq!(texts(ask(&node, &["reload"]).await, 0).0, "nothing changed\n");
+    node.rewrite_config(&format!("{FREE_PORTS}zone = 'east'\n[groups.g]\nttl = '1h'\nnegative_ttl = '1h'"));
+    assert_eq!(
+        texts(ask(&node, &["reload"]).await, 0).0,
+        "changed: groups.g.negative_ttl\nneeds a restart: node.zone\n"
+    );
+    node.rewrite_config("[node]\nzone = 1\nworkers = -1");
+    let (_, errors) = texts(ask(&node, &["reload"]).await, 1);
+    assert!(errors.lines().nth(1).unwrap().contains("line 3: node.workers"), "{errors}");
+}
+
+#[test]
+fn check_prints_variables_but_gives_a_referenced_one_no_second_meaning() {
+    let (_dir, path) = write_config("node.zone = 'env:LARDER_NODE_NAME'");
+    let node_table = |args: &[&str]| {
+        let output = larder().args(["check", "--print"]).args(args).env("LARDER_NODE_NAME", "east").output().unwrap();
+        texts(output, 0).0.parse::<toml::Table>().unwrap()["node"].clone()
+    };
+    assert_eq!(node_table(&[])["name"].as_str(), Some("east"));
+    assert_eq!(node_table(&["--config", &path]).get("name"), None);
+    assert_eq!(node_table(&["--set", "node.zone=env:LARDER_NODE_NAME"]).get("name"), None);
+}
+
+#[test]
+fn warnings_fail_only_a_strict_check() {
+    let token = "[groups.users]\n[[security.tokens]]\nname = 'web'\ntoken = 'env:WEB'\nmay = ['read']\ngroups = ";
+    for (text, warning) in [
+        ("# nothing\n".to_owned(), Some("larder.toml is empty")),
+        (format!("{token}['user']"), Some("the token \"web\" is for \"user\", but there is no such group")),
+        (format!("{token}['users', 'us*', '*']"), None),
+    ] {
+        let (_dir, path) = write_config(&text);
+        let mut check = larder();
+        let (_, stderr) = texts(check.args(["check", "--config", &path]).env("WEB", TOKEN).output().unwrap(), 0);
+        assert!(warning.map_or(stderr.is_empty(), |warning| stderr.contains(warning)), "{stderr}");
+        assert_eq!(check.arg("--strict").output().unwrap().status.code(), Some(warning.is_some().into()));
+    }
+}
+
+#[test]
+fn completions_and_man_pages_cover_the_whole_command_line() {
+    let dir = tempfile::tempdir().unwrap();
+    let (script, _) = texts(larder().args(["completions", "bash"]).output().unwrap(), 0);
+    std::fs::write(dir.path().join("script"), script).unwrap();
+    let complete =
+        ". ./script; COMP_WORDS=(larder check --st) COMP_CWORD=2; _larder larder --st check; echo $COMPREPLY";
+    assert_eq!(
+        texts(Command::new("bash").args(["-c", complete]).current_dir(&dir).output().unwrap(), 0).0,
+        "--strict\n"
+    );
+
+    texts(larder().args(["man", "man1"]).current_dir(&dir).env("LARDER_TOKEN", TOKEN).output().unwrap(), 0);
+    for (page, word) in [("larder", "distributed"), ("larder-drain", "LARDER_TOKEN"), ("larder-cert-node", "host")] {
+        let text = std::fs::read_to_string(dir.path().join(format!("man1/{page}.1"))).unwrap();
+        assert!(text.contains(word) && !text.contains(TOKEN), "{text}");
+    }
+}
