@@ -63,6 +63,12 @@ impl RemoteEnd {
         Self { address: Some(address), certificate: None }
     }
 
+    /// Returns the address of the other end, if it is known.
+    #[must_use]
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address
+    }
+
     /// Adds the DER certificate that the other end has shown to a TLS server of your own. That server must have
     /// verified it against the authority.
     #[must_use]
