@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use larder::{
     http_api::NodeApi,
     peer::security::{RemoteEnd, Security},
@@ -9,7 +10,10 @@ use larder::{
 use larder_core::{GroupConfig, Locks, Node};
 use tokio::sync::watch;
 
-use super::{Admin, Handler, Operations, Request, Response};
+use super::{
+    Admin, Handler, Operations, Request, Response,
+    access_log::{AccessLine, AccessLog},
+};
 
 /// The components needed to create an [`Api`].
 pub struct ApiConfig {
@@ -40,7 +44,10 @@ pub struct ApiConfig {
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct Api(Arc<NodeApi>);
+pub struct Api {
+    handlers: Arc<NodeApi>,
+    access_log: Arc<AccessLog>,
+}
 
 impl Api {
     /// Creates the API for the node's currently open groups.
@@ -53,11 +60,12 @@ impl Api {
     pub(crate) fn of_daemon(config: ApiConfig, security: Security, stopping: watch::Receiver<bool>) -> Self {
         let ApiConfig { node, locks, max_ages, draining } = config;
         let api = NodeApi::new(node, locks, draining, security).with_commit(env!("LARDER_COMMIT"));
-        Self(Arc::new(api.unready_when(stopping).with_open_groups(&max_ages)))
+        let handlers = Arc::new(api.unready_when(stopping).with_open_groups(&max_ages));
+        Self { handlers, access_log: Arc::new(AccessLog::off()) }
     }
 
     pub(crate) fn serve_open_groups(&self, max_ages: &HashMap<String, Duration>) {
-        self.0.serve_open_groups(max_ages);
+        self.handlers.serve_open_groups(max_ages);
     }
 
     /// Returns the handler for clients and for peers that use the HTTP transport.
@@ -68,28 +76,33 @@ impl Api {
 
     /// Returns the handler for one connection.
     pub(crate) fn clients_at(&self, remote: RemoteEnd) -> Clients {
-        Clients { api: self.0.clone(), remote }
+        Clients { api: self.handlers.clone(), access_log: self.access_log.clone(), remote }
+    }
+
+    /// Logs the clients' requests that take at least `threshold`, or none.
+    pub(crate) fn set_access_log(&self, threshold: Option<Duration>) {
+        self.access_log.set_threshold(threshold);
     }
 
     pub(crate) fn security(&self) -> &Security {
-        self.0.security()
+        self.handlers.security()
     }
 
     /// Returns whether the node is ready to serve, as reported by `/readyz`.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.0.check_ready().is_ok()
+        self.handlers.check_ready().is_ok()
     }
 
     /// Returns the handler for the admin listener.
     #[must_use]
     pub fn admin(&self, operations: Operations) -> Admin {
-        Admin::new(self.0.clone(), operations)
+        Admin::new(self.handlers.clone(), operations)
     }
 
     /// Limits the size of each handoff. See [`Node::limit_handoffs`].
     pub fn limit_handoffs(&self, bytes: usize) {
-        self.0.node().limit_handoffs(bytes);
+        self.handlers.node().limit_handoffs(bytes);
     }
 
     /// Updates a group's settings and how long clients may cache its values. Does nothing if the group is not served.
@@ -98,7 +111,7 @@ impl Api {
     ///
     /// As for [`larder_core::Group::set_config`].
     pub fn set_group(&self, name: &str, config: GroupConfig, max_age: Duration) -> Result<(), larder_core::Error> {
-        self.0.set_group(name, config, max_age)
+        self.handlers.set_group(name, config, max_age)
     }
 }
 
@@ -106,11 +119,17 @@ impl Api {
 #[derive(Clone)]
 pub struct Clients {
     api: Arc<NodeApi>,
+    access_log: Arc<AccessLog>,
     remote: RemoteEnd,
 }
 
 impl Handler for Clients {
     fn answer(&self, request: Request) -> impl Future<Output = Response> + Send {
-        self.api.answer_client(request, &self.remote)
+        let Some(threshold) = self.access_log.threshold() else {
+            return self.api.answer_client(request, &self.remote).left_future();
+        };
+        let line = AccessLine::begin(&request, self.remote.address(), threshold);
+        // Boxed, so that the line does not enlarge the future of a request that is not logged.
+        Box::pin(self.api.answer_client(request, &self.remote).inspect(|response| line.finish(response))).right_future()
     }
 }

@@ -1,5 +1,6 @@
 //! Starting, reloading and stopping a daemon, and the resources that it uses.
 
+mod access_log;
 pub(super) mod data_dir;
 pub(super) mod lifecycle;
 mod log_failures;

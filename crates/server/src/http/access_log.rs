@@ -1,0 +1,119 @@
+//! [`AccessLog`] logs the requests to the client listener, or only the slow ones.
+//!
+//! A line never holds the request's headers or its query, which carry the tokens of clients and of locks.
+
+use std::{
+    net::SocketAddr,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use http::{HeaderValue, Method, Uri};
+use hyper::body::Body as _;
+use larder_core::Excerpt;
+use tokio::time::Instant;
+
+use super::Response;
+
+const OFF: u64 = u64::MAX;
+
+/// The setting that all connections share. While the log is off, a request costs it one atomic load.
+pub(super) struct AccessLog {
+    threshold_us: AtomicU64,
+}
+
+impl AccessLog {
+    pub(super) fn off() -> Self {
+        Self { threshold_us: OFF.into() }
+    }
+
+    pub(super) fn set_threshold(&self, threshold: Option<Duration>) {
+        let micros = threshold.and_then(|threshold| threshold.as_micros().try_into().ok());
+        self.threshold_us.store(micros.unwrap_or(OFF), Ordering::Relaxed);
+    }
+
+    /// Returns how long a request must take to be logged, or `None` if the log is off.
+    pub(super) fn threshold(&self) -> Option<Duration> {
+        let micros = self.threshold_us.load(Ordering::Relaxed);
+        (micros != OFF).then(|| Duration::from_micros(micros))
+    }
+}
+
+/// One request's line. It is written on drop, because the slowest requests are those whose clients give up.
+pub(super) struct AccessLine {
+    threshold: Duration,
+    started: Instant,
+    client: Option<SocketAddr>,
+    method: Method,
+    uri: Uri,
+    status: Option<u16>,
+    body_len: Option<u64>,
+    cache_status: Option<HeaderValue>,
+}
+
+impl AccessLine {
+    pub(super) fn begin<B>(request: &http::Request<B>, client: Option<SocketAddr>, threshold: Duration) -> Self {
+        let (method, uri) = (request.method().clone(), request.uri().clone());
+        Self {
+            threshold,
+            started: Instant::now(),
+            client,
+            method,
+            uri,
+            status: None,
+            body_len: None,
+            cache_status: None,
+        }
+    }
+
+    pub(super) fn finish(mut self, response: &Response) {
+        self.status = Some(response.status().as_u16());
+        self.body_len = response.body().size_hint().exact();
+        self.cache_status = response.headers().get("cache-status").cloned();
+    }
+}
+
+impl Drop for AccessLine {
+    fn drop(&mut self) {
+        let elapsed = self.started.elapsed();
+        if elapsed >= self.threshold {
+            tracing::info!(
+                target: "larder::access",
+                client = self.client.map(display),
+                method = %Excerpt(&self.method),
+                path = %Excerpt(self.uri.path().as_bytes().escape_ascii()),
+                status = self.status,
+                bytes = self.body_len,
+                duration_ms = elapsed.as_micros() as f64 / 1e3,
+                cache = self.cache_status.as_ref().and_then(|value| value.to_str().ok()),
+                "{}", if self.status.is_some() { "answered" } else { "abandoned" },
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_slow_requests_are_logged_even_if_their_clients_give_up() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let logs = tracing_subscriber::fmt().with_writer(Arc::new(file.reopen().unwrap())).with_ansi(false);
+        let _default = tracing::subscriber::set_default(logs.without_time().finish());
+        let [quick, slow, abandoned] = ["/quick", "/slow\u{9b}", "/abandoned"].map(|path| {
+            AccessLine::begin(&http::Request::get(path).body(()).unwrap(), None, Duration::from_millis(100))
+        });
+        tokio::time::advance(Duration::from_millis(99)).await;
+        quick.finish(&Response::default());
+        tokio::time::advance(Duration::from_millis(1)).await;
+        slow.finish(&Response::default());
+        drop(abandoned);
+        let expected = r" INFO larder::access: answered method=GET path=/slow\xc2\x9b status=200 bytes=0 duration_ms=100.0
+ INFO larder::access: abandoned method=GET path=/abandoned duration_ms=100.0
+";
+        assert_eq!(std::fs::read_to_string(file.path()).unwrap(), expected);
+    }
+}
