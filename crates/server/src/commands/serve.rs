@@ -34,7 +34,8 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     logging::start(&args.log.level, args.log.format)?;
     descriptors::make_room();
     advertised_host::check(config)?;
-    for warning in memory::capacity_warning(config).into_iter().chain(whole.security_warnings()) {
+    for warning in memory::capacity_warning(config).into_iter().chain(whole.security_warnings()).chain(whole.warnings())
+    {
         tracing::warn!("{warning}");
     }
     let mut runtime = tokio::runtime::Builder::new_multi_thread();

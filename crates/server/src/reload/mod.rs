@@ -96,6 +96,7 @@ impl Reload {
         parts: Option<LiveParts>,
         api: Api,
     ) -> Self {
+        api.set_access_log(config.access_log_threshold());
         let unchanged = config.clone();
         let running = ReloadTarget { config, list, gossip_keys, parts, api };
         Self { read: Arc::new(move || Ok(unchanged.clone())), running: Arc::new(Mutex::new(running)) }
@@ -189,6 +190,8 @@ impl ReloadTarget {
         if daemon.access != self.config.access {
             new.security_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         }
+        new.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        self.api.set_access_log(daemon.access_log_threshold());
         self.config = daemon;
         let (changed, needs_restart): (Vec<Difference>, Vec<Difference>) =
             differences.into_iter().partition(|difference| difference.live);
