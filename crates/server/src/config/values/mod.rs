@@ -3,5 +3,6 @@
 pub(super) mod formats;
 pub(super) mod indirect;
 pub(super) mod kind;
+mod origin_flag;
 pub(super) mod path;
 pub(super) mod units;
