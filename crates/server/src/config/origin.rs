@@ -1,4 +1,4 @@
-//! [`OriginConfig`], the settings of a group's origin, and the parser for the `--origin` shorthand.
+//! [`OriginConfig`], the settings of a group's origin.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +10,8 @@ use std::{
 
 use super::{
     difference::Differences,
-    document::{Entry, Override, Value},
+    document::{Entry, Value},
+    effective::{hide_in_url, show_table},
     error::ValidationErrors,
     origin_options::{HttpOptions, ObjectOptions, RedisOptions, SqlOptions},
     section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
@@ -284,6 +285,17 @@ impl ValueKind for OriginTable {
             }
         })
     }
+
+    fn show(&self, value: &Value) -> toml::Value {
+        let written = value.as_table().and_then(|table| table.get("kind"));
+        // The kind selects the other keys, so it is resolved even if it is a reference. Its errors have been reported.
+        let kind = written.and_then(|kind| KIND.read("", kind, &mut ValidationErrors::default()));
+        let name = KIND.0.iter().find(|keyword| Some(keyword.1) == kind).map(|keyword| keyword.0);
+        let keys = self.tables().into_iter().find(|table| table.variant == name).map(|table| table.keys);
+        let mut table = show_table(&keys.unwrap_or_default(), value);
+        table.extend(written.map(|kind| ("kind".to_owned(), KIND.show(&kind.value))));
+        table.into()
+    }
 }
 
 /// A string that is redacted in `Debug` output.
@@ -371,6 +383,10 @@ impl Scalar for KeyUrl {
             ValueError::Unexpected
         })
     }
+
+    fn redact(&self, text: &str) -> String {
+        hide_in_url(text)
+    }
 }
 
 /// The path or URI of an SQLite database.
@@ -426,6 +442,10 @@ impl Scalar for PostgresUrl {
         }
         Err(ValueError::Custom(format!("expected {}", self.expected())))
     }
+
+    fn redact(&self, text: &str) -> String {
+        hide_in_url(text)
+    }
 }
 
 /// The schemes that an object store's URL may have.
@@ -467,6 +487,10 @@ impl Scalar for StoreUrl {
     fn is_literal(&self, text: &str) -> bool {
         text.starts_with("file:///")
     }
+
+    fn redact(&self, text: &str) -> String {
+        hide_in_url(text)
+    }
 }
 
 /// Checks only the syntax. The store decides which options exist.
@@ -496,6 +520,10 @@ impl Scalar for RedisUrl {
             _ => Err(ValueError::Unexpected),
         }
     }
+
+    fn redact(&self, text: &str) -> String {
+        hide_in_url(text)
+    }
 }
 
 /// The value of a header: it may be a token, and is never shown.
@@ -523,53 +551,4 @@ impl Scalar for HeaderValue {
 pub(super) fn is_header_name(name: &str) -> bool {
     let reserved = ["connection", "content-length", "host", "te", "trailer", "transfer-encoding", "upgrade"];
     http::HeaderName::from_bytes(name.as_bytes()).is_ok_and(|name| !reserved.contains(&name.as_str()))
-}
-
-impl Override {
-    /// `--origin`: makes `url` the origin of the group `default`.
-    ///
-    /// | form | origin |
-    /// |---|---|
-    /// | `http://HOST/PATH/{key}`, `https://…` | a web server |
-    /// | `sqlite:FILE?select=STATEMENT` | an SQLite database; the statement is used verbatim, with `$1` as the key |
-    /// | `postgres://USER@HOST/DATABASE?select=STATEMENT` | a PostgreSQL database; the statement comes last and is used verbatim |
-    /// | `redis://HOST:PORT/DATABASE` | a Redis server |
-    /// | `directory:PATH`, or a path with a `/` in it, or `.` | a directory |
-    ///
-    /// # Errors
-    ///
-    /// Fails with a message that lists the supported forms.
-    pub fn origin(url: &str) -> Result<Self, String> {
-        let quoted = |text: &str| toml::Value::from(text).to_string();
-        let table = if url.starts_with("http://") || url.starts_with("https://") {
-            format!("{{ kind = \"http\", url = {} }}", quoted(url))
-        } else if let Some((file, select)) = url.strip_prefix("sqlite:").and_then(|rest| rest.split_once("?select=")) {
-            format!("{{ kind = \"sqlite\", url = {}, select = {} }}", quoted(file), quoted(select))
-        } else if let Some((database, select)) = split_postgres_url(url) {
-            format!("{{ kind = \"postgres\", url = {}, select = {} }}", quoted(database), quoted(select))
-        } else if url.starts_with("redis://") {
-            format!("{{ kind = \"redis\", url = {} }}", quoted(url))
-        } else if let Some(path) = directory_path(url) {
-            format!("{{ kind = \"directory\", path = {} }}", quoted(path))
-        } else {
-            return Err(format!(
-                "expected http://HOST/PATH/{{key}}, sqlite:FILE?select=STATEMENT, postgres://USER@HOST/DATABASE?select=STATEMENT, \
-                 redis://HOST:PORT/DATABASE or directory:PATH, but found {:?}",
-                super::without_credentials(url)
-            ));
-        };
-        Ok(Self::new("--origin", format!("groups.{DEFAULT_GROUP}.origin"), table))
-    }
-}
-
-/// Splits a PostgreSQL URL into the connection string and the `select` statement, which must be the last parameter.
-fn split_postgres_url(url: &str) -> Option<(&str, &str)> {
-    let has_scheme = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
-    let (at, name) = url.match_indices("select=").find(|(at, _)| url[..*at].ends_with(['?', '&']))?;
-    has_scheme.then(|| (&url[..at - 1], &url[at + name.len()..]))
-}
-
-fn directory_path(url: &str) -> Option<&str> {
-    let scheme = url.split_once(':').is_some_and(|(scheme, _)| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-    url.strip_prefix("directory:").or_else(|| (!scheme && (url.contains('/') || url == ".")).then_some(url))
 }
