@@ -8,7 +8,8 @@ use clap_complete::Shell;
 use larder::peer::security::{CertificateFiles, SecuritySettings};
 
 use super::{
-    AdminArgs, Cli, Command, DeadLettersCommand, duration, from_matches, manuals, path_parser, positive_duration,
+    AdminArgs, Cli, Command, DeadLetterArgs, DeadLettersArgs, DeadLettersCommand, duration, from_matches, manuals,
+    path_parser, positive_duration,
 };
 use crate::{
     commands::{
@@ -56,6 +57,21 @@ pub(super) fn run(matches: &ArgMatches) -> Option<Result<(), Failure>> {
     let added = AddedOptions::of(matches);
     match matches.subcommand_name()? {
         "check" => Some(commands::check::run_with(&added.check_options())),
+        "dead-letters" if added.has("cluster") => {
+            let mut args: DeadLettersArgs = from_matches(added.0);
+            Some(added.attach_to(&mut args.admin.url).and_then(|()| commands::dead_letters::list_cluster(&args)))
+        }
+        "dead-letters" if added.has("all") => {
+            let (url, group) = (added.url_of(from_matches(added.0)), added.get::<String>("group"));
+            Some(url.and_then(|url| commands::dead_letters::retry_all(&url, group.as_deref(), added.has("force"))))
+        }
+        "dead-letters" => {
+            let member = added.get::<String>("member")?;
+            let is_retry = matches.subcommand()?.1.subcommand_name() == Some("retry");
+            let mut args: DeadLetterArgs = from_matches(added.0);
+            let attached = added.attach_to(&mut args.admin.url);
+            Some(attached.and_then(|()| commands::dead_letters::settle_one(&args, Some(&member), is_retry)))
+        }
         name => AddedCommand::has_subcommand(name).then(|| from_matches::<AddedCommand>(matches).run(&added)),
     }
 }
@@ -102,6 +118,7 @@ pub(super) fn command_line() -> clap::Command {
     let command =
         AddedCommand::augment_subcommands(Cli::command()).mut_subcommands(|command| match command.get_name() {
             "set" => command.arg(&ttl),
+            "dead-letters" => command.mut_subcommands(with_dead_letter_options),
             "demo" => command.arg(&open),
             "bench" => command.arg(&seed).args(&as_node),
             "check" => command.mut_arg("config", optional_file).args(&checks),
@@ -116,6 +133,23 @@ fn option(name: &'static str, value_name: &'static str, help: &'static str) -> A
 
 fn switch(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
+}
+
+fn with_dead_letter_options(command: clap::Command) -> clap::Command {
+    let member = option("member", "NAME", "The member that holds the dead letter, as `list --cluster` shows it");
+    match command.get_name() {
+        "drop" => command.arg(member),
+        "list" => command.arg(switch("cluster", "Lists the dead letters of all members")),
+        "retry" => command
+            .mut_arg("id", |id| {
+                id.required(false).required_unless_present("all").conflicts_with_all(["all", "group", "force"])
+            })
+            .arg(member.conflicts_with("all"))
+            .arg(switch("all", "Retries the dead letters of all members"))
+            .arg(switch("force", "With --all, also retries those that may undo a later write"))
+            .arg(option("group", "G", "With --all, retries only this group's").value_parser(super::group)),
+        _ => command,
+    }
 }
 
 /// Adds `--token` and `--ca` to each command that talks to a node.

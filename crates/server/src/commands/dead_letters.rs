@@ -1,9 +1,6 @@
 //! `larder dead-letters`: inspects, retries or drops writes that a node could not flush.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, Write},
-};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use http::Method;
@@ -12,7 +9,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::{
-    Exit, Failure, NodeUrl, attempt::Attempt, client::NodeClient, format_timestamp, print, run_single_threaded,
+    Exit, Failure, NodeUrl, attempt::Attempt, client::NodeClient, format_timestamp, print, print_error,
+    run_single_threaded,
 };
 use crate::cli::{DeadLetterArgs, DeadLettersArgs};
 
@@ -34,8 +32,7 @@ pub fn list(args: &DeadLettersArgs) -> Result<(), Failure> {
         // An older node has no overview, and its own list is complete without this hint.
         let Ok(overview) = node.get_json("/v1/overview").await else { return Ok(()) };
         if items(&overview["dead_letters"]).any(|letter| letter["node"] != overview["node"]) {
-            writeln!(io::stderr(), "larder: other members hold dead letters: list all with --cluster")
-                .map_err(|error| Failure::failed(format!("stderr can't be written: {error}")))?;
+            print_error("other members hold dead letters: list all with --cluster");
         }
         Ok(())
     })
@@ -75,7 +72,7 @@ pub(crate) fn retry_all(admin: &NodeUrl, group: Option<&str>, is_forced: bool) -
             for (rank, (_, member, id, is_safe)) in letters.iter().rev().enumerate() {
                 if rank == 0 && !is_safe {
                     let advice = "may undo a later write: check the origin, then drop it or add --force";
-                    Failure::failed(format!("dead letter {id} of {} {advice}", Excerpt(member))).report();
+                    print_error(&format!("dead letter {id} of {} {advice}", Excerpt(member)));
                     break;
                 }
                 match settle(&node, Some(member), *id, rank == 0).await {
@@ -83,7 +80,7 @@ pub(crate) fn retry_all(admin: &NodeUrl, group: Option<&str>, is_forced: bool) -
                     Ok(()) => dropped += 1,
                     Err(failure) if failure.exit() == Exit::Unreachable => return Err(failure),
                     Err(failure) => {
-                        failure.report();
+                        print_error(&failure.to_string());
                         break;
                     }
                 }

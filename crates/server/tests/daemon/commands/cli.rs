@@ -371,7 +371,7 @@ const LOCKS: &str = r#"{"locks":[{"name":"nightly","node":"b","fence":7,"ttl_lef
 fn start_status_node() -> FakeNode {
     FakeNode::start(3, |line| {
         let body = match line.rsplit('/').next() {
-            Some("cluster") => CLUSTER,
+            Some("cluster?problems=true") => CLUSTER,
             Some("locks") => LOCKS,
             _ => GROUPS,
         };
@@ -388,7 +388,7 @@ fn status_shows_the_members_and_the_groups() {
     assert_eq!(rows[0], ["asked", "a,", "view", "00ff", "(settled)"]);
     assert!(rows.contains(&vec!["member", "state", "http", "peer", "slots", "weight", "zone"]), "{printed}");
     assert!(rows.contains(&vec!["b", "serving", "-", "127.0.0.1:5374", "8192", "1", "west"]), "{printed}");
-    assert!(rows.contains(&vec!["users", "10", "7", "1", "-", "2", "-", "-", "-", "-"]), "{printed}");
+    assert!(rows.contains(&vec!["users", "10", "7", "1", "-", "2", "-", "-", "-", "-", "-"]), "{printed}");
     assert!(rows.contains(&vec!["nightly", "b", "7", "9000", "2"]), "{printed}");
 }
 
