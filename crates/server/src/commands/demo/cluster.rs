@@ -132,6 +132,7 @@ fn name(index: usize) -> String {
 pub(super) struct NodeCounts {
     pub(super) name: String,
     pub(super) gets: u64,
+    cluster_hits: u64,
     pub(super) hits_main: u64,
     pub(super) hits_hot: u64,
     pub(super) loads_origin: u64,
@@ -146,6 +147,7 @@ impl NodeCounts {
         Self {
             name,
             gets: stats.gets(),
+            cluster_hits: group.cluster_hits(),
             hits_main: stats.hits_main.sum(),
             hits_hot: stats.hits_hot.sum(),
             loads_origin: stats.loads.of(Source::Origin).sum(),
@@ -164,10 +166,10 @@ pub(super) struct ClusterCounts {
 }
 
 impl ClusterCounts {
-    /// Returns the percentage of gets served from the receiving node's own store.
+    /// Returns the percentage of gets served from any node's memory.
     pub(super) fn hit_percent(&self) -> f64 {
         let sum = |counter: fn(&NodeCounts) -> u64| self.nodes.iter().map(counter).sum::<u64>() as f64;
-        100.0 * sum(|node| node.hits_main + node.hits_hot) / sum(|node| node.gets).max(1.0)
+        100.0 * sum(|node| node.cluster_hits) / sum(|node| node.gets).max(1.0)
     }
 }
 

@@ -173,7 +173,7 @@ fn print_summary(report: &Report, counts: &ClusterCounts, stampede: &StampedeRes
     );
     println!(
         "what the cache bought: 1,000 gets cost the origin {per_thousand:.2} loads instead of 1,000\n  \
-         ({} loads; {:.1}% of the gets were hits on the node that was asked)",
+         ({} loads; {:.1}% of the gets were hits)",
         counts.origin_requests,
         counts.hit_percent(),
     );
