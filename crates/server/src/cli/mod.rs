@@ -73,7 +73,12 @@ fn hide_credentials(mut error: clap::Error) -> clap::Error {
     use clap::error::{ContextKind, ContextValue};
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
         if let Some(ContextValue::String(text)) = error.get(kind) {
-            error.insert(kind, ContextValue::String(commands::escaped(config::without_credentials(text).as_bytes())));
+            let shown = commands::escaped(config::without_credentials(text).as_bytes());
+            if shown != *text {
+                // A tip would quote the argument again.
+                error.remove(ContextKind::Suggested);
+                error.insert(kind, ContextValue::String(shown));
+            }
         }
     }
     error

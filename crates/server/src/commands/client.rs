@@ -314,7 +314,9 @@ async fn response_failure(response: Response<Incoming>, flag: &str) -> Failure {
     let refusal = Some((status, problem.r#type.clone()));
     let message = match problem.r#type.as_str() {
         "unknown-path" => wrong_port_advice(flag),
-        "unknown-dead-letter" => "`larder dead-letters list` shows the letters of this node".to_owned(),
+        "unknown-dead-letter" => {
+            "`larder dead-letters list` shows the letters of this node, and with --cluster of all".to_owned()
+        }
         // It has a line for each error, which an excerpt would join and cut short.
         "bad-configuration" => problem.detail,
         _ => problem.into_message(),

@@ -13,6 +13,9 @@ const READY_PATH: &str = "/readyz";
 /// How often `larder drain` checks whether the node has left.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How many checks in a row must fail. One may be just a broken connection.
+const FAILURES_UNTIL_GONE: u32 = 3;
+
 /// Succeeds if the node is ready, and otherwise fails with the node's reason.
 pub(crate) fn ready(node: NodeUrl) -> Result<(), Failure> {
     match run_single_threaded(NodeClient::for_admin(node).request(Method::GET, READY_PATH, Bytes::new())) {
@@ -56,8 +59,13 @@ pub(crate) fn drain(node: NodeUrl, wait: Duration) -> Result<(), Failure> {
 
 /// A draining node is never ready and closes its admin listener last. A node that is ready there is its successor.
 async fn wait_until_gone(client: &NodeClient) {
-    while client.send(Method::GET, READY_PATH, Bytes::new()).await.is_ok_and(|response| !response.status().is_success())
-    {
+    let mut failures = 0;
+    while failures < FAILURES_UNTIL_GONE {
         sleep(POLL_INTERVAL).await;
+        match client.send(Method::GET, READY_PATH, Bytes::new()).await {
+            Ok(response) if response.status().is_success() => return,
+            Ok(_) => failures = 0,
+            Err(_) => failures += 1,
+        }
     }
 }

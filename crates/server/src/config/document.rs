@@ -59,7 +59,7 @@ impl Value {
 
     /// Reads the text of a flag, a variable or a default. Unless it is a table or an array, the key decides its type.
     pub(super) fn untyped(text: &str) -> Self {
-        match Self::parse_toml(text.trim()) {
+        match Self::parse_toml(text) {
             Some(value @ (Self::Table(_) | Self::Array(_))) => value,
             _ => Self::Plain(text.to_owned()),
         }
@@ -152,7 +152,7 @@ impl std::str::FromStr for Override {
     fn from_str(text: &str) -> Result<Self, String> {
         match text.split_once('=') {
             Some((key, value)) if !key.trim().is_empty() => Ok(Self::new("--set", key.trim(), value)),
-            _ => Err(format!("expected KEY=VALUE, such as node.workers=2, but found {text:?}")),
+            _ => Err(format!("expected KEY=VALUE, such as node.workers=2, but found {:?}", without_credentials(text))),
         }
     }
 }

@@ -42,19 +42,19 @@ pub(super) fn apply(
     let mut referenced = BTreeSet::new();
     collect_references(&file.root.value, &mut referenced);
     for text in flags.iter().map(|flag| &*flag.value).chain(variables.iter().filter_map(|(_, value)| value.to_str())) {
-        collect_references(&Value::untyped(text), &mut referenced);
+        collect_references(&Value::untyped(text.trim_end()), &mut referenced);
     }
-    let (keys, mut overrides, mut warnings) = (KeyFinder::new(file, flags), Vec::new(), Vec::new());
+    let (keys, mut overrides, mut warnings) = (KeyFinder::new(file, flags, variables), Vec::new(), Vec::new());
     for &(name, ref value) in variables {
         if value.is_empty() || referenced.contains(name) || is_service_link(name, &value.to_string_lossy()) {
             continue;
         }
-        let words = name.strip_prefix(PREFIX).unwrap_or_default().to_ascii_lowercase();
+        let words = words_of(name);
         match (keys.find(&words).as_slice(), value.to_str()) {
             ([], _) => {
-                warnings.extend(keys.advice(&words).map(|it| format!("{name} fits no key and is ignored; {it}")))
+                warnings.extend(keys.advice(&words).map(|it| format!("{name} fits no key and is ignored; {it}")));
             }
-            ([key], Some(value)) => overrides.push(Override::new(name, key, value)),
+            ([key], Some(value)) => overrides.push(Override::new(name, key, value.trim_end())),
             ([key], None) => errors.add(Location::Flag(name), key, "expected UTF-8 text"),
             (several, _) => {
                 let message = format!("this fits {}: use the file or --set instead", several.join(" and "));
@@ -68,19 +68,25 @@ pub(super) fn apply(
     warnings
 }
 
+fn words_of(name: &str) -> String {
+    name.strip_prefix(PREFIX).unwrap_or_default().to_ascii_lowercase()
+}
+
 /// Finds keys by their *words*: a variable's name in lower case, without its prefix.
 struct KeyFinder {
     paths: Vec<String>,
     /// The file and the flags, which tell how the names of groups and headers are written.
     named: Document,
+    /// The words of the variables.
+    given: Vec<String>,
 }
 
 impl KeyFinder {
-    fn new(file: &Document, flags: &[Override]) -> Self {
+    fn new(file: &Document, flags: &[Override], variables: &[Variable]) -> Self {
         let mut named = file.clone();
         // A flag's errors are reported when it is applied to the real document.
         flags.iter().for_each(|flag| named.set(flag, &mut ValidationErrors::default()));
-        Self { paths: reference::key_paths(), named }
+        Self { paths: reference::key_paths(), named, given: variables.iter().map(|(name, _)| words_of(name)).collect() }
     }
 
     /// Returns the paths that `words` may mean. There are several only if they fit several configured groups.
@@ -95,8 +101,14 @@ impl KeyFinder {
             return configured;
         }
         // A new group gets the shortest name, so that `users_negative_ttl` is not the `ttl` of `users_negative`.
-        let mut valid = splits().filter(|(name, _)| larder_core::check_group_name(name).is_ok());
+        let mut valid = splits().filter(|(name, _)| larder_core::check_group_name(name).is_ok() && self.may_add(name));
         Vec::from_iter(valid.find_map(|(name, rest)| in_group(name, rest)))
+    }
+
+    /// Beside configured groups, an unknown name is more likely a misspelling, unless it is given an origin.
+    fn may_add(&self, group: &str) -> bool {
+        self.named.get("groups").is_none()
+            || ["origin", "origin_kind"].iter().any(|key| self.given.contains(&format!("groups_{group}_{key}")))
     }
 
     /// Searches the paths that start with `pattern`, and returns the match with `table` in place of `pattern`.
@@ -157,7 +169,7 @@ mod tests {
 
     #[test]
     fn every_key_has_a_variable_of_its_own() {
-        let keys = KeyFinder::new(&Document::parse("", &mut ValidationErrors::default()), &[]);
+        let keys = KeyFinder::new(&Document::parse("", &mut ValidationErrors::default()), &[], &[]);
         assert!(keys.paths.len() > 100);
         for path in keys.paths.iter().map(|path| path.replace("NAME", "my_users")) {
             assert_eq!(keys.find(&path.replace('.', "_")), [path]);

@@ -45,7 +45,7 @@ use crate::{
 /// The delay before retrying a failed journal write.
 const JOURNAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The dead letter reason for a recovered record that is too old to flush.
+/// The dead letter reason for a recovered record that is too old to flush. Stored letters are recognized by this text.
 pub const TOO_OLD_TO_FLUSH_REASON: &str = "the write came back late and may already have been flushed and overwritten: check the origin, then retry or drop it";
 
 /// The timeout for asking a member to drop obsolete records. On failure it just keeps them longer.

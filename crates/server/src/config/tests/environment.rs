@@ -34,6 +34,8 @@ fn variable_finds_its_group_or_adds_one() {
     assert_same("[groups.a_negative]", &["LARDER_GROUPS_A_NEGATIVE_TTL=5m"], &["groups.a_negative.ttl=5m"]);
     assert_same("", &["LARDER_GROUPS_A_B_NEGATIVE_TTL=5m"], &["groups.a_b.negative_ttl=5m"]);
     assert_same("", &["LARDER_GROUPS_a-B_TTL=5m"], &["groups.a-b.ttl=5m"]);
+    let new_group = ["LARDER_GROUPS_B_ORIGIN_KIND=none", "LARDER_GROUPS_B_TTL=5m"];
+    assert_same("[groups.a]", &new_group, &["groups.b.origin.kind=none", "groups.b.ttl=5m"]);
     let of_flag = parse("", &["LARDER_GROUPS_A_B_TTL=5m"], &["groups.a-b.policy=lru"]).unwrap();
     assert!(of_flag.config.groups["a-b"].ttl.is_some());
 }
@@ -78,6 +80,10 @@ fn variables_of_kubernetes_and_of_the_commands_change_nothing() {
 fn misspelt_variable_is_only_a_warning() {
     let warnings = parse("", &["LARDER_NODE_WORKER=2"], &[]).unwrap().warnings();
     assert_eq!(warnings, ["LARDER_NODE_WORKER fits no key and is ignored; did you mean LARDER_NODE_WORKERS?"]);
+    for variable in ["LARDER_GROUPS_A_NEGATIV_TTL=5m", "LARDER_GROUPS_A_ORIGIN_TTL=300", "LARDER_GROUPS_B_ORIGIN_URL=x"]
+    {
+        assert_eq!(parse("[groups.a]", &[variable], &[]).unwrap().warnings().len(), 1, "{variable}");
+    }
     for variable in
         ["LARDER_GROUPS_TTL=1s", "LARDER_GROUPS__TTL=1s", "LARDER_GROUPS_A.É_TTL=1s", "LARDER_SECURITY_TOKENS_NAME=a"]
     {

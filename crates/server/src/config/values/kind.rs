@@ -448,10 +448,13 @@ impl<K: ValueKind> ValueKind for List<K> {
     }
 }
 
-/// Splits the `a, b` of a flag or a variable. Text with quotation marks is more likely a mistyped array.
+/// Splits the `a, b` of a flag or a variable. Text with quotation marks is more likely a mistyped array, and a
+/// comma before an `@` may be part of a password.
 fn comma_separated(value: &Value) -> Option<Vec<Value>> {
     let Value::Plain(text) = value else { return None };
-    (!text.contains(['"', '\''])).then(|| text.split(',').map(|word| Value::Plain(word.trim().to_owned())).collect())
+    (!text.contains(['"', '\'', '@'])).then(|| {
+        text.strip_suffix(',').unwrap_or(text).split(',').map(|word| Value::Plain(word.trim().to_owned())).collect()
+    })
 }
 
 /// A table that is parsed into a [`Section`].

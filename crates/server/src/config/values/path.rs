@@ -30,8 +30,8 @@ impl Scalar for FilePath {
         if text.is_empty() || text.contains('\0') {
             return Err(ValueError::Unexpected);
         }
-        // A later error would quote the "path", and with it a private key.
-        if text.contains("-----BEGIN") || text.contains("PRIVATE KEY-----") {
+        // A later error would quote the "path", and with it a private key. The last form is the first in Base64.
+        if ["-----BEGIN", "PRIVATE KEY-----", "LS0tLS1CRUdJTi"].iter().any(|part| text.contains(part)) {
             return Err(ValueError::Custom(format!("expected {}, but found a file's contents", self.expected)));
         }
         expand_home(text.into()).map(PathBuf::from).map_err(ValueError::Custom)

@@ -40,7 +40,10 @@ async fn terminal_gets_a_value_escaped_and_a_pipe_gets_its_bytes() {
     let mut get = Command::new("python3");
     get.args(["-c", "import pty, sys; pty.spawn(sys.argv[1:])", env!("CARGO_BIN_EXE_larder")]);
     get.args(["get", "g", "k", "--node", &format!("http://{}", node.client_address)]);
-    let shown = String::from_utf8(output_of(get).await.stdout).unwrap();
+    // Python drops what a full pipe has not taken when the command ends.
+    get.stdout(std::fs::File::create(node.file("shown")).unwrap());
+    assert!(output_of(get).await.status.success());
+    let shown = std::fs::read_to_string(node.file("shown")).unwrap();
     assert_eq!(shown.strip_prefix(&text), Some("\\u{1b}[2J\\u{9b}\\u{202e}\\r\t\r\n\\x9b\\xe2\r\n"));
 }
 
