@@ -1,0 +1,55 @@
+//! Reads a file that a user named, which may be a pipe or a device without an end.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+/// Reads a whole file of at most `max_bytes`. It ignores the file's reported size, so it also reads a pipe.
+///
+/// # Errors
+///
+/// A longer file gives [`io::ErrorKind::FileTooLarge`]. As with [`std::fs::read`], no error names the path.
+pub fn read_file(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(max_bytes.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > max_bytes {
+        let message = format!("it is larger than {}; check that the path names the right file", size(max_bytes));
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    Ok(bytes)
+}
+
+fn size(bytes: u64) -> String {
+    match bytes.trailing_zeros() {
+        20.. => format!("{} MiB", bytes >> 20),
+        10.. => format!("{} KiB", bytes >> 10),
+        _ => format!("{bytes} bytes"),
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use std::io::Write;
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+
+    fn read_pipe(content: &[u8], max_bytes: u64) -> io::Result<Vec<u8>> {
+        let (reader, mut writer) = io::pipe()?;
+        writer.write_all(content)?;
+        drop(writer);
+        read_file(format!("/dev/fd/{}", reader.as_raw_fd()), max_bytes)
+    }
+
+    #[test]
+    fn pipe_is_read_up_to_exactly_the_limit() {
+        assert_eq!(read_pipe(b"abc", 3).unwrap(), b"abc");
+        assert_eq!(read_pipe(b"abcd", 3).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+    }
+
+    #[test]
+    fn endless_file_is_rejected_with_its_limit() {
+        let error = read_file("/dev/zero", 1 << 20).unwrap_err();
+        assert_eq!(error.to_string(), "it is larger than 1 MiB; check that the path names the right file");
+    }
+}
