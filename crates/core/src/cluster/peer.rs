@@ -16,7 +16,7 @@ use crate::{
     message::{PeerError, PeerGet, PeerResponse, PeerWrite, SlotReply, SlotRequest},
     ports::transport::{Requester, SendDecision, oneshot_requester},
     stats::{Histogram, RequestResult, Results, Sizes, SizesSnapshot},
-    trace::{OpenSpan, SpanKind, TraceContext},
+    trace::{OpenSpan, SpanKind, TraceHeaders},
     types::Now,
 };
 
@@ -303,8 +303,8 @@ impl<A: Requester> Requester for TrackedRequester<A> {
         self.requester.request()
     }
 
-    fn trace(&self) -> Option<TraceContext> {
-        Some(self.admitted.as_ref()?.span.as_ref()?.context())
+    fn trace(&self) -> Option<TraceHeaders> {
+        Some(self.admitted.as_ref()?.span.as_ref()?.headers())
     }
 
     fn before_send(&mut self) -> SendDecision {

@@ -15,7 +15,7 @@ use crate::{
     placement::SlotSet,
     ports::transport::ServeResult,
     stats::Protocol,
-    trace::TraceContext,
+    trace::TraceHeaders,
 };
 
 /// A node's implementation of [`PeerService`].
@@ -101,7 +101,7 @@ impl PeerService for NodePeerService {
         replies
     }
 
-    fn serve_traced_batch(self: Arc<Self>, requests: Vec<(ReceivedGet, Option<TraceContext>)>) -> Vec<ServeResult> {
+    fn serve_traced_batch(self: Arc<Self>, requests: Vec<(ReceivedGet, Option<TraceHeaders>)>) -> Vec<ServeResult> {
         let mut replies = Vec::with_capacity(requests.len());
         let mut rest = requests.into_iter();
         while let Some((first, _)) = rest.as_slice().first() {

@@ -14,7 +14,7 @@ use crate::{
     Error, ErrorKind, Member, NodeIdentity, Version,
     message::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, SlotReply, SlotRequest},
     stats::Sizes,
-    trace::TraceContext,
+    trace::TraceHeaders,
     types::Now,
 };
 
@@ -26,7 +26,7 @@ pub trait Requester: Send + 'static {
     fn request(&self) -> &PeerGet;
 
     /// Returns the span that the receiver's span should have as its parent, if the request is traced.
-    fn trace(&self) -> Option<TraceContext> {
+    fn trace(&self) -> Option<TraceHeaders> {
         None
     }
 
@@ -67,7 +67,7 @@ pub enum ServeResult {
 
 /// Handles the peer requests that a transport's server receives.
 pub trait PeerService: Send + Sync + 'static {
-    /// Serves a peer's get request. If it is traced, run the future in the sender's [scope](TraceContext::scope).
+    /// Serves a peer's get request. If it is traced, run the future in the sender's [scope](TraceHeaders::scope).
     fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>>;
 
     /// Serves a batch of get requests and returns the results in request order. Hits are ready immediately; misses may
@@ -81,7 +81,7 @@ pub trait PeerService: Send + Sync + 'static {
     }
 
     /// Like [`serve_batch`](Self::serve_batch), for a batch in which some requests carry the sender's span.
-    fn serve_traced_batch(self: Arc<Self>, requests: Vec<(ReceivedGet, Option<TraceContext>)>) -> Vec<ServeResult> {
+    fn serve_traced_batch(self: Arc<Self>, requests: Vec<(ReceivedGet, Option<TraceHeaders>)>) -> Vec<ServeResult> {
         self.serve_batch(requests.into_iter().map(|(request, _)| request).collect())
     }
 

@@ -2,7 +2,7 @@
 
 use std::{fmt, future::poll_fn, num::NonZeroU64, pin::pin};
 
-use super::open_span::TraceScope;
+use super::{TraceHeaders, open_span::TraceScope};
 
 /// The name of the HTTP header and the gRPC metadata key that carry a [`TraceContext`].
 pub const TRACEPARENT: &str = "traceparent";
@@ -67,16 +67,16 @@ impl TraceContext {
     }
 
     /// Returns the context of the running task. In a [`Loader`](crate::Loader) or [`Store`](crate::Store), that is the
-    /// span of the origin call, or `None` if the call is not traced.
+    /// span of the origin call, the caller's context if that is not sampled, or `None` outside any trace.
     #[must_use]
     pub fn current() -> Option<Self> {
-        TraceScope::with_current(|scope| Some(scope.context))
+        TraceScope::with_current(|scope| Some(scope.headers.context))
     }
 
     /// Runs `future` with this context as the parent of the spans that it starts. Log lines carry the trace's ID
     /// meanwhile. If the context is not sampled, no spans are recorded.
     pub async fn scope<F: Future>(self, future: F) -> F::Output {
-        let (scope, mut future) = (TraceScope::foreign(self), pin!(future));
+        let (scope, mut future) = (TraceScope::foreign(TraceHeaders::with_current_state(self)), pin!(future));
         poll_fn(|cx| scope.enter(|| future.as_mut().poll(cx))).await
     }
 }

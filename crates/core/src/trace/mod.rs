@@ -4,7 +4,8 @@
 //! module exports nothing: the daemon sends the spans over OTLP, and an application may hand them to any tracer.
 //!
 //! The current span is a task-local value, so it reaches a [`Loader`](crate::Loader) without an argument. A request
-//! that is not sampled has no span, and each place that could start one then costs a single check.
+//! outside any trace has no span, and each place that could start one then costs a single check. If the caller's trace
+//! is not sampled, the spans record nothing and only carry the caller's context to the origin.
 //!
 //! # Examples
 //!
@@ -22,11 +23,13 @@
 //! ```
 
 mod context;
+mod headers;
 mod open_span;
 mod span;
 mod tracer;
 
 pub use context::{TRACEPARENT, TraceContext};
+pub use headers::{TRACESTATE, TraceHeaders};
 pub(crate) use open_span::{OpenSpan, SpanHandle, within};
 pub use span::{AttributeValue, Span, SpanKind};
 pub(crate) use tracer::Tracer;

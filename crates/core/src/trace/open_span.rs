@@ -5,7 +5,7 @@ use std::{fmt, future::poll_fn, ops::Deref, pin::Pin, sync::Arc, time::Duration}
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::{AttributeValue, Span, SpanKind, TraceContext, Tracer};
+use super::{AttributeValue, Span, SpanKind, TraceContext, TraceHeaders, Tracer};
 use crate::{Error, Moment};
 
 /// The most links of one span, as in OpenTelemetry's SDKs. A batch can wait for a thousand flights.
@@ -18,7 +18,7 @@ tokio::task_local! {
 /// What a task knows about its trace.
 #[derive(Clone)]
 pub(super) struct TraceScope {
-    pub(super) context: TraceContext,
+    pub(super) headers: TraceHeaders,
     /// `None` if the application or another process owns the span.
     span: Option<SpanHandle>,
     /// Adds the trace's ID to log lines.
@@ -26,8 +26,8 @@ pub(super) struct TraceScope {
 }
 
 impl TraceScope {
-    pub(super) fn foreign(context: TraceContext) -> Self {
-        Self { context, span: None, log_span: log_span(context) }
+    pub(super) fn foreign(headers: TraceHeaders) -> Self {
+        Self { span: None, log_span: log_span(headers.context), headers }
     }
 
     pub(super) const fn is_foreign(&self) -> bool {
@@ -48,16 +48,15 @@ impl TraceScope {
 /// Returns the `tracing` span that carries the trace's ID. Its level is the highest, so that every filter keeps it.
 fn log_span(context: TraceContext) -> tracing::Span {
     let of_same_trace =
-        |scope: &TraceScope| (scope.context.trace_id == context.trace_id).then(|| scope.log_span.clone());
+        |scope: &TraceScope| (scope.headers.context.trace_id == context.trace_id).then(|| scope.log_span.clone());
     TraceScope::with_current(of_same_trace)
         .unwrap_or_else(|| tracing::error_span!("trace", trace_id = %format_args!("{:032x}", context.trace_id())))
 }
 
-#[derive(Clone, Copy)]
 pub(super) enum SpanParent {
     /// The span starts the trace with this ID.
     Root([u8; 16]),
-    Span(TraceContext),
+    Span(TraceHeaders),
 }
 
 /// A running span. Dropping it ends the span.
@@ -69,12 +68,12 @@ pub(crate) struct SpanHandle(Arc<SpanState>);
 
 struct SpanState {
     tracer: Tracer,
-    context: TraceContext,
+    headers: TraceHeaders,
     start: Moment,
     /// Children inherit this, so that they never seem to start before their parent.
     clock_offset: u64,
     log_span: tracing::Span,
-    /// `None` once the span has ended.
+    /// `None` once the span has ended, or if its trace is not sampled.
     record: Mutex<Option<Span>>,
 }
 
@@ -85,16 +84,20 @@ impl OpenSpan {
         parent: SpanParent,
         clock_offset: u64,
     ) -> Self {
-        let (trace_id, parent_id) = match parent {
-            SpanParent::Root(trace_id) => (trace_id, None),
-            SpanParent::Span(parent) => (parent.trace_id, Some(parent.span_id())),
+        let sampled = |trace_id| TraceContext { trace_id, span_id: tracer.new_span_id(), is_sampled: true };
+        let (context, parent_id, state) = match parent {
+            SpanParent::Root(trace_id) => (sampled(trace_id), None, None),
+            SpanParent::Span(TraceHeaders { context, state }) if context.is_sampled => {
+                (sampled(context.trace_id), Some(context.span_id()), state)
+            }
+            SpanParent::Span(TraceHeaders { context, state }) => (context, None, state),
         };
-        let context = TraceContext { trace_id, span_id: tracer.new_span_id(), is_sampled: true };
         let start = tracer.clock().now();
-        let record = Mutex::new(Some(Span {
+        let record = Mutex::new(context.is_sampled.then(|| Span {
             name,
             kind,
             context,
+            trace_state: state.clone(),
             parent_id,
             start_unix_nanos: start.as_nanos().wrapping_add(clock_offset),
             duration: Duration::ZERO,
@@ -102,8 +105,8 @@ impl OpenSpan {
             links: Vec::new(),
             error: None,
         }));
-        let log_span = log_span(context);
-        Self(SpanHandle(Arc::new(SpanState { tracer, context, start, clock_offset, log_span, record })))
+        let (log_span, headers) = (log_span(context), TraceHeaders { context, state });
+        Self(SpanHandle(Arc::new(SpanState { tracer, headers, start, clock_offset, log_span, record })))
     }
 
     /// Starts a child of the task's span, if it has one.
@@ -135,12 +138,16 @@ impl SpanHandle {
     }
 
     pub(crate) fn context(&self) -> TraceContext {
-        self.0.context
+        self.0.headers.context
+    }
+
+    pub(crate) fn headers(&self) -> TraceHeaders {
+        self.0.headers.clone()
     }
 
     #[cold]
     fn child(&self, name: &'static str, kind: SpanKind) -> OpenSpan {
-        OpenSpan::new(self.0.tracer.clone(), (name, kind), SpanParent::Span(self.0.context), self.0.clock_offset)
+        OpenSpan::new(self.0.tracer.clone(), (name, kind), SpanParent::Span(self.headers()), self.0.clock_offset)
     }
 
     pub(crate) fn set(&self, name: &'static str, value: impl Into<AttributeValue>) {
@@ -157,7 +164,7 @@ impl SpanHandle {
     }
 
     pub(crate) fn link(&self, to: TraceContext) {
-        if let Some(span) = self.0.record.lock().as_mut().filter(|span| span.links.len() < LINKS_MAX) {
+        if let Some(span) = self.0.record.lock().as_mut().filter(|span| to.is_sampled && span.links.len() < LINKS_MAX) {
             span.links.push(to);
         }
     }
@@ -197,7 +204,7 @@ impl SpanHandle {
 
     /// Runs `work` with this span as the current one.
     pub(crate) fn enter<R>(&self, work: impl FnOnce() -> R) -> R {
-        TraceScope { context: self.0.context, span: Some(self.clone()), log_span: self.0.log_span.clone() }.enter(work)
+        TraceScope { headers: self.headers(), span: Some(self.clone()), log_span: self.0.log_span.clone() }.enter(work)
     }
 
     /// Makes this span the current one whenever `future` runs.

@@ -1,6 +1,6 @@
 //! [`Span`]: the record of one finished operation.
 
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use super::TraceContext;
 
@@ -23,6 +23,8 @@ pub struct Span {
     pub kind: SpanKind,
     /// The IDs of the trace and of this span.
     pub context: TraceContext,
+    /// The caller's `tracestate`.
+    pub trace_state: Option<Arc<str>>,
     /// The ID of the parent span, or `None` at the root of a trace.
     pub parent_id: Option<u64>,
     /// When the operation started, in nanoseconds since the Unix epoch.

@@ -14,7 +14,7 @@ use thread_local::ThreadLocal;
 use tokio::sync::mpsc;
 
 use super::{
-    OpenSpan, Span, SpanKind, TraceContext,
+    OpenSpan, Span, SpanKind, TraceHeaders,
     open_span::{SpanParent, TraceScope},
 };
 use crate::{Clock, Error, ErrorKind, stats::Counter};
@@ -140,10 +140,10 @@ impl Tracer {
 
     /// Starts the span of a caller's request, if the task's context is sampled or the request is chosen as a root.
     pub(crate) fn start(&self, name: &'static str) -> Option<OpenSpan> {
-        let parent = match TraceScope::with_current(|scope| Some((scope.context, scope.is_foreign()))) {
+        let parent = match TraceScope::with_current(|scope| Some((scope.headers.context, scope.is_foreign()))) {
             Some((context, _)) if !context.is_sampled => return None,
-            Some((context, true)) => return self.start_serving(name, context),
-            Some((context, false)) => SpanParent::Span(context),
+            Some((context, true)) => return Some(self.start_serving(name, TraceHeaders::with_current_state(context))),
+            Some((context, false)) => SpanParent::Span(TraceHeaders::with_current_state(context)),
             None if self.with_rng(fastrand::Rng::f64) < self.0.config.sample_ratio => {
                 SpanParent::Root(self.with_rng(|rng| rng.u128(1..)).to_be_bytes())
             }
@@ -152,11 +152,15 @@ impl Tracer {
         Some(OpenSpan::new(self.clone(), (name, SpanKind::Internal), parent, self.clock_offset()))
     }
 
-    /// Starts the span that handles a request from another process, if `parent` is sampled.
-    pub(crate) fn start_serving(&self, name: &'static str, parent: TraceContext) -> Option<OpenSpan> {
-        let open =
-            || OpenSpan::new(self.clone(), (name, SpanKind::Server), SpanParent::Span(parent), self.clock_offset());
-        parent.is_sampled.then(open)
+    /// Like [`start`](Self::start), for a request that may leave the node. An unsampled context gets a span too, which
+    /// only passes it on.
+    pub(crate) fn start_or_pass_on(&self, name: &'static str) -> Option<OpenSpan> {
+        self.start(name).or_else(|| Some(self.start_serving(name, TraceHeaders::current()?)))
+    }
+
+    /// Starts the span that handles a request from another process.
+    pub(crate) fn start_serving(&self, name: &'static str, parent: TraceHeaders) -> OpenSpan {
+        OpenSpan::new(self.clone(), (name, SpanKind::Server), SpanParent::Span(parent), self.clock_offset())
     }
 
     pub(super) fn new_span_id(&self) -> NonZeroU64 {

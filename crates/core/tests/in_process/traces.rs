@@ -71,6 +71,15 @@ async fn traced_misses_still_share_one_origin_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn waiter_has_no_link_to_an_unsampled_flight() {
+    let (cluster, mut queues) = traced_cluster(1, everything());
+    let unsampled = TraceContext::new(7, 8, false).unwrap().scope(cluster.get(0, "k"));
+    tokio::try_join!(biased; unsampled, cluster.get(0, "k")).unwrap();
+    let [get] = &drain(&mut queues[0])[..] else { panic!("only the waiter is recorded") };
+    assert_eq!((get.attribute("larder.collapsed"), get.links.len()), (Some(&true.into()), 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn ratio_samples_only_the_requests_without_a_parent() {
     let (cluster, mut queues) = traced_cluster(1, TraceConfig::default().sample_ratio(0.25));
     cluster.get(0, "k").await.unwrap();

@@ -157,7 +157,7 @@ impl NodeApi {
                 let answer = Box::pin(self.dispatch(route, &parts, &mut body, remote));
                 match trace {
                     None => answer.await,
-                    Some(trace) => trace.scope(answer).await,
+                    Some(context) => headers::with_trace_state(context, &parts.headers).scope(answer).await,
                 }
             }
             Err(problem) => Err(problem),

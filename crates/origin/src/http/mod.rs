@@ -24,10 +24,7 @@ use http::{
 };
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
-use larder_core::{
-    Error, LogLimit,
-    trace::{TRACEPARENT, TraceContext},
-};
+use larder_core::{Error, LogLimit, trace::TraceHeaders};
 use larder_net::tls::Identity;
 use tokio::time::timeout;
 
@@ -213,7 +210,7 @@ impl std::fmt::Debug for HttpConfig {
 /// | other 4xx except 408 | rejected, nothing changed |
 /// | anything else, or no response | unknown |
 ///
-/// A [traced](larder_core::trace) request carries `traceparent`.
+/// A [traced](larder_core::trace) request carries `traceparent` and `tracestate`.
 ///
 /// The HTTP client never retries a write that may have been sent.
 ///
@@ -289,11 +286,13 @@ impl HttpOrigin {
         })
     }
 
-    /// Returns the configured headers, and `traceparent` if the call is traced.
+    /// Returns the configured headers, and those of the call's trace.
     fn request_headers(&self) -> HeaderMap {
         let mut headers = self.headers.clone();
-        if let Some(Ok(trace)) = TraceContext::current().map(|trace| HeaderValue::try_from(trace.to_string())) {
-            headers.insert(TRACEPARENT, trace);
+        for (name, value) in TraceHeaders::current().iter().flat_map(TraceHeaders::to_pairs) {
+            if let Ok(value) = HeaderValue::try_from(value) {
+                headers.insert(name, value);
+            }
         }
         headers
     }

@@ -17,6 +17,7 @@ use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use larder_core::{
     Error, ErrorKind, Member, PeerClient, Transport, Value, Version,
     peer::{Condition, PeerError, PeerResponse, PeerWrite, Requester, SendDecision, WriteOp},
+    trace::TraceHeaders,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -264,7 +265,7 @@ impl<C: Connect> HttpLink<C> {
         };
         let mut head = self.request_parts(method, uri, write.deadline);
         head.headers.insert(headers::PASSED_ON, HeaderValue::from_static("1"));
-        headers::put_trace(&mut head.headers, write.trace);
+        headers::put_trace(&mut head.headers, write.trace.map(TraceHeaders::with_current_state));
         match write.condition {
             Condition::Always => None,
             Condition::IfVersion(version) => head.headers.insert(header::IF_MATCH, headers::etag(version)),

@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use larder_core::{
     Error, ErrorKind, Reuse, Version,
     peer::{PeerMeta, ReceiverRole},
-    trace::{self, TraceContext},
+    trace::{self, TraceContext, TraceHeaders},
     version::HybridTime,
 };
 
@@ -59,11 +59,21 @@ pub fn trace(request: &HeaderMap) -> Option<TraceContext> {
     TraceContext::from_traceparent(values.next()?.as_bytes()).filter(|_| values.next().is_none())
 }
 
-/// Adds [`TRACEPARENT`] to a request that is traced.
-pub(super) fn put_trace(request: &mut HeaderMap, trace: Option<TraceContext>) {
-    if let Some(value) = trace.and_then(|trace| HeaderValue::try_from(trace.to_string()).ok()) {
-        request.insert(TRACEPARENT, value);
-    }
+/// Completes the result of [`trace()`] with the request's `tracestate`, which may take several lines.
+#[must_use]
+pub fn with_trace_state(context: TraceContext, request: &HeaderMap) -> TraceHeaders {
+    let lines = request.get_all(trace::TRACESTATE).into_iter().map(HeaderValue::as_bytes);
+    TraceHeaders::new(context, &Vec::from_iter(lines.filter(|line| !line.is_empty())).join(&b','))
+}
+
+/// Adds the headers of a request that is traced.
+pub(super) fn put_trace(request: &mut HeaderMap, trace: Option<TraceHeaders>) {
+    let Some(trace) = trace else { return };
+    request.extend(
+        trace
+            .to_pairs()
+            .filter_map(|(name, value)| Some((HeaderName::from_static(name), HeaderValue::try_from(value).ok()?))),
+    );
 }
 
 /// Returns the request's timeout from [`TIMEOUT_MS`], capped at [`TIMEOUT_MAX`]. Defaults to [`TIMEOUT_DEFAULT`].

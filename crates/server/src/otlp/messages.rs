@@ -55,6 +55,8 @@ struct OtlpSpan {
     trace_id: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
     span_id: Vec<u8>,
+    #[prost(string, tag = "3")]
+    trace_state: String,
     #[prost(bytes = "vec", tag = "4")]
     parent_span_id: Vec<u8>,
     #[prost(string, tag = "5")]
@@ -162,6 +164,7 @@ fn convert_span(span: Span) -> OtlpSpan {
     OtlpSpan {
         trace_id,
         span_id,
+        trace_state: span.trace_state.as_deref().unwrap_or_default().to_owned(),
         parent_span_id: span.parent_id.map_or(Vec::new(), |id| id.to_be_bytes().into()),
         name: span.name.to_owned(),
         kind: match span.kind {

@@ -1,6 +1,6 @@
 """An OTLP/HTTP receiver built on OpenTelemetry's own message definitions, which also plays the origin.
 
-It prints its port, and then each span as a line of JSON. As the origin, it answers with the request's `traceparent`.
+It prints its port, and then each span as a line of JSON. As the origin, it answers with the request's trace headers.
 The arguments are the statuses of the first exports, to imitate a receiver in trouble.
 """
 
@@ -25,6 +25,7 @@ def describe(resource, span):
         "resource": attributes(resource.attributes),
         "trace": span.trace_id.hex(),
         "id": span.span_id.hex(),
+        "state": span.trace_state,
         "parent": span.parent_span_id.hex(),
         "name": span.name,
         "kind": Span.SpanKind.Name(span.kind),
@@ -49,11 +50,12 @@ class Handler(BaseHTTPRequestHandler):
         return self.rfile.read(int(self.headers["Content-Length"]))
 
     def do_GET(self):
-        self.respond(500 if "broken" in self.path else 200, self.headers.get("traceparent", "none").encode())
+        trace = " ".join(self.headers[name] for name in ("traceparent", "tracestate") if name in self.headers)
+        self.respond(500 if "broken" in self.path else 200, trace.encode())
 
     def do_PUT(self):
         self.body()
-        self.respond(200 if "traceparent" in self.headers else 400)
+        self.respond(200 if "traceparent" in self.headers and "tracestate" in self.headers else 400)
 
     def do_POST(self):
         request = ExportTraceServiceRequest.FromString(self.body())

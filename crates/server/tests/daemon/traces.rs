@@ -103,12 +103,15 @@ async fn get_and_put_across_two_nodes_and_an_origin_each_arrive_as_one_tree(tran
     let mut receiver = Receiver::start(&[]).await;
     let cluster = Cluster::start(transport, 2, &receiver.config("sample_ratio = 0.0")).await;
     let path = key_path(cluster.key_owned_by(1, "secret").await);
-    let send = async |method: Method, flags: &str| {
-        let body = if method == Method::PUT { "new" } else { "" };
-        cluster[0].send(request(method, &path, &[("traceparent", traceparent(flags).as_str())], body)).await
+    let send = async |method: Method, path: &str, flags: &str| {
+        // A value of this length travels in chunks.
+        let (body, parent) = ("v".repeat(if method == Method::PUT { 500_000 } else { 0 }), traceparent(flags));
+        let mut request = request(method, path, &[("traceparent", parent.as_str()), ("tracestate", "a=1")], body);
+        request.headers_mut().append("tracestate", "b=2".parse().unwrap());
+        cluster[0].send(request).await
     };
 
-    let seen_by_origin = send(Method::GET, "01").await;
+    let seen_by_origin = send(Method::GET, &path, "01").await;
     let spans = receiver.chain(6).await;
     let expected = [
         "a larder.get SERVER",
@@ -119,7 +122,8 @@ async fn get_and_put_across_two_nodes_and_an_origin_each_arrive_as_one_tree(tran
         "b larder.origin.load CLIENT",
     ];
     assert_eq!(outline(&spans), expected);
-    assert_eq!(seen_by_origin.text(), format!("00-{TRACE}-{}-01", spans[5]["id"].as_str().unwrap()));
+    assert_eq!(seen_by_origin.text(), format!("00-{TRACE}-{}-01 a=1,b=2", spans[5]["id"].as_str().unwrap()));
+    assert!(spans.iter().all(|span| span["state"] == "a=1,b=2"), "{spans:#?}");
     let (get, load) = (&spans[0], &spans[5]);
     assert_eq!((&get["attributes"]["larder.source"], &load["attributes"]["larder.keys"]), (&"peer".into(), &1.into()));
     let nanos = |span: &Value| span["end"].as_u64().unwrap() - span["start"].as_u64().unwrap();
@@ -128,8 +132,12 @@ async fn get_and_put_across_two_nodes_and_an_origin_each_arrive_as_one_tree(tran
     assert!(!format!("{spans:?}").contains("secret"), "keys are left out by default");
 
     // The spans of a request that is not sampled would arrive before those of the put.
-    assert_eq!(send(Method::GET, "00").await.status, 200);
-    assert_eq!(send(Method::PUT, "01").await.status, 204, "the origin requires traceparent");
+    for owner in [0, 1] {
+        let path = key_path(cluster.key_owned_by(owner, "unsampled").await);
+        assert_eq!(send(Method::GET, &path, "00").await.text(), traceparent("00") + " a=1,b=2");
+        assert_eq!(send(Method::PUT, &path, "00").await.status, 204, "the origin requires both headers");
+    }
+    assert_eq!(send(Method::PUT, &path, "01").await.status, 204);
     let expected = [
         "a larder.write SERVER",
         "a larder.peer.write CLIENT",

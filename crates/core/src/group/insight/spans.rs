@@ -12,7 +12,7 @@ use crate::{
     ports::transport::ServeResult,
     stats::Protocol,
     store::Tier,
-    trace::{OpenSpan, SpanHandle, SpanKind, TraceContext, Tracer},
+    trace::{OpenSpan, SpanHandle, SpanKind, TraceHeaders, Tracer},
 };
 
 pub(in crate::group) struct GroupSpans {
@@ -33,11 +33,11 @@ impl GroupSpans {
     /// Starts the span of a caller's request, if the request is traced.
     #[inline]
     pub(in crate::group) fn start(&self, name: &'static str, key: Option<&[u8]>) -> Option<OpenSpan> {
-        Some(self.describe(self.tracer.as_ref()?.start(name)?, key))
+        Some(self.describe(self.tracer.as_ref()?.start_or_pass_on(name)?, key))
     }
 
-    fn start_serving(&self, name: &'static str, key: &Key, parent: TraceContext) -> Option<OpenSpan> {
-        Some(self.describe(self.tracer.as_ref()?.start_serving(name, parent)?, Some(key.as_bytes())))
+    fn start_serving(&self, name: &'static str, key: &Key, parent: TraceHeaders) -> Option<OpenSpan> {
+        Some(self.describe(self.tracer.as_ref()?.start_serving(name, parent), Some(key.as_bytes())))
     }
 
     #[cold]
@@ -51,7 +51,8 @@ impl GroupSpans {
     #[cold]
     #[inline(never)]
     pub(in crate::group) fn trace_hit(&self, key: &[u8], answer: &Answer) {
-        if let Some(span) = self.start("larder.get", Some(key)) {
+        if let Some(span) = self.tracer.as_ref().and_then(|tracer| tracer.start("larder.get")) {
+            let span = self.describe(span, Some(key));
             describe_answer(&span, answer);
             span.end();
         }
@@ -86,7 +87,8 @@ impl GroupSpans {
     /// Starts the span of a write that a peer forwarded, if it is traced.
     #[inline]
     pub(in crate::group) fn start_served_write(&self, write: &PeerWrite) -> Option<OpenSpan> {
-        let span = self.start_serving("larder.serve.write", &write.key, write.trace?)?;
+        let span =
+            self.start_serving("larder.serve.write", &write.key, TraceHeaders::with_current_state(write.trace?))?;
         describe_write(&span, write);
         Some(span)
     }
@@ -97,7 +99,7 @@ impl Group {
     #[cold]
     pub(crate) fn serve_all_traced(
         &self,
-        requests: Vec<(ReceivedGet, Option<TraceContext>)>,
+        requests: Vec<(ReceivedGet, Option<TraceHeaders>)>,
         protocol: Protocol,
     ) -> Vec<ServeResult> {
         let (mut replies, mut loads, mut untraced) = (Vec::with_capacity(requests.len()), Vec::new(), Vec::new());

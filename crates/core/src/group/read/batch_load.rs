@@ -138,12 +138,12 @@ impl Group {
     }
 }
 
-/// Returns the span of the batch's first traced flight, which gets the origin call as its child. The other flights link
-/// to it.
+/// Returns the span of the batch's first traced flight, preferably a sampled one, which gets the origin call as its
+/// child. The other flights link to it.
 fn link_flights(batch: &[(AdmittedLoad, PendingLoad)]) -> Option<&SpanHandle> {
-    let mut spans = batch.iter().filter_map(|(_, pending)| pending.leader().span());
-    let first = spans.next()?;
-    spans.for_each(|span| span.link(first.context()));
+    let spans = batch.iter().filter_map(|(_, pending)| pending.leader().span());
+    let first = spans.clone().min_by_key(|span| !span.context().is_sampled())?;
+    spans.filter(|span| span.context() != first.context()).for_each(|span| span.link(first.context()));
     Some(first)
 }
 

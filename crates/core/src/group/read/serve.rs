@@ -14,7 +14,7 @@ use crate::{
     ports::transport::ServeResult,
     stats::Protocol,
     store::Tier,
-    trace::TraceContext,
+    trace::TraceHeaders,
     types::HybridTime,
 };
 
@@ -66,13 +66,13 @@ impl Group {
         replies.collect()
     }
 
-    /// Serves one get request from a peer. The task's [`TraceContext`] is the parent of its span.
+    /// Serves one get request from a peer. The task's [`TraceHeaders`] name the parent of its span.
     ///
     /// # Errors
     ///
     /// Fails like [`get`](Self::get). The [`Error`] should be returned to the requester.
     pub async fn serve(&self, request: ReceivedGet, protocol: Protocol) -> Result<PeerResponse, Error> {
-        let mut replies = match TraceContext::current() {
+        let mut replies = match TraceHeaders::current() {
             None => self.serve_all(vec![request], protocol),
             parent => self.serve_all_traced(vec![(request, parent)], protocol),
         };

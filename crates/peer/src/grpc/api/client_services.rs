@@ -129,6 +129,7 @@ impl ClientServices {
         }
         let body = LimitedRequestBody::new(body, len_max, call.clone());
         let trace = self.node.trace_stats().and_then(|_| headers::trace(&parts.headers));
+        let trace = trace.map(|context| headers::with_trace_state(context, &parts.headers));
         let mut response = handler(Request::from_parts(parts, body));
         if let Some(trace) = trace {
             response = Box::pin(trace.scope(response));

@@ -78,7 +78,7 @@ pub struct Request {
     #[prost(string, tag = "18")]
     pub idempotency_key: ::prost::alloc::string::String,
     /// Set on a get or a write that is traced: the 16 bytes of the trace's ID and the 8 of the sender's span, as in W3C
-    /// Trace Context. Any other length is ignored.
+    /// Trace Context. A byte of flags and the `tracestate` follow, unless the trace is sampled and has no state.
     #[prost(bytes = "bytes", tag = "64")]
     pub trace: ::prost::bytes::Bytes,
     /// The operation. A missing or unknown operation is rejected as `bad-request`.

@@ -4,6 +4,7 @@ mod dial;
 pub(super) mod exchange;
 mod lane;
 mod member_refusal;
+mod traced_write;
 mod transit;
 mod transport;
 

@@ -31,6 +31,7 @@ use super::{
 use crate::{
     grpc::{
         limits::{CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
+        link::traced_write::TracedWrite,
         wire::control,
     },
     security::Security,
@@ -246,7 +247,8 @@ impl PeerClient for GrpcLink {
                 format!("the request exceeds {REQUEST_LEN_MAX} bytes with its metadata: use a shorter content type");
             return Box::pin(ready(Err(PeerError::Remote(Error::new(ErrorKind::TooLarge, message)))));
         }
-        Box::pin(self.send_request(deadline, |sender| RequestKind::Write(Some(Box::new(request)), sender)))
+        let write = Box::new(TracedWrite::in_current_trace(request));
+        Box::pin(self.send_request(deadline, |sender| RequestKind::Write(Some(write), sender)))
     }
 
     /// The sender's name and incarnation are not transmitted, because the peer knows them from the handshake.

@@ -7,7 +7,7 @@ use larder_core::{
     Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
     store::{Tag, Tags},
-    trace::TraceContext,
+    trace::{TraceContext, TraceHeaders},
     version::HybridTime,
 };
 
@@ -294,14 +294,23 @@ pub(crate) fn parse_not_owner(not_owner: proto::NotOwner) -> Result<PeerResponse
     Ok(PeerResponse::NotOwner { members: Members::new(members)?, to })
 }
 
-/// Encodes the sender's span. Only sampled contexts travel between nodes.
-pub(crate) fn encode_trace(trace: Option<TraceContext>) -> Bytes {
-    let Some(trace) = trace.filter(TraceContext::is_sampled) else { return Bytes::new() };
-    [&trace.trace_id().to_be_bytes()[..], &trace.span_id().to_be_bytes()].concat().into()
+/// Encodes the sender's span. Older nodes ignore a context that has more than the two IDs.
+pub(crate) fn encode_trace(trace: Option<TraceHeaders>) -> Bytes {
+    let Some(trace) = trace else { return Bytes::new() };
+    let context = trace.context();
+    let mut bytes = [&context.trace_id().to_be_bytes()[..], &context.span_id().to_be_bytes()].concat();
+    if !context.is_sampled() || trace.state().is_some() {
+        bytes.push(context.is_sampled().into());
+        bytes.extend(trace.state().unwrap_or_default().bytes());
+    }
+    bytes.into()
 }
 
 /// Returns `None` for a malformed context too, because a request should not fail over its trace.
-pub(crate) fn parse_trace(bytes: &[u8]) -> Option<TraceContext> {
-    let (trace_id, span_id) = bytes.split_first_chunk()?;
-    TraceContext::new(u128::from_be_bytes(*trace_id), u64::from_be_bytes(span_id.try_into().ok()?), true)
+pub(crate) fn parse_trace(bytes: &[u8]) -> Option<TraceHeaders> {
+    let (trace_id, rest) = bytes.split_first_chunk()?;
+    let (span_id, rest) = rest.split_first_chunk()?;
+    let (is_sampled, state) = rest.split_first().map_or((true, rest), |(flags, state)| (flags & 1 == 1, state));
+    let context = TraceContext::new(u128::from_be_bytes(*trace_id), u64::from_be_bytes(*span_id), is_sampled)?;
+    Some(TraceHeaders::new(context, state))
 }

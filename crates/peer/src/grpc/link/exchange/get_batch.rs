@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use larder_core::{Key, peer::ReceivedGet, trace::TraceContext};
+use larder_core::{Key, peer::ReceivedGet, trace::TraceHeaders};
 use tokio::time::Instant;
 
 use crate::grpc::{proto::Get, wire::convert};
@@ -14,7 +14,7 @@ pub(super) struct GetBatch {
     /// The state needed to respond to each request, in the same order.
     pub(super) incoming: Vec<IncomingGet>,
     /// The senders' spans in the same order, up to the last traced request. Usually empty.
-    pub(super) traces: Vec<Option<TraceContext>>,
+    pub(super) traces: Vec<Option<TraceHeaders>>,
 }
 
 /// A get from a peer that is waiting for its response. The request is retained so that it can be run again if the
@@ -32,7 +32,7 @@ impl GetBatch {
     }
 
     /// Sets the parent span of the get that was added last.
-    pub(super) fn trace_last(&mut self, trace: TraceContext) {
+    pub(super) fn trace_last(&mut self, trace: TraceHeaders) {
         self.traces.resize(self.requests.len().saturating_sub(1), None);
         self.traces.push(Some(trace));
     }

@@ -42,6 +42,7 @@ use self::{
 use super::transit::FrameArrival;
 use crate::grpc::{
     limits,
+    link::traced_write::TracedWrite,
     proto::{Frame, Request, answer::Outcome, request::Op},
     streams::StreamGuard,
     wire::{
@@ -267,7 +268,9 @@ impl Exchange {
         let idempotency_key = (!idempotency_key.is_empty()).then(|| Arc::from(idempotency_key));
         let write = |key, op, condition| {
             let (group, idempotency_key) = (group.clone(), idempotency_key.clone());
-            PeerWrite { group, key, op, condition, idempotency_key, deadline, trace }
+            let context = trace.as_ref().map(|trace| trace.context());
+            let write = PeerWrite { group, key, op, condition, idempotency_key, deadline, trace: context };
+            TracedWrite { write, trace: trace.clone() }
         };
         match op {
             Op::Get(get) => {

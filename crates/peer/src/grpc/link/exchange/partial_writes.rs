@@ -3,14 +3,12 @@
 use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
-use larder_core::{
-    peer::{PeerWrite, WriteOp},
-    store::Tags,
-};
+use larder_core::{peer::WriteOp, store::Tags};
 use tokio::time::Instant;
 
 use crate::grpc::{
     limits,
+    link::traced_write::TracedWrite,
     wire::{chunks::ChunkAssembler, convert},
 };
 
@@ -27,7 +25,7 @@ pub(super) struct PartialWrites {
 }
 
 struct PartialWrite {
-    write: PeerWrite,
+    traced: TracedWrite,
     content_type: String,
     tags: Tags,
     value: ChunkAssembler,
@@ -40,7 +38,7 @@ impl PartialWrites {
 
     /// Starts a write with a value of `len` bytes, dropping expired writes if necessary. Returns `false` if there is no
     /// space.
-    pub(super) fn begin(&mut self, id: u64, write: PeerWrite, metadata: (String, Tags), len: usize) -> bool {
+    pub(super) fn begin(&mut self, id: u64, traced: TracedWrite, metadata: (String, Tags), len: usize) -> bool {
         if !self.has_room(len) {
             self.drop_expired(Instant::now());
         }
@@ -48,9 +46,9 @@ impl PartialWrites {
             return false;
         }
         self.len += len;
-        self.deadlines.insert((write.deadline, id));
+        self.deadlines.insert((traced.write.deadline, id));
         let (content_type, tags) = metadata;
-        self.writes.insert(id, PartialWrite { write, content_type, tags, value: ChunkAssembler::new(len) });
+        self.writes.insert(id, PartialWrite { traced, content_type, tags, value: ChunkAssembler::new(len) });
         true
     }
 
@@ -78,7 +76,7 @@ impl PartialWrites {
 
     fn remove(&mut self, id: u64) -> Option<PartialWrite> {
         let partial = self.writes.remove(&id)?;
-        self.deadlines.remove(&(partial.write.deadline, id));
+        self.deadlines.remove(&(partial.traced.write.deadline, id));
         self.len -= partial.value.len();
         Some(partial)
     }
@@ -88,7 +86,7 @@ impl PartialWrites {
     /// # Errors
     ///
     /// Fails if the chunk has an invalid size.
-    pub(super) fn add(&mut self, id: u64, chunk: &[u8]) -> Result<Option<PeerWrite>, &'static str> {
+    pub(super) fn add(&mut self, id: u64, chunk: &[u8]) -> Result<Option<TracedWrite>, &'static str> {
         let Some(partial) = self.writes.get_mut(&id) else { return Ok(None) };
         let Some(bytes) = partial.value.add(chunk)? else { return Ok(None) };
         Ok(self.remove(id).map(|partial| partial.into_write(bytes)))
@@ -96,12 +94,12 @@ impl PartialWrites {
 }
 
 impl PartialWrite {
-    fn into_write(self, bytes: Bytes) -> PeerWrite {
-        let Self { mut write, content_type, tags, .. } = self;
-        if let WriteOp::Put { value, .. } = &mut write.op {
+    fn into_write(self, bytes: Bytes) -> TracedWrite {
+        let Self { mut traced, content_type, tags, .. } = self;
+        if let WriteOp::Put { value, .. } = &mut traced.write.op {
             *value = convert::parse_value(bytes, content_type).with_tags(tags);
         }
-        write
+        traced
     }
 }
 
@@ -109,14 +107,17 @@ impl PartialWrite {
 mod tests {
     use std::time::Duration;
 
-    use larder_core::{Key, Value, peer::Condition};
+    use larder_core::{
+        Key, Value,
+        peer::{Condition, PeerWrite},
+    };
 
     use super::*;
 
-    fn write(deadline: Instant) -> PeerWrite {
+    fn write(deadline: Instant) -> TracedWrite {
         let op = WriteOp::Put { value: Value::new(Bytes::new()), ttl: None };
         let key = Key::new("k").unwrap();
-        PeerWrite {
+        TracedWrite::in_current_trace(PeerWrite {
             group: "g".into(),
             key,
             op,
@@ -124,7 +125,7 @@ mod tests {
             idempotency_key: None,
             deadline,
             trace: None,
-        }
+        })
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,24 +2,25 @@
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use larder_core::peer::{PeerWrite, WriteOp};
+use larder_core::peer::WriteOp;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::{Exchange, RequestResult, TaskOutput, protocol_error, response_buffer::value_too_large};
 use crate::grpc::{
     limits,
+    link::traced_write::TracedWrite,
     proto::{Chunk, Put},
     wire::convert,
 };
 
 impl Exchange {
-    pub(super) fn handle_put(&mut self, id: u64, mut write: PeerWrite, put: Put) -> Result<(), Status> {
-        let WriteOp::Put { value, .. } = &mut write.op else { return Ok(()) };
+    pub(super) fn handle_put(&mut self, id: u64, mut traced: TracedWrite, put: Put) -> Result<(), Status> {
+        let WriteOp::Put { value, .. } = &mut traced.write.op else { return Ok(()) };
         if put.chunked_len == 0 {
             let bytes = Bytes::copy_from_slice(&put.value);
             *value = convert::parse_value(bytes, put.content_type).with_tags(convert::parse_tags(&put.tags));
-            self.start_write(id, write);
+            self.start_write(id, traced);
             return Ok(());
         }
         if !put.value.is_empty() || self.partial.contains(id) {
@@ -29,7 +30,7 @@ impl Exchange {
             None => self.respond(id, convert::encode_error(&value_too_large(limits::PARTIAL_LEN_MAX))),
             Some(len) => {
                 let metadata = (put.content_type, convert::parse_tags(&put.tags));
-                if !self.partial.begin(id, write, metadata, len) {
+                if !self.partial.begin(id, traced, metadata, len) {
                     self.reject_overloaded(id);
                 }
             }
@@ -45,7 +46,7 @@ impl Exchange {
         Ok(())
     }
 
-    pub(super) fn start_write(&mut self, id: u64, write: PeerWrite) {
+    pub(super) fn start_write(&mut self, id: u64, TracedWrite { write, trace }: TracedWrite) {
         // The write may have waited for its last chunk, or for a view.
         if write.deadline <= Instant::now() {
             return self.reject_expired(id);
@@ -54,7 +55,12 @@ impl Exchange {
             return;
         }
         let (service, deadline) = (self.service.clone(), write.deadline);
-        let mut writing = Box::pin(async move { service.write(write).await });
+        let mut writing = Box::pin(async move {
+            match trace {
+                Some(trace) => trace.scope(service.write(write)).await,
+                None => service.write(write).await,
+            }
+        });
         // Most writes complete without waiting, so poll once before paying for a task and a timer.
         if let Some(written) = writing.as_mut().now_or_never() {
             return self.complete_request(TaskOutput { id, result: Some(RequestResult::Write(written)) });

@@ -5,13 +5,14 @@ use std::{collections::HashMap, sync::Arc};
 use bytes::{Bytes, BytesMut};
 use larder_core::{
     peer::{PeerGet, PeerWrite, WriteOp},
-    trace::TraceContext,
+    trace::TraceHeaders,
 };
 use prost::Message;
 use tokio::time::Instant;
 
 use crate::grpc::{
     limits,
+    link::traced_write::TracedWrite,
     proto::{self, Frame, Request, request::Op},
     wire::{chunks, control::ControlRequest, convert, fast_path},
 };
@@ -51,7 +52,7 @@ impl FrameBuilder {
         self.message.len() + self.groups.len >= limits::FRAME_LEN || self.count >= limits::FRAME_COUNT_MAX
     }
 
-    pub(crate) fn push_get(&mut self, id: u64, get: &PeerGet, trace: Option<TraceContext>, deadline: Instant) {
+    pub(crate) fn push_get(&mut self, id: u64, get: &PeerGet, trace: Option<TraceHeaders>, deadline: Instant) {
         let PeerGet { group, key, role, value_len_max, .. } = get;
         let op = convert::encode_get(*role, *value_len_max);
         if trace.is_some() {
@@ -62,7 +63,7 @@ impl FrameBuilder {
         fast_path::write_get(&mut self.message, id, group, key.as_bytes(), left_ms, op);
     }
 
-    pub(crate) fn push_write(&mut self, id: u64, write: PeerWrite) {
+    pub(crate) fn push_write(&mut self, id: u64, TracedWrite { write, trace }: TracedWrite) {
         let condition = convert::encode_condition(write.condition);
         let op = match write.op {
             WriteOp::Delete => Op::Delete(proto::Delete { condition }),
@@ -80,7 +81,7 @@ impl FrameBuilder {
             }
         };
         let idempotency_key = write.idempotency_key.map(|key| key.to_string()).unwrap_or_default();
-        let trace = convert::encode_trace(write.trace);
+        let trace = convert::encode_trace(trace);
         let request = Request { op: Some(op), idempotency_key, trace, ..Request::default() };
         self.push_request(id, Some(&write.group), write.key.as_bytes(), write.deadline, request);
     }

@@ -12,6 +12,7 @@ use tokio::{sync::oneshot, time::Instant};
 use super::{frame_builder::FrameBuilder, request_table::RequestTable};
 use crate::grpc::{
     limits,
+    link::traced_write::TracedWrite,
     proto::{self, answer::Outcome},
     wire::{
         chunks::{self, ChunkAssembler, ChunkSender},
@@ -24,7 +25,7 @@ use crate::grpc::{
 pub(crate) enum RequestKind {
     Get(Box<dyn Requester>),
     /// The write is taken when it is sent, because writes are never resent.
-    Write(Option<Box<PeerWrite>>, oneshot::Sender<Result<Option<Version>, PeerError>>),
+    Write(Option<Box<TracedWrite>>, oneshot::Sender<Result<Option<Version>, PeerError>>),
     /// The request is taken when it is sent, because control messages are never resent.
     Control(Option<Box<ControlRequest>>, oneshot::Sender<Result<Box<Outcome>, PeerError>>),
     /// The sender is `None` for the lane's own liveness pings.
@@ -216,7 +217,7 @@ impl PendingRequests {
                 && let RequestKind::Write(write, _) = &mut request.kind
                 && let Some(unsent) = write
             {
-                if !chunks.can_announce(chunked_len(unsent)) {
+                if !chunks.can_announce(chunked_len(&unsent.write)) {
                     return None;
                 }
                 write.take().into_iter().for_each(|write| frame.push_write(id, *write));
@@ -259,7 +260,7 @@ impl PendingRequests {
                 },
                 RequestKind::Write(write, _) => {
                     let Some(unsent) = write else { continue };
-                    let len = chunked_len(unsent);
+                    let len = chunked_len(&unsent.write);
                     if len > 0 && !(self.deferred.is_empty() && chunks.can_announce(len)) {
                         self.defer(id);
                         continue;
@@ -435,7 +436,10 @@ mod tests {
         let value = Value::from(vec![0; limits::PARTIAL_LEN_MAX]);
         let ids = [(); 3].map(|()| {
             let put = write("k", WriteOp::Put { value: value.clone(), ttl: None });
-            pending.push(RequestKind::Write(Some(Box::new(put)), oneshot::channel().0), deadline)
+            pending.push(
+                RequestKind::Write(Some(Box::new(TracedWrite::in_current_trace(put))), oneshot::channel().0),
+                deadline,
+            )
         });
         while pending.send(&mut frame, &mut Vec::new(), &chunks, now).is_some() {
             frame.large_values.drain(..).for_each(|(id, value)| chunks.send(id, value));
