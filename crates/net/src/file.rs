@@ -1,8 +1,13 @@
 //! Reads a file that a user named, which may be a pipe or a device without an end.
 
-use std::fs::File;
-use std::io::{self, Read};
-use std::path::Path;
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::Path,
+};
+
+/// The largest file of certificates, a key or a token. A system's whole trust store has less than a fiftieth of this.
+pub const CREDENTIALS_LEN_MAX: u64 = 16 << 20;
 
 /// Reads a whole file of at most `max_bytes`. It ignores the file's reported size, so it also reads a pipe.
 ///
@@ -19,6 +24,19 @@ pub fn read_file(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<Vec<u8>> 
     Ok(bytes)
 }
 
+/// Fails if a file that a dependency will read without a limit is longer than `max_bytes`. Leaves all other errors to
+/// that reader, and also a pipe, which can be read only once.
+pub fn check_file_len(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<()> {
+    #[cfg(unix)]
+    if path.as_ref().metadata().is_ok_and(|file| std::os::unix::fs::FileTypeExt::is_fifo(&file.file_type())) {
+        return Ok(());
+    }
+    match read_file(path, max_bytes) {
+        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Err(error),
+        _ => Ok(()),
+    }
+}
+
 fn size(bytes: u64) -> String {
     match bytes.trailing_zeros() {
         20.. => format!("{} MiB", bytes >> 20),
@@ -29,8 +47,7 @@ fn size(bytes: u64) -> String {
 
 #[cfg(all(test, unix))]
 mod tests {
-    use std::io::Write;
-    use std::os::fd::AsRawFd;
+    use std::{io::Write, os::fd::AsRawFd};
 
     use super::*;
 

@@ -1,10 +1,11 @@
-//! Parses `Cache-Control`, `Age` and other headers that hold lists. Section numbers refer to RFC 9111.
+//! Parses `Cache-Control`, `Age`, `Retry-After` and headers that hold lists. Section numbers refer to RFC 9111.
 //!
 //! The caller decides what the directives allow it to cache.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use http::{HeaderMap, HeaderName, header};
+use httpdate::parse_http_date;
 
 /// The longest lifetime or age, in seconds. Larger values are clamped to it (section 1.2.2).
 pub const SECONDS_MAX: u64 = 1 << 31;
@@ -73,6 +74,17 @@ pub fn directives(headers: &HeaderMap) -> impl Iterator<Item = (&[u8], Option<u6
 /// Returns a response's `Age`. The first of several counts, and a malformed one is ignored (section 5.1).
 pub fn age(headers: &HeaderMap) -> Option<Duration> {
     list(headers, &header::AGE).next().and_then(number).map(clamp)
+}
+
+/// Returns the delay in a response's `Retry-After` (RFC 9110, section 10.2.3). The server's clock may differ from ours,
+/// so a date is relative to the response's `Date`, and only without one to `now`.
+pub fn retry_after(headers: &HeaderMap, now: Option<SystemTime>) -> Option<Duration> {
+    let text = |name: HeaderName| Some(headers.get(name)?.to_str().ok()?.trim());
+    let date = |name| parse_http_date(text(name)?).ok();
+    match text(header::RETRY_AFTER)?.parse() {
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        Err(_) => date(header::RETRY_AFTER)?.duration_since(date(header::DATE).or(now)?).ok(),
+    }
 }
 
 /// Returns the members of a comma-separated list, from all lines of a header. A comma in quotes separates nothing.

@@ -20,6 +20,12 @@ use rustls::{
     sign::{CertifiedKey, SingleCertAndKey},
 };
 
+use crate::{
+    CREDENTIALS_LEN_MAX, check_file_len,
+    keys::{KEY_KINDS, with_public_half},
+    read_file,
+};
+
 /// The authorities that a client trusts.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -96,6 +102,11 @@ impl Roots<'_> {
         match self {
             Self::Empty => {}
             Self::System | Self::SystemIfAny => {
+                if let Some(Err(error)) =
+                    std::env::var_os("SSL_CERT_FILE").map(|path| check_file_len(path, CREDENTIALS_LEN_MAX))
+                {
+                    return Err(TlsError { file: None, message: format!("SSL_CERT_FILE can't be read: {error}") });
+                }
                 let found = rustls_native_certs::load_native_certs();
                 // System trust stores may contain certificates that rustls cannot parse.
                 roots.add_parsable_certificates(found.certs);
@@ -109,12 +120,12 @@ impl Roots<'_> {
                 }
             }
             Self::File(path) => {
-                for certificate in PemFile::Ca.load_certificates(path)? {
+                for certificate in PemFile::Ca.parse_certificates(path, &PemFile::Ca.read(path)?)? {
                     roots.add(certificate).map_err(|error| PemFile::Ca.error(path, &error))?;
                 }
             }
             Self::UsableInFile(path) => {
-                let pem = std::fs::read(path).map_err(|error| TlsError {
+                let pem = read_file(path, CREDENTIALS_LEN_MAX).map_err(|error| TlsError {
                     file: Some(PemFile::Ca),
                     message: format!("{} can't be read: {error}", path.display()),
                 })?;
@@ -131,17 +142,33 @@ impl Roots<'_> {
 
 /// Loads a certificate and its private key, and checks that they match.
 fn load_certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
-    let chain = PemFile::Cert.load_certificates(cert)?;
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| PemFile::Key.parse_error(key, &error))?;
-    CertifiedKey::from_der(chain, private, &default_provider()).map_err(|error| TlsError {
-        file: Some(PemFile::Cert),
-        message: format!("{} can't be used with the key in {}: {error}", cert.display(), key.display()),
+    let chain_pem = PemFile::Cert.read(cert)?;
+    let (chain, key_pem) = (PemFile::Cert.parse_certificates(cert, &chain_pem)?, PemFile::Key.read(key)?);
+    let completed = with_public_half(&key_pem, &chain_pem);
+    let private = PrivateKeyDer::from_pem_slice(completed.as_ref().unwrap_or(&key_pem));
+    let private = private.map_err(|error| PemFile::Key.parse_error(key, &error))?;
+    CertifiedKey::from_der(chain, private, &default_provider()).map_err(|error| {
+        let error = match error {
+            rustls::Error::General(_) if completed.is_none() => format!("use {KEY_KINDS}"),
+            rustls::Error::General(_) | rustls::Error::InconsistentKeys(_) => {
+                "it is another certificate's key".to_owned()
+            }
+            error => error.to_string(),
+        };
+        TlsError {
+            file: Some(PemFile::Cert),
+            message: format!("{} can't be used with the key in {}: {error}", cert.display(), key.display()),
+        }
     })
 }
 
 impl PemFile {
-    fn load_certificates(self, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        match CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+    fn read(self, path: &Path) -> Result<Vec<u8>, TlsError> {
+        read_file(path, CREDENTIALS_LEN_MAX).map_err(|error| self.error(path, &error))
+    }
+
+    fn parse_certificates(self, path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
             Ok(certificates) if certificates.is_empty() => Err(self.error(path, &"the file contains none")),
             read => read.map_err(|error| self.parse_error(path, &error)),
         }
@@ -150,7 +177,7 @@ impl PemFile {
     /// A syntax error's own message quotes the line, which may be a whole private key.
     fn parse_error(self, path: &Path, error: &pem::Error) -> TlsError {
         match error {
-            pem::Error::Io(_) | pem::Error::NoItemsFound => self.error(path, error),
+            pem::Error::NoItemsFound => self.error(path, error),
             _ => self.error(path, &"it is malformed: check its line breaks and its BEGIN and END lines"),
         }
     }
@@ -193,7 +220,7 @@ impl ResolvesClientCert for ReloadingCertificate {
 
 #[cfg(test)]
 mod tests {
-    use larder_testkit::certificates::SelfSigned;
+    use larder_testkit::certificates::{SelfSigned, sample};
 
     use super::*;
 
@@ -212,6 +239,29 @@ mod tests {
                 assert!(message.contains("line breaks") && !message.contains("65, 65"), "{message}");
                 assert_eq!(file, Some(expected));
             }
+        }
+    }
+
+    #[test]
+    fn endless_file_is_rejected_in_every_role() {
+        let (files, endless) = (SelfSigned::new(&["localhost"]), Path::new("/dev/zero"));
+        for error in [
+            Roots::File(endless).load().unwrap_err(),
+            Roots::UsableInFile(endless).load().unwrap_err(),
+            load_certified_key(endless, &files.key_file).unwrap_err(),
+            load_certified_key(&files.cert_file, endless).unwrap_err(),
+        ] {
+            assert!(error.message.contains("larger than 16 MiB"), "{error}");
+        }
+    }
+
+    #[test]
+    fn key_without_its_public_half_fits_only_its_own_certificate() {
+        for curve in ["p256", "p384"] {
+            let (java, other) = (sample(&format!("java-{curve}.pem")), SelfSigned::new(&["localhost"]));
+            load_certified_key(&java, &java).unwrap();
+            let error = load_certified_key(&other.cert_file, &java).unwrap_err();
+            assert!(error.message.contains("another certificate's key"), "{error}");
         }
     }
 

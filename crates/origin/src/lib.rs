@@ -82,3 +82,19 @@ fn too_large(value_len_max: usize) -> larder_core::Error {
 pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     larder_core::Excerpt(larder_net::causes::root_cause(error)).to_string()
 }
+
+/// Returns the cause and the cure if a request failed over a certificate. It may quote the origin's names.
+#[cfg(any(feature = "http", feature = "redis"))]
+fn certificate_advice(error: &dyn std::error::Error) -> Option<String> {
+    let advice = larder_net::causes::certificate_advice(error, "ca_file", "cert_file and key_file")?;
+    Some(larder_core::Excerpt(advice).to_string())
+}
+
+/// Completes a sentence about an origin that gave no connection.
+#[cfg(any(feature = "http", feature = "redis"))]
+fn describe_unreached(error: &dyn std::error::Error) -> String {
+    match certificate_advice(error) {
+        Some(advice) => format!("can't be reached: {advice}"),
+        None => format!("can't be reached ({}): check that it is running and that url is correct", root_cause(error)),
+    }
+}

@@ -9,12 +9,17 @@ use std::{
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedKey, DnType,
     ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth},
-    IsCa, Issuer, KeyPair, date_time_ymd,
+    IsCa, Issuer, KeyPair, SanType, date_time_ymd,
 };
 use tempfile::TempDir;
 
 /// The life of a certificate that no test outlasts, in seconds.
 pub const YEAR: i64 = 365 * 86_400;
+
+/// Returns the path of a file that other software has made. Its first lines say how.
+pub fn sample(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("samples").join(name)
+}
 
 pub struct Authority {
     dir: TempDir,
@@ -47,9 +52,12 @@ impl Authority {
     }
 
     /// Writes `NAME-key.pem` and `NAME.pem` in place, and returns the certificate's path and the key's. The certificate
-    /// is a day old and expires in `seconds_left`.
+    /// is a day old and expires in `seconds_left`. A host may also be a URI.
     pub fn issue(&self, name: &str, hosts: &[&str], seconds_left: i64) -> [PathBuf; 2] {
         let mut params = CertificateParams::new(hosts.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap();
+        for (name, uri) in params.subject_alt_names.iter_mut().zip(hosts).filter(|(_, host)| host.contains("://")) {
+            *name = SanType::URI((*uri).try_into().unwrap());
+        }
         let now = UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed();
         let at = |offset: i64| date_time_ymd(1970, 1, 1) + Duration::from_secs((now + offset).cast_unsigned());
         (params.not_before, params.not_after) = (at(-86_400), at(seconds_left));

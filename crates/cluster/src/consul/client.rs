@@ -7,7 +7,7 @@ use http::{HeaderValue, Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use larder_core::{Error, ErrorKind, Excerpt};
 use larder_net::{
-    causes::format_error_chain,
+    causes::{certificate_advice, format_error_chain},
     client::{HttpClient, HttpClientBuilder},
 };
 use parking_lot::Mutex;
@@ -147,7 +147,10 @@ impl ConsulClient {
         let request =
             request.body(Full::from(body.unwrap_or_default())).map_err(|error| unavailable(error.to_string()))?;
         let exchange = async {
-            let response = http.request(request).await.map_err(|error| unavailable(format_error_chain(&error)))?;
+            let response = http.request(request).await.map_err(|error| {
+                let advice = certificate_advice(&error, "consul_ca", "consul_cert");
+                unavailable(advice.unwrap_or_else(|| format_error_chain(&error)))
+            })?;
             let index = response.headers().get(INDEX_HEADER).and_then(|index| index.to_str().ok()?.parse().ok());
             let is_filtered = response.headers().get(FILTERED_HEADER).is_some_and(|value| value == "true");
             let (parts, body) = response.into_parts();

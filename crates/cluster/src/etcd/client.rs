@@ -11,7 +11,7 @@ use http::{HeaderValue, Request, Response, Uri};
 use hyper::body::Incoming;
 use larder_core::{Error, ErrorKind, Excerpt};
 use larder_net::{
-    causes::format_error_chain,
+    causes::{certificate_advice, format_error_chain},
     client::{HttpClient, HttpClientBuilder},
 };
 use parking_lot::Mutex;
@@ -228,7 +228,9 @@ impl Service<Request<Body>> for EtcdConnection {
         }
         let endpoint = self.endpoint.clone();
         let unavailable = move |error| {
-            Status::unavailable(format!("{} {}", redact_url(&endpoint.to_string()), format_error_chain(&error))).into()
+            let reason =
+                certificate_advice(&error, "etcd_ca", "etcd_cert").unwrap_or_else(|| format_error_chain(&error));
+            Status::unavailable(format!("{} {reason}", redact_url(&endpoint.to_string()))).into()
         };
         self.http.request(request).map_err(unavailable).boxed()
     }

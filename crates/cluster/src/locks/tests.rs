@@ -589,7 +589,7 @@ mod by_redis {
 
         let distrusting = open(&url, TlsFiles { ca: Some(foreign.ca()), ..files.clone() }).unwrap();
         let error = distrusting.lock("a").wait(Duration::ZERO).try_acquire().await.unwrap_err();
-        assert!(error.message().contains("certificate"), "{error}");
+        assert!(error.message().contains("authority in redis_ca"), "{error}");
         for (url, files, cause) in [
             (&server.url(), files.clone(), "rediss://"),
             (&url, TlsFiles { key: None, ..files.clone() }, "go together"),

@@ -13,11 +13,10 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
 use hyper_util::client::legacy;
 use larder_core::{Error, Excerpt, Found, LoadError, LoadRequest, Loaded, Loader, Reuse, Value, store::TAGS_MAX};
+use larder_net::headers::retry_after;
 
-use super::{
-    HttpOrigin, cache_policy::CachePolicy, default_headers, drain, gzip, redirect, retry_after, validator, with_body,
-};
-use crate::{root_cause, too_large};
+use super::{HttpOrigin, cache_policy::CachePolicy, default_headers, drain, gzip, redirect, validator, with_body};
+use crate::{certificate_advice, describe_unreached, root_cause, too_large};
 
 impl Loader for HttpOrigin {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
@@ -136,7 +135,9 @@ impl HttpOrigin {
             return Ok(Loaded { found: Found::Nothing, ttl: policy.ttl });
         }
         let error = with_body(self.origin_error(format_args!("answered {status}: see its log")), &text);
-        if let Some(after) = retry_after::parse(status, &head.headers) {
+        if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS)
+            && let Some(after) = retry_after(&head.headers, None)
+        {
             return Err(error.leave_origin_alone(after));
         }
         let is_busy = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
@@ -247,11 +248,9 @@ impl HttpOrigin {
     }
 
     fn request_error(&self, error: &legacy::Error) -> Error {
-        if error.is_connect() {
-            let cause = root_cause(error);
-            return self.origin_error(format_args!(
-                "can't be reached ({cause}): check that it is running and that url is correct"
-            ));
+        // In TLS 1.3, a server refuses a client's certificate only after the handshake.
+        if error.is_connect() || certificate_advice(error).is_some() {
+            return self.origin_error(format_args!("{}", describe_unreached(error)));
         }
         self.incomplete_response_error(error)
     }

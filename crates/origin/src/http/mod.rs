@@ -7,7 +7,6 @@ mod load;
 mod metadata;
 mod redirect;
 mod reserved;
-mod retry_after;
 mod store;
 mod url_template;
 mod validator;

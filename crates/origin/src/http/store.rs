@@ -13,7 +13,7 @@ use hyper_util::client::legacy;
 use larder_core::{Change, Store, Update, UpdateError};
 
 use super::{HttpOrigin, drain, with_body};
-use crate::root_cause;
+use crate::{certificate_advice, describe_unreached, root_cause};
 
 /// Carries the write's version, so that the origin can reject writes older than its current value.
 const LARDER_VERSION: HeaderName = HeaderName::from_static("larder-version");
@@ -101,8 +101,8 @@ impl HttpOrigin {
     /// Converts the error of a request that got no response.
     fn no_response_error(&self, error: &legacy::Error) -> UpdateError {
         let cause = root_cause(error);
-        if error.is_connect() {
-            let detail = format!("can't be reached ({cause}): check that it is running and that url is correct");
+        if error.is_connect() || certificate_advice(error).is_some() {
+            let detail = describe_unreached(error);
             return UpdateError::unreached(format_args!("the origin {} {detail}", self.url));
         }
         self.unknown_outcome_error(format_args!(

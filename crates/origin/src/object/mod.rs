@@ -12,8 +12,8 @@ use std::{io, path::PathBuf, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::BoxStream};
 use http::StatusCode;
-use larder_core::{Error, Found, Key, LoadError, LoadRequest, Loaded, Loader, Value};
-use larder_net::causes::find_source;
+use larder_core::{Error, Excerpt, Found, Key, LoadError, LoadRequest, Loaded, Loader, Value};
+use larder_net::causes::{certificate_advice, find_source};
 use object_store::{Attribute, GetOptions, GetResult, ObjectStore, path::Path};
 use tokio::time::{Instant, sleep};
 
@@ -314,7 +314,7 @@ async fn read_body(
 
 /// Converts a store error, omitting its message, which contains object names and URLs.
 fn load_error(problem: &str, error: &object_store::Error) -> Error {
-    let failed = Error::origin(format_args!("the object store {problem} ({}): see its log", describe_cause(error)));
+    let failed = Error::origin(format_args!("the object store {problem} {}", explain(error)));
     // Only the code is safe to log. The rest of a body may repeat the request with its session token.
     let text = error.to_string();
     let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<'));
@@ -336,6 +336,15 @@ fn status_of(error: &object_store::Error) -> Option<StatusCode> {
         object_store::Error::PermissionDenied { .. } => Some(StatusCode::FORBIDDEN),
         object_store::Error::AlreadyExists { .. } => Some(StatusCode::CONFLICT),
         _ => find_source::<StatusError>(error).map(|error| error.status),
+    }
+}
+
+/// Returns an error's cause in brackets, and what to do.
+fn explain(error: &object_store::Error) -> String {
+    let advice = find_source::<io::Error>(error).and_then(|error| certificate_advice(error, "ca_file", "its settings"));
+    match advice {
+        Some(advice) => format!("(TLS failed): {}", Excerpt(advice)),
+        None => format!("({}): see its log", describe_cause(error)),
     }
 }
 

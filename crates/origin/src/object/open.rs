@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+use larder_net::{CREDENTIALS_LEN_MAX, check_file_len};
 use object_store::{
     ClientConfigKey, ObjectStore, ObjectStoreScheme, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
@@ -177,6 +178,14 @@ fn no_retries() -> RetryConfig {
 
 /// Creates the connector for a cloud store. Uses TLS unless an option sets an `http://` endpoint.
 fn cloud_connector(options: &StoreOptions, roots: TrustRoots<'_>) -> Result<ObjectConnector, ConfigError> {
+    // The options that name a file of credentials end like this, and `object_store` reads it without a limit.
+    let is_file = |name: &str| ["_file", "_path", "_account", "_credentials"].iter().any(|end| name.ends_with(end));
+    if matches!(roots, TrustRoots::Load(_)) {
+        for (name, path) in options.iter().filter(|(name, _)| is_file(&name.to_ascii_lowercase())) {
+            check_file_len(path, CREDENTIALS_LEN_MAX)
+                .map_err(|error| ConfigError::new("options", format!("the file in {name} can't be read: {error}")))?;
+        }
+    }
     let is_plain = options.iter().any(|(name, value)| name.contains("endpoint") && value.starts_with("http://"));
     roots.connector(!is_plain)
 }

@@ -12,7 +12,7 @@ use object_store::{
 use tokio::time::Instant;
 
 use super::{
-    ObjectOrigin, connector::StatusError, describe_cause, io_kind, is_invalid_path, is_valid_header_value,
+    ObjectOrigin, connector::StatusError, describe_cause, explain, io_kind, is_invalid_path, is_valid_header_value,
     name::SigningError,
 };
 
@@ -118,13 +118,12 @@ impl ObjectOrigin {
 
 /// Classifies a failed write as refused, safe to retry, or of unknown outcome.
 fn update_error(error: &Error) -> UpdateError {
-    let detail = describe_cause(error);
-    let refused = || UpdateError::refused(format_args!("the object store refused the change ({detail}): see its log"));
-    let unreached =
-        || UpdateError::unreached(format_args!("the object store did not accept the change ({detail}): see its log"));
+    let detail = explain(error);
+    let refused = || UpdateError::refused(format_args!("the object store refused the change {detail}"));
+    let unreached = || UpdateError::unreached(format_args!("the object store did not accept the change {detail}"));
     let unknown = || {
         UpdateError::unknown(format_args!(
-            "the object store did not confirm the write, so its outcome is unknown ({detail}): see its log"
+            "the object store did not confirm the write, so its outcome is unknown {detail}"
         ))
     };
     match error {
@@ -136,7 +135,8 @@ fn update_error(error: &Error) -> UpdateError {
             // Conditional puts are the only optional feature we use, so 501 means that the store lacks them.
             Some(StatusError { status: http::StatusCode::NOT_IMPLEMENTED, .. }) => {
                 UpdateError::unreached(format_args!(
-                    "the object store did not accept the change ({detail}): if it does not support If-Match, set aws_conditional_put to disabled in options"
+                    "the object store did not accept the change ({}): if it does not support If-Match, set aws_conditional_put to disabled in options",
+                    describe_cause(error)
                 ))
             }
             // The server timed out, but it may have received the whole request.

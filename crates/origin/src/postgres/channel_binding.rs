@@ -1,6 +1,7 @@
 //! `tls-server-end-point` channel binding (RFC 5929). It ties authentication to the hash of the server's certificate,
 //! so that a man in the middle can't relay it.
 
+use larder_net::der::{take_sequence, take_value};
 use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 
 /// Maps DER-encoded signature algorithm OIDs to their hash functions. MD5 and SHA-1 map to SHA-256.
@@ -19,24 +20,11 @@ const SIGNATURES: [(&[u8], &Algorithm); 9] = [
 /// Returns the binding hash of a DER certificate, or `None` if the RFC defines none, as for Ed25519.
 pub(super) fn certificate_hash(certificate: &[u8]) -> Option<Vec<u8>> {
     // A certificate is a sequence of the signed data, the algorithm and the signature.
-    let (parts, _) = split_der_element(certificate)?;
-    let (_signed, rest) = split_der_element(parts)?;
-    let (algorithm, _) = split_der_element(rest)?;
-    let (name, _) = split_der_element(algorithm)?;
+    let mut parts = take_sequence(&mut &*certificate)?;
+    let (_signed, mut algorithm) = (take_sequence(&mut parts)?, take_sequence(&mut parts)?);
+    let (_, name) = take_value(&mut algorithm)?;
     let (_, hash) = SIGNATURES.iter().find(|(signature, _)| *signature == name)?;
     Some(digest(hash, certificate).as_ref().to_vec())
-}
-
-/// Returns the contents of the first DER element and the remaining bytes.
-fn split_der_element(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (&[_tag, first], rest) = der.split_first_chunk()?;
-    if first < 0x80 {
-        return rest.split_at_checked(first.into());
-    }
-    // Long form: the low bits give the number of length bytes.
-    let (len, rest) = rest.split_at_checked((first & 0x7f).into())?;
-    let len = len.iter().try_fold(0_usize, |len, byte| len.checked_mul(256)?.checked_add(usize::from(*byte)))?;
-    rest.split_at_checked(len)
 }
 
 #[cfg(test)]

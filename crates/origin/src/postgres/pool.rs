@@ -9,6 +9,7 @@ use std::{
 };
 
 use larder_core::{Error, Excerpt, LogLimit, UpdateError};
+use larder_net::causes::certificate_advice;
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
@@ -77,7 +78,7 @@ struct RawConnection {
 pub(super) enum ConnectError {
     /// The server is unreachable.
     Unavailable(String),
-    /// The server answers, but is starting, full or blocked by a lock.
+    /// The server answers, but is starting, full or blocked by a lock, or TLS has failed.
     NotReady(Error),
     /// The server rejected the login, or a statement is invalid.
     Misconfigured(ConfigError),
@@ -232,10 +233,12 @@ pub(super) fn connect_error(error: &PostgresError) -> ConnectError {
         None if error.to_string() == "invalid configuration" || error.to_string() == "authentication error" => {
             bad_url(format!("was rejected by the server: {}", root_cause(error)))
         }
-        None if error.to_string() == "error performing TLS handshake" => ConnectError::Unavailable(format!(
-            "{}; set the trusted certificates with ca_file, or with sslrootcert and sslmode in url",
-            root_cause(error)
-        )),
+        None if error.to_string() == "error performing TLS handshake" => {
+            let advice = certificate_advice(error, "ca_file, or in sslrootcert of url", "the server's pg_hba.conf");
+            let advice = advice.unwrap_or_else(|| format!("TLS failed ({}): check sslmode in url", root_cause(error)));
+            let message = format!("the PostgreSQL origin can't be reached: {}", Excerpt(advice));
+            ConnectError::NotReady(Error::origin(message))
+        }
         None => ConnectError::Unavailable(root_cause(error)),
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 pub use self::changes::RedisChanges;
 use self::servers::{RedisConnection, RedisServers};
-use crate::{ConfigError, root_cause, too_large};
+use crate::{ConfigError, describe_unreached, root_cause, too_large};
 
 /// How long a connection may be idle before it is pinged ahead of a write. Servers close idle connections (Redis after
 /// one second at the earliest), and a write that races with the close has an unknown outcome.
@@ -406,10 +406,7 @@ fn connect_error_message(error: &RedisError) -> String {
         None if error.kind() == redis::ErrorKind::AuthenticationFailed => {
             "the Redis origin rejected the login: check the user and password in its url".to_owned()
         }
-        None => format!(
-            "the Redis origin can't be reached ({}): check that it is running and that url is correct",
-            root_cause(error)
-        ),
+        None => format!("the Redis origin {}", describe_unreached(error)),
     }
 }
 

@@ -1,11 +1,11 @@
 //! Connects to a single Redis server, the primary reported by Sentinel, or a cluster.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use larder_net::{CREDENTIALS_LEN_MAX, keys::with_public_half, read_file};
 use redis::{
     AsyncConnectionConfig, Client, ClientTlsConfig, Cmd, ConnectionAddr, ConnectionInfo, ErrorKind, FromRedisValue,
     IntoConnectionInfo, RedisError, TlsCertificates, TlsMode,
@@ -194,7 +194,9 @@ fn load_certificates(config: &RedisConfig) -> Result<Option<TlsCertificates>, Co
     let client_cert = read("cert_file", &config.cert_file, "CERTIFICATE-----")?;
     let client_key = read("key_file", &config.key_file, "PRIVATE KEY-----")?;
     let client_tls = match (client_cert, client_key) {
-        (Some(client_cert), Some(client_key)) => Some(ClientTlsConfig { client_cert, client_key }),
+        (Some(client_cert), Some(key)) => {
+            Some(ClientTlsConfig { client_key: with_public_half(&key, &client_cert).unwrap_or(key), client_cert })
+        }
         (None, None) => None,
         (Some(_), None) => return Err(ConfigError::new("key_file", "is missing: cert_file requires it")),
         (None, Some(_)) => return Err(ConfigError::new("cert_file", "is missing: key_file requires it")),
@@ -208,7 +210,7 @@ fn read_pem(setting: &'static str, path: &Path, label: &str) -> Result<Vec<u8>, 
     let fail = |reason: &dyn std::fmt::Display| {
         ConfigError::new(setting, format!("{} is not a readable PEM file: {reason}", path.display()))
     };
-    let text = fs::read(path).map_err(|error| fail(&error))?;
+    let text = read_file(path, CREDENTIALS_LEN_MAX).map_err(|error| fail(&error))?;
     if !text.windows(label.len()).any(|found| found == label.as_bytes()) {
         return Err(fail(&format_args!("it has no \"{}\"", label.trim_end_matches('-'))));
     }

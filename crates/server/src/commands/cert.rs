@@ -16,6 +16,7 @@ use larder::{
     Clock, SystemClock,
     peer::security::{CertificateFiles, Security, SecuritySettings, Token, is_group_pattern, is_node_name},
 };
+use larder_net::{CREDENTIALS_LEN_MAX, read_file};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     date_time_ymd,
@@ -129,7 +130,7 @@ fn authority_params(key: &KeyPair) -> CertificateParams {
 
 fn issue(dir: &Path, name: &str, hosts: &[String], life: Duration) -> Result<String, Failure> {
     let (ca_path, ca_key_path) = (dir.join("ca.pem"), dir.join("ca-key.pem"));
-    let ca_key = fs::read_to_string(&ca_key_path).map_err(|error| {
+    let ca_key = read_file(&ca_key_path, CREDENTIALS_LEN_MAX).map_err(|error| {
         let path = ca_key_path.display();
         Failure::failed(format!("{path} can't be read: {error}; run `larder cert ca` first, or name its --dir"))
     })?;
@@ -137,7 +138,7 @@ fn issue(dir: &Path, name: &str, hosts: &[String], life: Duration) -> Result<Str
         let (ca, key) = (ca_path.display(), ca_key_path.display());
         Failure::failed(format!("{ca} and {key} are not a valid authority made by `larder cert ca`: {why}"))
     };
-    let ca_key = KeyPair::from_pem(&ca_key).map_err(|_| foreign("the key can't be read"))?;
+    let ca_key = KeyPair::from_pem(&String::from_utf8_lossy(&ca_key)).map_err(|_| foreign("the key can't be read"))?;
     let mut params = valid_for(CertificateParams::new(hosts).map_err(signing_failure)?, life);
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::ExplicitNoCa;
@@ -243,7 +244,8 @@ fn host(text: &str) -> Result<String, &'static str> {
     if text.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_unspecified()) {
         return Err("nobody connects to this address: name the ones at which the node is reached");
     }
-    is_node_name(text).then(|| text.to_owned()).ok_or("expected a host name or an IP address, without a port")
+    let is_host = is_node_name(text) && !text.contains('/');
+    is_host.then(|| text.to_owned()).ok_or("expected a host name or an IP address, without a port")
 }
 
 fn group_pattern(text: &str) -> Result<String, &'static str> {

@@ -1,9 +1,9 @@
 //! Provides the address and current certificates for each new Redis connection.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use larder_core::Error;
-use larder_net::tls::Roots;
+use larder_net::{CREDENTIALS_LEN_MAX, keys::with_public_half, read_file, tls::Roots};
 use parking_lot::Mutex;
 use redis::{Client, ClientTlsConfig, ConnectionAddr, TlsCertificates};
 
@@ -66,7 +66,10 @@ fn with_tls(client: Client, files: &TlsFiles) -> Result<Client, Error> {
     files.load(Roots::Empty)?;
     let root_cert = files.ca.as_deref().map(read).transpose()?;
     let client_tls = match files.identity()? {
-        Some((cert, key)) => Some(ClientTlsConfig { client_cert: read(cert)?, client_key: read(key)? }),
+        Some((cert, key)) => {
+            let (client_cert, key) = (read(cert)?, read(key)?);
+            Some(ClientTlsConfig { client_key: with_public_half(&key, &client_cert).unwrap_or(key), client_cert })
+        }
         None => None,
     };
     Client::build_with_tls(server, TlsCertificates { client_tls, root_cert })
@@ -74,5 +77,5 @@ fn with_tls(client: Client, files: &TlsFiles) -> Result<Client, Error> {
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, Error> {
-    fs::read(file).map_err(|error| invalid(format!("{} can't be read: {error}", file.display())))
+    read_file(file, CREDENTIALS_LEN_MAX).map_err(|error| invalid(format!("{} can't be read: {error}", file.display())))
 }

@@ -26,6 +26,7 @@ use larder_core::{
     Clock, Error, LockService,
     lock::{Acquired, FENCE_MAX, Grant, Hold, LockName, LockRequest, LockToken},
 };
+use larder_net::causes::certificate_advice;
 use parking_lot::Mutex;
 use redis::{
     AsyncConnectionConfig, Client, Cmd, ErrorKind, FromRedisValue, RedisError, ServerErrorKind,
@@ -542,7 +543,10 @@ fn to_lock_error(error: &RedisError) -> Error {
     match error.kind() {
         ErrorKind::AuthenticationFailed => refused_error(REDIS, "wrong user or password"),
         _ if is_permission_denied(error) => refused_error(REDIS, detail.unwrap_or("NOPERM")),
-        ErrorKind::Io => unavailable_error(REDIS, error),
+        ErrorKind::Io => match certificate_advice(error, "redis_ca", "redis_cert") {
+            Some(advice) => unavailable_error(REDIS, advice),
+            None => unavailable_error(REDIS, error),
+        },
         _ => unavailable_error(REDIS, detail.unwrap_or(error.category())),
     }
 }

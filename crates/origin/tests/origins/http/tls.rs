@@ -1,9 +1,11 @@
 //! HTTPS: trusted certificates and client certificates.
 
+use larder_origin::{ObjectConfig, ObjectOrigin, RedisConfig, RedisOrigin};
 use larder_testkit::certificates::SelfSigned;
 use tokio_rustls::{TlsAcceptor, rustls};
 
 use super::*;
+use crate::loads;
 
 /// Starts a TLS server and returns it with its self-signed certificate.
 async fn tls_server() -> (Server, SelfSigned) {
@@ -32,8 +34,29 @@ async fn https_trusts_the_given_certificates_and_no_others() {
 
     let origin = HttpOrigin::new(config.ca_file(&others.cert_file)).unwrap();
     let error = load(&origin, "k").await.unwrap_err().to_string();
-    assert!(error.contains("can't be reached") && error.contains("certificate"), "{error}");
+    assert!(error.contains("can't be reached") && error.contains("authority in ca_file"), "{error}");
     assert_eq!(server.requests().len(), 1);
+}
+
+#[tokio::test]
+async fn other_origins_name_ca_file_for_an_untrusted_certificate_too() {
+    let ((server, _), other) = (tls_server().await, SelfSigned::new(&["h"]));
+    let object = ObjectOrigin::open(ObjectConfig::new(format!("https://{}/", server.addr())).ca_file(&other.cert_file));
+    let redis = RedisOrigin::new(RedisConfig::new(format!("rediss://{}", server.addr())).ca_file(&other.cert_file));
+    for error in
+        [loads::load(&object.unwrap(), "k").await, loads::load(&redis.unwrap(), "k").await].map(Result::unwrap_err)
+    {
+        assert!(error.to_string().ends_with("authority in ca_file"), "{error}");
+    }
+}
+
+#[test]
+fn endless_file_of_credentials_is_refused() {
+    let object = ObjectOrigin::open(ObjectConfig::new("s3://b").option("aws_web_identity_token_file", "/dev/zero"));
+    let redis = RedisOrigin::new(RedisConfig::new("rediss://h").ca_file("/dev/zero"));
+    for error in [object.unwrap_err(), redis.unwrap_err()] {
+        assert!(error.to_string().contains("larger than 16 MiB"), "{error}");
+    }
 }
 
 #[tokio::test]

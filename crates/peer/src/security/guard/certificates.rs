@@ -6,8 +6,6 @@
 use std::{
     convert::Infallible,
     fmt::Display,
-    fs::File,
-    io::Read,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
     time::Duration,
@@ -15,6 +13,10 @@ use std::{
 
 use arc_swap::ArcSwap;
 use larder_core::Error;
+use larder_net::{
+    causes::UNSUPPORTED_SIGNATURE,
+    keys::{KEY_KINDS, with_public_half},
+};
 use parking_lot::Mutex;
 use rustls::{
     CertificateError, CipherSuite, ClientConfig, RootCertStore, ServerConfig,
@@ -50,6 +52,12 @@ const WARNING_SECONDS_MAX: i64 = 30 * 86_400;
 /// How often a warning about expiry is repeated.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 
+/// The object identifier of the curve P-521 (RFC 5480), in DER.
+const P521: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x23";
+
+const P521_SIGNER: &str = "has a signer with a P-521 key, which is not supported: issue it from an authority with an \
+    RSA, P-256 or P-384 key, which may be an intermediate of that one, and name that authority in ca";
+
 /// The paths of a node's PEM files.
 ///
 /// ```
@@ -82,12 +90,8 @@ fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     if path.to_string_lossy().contains("-----BEGIN") {
         return Err("expected the path of a PEM file, but found its contents".to_owned());
     }
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes));
-    match read.map_err(|error| format!("{} can't be read: {error}", path.display()))? as u64 {
-        ..=FILE_LEN_MAX => Ok(without_byte_order_mark(bytes)),
-        _ => Err(format!("{} is longer than {FILE_LEN_MAX} bytes: name a PEM file", path.display())),
-    }
+    let bytes = larder_net::read_file(path, FILE_LEN_MAX);
+    bytes.map(without_byte_order_mark).map_err(|error| format!("{} can't be read: {error}", path.display()))
 }
 
 fn without_byte_order_mark(bytes: Vec<u8>) -> Vec<u8> {
@@ -194,8 +198,9 @@ impl LoadedCertificates {
     fn parse(files: &CertificateFiles, contents: FileContents, names: &Arc<NodeNames>) -> Result<Self, String> {
         let (cert_path, key_path, ca_path) = (files.cert.display(), files.key.display(), files.ca.display());
         let (chain, authorities) = (parse_pem(&files.cert, &contents[0])?, parse_pem(&files.ca, &contents[2])?);
+        let completed = with_public_half(&contents[1], &contents[0]);
         // The parser's error may quote a line of the key.
-        let key = PrivateKeyDer::from_pem_slice(&contents[1]).map_err(|_| {
+        let key = PrivateKeyDer::from_pem_slice(completed.as_ref().unwrap_or(&contents[1])).map_err(|_| {
             format!("{key_path} has no PEM private key: name the key of {cert_path}, without a password")
         })?;
         let mut roots = RootCertStore::empty();
@@ -215,13 +220,11 @@ impl LoadedCertificates {
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
         let (provider, roots) = (Arc::new(provider), Arc::new(roots));
         let own = CertifiedKey::from_der(chain.clone(), key, &provider).map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => {
-                format!("the key {key_path} does not fit the first certificate in {cert_path}")
-            }
             rustls::Error::InvalidCertificate(error) => format!("the certificate {cert_path} {}", explain(&error)),
-            _ => format!(
-                "the key {key_path} is not supported: use RSA with 2,048 to 4,096 bits, P-256, P-384 or Ed25519"
-            ),
+            rustls::Error::General(_) if completed.is_none() => {
+                format!("the key {key_path} is not supported: use {KEY_KINDS}")
+            }
+            _ => format!("the key {key_path} does not fit the first certificate in {cert_path}"),
         })?;
         let own = Arc::new(SingleCertAndKey::from(own));
         let unusable = |error: &dyn Display| format!("TLS can't be set up with {ca_path}: {error}");
@@ -234,8 +237,15 @@ impl LoadedCertificates {
         let (leaf, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
         let verified = callers.verify_client_cert(leaf, intermediates, now);
         let defect = verified.and_then(|_| peers.verify_chain(leaf, intermediates, now)).err().map(|error| {
-            let why =
-                if let rustls::Error::InvalidCertificate(error) = &error { explain(error) } else { error.to_string() };
+            let mut signers = intermediates.iter().chain(&authorities);
+            let has_p521_signer = signers.any(|signer| is_p521_signer(signer, &chain));
+            let why = match &error {
+                rustls::Error::InvalidCertificate(error) if is_unsupported_signature(error) && has_p521_signer => {
+                    P521_SIGNER.to_owned()
+                }
+                rustls::Error::InvalidCertificate(error) => explain(error),
+                error => error.to_string(),
+            };
             format!("by the authority {ca_path}, the certificate {cert_path} {why}")
         });
 
@@ -306,12 +316,27 @@ fn explain(error: &CertificateError) -> String {
         }
         (E::InvalidPurpose | E::InvalidPurposeContext { .. }, _) => "must allow both server and client authentication",
         (E::NotValidYet | E::NotValidYetContext { .. }, _) => "is not valid yet: check the clock",
-        (E::UnsupportedSignatureAlgorithmContext { .. }, _) => "has an unsupported signature, such as one with SHA-1",
+        _ if is_unsupported_signature(error) => UNSUPPORTED_SIGNATURE,
         (_, Some(webpki::Error::CaUsedAsEndEntity)) => "is an authority: use it to sign one for the node",
         (_, Some(webpki::Error::UnsupportedCertVersion)) => "has no extensions: issue it with subjectAltName",
         _ => return format!("is not acceptable: {error}"),
     };
     why.to_owned()
+}
+
+pub(super) fn is_unsupported_signature(error: &CertificateError) -> bool {
+    use CertificateError as E;
+    matches!(
+        error,
+        E::UnsupportedSignatureAlgorithmContext { .. } | E::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+    )
+}
+
+/// Returns whether `signer` has a P-521 key and has issued a certificate of `chain`.
+fn is_p521_signer(signer: &[u8], chain: &[CertificateDer<'_>]) -> bool {
+    let mut issuers = chain.iter().filter_map(|der| Some(Validity::parse(der)?.issuer));
+    signer.windows(P521.len()).any(|bytes| bytes == P521)
+        && Validity::parse(signer).is_some_and(|signer| issuers.any(|issuer| issuer == signer.subject))
 }
 
 /// Returns the certificates in a PEM file. Fails if there are none.

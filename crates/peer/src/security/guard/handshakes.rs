@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use larder_net::causes::UNSUPPORTED_SIGNATURE;
 use rustls::{AlertDescription, CertificateError, ClientConfig, ServerConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncWriteExt, BufReader},
@@ -23,6 +24,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::certificates::is_unsupported_signature;
 use crate::security::{NEEDS_TLS, Port, Socket};
 
 /// How long a client may take to send its first byte, and then to finish the handshake. It equals the time for a
@@ -203,6 +205,9 @@ pub(super) fn describe(error: &io::Error) -> String {
         Some(_) if is_about_expiry(error) => "the other side's certificate has expired: renew it".into(),
         Some(InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
             "the other side's certificate is not signed by this node's authority: check ca".into()
+        }
+        Some(InvalidCertificate(error)) if is_unsupported_signature(error) => {
+            format!("the other side's certificate {UNSUPPORTED_SIGNATURE}")
         }
         Some(InvalidCertificate(CertificateError::Other(reason))) => reason.to_string(),
         Some(AlertReceived(AlertDescription::UnknownCA | AlertDescription::DecryptError)) => {

@@ -64,7 +64,8 @@ const TLS_ATTEMPT_TIME_MAX: Duration = Duration::from_millis(500);
 pub struct SecuritySettings {
     /// The node's certificate, key and authority. Without them, connections are plain.
     pub files: Option<CertificateFiles>,
-    /// The names that make a certificate a node's, such as `*.larder.svc`. If empty, it must bear a member's host.
+    /// The names that make a certificate a node's, such as `*.larder.svc` or `spiffe://example.org/larder`. If empty,
+    /// it must bear a member's host.
     pub node_names: Vec<String>,
     /// The clients' tokens. If empty, clients need none.
     pub tokens: Vec<Token>,
@@ -403,7 +404,7 @@ fn invalid(message: impl Into<Box<str>>) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use larder_testkit::certificates::SelfSigned;
+    use larder_testkit::certificates::{SelfSigned, sample};
     use tokio::{io::AsyncWriteExt, net::TcpListener};
 
     use super::*;
@@ -421,6 +422,25 @@ mod tests {
             client.shutdown().await.unwrap();
             assert!(security.accept(listener.accept().await.unwrap().0, Port::Grpc).await.is_none());
             assert_eq!(security.stats().failures.iter().map(|(_, count)| count).sum::<u64>(), refusals);
+        }
+    }
+
+    #[test]
+    fn java_keys_work_and_a_p521_authority_is_named_with_a_cure_that_works() {
+        let check = |cert, key, ca| {
+            let files = Some(CertificateFiles::new(sample(cert), sample(key), sample(ca)));
+            Security::new(SecuritySettings { files, ..SecuritySettings::default() })?
+                .check_own_certificate("127.0.0.1:1")
+        };
+        for java in ["java-p256.pem", "java-p384.pem"] {
+            check(java, java, "intermediate.pem").unwrap();
+        }
+        for (key, ca, cause) in [
+            ("java-p256.pem", "p521-root.pem", "has a signer with a P-521 key"),
+            ("java-p384.pem", "intermediate.pem", "does not fit"),
+        ] {
+            let error = check("java-p256.pem", key, ca).unwrap_err();
+            assert!(error.message().contains(cause), "{error}");
         }
     }
 

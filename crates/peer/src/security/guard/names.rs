@@ -5,7 +5,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use larder_core::Error;
+use larder_core::{Error, Excerpt};
 use rustls::{
     CertificateError, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme,
     client::{
@@ -26,9 +26,15 @@ pub const NODE_NAMES_MAX: usize = larder_core::membership::MEMBERS_MAX;
 /// The most names of a certificate that an error quotes.
 const QUOTED_NAMES_MAX: usize = 4;
 
-/// Returns whether `text` is a host name, which may start with `*.`, or an IP address.
+const SPIFFE_SCHEME: &str = "spiffe://";
+
+/// Returns whether `text` is a host name, which may start with `*.`, an IP address, or a workload's SPIFFE ID, which
+/// may end in `/*`.
 #[must_use]
 pub fn is_node_name(text: &str) -> bool {
+    if let Some(id) = text.strip_prefix(SPIFFE_SCHEME) {
+        return id.contains('/') && id.strip_suffix("/*").unwrap_or(id).split('/').all(is_spiffe_segment);
+    }
     match text.strip_prefix("*.") {
         Some(domain) => matches!(ServerName::try_from(domain), Ok(ServerName::DnsName(_))),
         None => ServerName::try_from(text).is_ok(),
@@ -68,6 +74,7 @@ impl NodeNames {
             Some(domain) => certificate
                 .valid_dns_names()
                 .any(|borne| borne.split_once('.').is_some_and(|(_, rest)| is_same_name(rest, domain))),
+            None if name.starts_with(SPIFFE_SCHEME) => certificate.valid_uri_names().any(|id| covers_id(name, id)),
             None => bears(name),
         })
     }
@@ -76,13 +83,22 @@ impl NodeNames {
     pub(super) fn explain_mismatch(&self, der: &[u8], host: &str) -> String {
         let der = CertificateDer::from(der);
         let certificate = EndEntityCert::try_from(&der);
-        let borne: Vec<&str> = certificate.iter().flat_map(|it| it.valid_dns_names()).take(QUOTED_NAMES_MAX).collect();
+        let borne = certificate.iter().flat_map(|it| it.valid_uri_names().chain(it.valid_dns_names()));
+        let borne: Vec<String> = borne.take(QUOTED_NAMES_MAX).map(|name| Excerpt(name).to_string()).collect();
         let borne = if borne.is_empty() { String::new() } else { format!("for {} ", borne.join(", ")) };
         match self.uses_hosts() {
             true => format!("{borne}does not bear {host}: check the member list, issue it anew, or set node_names"),
             false => format!("{borne}bears none of node_names: issue it anew, or add its name there"),
         }
     }
+}
+
+fn is_spiffe_segment(text: &str) -> bool {
+    !matches!(text, "" | "." | "..") && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+}
+
+fn covers_id(name: &str, id: &str) -> bool {
+    name.strip_suffix('*').map_or(name == id, |parent| id.strip_prefix(parent).is_some_and(is_spiffe_segment))
 }
 
 fn is_same_name(one: &str, other: &str) -> bool {
@@ -154,12 +170,15 @@ impl ServerCertVerifier for PeerVerifier {
 
 #[cfg(test)]
 mod tests {
-    use larder_testkit::certificates::SelfSigned;
+    use larder_testkit::certificates::{Authority, YEAR};
+    use rustls::pki_types::pem::PemObject;
 
     use super::*;
 
     fn is_node(borne: &str, node_names: &[&str], host: &str) -> bool {
-        let certificate = SelfSigned::new(&["other.test", borne]).cert_der;
+        let authority = Authority::new();
+        let [file, _] = authority.issue("a", &["other.test", borne], YEAR);
+        let certificate = CertificateDer::from_pem_file(file).unwrap();
         NodeNames::new(node_names.iter().map(ToString::to_string).collect()).unwrap().is_node(&certificate, [host])
     }
 
@@ -175,6 +194,24 @@ mod tests {
             ("*.example.com", "*.example.com", false),
         ] {
             assert_eq!(is_node(borne, &[], host), expected, "{borne} at {host}");
+        }
+    }
+
+    #[test]
+    fn spiffe_id_must_match_exactly_and_a_wildcard_covers_one_segment() {
+        for (borne, expected) in [
+            ("spiffe://a.org/cache", true),
+            ("spiffe://a.org/nodes/1", true),
+            ("spiffe://a.org/Cache", false),
+            ("spiffe://a.org/cache/1", false),
+            ("spiffe://b.org/cache", false),
+            ("spiffe://a.org/nodes/", false),
+            ("spiffe://a.org/nodes/1/2", false),
+        ] {
+            assert_eq!(is_node(borne, &["spiffe://a.org/cache", "spiffe://a.org/nodes/*"], "h"), expected, "{borne}");
+        }
+        for name in ["spiffe://a.org", "spiffe://a.org/", "spiffe://*/a", "spiffe://a.org/a*", "https://a.org/a"] {
+            assert!(!is_node_name(name), "{name}");
         }
     }
 

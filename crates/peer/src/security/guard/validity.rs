@@ -2,7 +2,8 @@
 //!
 //! It only sees the node's own files, and its results feed messages and a metric.
 
-const SEQUENCE: u8 = 0x30;
+use larder_net::der::{take_sequence, take_value};
+
 const VERSION: u8 = 0xa0;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
@@ -27,26 +28,6 @@ impl<'a> Validity<'a> {
         let (not_before, not_after) = (take_time(&mut period)?, take_time(&mut period)?);
         Some(Self { issuer, subject: take_sequence(&mut fields)?, not_before, not_after })
     }
-}
-
-/// Removes the first DER value from `input`, and returns its tag and its contents.
-fn take_value<'a>(input: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
-    let (&[tag, first], rest) = input.split_first_chunk()?;
-    let (len, rest) = match first {
-        0..=0x7f => (usize::from(first), rest),
-        0x81..=0x83 => {
-            let (digits, rest) = rest.split_at_checked(usize::from(first - 0x80))?;
-            (digits.iter().fold(0, |len, digit| len << 8 | usize::from(*digit)), rest)
-        }
-        _ => return None,
-    };
-    let (contents, rest) = rest.split_at_checked(len)?;
-    *input = rest;
-    Some((tag, contents))
-}
-
-fn take_sequence<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
-    take_value(input).and_then(|(tag, contents)| (tag == SEQUENCE).then_some(contents))
 }
 
 /// Reads `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ`.

@@ -1,0 +1,53 @@
+//! Completes the EC keys that Java writes. They lack their public half, which RFC 5915 allows and ring does not.
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use rustls::{
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    server::ParsedCertificate,
+};
+
+use crate::der::{SEQUENCE, take_sequence, take_value};
+
+/// The keys that ring signs with, for messages.
+pub const KEY_KINDS: &str = "RSA with 2,048 to 4,096 bits, P-256, P-384 or Ed25519";
+
+const INTEGER: u8 = 0x02;
+const BIT_STRING: u8 = 0x03;
+const OCTET_STRING: u8 = 0x04;
+const PUBLIC_KEY: u8 = 0xa1;
+
+/// The bytes of a private key on P-256 and on P-384.
+const SCALAR_LENS: [usize; 2] = [32, 48];
+
+/// Returns `key` with the public half from the first certificate of `chain`, or `None` if it is not an EC key that
+/// lacks one. All three are PEM. ring rejects the result unless the halves belong together.
+#[must_use]
+pub fn with_public_half(key: &[u8], chain: &[u8]) -> Option<Vec<u8>> {
+    let (key, leaf) = (PrivateKeyDer::from_pem_slice(key).ok()?, CertificateDer::from_pem_slice(chain).ok()?);
+    let scalar = lone_scalar(&key)?;
+    // The point comes last: a byte for its format, and two coordinates.
+    let public = ParsedCertificate::try_from(&leaf).ok()?.subject_public_key_info();
+    let point = &public[public.len().saturating_sub(1 + 2 * scalar.len())..];
+    let public = encode(PUBLIC_KEY, &encode(BIT_STRING, &[&[0], point].concat())?)?;
+    let whole = encode(SEQUENCE, &[encode(INTEGER, &[1])?, encode(OCTET_STRING, scalar)?, public].concat())?;
+    Some(format!("-----BEGIN EC PRIVATE KEY-----\n{}\n-----END EC PRIVATE KEY-----\n", STANDARD.encode(whole)).into())
+}
+
+/// Returns the secret number of an EC key that has no public half.
+fn lone_scalar<'a>(key: &'a PrivateKeyDer<'_>) -> Option<&'a [u8]> {
+    let mut fields = take_sequence(&mut key.secret_der())?;
+    if matches!(key, PrivateKeyDer::Pkcs8(_)) {
+        let (_version, _algorithm) = (take_value(&mut fields)?, take_sequence(&mut fields)?);
+        fields = take_sequence(&mut take_value(&mut fields)?.1)?;
+    }
+    let (_version, (tag, scalar)) = (take_value(&mut fields)?, take_value(&mut fields)?);
+    let has_public_half = std::iter::from_fn(|| take_value(&mut fields)).any(|(tag, _)| tag == PUBLIC_KEY);
+    (tag == OCTET_STRING && SCALAR_LENS.contains(&scalar.len()) && !has_public_half).then_some(scalar)
+}
+
+/// Returns `None` beyond 255 bytes, which no key on these curves reaches.
+fn encode(tag: u8, contents: &[u8]) -> Option<Vec<u8>> {
+    let len = u8::try_from(contents.len()).ok()?;
+    let head: &[u8] = if len < 0x80 { &[tag, len] } else { &[tag, 0x81, len] };
+    Some([head, contents].concat())
+}
