@@ -34,10 +34,11 @@ section! {
 }
 
 section! {
-    /// Sends traces to an OpenTelemetry receiver. See [tracing.md](../operating/tracing.md).
+    /// Sends traces to an OpenTelemetry receiver. If this table is present, `OTEL_*` variables supply what it leaves
+    /// unset. See [tracing.md](../operating/tracing.md).
     pub(crate) struct TracingConfig {
         /// The receiver of OTLP over HTTP. If the URL has no path, `/v1/traces` is added.
-        endpoint: Option<String> = ENDPOINT, Optional("no tracing");
+        endpoint: Option<String> = ENDPOINT, Optional("`OTEL_EXPORTER_OTLP_ENDPOINT`, or no tracing");
         /// The share of the requests without `traceparent` that are traced. A request with it is traced if its caller
         /// samples it.
         sample_ratio: f64 = Fraction { max: 1.0 }, Default("0.01");
@@ -59,15 +60,17 @@ section! {
 
 const ENDPOINT: Text = Text {
     expected: r#"an http or https URL without a password or query, such as "http://127.0.0.1:4318""#,
-    is_valid: is_endpoint,
+    is_valid: TracingConfig::is_endpoint,
 };
 
-fn is_endpoint(text: &str) -> bool {
-    text.parse::<http::Uri>().is_ok_and(|uri| {
-        let has_plain_host =
-            uri.authority().is_some_and(|it| formats::is_valid_authority(it) && !it.as_str().contains('@'));
-        has_plain_host && uri.query().is_none() && matches!(uri.scheme_str(), Some("http" | "https"))
-    })
+impl TracingConfig {
+    pub(crate) fn is_endpoint(text: &str) -> bool {
+        text.parse::<http::Uri>().is_ok_and(|uri| {
+            let has_plain_host =
+                uri.authority().is_some_and(|it| formats::is_valid_authority(it) && !it.as_str().contains('@'));
+            has_plain_host && uri.query().is_none() && matches!(uri.scheme_str(), Some("http" | "https"))
+        })
+    }
 }
 
 impl std::default::Default for ObservabilityConfig {

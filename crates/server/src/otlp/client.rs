@@ -1,20 +1,28 @@
 //! [`OtlpClient`]: posts one batch of spans and interprets the receiver's response.
 
-use std::{error::Error, time::Duration};
+use std::{
+    error::Error,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
+use larder::{Clock, SystemClock};
 use larder_core::Excerpt;
 use larder_net::{
-    causes::root_cause,
+    causes::{certificate_advice, root_cause},
     client::{HttpClient, HttpClientBuilder},
+    headers::retry_after,
     tls::{Roots, client_config},
 };
 use tokio::time::timeout;
 
-use super::messages;
-use crate::config::TracingConfig;
+use super::{
+    messages,
+    variables::{OtelVariables, with_traces_path},
+};
+use crate::config::{DaemonConfig, TracingConfig};
 
 /// The time limit of one request, OTLP's default.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
@@ -44,16 +52,33 @@ pub(super) enum ExportError {
 }
 
 impl OtlpClient {
-    /// Creates a client without connecting. Returns `None` if `config` has no endpoint.
-    pub(crate) fn new(config: &TracingConfig) -> Result<Option<Self>, String> {
-        let Some(endpoint) = &config.endpoint else { return Ok(None) };
-        let parse = |text: &str| text.parse::<Uri>().map_err(|error| format!("tracing.endpoint: {error}"));
-        let mut url = parse(endpoint)?;
-        if url.path() == "/" && url.query().is_none() {
-            url = parse(&format!("{}/v1/traces", endpoint.trim_end_matches('/')))?;
+    /// Like [`new`](Self::new), but variables alone neither start an export nor stop a node from starting.
+    pub(crate) fn of_daemon(daemon: &DaemonConfig) -> Result<Option<Self>, String> {
+        let config = &daemon.observability.tracing;
+        if !daemon.is_given("tracing") {
+            return Ok(None);
         }
+        match Self::new(config) {
+            Err(error) if config.endpoint.is_none() => {
+                tracing::warn!("no traces are exported: {error}");
+                Ok(None)
+            }
+            client => client,
+        }
+    }
+
+    /// Creates a client without connecting. Returns `None` if neither `config` nor a variable has an endpoint.
+    pub(crate) fn new(config: &TracingConfig) -> Result<Option<Self>, String> {
+        let variables = OtelVariables::of_process();
+        let parse = |text: &str| text.parse::<Uri>().map_err(|error| format!("tracing.endpoint: {error}"));
+        let url = match &config.endpoint {
+            Some(endpoint) if parse(endpoint)?.path() == "/" => Some(with_traces_path(endpoint)),
+            endpoint => endpoint.clone().or_else(|| variables.url()),
+        };
+        let Some(url) = url.as_deref().map(parse).transpose()? else { return Ok(None) };
         let mut headers = HeaderMap::new();
         headers.insert(header::USER_AGENT, HeaderValue::from_static(concat!("larder/", env!("CARGO_PKG_VERSION"))));
+        headers.extend(variables.headers());
         for (name, value) in &config.headers {
             let invalid = |error: &dyn Error| format!("tracing.headers.{name}: {error}");
             let mut value = HeaderValue::from_str(value.reveal()).map_err(|error| invalid(&error))?;
@@ -81,7 +106,11 @@ impl OtlpClient {
         let (head, body) = timeout(REQUEST_TIME_MAX, exchange)
             .await
             .map_err(|_| unavailable("the receiver did not answer in time".to_owned()))?
-            .map_err(|error| unavailable(format!("the receiver can't be reached: {}", root_cause(&error))))?;
+            .map_err(|error| {
+                let advice = certificate_advice(&error, "tracing.ca_file", "its settings");
+                let cause = advice.unwrap_or_else(|| root_cause(&error).to_string());
+                unavailable(format!("the receiver can't be reached: {cause}"))
+            })?;
         let reason = format!("the receiver answered {}", head.status);
         match head.status {
             status if status.is_success() => match messages::decode_rejection(body) {
@@ -96,10 +125,29 @@ impl OtlpClient {
             | StatusCode::BAD_GATEWAY
             | StatusCode::SERVICE_UNAVAILABLE
             | StatusCode::GATEWAY_TIMEOUT => {
-                let seconds = head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-                Err(ExportError::Unavailable { reason, retry_after: seconds.map(Duration::from_secs) })
+                let now = UNIX_EPOCH + Duration::from_millis(SystemClock.wall_ms());
+                Err(ExportError::Unavailable { reason, retry_after: retry_after(&head.headers, Some(now)) })
             }
             _ => Err(ExportError::Rejected(reason)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn retry_after_may_be_a_date_on_the_receivers_clock() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let config = format!("tracing.endpoint = 'http://{}'", listener.local_addr().unwrap());
+        let dates = [("date", "Sun, 06 Nov 1994 08:49:30 GMT"), ("retry-after", "Sun, 06 Nov 1994 08:49:37 GMT")];
+        let receiver = axum::Router::new().fallback(async move || (StatusCode::TOO_MANY_REQUESTS, dates));
+        tokio::spawn(axum::serve(listener, receiver).into_future());
+        let client = OtlpClient::of_daemon(&DaemonConfig::parse(&config, &[]).unwrap()).unwrap().unwrap();
+        let Err(ExportError::Unavailable { retry_after, .. }) = client.send(Bytes::new()).await else { panic!() };
+        assert_eq!(retry_after, Some(Duration::from_secs(7)));
     }
 }

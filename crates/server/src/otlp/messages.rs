@@ -2,6 +2,8 @@
 //!
 //! A test decodes them with OpenTelemetry's own definitions.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use larder_core::trace::{AttributeValue, Span, SpanKind, TraceContext};
 use prost::Message;
@@ -129,16 +131,10 @@ struct PartialSuccess {
 }
 
 impl Resource {
-    pub(super) fn of_node(service: &str, node: &str, cluster: &str) -> Self {
-        let version = env!("CARGO_PKG_VERSION");
-        let attributes = [
-            ("service.name", service),
-            ("service.version", version),
-            ("service.instance.id", node),
-            ("larder.cluster", cluster),
-        ];
-        let attributes = attributes.into_iter().filter(|(_, text)| !text.is_empty());
-        Self { attributes: attributes.map(|(key, text)| key_value((key, text.to_owned().into()))).collect() }
+    /// Takes the last of the attributes with one key, and leaves out the empty ones.
+    pub(super) fn new(attributes: impl Iterator<Item = (String, String)>) -> Self {
+        let attributes = BTreeMap::from_iter(attributes.filter(|(_, text)| !text.is_empty()));
+        Self { attributes: attributes.into_iter().map(|(key, text)| key_value((&key, text.into()))).collect() }
     }
 }
 

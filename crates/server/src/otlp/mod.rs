@@ -5,6 +5,7 @@
 
 mod client;
 mod messages;
+mod variables;
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,8 +21,8 @@ use tokio::{
 };
 
 pub(crate) use self::client::OtlpClient;
-use self::{client::ExportError, messages::Resource};
-use crate::config::TracingConfig;
+use self::{client::ExportError, messages::Resource, variables::OtelVariables};
+use crate::config::DaemonConfig;
 
 /// The most spans in one request, as in OpenTelemetry's SDKs. With the longest keys and most links, that stays below
 /// the 4 MiB that receivers accept.
@@ -62,14 +63,10 @@ pub(crate) struct ExportTask {
 
 impl Exporter {
     /// Turns on the tracing of `node`, which must not have groups yet.
-    pub(crate) fn new(
-        client: SharedOtlpClient,
-        node: &Node,
-        config: &TracingConfig,
-        cluster: &str,
-    ) -> Result<Self, Error> {
+    pub(crate) fn new(client: SharedOtlpClient, node: &Node, daemon: &DaemonConfig) -> Result<Self, Error> {
+        let config = &daemon.observability.tracing;
         let sampling = TraceConfig::default().sample_ratio(config.sample_ratio).record_keys(config.record_keys);
-        let resource = Resource::of_node(&config.service_name, node.name(), cluster);
+        let resource = describe_node(node, daemon);
         Ok(Self { client, resource, spans: node.start_tracing(sampling)?, last_warning: None })
     }
 
@@ -136,6 +133,20 @@ impl Exporter {
             self.last_warning = Some((Instant::now(), dropped));
         }
     }
+}
+
+/// The variables override the defaults, and a configured `service_name` overrides the variables.
+fn describe_node(node: &Node, daemon: &DaemonConfig) -> Resource {
+    let owned = |(key, text): (&str, &str)| (key.to_owned(), text.to_owned());
+    let service = ("service.name", daemon.observability.tracing.service_name.as_str());
+    let defaults = [
+        service,
+        ("service.version", env!("CARGO_PKG_VERSION")),
+        ("service.instance.id", &**node.name()),
+        ("larder.cluster", daemon.config().cluster.name.as_str()),
+    ];
+    let configured = daemon.is_given("tracing.service_name").then(|| owned(service));
+    Resource::new(defaults.into_iter().map(owned).chain(OtelVariables::of_process().attributes()).chain(configured))
 }
 
 impl ExportTask {

@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
-    process::Daemon,
+    process::{Daemon, FREE_PORTS},
 };
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -61,8 +61,7 @@ impl Receiver {
     }
 
     async fn standalone_daemon(&self, settings: &str, flags: &[&str]) -> Daemon {
-        let node = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
-        Daemon::start_with_flags(&format!("{node}{}", self.config(settings)), flags).await
+        Daemon::start_with_flags(&format!("{FREE_PORTS}{}", self.config(settings)), flags).await
     }
 
     async fn next_span(&mut self) -> Value {
@@ -171,9 +170,41 @@ async fn rejected_spans_are_reported_and_the_last_spans_are_sent_at_shutdown() {
     let daemon = receiver.standalone_daemon("sample_ratio = 1.0", &[]).await;
     assert!(daemon.send(get_key("k")).await.text().ends_with("-01"), "the node starts a trace");
     poll_until(TIME_MAX, "a warning", async || daemon.stderr().contains("reason=the receiver answered 400")).await;
+    assert!((1..=3).contains(&daemon.metric("larder_spans_dropped_total").await));
 
     daemon.send(get_key("k")).await;
     daemon.signal(Signal::TERM);
     while receiver.next_span().await["attributes"]["larder.outcome"] != "hit" {}
     assert_eq!(daemon.exit_code().await, Some(0));
+}
+
+#[tokio::test]
+#[ignore = "needs otlp"]
+async fn variables_supply_only_what_a_tracing_table_leaves_unset() {
+    let mut receiver = Receiver::start(&[]).await;
+    let url = format!("http://127.0.0.1:{}", receiver.port);
+    let traced_put = async |config: &str, endpoint: &str, headers: &str| {
+        let variables = [
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint),
+            ("OTEL_EXPORTER_OTLP_HEADERS", headers),
+            ("OTEL_SERVICE_NAME", "shop"),
+            ("OTEL_RESOURCE_ATTRIBUTES", "service.name=other,team=a%2Cb"),
+        ];
+        let daemon = Daemon::start_with_env(&format!("{FREE_PORTS}[groups.{GROUP}]\n{config}"), &variables).await;
+        daemon.send(request(Method::PUT, &key_path("k"), &[("traceparent", traceparent("01").as_str())], "v")).await;
+        daemon
+    };
+    for config in ["", "[tracing]\nca_file = 'missing.pem'"] {
+        assert_eq!(traced_put(config, &url, "malformed").await.metric("larder_spans_total").await, 0);
+    }
+    let all =
+        format!("[tracing]\nendpoint = '{url}'\nservice_name = 'larder'\nheaders.authorization = 'Bearer of-spans'");
+    for (config, endpoint, headers, service) in [
+        ("[tracing]", &url, "Authorization=Bearer%20of-spans", "shop"),
+        (all.as_str(), &format!("{url}/wrong"), "Authorization=wrong", "larder"),
+    ] {
+        let _daemon = traced_put(config, endpoint, headers).await;
+        let resource = &receiver.next_span().await["resource"];
+        assert_eq!([&resource["service.name"], &resource["team"]], [service, "a,b"]);
+    }
 }
