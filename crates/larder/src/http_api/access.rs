@@ -22,8 +22,8 @@ pub(super) async fn identify(
 ) -> Result<Caller, Error> {
     let is_write = matches!(route, ClientRoute::Put(_) | ClientRoute::Delete(_));
     let is_forwarded = is_write && parts.headers.contains_key(headers::PASSED_ON);
-    // A help page is the same for every client.
-    if matches!(route, ClientRoute::Problem(_))
+    // Documentation is the same for every client.
+    if matches!(route, ClientRoute::Problem(_) | ClientRoute::OpenApi)
         || (is_forwarded || route == ClientRoute::Peer) && security.is_node(remote)
     {
         return Ok(Caller::unrestricted());
@@ -84,6 +84,6 @@ fn authorize_token(caller: &Caller, route: ClientRoute<'_>, parts: &Parts) -> Re
             Ok(caller.require_lock(&route::decode(name)?)?)
         }
         // Any token will do. The list of groups shows only those that the token covers.
-        ClientRoute::Groups | ClientRoute::Cluster | ClientRoute::Problem(_) => Ok(()),
+        ClientRoute::Groups | ClientRoute::Cluster | ClientRoute::Problem(_) | ClientRoute::OpenApi => Ok(()),
     }
 }

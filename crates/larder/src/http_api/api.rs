@@ -25,7 +25,7 @@ use super::{
         get_many::{self, GetManyRequest},
         get_response, invalidate,
         locks::LockApi,
-        node_info,
+        node_info, openapi,
         write::HttpWrite,
     },
     exposition::Exporter,
@@ -206,6 +206,7 @@ impl NodeApi {
             ClientRoute::RenewLock(name) => self.locks.renew(&self.uploads, name, parts, body).await,
             ClientRoute::ReleaseLock(name, query) => self.locks.release(name, query, parts).await,
             ClientRoute::Problem(slug) => problem::help_page(slug),
+            ClientRoute::OpenApi => Ok(json_bytes(openapi::DOCUMENT.to_vec())),
             ClientRoute::Peer => {
                 let peers = &*self.peers;
                 let answer = groupcache::serve(peers, node.clock(), parts.uri.path(), &parts.headers).await;

@@ -68,6 +68,11 @@ const PEER: Endpoint = Endpoint {
     methods: "any",
     description: "golang/groupcache's protocol, for other nodes.",
 };
+const OPENAPI: Endpoint = Endpoint {
+    path: "/openapi.json",
+    methods: READ_METHODS,
+    description: "The paths for clients in OpenAPI 3.1. It needs no token. An embedded node's router leaves this path to its program.",
+};
 
 pub const PROBLEM: Endpoint = Endpoint {
     path: "/problems/{type}",
@@ -76,8 +81,8 @@ pub const PROBLEM: Endpoint = Endpoint {
 };
 
 /// The endpoints of the client listener.
-pub const CLIENT_ENDPOINTS: [&Endpoint; 10] =
-    [&KEY, &GET_MANY, &INVALIDATE, &GROUPS, &CLUSTER, &OWNER, &LOCKS, &LOCK, &PEER, &PROBLEM];
+pub const CLIENT_ENDPOINTS: [&Endpoint; 11] =
+    [&KEY, &GET_MANY, &INVALIDATE, &GROUPS, &CLUSTER, &OWNER, &LOCKS, &LOCK, &PEER, &OPENAPI, &PROBLEM];
 
 pub const HEALTH: Endpoint =
     Endpoint { path: "/healthz", methods: READ_METHODS, description: "200 while the process works." };
@@ -114,6 +119,7 @@ pub(super) enum ClientRoute<'a> {
     ReleaseLock(&'a str, &'a str),
     /// The help page for a problem type.
     Problem(&'a str),
+    OpenApi,
     Peer,
 }
 
@@ -180,6 +186,7 @@ pub(super) fn match_client_route<'a>(method: &Method, uri: &'a Uri) -> Result<Cl
         "/v1/groups" => require_get_or_head(method, &GROUPS).map(|()| ClientRoute::Groups),
         "/v1/locks" => require_get_or_head(method, &LOCKS).map(|()| ClientRoute::Locks),
         "/v1/cluster" => require_get_or_head(method, &CLUSTER).map(|()| ClientRoute::Cluster),
+        "/openapi.json" => require_get_or_head(method, &OPENAPI).map(|()| ClientRoute::OpenApi),
         _ if path.starts_with(groupcache::PREFIX) => Ok(ClientRoute::Peer),
         _ => Err(unknown_path()),
     }

@@ -71,7 +71,7 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
          Reusing it with a different operation or body is rejected with a 422. At most 256 characters.",
     ),
     (
-        "`traceparent`",
+        "`traceparent`, `tracestate`",
         "any",
         "The caller's span (W3C Trace Context), if the node [exports traces](../operating/tracing.md). A malformed value is ignored.",
     ),

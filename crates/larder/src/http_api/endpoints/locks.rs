@@ -46,8 +46,24 @@ pub(crate) struct LockApi {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AcquireRequest {
-    ttl_ms: Option<u64>,
-    wait_ms: Option<u64>,
+    ttl_ms: Option<Millis>,
+    wait_ms: Option<Millis>,
+}
+
+/// Whole milliseconds. As in JSON Schema, `5000.0` is whole.
+#[derive(Deserialize)]
+#[serde(try_from = "serde_json::Number")]
+struct Millis(Duration);
+
+impl TryFrom<serde_json::Number> for Millis {
+    type Error = String;
+
+    fn try_from(number: serde_json::Number) -> Result<Self, String> {
+        match number.as_f64().filter(|millis| *millis >= 0.0 && millis.fract() == 0.0) {
+            Some(millis) => Ok(Self(Duration::from_millis(millis as u64))),
+            None => Err(format!("expected whole milliseconds, not {number}")),
+        }
+    }
 }
 
 /// The JSON body of a request to renew a lock.
@@ -69,8 +85,7 @@ impl LockApi {
         let (name, deadline) = parse_name_and_deadline(name, parts)?;
         let AcquireRequest { ttl_ms, wait_ms } =
             read_json(uploads, body, deadline, r#"{"ttl_ms":10000,"wait_ms":5000}"#).await?;
-        let (ttl, wait) =
-            (ttl_ms.map_or(DEFAULT_TTL, Duration::from_millis), wait_ms.map_or(DEFAULT_WAIT, Duration::from_millis));
+        let (ttl, wait) = (ttl_ms.map_or(DEFAULT_TTL, |ttl| ttl.0), wait_ms.map_or(DEFAULT_WAIT, |wait| wait.0));
         let request = LockRequest::new(name, ttl, wait)?;
         // An explicit timeout bounds the whole request. The default timeout is extended by the wait.
         let is_bounded = parts.headers.contains_key(headers::TIMEOUT_MS);
@@ -209,6 +224,12 @@ fn millis(time: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn whole_milliseconds_may_be_written_as_a_float() {
+        let parse = |text| serde_json::from_str(text).ok().map(|Millis(time)| time.as_millis());
+        assert_eq!(["438", "438.0", "438.5", "-1"].map(parse), [Some(438), Some(438), None, None]);
+    }
 
     #[test]
     fn malformed_lock_request_is_rejected() {

@@ -6,4 +6,5 @@ pub(super) mod get_response;
 pub(super) mod invalidate;
 pub(super) mod locks;
 pub(super) mod node_info;
+pub(super) mod openapi;
 pub(super) mod write;
