@@ -12,6 +12,7 @@ mod features;
 mod fuzz;
 mod needs;
 mod older_debian;
+mod openapi;
 mod package;
 mod readme;
 mod sanitize;
@@ -66,6 +67,7 @@ cargo xtask COMMAND
   smoke    run every benchmark and comparison briefly, to check that they still work
   fuzz     peer [--seconds N] [--seed S]: hostile frames, for longer than `test` has time for
            parsers [--seconds N] [--seed S]: mutated input for the other parsers, N seconds for each
+  openapi  let schemathesis compare a daemon with its /openapi.json; installs it under target/
   sanitize the tests of unsafe code under the address sanitizer
   torture  [--seconds N] [--seed S]: check client histories while nodes and links fail, for longer than `test` has
            time for
@@ -115,6 +117,7 @@ fn main() -> ExitCode {
         ["count", arguments @ ..] => Steps::new().step("count", || count::count(arguments)).finish(),
         ["fuzz", "peer", arguments @ ..] => Steps::new().step("fuzz", || fuzz::peer(arguments)).finish(),
         ["fuzz", "parsers", arguments @ ..] => Steps::new().step("fuzz", || fuzz::parsers(arguments)).finish(),
+        ["openapi"] => Steps::new().step("OpenAPI", openapi::check).finish(),
         ["sanitize"] => Steps::new().step("sanitize", sanitize::sanitize).finish(),
         ["torture", arguments @ ..] => Steps::new().step("torture", || torture::torture(arguments)).finish(),
         ["outages", arguments @ ..] => Steps::new().step("outages", || torture::outages(arguments)).finish(),

@@ -7,6 +7,7 @@ mod behind;
 mod families;
 mod process;
 mod security;
+mod traces;
 mod writer;
 
 use std::fmt;
@@ -61,7 +62,12 @@ pub(crate) struct MetricFamily {
 
 /// Returns all node and process metrics.
 pub(crate) fn families() -> impl Iterator<Item = &'static MetricFamily> {
-    families::FAMILIES.iter().chain(behind::FAMILIES).chain(security::FAMILIES).chain(process::FAMILIES)
+    families::FAMILIES
+        .iter()
+        .chain(behind::FAMILIES)
+        .chain(security::FAMILIES)
+        .chain(traces::FAMILIES)
+        .chain(process::FAMILIES)
 }
 
 /// The node components that metrics are read from.

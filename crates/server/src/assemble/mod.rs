@@ -217,9 +217,8 @@ async fn assemble_parts(
     let security = Security::new(whole.security_settings());
     let security = security.map_err(|error| Failure::failed(format!("security: {error}")))?;
     let tracing_secrets = SecretWatch::new(whole, "tracing".into(), &whole.observability.tracing);
-    let otlp = OtlpClient::new(&whole.observability.tracing)
-        .map_err(Failure::failed)?
-        .map(|client| Arc::new(ArcSwap::from_pointee(client)));
+    let otlp =
+        OtlpClient::of_daemon(whole).map_err(Failure::failed)?.map(|client| Arc::new(ArcSwap::from_pointee(client)));
     let gossip_keys = GossipKeys::new(config.gossip_keys()).map_err(to_failure)?;
     let addresses = listeners.addresses().map_err(|error| Failure::failed(format!("no address: {error}")))?;
     let http = config.node.advertised(addresses.clients);
@@ -291,8 +290,7 @@ async fn assemble_parts(
     let start = |builder: NodeBuilder, peers: Option<TcpListener>| async {
         let node = builder.start().await?;
         node.core().limit_handoffs(config.node.handoff);
-        let start_exporter =
-            |client| Exporter::new(client, node.core(), &whole.observability.tracing, &config.cluster.name);
+        let start_exporter = |client| Exporter::new(client, node.core(), whole);
         let exporter = otlp.clone().map(start_exporter).transpose()?.map(Box::new);
         let groups = Arc::new(GroupHost::new(node.core().clone(), config.cluster.discovery, journal.clone(), behind));
         for ((name, group), origin) in config.groups.iter().zip(origins) {

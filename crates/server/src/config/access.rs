@@ -24,8 +24,10 @@ use super::{
 /// A token shorter than this draws a warning. Sixteen random characters hold about 96 bits.
 pub(super) const TOKEN_LEN_ADVISED: usize = 16;
 
-const NODE_NAME: Text =
-    Text { expected: r#"a host name such as "*.larder.svc", or an IP address"#, is_valid: is_node_name };
+const NODE_NAME: Text = Text {
+    expected: r#"a host name such as "*.larder.svc", an IP address, or a SPIFFE ID such as "spiffe://example.org/larder""#,
+    is_valid: is_node_name,
+};
 
 const TOKEN_NAME: Text =
     Text { expected: r#"a name of up to 64 letters, digits, ".", "_" and "-""#, is_valid: Token::is_valid_name };
@@ -55,8 +57,8 @@ section! {
         key: Option<PathBuf> = PEM_FILE, Optional("no TLS");
         /// The authorities that sign nodes' certificates; several while one replaces another.
         ca: Option<PathBuf> = PEM_FILE, Optional("no TLS");
-        /// The names that make a certificate a node's; `*` matches one label. If empty, a certificate must bear the
-        /// host of a member's address.
+        /// The names or SPIFFE IDs that make a certificate a node's; `*` matches one label, or an ID's last segment. If
+        /// empty, a certificate must bear the host of a member's address.
         node_names: Vec<String> = List { element: NODE_NAME, len_max: NODE_NAMES_MAX }, Default("[]");
         /// Whether `/metrics` needs no token.
         open_metrics: bool = Boolean, Default("false"), live;

@@ -34,6 +34,13 @@ impl WrittenConfig {
     }
 }
 
+impl DaemonConfig {
+    /// Returns whether the key or table at a dotted path was given, even if with its default.
+    pub(crate) fn is_given(&self, key: &str) -> bool {
+        self.written.0.as_deref().and_then(|root| key.split('.').try_fold(root, child)).is_some()
+    }
+}
+
 impl PartialEq for WrittenConfig {
     fn eq(&self, _: &Self) -> bool {
         true

@@ -17,6 +17,7 @@ mod locks;
 mod manual;
 mod members;
 mod monitoring;
+mod openapi;
 mod operating;
 mod process;
 mod redis;
