@@ -149,7 +149,7 @@ impl ConsulClient {
         let exchange = async {
             let response = http.request(request).await.map_err(|error| {
                 let advice = certificate_advice(&error, "consul_ca", "consul_cert");
-                unavailable(advice.unwrap_or_else(|| format_error_chain(&error)))
+                unavailable(advice.map_or_else(|| format_error_chain(&error), |it| format!("can't be reached: {it}")))
             })?;
             let index = response.headers().get(INDEX_HEADER).and_then(|index| index.to_str().ok()?.parse().ok());
             let is_filtered = response.headers().get(FILTERED_HEADER).is_some_and(|value| value == "true");

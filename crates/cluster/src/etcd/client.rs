@@ -230,7 +230,7 @@ impl Service<Request<Body>> for EtcdConnection {
         let unavailable = move |error| {
             let reason =
                 certificate_advice(&error, "etcd_ca", "etcd_cert").unwrap_or_else(|| format_error_chain(&error));
-            Status::unavailable(format!("{} {reason}", redact_url(&endpoint.to_string()))).into()
+            Status::unavailable(format!("{}: {reason}", redact_url(&endpoint.to_string()))).into()
         };
         self.http.request(request).map_err(unavailable).boxed()
     }
