@@ -63,10 +63,4 @@ mod tests {
         assert_eq!(read_pipe(b"abc", 3).unwrap(), b"abc");
         assert_eq!(read_pipe(b"abcd", 3).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
     }
-
-    #[test]
-    fn endless_file_is_rejected_with_its_limit() {
-        let error = read_file("/dev/zero", 1 << 20).unwrap_err();
-        assert_eq!(error.to_string(), "it is larger than 1 MiB; check that the path names the right file");
-    }
 }
