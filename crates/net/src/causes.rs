@@ -3,8 +3,8 @@
 use std::{error::Error, io, iter};
 
 /// Completes a sentence about a certificate whose chain ring can't verify.
-pub const UNSUPPORTED_SIGNATURE: &str = "has an unsupported signature (by a P-521 or Ed448 authority, with SHA-1, or ECDSA \
-    with SHA-512): have an RSA, P-256 or P-384 authority sign it with SHA-256 or SHA-384";
+pub const UNSUPPORTED_SIGNATURE: &str = "has an unsupported signature (by a P-521 or Ed448 authority, with SHA-1, or \
+    ECDSA with SHA-512): have an RSA, P-256 or P-384 authority sign it with SHA-256 or SHA-384";
 
 /// Formats an error and all its sources on one line.
 pub fn format_error_chain(error: &dyn Error) -> String {

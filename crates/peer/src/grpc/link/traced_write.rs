@@ -2,7 +2,7 @@
 
 use larder_core::{peer::PeerWrite, trace::TraceHeaders};
 
-/// A [`PeerWrite`] holds no `tracestate`, so a link takes that from the sender's scope and restores it for the receiver.
+/// A [`PeerWrite`] holds no `tracestate`, so a link takes it from the sender's scope and restores it for the receiver.
 pub(crate) struct TracedWrite {
     pub(crate) write: PeerWrite,
     pub(crate) trace: Option<TraceHeaders>,
