@@ -30,6 +30,7 @@ use super::{
         get_response, invalidate,
         locks::LockApi,
         node_info::{self, ProblemSource},
+        openapi,
         write::HttpWrite,
     },
     exposition::Exporter,
@@ -173,7 +174,7 @@ impl NodeApi {
                 let answer = Box::pin(self.dispatch(route, &parts, &mut body, remote));
                 match trace {
                     None => answer.await,
-                    Some(trace) => trace.scope(answer).await,
+                    Some(context) => headers::with_trace_state(context, &parts.headers).scope(answer).await,
                 }
             }
             Err(problem) => Err(problem),
@@ -229,6 +230,7 @@ impl NodeApi {
             ClientRoute::RenewLock(name) => self.locks.renew(&self.uploads, name, parts, body).await,
             ClientRoute::ReleaseLock(name, query) => self.locks.release(name, query, parts).await,
             ClientRoute::Problem(slug) => problem::help_page(slug),
+            ClientRoute::OpenApi => Ok(json_bytes(openapi::DOCUMENT.to_vec())),
             ClientRoute::Peer => {
                 let peers = &*self.peers;
                 let answer = groupcache::serve(peers, node.clock(), parts.uri.path(), &parts.headers).await;

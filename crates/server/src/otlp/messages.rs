@@ -2,6 +2,8 @@
 //!
 //! A test decodes them with OpenTelemetry's own definitions.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use larder_core::trace::{AttributeValue, Span, SpanKind, TraceContext};
 use prost::Message;
@@ -55,6 +57,8 @@ struct OtlpSpan {
     trace_id: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
     span_id: Vec<u8>,
+    #[prost(string, tag = "3")]
+    trace_state: String,
     #[prost(bytes = "vec", tag = "4")]
     parent_span_id: Vec<u8>,
     #[prost(string, tag = "5")]
@@ -127,16 +131,10 @@ struct PartialSuccess {
 }
 
 impl Resource {
-    pub(super) fn of_node(service: &str, node: &str, cluster: &str) -> Self {
-        let version = env!("CARGO_PKG_VERSION");
-        let attributes = [
-            ("service.name", service),
-            ("service.version", version),
-            ("service.instance.id", node),
-            ("larder.cluster", cluster),
-        ];
-        let attributes = attributes.into_iter().filter(|(_, text)| !text.is_empty());
-        Self { attributes: attributes.map(|(key, text)| key_value((key, text.to_owned().into()))).collect() }
+    /// Takes the last of the attributes with one key, and leaves out the empty ones.
+    pub(super) fn new(attributes: impl Iterator<Item = (String, String)>) -> Self {
+        let attributes = BTreeMap::from_iter(attributes.filter(|(_, text)| !text.is_empty()));
+        Self { attributes: attributes.into_iter().map(|(key, text)| key_value((&key, text.into()))).collect() }
     }
 }
 
@@ -162,6 +160,7 @@ fn convert_span(span: Span) -> OtlpSpan {
     OtlpSpan {
         trace_id,
         span_id,
+        trace_state: span.trace_state.as_deref().unwrap_or_default().to_owned(),
         parent_span_id: span.parent_id.map_or(Vec::new(), |id| id.to_be_bytes().into()),
         name: span.name.to_owned(),
         kind: match span.kind {

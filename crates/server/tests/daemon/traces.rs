@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
-    process::Daemon,
+    process::{Daemon, FREE_PORTS},
 };
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -61,8 +61,7 @@ impl Receiver {
     }
 
     async fn standalone_daemon(&self, settings: &str, flags: &[&str]) -> Daemon {
-        let node = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
-        Daemon::start_with_flags(&format!("{node}{}", self.config(settings)), flags).await
+        Daemon::start_with_flags(&format!("{FREE_PORTS}{}", self.config(settings)), flags).await
     }
 
     async fn next_span(&mut self) -> Value {
@@ -103,12 +102,15 @@ async fn get_and_put_across_two_nodes_and_an_origin_each_arrive_as_one_tree(tran
     let mut receiver = Receiver::start(&[]).await;
     let cluster = Cluster::start(transport, 2, &receiver.config("sample_ratio = 0.0")).await;
     let path = key_path(cluster.key_owned_by(1, "secret").await);
-    let send = async |method: Method, flags: &str| {
-        let body = if method == Method::PUT { "new" } else { "" };
-        cluster[0].send(request(method, &path, &[("traceparent", traceparent(flags).as_str())], body)).await
+    let send = async |method: Method, path: &str, flags: &str| {
+        // A value of this length travels in chunks.
+        let (body, parent) = ("v".repeat(if method == Method::PUT { 500_000 } else { 0 }), traceparent(flags));
+        let mut request = request(method, path, &[("traceparent", parent.as_str()), ("tracestate", "a=1")], body);
+        request.headers_mut().append("tracestate", "b=2".parse().unwrap());
+        cluster[0].send(request).await
     };
 
-    let seen_by_origin = send(Method::GET, "01").await;
+    let seen_by_origin = send(Method::GET, &path, "01").await;
     let spans = receiver.chain(6).await;
     let expected = [
         "a larder.get SERVER",
@@ -119,7 +121,8 @@ async fn get_and_put_across_two_nodes_and_an_origin_each_arrive_as_one_tree(tran
         "b larder.origin.load CLIENT",
     ];
     assert_eq!(outline(&spans), expected);
-    assert_eq!(seen_by_origin.text(), format!("00-{TRACE}-{}-01", spans[5]["id"].as_str().unwrap()));
+    assert_eq!(seen_by_origin.text(), format!("00-{TRACE}-{}-01 a=1,b=2", spans[5]["id"].as_str().unwrap()));
+    assert!(spans.iter().all(|span| span["state"] == "a=1,b=2"), "{spans:#?}");
     let (get, load) = (&spans[0], &spans[5]);
     assert_eq!((&get["attributes"]["larder.source"], &load["attributes"]["larder.keys"]), (&"peer".into(), &1.into()));
     let nanos = |span: &Value| span["end"].as_u64().unwrap() - span["start"].as_u64().unwrap();
@@ -128,8 +131,12 @@ async fn get_and_put_across_two_nodes_and_an_origin_each_arrive_as_one_tree(tran
     assert!(!format!("{spans:?}").contains("secret"), "keys are left out by default");
 
     // The spans of a request that is not sampled would arrive before those of the put.
-    assert_eq!(send(Method::GET, "00").await.status, 200);
-    assert_eq!(send(Method::PUT, "01").await.status, 204, "the origin requires traceparent");
+    for owner in [0, 1] {
+        let path = key_path(cluster.key_owned_by(owner, "unsampled").await);
+        assert_eq!(send(Method::GET, &path, "00").await.text(), traceparent("00") + " a=1,b=2");
+        assert_eq!(send(Method::PUT, &path, "00").await.status, 204, "the origin requires both headers");
+    }
+    assert_eq!(send(Method::PUT, &path, "01").await.status, 204);
     let expected = [
         "a larder.write SERVER",
         "a larder.peer.write CLIENT",
@@ -163,9 +170,41 @@ async fn rejected_spans_are_reported_and_the_last_spans_are_sent_at_shutdown() {
     let daemon = receiver.standalone_daemon("sample_ratio = 1.0", &[]).await;
     assert!(daemon.send(get_key("k")).await.text().ends_with("-01"), "the node starts a trace");
     poll_until(TIME_MAX, "a warning", async || daemon.stderr().contains("reason=the receiver answered 400")).await;
+    assert!((1..=3).contains(&daemon.metric("larder_spans_dropped_total").await));
 
     daemon.send(get_key("k")).await;
     daemon.signal(Signal::TERM);
     while receiver.next_span().await["attributes"]["larder.outcome"] != "hit" {}
     assert_eq!(daemon.exit_code().await, Some(0));
+}
+
+#[tokio::test]
+#[ignore = "needs otlp"]
+async fn variables_supply_only_what_a_tracing_table_leaves_unset() {
+    let mut receiver = Receiver::start(&[]).await;
+    let url = format!("http://127.0.0.1:{}", receiver.port);
+    let traced_put = async |config: &str, endpoint: &str, headers: &str| {
+        let variables = [
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint),
+            ("OTEL_EXPORTER_OTLP_HEADERS", headers),
+            ("OTEL_SERVICE_NAME", "shop"),
+            ("OTEL_RESOURCE_ATTRIBUTES", "service.name=other,team=a%2Cb"),
+        ];
+        let daemon = Daemon::start_with_env(&format!("{FREE_PORTS}[groups.{GROUP}]\n{config}"), &variables).await;
+        daemon.send(request(Method::PUT, &key_path("k"), &[("traceparent", traceparent("01").as_str())], "v")).await;
+        daemon
+    };
+    for config in ["", "[tracing]\nca_file = 'missing.pem'"] {
+        assert_eq!(traced_put(config, &url, "malformed").await.metric("larder_spans_total").await, 0);
+    }
+    let all =
+        format!("[tracing]\nendpoint = '{url}'\nservice_name = 'larder'\nheaders.authorization = 'Bearer of-spans'");
+    for (config, endpoint, headers, service) in [
+        ("[tracing]", &url, "Authorization=Bearer%20of-spans", "shop"),
+        (all.as_str(), &format!("{url}/wrong"), "Authorization=wrong", "larder"),
+    ] {
+        let _daemon = traced_put(config, endpoint, headers).await;
+        let resource = &receiver.next_span().await["resource"];
+        assert_eq!([&resource["service.name"], &resource["team"]], [service, "a,b"]);
+    }
 }
