@@ -287,6 +287,10 @@ fn tls_advice(error: &rustls::Error) -> String {
         Tls::InvalidCertificate(Certificate::NotValidForName | Certificate::NotValidForNameContext { .. }) => {
             "use one of those hosts, or issue the node a certificate with this one"
         }
+        Tls::InvalidCertificate(
+            Certificate::UnsupportedSignatureAlgorithmContext { .. }
+            | Certificate::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        ) => return format!("its certificate {}", larder_net::causes::UNSUPPORTED_SIGNATURE),
         Tls::InvalidMessage(_) => return "it does not speak TLS; use http://".to_owned(),
         _ => "name the authority of the node's certificate with --ca",
     };
