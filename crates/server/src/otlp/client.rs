@@ -78,7 +78,7 @@ impl OtlpClient {
         let Some(url) = url.as_deref().map(parse).transpose()? else { return Ok(None) };
         let mut headers = HeaderMap::new();
         headers.insert(header::USER_AGENT, HeaderValue::from_static(concat!("larder/", env!("CARGO_PKG_VERSION"))));
-        headers.extend(variables.headers());
+        headers.extend(variables.headers(&url));
         for (name, value) in &config.headers {
             let invalid = |error: &dyn Error| format!("tracing.headers.{name}: {error}");
             let mut value = HeaderValue::from_str(value.reveal()).map_err(|error| invalid(&error))?;

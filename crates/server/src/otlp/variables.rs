@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, env};
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use percent_encoding::percent_decode_str;
 
 use crate::config::TracingConfig;
@@ -44,7 +44,12 @@ impl OtelVariables {
         Some(if name.contains("TRACES") { url.clone() } else { with_traces_path(url) })
     }
 
-    pub(super) fn headers(&self) -> HeaderMap {
+    /// Returns the headers for `url`: none if the variables name another host, whose secrets they may hold.
+    pub(super) fn headers(&self, url: &Uri) -> HeaderMap {
+        let is_same_host = |named: Uri| (named.scheme(), named.host()) == (url.scheme(), url.host());
+        if self.of_exporter("ENDPOINT").is_some_and(|(_, named)| !named.parse().is_ok_and(is_same_host)) {
+            return HeaderMap::new();
+        }
         let parse = |(name, value): (String, String)| {
             let mut value = HeaderValue::try_from(value).ok()?;
             value.set_sensitive(true);
@@ -115,11 +120,19 @@ mod tests {
     }
 
     #[test]
+    fn headers_go_only_to_the_host_that_the_variables_name() {
+        let variables = variables("~ENDPOINT=https://a:4317;~HEADERS=key=secret");
+        let sent = ["https://a:4318/v1/traces", "http://a", "https://b"]
+            .map(|url| variables.headers(&Uri::from_static(url)).len());
+        assert_eq!(sent, [1, 0, 0]);
+    }
+
+    #[test]
     fn list_is_decoded_or_discarded_as_a_whole() {
-        let headers = variables("~HEADERS=c=1;~TRACES_HEADERS= A = x%2Cy== ,b=,").headers();
+        let headers = variables("~HEADERS=c=1;~TRACES_HEADERS= A = x%2Cy== ,b=,").headers(&Uri::default());
         assert_eq!((headers["a"].to_str().unwrap(), headers.len()), ("x,y==", 2));
         for list in ["a=1,b", "a=1,=2", "a=1,b=%0A", "a=1,b c=2", "a=%ff"] {
-            assert!(variables(&format!("~HEADERS={list}")).headers().is_empty(), "{list}");
+            assert!(variables(&format!("~HEADERS={list}")).headers(&Uri::default()).is_empty(), "{list}");
         }
     }
 }

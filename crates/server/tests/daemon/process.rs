@@ -51,6 +51,9 @@ pub(crate) async fn run_larder(args: &[&str]) -> Output {
 fn command_for(binary: &Path) -> Command {
     raise_file_limit();
     let mut command = Command::new(binary);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("OTEL_")) {
+        command.env_remove(name);
+    }
     command.env_remove("LARDER_CA").env_remove("LARDER_TOKEN");
     command.env_remove("LARDER_NODE").env_remove("LARDER_ADMIN").env_remove("LARDER_LOG").stdin(Stdio::null());
     command
