@@ -101,12 +101,13 @@ impl HttpOrigin {
     /// Converts the error of a request that got no response.
     fn no_response_error(&self, error: &legacy::Error) -> UpdateError {
         let cause = root_cause(error);
-        if error.is_connect() || certificate_advice(error).is_some() {
+        if error.is_connect() {
             let detail = describe_unreached(error);
             return UpdateError::unreached(format_args!("the origin {} {detail}", self.url));
         }
+        let advice = certificate_advice(error).unwrap_or_else(|| "see its log".to_owned());
         self.unknown_outcome_error(format_args!(
-            "did not respond, so the outcome of the write is unknown ({cause}): see its log"
+            "did not respond, so the outcome of the write is unknown ({cause}): {advice}"
         ))
     }
 
