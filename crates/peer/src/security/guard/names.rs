@@ -74,7 +74,10 @@ impl NodeNames {
             Some(domain) => certificate
                 .valid_dns_names()
                 .any(|borne| borne.split_once('.').is_some_and(|(_, rest)| is_same_name(rest, domain))),
-            None if name.starts_with(SPIFFE_SCHEME) => certificate.valid_uri_names().any(|id| covers_id(name, id)),
+            None if name.starts_with(SPIFFE_SCHEME) => {
+                // SPIFFE forbids a second URI name.
+                matches!(Vec::from_iter(certificate.valid_uri_names())[..], [id] if covers_id(name, id))
+            }
             None => bears(name),
         })
     }
