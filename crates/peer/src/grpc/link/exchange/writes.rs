@@ -57,7 +57,7 @@ impl Exchange {
         let (service, deadline) = (self.service.clone(), write.deadline);
         let mut writing = Box::pin(async move {
             match trace {
-                Some(trace) => trace.scope(service.write(write)).await,
+                Some(trace) => Box::pin(trace.scope(service.write(write))).await,
                 None => service.write(write).await,
             }
         });
