@@ -32,6 +32,7 @@ mod memory;
 mod otlp;
 mod output;
 pub mod reload;
+mod systemd;
 
 #[doc(hidden)]
 pub use lock_expiry as lock_note;

@@ -410,6 +410,11 @@ impl Daemon {
         self.api.security().has_tls()
     }
 
+    /// Returns the API, which knows whether the node is ready, and whether the node was told to stop.
+    pub(crate) fn readiness(&self) -> (Api, watch::Receiver<bool>) {
+        (self.api.clone(), self.stopping.subscribe())
+    }
+
     /// Returns a handle for reloading the configuration while the daemon runs.
     #[must_use]
     pub fn reload(&self) -> Reload {

@@ -8,6 +8,7 @@ mod churn;
 mod cluster;
 mod commands;
 mod console;
+mod deploy;
 mod fuzz;
 mod gossip;
 mod groupcache_interop;

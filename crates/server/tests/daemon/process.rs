@@ -166,7 +166,8 @@ impl Daemon {
         Self::spawn(dir, larder().args(["serve", "--config", &path]).stderr(stderr))
     }
 
-    async fn start_command(dir: TempDir, command: &mut Command) -> Self {
+    /// Runs `command` in `dir`, and waits until the daemon is listening.
+    pub(crate) async fn start_command(dir: TempDir, command: &mut Command) -> Self {
         let stderr = fs::File::create(stderr_path(&dir)).unwrap();
         let mut daemon = Self::spawn(dir, command.stderr(stderr));
         daemon.wait_for_addresses().await;
@@ -269,7 +270,7 @@ impl Daemon {
         fs::read_to_string(stderr_path(&self.dir)).unwrap()
     }
 
-    fn pid(&self) -> Pid {
+    pub(crate) fn pid(&self) -> Pid {
         Pid::from_child(&self.child)
     }
 }

@@ -15,17 +15,17 @@ use std::{
 };
 
 /// Returns the path of a file in the repository.
-fn repository_path(path: &str) -> PathBuf {
+pub(crate) fn repository_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
 
-fn read_from_repository(path: &str) -> String {
+pub(crate) fn read_from_repository(path: &str) -> String {
     fs::read_to_string(repository_path(path)).unwrap()
 }
 
 /// Runs a command that must succeed, and returns its stdout.
 #[track_caller]
-fn run(command: &mut Command) -> String {
+pub(crate) fn run(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{command:?}: {stdout}{}", String::from_utf8_lossy(&output.stderr));

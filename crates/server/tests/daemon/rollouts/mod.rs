@@ -4,7 +4,7 @@
 
 mod clients;
 mod deployment;
-mod dns;
+pub(super) mod dns;
 
 use std::time::Duration;
 
