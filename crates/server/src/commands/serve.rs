@@ -1,6 +1,6 @@
 //! `larder serve`: runs a node until it is stopped.
 
-use std::{io, process, time::Duration};
+use std::{io, process, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use tokio::{
@@ -18,6 +18,7 @@ use crate::{
     descriptors, logging, memory,
     output::Output,
     reload::{Reload, Reloaded},
+    systemd::ServiceNotifier,
 };
 
 /// How long to wait at exit for blocking calls that cannot be cancelled, such as DNS lookups.
@@ -73,9 +74,11 @@ async fn serve(config: &DaemonConfig, args: ServeArgs) -> Result<(), Failure> {
     };
     let scheme = if daemon.has_tls() { "https" } else { "http" };
     print_addresses(daemon.node().core().name(), scheme, daemon.addresses());
-    tokio::spawn(reload_on_hangup(hangup, daemon.reload()));
+    let (notifier, (api, stopping)) = (Arc::new(ServiceNotifier::default()), daemon.readiness());
+    tokio::spawn(reload_on_hangup(hangup, daemon.reload(), notifier.clone()));
+    let notify = notifier.follow(api, stopping, config.shutdown_delay() + config.config().node.drain_timeout);
     // The demo passes the same type, so that `run` and its servers are compiled once.
-    let cut_off = daemon.run(wait_for_stop(stopped).boxed()).await;
+    let (cut_off, ()) = tokio::join!(Box::pin(daemon.run(wait_for_stop(stopped).boxed())), notify);
     if cut_off > 0 {
         tracing::warn!(cut_off, "drain_timeout passed with requests in flight; their connections were closed");
     }
@@ -99,10 +102,10 @@ fn print_addresses(name: &str, scheme: &str, Addresses { clients, peers, gossip,
 }
 
 /// Reloads the configuration on each SIGHUP and logs the result.
-async fn reload_on_hangup(mut hangup: Signal, reload: Reload) {
+async fn reload_on_hangup(mut hangup: Signal, reload: Reload, notifier: Arc<ServiceNotifier>) {
     while hangup.recv().await.is_some() {
-        let reload = reload.clone();
-        match spawn_blocking(move || reload.reload()).await {
+        let (reload, notifier) = (reload.clone(), notifier.clone());
+        match spawn_blocking(move || notifier.reloading(|| reload.reload())).await {
             Ok(Ok(Reloaded { changed, needs_restart })) => {
                 tracing::info!(?changed, ?needs_restart, "the configuration was reloaded");
             }
