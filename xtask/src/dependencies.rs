@@ -83,15 +83,12 @@ fn check_rust_versions(graph: &DependencyGraph, product: &Package, build: &Packa
     let Some(promised) = &product.rust_version else {
         return vec![format!("{} names no rust-version.", product.name)];
     };
-    let is_built = |package: &&Package| {
-        build.get(&package.name).is_some_and(|versions| versions.contains(&format!("v{}", package.version)))
-    };
     let violation = |package: &Package| {
         let needed = package.rust_version.as_ref().filter(|needed| version_parts(needed) > version_parts(promised))?;
         let Package { name, version, .. } = package;
         Some(format!("{name} {version} needs Rust {needed}, but the rust-version of {} is {promised}.", product.name))
     };
-    graph.packages.iter().filter(is_built).filter_map(violation).collect()
+    graph.packages.iter().filter(|package| package.is_in(build)).filter_map(violation).collect()
 }
 
 /// Splits a `rust-version` into its numbers. Cargo has validated it, and an omitted number means zero.

@@ -8,6 +8,7 @@ mod command;
 mod compare;
 mod count;
 mod dependencies;
+mod dist;
 mod features;
 mod fuzz;
 mod needs;
@@ -46,6 +47,10 @@ cargo xtask COMMAND
            default build, the compiler versions that dependencies need
   package  [--contents]: package the crates, then build programs and install the daemon from the packages and from git;
            --contents only checks the archives, as `test` does
+  dist     [--binary FILE]: make the release archive, the Debian package and their checksums in target/dist;
+           --binary packs a daemon that is already built
+  deploy   [debian|chart|sizing]: install the Debian package and run its unit; install the Helm chart and run its pods;
+           check the manual's formulas for memory
   features check the library with each of its features alone
   api      [--update]: compare the public API with the baseline in xtask/api; --update records compatible changes
   bench    group: an in-process hit vs. the bare store; http: a hit over HTTP vs. a bare handler;
@@ -93,6 +98,18 @@ fn main() -> ExitCode {
         ["deps"] => Steps::new().step("dependencies", check_dependencies).finish(),
         ["package"] => package::build_and_install(),
         ["package", "--contents"] => Steps::new().step("packages", package::check_contents).finish(),
+        ["dist"] => Steps::new().step("dist", dist::build_and_pack).finish(),
+        ["dist", "--binary", file] => {
+            Steps::new().step("dist", || dist::pack(file.as_ref(), "dist").map(drop)).finish()
+        }
+        ["deploy"] => Steps::new()
+            .step("debian", dist::check::debian)
+            .step("chart", dist::check::chart)
+            .step("sizing", dist::check::sizing)
+            .finish(),
+        ["deploy", "debian"] => Steps::new().step("debian", dist::check::debian).finish(),
+        ["deploy", "chart"] => Steps::new().step("chart", dist::check::chart).finish(),
+        ["deploy", "sizing"] => Steps::new().step("sizing", dist::check::sizing).finish(),
         ["features"] => Steps::new().step("features", features::check_each_alone).finish(),
         ["api"] => Steps::new().step("public API", api::check).finish(),
         ["api", "--update"] => Steps::new().step("public API", api::update).finish(),

@@ -262,6 +262,37 @@ pub(crate) const LOCK_SERVERS: &[Prerequisite] = &[
     Prerequisite { used_by: "the benchmark of locks", ..REDIS },
 ];
 
+pub(crate) const DPKG: Prerequisite = Prerequisite {
+    name: "dpkg",
+    probe: "dpkg-deb --version && dpkg-shlibdeps --version && strip --version",
+    debian_packages: &["dpkg-dev"],
+    older_release: None,
+    used_by: "building the Debian package",
+};
+
+const BUBBLEWRAP: Prerequisite = Prerequisite {
+    name: "bubblewrap",
+    probe: "bwrap --version",
+    debian_packages: &["bubblewrap"],
+    older_release: None,
+    used_by: "giving a service or a pod its own root directory",
+};
+
+/// The prerequisites of the Debian package's tests.
+pub(crate) const PACKAGE_TOOLS: &[Prerequisite] = &[
+    BUBBLEWRAP,
+    Prerequisite {
+        name: "lintian, shellcheck, systemd or kill",
+        probe: "lintian --version && shellcheck --version && systemd-analyze --version && test -x /bin/kill",
+        debian_packages: &["lintian", "shellcheck", "systemd", "procps"],
+        older_release: None,
+        used_by: "the tests of the Debian package",
+    },
+];
+
+/// The prerequisites of the chart's tests that Debian has.
+pub(crate) const CHART_TOOLS: &[Prerequisite] = &[BUBBLEWRAP, ETCD, PROMTOOL, CURL];
+
 /// Returns the names by which tests ask for prerequisites.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
     PREREQUISITES.iter().map(|need| need.name)

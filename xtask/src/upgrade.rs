@@ -30,7 +30,7 @@ pub(crate) fn rollouts() -> TaskResult {
 }
 
 /// Returns a command that runs the ignored tests in one module of the daemon's tests, one at a time.
-fn tests_in(module: &str, options: &[&str]) -> Command {
+pub(crate) fn tests_in(module: &str, options: &[&str]) -> Command {
     let mut tests = cargo(["test", "--workspace", "--all-features", "--locked", "--test", "daemon"]);
     tests.args(options).args(["--", module, "--ignored", "--nocapture", "--test-threads=1"]);
     tests

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -43,6 +43,8 @@ pub(crate) struct Package {
     pub(crate) name: String,
     pub(crate) version: String,
     pub(crate) license: Option<String>,
+    pub(crate) authors: Vec<String>,
+    pub(crate) manifest_path: PathBuf,
     pub(crate) source: Option<String>,
     pub(crate) rust_version: Option<String>,
     /// The registries that may receive the package. `None` allows all of them.
@@ -100,11 +102,16 @@ impl TextFile {
     }
 }
 
+impl Package {
+    pub(crate) fn is_in(&self, packages: &PackageVersions) -> bool {
+        packages.get(&self.name).is_some_and(|versions| versions.contains(&format!("v{}", self.version)))
+    }
+}
+
 impl DependencyGraph {
     /// Reads the graph for the host platform only. Other platforms' dependencies are neither built nor fetched.
     pub(crate) fn read() -> TaskResult<Self> {
-        let version = cargo_output("-vV")?;
-        let host = version.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("`cargo -vV` names no host.")?;
+        let host = host()?;
         let metadata =
             cargo_output(&format!("metadata --format-version 1 --locked --all-features --filter-platform {host}"))?;
         Ok(serde_json::from_str(&metadata)?)
@@ -118,6 +125,25 @@ impl DependencyGraph {
     pub(crate) fn published(&self) -> impl Iterator<Item = &Package> {
         self.members().filter(|package| package.publish.as_ref().is_none_or(|registries| !registries.is_empty()))
     }
+}
+
+/// Returns the target triple of this machine.
+pub(crate) fn host() -> TaskResult<String> {
+    let version = cargo_output("-vV")?;
+    Ok(version.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("`cargo -vV` names no host.")?.to_owned())
+}
+
+/// Replaces `dir` with an empty directory.
+pub(crate) fn recreate_dir(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => fs::create_dir_all(dir),
+    }
+}
+
+/// Returns the packages linked into the daemon.
+pub(crate) fn daemon_packages() -> TaskResult<PackageVersions> {
+    tree_packages("--package larder-server --edges normal,no-proc-macro")
 }
 
 /// Returns the packages linked into our binaries. Dependencies of tests, build scripts and macros are not linked.
@@ -151,13 +177,20 @@ fn cargo_output(arguments: &str) -> TaskResult<String> {
 
 /// Returns the text files under `root`, sorted by path.
 pub(crate) fn text_files(root: &Path) -> TaskResult<Vec<TextFile>> {
+    // Skip files that aren't UTF-8.
+    let read = |path: String| fs::read_to_string(root.join(&path)).ok().map(|text| TextFile::new(path, text));
+    files_under(root)?.into_iter().filter_map(read).collect()
+}
+
+/// Returns the sorted, `/`-separated paths of the files under `root`, relative to it.
+pub(crate) fn files_under(root: &Path) -> TaskResult<Vec<String>> {
     let mut files = Vec::new();
     collect_files(root, root, &mut files)?;
-    files.sort_by(|a, b| a.path.cmp(&b.path));
+    files.sort();
     Ok(files)
 }
 
-fn collect_files(root: &Path, dir: &Path, files: &mut Vec<TextFile>) -> TaskResult {
+fn collect_files(root: &Path, dir: &Path, files: &mut Vec<String>) -> TaskResult {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if IGNORED_NAMES.iter().any(|name| entry.file_name() == *name) {
@@ -167,11 +200,7 @@ fn collect_files(root: &Path, dir: &Path, files: &mut Vec<TextFile>) -> TaskResu
         if kind.is_dir() {
             collect_files(root, &path, files)?;
         } else if kind.is_file() {
-            let name = path.strip_prefix(root)?.to_string_lossy().replace('\\', "/");
-            // Skip files that aren't UTF-8.
-            if let Ok(text) = fs::read_to_string(&path) {
-                files.push(TextFile::new(name, text)?);
-            }
+            files.push(path.strip_prefix(root)?.to_string_lossy().replace('\\', "/"));
         }
     }
     Ok(())

@@ -4,7 +4,6 @@ mod archive;
 mod outside;
 
 use std::{
-    fs, io,
     path::{Path, PathBuf},
     process::{Command, ExitCode},
 };
@@ -16,7 +15,7 @@ use crate::{
     TaskResult,
     command::{cargo, run},
     steps::Steps,
-    workspace::DependencyGraph,
+    workspace::{DependencyGraph, recreate_dir},
 };
 
 /// Packages the working tree without compiling it, and checks the contents of the archives.
@@ -76,10 +75,7 @@ fn package(target_dir: &Path) -> Command {
 
 /// Replaces the directory `into` with the unpacked archives of the published crates.
 fn unpack(graph: &DependencyGraph, into: &Path) -> TaskResult<Vec<Archive>> {
-    match fs::remove_dir_all(into) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
-        _ => fs::create_dir_all(into)?,
-    }
+    recreate_dir(into)?;
     let archives = target_dir(graph).join("package");
     graph.published().map(|package| Archive::unpack(package, &archives, into)).collect()
 }

@@ -1,0 +1,40 @@
+//! `deploy`: runs the tests of the packages, the Helm chart and the sizing formulas, with a debug build.
+
+use std::{env, process::Command};
+
+use super::{build_daemon, pack};
+use crate::{
+    TaskResult,
+    command::{WORKSPACE, cargo, run, succeeds},
+    needs::{self, Prerequisite},
+    upgrade::tests_in,
+    workspace,
+};
+
+/// Debian lacks these programs. Each comes with its package in conda-forge.
+const KUBERNETES: [(&str, &str); 3] =
+    [("helm", "kubernetes-helm"), ("kubectl", "kubernetes-client"), ("kube-apiserver", "kubernetes-server")];
+
+pub(crate) fn debian() -> TaskResult {
+    needs::PACKAGE_TOOLS.iter().try_for_each(Prerequisite::require)?;
+    let binary = build_daemon(cargo(["test", "--no-run", "--test", "daemon"]).args(WORKSPACE))?;
+    run(tests_in("deploy::packages::", &[]).env("LARDER_DIST", pack(&binary, "dist-debug")?))
+}
+
+pub(crate) fn chart() -> TaskResult {
+    needs::CHART_TOOLS.iter().try_for_each(Prerequisite::require)?;
+    let prefix = workspace::root().join("target/needs/kubernetes");
+    let bin = prefix.join("bin");
+    if !KUBERNETES.iter().all(|(program, _)| bin.join(program).exists() || succeeds(&format!("command -v {program}"))) {
+        let mut install = Command::new("micromamba");
+        install.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]).arg(&prefix);
+        run(install.args(KUBERNETES.map(|(_, package)| package)))
+            .map_err(|error| format!("Put helm, kubectl and kube-apiserver on PATH, or install micromamba. {error}"))?;
+    }
+    let path = env::join_paths(env::split_paths(&env::var_os("PATH").unwrap_or_default()).chain([bin]))?;
+    run(tests_in("deploy::chart::", &[]).env("PATH", path))
+}
+
+pub(crate) fn sizing() -> TaskResult {
+    run(&mut tests_in("deploy::sizing::", &[]))
+}
