@@ -1,0 +1,151 @@
+{{- $tlsSecret := include "larder.tlsSecret" . }}
+{{- $scheme := empty $tlsSecret | ternary "HTTP" "HTTPS" }}
+{{- $domain := include "larder.podDomain" . }}
+{{- $image := required "Set image.repository to an image built from deploy/Dockerfile." .Values.image.repository }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ include "larder.name" . }}
+  {{- include "larder.metadata" . | nindent 2 }}
+spec:
+  serviceName: {{ include "larder.name" . }}-headless
+  replicas: {{ .Values.replicaCount }}
+  podManagementPolicy: {{ .Values.podManagementPolicy }}
+  # A node is ready once it has its slots, but their entries may still be arriving.
+  minReadySeconds: 10
+  selector:
+    matchLabels:
+      {{- include "larder.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "larder.selector" . | nindent 8 }}
+        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+      annotations:
+        checksum/config: {{ include "larder.config" . | sha256sum | quote }}
+        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: {{ add .Values.shutdownDelaySeconds .Values.drainTimeoutSeconds 5 }}
+      securityContext: {{ toJson .Values.podSecurityContext }}
+      {{- range $key := list "affinity" "imagePullSecrets" "nodeSelector" "priorityClassName" "serviceAccountName"
+        "tolerations" "topologySpreadConstraints" }}
+      {{- with get $.Values $key }}
+      {{ $key }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
+      {{- if not .Values.affinity }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    {{- include "larder.selector" . | nindent 20 }}
+      {{- end }}
+      containers:
+        - name: larder
+          image: "{{ $image }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args: [serve, --config, /etc/larder/larder.toml, --log-format, json]
+          env:
+            - { name: LARDER_NODE_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: LARDER_NODE_ADVERTISE, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            - { name: LARDER_NODE_LISTEN, value: "{{ .Values.bindAddress }}:5273" }
+            - { name: LARDER_NODE_PEER, value: "{{ .Values.bindAddress }}:5274" }
+            - { name: LARDER_NODE_ADMIN, value: "{{ .Values.bindAddress }}:5276" }
+            - { name: LARDER_NODE_DATA_DIR, value: /var/lib/larder }
+            - { name: LARDER_NODE_SHUTDOWN_DELAY, value: {{ .Values.shutdownDelaySeconds }}s }
+            - { name: LARDER_NODE_DRAIN_TIMEOUT, value: {{ .Values.drainTimeoutSeconds }}s }
+            - { name: LARDER_CLUSTER_NAME, value: {{ include "larder.host" . }} }
+            - { name: LARDER_CLUSTER_DISCOVERY, value: {{ .Values.discovery }} }
+            {{- if eq .Values.discovery "gossip" }}
+            - { name: LARDER_CLUSTER_GOSSIP, value: "{{ .Values.bindAddress }}:5275" }
+            - { name: LARDER_CLUSTER_GOSSIP_KEY, value: "file:/etc/larder/secrets/gossip-key" }
+            - { name: LARDER_CLUSTER_SEEDS, value: '["{{ $domain }}:5275"]' }
+            {{- end }}
+            - { name: LARDER_SECURITY_INSECURE, value: {{ quote .Values.insecure }} }
+            {{- if $tlsSecret }}
+            - { name: LARDER_SECURITY_CERT, value: /etc/larder/tls/tls.crt }
+            - { name: LARDER_SECURITY_KEY, value: /etc/larder/tls/tls.key }
+            - { name: LARDER_SECURITY_CA, value: /etc/larder/tls/ca.crt }
+            - { name: LARDER_SECURITY_NODE_NAMES, value: '["*.{{ $domain }}"]' }
+            {{- end }}
+            # For commands in `kubectl exec`. The certificate covers the pod's own name.
+            - { name: LARDER_NODE, value: "{{ lower $scheme }}://$(LARDER_NODE_NAME).{{ $domain }}:5273" }
+            - { name: LARDER_ADMIN, value: "{{ lower $scheme }}://$(LARDER_NODE_NAME).{{ $domain }}:5276" }
+            {{- if $tlsSecret }}
+            - { name: LARDER_CA, value: /etc/larder/tls/ca.crt }
+            - name: LARDER_TOKEN
+              valueFrom: { secretKeyRef: { name: {{ include "larder.secret" . }}, key: admin-token } }
+            {{- end }}
+            {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
+          ports:
+            - { name: client, containerPort: 5273 }
+            - { name: peer, containerPort: 5274 }
+            - { name: gossip, containerPort: 5275, protocol: UDP }
+            - { name: admin, containerPort: 5276 }
+          # A starting node passes this too, so it needs no startup probe.
+          livenessProbe:
+            httpGet: { path: /healthz, port: admin, scheme: {{ $scheme }} }
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          # One failure means little: every node is unready for a moment when it gains slots.
+          readinessProbe:
+            httpGet: { path: /readyz, port: admin, scheme: {{ $scheme }} }
+            periodSeconds: 3
+            timeoutSeconds: 3
+            failureThreshold: 3
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: { drop: [ALL] }
+            readOnlyRootFilesystem: true
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - { name: config, mountPath: /etc/larder, readOnly: true }
+            - { name: data, mountPath: /var/lib/larder }
+            {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
+      volumes:
+        - name: config
+          projected:
+            defaultMode: 288 # 0440
+            sources:
+              - configMap:
+                  name: {{ include "larder.name" . }}
+                  items: [{ key: larder.toml, path: larder.toml }]
+              - secret:
+                  name: {{ include "larder.secret" . }}
+                  items:
+                    {{- range list "gossip-key" "admin-token" "client-token" "metrics-token" }}
+                    - { key: {{ . }}, path: secrets/{{ . }} }
+                    {{- end }}
+              {{- if $tlsSecret }}
+              - secret:
+                  name: {{ $tlsSecret }}
+                  items: [{ key: tls.crt, path: tls/tls.crt }, { key: tls.key, path: tls/tls.key }]
+              - {{ empty .Values.tls.caConfigMap | ternary "secret" "configMap" }}:
+                  name: {{ .Values.tls.caConfigMap | default $tlsSecret }}
+                  items: [{ key: ca.crt, path: tls/ca.crt }]
+              {{- end }}
+        {{- if not .Values.persistence.enabled }}
+        - { name: data, emptyDir: {} }
+        {{- end }}
+        {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
+  {{- if .Values.persistence.enabled }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: { requests: { storage: {{ .Values.persistence.size }} } }
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ . }}
+        {{- end }}
+  {{- end }}

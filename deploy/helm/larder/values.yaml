@@ -1,0 +1,99 @@
+# docs/operating/kubernetes.md explains the chart. It needs `image.repository`, and either `tls` or `insecure`.
+
+image:
+  # There is no published image: build one from deploy/Dockerfile.
+  repository: ""
+  # By default, the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+replicaCount: 3
+
+# The nodes' configuration file. The chart sets names, addresses, discovery and certificates by variables, which beat
+# this file. A change restarts the pods one at a time.
+config: |
+  [groups.default]
+  capacity = "256MiB"
+
+# docs/operating/production.md derives the memory from the groups' capacities. A CPU limit can stall a handoff.
+resources:
+  requests: { cpu: 500m, memory: 512Mi }
+  limits: { memory: 512Mi }
+
+tls:
+  # A secret with tls.crt, tls.key and ca.crt.
+  existingSecret: ""
+  certManager:
+    # The issuer that makes that secret instead, such as { name: internal-ca, kind: ClusterIssuer }.
+    issuerRef: {}
+    # Names besides the services' and the pods'. `kubectl port-forward` needs localhost.
+    extraDnsNames: [localhost]
+  # A ConfigMap whose ca.crt replaces the secret's, as trust-manager provides.
+  caConfigMap: ""
+
+# Lets any client that reaches a pod read, write and stop it, without TLS or a token.
+insecure: false
+
+# A secret with gossip-key, admin-token, client-token and metrics-token. By default, the chart generates one. Tools that
+# use `helm template`, such as Argo CD, need this, or each rendering would have other secrets.
+existingSecret: ""
+
+# gossip, or etcd or consul with their keys in `config`.
+discovery: gossip
+clusterDomain: cluster.local
+# "[::]" if the pods have IPv6 addresses.
+bindAddress: 0.0.0.0
+
+# node.shutdown_delay and node.drain_timeout. The pods' grace period follows from them.
+shutdownDelaySeconds: 10
+drainTimeoutSeconds: 30
+
+# Parallel replaces a pod while an earlier one is not ready, but also adds and removes several at once.
+podManagementPolicy: OrderedReady
+
+persistence:
+  # Turn this off only if no group writes behind.
+  enabled: true
+  size: 4Gi
+  storageClass: ""
+
+podDisruptionBudget:
+  enabled: true
+
+# These two need the Prometheus operator. Give them the labels by which your Prometheus selects them.
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+# The rules and the dashboard cover all clusters, so enable them in one release only.
+prometheusRule:
+  enabled: false
+  labels: {}
+# A ConfigMap for Grafana's sidecar.
+dashboard:
+  enabled: false
+  labels: { grafana_dashboard: "1" }
+
+# For the secrets that `config` reads with "env:NAME" or "file:PATH".
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+
+fullnameOverride: ""
+serviceAccountName: ""
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+topologySpreadConstraints: []
+# By default, the pods prefer different machines.
+affinity: {}
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  seccompProfile: { type: RuntimeDefault }
