@@ -1,0 +1,222 @@
+//! Installs the Helm chart on a real API server, and runs real nodes and a real Prometheus from the stored objects.
+
+use std::process::Command;
+
+use larder_testkit::{
+    certificates::YEAR,
+    child::KillOnDrop,
+    http::client::{get, send_request},
+    loopback::ReservedPort,
+    poll::poll_every,
+};
+use serde_json::{Value, json};
+
+use super::{
+    CHECK_INTERVAL, PATIENCE,
+    api_server::{ApiServer, assert_selects, list, text},
+    pods::Pod,
+};
+use crate::{
+    monitoring::{read_from_repository, repository_path},
+    process::output_of,
+};
+
+/// The name of the release's objects.
+const NAME: &str = "cache-larder";
+
+/// The number of values that must survive a rollout. Their group has no origin.
+const KEYS: usize = 100;
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
+async fn pods_without_tls_are_probed_scraped_and_rolled() {
+    let (server, values) = (ApiServer::start().await, values("insecure", json!(true)));
+    server.install(&values);
+    operate(&server, values, "http://cache-larder.shop.svc:5273").await;
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
+async fn pods_with_tls_are_probed_scraped_and_rolled() {
+    let server = ApiServer::start().await;
+    let mut values = values("tls", json!({ "certManager": { "issuerRef": { "name": "internal-ca" } } }));
+    server.install(&values);
+    let wanted = &server.get("certificate", NAME)["spec"];
+    create_tls_secret(
+        &server,
+        text(&wanted["secretName"]),
+        &Vec::from_iter(list(&wanted["dnsNames"]).iter().map(text)),
+    );
+
+    // The rollout changes to a certificate with only the names that the manual asks for.
+    create_tls_secret(&server, "own", &["cache-larder.shop.svc", "*.cache-larder-headless.shop.svc.cluster.local"]);
+    server.run("kubectl create configmap bundle --from-file=ca.crt=ca.pem");
+    values["tls"] = json!({ "existingSecret": "own", "caConfigMap": "bundle" });
+    let token = server.read("secret", &json!(NAME), &json!("client-token"));
+    operate(&server, values, &format!("--cacert ca.pem --oauth2-bearer {token} https://cache-larder.shop.svc:5273"))
+        .await;
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
+async fn optional_values_reach_the_api_server() {
+    let (server, mut values) = (ApiServer::start().await, values("insecure", json!(true)));
+    let options = json!({
+        "existingSecret": "set-0",
+        "extraEnv": [{ "name": "A", "value": "set-1" }],
+        "extraVolumes": [{ "name": "extra", "secret": { "secretName": "set-2" } }],
+        "extraVolumeMounts": [{ "name": "extra", "mountPath": "/set-3" }],
+        "podLabels": { "a": "set-4" },
+        "podAnnotations": { "a": "set-5" },
+        "nodeSelector": { "a": "set-6" },
+        "tolerations": [{ "key": "set-7" }],
+        "serviceAccountName": "set-8",
+        "affinity": { "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [
+            { "topologyKey": "set-9", "labelSelector": {} },
+        ] } },
+        "persistence": { "enabled": false },
+        "dashboard": { "enabled": true },
+    });
+    values.as_object_mut().unwrap().extend(options.as_object().unwrap().clone());
+    server.install(&values);
+    let template = &server.get("statefulset", NAME)["spec"]["template"];
+    assert!((0..10).all(|number| template.to_string().contains(&format!("set-{number}"))), "{template:#}");
+    assert_eq!(template["spec"]["containers"][0]["image"], concat!("larder:", env!("CARGO_PKG_VERSION")));
+    assert_selects(&server.get("poddisruptionbudget", NAME)["spec"]["selector"]["matchLabels"], template);
+    let dashboard = server.read("configMap", &json!("cache-larder-dashboard"), &json!("larder.json"));
+    assert!(dashboard.trim() == read_from_repository("dashboards/larder.json").trim());
+}
+
+#[test]
+#[ignore = "run by `cargo xtask deploy`"]
+fn missing_and_misspelt_values_are_named() {
+    for (values, advice) in [
+        ("insecure=true", "Set image.repository"),
+        ("image.repository=larder", "or insecure=true"),
+        ("image.repository=larder,tls.existingSecret=a,tls.certManager.issuerRef.name=b", "only one of"),
+        ("image.repository=larder,insecure=true,replicas=5", "replicas"),
+    ] {
+        let chart = repository_path("deploy/helm/larder");
+        let output = Command::new("helm").args(["template", "--set", values]).arg(chart).output().unwrap();
+        assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(advice), "{values}");
+    }
+}
+
+/// Returns the values that all tests use, and one more.
+fn values(key: &str, value: Value) -> Value {
+    let mut values = json!({
+        "image": { "repository": "larder" },
+        "shutdownDelaySeconds": 3,
+        "serviceMonitor": { "enabled": true, "interval": "2s" },
+        "prometheusRule": { "enabled": true },
+    });
+    values[key] = value;
+    values
+}
+
+fn create_tls_secret(server: &ApiServer, name: &str, hosts: &[&str]) {
+    server.authority.issue(name, hosts, YEAR);
+    let files = format!("tls.crt={name}.pem,tls.key={name}-key.pem,ca.crt=ca.pem");
+    server.run(&format!("kubectl create secret generic {name} --from-file={files}"));
+}
+
+/// Starts the installed release, and upgrades it to `values` and a new group while a client reads. `client` is the end
+/// of a curl command, up to the URL's path.
+async fn operate(server: &ApiServer, mut values: Value, client: &str) {
+    let (set, service, mut pods) = (server.get("statefulset", NAME), server.get("service", NAME), Vec::new());
+    let request_all = async |pod: &Pod, options: &str| {
+        let (endpoint, keys) = (pod.endpoint(&service, "client"), format!("/v1/groups/default/keys/[1-{KEYS}]"));
+        let output =
+            output_of(server.command(&format!("curl {options} --connect-to ::{endpoint} {client}{keys}"))).await;
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    let read_all = async |pod: &Pod| assert_eq!(request_all(pod, "-sS").await, "v".repeat(KEYS));
+    for ordinal in 0..set["spec"]["replicas"].as_u64().unwrap() as usize {
+        pods.push(Pod::start(server, &set, ordinal, &pods).await);
+    }
+    wait_for_three_members(&pods).await;
+    assert_eq!(request_all(&pods[0], "-sS -X PUT -d v").await, "");
+    scrape(server, &pods).await;
+
+    values["config"] = json!("[groups.default]\n[groups.added]");
+    server.install(&values);
+    let upgraded = server.get("statefulset", NAME);
+    assert_ne!(upgraded["spec"]["template"], set["spec"]["template"], "only a changed template starts a rollout");
+    for ordinal in (0..pods.len()).rev() {
+        let old = pods.remove(ordinal);
+        let new = tokio::select! {
+            new = async { old.delete().await; Pod::start(server, &upgraded, ordinal, &pods).await } => new,
+            never = async { loop { read_all(&pods[0]).await } } => never,
+        };
+        pods.insert(ordinal, new);
+        wait_for_three_members(&pods).await;
+    }
+    for pod in &pods {
+        read_all(pod).await;
+        assert!(pod.exec("larder status").contains("added"));
+        pod.exec("larder reload");
+    }
+    scrape(server, &pods).await;
+}
+
+async fn wait_for_three_members(pods: &[Pod]) {
+    let sees_all = |pod: &Pod| {
+        let cluster = &serde_json::from_str::<Value>(&pod.exec("larder status --json")).unwrap()["cluster"];
+        let states = list(&cluster["members"]).iter().map(|member| text(&member["state"]));
+        states.eq(["serving"; 3]) && cluster["view"]["settled"] == true
+    };
+    poll_every(CHECK_INTERVAL, PATIENCE, "one cluster of three", async || pods.iter().all(sees_all)).await;
+}
+
+/// Waits until a Prometheus with the release's rules has scraped each pod, under the labels that the rules expect.
+async fn scrape(server: &ApiServer, pods: &[Pod]) {
+    let rules = server.get("prometheusrule", NAME)["spec"].to_string();
+    assert_eq!(
+        rules.matches("\"alert\":").count(),
+        read_from_repository("dashboards/alerts.yaml").matches("- alert:").count()
+    );
+    server.write("rules.json", &rules);
+    let config = json!({ "rule_files": ["rules.json"], "scrape_configs": [scrape_config(server, pods)] });
+    server.write("prometheus.json", &config.to_string());
+    let (port, data) = (ReservedPort::reserve(), tempfile::tempdir().unwrap());
+    let mut prometheus =
+        server.command("prometheus --config.file=prometheus.json --log.level=warn --storage.tsdb.path");
+    prometheus.arg(data.path()).arg(format!("--web.listen-address={}", port.address()));
+    let _prometheus = KillOnDrop(prometheus.spawn().unwrap());
+    for pod in pods {
+        let labels = format!(r#""instance":"{}","job":"larder/shop/cache""#, pod.name);
+        poll_every(CHECK_INTERVAL, PATIENCE, &labels, async || {
+            let response = send_request(port.address(), get("/api/v1/query?query=larder_ready")).await;
+            response.is_ok_and(|response| response.text().contains(&labels))
+        })
+        .await;
+    }
+}
+
+/// Translates the ServiceMonitor, in place of the Prometheus operator.
+fn scrape_config(server: &ApiServer, pods: &[Pod]) -> Value {
+    let (monitor, service) = (server.get("servicemonitor", NAME), server.get("service", "cache-larder-headless"));
+    assert_selects(&monitor["spec"]["selector"]["matchLabels"], &service);
+    let endpoint = &monitor["spec"]["endpoints"][0];
+    let target = |pod: &Pod| {
+        let address = pod.endpoint(&service, text(&endpoint["port"]));
+        json!({ "targets": [address], "labels": { "__meta_kubernetes_pod_name": pod.name } })
+    };
+    let relabelings = endpoint["relabelings"].to_string().replace("Label", "_label");
+    let mut config = json!({
+        "job_name": "monitor",
+        "scheme": endpoint["scheme"].as_str().unwrap_or("http"),
+        "metrics_path": endpoint["path"],
+        "scrape_interval": endpoint["interval"],
+        "relabel_configs": serde_json::from_str::<Value>(&relabelings).unwrap(),
+        "static_configs": Vec::from_iter(pods.iter().map(target)),
+    });
+    if let Some(tls) = endpoint.get("tlsConfig") {
+        let (kind, ca) = tls["ca"].as_object().unwrap().iter().next().unwrap();
+        server.write("scrape-ca.pem", &server.read(kind, &ca["name"], &ca["key"]));
+        config["tls_config"] = json!({ "ca_file": "scrape-ca.pem", "server_name": tls["serverName"] });
+        let token = &endpoint["authorization"]["credentials"];
+        config["authorization"] = json!({ "credentials": server.read("secret", &token["name"], &token["key"]) });
+    }
+    config
+}

@@ -1,0 +1,17 @@
+//! Larder as operators run it: under systemd, from its packages and from its Helm chart.
+
+mod api_server;
+mod chart;
+mod notifications;
+mod packages;
+mod pods;
+mod sandbox;
+mod sizing;
+
+use std::time::Duration;
+
+/// Far longer than any wait takes on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The pause between two checks that each start a process.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);

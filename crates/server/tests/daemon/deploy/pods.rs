@@ -1,0 +1,141 @@
+//! Runs a StatefulSet's pods in place of a kubelet and the cluster's DNS.
+//!
+//! A pod gets the arguments, variables and volumes that the API server holds, with one change: its own loopback address
+//! replaces `0.0.0.0`, because all pods share this machine's network.
+
+use std::{
+    fs::{self, Permissions},
+    net::IpAddr,
+    os::unix::fs::PermissionsExt,
+    path::Path,
+    process::Command,
+    time::Duration,
+};
+
+use larder_testkit::{http::client::within, loopback::own_address, poll::poll_every};
+use serde_json::Value;
+
+use super::{
+    CHECK_INTERVAL, PATIENCE,
+    api_server::{ApiServer, assert_selects, list, named, text},
+    sandbox::{Sandbox, terminate},
+};
+use crate::{
+    monitoring::run,
+    process::{Daemon, output_of},
+};
+
+pub(super) struct Pod {
+    pub(super) name: String,
+    pub(super) ip: IpAddr,
+    template: Value,
+    sandbox: Sandbox,
+    daemon: Daemon,
+}
+
+impl Pod {
+    /// Starts a pod of `set` at a new address, beside the running `others`, and waits until it is ready.
+    pub(super) async fn start(server: &ApiServer, set: &Value, ordinal: usize, others: &[Self]) -> Self {
+        let (name, ip) = (format!("{}-{ordinal}", text(&set["metadata"]["name"])), own_address().ip());
+        let (dir, template) = (server.authority.dir(), set["spec"]["template"].clone());
+        let (container, mut sandbox) = (&template["spec"]["containers"][0], Sandbox::default());
+        sandbox.mount(env!("CARGO_BIN_EXE_larder"), "/usr/bin/larder");
+
+        let pods = others.iter().map(|pod| (&*pod.name, pod.ip)).chain([(&*name, ip)]);
+        let hosts = hosts(server, set, pods);
+        for (file, content) in [("hosts", &*hosts), ("host.conf", "multi on\n"), ("nsswitch.conf", "hosts: files\n")] {
+            server.write(file, content);
+            sandbox.mount(dir.join(file), &format!("/etc/{file}"));
+        }
+        for mount in list(&container["volumeMounts"]) {
+            let (volume, at) = (text(&mount["name"]), text(&mount["mountPath"]));
+            if let Some(volume) = named(&template["spec"]["volumes"], volume) {
+                project(server, &volume["projected"], &dir.join(ip.to_string()));
+                sandbox.mount(dir.join(ip.to_string()), at);
+            } else {
+                assert_eq!(set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"], volume);
+                sandbox.mount_writable(&dir.join(&name), at);
+            }
+        }
+        for variable in list(&container["env"]) {
+            let (field, secret) = (&variable["valueFrom"]["fieldRef"], &variable["valueFrom"]["secretKeyRef"]);
+            let expand = |text: String, (name, value): (&String, &String)| text.replace(&format!("$({name})"), value);
+            let value = match (variable["value"].as_str(), field["fieldPath"].as_str()) {
+                (Some(value), _) => sandbox.env.iter().fold(value.to_owned(), expand),
+                (_, Some("metadata.name")) => name.clone(),
+                (_, Some("status.podIP")) => ip.to_string(),
+                _ => server.read("secret", &secret["name"], &secret["key"]),
+            };
+            sandbox.env.insert(text(&variable["name"]).into(), value);
+        }
+
+        // Stricter rules apply beyond loopback, so check the configuration before its addresses change.
+        run(&mut sandbox.command("larder check --config /etc/larder/larder.toml --set node.advertise=192.0.2.1"));
+        sandbox.env.values_mut().for_each(|value| *value = value.replace("0.0.0.0", &ip.to_string()));
+        let arguments = Vec::from_iter(list(&container["args"]).iter().map(text)).join(" ");
+        let daemon = sandbox.start(&format!("larder {arguments}")).await;
+        let pod = Self { name, ip, template, sandbox, daemon };
+        poll_every(CHECK_INTERVAL, PATIENCE, "readiness", async || pod.probe("readinessProbe").await == "200").await;
+        assert_eq!(pod.probe("livenessProbe").await, "200");
+        pod
+    }
+
+    /// Stops the pod. It must become unready while it is alive, and exit within its grace period.
+    pub(super) async fn delete(self) {
+        terminate(&self.daemon);
+        let grace = Duration::from_secs(self.template["spec"]["terminationGracePeriodSeconds"].as_u64().unwrap());
+        within(grace, "the pod's end", async {
+            while self.probe("readinessProbe").await != "503" {}
+            assert_eq!(self.probe("livenessProbe").await, "200");
+            assert_eq!(self.daemon.exit_code().await, Some(0));
+        })
+        .await;
+    }
+
+    /// Runs a command as `kubectl exec` does, and returns its output.
+    pub(super) fn exec(&self, line: &str) -> String {
+        run(&mut self.sandbox.command(line))
+    }
+
+    /// Returns the address in this pod to which `service` forwards its port `name`.
+    pub(super) fn endpoint(&self, service: &Value, name: &str) -> String {
+        assert_selects(&service["spec"]["selector"], &self.template);
+        self.address(&named(&service["spec"]["ports"], name).unwrap()["targetPort"])
+    }
+
+    fn address(&self, port: &Value) -> String {
+        let port = named(&self.template["spec"]["containers"][0]["ports"], text(port)).unwrap();
+        format!("{}:{}", self.ip, port["containerPort"])
+    }
+
+    /// Returns a probe's HTTP status. A kubelet sends no token and verifies no certificate.
+    async fn probe(&self, kind: &str) -> String {
+        let get = &self.template["spec"]["containers"][0][kind]["httpGet"];
+        let url = format!("{}://{}{}", text(&get["scheme"]), self.address(&get["port"]), text(&get["path"]));
+        let mut curl = Command::new("curl");
+        curl.args(["--insecure", "--noproxy", "*", "--output", "/dev/null", "--write-out", "%{http_code}", &url]);
+        String::from_utf8(output_of(curl).await.stdout).unwrap()
+    }
+}
+
+/// Returns the records of the set's headless service, as a hosts file.
+fn hosts<'a>(server: &ApiServer, set: &Value, pods: impl Iterator<Item = (&'a str, IpAddr)>) -> String {
+    let name = text(&set["spec"]["serviceName"]);
+    let service = &server.get("service", name)["spec"];
+    assert!(service["clusterIP"] == "None" && service["publishNotReadyAddresses"] == true, "{service}");
+    assert_selects(&service["selector"], &set["spec"]["template"]);
+    let domain = format!("{name}.{}.svc.cluster.local", text(&set["metadata"]["namespace"]));
+    pods.map(|(pod, ip)| format!("{ip} {pod}.{domain} {domain}\n")).collect()
+}
+
+/// Writes the files of a projected volume.
+fn project(server: &ApiServer, volume: &Value, dir: &Path) {
+    for (kind, source) in list(&volume["sources"]).iter().flat_map(|source| source.as_object().unwrap()) {
+        for item in list(&source["items"]) {
+            let path = dir.join(text(&item["path"]));
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, server.read(kind, &source["name"], &item["key"])).unwrap();
+            fs::set_permissions(path, Permissions::from_mode(volume["defaultMode"].as_u64().unwrap() as u32)).unwrap();
+        }
+    }
+}

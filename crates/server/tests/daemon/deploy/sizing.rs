@@ -1,0 +1,64 @@
+//! Checks the formulas in docs/operating/production.md against a daemon's resident memory, and prints its rows.
+
+use std::fs;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use larder_testkit::http::client::{Connection, get_key, put_key};
+
+use crate::process::{Daemon, FREE_PORTS};
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+const KEY_LEN: usize = 20;
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
+async fn full_node_holds_the_promised_entries_in_the_promised_memory() {
+    let mut is_within_formulas = true;
+    for (value_len, capacity, connections) in [
+        (100, 32 * MIB, 16),
+        (KIB, 128 * MIB, 16),
+        (16 * KIB, 256 * MIB, 16),
+        (16 * KIB, 256 * MIB, 2_000),
+        (16 * KIB, 1024 * MIB, 16),
+        (MIB, 256 * MIB, 64),
+    ] {
+        let entries_min = capacity / ((KEY_LEN + value_len) * 5 / 4 + 100);
+        let memory_max = capacity * 13 / 10 + 64 * MIB + connections * (64 * KIB + 2 * value_len);
+
+        let node = Daemon::start(&format!("{FREE_PORTS}[groups.g]\ncapacity = '{capacity}B'")).await;
+        put_keys(&node, 2 * entries_min, value_len, connections).await;
+        assert!(node.metric("larder_evictions_total").await > 0, "the group is not full");
+        let (entries, peak) = (node.metric("larder_cache_items").await as usize, peak_resident_bytes(&node));
+        is_within_formulas &= entries >= entries_min && peak <= memory_max;
+        let [capacity, memory_max, peak] = [capacity, memory_max, peak].map(|bytes| bytes / MIB);
+        println!("| {value_len} | {capacity} | {connections} | {entries_min} | {entries} | {memory_max} | {peak} |");
+    }
+    assert!(is_within_formulas);
+}
+
+/// Puts `count` keys, and reads some of them back.
+async fn put_keys(node: &Daemon, count: usize, value_len: usize, connections: usize) {
+    let value = Bytes::from(vec![b'x'; value_len]);
+    join_all((0..connections).map(async |first| {
+        let mut connection = Connection::open(node.client_address).await.unwrap();
+        for number in (first..count).step_by(connections) {
+            let key = format!("{number:0KEY_LEN$}");
+            assert_eq!(connection.send(put_key(&key, value.clone())).await.unwrap().status, 204);
+            if number.is_multiple_of(7) {
+                connection.send(get_key(&key)).await.unwrap();
+            }
+        }
+        // It stays open until all have finished.
+        connection
+    }))
+    .await;
+}
+
+/// Returns the most memory that the process has had, including the pages of its executable.
+fn peak_resident_bytes(node: &Daemon) -> usize {
+    let status = fs::read_to_string(format!("/proc/{}/status", node.pid().as_raw_nonzero())).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+    line.trim().strip_suffix(" kB").unwrap().parse::<usize>().unwrap() * KIB
+}
