@@ -80,7 +80,7 @@ fn configuration_examples_pass_larder_check() {
     let secret = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
     let dir = tempfile::tempdir().unwrap();
     let mut check = Command::new(LARDER);
-    check.args(["check", "--config", "larder.toml"]).current_dir(&dir).env("POD_IP", "10.0.0.1");
+    check.args(["check", "--config", "larder.toml"]).current_dir(&dir);
     check.envs(
         ["LARDER_GOSSIP_KEY", "LARDER_ETCD_PASSWORD", "LARDER_CONSUL_TOKEN", "LARDER_WEB_TOKEN"]
             .map(|name| (name, secret)),
