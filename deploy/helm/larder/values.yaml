@@ -39,7 +39,7 @@ insecure: false
 # use `helm template`, such as Argo CD, need this, or each rendering would have other secrets.
 existingSecret: ""
 
-# gossip, or etcd or consul with their keys in `config`.
+# gossip, or etcd or consul with their keys in `config`. Give each release its own etcd_prefix or consul_service.
 discovery: gossip
 clusterDomain: cluster.local
 # "[::]" if the pods have IPv6 addresses.
@@ -96,4 +96,5 @@ podSecurityContext:
   runAsUser: 10001
   runAsGroup: 10001
   fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
   seccompProfile: { type: RuntimeDefault }

@@ -6,6 +6,9 @@ kind: Secret
 metadata:
   name: {{ include "larder.name" . }}
   {{- include "larder.metadata" . | nindent 2 }}
+  annotations:
+    # Like the volumes, it outlives the release. It can also become the existingSecret.
+    helm.sh/resource-policy: keep
 data:
   gossip-key: {{ get $kept "gossip-key" | default (randBytes 32 | b64enc) }}
   {{- range list "admin-token" "client-token" "metrics-token" }}

@@ -11,8 +11,9 @@ spec:
   serviceName: {{ include "larder.name" . }}-headless
   replicas: {{ .Values.replicaCount }}
   podManagementPolicy: {{ .Values.podManagementPolicy }}
-  # A node is ready once it has its slots, but their entries may still be arriving.
-  minReadySeconds: 10
+  # A node is ready once it has its slots, but their entries may still be arriving. And DNS may remember for 30 s that
+  # there was no pod, so that the next would not find the first.
+  minReadySeconds: 35
   selector:
     matchLabels:
       {{- include "larder.selector" . | nindent 6 }}
@@ -22,7 +23,8 @@ spec:
         {{- include "larder.selector" . | nindent 8 }}
         {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
       annotations:
-        checksum/config: {{ include "larder.config" . | sha256sum | quote }}
+        # Unlike a ConfigMap, this never changes under a running pod, so a bad configuration reaches only the first.
+        larder.toml: {{ include "larder.config" . | toJson }}
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       automountServiceAccountToken: false
@@ -65,7 +67,7 @@ spec:
             {{- if eq .Values.discovery "gossip" }}
             - { name: LARDER_CLUSTER_GOSSIP, value: "{{ .Values.bindAddress }}:5275" }
             - { name: LARDER_CLUSTER_GOSSIP_KEY, value: "file:/etc/larder/secrets/gossip-key" }
-            - { name: LARDER_CLUSTER_SEEDS, value: '["{{ $domain }}:5275"]' }
+            - { name: LARDER_CLUSTER_SEEDS, value: '["{{ $domain }}.:5275"]' }
             {{- end }}
             - { name: LARDER_SECURITY_INSECURE, value: {{ quote .Values.insecure }} }
             {{- if $tlsSecret }}
@@ -115,9 +117,8 @@ spec:
           projected:
             defaultMode: 288 # 0440
             sources:
-              - configMap:
-                  name: {{ include "larder.name" . }}
-                  items: [{ key: larder.toml, path: larder.toml }]
+              - downwardAPI:
+                  items: [{ path: larder.toml, fieldRef: { fieldPath: "metadata.annotations['larder.toml']" } }]
               - secret:
                   name: {{ include "larder.secret" . }}
                   items:

@@ -8,7 +8,6 @@ use tempfile::TempDir;
 
 use super::PATIENCE;
 use crate::{
-    operating::reload::wait_for_log,
     process::{Daemon, FREE_PORTS, larder, write_config},
     rollouts::dns::NameServer,
 };
@@ -67,7 +66,7 @@ async fn systemd_hears_of_readiness_reloads_and_the_time_that_a_drain_needs() {
     assert_eq!(node.post_admin("/v1/drain").await.status, 202);
     systemd.receive("STOPPING=1\nEXTEND_TIMEOUT_USEC=7205000000").await;
     node.signal(Signal::HUP);
-    wait_for_log(&node, RELOADED, 2).await;
+    poll_until(PATIENCE, RELOADED, async || node.stderr().matches(RELOADED).count() == 2).await;
     assert_eq!(systemd.take(), None);
 }
 
@@ -80,7 +79,7 @@ async fn systemd_hears_nothing_until_the_node_is_a_member() {
     let node = systemd.start_node(&config(second)).await;
     assert_eq!(node.readiness_status().await, 503);
     node.signal(Signal::HUP);
-    wait_for_log(&node, RELOADED, 1).await;
+    poll_until(PATIENCE, RELOADED, async || node.stderr().matches(RELOADED).count() == 1).await;
     assert_eq!(systemd.take(), None);
     dns.add(second);
     systemd.receive("READY=1").await;

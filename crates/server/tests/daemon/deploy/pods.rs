@@ -50,7 +50,7 @@ impl Pod {
         for mount in list(&container["volumeMounts"]) {
             let (volume, at) = (text(&mount["name"]), text(&mount["mountPath"]));
             if let Some(volume) = named(&template["spec"]["volumes"], volume) {
-                project(server, &volume["projected"], &dir.join(ip.to_string()));
+                project(server, &template, &volume["projected"], &dir.join(ip.to_string()));
                 sandbox.mount(dir.join(ip.to_string()), at);
             } else {
                 assert_eq!(set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"], volume);
@@ -125,16 +125,20 @@ fn hosts<'a>(server: &ApiServer, set: &Value, pods: impl Iterator<Item = (&'a st
     assert!(service["clusterIP"] == "None" && service["publishNotReadyAddresses"] == true, "{service}");
     assert_selects(&service["selector"], &set["spec"]["template"]);
     let domain = format!("{name}.{}.svc.cluster.local", text(&set["metadata"]["namespace"]));
-    pods.map(|(pod, ip)| format!("{ip} {pod}.{domain} {domain}\n")).collect()
+    pods.map(|(pod, ip)| format!("{ip} {pod}.{domain} {domain}.\n")).collect()
 }
 
 /// Writes the files of a projected volume.
-fn project(server: &ApiServer, volume: &Value, dir: &Path) {
+fn project(server: &ApiServer, pod: &Value, volume: &Value, dir: &Path) {
     for (kind, source) in list(&volume["sources"]).iter().flat_map(|source| source.as_object().unwrap()) {
         for item in list(&source["items"]) {
             let path = dir.join(text(&item["path"]));
             fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(&path, server.read(kind, &source["name"], &item["key"])).unwrap();
+            let content = match item["fieldRef"]["fieldPath"].as_str() {
+                Some(field) => text(&pod["metadata"]["annotations"][field.split('\'').nth(1).unwrap()]).to_owned(),
+                None => server.read(kind, &source["name"], &item["key"]),
+            };
+            fs::write(&path, content).unwrap();
             fs::set_permissions(path, Permissions::from_mode(volume["defaultMode"].as_u64().unwrap() as u32)).unwrap();
         }
     }
