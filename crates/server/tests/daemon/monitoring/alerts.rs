@@ -64,6 +64,8 @@ async fn fail_each_group(cluster: &WatchedCluster, workload: &Workload, watch: &
     workload.set_faults(KeyFaults { scan_pages: true, broken_users: true, scan_reports: true });
     let alerts = [
         "LarderHitRatioDropped pages",
+        "LarderHitRatioDropped reports",
+        "LarderHitRatioDropped users",
         "LarderOriginBudgetExhausted reports",
         "LarderOriginErrors users",
         "LarderRequestsFailing reports",
