@@ -17,7 +17,7 @@ use crate::{
     config::DaemonConfig,
     descriptors, logging, memory,
     output::Output,
-    reload::{Reload, Reloaded},
+    reload::Reload,
     systemd::ServiceNotifier,
 };
 
@@ -101,16 +101,13 @@ fn print_addresses(name: &str, scheme: &str, Addresses { clients, peers, gossip,
     tracing::info!(node = name, %clients, %admin, "serving");
 }
 
-/// Reloads the configuration on each SIGHUP and logs the result.
+/// Reloads the configuration on each SIGHUP.
 async fn reload_on_hangup(mut hangup: Signal, reload: Reload, notifier: Arc<ServiceNotifier>) {
     while hangup.recv().await.is_some() {
         let (reload, notifier) = (reload.clone(), notifier.clone());
-        match spawn_blocking(move || notifier.reloading(|| reload.reload())).await {
-            Ok(Ok(Reloaded { changed, needs_restart })) => {
-                tracing::info!(?changed, ?needs_restart, "the configuration was reloaded");
-            }
-            Ok(Err(failure)) => tracing::error!(%failure, "the configuration is invalid; nothing was changed"),
-            Err(error) => tracing::error!(%error, "the configuration can't be reloaded"),
+        // A reload logs its own outcome.
+        if let Err(error) = spawn_blocking(move || notifier.reloading(|| reload.reload())).await {
+            tracing::error!(%error, "the configuration can't be reloaded");
         }
     }
 }

@@ -118,7 +118,7 @@ impl Reload {
         Self { read: Arc::new(read), ..self }
     }
 
-    /// Reads the configuration and applies it. Blocks on file I/O.
+    /// Reads the configuration, applies it and logs the outcome. Blocks on file I/O.
     ///
     /// # Errors
     ///
@@ -129,8 +129,10 @@ impl Reload {
         let rotated = running.refresh_secrets();
         let applied = (self.read)().and_then(|new| running.apply(&new));
         *self.last_failure.lock() = applied.as_ref().err().cloned();
-        let mut reloaded = applied?;
+        let mut reloaded = applied
+            .inspect_err(|failure| tracing::error!(%failure, "the configuration is invalid; nothing was changed"))?;
         reloaded.changed.extend(rotated);
+        tracing::info!(changed = ?reloaded.changed, needs_restart = ?reloaded.needs_restart, "the configuration was reloaded");
         Ok(reloaded)
     }
 

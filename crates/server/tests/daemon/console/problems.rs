@@ -125,6 +125,7 @@ async fn two_lost_members() {
     assert_eq!(cluster[0].post_admin("/v1/reload").await.status, 200);
     assert_says(&named(&cluster[0], "recovery").await, "detail", "b, c");
     assert!(cluster[0].stderr().contains("a member left member=c"));
+    assert!(cluster[0].stderr().contains("the configuration was reloaded"));
     // The slots of the two members arrive at different times.
     let has_all_slots = async || cluster[0].metric("larder_write_behind_waiting_slots").await >= others_slots;
     wait_until("the claims", has_all_slots).await;
