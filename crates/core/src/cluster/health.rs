@@ -100,6 +100,8 @@ struct HealthMachine {
     back_offs: u32,
     /// When the first of the consecutive backoffs began.
     unreachable_since: Option<Instant>,
+    /// Whether the peer drains, so that its silence is no news.
+    is_leaving: bool,
     /// Incremented on each backoff and recovery, so that late failures from older permits can be ignored.
     generation: u64,
     random: fastrand::Rng,
@@ -120,6 +122,7 @@ impl Health {
             failures: 0,
             back_offs: 0,
             unreachable_since: None,
+            is_leaving: false,
             generation: 0,
             random,
         };
@@ -166,12 +169,18 @@ impl Health {
         }
     }
 
+    pub(super) fn set_leaving(&self, is_leaving: bool) {
+        self.0.machine.lock().is_leaving = is_leaving;
+    }
+
     fn update(&self, change: impl FnOnce(&mut HealthMachine)) {
         let mut machine = self.0.machine.lock();
         let before = machine.unreachable_since;
         change(&mut machine);
         match (before, machine.unreachable_since) {
-            (None, Some(_)) => tracing::warn!(peer = %Excerpt(&self.0.name), "a member can't be reached"),
+            (None, Some(_)) if !machine.is_leaving => {
+                tracing::warn!(peer = %Excerpt(&self.0.name), "a member can't be reached");
+            }
             (Some(since), None) => {
                 tracing::info!(peer = %Excerpt(&self.0.name), after = ?since.elapsed(), "a member is reached again");
             }

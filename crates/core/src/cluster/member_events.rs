@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::{Excerpt, Member, MemberState, Members};
+use crate::{Excerpt, Member, MemberState, Members, View};
 
 /// A difference between two member lists. Its text completes a sentence that begins with the member's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,10 +39,14 @@ impl MemberEvent {
         }))
     }
 
-    pub(crate) fn log(self, member: &Member) {
+    /// Logs the event that has led to `view`. From then on, the end of a draining member is not logged as a failure.
+    pub(crate) fn log(self, member: &Member, view: &View) {
+        if let Some(peer) = view.peer(&member.name) {
+            peer.health.set_leaving(member.state == MemberState::Draining);
+        }
         let (member, address) = (Excerpt(&member.name), Excerpt(&member.address));
         match self {
-            Self::Lost => tracing::warn!(%member, %address, "a member left without draining: it crashed or is cut off"),
+            Self::Lost => tracing::warn!(%member, %address, "a member {self}: it crashed or is cut off"),
             _ => tracing::info!(%member, %address, "a member {self}"),
         }
     }
@@ -54,7 +58,8 @@ impl fmt::Display for MemberEvent {
             Self::Joined => f.write_str("joined"),
             Self::Restarted => f.write_str("restarted"),
             Self::Became(state) => write!(f, "is {state}"),
-            Self::Left | Self::Lost => f.write_str("left"),
+            Self::Left => f.write_str("left"),
+            Self::Lost => f.write_str("left without draining"),
         }
     }
 }

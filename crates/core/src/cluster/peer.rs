@@ -41,7 +41,7 @@ pub struct PeerStats {
 pub struct Peer {
     member: Member,
     client: Arc<dyn PeerClient>,
-    health: Health,
+    pub(super) health: Health,
     last_probe: Mutex<Option<(Instant, bool)>>,
     clock: Arc<dyn Clock>,
     contact: Arc<PeerContact>,

@@ -59,7 +59,7 @@ impl ViewChanger {
             return Ok(());
         }
         let new = self.cluster.next_view(&old, members)?;
-        MemberEvent::between(old.members(), new.members()).for_each(|(member, event)| event.log(member));
+        MemberEvent::between(old.members(), new.members()).for_each(|(member, event)| event.log(member, &new));
         tracing::info!(members = new.members().len(), digest = format_args!("{:016x}", new.digest()), "view changed");
         let new = Arc::new(new);
         let ownership = &self.ownership;
