@@ -319,7 +319,8 @@ async fn response_failure(response: Response<Incoming>, flag: &str) -> Failure {
     let message = match problem.r#type.as_str() {
         "unknown-path" => wrong_port_advice(flag),
         "unknown-dead-letter" => {
-            "`larder dead-letters list` shows the letters of this node, and with --cluster of all".to_owned()
+            "`larder dead-letters list` shows the letters of this node; for those of others, see --cluster and --member"
+                .to_owned()
         }
         // It has a line for each error, which an excerpt would join and cut short.
         "bad-configuration" => problem.detail,

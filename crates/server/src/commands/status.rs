@@ -78,7 +78,7 @@ const COUNTERS: [(&str, &str); 9] = [
 
 fn counters_table(groups: &Value) -> Table {
     let names = COUNTERS.map(|(name, _)| name);
-    let columns = [&["group"], names.as_slice(), &["hit ratio"]].concat();
+    let columns = [&["group"], names.as_slice(), &["hits here or at owner"]].concat();
     let mut table = table(&columns, &columns[1..]);
     for group in groups["groups"].as_array().into_iter().flatten() {
         let cells = COUNTERS.map(|(_, pointer)| group.pointer(pointer).map_or("-".to_owned(), text));

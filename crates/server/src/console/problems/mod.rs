@@ -67,9 +67,11 @@ impl FindingKind {
                 "Check the origin and its permissions. While no node listens, only the ttl ends old values."
             }
             Self::Gets | Self::Writes => "Mend any problem above first. Otherwise the error says what to do.",
-            Self::Flush => "Check that the origin takes writes, and fast enough. They are safe as long as data_dir is.",
+            Self::Flush => {
+                "Check that the origin keeps up. After an outage, allow 30 s for the retries. Keep the data_dir."
+            }
             Self::DeadLetters => {
-                "See `larder dead-letters list --cluster`, mend the cause, and run `larder dead-letters retry --all`."
+                "Mend the cause that `larder dead-letters list --cluster` gives. Then `retry --all`, and `drop` the rest."
             }
             Self::Reload => "Mend the cause and run `larder reload`. Until then, a restart may fail too.",
             Self::Certificate => "Renew it. The node picks up the new files without a restart.",

@@ -227,6 +227,8 @@ impl AlertWatch<'_> {
                     let timeouts = format!("max_over_time(scrape_duration_seconds{{instance='{node}'}}[1h]) >= 1");
                     !self.prometheus.query(&timeouts).await.is_empty()
                 }
+                // Gets that a stand-in answers are no hits.
+                Some(("LarderHitRatioDropped", _)) => self.caused.contains("LarderNodeUnreachable c"),
                 // Writes also fail while their owner is away or in dispute.
                 Some(("LarderRequestsFailing", "g")) => {
                     ["LarderNodeUnreachable c", "LarderSplitViews larder"].iter().any(|it| self.caused.contains(*it))
