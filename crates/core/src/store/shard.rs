@@ -291,8 +291,8 @@ impl LockedShard<'_> {
     fn add(&mut self, locator: Locator, entry: &Entry, fits: bool) -> Option<usize> {
         let StoreShardState { eviction, writer, limit, .. } = &mut *self.state;
         let rebuilt = writer.insert(self.index, locator, entry.clone()).ok()?;
-        eviction.policy().admit(locator, entry, self.index.pin_locked(writer), *limit, fits);
-        Some(self.retire_buckets(rebuilt))
+        let moved = eviction.policy().admit(locator, entry, self.index.pin_locked(writer), *limit, fits);
+        Some(moved + self.retire_buckets(rebuilt))
     }
 
     /// Removes the key's entry, and counts an eviction if `reason` is given.

@@ -89,15 +89,14 @@ impl GhostTable {
         }
     }
 
-    /// Removes the record of this key's eviction. Returns it only if it is recent: at most `window` entries have been
-    /// evicted from the same queue since.
-    pub(super) fn take(&mut self, locator: Locator, window: impl Fn(EvictedFrom) -> usize) -> Option<Ghost> {
+    /// Removes the record of this key's eviction. Returns it with the number of evictions from its queue since.
+    pub(super) fn take(&mut self, locator: Locator) -> Option<(Ghost, usize)> {
         let &mut set = self.set(locator)?;
         let way = set.iter().position(|&ghost| ghost != EMPTY && ghost >> (32 - 12) == locator.0 & 0xfff)?;
         let ghost = set[way];
-        let is_recent = (self.age(ghost) as usize) << self.unit_log <= window(decode_queue(ghost));
+        let age = (self.age(ghost) as usize) << self.unit_log;
         self.set(locator)?[way] = EMPTY;
-        is_recent.then_some(Ghost { evicted_from: decode_queue(ghost), readmissions: ghost >> 1 & 3 })
+        Some((Ghost { evicted_from: decode_queue(ghost), readmissions: ghost >> 1 & 3 }, age))
     }
 }
 
@@ -110,18 +109,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ghost_is_taken_once_and_within_its_window() {
+    fn a_ghost_is_taken_once_with_its_age() {
         let mut ghosts = GhostTable::default();
         ghosts.resize_if_needed(100);
         let ghost = Ghost { evicted_from: EvictedFrom::Small, readmissions: 2 };
         ghosts.remember(Locator(0x8000_0123), ghost);
-        assert_eq!(ghosts.take(Locator(0x8000_0124), |_| 10), None);
-        assert_eq!(ghosts.take(Locator(0x8000_0123), |_| 10), Some(ghost));
-        assert_eq!(ghosts.take(Locator(0x8000_0123), |_| 10), None);
+        assert_eq!(ghosts.take(Locator(0x8000_0124)), None);
+        assert_eq!(ghosts.take(Locator(0x8000_0123)), Some((ghost, 1)));
+        assert_eq!(ghosts.take(Locator(0x8000_0123)), None);
         ghosts.remember(Locator(1), ghost);
         for other in 0..20 {
             ghosts.remember(Locator(0xf000_0000 + other), ghost);
         }
-        assert_eq!(ghosts.take(Locator(1), |_| 10), None);
+        assert_eq!(ghosts.take(Locator(1)), Some((ghost, 21)));
     }
 }

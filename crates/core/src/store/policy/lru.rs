@@ -22,8 +22,9 @@ impl Lru {
 }
 
 impl EvictionPolicy for Lru {
-    fn admit(&mut self, locator: Locator, entry: &Entry, _: PinnedIndex<'_>, _: u64, _: bool) {
+    fn admit(&mut self, locator: Locator, entry: &Entry, _: PinnedIndex<'_>, _: u64, _: bool) -> usize {
         self.chunks.push(&mut self.queue, locator, entry);
+        0
     }
 
     fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>) -> usize {

@@ -7,8 +7,9 @@ use std::collections::VecDeque;
 
 use super::{
     CANDIDATES_MAX,
-    ghosts::{EvictedFrom, Ghost, GhostTable},
-    s3_fifo::{READMISSIONS_MAX, READS_TO_PROMOTE, SmallShare, ghost_window},
+    ghosts::{EvictedFrom, Ghost},
+    history::EvictionHistory,
+    s3_fifo::{READMISSIONS_MAX, READS_TO_PROMOTE},
 };
 use crate::{
     Moment,
@@ -28,8 +29,7 @@ pub(in crate::store) struct Miniature {
     /// The small and the main queue, indexed by [`EvictedFrom`]. LRU uses only the main queue.
     queues: [MiniatureQueue; 2],
     next_ticket: u32,
-    small_share: SmallShare,
-    ghosts: GhostTable,
+    history: EvictionHistory,
 }
 
 #[derive(Default)]
@@ -59,8 +59,7 @@ impl Miniature {
             items: 0,
             queues: Default::default(),
             next_ticket: 0,
-            small_share: SmallShare::default(),
-            ghosts: GhostTable::default(),
+            history: EvictionHistory::default(),
         }
     }
 
@@ -117,11 +116,11 @@ impl Miniature {
             return self.push(number, resident);
         }
         let items = self.items + 1;
-        match self.ghosts.take(locator, |queue| ghost_window(queue, items)) {
-            Some(ghost) => {
-                self.small_share.adapt(ghost.evicted_from, items);
-                resident.readmissions = (ghost.readmissions + 1).min(READMISSIONS_MAX) as u8;
-                resident.heat = ghost.readmissions.min(HEAT_MAX) as u8;
+        match self.history.recognize(locator, items).filter(|_| fits || self.find_room_in_main()) {
+            Some(returned) => {
+                let readmissions = self.history.readmit(returned, items);
+                resident.readmissions = (readmissions + 1).min(READMISSIONS_MAX) as u8;
+                resident.heat = readmissions.min(HEAT_MAX) as u8;
             }
             None => resident.queue = EvictedFrom::Small,
         }
@@ -146,6 +145,9 @@ impl Miniature {
             let first = if self.is_small_queue_over_target() { EvictedFrom::Small } else { EvictedFrom::Main };
             let Some((number, oldest)) = self.pop(first).or_else(|| self.pop(EvictedFrom::Small)) else { break };
             touched += 1;
+            if oldest.queue == EvictedFrom::Main {
+                self.history.note_oldest(oldest.heat > 0);
+            }
             let may_stay = touched < CANDIDATES_MAX && self.policy != Policy::Lru;
             match oldest.queue {
                 EvictedFrom::Small if may_stay && u32::from(oldest.heat) >= READS_TO_PROMOTE => {
@@ -155,9 +157,8 @@ impl Miniature {
                     self.push(number, Resident { heat: oldest.heat - 1, ..oldest });
                 }
                 evicted_from => {
-                    self.ghosts.resize_if_needed(self.items + 1);
                     let ghost = Ghost { evicted_from, readmissions: oldest.readmissions.into() };
-                    self.ghosts.remember(oldest.locator, ghost);
+                    self.history.remember(oldest.locator, ghost, self.items + 1);
                     evicted(number);
                 }
             }
@@ -165,8 +166,23 @@ impl Miniature {
         touched > 0
     }
 
+    fn find_room_in_main(&mut self) -> bool {
+        while let Some((number, oldest)) = self.oldest(EvictedFrom::Main) {
+            self.history.note_oldest(oldest.heat > 0);
+            if oldest.heat == 0 {
+                break;
+            }
+            self.remove(number);
+            self.push(number, Resident { heat: oldest.heat - 1, ..oldest });
+            if self.history.is_main_in_use() {
+                return false;
+            }
+        }
+        true
+    }
+
     fn is_small_queue_over_target(&self) -> bool {
-        self.queues[EvictedFrom::Small as usize].bytes > self.small_share.target_bytes(self.limit)
+        self.queues[EvictedFrom::Small as usize].bytes > self.history.small_target_bytes(self.limit)
     }
 
     fn push(&mut self, number: u32, resident: Resident) {
@@ -185,14 +201,18 @@ impl Miniature {
         }
     }
 
+    fn oldest(&mut self, queue: EvictedFrom) -> Option<(u32, Resident)> {
+        let items = &mut self.queues[queue as usize].items;
+        while !is_current(&self.residents, *items.front()?) {
+            items.pop_front();
+        }
+        let (number, _) = *items.front()?;
+        Some((number, self.residents[number as usize]?))
+    }
+
     /// Removes and returns the oldest resident of `queue`.
     fn pop(&mut self, queue: EvictedFrom) -> Option<(u32, Resident)> {
-        loop {
-            let item @ (number, _) = self.queues[queue as usize].items.pop_front()?;
-            if is_current(&self.residents, item) {
-                return Some((number, self.remove_resident(number)?));
-            }
-        }
+        self.oldest(queue).inspect(|(number, _)| self.remove(*number))
     }
 
     fn remove_resident(&mut self, number: u32) -> Option<Resident> {

@@ -1,6 +1,7 @@
 //! Eviction policies: the [`EvictionPolicy`] trait, and one file per implementation.
 
 mod ghosts;
+mod history;
 mod lru;
 mod miniature;
 mod s3_fifo;
@@ -23,7 +24,7 @@ use super::{
 pub(super) trait EvictionPolicy {
     /// Starts tracking a new entry. `fits` is true if it needed no eviction, and `limit` is the shard's capacity in
     /// bytes.
-    fn admit(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, limit: u64, fits: bool);
+    fn admit(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, limit: u64, fits: bool) -> usize;
 
     /// Called just before `new` replaces `old`, an entry with the same key.
     fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>) -> usize;

@@ -13,11 +13,14 @@
 //! - Until the shard is full, the small queue overflows into the main queue.
 //! - Promotion takes two reads, and the small queue starts smaller.
 //! - A key that keeps coming back after eviction starts with a higher read count, so it stays longer.
+//! - A key that comes back displaces only an entry that is not being read. Otherwise, in a loop a little longer than the
+//!   cache, each key would evict one that is needed sooner.
 //! - Queue sizes are measured in bytes, so large values count in proportion to their size.
 
 use super::{
     CANDIDATES_MAX, EvictionPolicy,
-    ghosts::{EvictedFrom, Ghost, GhostTable},
+    ghosts::{EvictedFrom, Ghost},
+    history::EvictionHistory,
 };
 use crate::store::{
     entry::{Entry, EntryRef, HEAT_MAX},
@@ -25,25 +28,6 @@ use crate::store::{
     index::PinnedIndex,
     queue::{ChunkPool, EvictionQueue, QueuePosition},
 };
-
-/// Fixed-point scale for queue shares. This value represents the whole shard.
-const SHARE_SCALE: u64 = 1 << 16;
-
-/// The initial, minimum and maximum share of the small queue.
-const SMALL_INITIAL: u64 = SHARE_SCALE / 20;
-const SMALL_MIN: u64 = SHARE_SCALE / 50;
-const SMALL_MAX: u64 = SHARE_SCALE * 9 / 10;
-
-/// How much the small queue grows or shrinks when a recently evicted key returns, in percent of an average entry. Equal
-/// steps would leave it too large, because some keys evicted from it really belong in the main queue.
-const GROW_STEP_PERCENT: u64 = 100;
-const SHRINK_STEP_PERCENT: u64 = 150;
-
-/// For how many further evictions an evicted key is remembered, in percent of the entry count. If a key returns later
-/// than that, no size of the small queue would have kept it. Remembering it would only let loops and scans grow that
-/// queue.
-const SMALL_WINDOW: usize = 70;
-const MAIN_WINDOW: usize = 100;
 
 /// Hits in the small queue after which an entry is promoted.
 pub(super) const READS_TO_PROMOTE: u32 = 2;
@@ -59,43 +43,7 @@ pub(in crate::store) struct S3Fifo {
     small_bytes: u64,
     main_bytes: u64,
     items: usize,
-    small_share: SmallShare,
-    ghosts: GhostTable,
-}
-
-/// The small queue's target size, as a fraction of [`SHARE_SCALE`].
-pub(super) struct SmallShare(u64);
-
-impl Default for SmallShare {
-    fn default() -> Self {
-        Self(SMALL_INITIAL)
-    }
-}
-
-impl SmallShare {
-    #[inline]
-    pub(super) const fn target_bytes(&self, limit: u64) -> u64 {
-        // Multiply in two parts to avoid overflow for limits above 2^48.
-        (limit >> 16) * self.0 + (((limit & 0xffff) * self.0) >> 16)
-    }
-
-    /// Reacts to the return of a recently evicted key to a cache of `items` entries.
-    pub(super) fn adapt(&mut self, evicted_from: EvictedFrom, items: usize) {
-        let step = |percent: u64| (percent * SHARE_SCALE / 100 / items.max(1) as u64).max(1);
-        self.0 = match evicted_from {
-            EvictedFrom::Small => (self.0 + step(GROW_STEP_PERCENT)).min(SMALL_MAX),
-            EvictedFrom::Main => self.0.saturating_sub(step(SHRINK_STEP_PERCENT)).max(SMALL_MIN),
-        };
-    }
-}
-
-/// Returns for how many evictions a cache of `items` entries remembers a key.
-#[inline]
-pub(super) const fn ghost_window(evicted_from: EvictedFrom, items: usize) -> usize {
-    match evicted_from {
-        EvictedFrom::Small => items * SMALL_WINDOW / 100,
-        EvictedFrom::Main => items * MAIN_WINDOW / 100,
-    }
+    history: EvictionHistory,
 }
 
 fn readmissions(entry: &Entry) -> u32 {
@@ -115,8 +63,7 @@ impl S3Fifo {
             small_bytes: 0,
             main_bytes: 0,
             items: 0,
-            small_share: SmallShare::default(),
-            ghosts: GhostTable::default(),
+            history: EvictionHistory::default(),
         }
     }
 
@@ -149,29 +96,53 @@ impl S3Fifo {
 
     fn add_ghost(&mut self, locator: Locator, entry: &Entry) {
         let evicted_from = if is_in_main(entry) { EvictedFrom::Main } else { EvictedFrom::Small };
-        self.ghosts.resize_if_needed(self.items);
-        self.ghosts.remember(locator, Ghost { evicted_from, readmissions: readmissions(entry) });
+        self.history.remember(locator, Ghost { evicted_from, readmissions: readmissions(entry) }, self.items);
+    }
+
+    /// Gives the main queue's oldest entry another pass, for one of its reads.
+    fn reinsert(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, heat: u32) {
+        self.chunks.remove(&mut self.main, entry, index);
+        self.main_bytes -= entry.cost();
+        self.push_main(locator, entry, heat - 1);
+    }
+
+    /// Advances the main queue to an entry that has not been read. Returns false if all seem to be in use.
+    fn find_room_in_main(&mut self, index: PinnedIndex<'_>, moved: &mut usize) -> bool {
+        while let Some((locator, entry)) = self.oldest(true, index) {
+            let heat = entry.heat();
+            self.history.note_oldest(heat > 0);
+            if heat == 0 {
+                break;
+            }
+            self.reinsert(locator, &entry, index, heat);
+            *moved += 1;
+            if self.history.is_main_in_use() {
+                return false;
+            }
+        }
+        true
     }
 }
 
 impl EvictionPolicy for S3Fifo {
-    fn admit(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, limit: u64, fits: bool) {
+    fn admit(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, limit: u64, fits: bool) -> usize {
         self.items += 1;
-        let items = self.items;
-        match self.ghosts.take(locator, |evicted_from| ghost_window(evicted_from, items)) {
-            Some(ghost) => {
-                self.small_share.adapt(ghost.evicted_from, items);
-                entry.set_policy_bits((ghost.readmissions + 1).min(READMISSIONS_MAX) << READMISSIONS_SHIFT);
-                self.push_main(locator, entry, ghost.readmissions.min(HEAT_MAX));
+        let (returned, mut moved) = (self.history.recognize(locator, self.items), 0);
+        match returned.filter(|_| fits || self.find_room_in_main(index, &mut moved)) {
+            Some(returned) => {
+                let readmissions = self.history.readmit(returned, self.items);
+                entry.set_policy_bits((readmissions + 1).min(READMISSIONS_MAX) << READMISSIONS_SHIFT);
+                self.push_main(locator, entry, readmissions.min(HEAT_MAX));
             }
             None => self.push_small(locator, entry),
         }
         if fits
-            && self.small_bytes > self.small_share.target_bytes(limit)
+            && self.small_bytes > self.history.small_target_bytes(limit)
             && let Some((locator, entry)) = self.oldest(false, index)
         {
             self.promote(locator, &entry, index, entry.heat().saturating_sub(READS_TO_PROMOTE));
         }
+        moved
     }
 
     fn replace(&mut self, _: Locator, old: &Entry, new: &Entry, _: PinnedIndex<'_>) -> usize {
@@ -204,17 +175,18 @@ impl EvictionPolicy for S3Fifo {
         touched: &mut usize,
     ) -> Option<(Locator, EntryRef<'a>)> {
         loop {
-            let main = self.small_bytes <= self.small_share.target_bytes(limit);
+            let main = self.small_bytes <= self.history.small_target_bytes(limit);
             let (locator, entry) = self.oldest(main, index).or_else(|| self.oldest(!main, index))?;
             *touched += 1;
             let heat = entry.heat();
+            if is_in_main(&entry) {
+                self.history.note_oldest(heat > 0);
+            }
             let may_stay = *touched < CANDIDATES_MAX;
             if may_stay && !is_in_main(&entry) && heat >= READS_TO_PROMOTE {
                 self.promote(locator, &entry, index, 0);
             } else if may_stay && is_in_main(&entry) && heat > 0 {
-                self.chunks.remove(&mut self.main, &entry, index);
-                self.main_bytes -= entry.cost();
-                self.push_main(locator, &entry, heat - 1);
+                self.reinsert(locator, &entry, index, heat);
             } else {
                 self.add_ghost(locator, &entry);
                 self.forget(&entry, index);
