@@ -15,7 +15,7 @@ pub(crate) const COMPARE_MANIFEST: &str = "crates/bench/compare/Cargo.toml";
 pub(crate) const COMPARISONS: [&str; 6] =
     ["--locked", "--no-default-features", "--target-dir", "target", "--manifest-path", COMPARE_MANIFEST];
 
-/// Builds the daemon for the churn comparison.
+/// Builds the daemon for the comparisons of clusters.
 const BUILD_DAEMON: [&str; 5] = ["build", "--release", "--locked", "--package", "larder-server"];
 
 /// Runs a comparison. The comparisons have their own workspace, so the other systems are only built for them. Prints
@@ -53,9 +53,10 @@ fn try_compare(arguments: &[&str]) -> TaskResult {
     let run_args = ["run", "--quiet", "--release", "--locked", "--target-dir", "target/compare", "--manifest-path"];
     let all = run_args.into_iter().chain([COMPARE_MANIFEST, "--"]).chain(arguments.iter().copied());
     let mut comparison = cargo(all);
-    if arguments.contains(&"churn") {
+    let clusters = [("churn", needs::CHURN), ("proxies", needs::PROXIES), ("hop", needs::HOP)];
+    if let Some((_, programs)) = clusters.into_iter().find(|(name, _)| arguments.contains(name)) {
         run_to_stderr(&mut cargo(BUILD_DAEMON))?;
-        comparison.env(needs::SKIP_ENV, needs::install_for_comparison(needs::CHURN).to_string());
+        comparison.env(needs::SKIP_ENV, needs::install_for_comparison(programs).to_string());
     } else if arguments.contains(&"peer") {
         comparison.env(needs::SKIP_ENV, needs::install_for_comparison(needs::PEERS).to_string());
     }

@@ -69,6 +69,8 @@ cargo xtask COMMAND
            typed [--json]: a hit that returns a struct, vs. moka
            peer [--only SYSTEM] [--callers N] [--value-size B] [--dist D] [--rounds N] [--json]: gets of keys that another process owns
            churn [--nodes N,…] [--events EVENT,…] [--only SYSTEM] [--json]: origin loads while nodes join and leave
+           proxies [--trace FILE] [--only SYSTEM] [--json]: three nodes vs. nginx, Varnish and golang/groupcache
+           hop [--nodes N,…] [--rounds N] [--json]: server CPU of a get at the owner and through another node
   smoke    run every benchmark and comparison briefly, to check that they still work
   fuzz     peer [--seconds N] [--seed S]: hostile frames, for longer than `test` has time for
            parsers [--seconds N] [--seed S]: mutated input for the other parsers, N seconds for each

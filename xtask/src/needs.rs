@@ -251,6 +251,23 @@ const COMPARED_GO: Prerequisite = Prerequisite { used_by: "the comparison with g
 /// The prerequisites of the churn comparison.
 pub(crate) const CHURN: &[Prerequisite] = &[COMPARED_GO];
 
+const COMPARED_NGINX: Prerequisite = Prerequisite { used_by: "the comparison with nginx", ..NGINX };
+
+/// Only its comparison installs it. Smoke runs use it if it is there.
+pub(crate) const VARNISH: Prerequisite = Prerequisite {
+    name: "varnish",
+    probe: "varnishd -V || /usr/sbin/varnishd -V",
+    debian_packages: &["varnish"],
+    older_release: None,
+    used_by: "the comparison with Varnish",
+};
+
+/// The prerequisites of the comparison with caching proxies.
+pub(crate) const PROXIES: &[Prerequisite] = &[COMPARED_GO, COMPARED_NGINX, VARNISH];
+
+/// The prerequisites of the hop comparison.
+pub(crate) const HOP: &[Prerequisite] = &[COMPARED_NGINX, WRK];
+
 /// The prerequisites of the peer comparison.
 pub(crate) const PEERS: &[Prerequisite] =
     &[COMPARED_GO, Prerequisite { used_by: "the comparison with Redis", ..REDIS }, MEMCACHED];
@@ -339,6 +356,12 @@ impl SkipList {
 
     pub(crate) fn has_name(&self, name: &str) -> bool {
         self.0.contains(name)
+    }
+
+    /// Returns this list, with `need` added if the machine lacks it.
+    pub(crate) fn and_if_missing(&self, need: &Prerequisite) -> Self {
+        let missing = (!need.is_available()).then(|| need.name.to_owned());
+        Self(self.0.iter().cloned().chain(missing).collect())
     }
 
     /// Reads the list from `LARDER_WITHOUT`.

@@ -27,6 +27,7 @@ const LOG_DIR: &str = "target/smoke";
 /// Builds and runs all programs. The error lists those that failed.
 pub(crate) fn smoke(skipped: &needs::SkipList) -> TaskResult {
     check_lock_file()?;
+    let skipped = skipped.and_if_missing(&needs::VARNISH);
     let benchmarks =
         build_executables(cargo(["build", "--bench", "*"]).args(WORKSPACE), |built| built.target.kind == ["bench"])?;
     let comparisons = build_executables(cargo(["build"]).args(COMPARISONS), |built| built.target.kind == ["bin"])?;

@@ -1,5 +1,5 @@
-//! Benchmarks that compare Larder with alternatives: store throughput, memory use, hit ratio, gets between nodes, and
-//! the cost of membership changes.
+//! Benchmarks that compare Larder with alternatives: store throughput, memory use, hit ratio, gets between nodes, the
+//! cost of membership changes, and whole clusters in front of an origin.
 //!
 //! Throughput is reported as ratios from interleaved rounds, so that noise affects all systems equally. Memory is the
 //! resident size of a dedicated process.
@@ -7,17 +7,23 @@
 #![expect(clippy::print_stdout, reason = "this program prints its results")]
 
 mod churn;
+mod clients;
 mod clock;
+mod cluster;
 mod hit_ratio;
+mod hop;
 mod latency;
 mod memory;
+mod origin;
 mod peer;
 mod picture;
 mod process;
+mod proxies;
 mod speed;
 mod systems;
 mod trace;
 mod typed;
+mod web_server;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use serde::Serialize;
@@ -62,6 +68,10 @@ enum Comparison {
     Peer(peer::PeerOptions),
     /// Origin loads while nodes join and leave.
     Churn(churn::ChurnOptions),
+    /// Three nodes in front of a slow origin, beside nginx, Varnish and golang/groupcache.
+    Proxies(proxies::ProxiesOptions),
+    /// Server CPU of an HTTP get at the owner and through another node, and in larger clusters.
+    Hop(hop::HopOptions),
     /// Run every comparison with --smoke.
     #[command(hide = true)]
     Smoke,
@@ -79,6 +89,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let all: &[&str] = match what {
         Comparison::Peer(_) => &peer::NAMES,
         Comparison::Churn(_) => &churn::NAMES,
+        Comparison::Proxies(_) => &proxies::SYSTEMS.map(|(name, _)| name),
+        Comparison::Hop(_) => &["larder"],
         _ => &systems::NAMES,
     };
     if let Some(unknown) = systems.iter().find(|name| !all.contains(&name.as_str())) {
@@ -129,6 +141,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 print!("{}", churn::ChurnTable(&rows));
             }
         }
+        Comparison::Proxies(options) => {
+            let rows = proxies::run(options, &names)?;
+            if json {
+                println!("{}", serde_json::json!({ "suite": "proxies", "rows": rows }));
+            } else {
+                print!("{}", proxies::ProxiesTable(&rows));
+            }
+        }
+        Comparison::Hop(options) => match hop::run(options)? {
+            Some(report) if json => println!("{}", serde_json::json!({ "suite": "hop", "report": report })),
+            Some(report) => print!("{report}"),
+            None => eprintln!("skipped: this comparison needs nginx and wrk"),
+        },
         Comparison::Smoke => smoke()?,
         Comparison::PeerSide(options) => peer::run_side(options)?,
         Comparison::Weigh(options) => println!("{}", serde_json::to_string(&memory::measure(options)?)?),

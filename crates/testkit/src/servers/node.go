@@ -22,6 +22,7 @@ import (
 	"net/url"
 	"os"
 	"reflect"
+	"strconv"
 	"strings"
 
 	"github.com/golang/groupcache"
@@ -31,6 +32,7 @@ func main() {
 	listen := flag.String("listen", "127.0.0.1:0", "address to listen on")
 	origin := flag.String("origin", "", "URL of the origin; the escaped key is appended")
 	name := flag.String("group", "g", "name of the group")
+	capacity := flag.Int64("capacity", 64<<20, "bytes of keys and values to cache")
 	tlsDir := flag.String("tls", "", "directory with go.pem, go-key.pem and ca.pem, to serve and call with TLS")
 	token := flag.String("token", "", "token to send to peers, with -tls")
 	flag.Parse()
@@ -58,7 +60,7 @@ func main() {
 	// With Go's default of two idle connections per host, most gets under load would open a new connection.
 	http.DefaultTransport.(*http.Transport).MaxIdleConnsPerHost = 64
 	pool.Set(strings.Fields(peers)...)
-	group := groupcache.NewGroup(*name, 64<<20, groupcache.GetterFunc(
+	group := groupcache.NewGroup(*name, *capacity, groupcache.GetterFunc(
 		func(ctx context.Context, key string, dest groupcache.Sink) error {
 			return load(ctx, *origin+url.PathEscape(key), dest)
 		}))
@@ -85,6 +87,9 @@ func main() {
 				http.Error(w, err.Error(), http.StatusInternalServerError)
 				return
 			}
+			// Without these headers, net/http would sniff the type and send a large value in chunks.
+			w.Header().Set("Content-Type", "application/octet-stream")
+			w.Header().Set("Content-Length", strconv.Itoa(len(value)))
 			w.Write(value)
 		case r.URL.Path == "/owner":
 			io.WriteString(w, owner(pool, self, key))

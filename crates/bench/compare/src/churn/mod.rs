@@ -3,18 +3,29 @@
 //! Each node is a child process. The origin and the clients run in this process. The clients cycle through all keys at
 //! a steady rate, using all nodes. Every load of a key after its first counts as excess.
 
-mod cluster;
-
 use std::{collections::HashSet, error::Error, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use clap::ValueEnum;
 use larder_bench::Scaled;
+use larder_testkit::{
+    http::{
+        moves::{ExtraLoads, moved_keys},
+        origin::Origin,
+        traffic::{Traffic, TrafficPlan, TrafficReport, WindowCounts},
+    },
+    needs,
+};
 use serde::Serialize;
-use tokio::{runtime::{self, Runtime}, time::sleep};
-use larder_testkit::{http::{moves::{ExtraLoads, moved_keys}, origin::Origin, traffic::{Traffic, TrafficPlan, TrafficReport, WindowCounts}}, needs};
+use tokio::{
+    runtime::{self, Runtime},
+    time::sleep,
+};
 
-use self::cluster::Cluster;
-use crate::{picture::{self, Line, Panel}, process::BenchResult};
+use crate::{
+    cluster::{Cluster, ClusterKind, DAEMON, NodeSize},
+    picture::{self, Line, Panel},
+    process::BenchResult,
+};
 
 /// The length of the windows in which gets and loads are counted.
 const WINDOW: Duration = Duration::from_millis(500);
@@ -46,7 +57,7 @@ pub(crate) struct ChurnOptions {
     #[arg(long, default_value_t = Scaled::new(4_000.0, 400.0).get())]
     per_second: f64,
     /// The path of the daemon binary.
-    #[arg(long, default_value = Scaled::new("target/release/larder", "target/debug/larder").get())]
+    #[arg(long, default_value = DAEMON.get())]
     larder: PathBuf,
     /// The output path of the chart.
     #[arg(long, default_value = "target/compare-churn.svg")]
@@ -72,15 +83,6 @@ impl fmt::Display for Event {
             Self::Rolling => "all are restarted in turn",
         })
     }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ClusterKind {
-    Larder {
-        /// Whether entries are handed off to a slot's new owner.
-        warms: bool,
-    },
-    Groupcache,
 }
 
 const SYSTEMS: [(&str, ClusterKind); 3] = [
@@ -147,7 +149,7 @@ fn measure(
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let _entered = runtime.enter();
     let origin = Arc::new(runtime.block_on(Origin::start()));
-    let mut cluster = Cluster::start(kind, options, &runtime, origin.url(), nodes)?;
+    let mut cluster = Cluster::start(kind, &options.larder, NodeSize::Default, &runtime, origin.url(), nodes)?;
     let keys: Vec<String> = (0..options.keys).map(|number| format!("key{number}")).collect();
     let start = |pause: Duration| {
         let plan = TrafficPlan { keys: keys.clone(), callers: CALLERS, pause, path: cluster.path(), window: WINDOW };

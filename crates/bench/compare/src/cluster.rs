@@ -1,25 +1,50 @@
 //! A cluster of processes with changing membership: either Larder daemons that gossip, or golang/groupcache nodes with
 //! explicit peer lists.
 
-use std::{net::SocketAddr, path::Path, process::Command, thread, time::Duration};
+use std::{net::SocketAddr, path::Path, process::Command};
 
+use larder_bench::Scaled;
 use larder_core::placement::GroupcacheRing;
+use larder_testkit::{
+    http::{
+        client::{self, GROUP, get},
+        moves::owners,
+        traffic::Traffic,
+    },
+    servers::go,
+};
+use rustix::process::Signal;
 use serde_json::Value;
 use tokio::runtime::Runtime;
-use larder_testkit::{http::{client::{self, GROUP, get}, moves::owners, traffic::Traffic}, servers::go};
 
-use crate::{churn::{ChurnOptions, ClusterKind}, clock::Stopwatch, process::{BenchResult, Process}};
+use crate::{
+    clock::wait_until,
+    process::{BenchResult, Process},
+};
 
-/// How long the views may take to converge. Generous, to allow for busy machines.
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The default path of the daemon binary.
+pub(crate) const DAEMON: Scaled<&str> = Scaled::new("target/release/larder", "target/debug/larder");
 
-/// The interval for polling the nodes' views.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClusterKind {
+    Larder {
+        /// Whether entries are handed off to a slot's new owner.
+        warms: bool,
+    },
+    Groupcache,
+}
 
+/// The threads and memory of each node.
+#[derive(Clone, Copy)]
+pub(crate) enum NodeSize {
+    Default,
+    OneWorker { capacity_bytes: u64 },
+}
 
 pub(crate) struct Cluster<'a> {
     kind: ClusterKind,
     larder: &'a Path,
+    size: NodeSize,
     runtime: &'a Runtime,
     /// The origin's base URL, to which a key is appended.
     origin: String,
@@ -31,6 +56,8 @@ struct Node {
     client_address: SocketAddr,
     /// A daemon's gossip address, or a Go node's URL.
     address: String,
+    /// Go nodes have none.
+    admin_address: Option<SocketAddr>,
     process: Process,
 }
 
@@ -45,12 +72,13 @@ impl<'a> Cluster<'a> {
     /// Starts `len` nodes and waits until they know each other.
     pub(crate) fn start(
         kind: ClusterKind,
-        options: &'a ChurnOptions,
+        larder: &'a Path,
+        size: NodeSize,
         runtime: &'a Runtime,
         origin: String,
         len: usize,
     ) -> BenchResult<Self> {
-        let mut cluster = Self { kind, larder: &options.larder, runtime, origin, nodes: Vec::new() };
+        let mut cluster = Self { kind, larder, size, runtime, origin, nodes: Vec::new() };
         for number in 1..=len {
             let node = cluster.start_node(&name(number), "127.0.0.1:0")?;
             cluster.nodes.push(node);
@@ -61,6 +89,27 @@ impl<'a> Cluster<'a> {
 
     pub(crate) fn client_addresses(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|node| node.client_address).collect()
+    }
+
+    pub(crate) fn process_ids(&self) -> Vec<u32> {
+        self.nodes.iter().map(|node| node.process.id()).collect()
+    }
+
+    /// Waits until every daemon has claimed its slots.
+    pub(crate) fn wait_until_ready(&self) -> BenchResult<()> {
+        let is_ready = |admin: SocketAddr| {
+            self.runtime.block_on(client::send_request(admin, get("/readyz"))).is_ok_and(|it| it.status == 200)
+        };
+        wait_until("the nodes to be ready", || self.nodes.iter().filter_map(|node| node.admin_address).all(is_ready))
+    }
+
+    /// Returns the sum of a metric over its labels, on the oldest node.
+    pub(crate) fn metric(&self, name: &str) -> BenchResult<f64> {
+        let admin = self.nodes[0].admin_address.ok_or("only daemons have metrics")?;
+        let page = self.runtime.block_on(client::send_request(admin, get("/metrics"))).map_err(|it| it.to_string())?;
+        let samples =
+            page.text().lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' '));
+        Ok(samples.map(|(_, value)| value.parse::<f64>()).sum::<Result<f64, _>>()?)
     }
 
     /// Returns the function that maps a key to its request path.
@@ -74,13 +123,14 @@ impl<'a> Cluster<'a> {
     /// Adds a new node.
     pub(crate) fn join(&mut self, traffic: &Traffic) -> BenchResult<()> {
         let node = self.start_node(&name(self.nodes.len() + 1), "127.0.0.1:0")?;
-        self.add_node(node, traffic)
+        traffic.add_node(self.add_node(node)?);
+        Ok(())
     }
 
     /// Removes the last node gracefully.
     pub(crate) fn drain(&mut self, traffic: &Traffic) -> BenchResult<()> {
         let node = self.nodes.pop().ok_or("no node is left")?;
-        self.remove_node(node, traffic)
+        self.remove_node(node, turn_away(self.runtime, traffic))
     }
 
     /// Kills the last node.
@@ -94,13 +144,21 @@ impl<'a> Cluster<'a> {
     /// Restarts the nodes one at a time, each with an empty cache.
     pub(crate) fn rolling_restart(&mut self, traffic: &Traffic) -> BenchResult<()> {
         for _ in 0..self.nodes.len() {
-            let node = self.nodes.remove(0);
-            let (name, client_address) = (node.name.clone(), node.client_address);
-            self.remove_node(node, traffic)?;
-            let node = self.start_node(&name, &client_address.to_string())?;
-            self.add_node(node, traffic)?;
+            traffic.add_node(self.restart_oldest(turn_away(self.runtime, traffic))?);
         }
         Ok(())
+    }
+
+    /// Restarts a node and returns its unchanged client address. See [`Self::remove_node`] for `turn_away`.
+    pub(crate) fn restart_oldest(
+        &mut self,
+        turn_away: impl FnOnce(SocketAddr) -> BenchResult<()>,
+    ) -> BenchResult<SocketAddr> {
+        let node = self.nodes.remove(0);
+        let (name, client_address) = (node.name.clone(), node.client_address);
+        self.remove_node(node, turn_away)?;
+        let node = self.start_node(&name, &client_address.to_string())?;
+        self.add_node(node)
     }
 
     /// The owner of each key.
@@ -116,27 +174,30 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    fn add_node(&mut self, node: Node, traffic: &Traffic) -> BenchResult<()> {
+    fn add_node(&mut self, node: Node) -> BenchResult<SocketAddr> {
         let client_address = node.client_address;
         self.nodes.push(node);
         self.sync_members()?;
-        traffic.add_node(client_address);
-        Ok(())
+        Ok(client_address)
     }
 
-    fn remove_node(&mut self, mut node: Node, traffic: &Traffic) -> BenchResult<()> {
+    /// Stops a node gracefully. `turn_away` takes its address from the clients and waits for their gets in flight.
+    fn remove_node(
+        &mut self,
+        mut node: Node,
+        turn_away: impl FnOnce(SocketAddr) -> BenchResult<()>,
+    ) -> BenchResult<()> {
         match self.kind {
             ClusterKind::Larder { .. } => {
-                node.process.terminate()?;
-                traffic.remove_node(node.client_address);
+                node.process.stop(Signal::TERM)?;
+                turn_away(node.client_address)?;
                 self.sync_members()
             }
             // A Go node can't announce its departure. Update its peers, then the clients, and kill it once its requests
             // have finished.
             ClusterKind::Groupcache => {
                 self.sync_members()?;
-                traffic.remove_node(node.client_address);
-                self.runtime.block_on(traffic.wait_for_in_flight());
+                turn_away(node.client_address)?;
                 node.process.kill()
             }
         }
@@ -147,10 +208,13 @@ impl<'a> Cluster<'a> {
             ClusterKind::Larder { warms } => self.start_daemon(name, listen, warms),
             ClusterKind::Groupcache => {
                 let mut command = Command::new(go::program());
+                if let NodeSize::OneWorker { capacity_bytes } = self.size {
+                    command.args(["-capacity", &capacity_bytes.to_string()]).env("GOMAXPROCS", "1");
+                }
                 let mut process = Process::start(command.args(["-origin", &self.origin, "-listen", listen]))?;
                 let address = process.read_line()?;
                 let client_address = address.trim_start_matches("http://").parse()?;
-                Ok(Node { name: name.to_owned(), client_address, address, process })
+                Ok(Node { name: name.to_owned(), client_address, address, admin_address: None, process })
             }
         }
     }
@@ -170,12 +234,15 @@ impl<'a> Cluster<'a> {
         ] {
             command.args(["--set", &format!("{key}={value}")]);
         }
+        if let NodeSize::OneWorker { capacity_bytes } = self.size {
+            command.args(["--set", "node.workers=1", "--set", &format!("groups.{GROUP}.capacity={capacity_bytes}B")]);
+        }
         for other in &self.nodes {
             command.args(["--join", &other.address]);
         }
         let mut process = Process::start(&mut command)?;
         let (mut client_address, mut address) = (None, None);
-        loop {
+        let admin_address = loop {
             let line = process.read_line()?;
             let Some((listener, at)) = line.trim().split_once(' ') else { continue };
             let at = at.trim().trim_start_matches("http://");
@@ -183,27 +250,18 @@ impl<'a> Cluster<'a> {
                 "clients" => client_address = Some(at.parse()?),
                 "gossip" => address = Some(at.to_owned()),
                 // The admin address is printed last.
-                "admin" => break,
+                "admin" => break Some(at.parse()?),
                 _ => {}
             }
-        }
+        };
         let (client_address, address) = (client_address.ok_or("no clients")?, address.ok_or("no gossip")?);
-        Ok(Node { name: name.to_owned(), client_address, address, process })
+        Ok(Node { name: name.to_owned(), client_address, address, admin_address, process })
     }
 
     /// Brings every node's member list up to date: waits for daemons to converge, or sends Go nodes the list.
     fn sync_members(&mut self) -> BenchResult<()> {
         match self.kind {
-            ClusterKind::Larder { .. } => {
-                let watch = Stopwatch::start();
-                while !self.has_converged() {
-                    if watch.elapsed() > CONVERGENCE_TIMEOUT {
-                        return Err("the nodes' views did not converge".into());
-                    }
-                    #[expect(clippy::disallowed_methods, reason = "nothing else is done on this thread")]
-                    thread::sleep(POLL_INTERVAL);
-                }
-            }
+            ClusterKind::Larder { .. } => wait_until("the nodes' views to converge", || self.has_converged())?,
             ClusterKind::Groupcache => {
                 let list = self.nodes.iter().map(|node| node.address.as_str()).collect::<Vec<_>>().join(" ");
                 // Update the newest node first, because it only serves once it has a list.
@@ -232,6 +290,15 @@ impl<'a> Cluster<'a> {
     }
 }
 
-fn name(number: usize) -> String {
+fn turn_away(runtime: &Runtime, traffic: &Traffic) -> impl FnOnce(SocketAddr) -> BenchResult<()> {
+    move |address| {
+        traffic.remove_node(address);
+        runtime.block_on(traffic.wait_for_in_flight());
+        Ok(())
+    }
+}
+
+/// The name of a daemon. The first has the number 1.
+pub(crate) fn name(number: usize) -> String {
     format!("n{number}")
 }
