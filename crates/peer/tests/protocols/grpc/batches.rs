@@ -50,3 +50,27 @@ async fn callers_send_new_requests_before_the_whole_frame_is_dispatched() {
     join_all(callers).await.into_iter().for_each(|caller| caller.unwrap());
     assert_eq!(link.batch_sizes().unwrap().snapshot().sum, 2 * CALLERS as u64);
 }
+
+/// Only the multi-threaded runtime runs a woken task ahead of the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn callers_that_are_ready_together_share_the_frame_of_an_idle_lane() {
+    const READY: usize = 16;
+    let mut peer = RawNode::start().await;
+    let link = link(peer.address);
+    let _callers = tokio::spawn(async move {
+        link.get(get_request("first")).await.unwrap();
+        for link in vec![link; READY] {
+            tokio::spawn(async move { link.get(get_request("next")).await });
+        }
+    });
+    let mut raw = peer.greet().await;
+    let first = raw.requests(1).await;
+    respond(&raw, &first);
+    // On a busy machine, a ping may come first.
+    loop {
+        let gets = raw.frame().await.requests.iter().filter(|request| request.key == "next").count();
+        if gets > 0 {
+            break assert_eq!(gets, READY);
+        }
+    }
+}

@@ -50,7 +50,7 @@ impl Lane {
         };
         let hello = convert::hello_frame(&self.identity).encode_to_vec().into();
         let buffer = BytesMut::new();
-        let outgoing = FrameStream { lane: self.clone(), generation, hello: Some(hello), buffer };
+        let outgoing = FrameStream { lane: self.clone(), generation, hello: Some(hello), buffer, was_idle: false };
         let mut connection =
             dial(&self.member.address, &self.uri, &self.security, outgoing).await.map_err(|error| error.reason)?;
         let responder_time = connection.receive_hello(&self.identity, &self.member).await?;

@@ -415,6 +415,8 @@ struct FrameStream {
     hello: Option<Bytes>,
     /// The encoding buffer, reused across frames.
     buffer: BytesMut,
+    /// Whether the last poll found nothing to send.
+    was_idle: bool,
 }
 
 /// The contents of a frame other than requests.
@@ -472,6 +474,12 @@ impl Stream for FrameStream {
         if let Some(hello) = self.hello.take() {
             return Poll::Ready(Some(hello));
         }
+        // Tokio runs a woken task right after its waker, so the frame would hold that one request. Go to the back of the
+        // run queue once, and let the callers that are ready add theirs.
+        if std::mem::take(&mut self.was_idle) && self.lane.inbox.lock().send_waker.is_none() {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         let (mut requests, mut abandoned) = (FrameBuilder::new(std::mem::take(&mut self.buffer)), Vec::new());
         // Read the clock before any request is sent, because leases and deadlines count from this time.
         let now = self.lane.identity.now();
@@ -480,6 +488,7 @@ impl Stream for FrameStream {
         let Some(FrameExtras { chunk, cancelled }) = extras else { return Poll::Ready(None) };
         if requests.is_empty() && chunk.is_none() && cancelled.is_empty() {
             self.buffer = requests.into_buffer();
+            self.was_idle = true;
             return Poll::Pending;
         }
         let mut frame = convert::empty_frame(&self.lane.identity);
