@@ -377,7 +377,7 @@ impl Scalar for KeyUrl {
             return Ok(Secret::new(text));
         }
         // Do not quote a URL that may contain a password.
-        Err(if text.contains(['@', '=']) {
+        Err(if text.contains('@') || text.contains("password=") {
             ValueError::Custom(format!("expected {}", self.expected()))
         } else {
             ValueError::Unexpected
