@@ -93,13 +93,14 @@ async fn predicted_and_real(config: &GroupConfig, zipf: &Zipf, gets: usize) -> (
 
 #[tokio::test(start_paused = true)]
 async fn merged_curve_predicts_real_stores_of_other_capacities() {
-    const CAPACITY: u64 = 400_000;
-    const GETS: usize = 20_000;
+    // The smallest miniature then holds 30 entries. With 10, one sample of the keys in nine misses the bound below.
+    const CAPACITY: u64 = 1_200_000;
+    const GETS: usize = 60_000;
     let (cluster, origin) = counting_cluster(2, &GroupConfig { capacity_bytes: CAPACITY, ..GroupConfig::default() });
     // Each store stands for both nodes.
     let store = |halves| MemoryStore::new(StoreConfig { capacity_bytes: CAPACITY * halves, ..StoreConfig::default() });
     let (stores, mut real) = ([1, 2, 4, 8].map(store), [0.0; 4]);
-    let (zipf, mut rng) = (Zipf::new(10_000, 0.7), fastrand::Rng::with_seed(5));
+    let (zipf, mut rng) = (Zipf::new(30_000, 0.7), fastrand::Rng::with_seed(5));
     let (version, load_start, never) = (Version::ZERO, Default::default(), Moment::NEVER);
     let meta = Meta { slot: slot("k"), tier: Tier::Main, version, load_start, fresh_until: never, keep_until: never };
     for index in 0..GETS {
