@@ -28,7 +28,7 @@ impl QueuePosition {
     pub(super) const BITS: u32 = 26;
 
     /// A sentinel for entries in no queue. Its offset is out of range.
-    const NONE: Self = Self(127);
+    pub(super) const NONE: Self = Self(127);
 
     const fn new(chunk: u32, offset: usize) -> Self {
         Self(chunk << 7 | offset as u32)

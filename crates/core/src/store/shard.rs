@@ -38,7 +38,7 @@ pub(super) const BULKY_ENTRY_BYTES: u64 = 8 << 10;
 /// The terms are, in order:
 ///
 /// - the work allowed before an operation checks whether to yield,
-/// - one more removal, which may merge two queue chunks and shrink a table,
+/// - one more removal, which may merge two queue chunks and shrink a table, or the fewer moves of a readmission,
 /// - the entries evicted by an insert that did not make room in advance,
 /// - the eviction candidates examined and spared,
 /// - the growth of one table.

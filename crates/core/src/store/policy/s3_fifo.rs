@@ -127,6 +127,8 @@ impl S3Fifo {
 impl EvictionPolicy for S3Fifo {
     fn admit(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, limit: u64, fits: bool) -> usize {
         self.items += 1;
+        // The entry is in the index already, and must not pass for the one at a queue's first position.
+        QueuePosition::NONE.write_to(entry);
         let (returned, mut moved) = (self.history.recognize(locator, self.items), 0);
         match returned.filter(|_| fits || self.find_room_in_main(index, &mut moved)) {
             Some(returned) => {
