@@ -46,7 +46,7 @@ impl MemberEvent {
         }
         let (member, address) = (Excerpt(&member.name), Excerpt(&member.address));
         match self {
-            Self::Lost => tracing::warn!(%member, %address, "a member {self}: it crashed or is cut off"),
+            Self::Lost => tracing::warn!(%member, %address, "a member left without draining: it crashed or is cut off"),
             _ => tracing::info!(%member, %address, "a member {self}"),
         }
     }
@@ -58,8 +58,8 @@ impl fmt::Display for MemberEvent {
             Self::Joined => f.write_str("joined"),
             Self::Restarted => f.write_str("restarted"),
             Self::Became(state) => write!(f, "is {state}"),
-            Self::Left => f.write_str("left"),
-            Self::Lost => f.write_str("left without draining"),
+            // The console compares views that are a second apart, so it can miss a drain.
+            Self::Left | Self::Lost => f.write_str("left"),
         }
     }
 }

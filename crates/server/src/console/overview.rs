@@ -208,12 +208,9 @@ impl Overview<'_> {
                 "totals": report.map(|report| GroupTotals::of(self.groups_of(report)).to_json()),
             }));
         }
-        for change in
-            changes.iter().filter(|change| change.what.starts_with(LEFT) && change.at_ms + LEFT_SHOWN_MS > *now_ms)
-        {
+        for change in changes.iter().filter(|change| change.what == LEFT && change.at_ms + LEFT_SHOWN_MS > *now_ms) {
             if !rows.iter().any(|row| row["name"] == *change.member) {
-                let detail = (change.what != LEFT).then(|| format!("It {}.", change.what));
-                rows.push(json!({ "name": *change.member, "state": LEFT, "detail": detail }));
+                rows.push(json!({ "name": *change.member, "state": LEFT }));
             }
         }
         rows
