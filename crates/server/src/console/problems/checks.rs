@@ -32,6 +32,7 @@ const RENEWAL_SECONDS: i64 = 7 * 86_400;
 pub(in crate::console) struct NodeChecks {
     /// Each with the time at which it was first found.
     findings: BTreeMap<FindingTopic, (Instant, Finding)>,
+    checked_at: Option<Instant>,
     runs: BTreeMap<FindingTopic, FailureRun>,
     certificate: CertificateWatch,
 }
@@ -42,7 +43,7 @@ impl NodeChecks {
         use FindingKind::{ChangeFeed, Member, NotReady, Recovery};
         self.findings.values().filter_map(|(found_at, finding)| {
             let may_settle = matches!(finding.topic.kind, Recovery | Member | NotReady | ChangeFeed);
-            (!may_settle || found_at.elapsed() >= SETTLING_TIME).then_some(finding)
+            (!may_settle || self.checked_at >= Some(*found_at + SETTLING_TIME)).then_some(finding)
         })
     }
 
@@ -54,6 +55,7 @@ impl NodeChecks {
     /// Checks the node again.
     pub(in crate::console) fn repeat(&mut self, console: &Console, daemon: &DaemonParts) {
         let (node, last) = (console.node(), mem::take(self));
+        self.checked_at = Some(Instant::now());
         let mut check = NodeCheck { last, next: self, now_ms: node.clock().wall_ms() };
         check.members(console);
         check.settings(console, daemon);
