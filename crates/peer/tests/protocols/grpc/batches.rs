@@ -59,6 +59,8 @@ async fn callers_that_are_ready_together_share_the_frame_of_an_idle_lane() {
     let link = link(peer.address);
     let _callers = tokio::spawn(async move {
         link.get(get_request("first")).await.unwrap();
+        // Tokio lets only three tasks in a row jump the queue, and the response has used up some.
+        tokio::task::yield_now().await;
         for link in vec![link; READY] {
             tokio::spawn(async move { link.get(get_request("next")).await });
         }

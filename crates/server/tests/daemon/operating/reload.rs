@@ -103,7 +103,7 @@ async fn invalid_reload_changes_nothing_and_reports_every_error() {
         assert!(detail.contains(expected), "{expected} is not in {detail}");
     }
     node.signal(Signal::HUP);
-    wait_for_log(node, "line 4: groups.g.capacity", 1).await;
+    wait_for_log(node, "line 4: groups.g.capacity", 2).await;
     assert_eq!(node.send(get("/v1/cluster")).await.json()["members"].as_array().unwrap().len(), 2);
     assert!(node.send(get("/v1/groups")).await.json()["groups"][0]["settings"]["ttl_ms"].is_null());
     assert_eq!(node.send(get_key("k")).await.text(), origin_value("k"));
