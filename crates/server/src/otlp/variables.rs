@@ -48,7 +48,10 @@ impl OtelVariables {
     pub(super) fn headers(&self, url: &Uri) -> HeaderMap {
         let is_same_host = |named: Uri| (named.scheme(), named.host()) == (url.scheme(), url.host());
         if self.of_exporter("ENDPOINT").is_some_and(|(_, named)| !named.parse().is_ok_and(is_same_host)) {
-            return HeaderMap::new();
+            let ignored = self.of_exporter("HEADERS");
+            return ignored
+                .and_then(|(name, _)| ignore(name, "tracing.endpoint names another host"))
+                .unwrap_or_default();
         }
         let parse = |(name, value): (String, String)| {
             let mut value = HeaderValue::try_from(value).ok()?;
