@@ -36,67 +36,76 @@ const LENGTH_DIGITS_MAX: usize = 19;
 
 /// Scans `bytes` for a complete header section, resuming at offset `scanned`.
 pub(super) fn scan_headers(bytes: &[u8], scanned: usize) -> HeaderScan {
-    let mut line = scanned;
-    while let Some(len) = bytes[line..].iter().position(|byte| *byte == b'\n') {
-        let end = line + len;
-        match bytes[line..end] {
-            [.., b'\r'] if len > 1 => line = end + 1,
-            [b'\r'] => return check_complete(&bytes[..=end]),
-            _ => return HeaderScan::Rejected("a line ends without a carriage return"),
+    scan_lines(bytes, scanned).unwrap_or_else(HeaderScan::Rejected)
+}
+
+fn scan_lines(bytes: &[u8], scanned: usize) -> Result<HeaderScan, &'static str> {
+    let (mut head, mut start) = (HeadSummary::default(), scanned);
+    while let Some(len) = bytes[start..].iter().position(|byte| *byte == b'\n') {
+        let [line @ .., b'\r'] = &bytes[start..start + len] else {
+            return Err("a line ends without a carriage return");
+        };
+        match line {
+            // The head came in pieces, and the summary lacks the earlier ones.
+            [] if scanned > 0 => return scan_lines(bytes, 0),
+            [] => return Ok(HeaderScan::Complete { len: start + len + 1, framing: head.framing()? }),
+            _ if start > 0 => head.add_header(line)?,
+            _ if line.contains(&b'#') => return Err("the target has a fragment"),
+            _ => head.is_http_1_1 = line.ends_with(b" HTTP/1.1"),
         }
+        start += len + 1;
     }
     // A TLS handshake record. Its sender would otherwise wait for the timeout before it tries plain HTTP.
     if bytes.starts_with(b"\x16\x03") {
-        HeaderScan::Rejected("this port has no TLS")
+        Err("this port has no TLS")
     } else {
-        HeaderScan::Partial { scanned: line }
+        Ok(HeaderScan::Partial { scanned: start })
     }
 }
 
-/// Validates a complete header section, including its final empty line.
-fn check_complete(head: &[u8]) -> HeaderScan {
-    match parse_framing(head) {
-        Ok(framing) => HeaderScan::Complete { len: head.len(), framing },
-        Err(reason) => HeaderScan::Rejected(reason),
-    }
+/// What a request's head says about its framing.
+#[derive(Default)]
+struct HeadSummary {
+    is_http_1_1: bool,
+    hosts: usize,
+    length: Option<u64>,
+    is_chunked: bool,
 }
 
-fn parse_framing(head: &[u8]) -> Result<Framing, &'static str> {
-    let mut lines = head.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
-    let request_line = lines.next().unwrap_or_default();
-    if request_line.contains(&b'#') {
-        return Err("the target has a fragment");
+impl HeadSummary {
+    fn add_header(&mut self, line: &[u8]) -> Result<(), &'static str> {
+        if value_of(line, b"host").is_some() {
+            self.hosts += 1;
+        } else if let Some(value) = value_of(line, b"content-length") {
+            let length = parse_length(value).ok_or("the Content-Length is not a number")?;
+            if self.length.replace(length).is_some() {
+                return Err("the Content-Length appears twice");
+            }
+        } else if let Some(value) = value_of(line, b"transfer-encoding") {
+            if self.is_chunked || !value.eq_ignore_ascii_case(b"chunked") {
+                return Err("the Transfer-Encoding is not just chunked");
+            }
+            self.is_chunked = true;
+        }
+        Ok(())
     }
-    let (mut length, mut chunked, mut hosts) = (None, false, 0);
-    for line in lines {
-        let Some(colon) = line.iter().position(|byte| *byte == b':') else { continue };
-        let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
-        // Matching on the length first skips most string comparisons.
-        match name.len() {
-            4 if name.eq_ignore_ascii_case(b"host") => hosts += 1,
-            14 if name.eq_ignore_ascii_case(b"content-length") => {
-                let parsed = parse_length(value).ok_or("the Content-Length is not a number")?;
-                if length.replace(parsed).is_some() {
-                    return Err("the Content-Length appears twice");
-                }
-            }
-            17 if name.eq_ignore_ascii_case(b"transfer-encoding") => {
-                if chunked || !value.eq_ignore_ascii_case(b"chunked") {
-                    return Err("the Transfer-Encoding is not just chunked");
-                }
-                chunked = true;
-            }
-            _ => {}
+
+    fn framing(&self) -> Result<Framing, &'static str> {
+        match (self.length, self.is_chunked) {
+            _ if self.hosts > 1 || (self.is_http_1_1 && self.hosts == 0) => Err("there is not exactly one Host"),
+            (Some(_), true) => Err("there are both Content-Length and Transfer-Encoding"),
+            (None, true) if !self.is_http_1_1 => Err("there is a Transfer-Encoding before HTTP/1.1"),
+            (None, true) => Ok(Framing::Chunked),
+            (length, false) => Ok(Framing::Length(length.unwrap_or(0))),
         }
     }
-    let is_http_1_1 = request_line.ends_with(b" HTTP/1.1");
-    match (length, chunked) {
-        _ if hosts > 1 || (is_http_1_1 && hosts == 0) => Err("there is not exactly one Host"),
-        (Some(_), true) => Err("there are both Content-Length and Transfer-Encoding"),
-        (None, true) if !is_http_1_1 => Err("there is a Transfer-Encoding before HTTP/1.1"),
-        (None, true) => Ok(Framing::Chunked),
-        (length, false) => Ok(Framing::Length(length.unwrap_or(0))),
-    }
+}
+
+/// Returns the value in `line` if it is the header `name`.
+#[inline]
+fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+    let is_named = line.get(name.len()) == Some(&b':') && line[..name.len()].eq_ignore_ascii_case(name);
+    is_named.then(|| line[name.len() + 1..].trim_ascii())
 }
 
 /// Parses a length that consists only of digits, with no sign, commas or spaces.
