@@ -39,6 +39,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("http-hit", http::hit),
     ("ask", remote::request_one),
     ("ask-64", remote::request_batch),
+    ("ask-many-64", remote::request_many),
     ("answer", remote::serve_one),
     ("answer-64", remote::serve_batch),
     ("lease-granted", leases::granted),

@@ -34,6 +34,8 @@ const BATCH_LEN: usize = 64;
 #[derive(Clone, Copy, PartialEq)]
 enum MeasuredSide {
     Requester,
+    /// The requester, with one `get_many` for each batch.
+    BatchRequester,
     Owner,
 }
 
@@ -43,6 +45,10 @@ pub(crate) fn request_one(keys: usize) -> usize {
 
 pub(crate) fn request_batch(keys: usize) -> usize {
     measure_remote_gets(keys, BATCH_LEN, MeasuredSide::Requester)
+}
+
+pub(crate) fn request_many(keys: usize) -> usize {
+    measure_remote_gets(keys, BATCH_LEN, MeasuredSide::BatchRequester)
 }
 
 pub(crate) fn serve_one(keys: usize) -> usize {
@@ -69,7 +75,11 @@ fn measure_remote_gets(count: usize, batch_len: usize, side: MeasuredSide) -> us
     let send_gets = || {
         requester.runtime.block_on(async {
             for keys in requested.chunks(batch_len) {
-                let answers = join_all(keys.iter().map(|key| requester.group.get(key, TIMEOUT))).await;
+                let answers = if side == MeasuredSide::BatchRequester {
+                    requester.group.get_many(keys, TIMEOUT).await.expect("few keys")
+                } else {
+                    join_all(keys.iter().map(|key| requester.group.get(key, TIMEOUT))).await
+                };
                 answers.into_iter().for_each(|answer| drop(black_box(answer.expect("the owner has it"))));
             }
         });
@@ -83,10 +93,10 @@ fn measure_remote_gets(count: usize, batch_len: usize, side: MeasuredSide) -> us
         lockstep.run(|| requester.runtime.block_on(requester.group.get(first, TIMEOUT))).expect("the owner has it");
         begin.send(()).expect("the owner is there");
         is_ready.recv().expect("the owner is there");
-        if side == MeasuredSide::Requester {
-            lockstep.run(|| count_instructions(&mut || send_gets()));
-        } else {
+        if side == MeasuredSide::Owner {
             lockstep.run(send_gets);
+        } else {
+            lockstep.run(|| count_instructions(&mut || send_gets()));
         }
         end.send(()).expect("the owner is there");
     });

@@ -2,6 +2,7 @@
 //!
 //! All parts of a group share it. It knows nothing of who may serve a key, and calls no peer or origin.
 
+mod batched_gets;
 mod jitter;
 mod retention;
 mod settings;
@@ -12,8 +13,9 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::Guard;
 use tokio::time::Instant;
 
-use self::{jitter::Jitter, settings::LiveConfig, tickets::TicketTable};
+use self::{batched_gets::BatchedGets, jitter::Jitter, settings::LiveConfig, tickets::TicketTable};
 pub(super) use self::{
+    batched_gets::KeyReservation,
     retention::must_revalidate,
     tickets::{Issue, OpenTicket},
 };
@@ -43,6 +45,7 @@ pub(crate) struct LocalCache {
     loads: Flights<FlightResult>,
     /// Flights to peers. Callers can join only until the request is sent (G2).
     remote_gets: Flights<FlightResult>,
+    batched_gets: BatchedGets,
     /// Loads in place of values that this node can't decode, by their versions (G7).
     substitutes: Flights<Result<FetchedValue, Error>>,
     /// The open fill tickets of the keys that this node owns. A group with an origin has none.
@@ -76,6 +79,7 @@ impl LocalCache {
             store,
             loads: Flights::superseding_if(FlightResult::supersedes),
             remote_gets: Flights::new(),
+            batched_gets: BatchedGets::default(),
             substitutes: Flights::new(),
             tickets: TicketTable::default(),
             stats: GroupStats::default(),
@@ -128,6 +132,11 @@ impl LocalCache {
     #[inline]
     pub(super) fn remote_gets(&self) -> &Flights<FlightResult> {
         &self.remote_gets
+    }
+
+    #[inline]
+    pub(super) fn batched_gets(&self) -> &BatchedGets {
+        &self.batched_gets
     }
 
     #[inline]
@@ -214,6 +223,7 @@ impl LocalCache {
     pub(super) fn detach_where(&self, filter: impl Fn(&Key) -> bool + Copy) {
         self.loads.detach_all(filter);
         // A hot copy that is still in flight must not replace an entry that this node stores as the owner.
+        self.batched_gets.detach_all();
         self.remote_gets.detach_all(filter);
         self.close_tickets(filter);
     }

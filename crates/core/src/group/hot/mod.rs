@@ -206,6 +206,7 @@ impl HotCopies {
         let drop_copy = || self.cache.store().remove_if(key.as_bytes(), |hit| hit.meta().tier == Tier::Hot);
         if is_enabled(Rule::P5) {
             // Detach requests in flight, since their responses may carry the revoked lease.
+            self.cache.batched_gets().detach_all();
             self.cache.remote_gets().try_write(key, drop_copy);
         } else {
             drop_copy();

@@ -3,15 +3,17 @@
 mod batch_load;
 mod load;
 mod load_lock;
+mod many;
 mod peek;
+mod remote_batch;
 mod remote_get;
 mod serve;
 mod unreadable;
 mod wait;
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use self::wait::Recipient;
@@ -21,18 +23,17 @@ pub(super) use self::{
 };
 pub use self::{load_lock::LoadLock, unreadable::IsReadable};
 use super::{
-    Answer, GET_MANY_MAX, Group, JoinedFlight, Outcome, ROUTE_TRIES_MAX, TIMEOUT_MAX,
-    admission::PendingLoad,
+    Answer, Group, JoinedFlight, Outcome, ROUTE_TRIES_MAX, TIMEOUT_MAX,
     insight::{describe_answer, run_in},
-    owner_unstable_error, split_join_outcome,
+    owner_unstable_error,
 };
 use crate::{
-    Error, ErrorKind, Key, Moment,
+    Error, Key, Moment,
     cluster::{KeyRoute, no_owner_error},
-    origin::{CallPermit, as_request},
+    origin::CallPermit,
     placement::Slot,
     store::{Hit, PurgeCount, Tier},
-    trace::{OpenSpan, within},
+    trace::OpenSpan,
 };
 
 /// The state of a get after the steps that need no waiting.
@@ -168,107 +169,6 @@ impl Group {
             self.back_off_before_reroute(attempt, deadline).await?;
         }
         Err(owner_unstable_error())
-    }
-
-    /// Gets several keys concurrently and returns the results in the order of `keys`. Misses on keys that this node
-    /// owns are loaded in batches if the loader supports it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorKind::Invalid`] if there are more than [`GET_MANY_MAX`] keys. All other errors are reported per
-    /// key.
-    pub async fn get_many<K: AsRef<[u8]>>(
-        &self,
-        keys: &[K],
-        timeout: Duration,
-    ) -> Result<Vec<Result<Answer, Error>>, Error> {
-        if keys.len() > GET_MANY_MAX {
-            let message = format!("{} keys in one request: the limit is {GET_MANY_MAX}", keys.len());
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
-        let span = self.0.spans.start("larder.get_many", None);
-        let answers = as_request(within(span.as_deref(), pin!(self.get_all(keys, timeout)))).await;
-        if let Some(span) = span {
-            let is_miss = |answer: &&Answer| matches!(answer.outcome, Outcome::Miss { .. });
-            span.set("larder.keys", keys.len());
-            span.set("larder.misses", answers.iter().flatten().filter(is_miss).count());
-            span.set("larder.errors", answers.iter().filter(|answer| answer.is_err()).count());
-            span.end();
-        }
-        Ok(answers)
-    }
-
-    async fn get_all<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Vec<Result<Answer, Error>> {
-        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        // Start all flights before waiting for any of them.
-        let mut batch = Vec::new();
-        let progress: Vec<GetProgress> =
-            keys.iter().map(|key| self.start_batched_get(key.as_ref(), deadline, &mut batch)).collect();
-        self.spawn_loads(batch);
-        let mut answers = Vec::with_capacity(progress.len());
-        let mut pending = progress.into_iter().zip(keys);
-        while let Some((progress, key)) = pending.next() {
-            let key = key.as_ref();
-            let answer = match progress {
-                GetProgress::Done(answer) => answer,
-                GetProgress::InFlight(joined) => {
-                    match self.wait_for_flight(key, joined, deadline, Recipient::Caller).await {
-                        Ok(Some(answer)) => Ok(answer),
-                        Ok(None) => {
-                            // A view change reroutes many keys, which must not wait for one another.
-                            let mut rest = vec![self.finish_get(key, None, deadline)];
-                            for (progress, key) in pending {
-                                rest.push(self.finish_get(key.as_ref(), Some(progress), deadline));
-                            }
-                            answers.extend(join_all(rest).await);
-                            break;
-                        }
-                        Err(error) => Err(error),
-                    }
-                }
-            };
-            answers.push(self.count_get_result(key, answer));
-        }
-        answers
-    }
-
-    /// Completes one key of a `get_many`, from the start if its flight was rerouted.
-    async fn finish_get(&self, key: &[u8], progress: Option<GetProgress>, deadline: Instant) -> Result<Answer, Error> {
-        let answer = match progress {
-            Some(GetProgress::Done(answer)) => answer,
-            Some(GetProgress::InFlight(joined)) => self.fetch_with_reroute(key, Some(joined), deadline).await,
-            None => self.fetch_with_reroute(key, None, deadline).await,
-        };
-        self.count_get_result(key, answer)
-    }
-
-    /// Serves one key of a `get_many` from the store, or joins its flight. New loads are added to `batch` for the
-    /// caller to run.
-    fn start_batched_get(&self, key: &[u8], deadline: Instant, batch: &mut Vec<PendingLoad>) -> GetProgress {
-        if let Err(error) = Key::check(key) {
-            return GetProgress::Done(Err(error));
-        }
-        if let Some(answer) = self.lookup_local(key) {
-            return GetProgress::Done(Ok(answer));
-        }
-        let joined = self.0.origin.check_not_loading(key).and_then(|()| Key::copy_from(key)).and_then(|key| {
-            let slot = Slot::of(self.name(), key.as_bytes());
-            let joined = match self.0.admission.locate_owner(slot, key.as_bytes()) {
-                KeyRoute::Local => {
-                    self.0.curve.count_gets_as_owner(1);
-                    if let Some(answer) = self.authoritative_answer(&key, slot) {
-                        return Ok(GetProgress::Done(Ok(answer)));
-                    }
-                    let (leader, joined) = split_join_outcome(self.0.cache.loads().join(&key, deadline))?;
-                    batch.extend(leader.map(|leader| self.defer_load(leader, &key, slot)));
-                    joined
-                }
-                KeyRoute::Remote(_) => self.join_remote_get(&key, slot, deadline)?,
-                KeyRoute::NoOwner => return Err(no_owner_error()),
-            };
-            Ok(GetProgress::InFlight(joined))
-        });
-        joined.unwrap_or_else(|error| GetProgress::Done(Err(error)))
     }
 
     /// Serves `key` from the local store if possible, without waiting or allocating.

@@ -60,7 +60,7 @@ impl Group {
 
     /// Continues the flight in a task. `first` is the result of the first request, if one was sent.
     #[cold]
-    fn spawn_remote_get(&self, leader: Leader<FlightResult>, slot: Slot, first: Option<PeerGetResult>) {
+    pub(super) fn spawn_remote_get(&self, leader: Leader<FlightResult>, slot: Slot, first: Option<PeerGetResult>) {
         let group = self.clone();
         tokio::spawn(async move {
             let fetched =
@@ -208,13 +208,18 @@ impl Group {
         }
     }
 
-    fn read_clocks(&self) -> Now {
+    /// Returns whether this node has kept its marks since `mark_epoch`, and would receive a revocation.
+    pub(super) fn may_keep_copy(&self, mark_epoch: u64) -> bool {
+        mark_epoch == self.0.marks.epoch() && !self.0.cluster.peek_view().has_duplicate_name()
+    }
+
+    pub(super) fn read_clocks(&self) -> Now {
         Now::read(self.0.cluster.clock())
     }
 
     /// Counts a value received from a peer at `now` and converts its age and ttl to local time.
     #[inline]
-    fn accept_peer_value(
+    pub(super) fn accept_peer_value(
         &self,
         value: Option<Value>,
         meta: Option<PeerMeta>,
@@ -309,21 +314,18 @@ impl Requester for FirstOwnerRequest {
                 let fetched = group.accept_peer_value(value, meta, lease, now);
                 let Some(lease) = lease else { return leader.deliver(FlightResult::Fetched(fetched)) };
                 return leader.complete(|attached| {
-                    let receives_revocations = || !group.0.cluster.peek_view().has_duplicate_name();
-                    FlightResult::Fetched(
-                        if attached && *mark_epoch == group.0.marks.epoch() && receives_revocations() {
-                            group.0.hot_copies.store_hot_copy(
-                                &request.key,
-                                *slot,
-                                (*sent_at, now),
-                                lease_start + lease,
-                                meta,
-                                fetched,
-                            )
-                        } else {
-                            fetched
-                        },
-                    )
+                    FlightResult::Fetched(if attached && group.may_keep_copy(*mark_epoch) {
+                        group.0.hot_copies.store_hot_copy(
+                            &request.key,
+                            *slot,
+                            (*sent_at, now),
+                            lease_start + lease,
+                            meta,
+                            fetched,
+                        )
+                    } else {
+                        fetched
+                    })
                 });
             }
             Err(PeerError::Remote(error)) if error.kind() != ErrorKind::UnknownGroup => {
