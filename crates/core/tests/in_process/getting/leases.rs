@@ -12,7 +12,7 @@ const GETS_UNTIL_HOT: usize = 40;
 
 const LEASE: Duration = Duration::from_secs(1);
 
-fn is_hot(answer: &Answer) -> bool {
+pub(super) fn is_hot(answer: &Answer) -> bool {
     answer.outcome == Outcome::Hit(Tier::Hot)
 }
 
@@ -31,7 +31,7 @@ pub(crate) async fn make_hot(cluster: &Cluster, key: &str, indexes: &[usize]) {
 }
 
 /// Starts three serving nodes without an origin, and waits out any leases from before the start.
-async fn cluster_without_origin() -> Cluster {
+pub(super) async fn cluster_without_origin() -> Cluster {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     sleep(LEASE).await;
     cluster

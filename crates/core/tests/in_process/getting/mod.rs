@@ -1,5 +1,6 @@
 //! Gets: one load per key, hot copies, and origins and owners that fail.
 
+mod batches;
 mod failures;
 mod fills;
 pub(crate) mod leases;

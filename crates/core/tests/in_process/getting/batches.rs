@@ -1,0 +1,72 @@
+//! Tests of `get_many` with keys of other nodes, whose requests have no flights.
+
+use tokio::{task::JoinHandle, time::Instant};
+
+use super::leases::{cluster_without_origin, is_hot, make_hot};
+use crate::*;
+
+fn spawn_batch(cluster: &Cluster, index: usize, key: &str) -> JoinHandle<Result<Answer, Error>> {
+    let (group, keys) = (cluster.groups[index].clone(), [key.to_owned()]);
+    tokio::spawn(async move { group.get_many(&keys, TIMEOUT).await?.remove(0) })
+}
+
+fn requests_at_owner(cluster: &Cluster, key: &str) -> u64 {
+    cluster.groups[cluster.owner(key)].stats().server_requests.of(Protocol::Grpc).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_keeps_a_hot_copy_unless_it_was_revoked_in_transit() {
+    let cluster = cluster_without_origin().await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "old").await.unwrap();
+    make_hot(&cluster, &key, &[2]).await;
+    cluster.network.hold_responses("n0");
+    let early = spawn_batch(&cluster, 1, &key);
+    run_ready_tasks().await;
+    cluster.put(0, &key, "new").await.unwrap();
+    cluster.network.release_responses("n0");
+    assert_eq!(text(&early.await.unwrap().unwrap()), "old", "the get started before the write");
+    assert_eq!(text(&spawn_batch(&cluster, 1, &key).await.unwrap().unwrap()), "new");
+    assert!(is_hot(&cluster.get(1, &key).await.unwrap()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn crowd_of_batches_shares_its_requests() {
+    let cluster = Cluster::new(3);
+    cluster.origin.close_gate();
+    let batches: Vec<_> = (0..100).map(|_| spawn_batch(&cluster, cluster.third_node("k"), "k")).collect();
+    run_ready_tasks().await;
+    assert!((1..=3).contains(&requests_at_owner(&cluster, "k")));
+    cluster.origin.let_through(1);
+    for batch in batches {
+        assert_eq!(text(&batch.await.unwrap().unwrap()), "k=0");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_turns_to_stand_ins_and_keeps_the_order_of_its_keys() {
+    let cluster = Cluster::new(3);
+    cluster.network.remove("n1");
+    let keys: Vec<String> = (0..60).map(|number| format!("k{}", number % 50)).collect();
+    let start = Instant::now();
+    let answers = cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
+    assert!(start.elapsed() < TIMEOUT);
+    assert_eq!(answers.len(), keys.len());
+    for (key, answer) in keys.iter().zip(answers) {
+        assert_eq!(text(&answer.unwrap()), format!("{key}=0"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_batch_sends_nothing() {
+    let cluster = Cluster::new(2);
+    let owner = cluster.owner("k");
+    cluster.network.hold(cluster.nodes[owner].name());
+    let batch = spawn_batch(&cluster, 1 - owner, "k");
+    run_ready_tasks().await;
+    batch.abort();
+    assert!(batch.await.unwrap_err().is_cancelled());
+    cluster.network.release(cluster.nodes[owner].name());
+    run_ready_tasks().await;
+    assert_eq!(requests_at_owner(&cluster, "k"), 0);
+}
