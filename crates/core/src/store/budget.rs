@@ -95,7 +95,8 @@ impl Drop for CapacityReservation<'_> {
 
 impl MemoryStore {
     /// Makes room for an entry in a full shard, possibly releasing the lock in between. For entries below
-    /// [`BULKY_ENTRY_BYTES`], eviction may be left to the insert itself.
+    /// [`BULKY_ENTRY_BYTES`], eviction may be left to the insert itself. Also returns whether it evicted in the
+    /// insert's place. That excludes a large entry, which would overflow the policy's queue for newcomers.
     #[inline(never)]
     pub(super) fn find_room<'a>(
         &'a self,
@@ -103,7 +104,7 @@ impl MemoryStore {
         hash: KeyHash,
         key: &[u8],
         cost: u64,
-    ) -> LockedShard<'a> {
+    ) -> (LockedShard<'a>, bool) {
         let share = self.budget.share(self.shards.len());
         let is_large = cost > share / LARGE_VALUE_DIVISOR;
         if !is_large {
@@ -111,18 +112,20 @@ impl MemoryStore {
             shard.set_limit(shard.limit() + taken);
         }
         if !is_large && cost < BULKY_ENTRY_BYTES && cost <= shard.limit() {
-            return shard;
+            return (shard, false);
         }
+        let mut has_evicted = false;
         // Recompute each time: other threads may use the space, and the key's old entry may be evicted.
         loop {
             let shortfall = shard.shortfall(hash.locator(), key, cost);
             if shortfall == 0 {
-                return shard;
+                return (shard, has_evicted);
             }
             if is_large || cost > shard.limit() {
                 drop(shard);
-                return self.reserve_across_shards(hash, key, cost);
+                return (self.reserve_across_shards(hash, key, cost), false);
             }
+            has_evicted = true;
             let unused = shard.unused();
             if !shard.make_room(unused + shortfall) {
                 shard.bump();

@@ -415,9 +415,9 @@ impl MemoryStore {
         let had_room = shard.fits(cost);
         // Check the size limit for hot copies first, so that nothing is evicted for a rejected entry. Check again after
         // `find_room`, which may release the lock and let other threads insert.
-        let mut is_rejected = exceeds_hot_share(&shard);
+        let (mut is_rejected, mut has_evicted) = (exceeds_hot_share(&shard), false);
         if !is_rejected && !had_room {
-            shard = self.find_room(shard, hash, key, cost);
+            (shard, has_evicted) = self.find_room(shard, hash, key, cost);
             is_rejected = exceeds_hot_share(&shard);
         }
         if is_rejected {
@@ -433,7 +433,7 @@ impl MemoryStore {
             }
         }
         shard.forget_expired(hash);
-        let stored = entry.is_some_and(|(cost, entry)| shard.insert(locator, entry, cost));
+        let stored = entry.is_some_and(|(cost, entry)| shard.insert(locator, entry, cost, has_evicted));
         self.budget.rebalance(&mut shard, self.shards.len(), had_room);
         if stored { ConditionalInsert::Stored } else { too_large(shard) }
     }

@@ -234,8 +234,8 @@ impl LockedShard<'_> {
 
     /// Inserts or replaces an entry, evicting as needed. Returns false if it cannot fit.
     ///
-    /// If `cost` is [`BULKY_ENTRY_BYTES`] or more, the caller should make room first.
-    pub(super) fn insert(&mut self, locator: Locator, entry: Entry, cost: u64) -> bool {
+    /// If `cost` is [`BULKY_ENTRY_BYTES`] or more, the caller should make room first, and say so in `has_evicted`.
+    pub(super) fn insert(&mut self, locator: Locator, entry: Entry, cost: u64, has_evicted: bool) -> bool {
         let tier = entry.tier();
         if cost > self.state.limit {
             return false;
@@ -255,7 +255,7 @@ impl LockedShard<'_> {
         match position {
             Some(position) => touched += self.replace(locator, position, entry),
             None => {
-                let fits = self.state.fits(cost);
+                let fits = !has_evicted && self.state.fits(cost);
                 self.evict(cost, &mut touched, usize::MAX);
                 let Some(moved) = self.add(locator, &entry, fits) else { return false };
                 touched += moved;

@@ -439,17 +439,17 @@ fn default_policy_resists_scans_better_than_lru() {
 #[cfg_attr(miri, ignore = "too slow")]
 fn default_policy_keeps_most_of_a_loop_that_is_a_fifth_too_long() {
     const HELD: u64 = 1_000;
-    for other_keys in [0, HELD] {
-        let store = store(HELD * cost(1), Policy::S3Fifo);
+    for (other_keys, len) in [(0, 1), (HELD, 1), (HELD, 10_000)] {
+        let store = store(HELD * cost(len), Policy::S3Fifo);
         let is_hit = |number: &u64| {
             let is_hit = store.get(&key(*number), at(0)).is_some();
             if !is_hit {
-                let _ = store.insert(&key(*number), value(1), meta());
+                let _ = store.insert(&key(*number), value(len), meta());
             }
             is_hit
         };
         (0..other_keys).for_each(|number| _ = is_hit(&(5 * HELD + number)));
         let laps = [(); 12].map(|()| (0..HELD * 6 / 5).filter(is_hit).count());
-        assert!(laps[6..].iter().all(|hits| *hits > 850), "after {other_keys} other keys: {laps:?}");
+        assert!(laps[6..].iter().all(|hits| *hits > 850), "{len} bytes, after {other_keys} other keys: {laps:?}");
     }
 }
