@@ -4,7 +4,7 @@ use std::{
     hash::BuildHasher,
     sync::{
         OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU8, AtomicU64, Ordering},
     },
 };
 
@@ -16,10 +16,14 @@ use crate::Key;
 /// in thirty does.
 const CELL_COUNT: usize = 32_768;
 
+const FREE: u8 = 0;
+const REQUESTED: u8 = 1;
+const DETACHED: u8 = 2;
+
 #[derive(Default)]
 pub(in crate::group) struct BatchedGets {
     /// Whether a key with this hash is being requested. A crowd of callers must not each fetch the same value.
-    cells: OnceLock<Box<[AtomicBool]>>,
+    cells: OnceLock<Box<[AtomicU8]>>,
     detach_count: AtomicU64,
 }
 
@@ -29,17 +33,22 @@ pub(in crate::group) struct KeyReservation(usize);
 impl BatchedGets {
     #[inline]
     pub(in crate::group) fn reserve(&self, key: &Key) -> Option<KeyReservation> {
-        let cell = FixedState::default().hash_one(key) as usize % CELL_COUNT;
-        (!self.cells()[cell].swap(true, Ordering::Relaxed)).then_some(KeyReservation(cell))
+        let cell = cell_of(key);
+        self.change(cell, FREE, REQUESTED).then_some(KeyReservation(cell))
     }
 
     #[inline]
     pub(in crate::group) fn release(&self, KeyReservation(cell): KeyReservation) {
-        self.cells()[cell].store(false, Ordering::Relaxed);
+        self.cells()[cell].store(FREE, Ordering::Relaxed);
     }
 
-    /// Stops all requests under way from caching their responses (G6, P5). Call this before detaching flights: a
-    /// response is cached under its key's lock in their table.
+    /// Stops the request for `key` from caching its response (G6, P5). Call this before detaching the key's flights: a
+    /// response is cached under the key's lock in their table.
+    pub(in crate::group) fn detach(&self, key: &Key) {
+        self.change(cell_of(key), REQUESTED, DETACHED);
+    }
+
+    /// Like [`detach`](Self::detach), for all batches that have begun.
     pub(in crate::group) fn detach_all(&self) {
         self.detach_count.fetch_add(1, Ordering::SeqCst);
     }
@@ -49,8 +58,23 @@ impl BatchedGets {
         self.detach_count.load(Ordering::SeqCst)
     }
 
-    #[inline]
-    fn cells(&self) -> &[AtomicBool] {
-        self.cells.get_or_init(|| std::iter::repeat_with(AtomicBool::default).take(CELL_COUNT).collect())
+    /// Returns whether the request for `key` may cache its response, if its batch began at `detach_count`.
+    pub(in crate::group) fn is_attached(&self, key: &Key, detach_count: u64) -> bool {
+        self.detach_count() == detach_count && self.cells()[cell_of(key)].load(Ordering::SeqCst) == REQUESTED
     }
+
+    #[inline]
+    fn change(&self, cell: usize, from: u8, to: u8) -> bool {
+        self.cells()[cell].compare_exchange(from, to, Ordering::SeqCst, Ordering::SeqCst).is_ok()
+    }
+
+    #[inline]
+    fn cells(&self) -> &[AtomicU8] {
+        self.cells.get_or_init(|| std::iter::repeat_with(AtomicU8::default).take(CELL_COUNT).collect())
+    }
+}
+
+#[inline]
+fn cell_of(key: &Key) -> usize {
+    FixedState::default().hash_one(key) as usize % CELL_COUNT
 }

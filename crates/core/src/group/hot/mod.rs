@@ -133,6 +133,11 @@ impl HotCopies {
         let (Some(reported), FetchedValue { value, load_start, fresh_until, .. }) = (reported, &fetched) else {
             return fetched;
         };
+        // The responses to a batch and to a flight may overtake each other.
+        let held = self.cache.store().peek(key.as_bytes(), now.moment).map(|hit| hit.meta());
+        if held.is_some_and(|held| held.tier == Tier::Hot && reported.version < held.version) {
+            return fetched;
+        }
         let round_trip = now.moment.since(sent);
         let (fresh_until, keep_until) = (*fresh_until, lease_expiry.min(*fresh_until));
         // The owner measured the age at some point during the round trip. Assume the oldest case, or the copy could
@@ -206,7 +211,7 @@ impl HotCopies {
         let drop_copy = || self.cache.store().remove_if(key.as_bytes(), |hit| hit.meta().tier == Tier::Hot);
         if is_enabled(Rule::P5) {
             // Detach requests in flight, since their responses may carry the revoked lease.
-            self.cache.batched_gets().detach_all();
+            self.cache.batched_gets().detach(key);
             self.cache.remote_gets().try_write(key, drop_copy);
         } else {
             drop_copy();

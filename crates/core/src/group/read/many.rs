@@ -1,11 +1,11 @@
 //! Gets several keys in one call, which share origin requests and frames.
 
-use std::{pin::pin, time::Duration};
+use std::{mem, pin::pin, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::Instant;
 
-use super::{GetProgress, remote_batch::RemoteBatch, wait::Recipient};
+use super::{GetProgress, remote_batch::RemoteBatch};
 use crate::{
     Error, ErrorKind, Key,
     cluster::{KeyRoute, no_owner_error},
@@ -48,59 +48,46 @@ impl Group {
 
     async fn get_all<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Vec<Result<Answer, Error>> {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        // Start all fetches before waiting for any of them.
-        let (mut loads, mut remote) = (Vec::new(), RemoteBatch::new(self, keys.len(), deadline));
-        let start = |key: &K| match self.lookup_local(key.as_ref()) {
-            Some(answer) => Some(GetProgress::Done(Ok(answer))),
-            None => self
-                .start_miss(key.as_ref(), deadline, &mut loads, &mut remote)
-                .unwrap_or_else(|error| Some(GetProgress::Done(Err(error)))),
+        let (mut loads, mut remote) = (Vec::new(), RemoteBatch::new(self, deadline));
+        let mut started = Vec::new();
+        let start = |(index, key): (usize, &K)| {
+            if let Some(answer) = self.lookup_local(key.as_ref()) {
+                return Some(self.count_get_result(key.as_ref(), Ok(answer)));
+            }
+            let progress = self.start_miss(index, key.as_ref(), deadline, &mut loads, &mut remote);
+            let progress = progress.unwrap_or_else(|error| Some(GetProgress::Done(Err(error))));
+            started.extend(progress.map(|progress| (index, progress)));
+            None
         };
-        let mut progress: Vec<_> = keys.iter().map(start).collect();
+        let mut answers: Vec<_> = keys.iter().enumerate().map(start).collect();
         self.spawn_loads(loads);
-        remote.wait(progress.iter_mut().filter(|progress| progress.is_none())).await;
-        let mut answers = Vec::with_capacity(keys.len());
-        let timed_out = || GetProgress::Done(Err(wait_error(WaitError::TimedOut)));
-        let mut pending = progress.into_iter().map(|progress| progress.unwrap_or_else(timed_out)).zip(keys);
-        while let Some((progress, key)) = pending.next() {
-            let key = key.as_ref();
-            let answer = match progress {
-                GetProgress::Done(answer) => answer,
-                GetProgress::InFlight(joined) => {
-                    match self.wait_for_flight(key, joined, deadline, Recipient::Caller).await {
-                        Ok(Some(answer)) => Ok(answer),
-                        Ok(None) => {
-                            // A view change reroutes many keys, which must not wait for one another.
-                            let mut rest = vec![self.finish_get(key, None, deadline)];
-                            for (progress, key) in pending {
-                                rest.push(self.finish_get(key.as_ref(), Some(progress), deadline));
-                            }
-                            answers.extend(join_all(rest).await);
-                            break;
-                        }
-                        Err(error) => Err(error),
-                    }
+        // A key that is rerouted or served stale must not wait for a slow one.
+        let mut flights = FuturesUnordered::new();
+        loop {
+            for (index, progress) in mem::take(&mut started) {
+                let key = keys[index].as_ref();
+                match progress {
+                    GetProgress::Done(answer) => answers[index] = Some(self.count_get_result(key, answer)),
+                    GetProgress::InFlight(joined) => flights.push(async move {
+                        (index, self.count_get_result(key, self.fetch_slowly(key, joined, deadline).await))
+                    }),
                 }
-            };
-            answers.push(self.count_get_result(key, answer));
+            }
+            tokio::select! {
+                biased;
+                Some((index, answer)) = flights.next() => answers[index] = Some(answer),
+                Some(arrived) = remote.next() => started = arrived,
+                else => break,
+            }
         }
-        answers
-    }
-
-    /// Completes one key of a `get_many`, from the start if its flight was rerouted.
-    async fn finish_get(&self, key: &[u8], progress: Option<GetProgress>, deadline: Instant) -> Result<Answer, Error> {
-        let answer = match progress {
-            Some(GetProgress::Done(answer)) => answer,
-            Some(GetProgress::InFlight(joined)) => self.fetch_with_reroute(key, Some(joined), deadline).await,
-            None => self.fetch_with_reroute(key, None, deadline).await,
-        };
-        self.count_get_result(key, answer)
+        answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(wait_error(WaitError::LeaderLost)))).collect()
     }
 
     /// Starts fetching one key of a `get_many`. New loads are added to `loads` for the caller to run. Returns `None` if
     /// the key became part of `remote`.
     fn start_miss(
         &self,
+        index: usize,
         key: &[u8],
         deadline: Instant,
         loads: &mut Vec<PendingLoad>,
@@ -120,7 +107,7 @@ impl Group {
                 joined
             }
             KeyRoute::Remote(owner) => {
-                if remote.try_send(owner, &key, slot) {
+                if remote.try_send(index, owner, &key, slot) {
                     return Ok(None);
                 }
                 self.join_remote_get(&key, slot, deadline)?

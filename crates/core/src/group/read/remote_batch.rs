@@ -1,21 +1,25 @@
-//! [`RemoteBatch`]: the gets that one `get_many` sends to other nodes. They share a timer and a wake-up.
+//! [`RemoteBatch`]: the gets that one `get_many` sends to other nodes. They share one wake-up.
 //!
 //! They have no flights, which would cost more than the rest of a get. A key takes one only if it is already being
-//! requested, or if its owner does not serve it.
+//! requested, or if its owner returns no value. The link enforces the deadline.
 
 use std::{
-    future::poll_fn,
     mem,
-    sync::Arc,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll, Waker},
 };
 
+use futures_util::Stream;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::GetProgress;
 use crate::{
-    Error, ErrorKind, Key, Moment, Peer,
+    Error, Key, Moment, Peer,
     flight::WaitError,
     group::{Answer, Group, cache::KeyReservation, split_join_outcome, wait_error},
     message::{PeerError, PeerGet, PeerResponse, ReceiverRole},
@@ -25,13 +29,14 @@ use crate::{
     types::Now,
 };
 
-/// The caller's side of the batch. Create it before looking up any owner, so that it notices a change of owners.
+/// The caller's side of the batch, which yields the keys' indexes and results. Create it before looking up any owner, so
+/// that it notices a change of owners.
 pub(super) struct RemoteBatch<'a> {
     group: &'a Group,
     deadline: Instant,
     detach_count: u64,
-    len_max: usize,
-    len: usize,
+    /// The requests whose results the caller has not taken.
+    pending: usize,
     /// Created for the first request.
     shared: Option<Arc<SharedBatch>>,
 }
@@ -42,36 +47,39 @@ struct SharedBatch {
     detach_count: u64,
     mark_epoch: u64,
     span: Option<SpanHandle>,
+    is_abandoned: AtomicBool,
     results: Mutex<BatchResults>,
 }
 
 #[derive(Default)]
 struct BatchResults {
-    /// In the order of the requests. Empty once the caller has stopped waiting.
-    list: Vec<Option<GetProgress>>,
-    count: usize,
-    /// The caller, and the count that it waits for.
+    arrived: Vec<(usize, GetProgress)>,
+    /// The caller, and how many results it waits for.
     waiter: Option<(Waker, usize)>,
 }
 
 impl<'a> RemoteBatch<'a> {
-    pub(super) fn new(group: &'a Group, len_max: usize, deadline: Instant) -> Self {
+    pub(super) fn new(group: &'a Group, deadline: Instant) -> Self {
         let detach_count = group.0.cache.batched_gets().detach_count();
-        Self { group, deadline, detach_count, len_max, len: 0, shared: None }
+        Self { group, deadline, detach_count, pending: 0, shared: None }
     }
 
     /// Requests `key` from `owner`. Returns `false` if a batch may be requesting it already.
     #[inline]
-    pub(super) fn try_send(&mut self, owner: Arc<Peer>, key: &Key, slot: Slot) -> bool {
-        let Self { group, deadline, detach_count, len_max, len: index, .. } = *self;
+    pub(super) fn try_send(&mut self, index: usize, owner: Arc<Peer>, key: &Key, slot: Slot) -> bool {
+        let Self { group, deadline, detach_count, .. } = *self;
         let Some(reservation) = group.0.cache.batched_gets().reserve(key) else { return false };
         let batch = self.shared.get_or_insert_with(|| {
-            let list = std::iter::repeat_with(|| None).take(len_max).collect();
-            let results = Mutex::new(BatchResults { list, ..BatchResults::default() });
-            let (mark_epoch, span) = (group.0.marks.epoch(), SpanHandle::current());
-            Arc::new(SharedBatch { group: group.clone(), detach_count, mark_epoch, span, results })
+            Arc::new(SharedBatch {
+                group: group.clone(),
+                detach_count,
+                mark_epoch: group.0.marks.epoch(),
+                span: SpanHandle::current(),
+                is_abandoned: AtomicBool::new(false),
+                results: Mutex::default(),
+            })
         });
-        self.len += 1;
+        self.pending += 1;
         owner.send_get(BatchedRequest {
             request: group.0.cache.peer_request(key, ReceiverRole::Owner, deadline),
             batch: batch.clone(),
@@ -82,44 +90,43 @@ impl<'a> RemoteBatch<'a> {
         });
         true
     }
+}
 
-    /// Waits for all responses or the deadline, and moves what has arrived to `places`, in the order of the requests.
-    pub(super) async fn wait(self, places: impl Iterator<Item = &mut Option<GetProgress>>) {
-        let Some(shared) = &self.shared else { return };
-        let _in_time = timeout_at(self.deadline, poll_fn(|cx| shared.poll_count(self.len, cx))).await;
-        shared.take_results().into_iter().zip(places).for_each(|(result, place)| *place = result);
+impl Stream for RemoteBatch<'_> {
+    type Item = Vec<(usize, GetProgress)>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Self { shared: Some(shared), pending: pending @ 1.., .. } = self.get_mut() else {
+            return Poll::Ready(None);
+        };
+        let mut results = shared.results.lock();
+        if results.arrived.is_empty() {
+            results.arrived.reserve(*pending);
+            results.waiter = Some((cx.waker().clone(), *pending));
+            return Poll::Pending;
+        }
+        *pending -= results.arrived.len();
+        Poll::Ready(Some(mem::take(&mut results.arrived)))
     }
 }
 
 impl Drop for RemoteBatch<'_> {
-    /// Cancels the unsent requests, and leaves the flights that others have joined.
     fn drop(&mut self) {
-        drop(self.shared.as_ref().map(|shared| shared.take_results()));
+        if let Some(shared) = &self.shared {
+            shared.is_abandoned.store(true, Ordering::Relaxed);
+        }
     }
 }
 
 impl SharedBatch {
-    fn poll_count(&self, count: usize, cx: &Context<'_>) -> Poll<()> {
-        let mut results = self.results.lock();
-        if results.count == count {
-            return Poll::Ready(());
-        }
-        results.waiter = Some((cx.waker().clone(), count));
-        Poll::Pending
-    }
-
-    fn take_results(&self) -> Vec<Option<GetProgress>> {
-        mem::take(&mut self.results.lock().list)
-    }
-
+    /// Wakes the caller for the last result, and for one that needs more work.
     #[inline]
     fn deliver(&self, index: usize, progress: GetProgress) {
+        let is_unfinished = matches!(progress, GetProgress::InFlight(_));
         let mut results = self.results.lock();
-        let BatchResults { list, count, waiter } = &mut *results;
-        let Some(place) = list.get_mut(index) else { return };
-        *place = Some(progress);
-        *count += 1;
-        if let Some((waker, _)) = waiter.take_if(|(_, awaited)| awaited == count) {
+        let BatchResults { arrived, waiter } = &mut *results;
+        arrived.push((index, progress));
+        if let Some((waker, _)) = waiter.take_if(|(_, awaited)| is_unfinished || *awaited == arrived.len()) {
             drop(results);
             waker.wake();
         }
@@ -147,7 +154,7 @@ impl BatchedRequest {
         }
     }
 
-    /// Hands the key to a flight, which follows a redirect or turns to the stand-in.
+    /// Hands the key to a flight, which follows a redirect, turns to the stand-in or fails like any other.
     #[cold]
     fn continue_in_flight(&self, response: Result<PeerResponse, PeerError>) -> Result<GetProgress, Error> {
         let (group, PeerGet { key, deadline, .. }) = (&self.batch.group, &self.request);
@@ -178,7 +185,7 @@ impl Requester for BatchedRequest {
 
     fn before_send_at(&mut self, now: Now) -> SendDecision {
         self.sent_at = now.moment;
-        let is_abandoned = self.batch.results.lock().list.is_empty();
+        let is_abandoned = self.batch.is_abandoned.load(Ordering::Relaxed);
         if is_abandoned { SendDecision::Cancel } else { SendDecision::Send(self.request.deadline) }
     }
 
@@ -195,9 +202,7 @@ impl Requester for BatchedRequest {
                 if let Some(lease) = lease {
                     let (cache, sent_at) = (&group.0.cache, self.sent_at);
                     fetched = cache.remote_gets().with_key_locked(key, || {
-                        // A copy that arrived meanwhile may be newer.
-                        let is_attached = cache.batched_gets().detach_count() == *detach_count
-                            && cache.store().peek(key.as_bytes(), now.moment).is_none();
+                        let is_attached = cache.batched_gets().is_attached(key, *detach_count);
                         if !is_attached || !group.may_keep_copy(*mark_epoch) {
                             return fetched;
                         }
@@ -213,7 +218,7 @@ impl Requester for BatchedRequest {
                 }
                 GetProgress::Done(Ok(Answer::from_flight(fetched, false, || now.moment)))
             }
-            Err(PeerError::Remote(error)) if error.kind() != ErrorKind::UnknownGroup => GetProgress::Done(Err(error)),
+            _ if self.batch.is_abandoned.load(Ordering::Relaxed) => return,
             other => self.continue_in_flight(other).unwrap_or_else(|error| GetProgress::Done(Err(error))),
         };
         self.finish(progress);

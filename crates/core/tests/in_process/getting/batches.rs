@@ -70,3 +70,18 @@ async fn cancelled_batch_sends_nothing() {
     run_ready_tasks().await;
     assert_eq!(requests_at_owner(&cluster, "k"), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn local_and_remote_keys_share_one_soft_timeout() {
+    let (ttl, soft_timeout) = (Duration::from_secs(5), Duration::from_millis(200));
+    let config = GroupConfig { ttl: Some(ttl), soft_timeout, stale_if_error: 10 * ttl, ..GroupConfig::default() };
+    let cluster = Cluster::with_origin(2, &config, FakeOrigin::new(1));
+    let keys = [cluster.key_owned_by(0), cluster.key_owned_by(1)];
+    cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
+    tokio::time::sleep(2 * ttl).await;
+    cluster.origin.close_gate();
+    let start = Instant::now();
+    let answers = cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
+    assert!(answers.iter().all(Result::is_ok));
+    assert!(start.elapsed() < 2 * soft_timeout, "{:?}", start.elapsed());
+}
