@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::GetProgress;
 use crate::{
-    Error, Key, Moment, Peer,
+    Error, ErrorKind, Key, Moment, Peer,
     flight::WaitError,
     group::{Answer, Group, cache::KeyReservation, split_join_outcome, wait_error},
     message::{PeerError, PeerGet, PeerResponse, ReceiverRole},
@@ -114,6 +114,8 @@ impl Drop for RemoteBatch<'_> {
     fn drop(&mut self) {
         if let Some(shared) = &self.shared {
             shared.is_abandoned.store(true, Ordering::Relaxed);
+            // This leaves the flights that keys were handed to.
+            let _dropped_unlocked = mem::take(&mut shared.results.lock().arrived);
         }
     }
 }
@@ -154,7 +156,7 @@ impl BatchedRequest {
         }
     }
 
-    /// Hands the key to a flight, which follows a redirect, turns to the stand-in or fails like any other.
+    /// Hands the key to a flight, which follows a redirect, turns to the stand-in or times out like any other.
     #[cold]
     fn continue_in_flight(&self, response: Result<PeerResponse, PeerError>) -> Result<GetProgress, Error> {
         let (group, PeerGet { key, deadline, .. }) = (&self.batch.group, &self.request);
@@ -217,6 +219,10 @@ impl Requester for BatchedRequest {
                     });
                 }
                 GetProgress::Done(Ok(Answer::from_flight(fetched, false, || now.moment)))
+            }
+            // The owner's error is final (G4). After a timeout, it may still have a stale value.
+            Err(PeerError::Remote(error)) if error.kind() != ErrorKind::UnknownGroup && !error.is_timeout() => {
+                GetProgress::Done(Err(error))
             }
             _ if self.batch.is_abandoned.load(Ordering::Relaxed) => return,
             other => self.continue_in_flight(other).unwrap_or_else(|error| GetProgress::Done(Err(error))),
