@@ -53,12 +53,18 @@ fn try_compare(arguments: &[&str]) -> TaskResult {
     let run_args = ["run", "--quiet", "--release", "--locked", "--target-dir", "target/compare", "--manifest-path"];
     let all = run_args.into_iter().chain([COMPARE_MANIFEST, "--"]).chain(arguments.iter().copied());
     let mut comparison = cargo(all);
-    let clusters = [("churn", needs::CHURN), ("proxies", needs::PROXIES), ("hop", needs::HOP)];
-    if let Some((_, programs)) = clusters.into_iter().find(|(name, _)| arguments.contains(name)) {
+    let runs = |name: &str| arguments.iter().any(|argument| *argument == name || *argument == "all");
+    if ["churn", "proxies", "hop"].into_iter().any(runs) {
         run_to_stderr(&mut cargo(BUILD_DAEMON))?;
-        comparison.env(needs::SKIP_ENV, needs::install_for_comparison(programs).to_string());
-    } else if arguments.contains(&"peer") {
-        comparison.env(needs::SKIP_ENV, needs::install_for_comparison(needs::PEERS).to_string());
+    }
+    let skipped: Vec<String> =
+        [("churn", needs::CHURN), ("proxies", needs::PROXIES), ("hop", needs::HOP), ("peer", needs::PEERS)]
+            .into_iter()
+            .filter(|(name, _)| runs(name))
+            .map(|(_, programs)| needs::install_for_comparison(programs).to_string())
+            .collect();
+    if !skipped.is_empty() {
+        comparison.env(needs::SKIP_ENV, skipped.join(","));
     }
     let status = comparison.status()?;
     if status.success() { Ok(()) } else { Err(format!("the comparison failed ({status}).").into()) }

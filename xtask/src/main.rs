@@ -65,7 +65,8 @@ cargo xtask COMMAND
   docs     regenerate the reference pages in docs/
   readme   run the README's commands as written
   protos   regenerate the Rust code for the files in proto/
-  compare  store|memory|latency|hit-ratio [--trace FILE] [--capacity N] [--json]: the store vs. other cache crates
+  compare  all [--traces DIR] [--charts DIR]: measure everything in BENCHMARKS.md and draw its charts
+           store|memory|latency|hit-ratio [--trace FILE] [--capacity N] [--json]: the store vs. other cache crates
            typed [--json]: a hit that returns a struct, vs. moka
            peer [--only SYSTEM] [--callers N] [--value-size B] [--dist D] [--rounds N] [--json]: gets of keys that another process owns
            churn [--nodes N,…] [--events EVENT,…] [--only SYSTEM] [--json]: origin loads while nodes join and leave

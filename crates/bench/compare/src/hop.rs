@@ -202,11 +202,13 @@ impl fmt::Display for HopReport {
         row("through one node, over at the owner", |it| it.through_one.cpu_us / it.at_owner.cpu_us)?;
         row("% of gets forwarded", |it| it.through_one.forwarded_percent)?;
         row("mean batch size", |it| it.through_one.batch_size)?;
-        let headings = ["nodes", "µs of CPU per get", "mean batch size", "idle CPU per node", "memory per node"];
+        let headings =
+            ["nodes", "% forwarded", "µs of CPU per get", "mean batch size", "idle CPU per node", "memory per node"];
         writeln!(f, "\n| {} |\n{}|", headings.join(" | "), "|---".repeat(headings.len()))?;
         for Growth { nodes, turns, idle_cpu_percent, resident_mib } in &self.growth {
             let (cpu, batch_size) = (spread(turns, |it| it.cpu_us), spread(turns, |it| it.batch_size));
-            writeln!(f, "| {nodes} | {cpu} | {batch_size} | {idle_cpu_percent:.2}% | {resident_mib:.1} MiB |")?;
+            write!(f, "| {nodes} | {} ", spread(turns, |it| it.forwarded_percent))?;
+            writeln!(f, "| {cpu} | {batch_size} | {idle_cpu_percent:.2}% | {resident_mib:.1} MiB |")?;
         }
         Ok(())
     }

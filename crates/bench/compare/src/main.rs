@@ -6,6 +6,7 @@
 
 #![expect(clippy::print_stdout, reason = "this program prints its results")]
 
+mod all;
 mod churn;
 mod clients;
 mod clock;
@@ -54,6 +55,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Comparison {
+    /// Everything in BENCHMARKS.md, with its charts.
+    All(all::AllOptions),
     /// Lookups and writes per second.
     Store(speed::SpeedOptions),
     /// Memory overhead per entry.
@@ -83,6 +86,9 @@ enum Comparison {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let Arguments { what, json, systems, smoke: is_smoke } = Arguments::parse();
+    if matches!(what, Comparison::All(_)) && (json || is_smoke || !systems.is_empty()) {
+        return Err("--json, --smoke and --systems apply to single comparisons; name one instead of `all`".into());
+    }
     if is_smoke {
         eprintln!("smoke run: the numbers are meaningless");
     }
@@ -99,6 +105,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let wanted = |name: &&str| systems.is_empty() || systems.iter().any(|wanted| wanted == name);
     let names: Vec<&str> = all.iter().copied().filter(wanted).collect();
     match &what {
+        Comparison::All(options) => all::run(options)?,
         Comparison::Store(options) => print(&speed::run(options, &names)?, json, |row| {
             let ratio = row.to_quick_cache.map_or_else(String::new, |ratio| format!("{ratio:.2} × quick_cache"));
             let own = row.to_reads.map_or_else(String::new, |ratio| format!("{ratio:.2} × its reads"));
@@ -163,18 +170,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
 /// Runs each comparison in its own process with `--smoke`, which [`larder_bench::Scaled`] detects.
 fn smoke() -> process::BenchResult<()> {
-    let mut failed = Vec::new();
-    for comparison in Arguments::command().get_subcommands().filter(|command| !command.is_hide_set()) {
-        let name = comparison.get_name();
-        println!("\n{name}");
-        let watch = clock::Stopwatch::start();
-        let status = std::process::Command::new(std::env::current_exe()?).args([name, "--smoke"]).status()?;
-        println!("{name}: {status}, {:.1} s", watch.elapsed().as_secs_f64());
-        if !status.success() {
-            failed.push(name.to_owned());
-        }
-    }
-    if failed.is_empty() { Ok(()) } else { Err(format!("failed: {}", failed.join(", ")).into()) }
+    let command = Arguments::command();
+    let names = command.get_subcommands().filter(|command| !command.is_hide_set()).map(clap::Command::get_name);
+    let runs: Vec<_> = names.filter(|name| *name != "all").map(|name| vec![name, "--smoke"]).collect();
+    all::run_each(&runs)
 }
 
 use speed::SpeedRow;

@@ -68,7 +68,7 @@ fn draw_panel(svg: &mut String, left: f64, top: f64, panel: &Panel, names: &[&st
         "<rect x=\"{left}\" y=\"{top}\" width=\"{WIDTH}\" height=\"{HEIGHT}\" fill=\"none\" stroke=\"#adb5bd\"/>\n\
          <text x=\"{}\" y=\"{}\" font-weight=\"bold\">{title}</text>",
         left + 6.0,
-        top + 16.0
+        top - 7.0
     )?;
     for value in [min, f64::midpoint(min, max), max] {
         writeln!(svg, "<text x=\"{}\" y=\"{:.1}\" text-anchor=\"end\">{value:.0}</text>", left - 5.0, y(value) + 4.0)?;

@@ -44,6 +44,9 @@ const CALLERS: usize = 32;
 /// A hit ratio under this counts as a dip.
 const DIP: f64 = 0.95;
 
+/// The number of panels per row in the chart.
+const CHART_COLUMNS: usize = 2;
+
 #[derive(clap::Args)]
 pub(crate) struct ChurnOptions {
     /// The initial number of nodes.
@@ -134,7 +137,7 @@ pub(crate) fn run(options: &ChurnOptions, names: &[&'static str]) -> Result<Vec<
             }
         }
     }
-    picture::draw(&options.picture, &panels(&rows), options.events.len())?;
+    picture::draw(&options.picture, &panels(&rows), CHART_COLUMNS)?;
     Ok(rows)
 }
 
@@ -245,7 +248,7 @@ fn panels(rows: &[ChurnRow]) -> Vec<Panel> {
                 |row: &ChurnRow| (0..).zip(&row.hit_ratios).map(|(at, ratio)| (seconds(at), ratio * 100.0)).collect();
             let lines = case.iter().map(|row| Line { name: row.system, points: points(row) }).collect();
             let windows_len = case.iter().map(|row| row.hit_ratios.len()).max().unwrap_or_default();
-            let ticks = [0.0, seconds(windows_len) / 2.0, seconds(windows_len)].map(|at| (at, format!("{at:.0} s")));
+            let ticks = [seconds(0), 0.0, seconds(windows_len)].map(|at| (at, format!("{at} s")));
             Panel { title: format!("{nodes} nodes, {event}: hits in %"), ticks: ticks.to_vec(), lines }
         })
         .collect()

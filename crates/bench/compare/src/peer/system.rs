@@ -7,7 +7,16 @@ use larder_bench::Distribution;
 use larder_core::stats::Protocol;
 use larder_testkit::needs;
 
-use super::{go, keys::Dataset, larder, petroniuss, sides::{ExitResult, Target, on_one_thread}, tls, turn::{ClientStats, LocalGets, READY, Trial}, unary, wire::{self, WireProtocol}};
+use super::{
+    go,
+    keys::Dataset,
+    larder, petroniuss,
+    sides::{ExitResult, Target, on_one_thread},
+    tls,
+    turn::{ClientStats, LocalGets, READY, Trial},
+    unary,
+    wire::{self, WireProtocol},
+};
 use crate::process::{Process, cpu_seconds};
 
 /// The maximum number of callers for a system that batches or pipelines its gets.
