@@ -80,7 +80,8 @@ impl<'a> RemoteBatch<'a> {
             })
         });
         self.pending += 1;
-        owner.send_get(BatchedRequest {
+        owner.clone().send_get(BatchedRequest {
+            owner,
             request: group.0.cache.peer_request(key, ReceiverRole::Owner, deadline),
             batch: batch.clone(),
             reservation: Some(reservation),
@@ -137,6 +138,7 @@ impl SharedBatch {
 
 /// One key of a batch, as the link holds it.
 struct BatchedRequest {
+    owner: Arc<Peer>,
     request: PeerGet,
     batch: Arc<SharedBatch>,
     /// `None` once the result is delivered.
@@ -168,7 +170,7 @@ impl BatchedRequest {
             // A queued flight stays open to later callers, so it has to ask the owner itself (G2).
             let first = leader.is_cleared().then(|| {
                 leader.seal();
-                response
+                (self.owner.clone(), response)
             });
             group.spawn_remote_get(leader, self.slot, first);
         }

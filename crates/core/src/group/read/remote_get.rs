@@ -52,15 +52,28 @@ impl Group {
             KeyRoute::Remote(owner) if leader.is_cleared() => {
                 let request = self.0.cache.peer_request(leader.key(), ReceiverRole::Owner, deadline);
                 let (group, sent_at, mark_epoch) = (self.clone(), Moment::default(), self.0.marks.epoch());
-                owner.send_get(FirstOwnerRequest { request, group, slot, sent_at, mark_epoch, leader: Some(leader) });
+                owner.clone().send_get(FirstOwnerRequest {
+                    request,
+                    owner,
+                    group,
+                    slot,
+                    sent_at,
+                    mark_epoch,
+                    leader: Some(leader),
+                });
             }
             _ => self.spawn_remote_get(leader, slot, None),
         }
     }
 
-    /// Continues the flight in a task. `first` is the result of the first request, if one was sent.
+    /// Continues the flight in a task. `first` is the receiver and the result of the first request, if one was sent.
     #[cold]
-    pub(super) fn spawn_remote_get(&self, leader: Leader<FlightResult>, slot: Slot, first: Option<PeerGetResult>) {
+    pub(super) fn spawn_remote_get(
+        &self,
+        leader: Leader<FlightResult>,
+        slot: Slot,
+        first: Option<(Arc<Peer>, PeerGetResult)>,
+    ) {
         let group = self.clone();
         tokio::spawn(async move {
             let fetched =
@@ -76,21 +89,27 @@ impl Group {
         &self,
         leader: &Leader<FlightResult>,
         slot: Slot,
-        mut first: Option<PeerGetResult>,
+        mut first: Option<(Arc<Peer>, PeerGetResult)>,
     ) -> FlightResult {
         let key = leader.key();
+        let locate_owner = || self.0.admission.locate_owner(slot, key.as_bytes());
         let mut reported = None;
         let tries_max = if self.can_rely_on_stand_in() { OWNER_TRIES_MAX } else { ROUTE_TRIES_MAX };
         for attempt in 0..tries_max {
-            let result = match first.take().filter(|result| !timed_out_early(result, leader)) {
-                Some(result) => result,
-                None => match reported
-                    .take()
-                    .map_or_else(|| self.0.admission.locate_owner(slot, key.as_bytes()), KeyRoute::Remote)
-                {
-                    KeyRoute::Remote(owner) => self.get_from_peer(leader, &owner, ReceiverRole::Owner).await,
+            let is_redirected = reported.is_some();
+            let (asked, result) = match first.take().filter(|(_, result)| !timed_out_early(result, leader)) {
+                Some(first) => first,
+                None => match reported.take().map_or_else(locate_owner, KeyRoute::Remote) {
+                    KeyRoute::Remote(owner) => {
+                        (owner.clone(), self.get_from_peer(leader, &owner, ReceiverRole::Owner).await)
+                    }
                     KeyRoute::Local | KeyRoute::NoOwner => return FlightResult::Reroute,
                 },
+            };
+            let has_new_owner = || match locate_owner() {
+                KeyRoute::Remote(owner) => owner.member().name != asked.member().name,
+                KeyRoute::Local => true,
+                KeyRoute::NoOwner => false,
             };
             match result {
                 Ok(PeerResponse::Found { value, meta, lease }) => {
@@ -113,6 +132,10 @@ impl Group {
                 Err(PeerError::Remote(error)) => return FlightResult::Failed(error),
                 Err(PeerError::Unexplained(error)) => return self.load_after_peer_error(leader, slot, error).await,
                 Err(PeerError::TimedOut) => return self.0.cache.fail_flight(Error::timed_out("the owner was asked")),
+                // The key moved while the request waited, and its new owner has not failed (S1).
+                Err(PeerError::Unreachable { .. }) if !is_redirected && has_new_owner() => {
+                    return FlightResult::Reroute;
+                }
                 Err(PeerError::Unreachable { .. }) => return self.get_from_stand_in(leader, slot).await,
             }
         }
@@ -274,6 +297,7 @@ fn send_decision(sealed: Sealed) -> SendDecision {
 /// Drives a flight's first request to the owner without a task. Most flights need no other request.
 struct FirstOwnerRequest {
     request: PeerGet,
+    owner: Arc<Peer>,
     group: Group,
     slot: Slot,
     /// When the request was sent. A lease counts from this time.
@@ -304,7 +328,7 @@ impl Requester for FirstOwnerRequest {
 
     #[inline]
     fn on_response_at(&mut self, response: PeerGetResult, now: Now) {
-        let Self { group, slot, sent_at, mark_epoch, leader, request } = self;
+        let Self { group, slot, sent_at, mark_epoch, leader, request, owner } = self;
         let Some(leader) = leader.take() else { return };
         // This node counts the lease from when it sent the request. The owner counts from when it replied. So the copy
         // expires here before the owner assumes that it has (L1).
@@ -333,6 +357,6 @@ impl Requester for FirstOwnerRequest {
             }
             other => other,
         };
-        group.spawn_remote_get(leader, *slot, Some(result));
+        group.spawn_remote_get(leader, *slot, Some((owner.clone(), result)));
     }
 }

@@ -5,7 +5,7 @@ use tokio::{task::JoinHandle, time::Instant};
 use super::leases::{cluster_without_origin, is_hot, make_hot};
 use crate::*;
 
-fn spawn_batch(cluster: &Cluster, index: usize, key: &str) -> JoinHandle<Result<Answer, Error>> {
+pub(super) fn spawn_batch(cluster: &Cluster, index: usize, key: &str) -> JoinHandle<Result<Answer, Error>> {
     let (group, keys) = (cluster.groups[index].clone(), [key.to_owned()]);
     tokio::spawn(async move { group.get_many(&keys, TIMEOUT).await?.remove(0) })
 }

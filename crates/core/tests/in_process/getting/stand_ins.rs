@@ -308,3 +308,25 @@ async fn stand_in_restarted_with_an_empty_disk_receives_all_replicas() {
     assert_eq!(text(&group.get("k", TIMEOUT).await.unwrap()), "new");
     assert_eq!(table.loads(), 0);
 }
+
+/// The new owner has not failed, so nobody may stand in for it (S1).
+#[tokio::test(start_paused = true)]
+async fn gets_that_a_departed_owner_drops_share_one_load_at_the_new_owner() {
+    for is_batch in [false, true] {
+        let cluster = Cluster::new(3);
+        let [owner, heir, third] = cluster.roles("k");
+        cluster.origin.close_gate();
+        let gets = [heir, third].map(|index| {
+            if is_batch { super::batches::spawn_batch(&cluster, index, "k") } else { cluster.spawn_get(index, "k") }
+        });
+        run_ready_tasks().await;
+        cluster.set_views(&[heir, third], &[heir, third]);
+        cluster.network.remove(cluster.nodes[owner].name());
+        run_ready_tasks().await;
+        cluster.origin.let_through(3);
+        for get in gets {
+            assert_eq!(text(&get.await.unwrap().unwrap()), "k=0");
+        }
+        assert_eq!(cluster.origin.requests(), 2, "one load by each owner");
+    }
+}
