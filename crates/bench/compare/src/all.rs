@@ -20,7 +20,7 @@ pub(crate) struct AllOptions {
     #[arg(long, value_name = "DIR")]
     traces: Option<String>,
     /// The folder for the charts.
-    #[arg(long, value_name = "DIR", default_value = "docs/images")]
+    #[arg(long, value_name = "DIR", default_value = "target")]
     charts: String,
 }
 
