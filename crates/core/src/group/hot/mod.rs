@@ -118,8 +118,8 @@ impl HotCopies {
         Some(lease)
     }
 
-    /// Caches a copy of the owner's value until its lease or ttl expires. Call this only while completing a flight that
-    /// may still cache its result. That guarantees that the owner has not [revoked](Self::handle_revoke) the lease
+    /// Caches a copy of the owner's value until its lease or ttl expires. Call this only under the key's lock, for a
+    /// request that is still attached. That guarantees that the owner has not [revoked](Self::handle_revoke) the lease
     /// since the request (G6).
     pub(super) fn store_hot_copy(
         &self,

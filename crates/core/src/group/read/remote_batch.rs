@@ -1,7 +1,7 @@
 //! [`RemoteBatch`]: the gets that one `get_many` sends to other nodes. They share one wake-up.
 //!
-//! They have no flights, which would cost more than the rest of a get. A key takes one only if it is already being
-//! requested, or if its owner returns no value. The link enforces the deadline.
+//! They save the cost of a flight. A key takes one only if it is already being requested, or if its request is
+//! redirected or not answered. The link enforces the deadline.
 
 use std::{
     mem,
@@ -29,8 +29,8 @@ use crate::{
     types::Now,
 };
 
-/// The caller's side of the batch, which yields the keys' indexes and results. Create it before looking up any owner, so
-/// that it notices a change of owners.
+/// The caller's side of the batch, which yields the keys' indexes and results. Create it before looking up any owner,
+/// so that it notices a change of owners.
 pub(super) struct RemoteBatch<'a> {
     group: &'a Group,
     deadline: Instant,

@@ -231,7 +231,7 @@ impl Group {
         }
     }
 
-    /// Returns whether this node has kept its marks since `mark_epoch`, and would receive a revocation.
+    /// Returns whether no mark was raised since `mark_epoch`, and this node would receive a revocation.
     pub(super) fn may_keep_copy(&self, mark_epoch: u64) -> bool {
         mark_epoch == self.0.marks.epoch() && !self.0.cluster.peek_view().has_duplicate_name()
     }
