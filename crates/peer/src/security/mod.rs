@@ -52,6 +52,8 @@ pub enum Port {
     Http,
     /// The same, for clients and for nodes that use the HTTP transport.
     HttpWithNodes,
+    /// Redis's protocol, for clients. It requests no certificate, and negotiates no protocol.
+    Redis,
 }
 
 /// The protocol of a call to a peer.

@@ -183,8 +183,8 @@ impl Certificates {
 /// One consistent set of files, ready for handshakes.
 pub(super) struct LoadedCertificates {
     contents: FileContents,
-    /// For [`Port::Grpc`], [`Port::Http`] and [`Port::HttpWithNodes`].
-    servers: [Arc<ServerConfig>; 3],
+    /// For each [`Port`], in the order of its variants.
+    servers: [Arc<ServerConfig>; 4],
     /// For HTTP/1.1 and HTTP/2.
     clients: [Arc<ClientConfig>; 2],
     pub(super) leaf: CertificateDer<'static>,
@@ -263,6 +263,7 @@ impl LoadedCertificates {
             server(callers.clone(), &["h2"]),
             server(WebPkiClientVerifier::no_client_auth(), &http),
             server(callers, &http),
+            server(WebPkiClientVerifier::no_client_auth(), &[]),
         ];
         let client = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let client = client.map_err(|error| unusable(&error))?.dangerous().with_custom_certificate_verifier(peers);

@@ -48,7 +48,7 @@ const WAIT_PER_TURN: u32 = 3;
 /// The read buffer of a connection that may carry batches. rustls reads only 4 KiB at a time.
 const BATCH_BUFFER_LEN: usize = 32 * 1024;
 
-/// The content type of a TLS handshake record. No HTTP request starts with this byte.
+/// The content type of a TLS handshake record. No HTTP or Redis request starts with this byte.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
 const HTTPS_ADVICE: &str = concat!(
@@ -72,13 +72,17 @@ pub(super) async fn wait_for_greeting(stream: &TcpStream) -> Option<Greeting> {
     }
 }
 
-/// Responds to a plain HTTP client with a 400, and closes the connection.
-pub(super) async fn advise_https(mut stream: TcpStream) {
-    let response = format!(
-        "HTTP/1.1 400 Bad Request\r\ncontent-type: application/problem+json\r\ncontent-length: {}\r\n\
-         larder-error: {NEEDS_TLS}\r\nconnection: close\r\n\r\n{HTTPS_ADVICE}",
-        HTTPS_ADVICE.len()
-    );
+/// Responds to a plain client with an error in its protocol, and closes the connection.
+pub(super) async fn advise_tls(mut stream: TcpStream, port: Port) {
+    let response = match port {
+        Port::Grpc => return,
+        Port::Redis => "-ERR this port uses TLS: change the URL to rediss://\r\n".to_owned(),
+        Port::Http | Port::HttpWithNodes => format!(
+            "HTTP/1.1 400 Bad Request\r\ncontent-type: application/problem+json\r\ncontent-length: {}\r\n\
+             larder-error: {NEEDS_TLS}\r\nconnection: close\r\n\r\n{HTTPS_ADVICE}",
+            HTTPS_ADVICE.len()
+        ),
+    };
     let advise = async {
         stream.write_all(response.as_bytes()).await?;
         stream.shutdown().await?;

@@ -152,7 +152,7 @@ pub(super) struct Guard {
     tokens: ArcSwap<TokenTable>,
     is_changing_over: bool,
     is_standalone: bool,
-    /// One set for the ports that nodes call, so that a crowd of HTTP clients does not make peers time out.
+    /// One set for the ports that nodes call, so that a crowd of clients does not make peers time out.
     threads: [HandshakeThreads; 2],
     refusals: Arc<RefusalLog>,
     insecure: InsecureCounts,
@@ -199,13 +199,11 @@ impl Guard {
             }
             Greeting::Plain => {
                 self.refusals.record(RefusalReason::Plain, remote.address, "the connection does not use TLS");
-                if port != Port::Grpc {
-                    handshakes::advise_https(stream).await;
-                }
+                handshakes::advise_tls(stream, port).await;
                 return None;
             }
         }
-        match self.threads[usize::from(port == Port::Http)]
+        match self.threads[usize::from(matches!(port, Port::Http | Port::Redis))]
             .accept(certificates.current().server(port), stream, port)
             .await
         {
