@@ -29,10 +29,16 @@ pub mod claim {
     //! The control messages between nodes, for implementations of a transport.
 
     pub use crate::message::{
-        CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, MARKS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN,
-        PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, SlotCall, SlotReply, SlotRequest,
-        SlotsClaim,
+        CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, EditCall, GUARDS_MAX, MARKS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN,
+        PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, ScanReply, ScanRequest, SlotCall,
+        SlotReply, SlotRequest, SlotsClaim,
     };
+}
+
+pub mod edit {
+    //! Atomic changes of one key, which [`Group::edit`](crate::Group::edit) runs at the key's owner.
+
+    pub use crate::group::edit::{Draft, Editor};
 }
 
 pub mod loader {

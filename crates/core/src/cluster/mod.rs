@@ -347,8 +347,11 @@ impl Cluster {
         let Some(peer) = self.link_to(to) else {
             return Err(PeerError::not_sent(format!("node {to:?} is not a member")));
         };
-        let request = SlotRequest { from: self.name().clone(), incarnation: self.identity().incarnation(), call };
-        peer.send_slot_request(request, deadline).await
+        peer.send_slot_request(self.slot_request(call), deadline).await
+    }
+
+    pub(crate) fn slot_request(&self, call: SlotCall) -> SlotRequest {
+        SlotRequest { from: self.name().clone(), incarnation: self.identity().incarnation(), call }
     }
 
     /// Greets the members whose HTTP address is unknown.

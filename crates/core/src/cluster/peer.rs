@@ -5,7 +5,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{sync::Mutex, time::Instant};
+use bytes::Bytes;
+use tokio::{
+    sync::{Mutex, Semaphore},
+    time::{Instant, timeout_at},
+};
 
 use super::{
     contact::PeerContact,
@@ -26,6 +30,11 @@ const PROBE_CACHE_TTL: Duration = Duration::from_millis(500);
 /// A member that does not respond to a probe within this time is considered dead.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How many edits are in flight to one member; further ones wait. This leaves most of a link free for the claims and
+/// revocations that those edits may be waiting for.
+const EDITS_IN_FLIGHT_MAX: usize = 2_048;
+
+const WRITE_SPAN: &str = "larder.peer.write";
 const GET_SPAN: &str = "larder.peer.get";
 
 /// Statistics of the requests sent to one member.
@@ -46,6 +55,7 @@ pub struct Peer {
     clock: Arc<dyn Clock>,
     contact: Arc<PeerContact>,
     stats: PeerStats,
+    edits: Semaphore,
 }
 
 impl Peer {
@@ -57,7 +67,8 @@ impl Peer {
         seed: u64,
     ) -> Self {
         let health = Health::named(member.name.clone(), seed);
-        Self { member, client, health, last_probe: Mutex::new(None), clock, contact, stats: PeerStats::default() }
+        let (stats, edits) = (PeerStats::default(), Semaphore::new(EDITS_IN_FLIGHT_MAX));
+        Self { member, client, health, last_probe: Mutex::new(None), clock, contact, stats, edits }
     }
 
     /// Returns the member as it was when the link was made. Only the view has its current state and weight.
@@ -123,15 +134,30 @@ impl Peer {
     }
 
     pub(crate) async fn write(self: &Arc<Self>, mut request: PeerWrite) -> Result<Option<Version>, PeerError> {
-        let mut admitted = self.clone().admit("larder.peer.write")?;
+        let mut admitted = self.clone().admit(WRITE_SPAN)?;
         request.trace = admitted.span.as_ref().map(|span| span.context());
         admitted.sent = Some(self.now());
         let result = self.client.write(request).await;
         admitted.finish(result.as_ref().err(), self.now());
-        result.map_err(|error| match error {
-            PeerError::Remote(error) => PeerError::Remote(error.decode_refusal()),
-            error => error,
-        })
+        result.map_err(decode_refusal)
+    }
+
+    /// Sends an edit. Unlike other control messages, it counts as a write for the peer's health and statistics.
+    pub(crate) async fn edit(self: &Arc<Self>, request: SlotRequest, deadline: Instant) -> Result<Bytes, PeerError> {
+        let Ok(Ok(_permit)) = timeout_at(deadline, self.edits.acquire()).await else {
+            return Err(PeerError::not_sent("the deadline passed before it could be sent"));
+        };
+        let mut admitted = self.clone().admit(WRITE_SPAN)?;
+        admitted.sent = Some(self.now());
+        let reply = self.client.slots(request, deadline).await;
+        // A transport may refuse an edit without sending it, which says nothing about the peer.
+        if !matches!(&reply, Err(PeerError::Remote(error)) if error.is_invalid() || error.is_too_large()) {
+            admitted.finish(reply.as_ref().err(), self.now());
+        }
+        match reply.map_err(decode_refusal)? {
+            SlotReply::Edit(results) => Ok(results),
+            _ => Err(PeerError::interrupted("the response does not match the request")),
+        }
     }
 
     /// Sends a get request and waits for the response.
@@ -220,6 +246,13 @@ impl Peer {
                 alive
             }
         }
+    }
+}
+
+fn decode_refusal(error: PeerError) -> PeerError {
+    match error {
+        PeerError::Remote(error) => PeerError::Remote(error.decode_refusal()),
+        error => error,
     }
 }
 

@@ -52,8 +52,8 @@
 //!
 //! # Parts
 //!
-//! [`Group`] runs the gets (`read/`), the writes (`write/`) and the callers' side of fills (`fill/`). Its state is in
-//! parts, each of which holds only parts that are listed before it.
+//! [`Group`] runs the gets (`read/`), the writes (`write/`, `edit/`) and the callers' side of fills (`fill/`). Its
+//! state is in parts, each of which holds only parts that are listed before it.
 //!
 //! | Part | Where | Responsibility |
 //! |---|---|---|
@@ -74,6 +74,7 @@ mod admission;
 mod answer;
 mod cache;
 mod config;
+pub(crate) mod edit;
 mod feed;
 mod fill;
 mod handoff;
@@ -84,6 +85,7 @@ mod marks;
 mod origin_calls;
 mod read;
 pub(crate) mod registry;
+mod scan;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -117,9 +119,11 @@ pub use self::{
     insight::{CurvePoint, EVENTS_MAX, Event, GroupEvents, HOT_KEYS_MAX, HotKey, MissRatioCurve},
     marks::MARKS_AT_ONCE_MAX,
     read::LoadLock,
+    scan::ScanPage,
     write::{INVALIDATE_MANY_MAX, WriteOptions},
 };
 pub(crate) use self::{
+    edit::Editors,
     handoff::HandoffItem,
     journal::{CoverageLease, RecordDurability, Records, Replicas, unconfirmed_replica_error},
     marks::FAN_OUT_MAX,
@@ -168,6 +172,7 @@ pub(crate) struct GroupHost {
     pub(crate) ownership: Arc<SlotOwnership>,
     pub(crate) authority: Arc<Authority>,
     pub(crate) gate: Arc<SlotGate>,
+    pub(crate) editors: Arc<Editors>,
     pub(crate) tracer: Option<Tracer>,
     pub(crate) load_locks: Arc<OnceLock<Locks>>,
     /// Keeps the node alive for [`Group::node`]. It is opaque, so that a group cannot call the layers above it.
@@ -180,6 +185,7 @@ struct GroupInner {
     is_cache_aside: bool,
     cluster: Arc<Cluster>,
     gate: Arc<SlotGate>,
+    editors: Arc<Editors>,
     host: Box<dyn Any + Send + Sync>,
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,
@@ -275,6 +281,7 @@ impl Group {
             failed: FailedRequests::default(),
             cluster: host.cluster,
             gate: host.gate,
+            editors: host.editors,
             host: host.node,
             cache,
             origin,

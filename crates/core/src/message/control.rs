@@ -6,8 +6,10 @@ use bytes::Bytes;
 
 use super::{
     claim::{ClaimResponse, PushedEntry, ReleasedState, SlotsClaim},
+    edit::EditCall,
     lock::{LockCall, LockReply},
     replication::{JournalIds, RecordsCall, RecordsReply},
+    scan::{ScanReply, ScanRequest},
 };
 use crate::{
     Key, MemberState, Version,
@@ -117,6 +119,10 @@ pub enum SlotCall {
     },
     /// An operation on a fill ticket, sent to the key's owner (F1).
     Ticket(TicketCall),
+    /// Applies steps to a key that the receiver owns (P9).
+    Edit(EditCall),
+    /// Lists or counts the keys that the receiver owns.
+    Scan(ScanRequest),
     /// A question for the receiver's [`Reporter`](crate::Reporter).
     Report(Bytes),
     /// Sends what this node knows about the nodes that DNS lists, and requests the same (W6).
@@ -201,6 +207,10 @@ pub enum SlotReply {
     /// The ID of the fill ticket that the requester now holds. `None` after an acquisition means that the key is cached
     /// or the wait is over, so the requester gets the key again.
     Ticket(Option<Version>),
+    /// The results of an edit that has taken effect.
+    Edit(Bytes),
+    /// The reply to [`SlotCall::Scan`].
+    Scan(ScanReply),
     /// The reply to [`SlotCall::Report`].
     Report(Bytes),
     /// The reply to [`SlotCall::Roll`].

@@ -4,18 +4,21 @@
 
 mod claim;
 mod control;
+mod edit;
 mod lock;
 mod record;
 mod replication;
 mod request;
+mod scan;
 
-pub(crate) use self::claim::PUSH_TIMEOUT;
+pub(crate) use self::{claim::PUSH_TIMEOUT, edit::EDIT_RESULTS_LEN_MAX};
 pub use self::{
     claim::{
         CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX,
         PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, SlotsClaim,
     },
     control::{FeedStatus, MARKS_MAX, RollEntry, SlotCall, SlotReply, SlotRequest, TicketCall, TicketOp},
+    edit::EditCall,
     lock::{CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockReply},
     record::{Appended, Change, Holder, Mark, Record, RecordId, RecordKey, Settled, Settlement},
     replication::{
@@ -25,4 +28,5 @@ pub use self::{
         Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet,
         ReceiverRole, TIMEOUT_MAX, WriteOp,
     },
+    scan::{ScanReply, ScanRequest},
 };

@@ -20,7 +20,7 @@ use parking_lot::RwLock;
 use super::{Node, NodeInner};
 use crate::{
     Error, GroupsExpected, Loader, Locks, Store,
-    group::{Group, GroupConfig, GroupHost, GroupWriteMode, unknown_group_error},
+    group::{Group, GroupConfig, GroupHost, GroupWriteMode, edit::Editor, unknown_group_error},
 };
 
 /// The groups and lock service that a node's handles keep alive.
@@ -116,6 +116,7 @@ impl Node {
                 ownership: ownership.clone(),
                 authority: authority.clone(),
                 gate: gate.clone(),
+                editors: self.0.editors.clone(),
                 tracer: tracer.get().cloned(),
                 load_locks: self.load_locks(),
                 node: Box::new(self.clone().without_resources()),
@@ -124,6 +125,12 @@ impl Node {
         };
         let resources = self.resources();
         groups.open(name, config, create, |group| resources.iter().for_each(|kept| kept.insert(group.clone())))
+    }
+
+    /// Offers `editor` to the [edits](Group::edit) of all groups, in place of any editor with the same name. The node
+    /// keeps it, so an editor that holds the node or a group keeps them from being freed.
+    pub fn add_editor(&self, editor: Arc<dyn Editor>) {
+        self.0.editors.add(editor);
     }
 
     /// Closes all of the named groups, or none. Their handles must not be used afterwards.

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::Node;
 use crate::{
-    Error, ErrorKind, Moment, PeerService, Version,
+    Error, ErrorKind, Group, Moment, PeerService, Version,
     group::TIMEOUT_MAX,
     message::{
         ClaimResponse, PeerResponse, PeerWrite, ReceivedGet, RecordsOp, ReleasedState, SlotCall, SlotReply, SlotRequest,
@@ -42,6 +42,14 @@ impl NodePeerService {
     fn serve_once_open(&self, request: ReceivedGet) -> BoxFuture<'static, Result<PeerResponse, Error>> {
         let (group, protocol) = (self.node.0.groups.wait_for_group(&request.group, request.deadline), self.protocol);
         Box::pin(async move { group.await?.serve(request, protocol).await })
+    }
+
+    /// Returns a group, after waiting for it if it is about to open.
+    async fn group_once_open(&self, name: &Arc<str>, deadline: Instant) -> Result<Group, Error> {
+        match self.node.group(name) {
+            Ok(group) => Ok(group),
+            Err(_) => self.node.0.groups.wait_for_group(name, deadline).await,
+        }
     }
 
     /// Returns a rejection if the sender is not the incarnation that this node's view lists under its name. Returns
@@ -117,10 +125,7 @@ impl PeerService for NodePeerService {
 
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
         Box::pin(async move {
-            let group = match self.node.group(&request.group) {
-                Ok(group) => group,
-                Err(_) => self.node.0.groups.wait_for_group(&request.group, request.deadline).await?,
-            };
+            let group = self.group_once_open(&request.group, request.deadline).await?;
             group.serve_write(request, self.protocol).await.map(Some)
         })
     }
@@ -168,12 +173,17 @@ impl PeerService for NodePeerService {
                     SlotReply::Revoked
                 }
                 SlotCall::Ticket(call) => {
-                    let group = match node.group(&call.group) {
-                        Ok(group) => group,
-                        // The call carries no deadline, but the transport ends it at the caller's.
-                        Err(_) => node.0.groups.wait_for_group(&call.group, Instant::now() + TIMEOUT_MAX).await?,
-                    };
+                    // The call carries no deadline, but the transport ends it at the caller's.
+                    let group = self.group_once_open(&call.group, Instant::now() + TIMEOUT_MAX).await?;
                     SlotReply::Ticket(group.serve_ticket_call(&call.key, call.op).await?)
+                }
+                SlotCall::Edit(call) => {
+                    let group = self.group_once_open(&call.group, call.deadline).await?;
+                    SlotReply::Edit(group.serve_edit(&call, self.protocol).await?)
+                }
+                SlotCall::Scan(request) => {
+                    let group = self.group_once_open(&request.group, Instant::now() + TIMEOUT_MAX).await?;
+                    SlotReply::Scan(group.serve_scan(&request).await?)
                 }
                 SlotCall::Lock(call) => SlotReply::Lock(node.0.locks.handle_lock_call(from, call).await?),
                 // Take a fresh timestamp. Copies of peers' values are stamped with the wall clock, which may be ahead

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::{authority::Authority, shared::SlotOwnership, slots::SlotPhase};
 use crate::{
-    Error, ErrorKind, Ring,
+    Error, ErrorKind, Ring, View,
     cluster::{Cluster, KeyRoute},
     placement::Slot,
 };
@@ -96,6 +96,12 @@ impl SlotGate {
     #[inline]
     pub(crate) fn is_settled_at(&self, slot: Slot) -> bool {
         self.cluster.ring() == Ring::Groupcache || self.ownership.is_settled_at(slot)
+    }
+
+    /// Returns whether this node is active for all its slots in `view`, and no member is still pushing entries to it.
+    pub(crate) fn has_all_entries(&self, view: &View) -> bool {
+        Slot::all().all(|slot| self.phase(slot, &[]) == SlotPhase::Active || !view.is_mine(slot, &[]))
+            && !self.ownership.is_receiving_from(|name| view.lists(name))
     }
 
     /// Waits until it is decided whether this node serves `slot`.

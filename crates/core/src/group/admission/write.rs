@@ -18,7 +18,7 @@ use crate::{
     flight::Writer,
     group::{
         FlightResult, Group, unreachable_error,
-        write::{DEADLINE_GRACE, OnSuccess, version_mismatch_error},
+        write::{DEADLINE_GRACE, KeptMeta, OnSuccess, version_mismatch_error},
         write_state::{CompletedWrite, UNPROVEN},
     },
     message::{Condition, PeerWrite, WriteOp},
@@ -262,7 +262,7 @@ impl Group {
             if self.0.hot_copies.is_leased(&write.key, slot) {
                 return None;
             }
-            Some(self.apply_with_proof(write, slot))
+            Some(self.apply_with_proof(write, KeptMeta::default(), slot))
         };
         self.0.cache.loads().try_write(&write.key, try_apply).flatten()
     }
@@ -271,6 +271,7 @@ impl Group {
     pub(in crate::group) async fn commit_to_store(
         &self,
         write: &PeerWrite,
+        kept: KeptMeta,
         locked: LockedWrite,
         on_success: OnSuccess<'_>,
     ) -> Result<Acknowledgement, Error> {
@@ -281,7 +282,7 @@ impl Group {
             if !self.0.admission.is_still_active(&write.key, held) {
                 return Err(Error::not_owner());
             }
-            self.apply_with_proof(write, held.slot).inspect(|ack| on_success(ack.version()))
+            self.apply_with_proof(write, kept, held.slot).inspect(|ack| on_success(ack.version()))
         })
     }
 
@@ -352,9 +353,10 @@ impl Group {
     /// Applies a write to the store. In a strong group, the registry's confirmation that this node owns the slot must
     /// be valid both before and after. Called under the key's lock.
     #[inline]
-    fn apply_with_proof(&self, write: &PeerWrite, slot: Slot) -> Result<Acknowledgement, Error> {
-        let apply =
-            || self.apply_to_store(write, slot, self.0.cluster.next_version(), &StorePermit(())).map(Acknowledgement);
+    fn apply_with_proof(&self, write: &PeerWrite, kept: KeptMeta, slot: Slot) -> Result<Acknowledgement, Error> {
+        let apply = || {
+            self.apply_to_store(write, kept, slot, self.0.cluster.next_version(), &StorePermit(())).map(Acknowledgement)
+        };
         if !self.is_strong() {
             return apply();
         }

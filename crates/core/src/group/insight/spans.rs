@@ -84,6 +84,11 @@ impl GroupSpans {
         Some(span)
     }
 
+    /// Starts the span of a caller's edit, if it is traced.
+    pub(in crate::group) fn start_edit(&self, key: &Key) -> Option<OpenSpan> {
+        self.start("larder.write", Some(key.as_bytes())).inspect(|span| span.set("larder.operation", "edit"))
+    }
+
     /// Starts the span of a write that a peer forwarded, if it is traced.
     #[inline]
     pub(in crate::group) fn start_served_write(&self, write: &PeerWrite) -> Option<OpenSpan> {

@@ -8,7 +8,7 @@ use std::{any::Any, sync::Arc};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::owner::{OnSuccess, placeholder_idempotency_key};
+use super::owner::{KeptMeta, OnSuccess, placeholder_idempotency_key};
 use crate::{
     Change, Error, ErrorKind, Key, Moment, Store, Update, UpdateError,
     group::{
@@ -119,7 +119,7 @@ impl Group {
         let apply = |permit: &StorePermit| {
             // The condition was checked under the write lock, which is still held.
             let write = PeerWrite { condition: Condition::Always, ..write.clone() };
-            if self.apply_to_store(&write, slot, version, permit).is_err() {
+            if self.apply_to_store(&write, KeptMeta::default(), slot, version, permit).is_err() {
                 // The value is too large for the store. Gets will read it from the record.
                 self.0.handoff.drop_replaced_entry(key, slot);
             }

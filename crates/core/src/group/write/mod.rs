@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use tokio::time::{Instant, sleep};
 
-pub(super) use self::owner::{DEADLINE_GRACE, OnSuccess, capacity_error, version_mismatch_error};
+pub(super) use self::owner::{DEADLINE_GRACE, KeptMeta, OnSuccess, capacity_error, version_mismatch_error};
 use super::{Group, Replicas, TIMEOUT_DEFAULT, TIMEOUT_MAX, insight::run_in, unreachable_error};
 use crate::{
     Error, ErrorKind, Key, Store, Value, Version,
@@ -184,23 +184,34 @@ impl Group {
         })
     }
 
-    /// Sends a write to the key's owner, retrying while ownership is changing.
     pub(super) async fn route_write(&self, write: PeerWrite) -> Result<Option<Version>, Error> {
         let slot = Slot::of(self.name(), write.key.as_bytes());
+        self.route_to_owner(&write.key, slot, write.deadline, |target| self.write_at(target, write.clone(), slot)).await
+    }
+
+    /// Sends a write or an edit to the key's owner. Retries while ownership is changing, but only after an attempt that
+    /// is known to have had no effect.
+    pub(super) async fn route_to_owner<T, F: Future<Output = Result<T, PeerError>>>(
+        &self,
+        key: &Key,
+        slot: Slot,
+        deadline: Instant,
+        send: impl Fn(KeyRoute) -> F,
+    ) -> Result<T, Error> {
         let (mut tries, mut backoff, mut is_refused) = (1, WRITE_BACKOFF, false);
         let mut owner_error = None;
         loop {
             // Until every static member list includes a new owner, the next member in line keeps the key (C4). So try
             // that member after a refusal. This is safe: it rejects the write unless it really serves the key.
             let target = if is_refused {
-                self.0.cluster.view().route_to_stand_in(slot, &write.key).await
+                self.0.cluster.view().route_to_stand_in(slot, key).await
             } else {
-                self.0.admission.locate_owner(slot, write.key.as_bytes())
+                self.0.admission.locate_owner(slot, key.as_bytes())
             };
-            let result = match self.write_at(target, write.clone(), slot).await {
+            let result = match send(target).await {
                 Err(error) if error.is_unknown_group() && is_refused => Err(PeerError::Remote(Error::not_owner())),
                 Err(error) if error.is_unknown_group() => {
-                    Err(PeerError::Remote(self.missing_at_owner_error(slot, &write.key)))
+                    Err(PeerError::Remote(self.missing_at_owner_error(slot, key)))
                 }
                 result => result,
             };
@@ -212,7 +223,7 @@ impl Group {
             };
             // Report the owner's reason for refusing. The next member usually just says that it is not the owner.
             let error = owner_error.take().unwrap_or(error);
-            if tries == WRITE_TRIES_MAX || Instant::now() + backoff >= write.deadline {
+            if tries == WRITE_TRIES_MAX || Instant::now() + backoff >= deadline {
                 return Err(error);
             }
             owner_error = (is_refused && !error.is_not_owner()).then_some(error);
@@ -244,7 +255,7 @@ impl Group {
         self.write_as_owner(write, slot).await
     }
 
-    fn check_write(&self, write: &PeerWrite) -> Result<(), Error> {
+    pub(super) fn check_write(&self, write: &PeerWrite) -> Result<(), Error> {
         if write.idempotency_key.as_ref().is_some_and(|key| key.len() > IDEMPOTENCY_KEY_LEN_MAX) {
             let message = format!("the idempotency key is too long: the limit is {IDEMPOTENCY_KEY_LEN_MAX} bytes");
             return Err(Error::new(ErrorKind::Invalid, message));

@@ -25,6 +25,7 @@ use crate::{
     stats::WriteResult,
     store::{ConditionalInsert, Hit, Meta, Tier},
     trace::{SpanHandle, within},
+    types::HybridTime,
 };
 
 /// Extra time to wait past a write's deadline. It lets a write that timed out before changing anything say so, instead
@@ -34,6 +35,19 @@ pub(in crate::group) const DEADLINE_GRACE: Duration = Duration::from_millis(100)
 /// Called with the version of a successful write before the key's next writer runs, since that writer may be a retry of
 /// this one.
 pub(in crate::group) type OnSuccess<'a> = &'a (dyn Fn(Version) + Sync);
+
+/// What an edited entry takes over from the one that it replaces. A put takes over nothing.
+#[derive(Clone, Copy, Default)]
+pub(in crate::group) struct KeptMeta {
+    /// The expiry, which would drift if each edit turned it into a ttl and back.
+    pub(in crate::group) fresh_until: Option<Moment>,
+    /// The time that marks are compared with. A new one would let old data outlive an invalidation:
+    ///
+    /// 1. A peer picks the time of a mark.
+    /// 2. This node updates the entry.
+    /// 3. The mark arrives, and spares the entry as newer.
+    pub(in crate::group) load_start: Option<HybridTime>,
+}
 
 /// The result of writing a change to the origin.
 enum OriginOutcome {
@@ -102,7 +116,7 @@ impl Group {
     }
 
     #[inline]
-    fn count_write(&self, result: Result<Acknowledgement, Error>) -> Result<Version, Error> {
+    pub(in crate::group) fn count_write(&self, result: Result<Acknowledgement, Error>) -> Result<Version, Error> {
         let label = match &result {
             Ok(_) => WriteResult::Ok,
             Err(error) if error.kind() == ErrorKind::VersionMismatch => WriteResult::Conflict,
@@ -163,17 +177,7 @@ impl Group {
     /// So a node that has lost the slot makes the new owner invalidate the key before it acknowledges (W3).
     async fn write_queued(&self, write: &PeerWrite, admitted: AdmittedWrite) -> Result<Acknowledgement, Error> {
         // 1. Guard the key and wait for earlier writes. A guarded key is not loaded, cached from a load or leased (P2).
-        let term = self.0.admission.record_slot_term(admitted);
-        let Some(mut writer) = self.0.cache.loads().write(&write.key) else {
-            let message = "too many writes of the key are queued: try again";
-            return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)));
-        };
-        if timeout_at(write.deadline, writer.turn()).await.is_err() {
-            let message =
-                "the deadline passed while waiting for earlier writes of the key: nothing was written, try again";
-            return Err(Error::new(ErrorKind::TimedOut, message));
-        }
-        let locked = LockedWrite::new(writer, term);
+        let locked = self.wait_for_turn(write, admitted).await?;
 
         // 2. If this is a retry of a completed write, repeat its response.
         let idempotency = write.idempotency_key.as_ref().map(|id| (id, WriteFingerprint::from_op(&write.op)));
@@ -217,7 +221,8 @@ impl Group {
                 let has_asked = self.has_origin() && self.0.cache.fresh_entry(key).is_none();
                 let condition = if has_asked { Condition::Always } else { write.condition };
                 self.0.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
-                return self.commit_to_store(&PeerWrite { condition, ..write.clone() }, locked, &on_success).await;
+                let write = PeerWrite { condition, ..write.clone() };
+                return self.commit_to_store(&write, KeptMeta::default(), locked, &on_success).await;
             }
             let (commit, version, outcome) = self.write_to_origin(write, &locked).await?;
             if matches!(outcome, OriginOutcome::Unproven) {
@@ -260,6 +265,25 @@ impl Group {
             Err(_) => {}
         }
         result
+    }
+
+    /// Joins the key's write queue and waits for its front. Fails as [`ErrorKind::Overloaded`] if the queue is full.
+    pub(in crate::group) async fn wait_for_turn(
+        &self,
+        write: &PeerWrite,
+        admitted: AdmittedWrite,
+    ) -> Result<LockedWrite, Error> {
+        let term = self.0.admission.record_slot_term(admitted);
+        let Some(mut writer) = self.0.cache.loads().write(&write.key) else {
+            let message = "too many writes of the key are queued: try again";
+            return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)));
+        };
+        if timeout_at(write.deadline, writer.turn()).await.is_err() {
+            let message =
+                "the deadline passed while waiting for earlier writes of the key: nothing was written, try again";
+            return Err(Error::new(ErrorKind::TimedOut, message));
+        }
+        Ok(LockedWrite::new(writer, term))
     }
 
     /// Repeats the response to an earlier attempt of `write`. That attempt may have ended on a previous owner that
@@ -344,7 +368,7 @@ impl Group {
             OriginOutcome::Done(op) => {
                 // The condition was checked under the write lock, which is still held.
                 let write = PeerWrite { op: op.clone(), condition: Condition::Always, ..write.clone() };
-                if self.apply_to_store(&write, slot, version, permit).is_err() {
+                if self.apply_to_store(&write, KeptMeta::default(), slot, version, permit).is_err() {
                     self.0.handoff.drop_replaced_entry(&write.key, slot);
                 }
             }
@@ -394,6 +418,7 @@ impl Group {
     pub(in crate::group) fn apply_to_store(
         &self,
         write: &PeerWrite,
+        kept: KeptMeta,
         slot: Slot,
         version: Version,
         permit: &StorePermit,
@@ -413,9 +438,9 @@ impl Group {
         match &write.op {
             WriteOp::Put { value, ttl } => {
                 let ttl = ttl.or_else(|| self.0.cache.config().ttl.map(|ttl| self.0.cache.jittered(ttl)));
-                let fresh_until = ttl.map_or(Moment::NEVER, |ttl| now + ttl);
+                let fresh_until = kept.fresh_until.unwrap_or_else(|| ttl.map_or(Moment::NEVER, |ttl| now + ttl));
                 let keep_until = self.0.cache.retained_until(fresh_until);
-                let load_start = version.reading();
+                let load_start = kept.load_start.unwrap_or(version.reading());
                 let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
                 // Unlike `insert`, `insert_if` keeps the old entry if the new value is too large.
                 match self.0.cache.store().insert_if(key.as_bytes(), Some(value.clone()), meta, now, |_| true) {

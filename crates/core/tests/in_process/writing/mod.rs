@@ -1,7 +1,8 @@
-//! Puts, deletes and invalidations.
+//! Puts, deletes, edits and invalidations.
 
 pub(crate) mod behind;
 mod changes;
+mod edits;
 mod marks;
 mod read_back;
 mod write_through;

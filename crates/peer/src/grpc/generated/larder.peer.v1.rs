@@ -84,7 +84,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 45"
+        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -175,6 +175,12 @@ pub mod request {
         /// Applies to the request's group and key.
         #[prost(message, tag = "45")]
         RejectValue(super::RejectValue),
+        /// Applies to the request's group and key.
+        #[prost(message, tag = "46")]
+        Edit(super::Edit),
+        /// Applies to the request's group.
+        #[prost(message, tag = "47")]
+        Scan(super::Scan),
     }
 }
 /// Requests the value of a key.
@@ -690,7 +696,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -782,6 +788,12 @@ pub mod answer {
         /// Response to `AskLockSlots`.
         #[prost(message, tag = "30")]
         LockSlots(super::LockSlots),
+        /// Response to `Edit`.
+        #[prost(message, tag = "31")]
+        Edited(super::Edited),
+        /// Response to `Scan`.
+        #[prost(message, tag = "32")]
+        Scanned(super::Scanned),
     }
 }
 /// The result of a successful get: a value, or "not found".
@@ -1260,6 +1272,64 @@ pub struct LockSlots {
     /// A set of slots, as in `Claim`. Empty for none.
     #[prost(bytes = "bytes", tag = "1")]
     pub slots: ::prost::bytes::Bytes,
+}
+/// Applies steps to a key at its owner, atomically (P9). After `bad-request` or `too-large` nothing was written, and the
+/// requester runs the editor itself, between a `Get` and a conditional write.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Edit {
+    /// The name of the editor that understands the steps.
+    #[prost(string, tag = "1")]
+    pub editor: ::prost::alloc::string::String,
+    /// The editor's input.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub steps: ::prost::bytes::Bytes,
+}
+/// An edit has taken effect.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Edited {
+    /// The editor's output, at most 64 KiB.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub results: ::prost::bytes::Bytes,
+}
+/// Asks for the next page of the keys that the receiver owns.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Scan {
+    /// Identifies the members in the sender's view. The receiver's must be the same.
+    #[prost(fixed64, tag = "1")]
+    pub view: u64,
+    /// Where the page starts: 0, or the `next` of an earlier response.
+    #[prost(uint32, tag = "2")]
+    pub position: u32,
+    /// Only keys that start with these bytes match.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// The page ends once it has about this many keys. With 0, keys are only counted.
+    #[prost(uint32, tag = "4")]
+    pub count: u32,
+}
+/// A page of the responder's keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Scanned {
+    /// An encoded `Keys` message, so that the receiver can count its elements before decoding.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub keys: ::prost::bytes::Bytes,
+    /// How many keys match.
+    #[prost(uint32, tag = "2")]
+    pub matched: u32,
+    /// How many entries the responder examined.
+    #[prost(uint32, tag = "3")]
+    pub examined: u32,
+    /// Where the next page starts, absent after the last. It is the request's own position if the responder has another
+    /// view or still waits for entries.
+    #[prost(uint32, optional, tag = "4")]
+    pub next: ::core::option::Option<u32>,
+}
+/// Keys of one group.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Keys {
+    /// At most 32,768, each of 1 to 1024 bytes.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// The role in which a node serves a get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

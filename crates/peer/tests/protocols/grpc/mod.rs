@@ -3,6 +3,7 @@
 mod batches;
 mod contract;
 mod deadlines;
+mod edits_and_scans;
 mod fairness;
 mod faults;
 mod faults_under_load;

@@ -60,7 +60,8 @@ const CACHED_GROUP_NAMES_MAX: usize = 16;
 const COPIED_KEY_LEN_MAX: usize = 39;
 
 /// Replies to control calls up to this many bytes are sent even if the buffers are full. An error would be about as
-/// long, and would tell the peer that a call had no effect although it had.
+/// long, and would tell the peer that a call had no effect although it had. So are the results of edits, which the core
+/// keeps small.
 const SHORT_REPLY_LEN_MAX: usize = 256;
 
 /// Reads the requests of one peer connection and produces the stream of responses.
@@ -384,7 +385,7 @@ impl Exchange {
     }
 
     fn start_control(&mut self, id: u64, request: ControlRequest, deadline: Instant) {
-        let reply = match control::serve(self.service.clone(), self.requester.clone(), request) {
+        let reply = match control::serve(self.service.clone(), self.requester.clone(), request, deadline) {
             Ok(reply) => reply,
             Err(error) => return self.respond(id, convert::encode_error(&error)),
         };
@@ -398,7 +399,8 @@ impl Exchange {
                 let outcome = reply?;
                 let len = outcome.encoded_len();
                 let reserve = || budget.try_reserve(len).ok_or_else(overloaded);
-                let reservation = (len > SHORT_REPLY_LEN_MAX).then(reserve).transpose()?;
+                let may_be_refused = len > SHORT_REPLY_LEN_MAX && !matches!(outcome, Outcome::Edited(_));
+                let reservation = may_be_refused.then(reserve).transpose()?;
                 Ok((outcome, reservation))
             });
             TaskOutput { id, result: retained.map(RequestResult::Control) }

@@ -1,4 +1,5 @@
-//! Control messages: claims, handoffs, lease revocations, invalidation marks, tickets, locks and write-behind records.
+//! Control messages: claims, handoffs, lease revocations, invalidation marks, tickets, locks, edits, scans and
+//! write-behind records.
 //!
 //! All of them take the same path: [`call`] on the requester and [`serve`] on the responder. Lanes and exchanges carry
 //! them without looking inside. A new message needs an entry in `peer.proto`, and one match arm per direction in
@@ -17,6 +18,7 @@ mod members;
 mod records;
 mod replies;
 mod requests;
+mod scans;
 mod split;
 
 use std::sync::Arc;
@@ -27,6 +29,7 @@ use larder_core::{
     claim::{SlotCall, SlotReply, SlotRequest},
     peer::PeerError,
 };
+use tokio::time::Instant;
 
 use super::convert;
 use crate::grpc::{
@@ -70,8 +73,9 @@ pub(crate) fn serve(
     service: Arc<dyn PeerService>,
     (from, incarnation): (Arc<str>, u32),
     request: ControlRequest,
+    deadline: Instant,
 ) -> Result<impl Future<Output = Result<Outcome, Error>>, Error> {
-    let call = requests::parse(request)?;
+    let call = requests::parse(request, deadline)?;
     Ok(async move { service.slots(SlotRequest { from, incarnation, call }).await.map(replies::encode) })
 }
 
@@ -81,12 +85,18 @@ pub(crate) fn is_control(op: &Op) -> bool {
 }
 
 /// Returns whether `op` runs even if the sender's view is unknown. A node must release claimed slots without having
-/// seen the claimer's view (C2). The owner of a lock or ticket depends on the view, so those operations wait for a
+/// seen the claimer's view (C2). The owner of a lock or a key depends on the view, so those operations wait for a
 /// refresh (W1).
 pub(crate) fn ignores_view(op: &Op) -> bool {
     is_control(op)
         && !matches!(
             op,
-            Op::AcquireLock(_) | Op::RenewLock(_) | Op::ReleaseLock(_) | Op::AcquireTicket(_) | Op::RejectValue(_)
+            Op::AcquireLock(_)
+                | Op::RenewLock(_)
+                | Op::ReleaseLock(_)
+                | Op::AcquireTicket(_)
+                | Op::RejectValue(_)
+                | Op::Edit(_)
+                | Op::Scan(_)
         )
 }

@@ -14,7 +14,7 @@ use larder_core::{
 use super::{
     claims,
     fields::{encode_optional_slots, encode_slots, invalid, parse_optional_slots, parse_slots},
-    locks, marks, members, records,
+    locks, marks, members, records, scans,
 };
 use crate::grpc::{
     proto::{self, answer::Outcome},
@@ -48,6 +48,8 @@ pub(super) fn encode(reply: SlotReply) -> Outcome {
         }
         SlotReply::Lock(LockReply::Released(was_held)) => Outcome::LockReleased(proto::LockReleased { was_held }),
         SlotReply::Ticket(id) => Outcome::Ticket(proto::Ticket { id: id.map(encode_version) }),
+        SlotReply::Edit(results) => Outcome::Edited(proto::Edited { results }),
+        SlotReply::Scan(page) => Outcome::Scanned(scans::encode_page(page)),
         SlotReply::Roll(entries) => Outcome::Roll(members::encode_roll(&entries)),
         SlotReply::Feed(FeedStatus { is_candidate, lag }) => {
             Outcome::Feed(proto::Feed { is_candidate, lag_ms: lag.map(millis_ceil) })
@@ -105,6 +107,8 @@ pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Erro
             SlotReply::Lock(LockReply::Released(reply.was_held))
         }
         (SlotCall::Ticket(_), Outcome::Ticket(reply)) => SlotReply::Ticket(reply.id.map(parse_version)),
+        (SlotCall::Edit(_), Outcome::Edited(reply)) => SlotReply::Edit(reply.results),
+        (SlotCall::Scan(_), Outcome::Scanned(reply)) => SlotReply::Scan(scans::parse_page(reply)?),
         (SlotCall::Roll(_), Outcome::Roll(reply)) => SlotReply::Roll(members::parse_roll(reply)?),
         (SlotCall::Feed { .. }, Outcome::Feed(proto::Feed { is_candidate, lag_ms })) => {
             SlotReply::Feed(FeedStatus { is_candidate, lag: lag_ms.map(Duration::from_millis) })

@@ -6,11 +6,12 @@ use bytes::Bytes;
 use larder_core::{
     Error, Key,
     behind::{RecordsCall, RecordsOp},
-    claim::SlotCall,
+    claim::{EditCall, ScanRequest, SlotCall},
     group::{TicketCall, TicketOp, check_fill_time},
     lock::{LockCall, LockName, LockRequest, LockToken},
     version::HybridTime,
 };
+use tokio::time::Instant;
 
 use super::{
     ControlRequest, claims, entries,
@@ -28,10 +29,11 @@ pub(super) fn encode(call: &SlotCall) -> ControlRequest {
         | SlotCall::Raise { group, .. }
         | SlotCall::Marks { group, .. }
         | SlotCall::Feed { group }
+        | SlotCall::Scan(ScanRequest { group, .. })
         | SlotCall::Records(RecordsCall { group, .. }) => (Some(group), Bytes::new()),
-        SlotCall::Revoke { group, key } | SlotCall::Ticket(TicketCall { group, key, .. }) => {
-            (Some(group), key.to_bytes())
-        }
+        SlotCall::Revoke { group, key }
+        | SlotCall::Edit(EditCall { group, key, .. })
+        | SlotCall::Ticket(TicketCall { group, key, .. }) => (Some(group), key.to_bytes()),
         SlotCall::Lock(call) => (None, Bytes::copy_from_slice(call.name().as_bytes())),
         _ => (None, Bytes::new()),
     };
@@ -87,6 +89,10 @@ fn encode_op(call: &SlotCall) -> Op {
         SlotCall::Ticket(TicketCall { op: TicketOp::Abandon(id), .. }) => {
             Op::AbandonTicket(proto::AbandonTicket { id: Some(encode_version(*id)) })
         }
+        SlotCall::Edit(call) => Op::Edit(proto::Edit { editor: call.editor.to_string(), steps: call.steps.clone() }),
+        SlotCall::Scan(ScanRequest { view, position, prefix, count, .. }) => {
+            Op::Scan(proto::Scan { view: *view, position: *position, prefix: prefix.clone(), count: *count })
+        }
         SlotCall::Roll(entries) => Op::Roll(members::encode_roll(entries)),
         SlotCall::Feed { .. } => Op::AskFeed(proto::AskFeed {}),
         SlotCall::Journals => Op::AskJournals(proto::AskJournals {}),
@@ -117,7 +123,7 @@ fn encode_records_op(op: &RecordsOp) -> Op {
 }
 
 /// Validates a request and copies its data out of the frame.
-pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest) -> Result<SlotCall, Error> {
+pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline: Instant) -> Result<SlotCall, Error> {
     let group = || group.clone().ok_or_else(|| invalid("the request has no group"));
     let name = || LockName::new(Bytes::copy_from_slice(&key));
     let id = |record| records::parse_record_id(record, &group()?);
@@ -172,6 +178,14 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest) -> Result
         Op::AbandonTicket(op) => {
             let id = op.id.ok_or_else(|| invalid("the ticket's ID is missing"))?;
             ticket_call(TicketOp::Abandon(parse_version(id)))?
+        }
+        Op::Edit(op) => {
+            let (editor, steps) = (op.editor.into(), Bytes::copy_from_slice(&op.steps));
+            SlotCall::Edit(EditCall { group: group()?, key: Key::copy_from(&key)?, editor, steps, deadline })
+        }
+        Op::Scan(proto::Scan { view, position, prefix, count }) => {
+            let prefix = Bytes::copy_from_slice(&prefix);
+            SlotCall::Scan(ScanRequest { group: group()?, view, position, prefix, count })
         }
         Op::KeepRecords(op) => {
             let (records, marks, _, horizon) = records::parse_records(op.records, &group()?)?;

@@ -1,0 +1,105 @@
+//! The edits that every node has: an increment and a change of ttl. Their numbers travel as 64 bits, big-endian.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Draft, Editor};
+use crate::{Error, ErrorKind, Group, Key, Value};
+
+impl Group {
+    /// Adds `by` to a counter atomically, and returns the sum. A counter is a signed 64-bit integer in decimal text.
+    /// A missing key counts as 0 and gets `ttl_if_new`, or else the group's ttl. An existing key keeps its expiry.
+    ///
+    /// # Errors
+    ///
+    /// As for [`edit`](Self::edit), and [`ErrorKind::Invalid`] if the value is no counter or the sum overflows.
+    pub async fn increment(
+        &self,
+        key: &Key,
+        by: i64,
+        ttl_if_new: Option<Duration>,
+        timeout: Duration,
+    ) -> Result<i64, Error> {
+        let steps = by.to_be_bytes().into_iter().chain(encode_ttl(ttl_if_new)).collect();
+        let sum = self.edit(key, Increment.name(), steps, timeout).await?;
+        sum[..].try_into().map(i64::from_be_bytes).map_err(|_| {
+            Error::new(ErrorKind::Indeterminate, "the owner's response is malformed: read the key to see its value")
+        })
+    }
+
+    /// Sets the remaining ttl of `key`, and returns `false` if the key is missing. With `None` the key never expires,
+    /// and zero removes it.
+    ///
+    /// # Errors
+    ///
+    /// As for [`edit`](Self::edit).
+    pub async fn set_ttl(&self, key: &Key, ttl: Option<Duration>, timeout: Duration) -> Result<bool, Error> {
+        Ok(self.edit(key, SetTtl.name(), encode_ttl(ttl).collect(), timeout).await?[..] == [1])
+    }
+}
+
+pub(super) struct Increment;
+
+impl Editor for Increment {
+    fn name(&self) -> &'static str {
+        "larder.increment"
+    }
+
+    fn apply(&self, steps: &[u8], draft: &mut Draft) -> Result<Bytes, Error> {
+        let (by, ttl_if_new) = steps.split_first_chunk().ok_or_else(malformed_error)?;
+        let ttl = parse_ttl(ttl_if_new)?.filter(|_| draft.value().is_none());
+        let count = draft.value().map_or(Some(0), |value| parse_counter(value)).ok_or_else(|| {
+            Error::new(ErrorKind::Invalid, "the value is not a 64-bit integer in decimal: delete it or use another key")
+        })?;
+        let sum = count.checked_add(i64::from_be_bytes(*by)).ok_or_else(|| {
+            Error::new(ErrorKind::Invalid, "the sum would overflow a signed 64-bit integer: nothing was written")
+        })?;
+        let mut value = Value::from(sum.to_string());
+        if let Some(content_type) = draft.value().and_then(Value::marked_content_type) {
+            value = value.with_content_type(content_type);
+        }
+        draft.update(value);
+        if ttl.is_some() {
+            draft.set_ttl(ttl);
+        }
+        Ok(Bytes::copy_from_slice(&sum.to_be_bytes()))
+    }
+}
+
+pub(super) struct SetTtl;
+
+impl Editor for SetTtl {
+    fn name(&self) -> &'static str {
+        "larder.set-ttl"
+    }
+
+    fn apply(&self, steps: &[u8], draft: &mut Draft) -> Result<Bytes, Error> {
+        let exists = draft.value().is_some();
+        draft.set_ttl(parse_ttl(steps)?);
+        Ok(Bytes::from_static(if exists { &[1] } else { &[0] }))
+    }
+}
+
+/// Accepts only the form that an increment writes, so that text such as `007` or `+49` is left alone.
+fn parse_counter(value: &[u8]) -> Option<i64> {
+    let text = std::str::from_utf8(value).ok()?;
+    text.parse().ok().filter(|count: &i64| count.to_string() == text)
+}
+
+/// Encodes a ttl in nanoseconds, and `None` as no bytes.
+fn encode_ttl(ttl: Option<Duration>) -> impl Iterator<Item = u8> {
+    ttl.into_iter().flat_map(|ttl| u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX).to_be_bytes())
+}
+
+fn parse_ttl(bytes: &[u8]) -> Result<Option<Duration>, Error> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    let nanos = bytes.try_into().map_err(|_| malformed_error())?;
+    Ok(Some(Duration::from_nanos(u64::from_be_bytes(nanos))))
+}
+
+fn malformed_error() -> Error {
+    Error::new(ErrorKind::Invalid, "the steps are malformed: use increment or set_ttl")
+}

@@ -1,0 +1,113 @@
+//! [`Draft`]: one key while an editor works on it.
+
+use std::time::Duration;
+
+use crate::{Value, group::write::KeptMeta, message::WriteOp, store::Meta};
+
+/// A put without a ttl gets the group's. This one is beyond the clock's range, so it never ends.
+const ENDLESS_TTL: Duration = Duration::from_secs(1_000 * 365 * 86_400);
+
+/// The value and the ttl of one key during an edit. Other requests see only its final state.
+///
+/// ```
+/// use std::time::Duration;
+/// use larder_core::edit::Draft;
+///
+/// let mut draft = Draft::new(Some("old".into()), Some(Duration::from_secs(9)));
+/// draft.update("new".into());
+/// assert_eq!(draft.ttl(), Some(Duration::from_secs(9)));
+/// ```
+#[derive(Clone, Debug)]
+pub struct Draft {
+    value: Option<Value>,
+    expiry: Expiry,
+    is_changed: bool,
+    /// Whether the value is a new one, and not an update of the stored one.
+    is_replaced: bool,
+    group_ttl: Option<Duration>,
+    value_len_max: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Expiry {
+    Kept(Option<Duration>),
+    Set(Option<Duration>),
+    OfGroup,
+}
+
+impl Draft {
+    /// Creates a draft that belongs to no group, so it has no default ttl and no size limit.
+    #[must_use]
+    pub fn new(value: Option<Value>, ttl_left: Option<Duration>) -> Self {
+        let expiry = Expiry::Kept(ttl_left);
+        Self { value, expiry, is_changed: false, is_replaced: false, group_ttl: None, value_len_max: usize::MAX }
+    }
+
+    pub(super) fn in_group(self, group_ttl: Option<Duration>, value_len_max: usize) -> Self {
+        Self { group_ttl, value_len_max, ..self }
+    }
+
+    /// Returns the value, or `None` if the key is missing.
+    #[must_use]
+    pub fn value(&self) -> Option<&Value> {
+        self.value.as_ref()
+    }
+
+    /// Returns the remaining ttl, or `None` if the key is missing or never expires.
+    #[must_use]
+    pub fn ttl(&self) -> Option<Duration> {
+        self.value.as_ref().and(match self.expiry {
+            Expiry::Kept(ttl) | Expiry::Set(ttl) => ttl,
+            Expiry::OfGroup => self.group_ttl,
+        })
+    }
+
+    /// Returns the group's `max_value` in bytes. An edit that leaves a larger value fails without effect.
+    #[must_use]
+    pub fn value_len_max(&self) -> usize {
+        self.value_len_max
+    }
+
+    /// Stores a new value with the group's ttl, like a put without one.
+    pub fn put(&mut self, value: Value) {
+        (self.value, self.expiry) = (Some(value), Expiry::OfGroup);
+        (self.is_changed, self.is_replaced) = (true, true);
+    }
+
+    /// Changes the value, but keeps the key's expiry and tags. Acts like [`put`](Self::put) if the key is missing.
+    pub fn update(&mut self, value: Value) {
+        let Some(old) = &self.value else { return self.put(value) };
+        (self.value, self.is_changed) = (Some(value.with_tags(old.tags())), true);
+    }
+
+    /// Sets the ttl of an existing key, without jitter. With `None` the key never expires, and zero removes it.
+    pub fn set_ttl(&mut self, ttl: Option<Duration>) {
+        if ttl == Some(Duration::ZERO) {
+            self.remove();
+        } else if self.value.is_some() {
+            (self.expiry, self.is_changed) = (Expiry::Set(ttl), true);
+        }
+    }
+
+    /// Deletes the key.
+    pub fn remove(&mut self) {
+        (self.value, self.is_changed) = (None, true);
+    }
+
+    /// Returns what the edited entry takes over from the `stored` one.
+    pub(super) fn kept_of(&self, stored: Meta) -> KeptMeta {
+        KeptMeta {
+            fresh_until: matches!(self.expiry, Expiry::Kept(_)).then_some(stored.fresh_until),
+            load_start: (!self.is_replaced).then_some(stored.load_start),
+        }
+    }
+
+    /// Returns the write that stores the draft, or `None` if the editor has only read it.
+    pub(super) fn into_op(self) -> Option<WriteOp> {
+        let ttl = match self.expiry {
+            Expiry::Kept(ttl) | Expiry::Set(ttl) => Some(ttl.unwrap_or(ENDLESS_TTL)),
+            Expiry::OfGroup => None,
+        };
+        self.is_changed.then(|| self.value.map_or(WriteOp::Delete, |value| WriteOp::Put { value, ttl }))
+    }
+}
