@@ -1,0 +1,109 @@
+//! Runs the steps of a key if at least one of them changes it.
+
+use std::time::Duration;
+
+use larder_core::{ErrorKind, Group, edit::Draft, peer::Condition};
+
+use super::{KeySteps, Step, fail, origin_error};
+use crate::{
+    commands::WithOrigin,
+    editor::{Edit, EditReplies},
+    key::{COST_MAX, Target},
+    wire::{Protocol, Result},
+};
+
+pub(super) struct Writer<'a> {
+    pub(super) groups: &'a [Group],
+    pub(super) protocol: Protocol,
+    pub(super) wall_ms: i64,
+}
+
+impl Writer<'_> {
+    /// The rarer paths are boxed, to keep the future of a plain `SET` small.
+    pub(super) async fn write(&self, mut steps: KeySteps<'_, '_>) {
+        let group = &self.groups[steps[0].group];
+        if group.has_origin() || steps.len() == 1 && put_condition(steps[0]).is_some() {
+            for step in &mut steps {
+                step.reply = match put_condition(step) {
+                    Some(condition) => self.put(group, step, condition).await.into(),
+                    None => Box::pin(self.apply_to_copy(group, step)).await.into(),
+                };
+            }
+            return;
+        }
+        match Box::pin(self.edit(group, &steps)).await {
+            Ok(mut replies) => steps.iter_mut().for_each(|step| step.reply = replies.next_reply()),
+            Err(error) => fail(&mut steps, &error),
+        }
+    }
+
+    async fn edit(&self, group: &Group, steps: &KeySteps<'_, '_>) -> Result<EditReplies> {
+        let mut edit = Edit::new(self.protocol, self.wall_ms);
+        for step in steps {
+            let first = step.script.as_deref().unwrap_or(step.args[0]);
+            edit.push(&[step.command.name.as_bytes(), first], &step.args[1..]);
+            if edit.len() > COST_MAX {
+                return Err("ERR too-large: the commands for this key are too long: send fewer at once".into());
+            }
+        }
+        edit.send(group, steps[0].key).await
+    }
+
+    /// Runs the step on a missing key, and puts the result.
+    async fn put(&self, group: &Group, step: &Step<'_>, condition: Condition) -> Result {
+        let mut draft = Draft::new(None, None);
+        let reply = self.apply(step, &mut draft)?;
+        let Some(value) = draft.value().cloned() else {
+            // The expiry is in the past.
+            return Box::pin(self.put_expired(group, step)).await;
+        };
+        // Some origins delete a value when the ttl of its put ends.
+        let ttl = draft.ttl().filter(|_| !group.writes_through() && !group.writes_behind());
+        match group.put(step.key, value, ttl, condition, group.default_timeout()).await {
+            Ok(_) => Ok(reply),
+            // The draft has a value by now, so this gives the reply for an existing key.
+            Err(error) if error.kind() == ErrorKind::VersionMismatch => self.apply(step, &mut draft),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn put_expired(&self, group: &Group, step: &Step<'_>) -> Result {
+        if group.has_origin() {
+            return Err(origin_error("SET with an expiry in the past", group.name()));
+        }
+        let mut edit = Edit::new(self.protocol, self.wall_ms);
+        edit.push(&[step.command.name.as_bytes()], step.args);
+        Ok(edit.send(group, step.key).await?.next_reply())
+    }
+
+    /// Runs a step in a group with an origin. If it removes the value or shortens its life, the key is invalidated.
+    async fn apply_to_copy(&self, group: &Group, step: &Step<'_>) -> Result {
+        let timeout = group.default_timeout();
+        let answer = match step.command.with_origin {
+            WithOrigin::Load => Some(group.get(step.key, timeout).await?),
+            WithOrigin::Peek => group.peek(step.key, timeout).await?,
+            WithOrigin::Put | WithOrigin::Refuse => {
+                return Err(origin_error("SET with XX, GET or KEEPTTL", group.name()));
+            }
+        };
+        let (value, ttl) = answer.map_or((None, None), |answer| (answer.value, answer.ttl_left));
+        let mut draft = Draft::new(value, ttl);
+        let reply = self.apply(step, &mut draft)?;
+        let is_shortened = draft.ttl().unwrap_or(Duration::MAX) < ttl.unwrap_or(Duration::MAX);
+        if step.writes() && (draft.value().is_none() || is_shortened) {
+            group.invalidate(step.key, timeout).await?;
+        }
+        Ok(reply)
+    }
+
+    fn apply(&self, step: &Step<'_>, draft: &mut Draft) -> Result {
+        Target::new(draft, self.wall_ms).apply(step.command, step.args)
+    }
+}
+
+/// Returns the condition of the put that equals `step`, if there is such a put.
+fn put_condition(step: &Step<'_>) -> Option<Condition> {
+    let options = step.set_options().ok()?;
+    let is_put = step.command.with_origin == WithOrigin::Put && !(options.xx || options.get || options.keep_ttl);
+    is_put.then_some(if options.nx { Condition::IfAbsent } else { Condition::Always })
+}

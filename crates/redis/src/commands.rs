@@ -1,0 +1,250 @@
+//! The table of all commands.
+
+use std::slice::Chunks;
+
+use self::{
+    Access::{Both, Read, Write},
+    Arity::{AtLeast, Exactly},
+    Keys::{List, One, Pairs, Sum},
+    WithOrigin::{Load, Peek, Put, Refuse},
+};
+use crate::{
+    key::{
+        self, Target,
+        expiry::{
+            self,
+            Unit::{Ex, ExAt, Px, PxAt},
+        },
+        hashes, strings,
+    },
+    script,
+    wire::{Args, Reply, ReplyError, Result, excerpt},
+};
+
+/// Searched in order, so the most frequent commands come first.
+pub(crate) static COMMANDS: &[Command] = &[
+    on_keys("get", Exactly(1), One, Read, Load, strings::get),
+    on_keys("set", AtLeast(2), One, Write, Put, strings::set),
+    on_keys("mget", AtLeast(1), List, Read, Load, strings::mget),
+    on_keys("mset", AtLeast(2), Pairs, Write, Put, strings::set),
+    on_keys("setex", Exactly(3), One, Write, Put, |key, args| strings::setex(key, args, Ex, "setex")),
+    on_keys("psetex", Exactly(3), One, Write, Put, |key, args| strings::setex(key, args, Px, "psetex")),
+    on_keys("setnx", Exactly(2), One, Write, Put, strings::setnx),
+    on_keys("getset", Exactly(2), One, Both, Refuse, strings::getset),
+    on_keys("getdel", Exactly(1), One, Both, Load, strings::getdel),
+    on_keys("getex", AtLeast(1), One, Both, Load, strings::getex),
+    on_keys("strlen", Exactly(1), One, Read, Load, strings::strlen),
+    on_keys("getrange", Exactly(3), One, Read, Load, strings::getrange),
+    on_keys("substr", Exactly(3), One, Read, Load, strings::getrange),
+    on_keys("setrange", Exactly(3), One, Write, Refuse, strings::setrange),
+    on_keys("append", Exactly(2), One, Write, Refuse, strings::append),
+    on_keys("incr", Exactly(1), One, Both, Refuse, |key, _| strings::incr(key, 1)),
+    on_keys("decr", Exactly(1), One, Both, Refuse, |key, _| strings::incr(key, -1)),
+    on_keys("incrby", Exactly(2), One, Both, Refuse, strings::incrby),
+    on_keys("decrby", Exactly(2), One, Both, Refuse, strings::decrby),
+    on_keys("incrbyfloat", Exactly(2), One, Both, Refuse, strings::incrbyfloat),
+    on_keys("del", AtLeast(1), Sum, Write, Peek, key::del),
+    on_keys("unlink", AtLeast(1), Sum, Write, Peek, key::del),
+    on_keys("exists", AtLeast(1), Sum, Read, Load, key::exists),
+    on_keys("touch", AtLeast(1), Sum, Read, Load, key::exists),
+    on_keys("type", Exactly(1), One, Read, Load, key::type_of),
+    on_keys("expire", AtLeast(2), One, Write, Peek, |key, args| expiry::expire(key, args, Ex, "expire")),
+    on_keys("pexpire", AtLeast(2), One, Write, Peek, |key, args| expiry::expire(key, args, Px, "pexpire")),
+    on_keys("expireat", AtLeast(2), One, Write, Peek, |key, args| expiry::expire(key, args, ExAt, "expireat")),
+    on_keys("pexpireat", AtLeast(2), One, Write, Peek, |key, args| expiry::expire(key, args, PxAt, "pexpireat")),
+    on_keys("ttl", Exactly(1), One, Read, Load, |key, _| expiry::ttl(key, Ex)),
+    on_keys("pttl", Exactly(1), One, Read, Load, |key, _| expiry::ttl(key, Px)),
+    on_keys("expiretime", Exactly(1), One, Read, Load, |key, _| expiry::ttl(key, ExAt)),
+    on_keys("pexpiretime", Exactly(1), One, Read, Load, |key, _| expiry::ttl(key, PxAt)),
+    on_keys("persist", Exactly(1), One, Write, Refuse, expiry::persist),
+    on_keys("hget", Exactly(2), One, Read, Refuse, hashes::hget),
+    on_keys("hmget", AtLeast(2), One, Read, Refuse, hashes::hmget),
+    on_keys("hgetall", Exactly(1), One, Read, Refuse, hashes::hgetall),
+    on_keys("hkeys", Exactly(1), One, Read, Refuse, hashes::hkeys),
+    on_keys("hvals", Exactly(1), One, Read, Refuse, hashes::hvals),
+    on_keys("hlen", Exactly(1), One, Read, Refuse, hashes::hlen),
+    on_keys("hexists", Exactly(2), One, Read, Refuse, hashes::hexists),
+    on_keys("hstrlen", Exactly(2), One, Read, Refuse, hashes::hstrlen),
+    on_keys("hscan", AtLeast(2), One, Read, Refuse, hashes::hscan),
+    on_keys("hset", AtLeast(3), One, Write, Refuse, hashes::hset),
+    on_keys("hmset", AtLeast(3), One, Write, Refuse, hashes::hmset),
+    on_keys("hsetnx", Exactly(3), One, Write, Refuse, hashes::hsetnx),
+    on_keys("hdel", AtLeast(2), One, Write, Refuse, hashes::hdel),
+    on_keys("hincrby", Exactly(3), One, Both, Refuse, hashes::hincrby),
+    on_keys("hincrbyfloat", Exactly(3), One, Both, Refuse, hashes::hincrbyfloat),
+    on_session("multi", Exactly(0), SessionCommand::Multi),
+    on_session("exec", Exactly(0), SessionCommand::Exec),
+    on_session("discard", Exactly(0), SessionCommand::Discard),
+    on_session("eval", AtLeast(2), SessionCommand::Eval),
+    on_session("evalsha", AtLeast(2), SessionCommand::EvalSha),
+    on_session("script", AtLeast(1), SessionCommand::Script),
+    on_session("scan", AtLeast(1), SessionCommand::Scan),
+    on_session("keys", Exactly(1), SessionCommand::Keys),
+    on_session("dbsize", Exactly(0), SessionCommand::DbSize),
+    on_session("flushdb", AtLeast(0), SessionCommand::FlushDb),
+    on_session("flushall", AtLeast(0), SessionCommand::FlushAll),
+    on_session("ping", AtLeast(0), SessionCommand::Ping),
+    on_session("echo", Exactly(1), SessionCommand::Echo),
+    on_session("time", Exactly(0), SessionCommand::Time),
+    on_session("hello", AtLeast(0), SessionCommand::Hello),
+    on_session("auth", AtLeast(1), SessionCommand::Auth),
+    on_session("select", Exactly(1), SessionCommand::Select),
+    on_session("client", AtLeast(1), SessionCommand::Client),
+    on_session("info", AtLeast(0), SessionCommand::Info),
+    on_session("config", AtLeast(1), SessionCommand::Config),
+    on_session("cluster", AtLeast(1), SessionCommand::Cluster),
+    on_session("reset", Exactly(0), SessionCommand::Reset),
+    on_session("quit", AtLeast(0), SessionCommand::Quit),
+];
+
+/// What `EVAL` and `EVALSHA` become once the session has found their source and key.
+pub(crate) static SCRIPT: KeyCommand =
+    KeyCommand { name: "eval", keys: One, access: Both, with_origin: Refuse, apply: script::eval };
+
+pub(crate) struct Command {
+    pub(crate) name: &'static str,
+    arity: Arity,
+    pub(crate) kind: Kind,
+}
+
+/// The number of arguments after the name.
+enum Arity {
+    Exactly(usize),
+    AtLeast(usize),
+}
+
+pub(crate) enum Kind {
+    Key(KeyCommand),
+    Session(SessionCommand),
+}
+
+pub(crate) struct KeyCommand {
+    pub(crate) name: &'static str,
+    pub(crate) keys: Keys,
+    pub(crate) access: Access,
+    pub(crate) with_origin: WithOrigin,
+    /// Runs the command's step for one key.
+    pub(crate) apply: Apply,
+}
+
+type Apply = fn(&mut Target<'_>, Args<'_>) -> Result;
+
+/// How a command divides into one step for each key, and how their replies combine.
+#[derive(Clone, Copy)]
+pub(crate) enum Keys {
+    One,
+    /// Each argument is a key, and the replies form an array.
+    List,
+    /// Each argument is a key, and the replies are added up.
+    Sum,
+    /// Keys and values in turn.
+    Pairs,
+}
+
+/// The permissions that a command needs.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+    Both,
+}
+
+/// How a command runs in a group with an origin.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum WithOrigin {
+    /// On a copy of the value, which is loaded if need be.
+    Load,
+    /// On a copy of the value, if that is cached.
+    Peek,
+    Put,
+    Refuse,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum SessionCommand {
+    Multi,
+    Exec,
+    Discard,
+    Eval,
+    EvalSha,
+    Script,
+    Scan,
+    Keys,
+    DbSize,
+    FlushDb,
+    FlushAll,
+    Ping,
+    Echo,
+    Time,
+    Hello,
+    Auth,
+    Select,
+    Client,
+    Info,
+    Config,
+    Cluster,
+    Reset,
+    Quit,
+}
+
+/// Returns the index of a request's command in [`COMMANDS`], after checking the number of its arguments.
+#[inline]
+pub(crate) fn find(request: Args<'_>) -> Result<usize> {
+    let (name, args) = (request[0], &request[1..]);
+    let index = COMMANDS.iter().position(|command| command.name.as_bytes().eq_ignore_ascii_case(name));
+    let index = index.ok_or_else(|| unknown_command(name, args))?;
+    match COMMANDS[index].arity {
+        Exactly(count) if args.len() == count => Ok(index),
+        AtLeast(count) if args.len() >= count => Ok(index),
+        _ => Err(ReplyError::arity(COMMANDS[index].name)),
+    }
+}
+
+impl KeyCommand {
+    /// Returns the arguments of each step.
+    #[inline]
+    pub(crate) fn split<'a>(&self, args: Args<'a>) -> Result<Chunks<'a, &'a [u8]>> {
+        Ok(args.chunks(match self.keys {
+            One => args.len(),
+            List | Sum => 1,
+            Pairs if args.len().is_multiple_of(2) => 2,
+            Pairs => return Err(ReplyError::arity(self.name)),
+        }))
+    }
+}
+
+impl Keys {
+    /// Combines the replies to a command's steps. If a step has failed, so has the command.
+    #[inline]
+    pub(crate) fn combine(self, replies: impl Iterator<Item = Reply>) -> Result {
+        let mut results = replies.map(|reply| if let Reply::Error(error) = reply { Err(error) } else { Ok(reply) });
+        let count = |result: Result| result.map(|reply| i64::from(matches!(reply, Reply::Integer(1))));
+        match self {
+            One => results.next().unwrap_or(Ok(Reply::Null)),
+            List => results.collect::<Result<_>>().map(Reply::Array),
+            Sum => results.map(count).sum::<Result<_>>().map(Reply::Integer),
+            Pairs => results.find(Result::is_err).unwrap_or(Ok(Reply::OK)),
+        }
+    }
+}
+
+const fn on_keys(
+    name: &'static str,
+    arity: Arity,
+    keys: Keys,
+    access: Access,
+    with_origin: WithOrigin,
+    apply: Apply,
+) -> Command {
+    Command { name, arity, kind: Kind::Key(KeyCommand { name, keys, access, with_origin, apply }) }
+}
+
+const fn on_session(name: &'static str, arity: Arity, command: SessionCommand) -> Command {
+    Command { name, arity, kind: Kind::Session(command) }
+}
+
+#[cold]
+fn unknown_command(name: &[u8], args: Args<'_>) -> ReplyError {
+    let args: String = args.iter().take(32).map(|arg| format!("'{}' ", excerpt(arg))).collect();
+    format!("ERR unknown command '{}', with args beginning with: {}", excerpt(name), excerpt(args.as_bytes())).into()
+}

@@ -1,0 +1,206 @@
+//! [`Connection`] moves bytes between a socket and its session, and limits how many may wait in between.
+
+use std::{
+    future::{pending, poll_fn},
+    io,
+    pin::{Pin, pin},
+    sync::atomic::Ordering,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::{Buf, BufMut, BytesMut};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    time::{sleep, timeout},
+};
+
+use crate::{
+    server::Shared,
+    session::{Login, Session},
+    wire::{Parser, ProtocolError, Reply, ReplyError, Result},
+};
+
+/// How many commands of a pipeline run as one batch.
+const BATCH_LEN_MAX: usize = 256;
+
+/// The room for one read.
+const READ_LEN_MIN: usize = 8 << 10;
+const READ_LEN_MAX: usize = 256 << 10;
+
+/// With this many bytes of unread replies, a connection's commands wait. Many clients send a whole pipeline before
+/// they read, so this is also the limit for the replies to such a pipeline.
+const UNREAD_LEN_MAX: usize = 256 << 20;
+
+/// What any connection may buffer. More needs a token, and counts toward [`NODE_BUFFERED_LEN_MAX`].
+const FREE_LEN_MAX: usize = 64 << 10;
+
+/// The limit for the requests, transactions and unread replies of all connections.
+const NODE_BUFFERED_LEN_MAX: usize = 1 << 30;
+
+/// How long a client may stall within a request, with unread replies, or before it has authenticated. Otherwise it may
+/// be idle for ever, as connection pools expect.
+const STALL_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// How long a closed connection still discards input. Unread input would reset it, and destroy the last replies.
+const LINGER_TIME_MAX: Duration = Duration::from_millis(250);
+
+pub(crate) struct Connection<'s, Io> {
+    server: &'s Shared,
+    io: Io,
+    input: BytesMut,
+    parser: Parser,
+    session: Session<'s>,
+    is_flushed: bool,
+    /// This connection's part of the node's buffered bytes.
+    charged_len: usize,
+}
+
+impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
+    pub(crate) fn new(server: &'s Shared, io: Io, login: Login) -> Self {
+        server.counters.connections.fetch_add(1, Ordering::Relaxed);
+        let session = Session::new(server, login, server.counters.accepted.fetch_add(1, Ordering::Relaxed) + 1);
+        Self {
+            server,
+            io,
+            input: BytesMut::new(),
+            parser: Parser::default(),
+            session,
+            is_flushed: true,
+            charged_len: 0,
+        }
+    }
+
+    /// Serves the client until it leaves. After `draining`, it may finish only its current request or transaction.
+    pub(crate) async fn serve(&mut self, draining: impl Future<Output = ()>) -> io::Result<()> {
+        let (mut draining, mut is_draining) = (pin!(draining), false);
+        loop {
+            // Requests may be left in the input if this batch runs, or has to wait for room.
+            let may_have_more = !self.has_room() || self.run_batch().await;
+            self.is_flushed = poll_fn(|context| Poll::Ready(self.poll_send(context))).await?.is_ready();
+            if let Err(error) = self.charge().await {
+                return self.refuse(error).await;
+            }
+            let is_between_requests = self.input.is_empty() && self.session.queued_len().is_none();
+            if self.is_flushed && (self.session.has_quit || is_draining && is_between_requests) {
+                return self.close().await;
+            }
+            if may_have_more && self.has_room() && !self.input.is_empty() {
+                tokio::task::coop::consume_budget().await;
+                continue;
+            }
+            let is_idle = self.is_flushed && self.input.is_empty();
+            let may_rest = is_idle && self.session.login.caller().is_ok();
+            let stalled = async move { if may_rest { pending().await } else { sleep(STALL_TIME_MAX).await } };
+            tokio::select! {
+                biased;
+                () = &mut draining, if !is_draining => is_draining = true,
+                progress = poll_fn(|context| self.poll_progress(context)) => progress?,
+                () = stalled => {
+                    if !is_idle || self.session.login.check().await.is_err() {
+                        return Err(io::ErrorKind::TimedOut.into());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Sends a last error, if the client takes it at once, and closes.
+    pub(crate) async fn refuse(&mut self, error: ReplyError) -> io::Result<()> {
+        self.server.counters.errors.add(1);
+        self.session.output.push(Reply::Error(error));
+        self.close().await
+    }
+
+    fn has_room(&self) -> bool {
+        !self.session.has_quit && self.session.output.remaining() < UNREAD_LEN_MAX
+    }
+
+    /// Runs the complete requests at the start of the input. Returns whether there were any.
+    async fn run_batch(&mut self) -> bool {
+        let parsed = self.parser.parse(&mut self.input, BATCH_LEN_MAX);
+        let len = self.parser.complete_len();
+        if len > 0 {
+            self.session.run(&self.parser.requests(&self.input)).await;
+            self.parser.reset();
+            self.input.advance(len);
+            if len > FREE_LEN_MAX {
+                // Frees the buffer that a large request has grown.
+                self.input = BytesMut::from(&self.input[..]);
+            }
+        }
+        if let Err(error) = parsed {
+            self.server.counters.errors.add(1);
+            self.session.has_quit = true;
+            if error != ProtocolError::Http {
+                self.session.output.push(Reply::Error(error.into()));
+            }
+        }
+        len > 0
+    }
+
+    /// Accounts for the bytes that the connection holds now.
+    async fn charge(&mut self) -> Result<()> {
+        let held = self.input.len() + self.session.queued_len().unwrap_or(0) + self.session.output.remaining();
+        let (before, now) = (self.charged_len, held.saturating_sub(FREE_LEN_MAX));
+        let total = &self.server.counters.buffered_len;
+        self.charged_len = now;
+        if now < before {
+            total.fetch_sub(before - now, Ordering::Relaxed);
+        } else if now > before {
+            if total.fetch_add(now - before, Ordering::Relaxed) + (now - before) > NODE_BUFFERED_LEN_MAX {
+                tracing::warn!(held, "closing a Redis connection: clients hold too many requests and unread replies");
+                return Err("ERR overloaded: this node buffers too much for its clients: send less at once".into());
+            }
+            self.session.login.check().await?;
+        }
+        Ok(())
+    }
+
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let output = &mut self.session.output;
+        while output.has_remaining() {
+            // A plain write is cheaper than a vectored one.
+            let sent = if output.chunk().len() == output.remaining() {
+                ready!(Pin::new(&mut self.io).poll_write(context, output.chunk())).inspect(|len| output.advance(*len))
+            } else {
+                ready!(pin!(self.io.write_buf(output)).poll(context))
+            };
+            if sent? == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+        }
+        Pin::new(&mut self.io).poll_flush(context)
+    }
+
+    /// Completes when some bytes were sent or received, or the input has ended.
+    fn poll_progress(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let unsent = self.session.output.remaining();
+        if !self.is_flushed && (self.poll_send(context)?.is_ready() || self.session.output.remaining() < unsent) {
+            return Poll::Ready(Ok(()));
+        }
+        if !self.has_room() {
+            return Poll::Pending;
+        }
+        self.input.reserve(READ_LEN_MIN);
+        let mut room = (&mut self.input).limit(READ_LEN_MAX);
+        self.session.has_quit = ready!(pin!(self.io.read_buf(&mut room)).poll(context))? == 0;
+        Poll::Ready(Ok(()))
+    }
+
+    async fn close(&mut self) -> io::Result<()> {
+        let closing = async {
+            poll_fn(|context| self.poll_send(context)).await?;
+            self.io.shutdown().await?;
+            tokio::io::copy(&mut self.io, &mut tokio::io::sink()).await.map(drop)
+        };
+        timeout(LINGER_TIME_MAX, closing).await?
+    }
+}
+
+impl<Io> Drop for Connection<'_, Io> {
+    fn drop(&mut self) {
+        self.server.counters.connections.fetch_sub(1, Ordering::Relaxed);
+        self.server.counters.buffered_len.fetch_sub(self.charged_len, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,69 @@
+//! Commands on keys that several nodes own.
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, advance};
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_is_atomic_for_each_key() {
+    let cluster = Cluster::new().await;
+    let transaction =
+        "MULTI; INCR a; INCR b; PING; EVAL 'return redis.call(\"incr\", KEYS[1])' 1 a; MGET a b; DEL a b; EXEC";
+    for replies in join_all((0..30).map(async |index| cluster.connect(index % 3).ask(transaction).await)).await {
+        assert!(replies.ends_with("[1 1 PONG 2 [2 1] 2]"), "{replies}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pipeline_takes_one_round_trip_to_its_owners() {
+    let cluster = Cluster::new().await;
+    let (mut client, start) = (cluster.connect(0), Instant::now());
+    let replies = client.ask(&numbered("SET a# 1; INCR b#; GET c#; INCR b#", 50, "; ")).await;
+    assert_eq!(replies, numbered("OK; 1; nil; 2", 50, "; "));
+    assert!(start.elapsed() <= Duration::from_millis(4), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn scans_and_flushes_wait_for_earlier_commands_and_cover_one_database() {
+    let cluster = Cluster::new().await;
+    let (pairs, keys) = (numbered("k# #", 2_500, " "), numbered("k#", 2_500, " "));
+    let mut client = cluster.connect(0);
+    assert_eq!(client.ask(&format!("MSET {pairs}; DBSIZE; EXISTS {keys}")).await, "OK; 2500; 2500");
+    assert_eq!(client.ask("SELECT 1; SET s 1; HSET h f 1; SCAN 0 TYPE hash").await, "OK; OK; 1; [0 [h]]");
+    assert_eq!(
+        cluster.connect(1).ask("KEYS *2499; SET x 1; FLUSHDB; SET y 1; KEYS *").await,
+        "[k2499]; OK; OK; OK; [y]"
+    );
+    assert_eq!(client.ask("DBSIZE; FLUSHALL; DBSIZE").await, "2; OK; 0");
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_expire_on_time_despite_updates() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    client.ask("SET a 1 EX 100; HSET b f 1; EXPIRE b 100; SETEX c 100 1").await;
+    advance(Duration::from_secs(99)).await;
+    assert_eq!(client.ask("INCR a; HSET b g 1; PERSIST c; TTL a").await, "2; 1; 1; 1");
+    advance(Duration::from_secs(1)).await;
+    assert_eq!(cluster.connect(1).ask("EXISTS a b; TTL c").await, "0; -1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_fails_if_one_of_its_owners_is_unreachable() {
+    let cluster = Cluster::new().await;
+    cluster.network.remove("n2");
+    for command in ["DEL", "MSET"] {
+        cluster.connect(0).assert_fails(&format!("{command} {}", numbered("k#", 40, " ")), "owner-unreachable").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bad_key_or_size_changes_nothing() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    client.assert_fails(&format!("MSET a 1 {} 2", "k".repeat(1_025)), "1024").await;
+    client.assert_fails("SETRANGE a 8388608 x", "max_value").await;
+    assert_eq!(client.ask("DBSIZE; SETRANGE a 8388607 x").await, "0; 8388608");
+    client.assert_fails(&format!("MGET {}", numbered("a", 65, " ")), "send fewer at once").await;
+}

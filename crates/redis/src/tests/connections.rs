@@ -1,0 +1,100 @@
+//! Slow, broken and foreign clients, and the end of a connection.
+
+use larder_core::testing::fuzz;
+use tokio::time::{Instant, sleep};
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn a_client_may_send_a_long_pipeline_before_it_reads() {
+    let cluster = Cluster::new().await;
+    let (mut client, value) = (cluster.connect(0), numbered("#", 5_000, ","));
+    client.ask(&format!("SET large {value}")).await;
+    let replies = client.ask(&numbered("GET large; ECHO #", 600, "; ")).await;
+    assert!(replies == numbered(&format!("{value}; #"), 600, "; "));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_replies_stop_a_connection_and_then_end_it() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    client.ask("SETRANGE large 1100000 x").await;
+    client.send(&("GET large\n".repeat(300) + "SET late 1\n")).await;
+    sleep(Duration::from_secs(59)).await;
+    assert_eq!(cluster.connect(1).ask("GET late").await, "nil");
+    assert!(cluster.servers[0].stats().buffered_bytes > 256 << 20);
+    sleep(Duration::from_secs(2)).await;
+    let stats = cluster.servers[0].stats();
+    assert_eq!((stats.connections, stats.buffered_bytes), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_connections_share_a_limit_on_unread_replies() {
+    let cluster = Cluster::new().await;
+    let mut clients = [0; 5].map(|node| cluster.connect(node));
+    clients[0].ask("SETRANGE large 1000000 x").await;
+    for client in &mut clients {
+        client.send(&"GET large\n".repeat(250)).await;
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(cluster.servers[0].stats().connections, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_may_rest_only_between_requests() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    sleep(Duration::from_secs(100)).await;
+    assert_eq!(client.ask("PING").await, "PONG");
+    client.send("*1\r\n").await;
+    let start = Instant::now();
+    assert_eq!((&*client.reply().await, start.elapsed().as_secs()), ("closed", 60));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_runs_after_http_bad_input_or_quit() {
+    let cluster = Cluster::new().await;
+    for (first, replies) in [
+        ("POST / HTTP/1.1", "closed; closed"),
+        ("*x", "-ERR Protocol error: invalid multibulk length; closed"),
+        ("QUIT", "OK; closed"),
+    ] {
+        assert_eq!(cluster.connect(0).ask(&format!("{first}; SET a 1")).await, replies);
+    }
+    assert_eq!(cluster.connect(0).ask("GET a").await, "nil");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_lets_a_transaction_finish() {
+    let cluster = Cluster::new().await;
+    let [mut idle, mut busy] = [0, 0].map(|node| cluster.connect_until(node, sleep(Duration::from_secs(1))));
+    busy.ask("MULTI; INCR a").await;
+    assert_eq!(idle.reply().await, "closed");
+    assert_eq!([busy.ask("EXEC").await, busy.reply().await], ["[1]", "closed"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_not_supported_is_an_error_on_one_line() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    for command in ["\"a\\r\\n+OK\"", "WATCH a", "SUBSCRIBE a", "SADD a b", "CLIENT TRACKING ON", "CONFIG SET a b"] {
+        client.assert_fails(command, "ERR unknown").await;
+    }
+    client.assert_fails("CLUSTER SLOTS", "cluster").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn fuzz_commands_never_panic() {
+    let cluster = Cluster::new().await;
+    let corpus = [
+        "SET a 1 PX 9223372036854 NX GET\nGETEX a EXAT 9\nINCRBY a 9223372036854775807\nGETRANGE a -1 5\nPTTL a\n",
+        "MULTI\nHSET h f 1\nHINCRBYFLOAT h f 1e3\nHSCAN h 0 MATCH [a-f]*\nHDEL h f\nMSET a 1 users:1 2\nEXEC\n",
+        "HELLO 3 AUTH a b SETNAME c\nSELECT 1\nSCAN 0 COUNT 5\nEVAL 'return {KEYS[1], 2}' 1 a b\nSCRIPT EXISTS a\n",
+    ];
+    for case in fuzz::cases(&corpus, 600) {
+        let (mut replies, login) = (Vec::new(), Login::new(Security::default(), RemoteEnd::default()));
+        let io = tokio::io::join(&case.bytes[..], &mut replies);
+        Connection::new(&cluster.servers[0].0, io, login).serve(pending()).await.unwrap();
+        assert!(replies.ends_with(b"\r\n") || replies.is_empty() && !case.is_intact);
+    }
+}

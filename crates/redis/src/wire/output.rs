@@ -1,0 +1,112 @@
+//! [`Output`] encodes replies, and holds them until they are sent.
+
+use std::{collections::VecDeque, io::IoSlice, mem};
+
+use bytes::{Buf, Bytes};
+
+use super::{Protocol, Reply, put_number};
+
+/// A value of this size is sent from the store instead of being copied.
+const SHARED_LEN_MIN: usize = 16 << 10;
+
+/// The capacity that an idle connection keeps.
+const KEPT_CAPACITY_MAX: usize = 32 << 10;
+
+#[derive(Default)]
+pub(crate) struct Output {
+    pub(crate) protocol: Protocol,
+    /// The bytes that precede `tail`. No chunk is empty.
+    chunks: VecDeque<Bytes>,
+    chunks_len: usize,
+    tail: Vec<u8>,
+}
+
+impl Output {
+    pub(crate) fn push(&mut self, reply: Reply) {
+        match (reply, self.protocol) {
+            (Reply::Null, Protocol::Resp2) => self.tail.extend_from_slice(b"$-1\r\n"),
+            (Reply::Null, Protocol::Resp3) => self.tail.extend_from_slice(b"_\r\n"),
+            (Reply::Status(text), _) => self.put_line(b'+', &text),
+            (Reply::Error(error), _) => self.put_line(b'-', &error.0),
+            (Reply::Integer(number), _) => put_number(&mut self.tail, b':', number),
+            (Reply::Bulk(value), _) => {
+                put_number(&mut self.tail, b'$', value.len());
+                self.put_bytes(value);
+                self.tail.extend_from_slice(b"\r\n");
+            }
+            (Reply::Encoded(bytes), _) => self.put_bytes(bytes),
+            (Reply::Map(items), Protocol::Resp3) => {
+                put_number(&mut self.tail, b'%', items.len() / 2);
+                items.into_iter().for_each(|item| self.push(item));
+            }
+            (Reply::Array(items) | Reply::Map(items), _) => {
+                self.begin_array(items.len());
+                items.into_iter().for_each(|item| self.push(item));
+            }
+        }
+    }
+
+    /// Makes an array of the next `len` replies.
+    pub(crate) fn begin_array(&mut self, len: usize) {
+        put_number(&mut self.tail, b'*', len);
+    }
+
+    /// Replaces control characters, with which a client's text could pass for another reply.
+    fn put_line(&mut self, mark: u8, text: &str) {
+        self.tail.push(mark);
+        self.tail.extend(text.bytes().map(|byte| if byte.is_ascii_control() { b' ' } else { byte }));
+        self.tail.extend_from_slice(b"\r\n");
+    }
+
+    fn put_bytes(&mut self, bytes: impl AsRef<[u8]> + Send + 'static) {
+        let slice = bytes.as_ref();
+        if slice.len() < SHARED_LEN_MIN {
+            return self.tail.extend_from_slice(slice);
+        }
+        self.close_tail();
+        self.chunks_len += slice.len();
+        self.chunks.push_back(Bytes::from_owner(bytes));
+    }
+
+    fn close_tail(&mut self) {
+        if !self.tail.is_empty() {
+            self.chunks_len += self.tail.len();
+            self.chunks.push_back(mem::take(&mut self.tail).into());
+        }
+    }
+}
+
+impl Buf for Output {
+    fn remaining(&self) -> usize {
+        self.chunks_len + self.tail.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.chunks.front().map_or(&self.tail, |chunk| chunk)
+    }
+
+    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
+        let chunks = self.chunks.iter().map(|chunk| &chunk[..]).chain([&self.tail[..]]);
+        for (slice, chunk) in slices.iter_mut().zip(chunks) {
+            *slice = IoSlice::new(chunk);
+        }
+        slices.len().min(self.chunks.len() + usize::from(!self.tail.is_empty()))
+    }
+
+    fn advance(&mut self, mut len: usize) {
+        if len == self.remaining() {
+            len -= self.tail.len();
+            self.tail.clear();
+            self.tail.shrink_to(KEPT_CAPACITY_MAX);
+        }
+        self.close_tail();
+        self.chunks_len -= len;
+        while let Some(first) = self.chunks.front_mut() {
+            if len < first.len() {
+                return first.advance(len);
+            }
+            len -= first.len();
+            self.chunks.pop_front();
+        }
+    }
+}
