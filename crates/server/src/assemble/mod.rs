@@ -23,6 +23,7 @@ use larder::{
     },
     peer::{accept::listen, grpc::GrpcTransport, http::HttpTransport, security::Security},
 };
+use larder_redis::RedisServer;
 use tokio::{
     net::{TcpListener, UdpSocket},
     runtime::Handle,
@@ -43,6 +44,7 @@ use crate::{
 mod cluster;
 mod groups;
 mod origins;
+mod redis;
 mod replaceable;
 mod run;
 mod waiting;
@@ -72,10 +74,6 @@ impl Listeners {
     /// Fails if an address cannot be bound.
     pub async fn bind(config: &Config) -> Result<Self, Failure> {
         let Config { node, cluster, .. } = config;
-        let bind_error = |address: SocketAddr, key: &str, error: io::Error| {
-            Failure::failed(format!("can't listen on {address}: {error}; set {key} to another address, or port 0"))
-        };
-        let bind = |address: SocketAddr, key: &str| listen(address).map_err(|error| bind_error(address, key, error));
         let peers = match node.transport {
             Transport::Grpc => Some(bind(node.peer, "node.peer")?),
             Transport::Http => None,
@@ -83,7 +81,7 @@ impl Listeners {
         let gossip = match cluster.discovery {
             Discovery::Gossip => {
                 let bound = UdpSocket::bind(cluster.gossip).await;
-                Some(bound.map_err(|error| bind_error(cluster.gossip, "cluster.gossip", error))?)
+                Some(bound.map_err(|error| bind_error(cluster.gossip, "cluster.gossip", &error))?)
             }
             Discovery::None | Discovery::Static | Discovery::Dns | Discovery::Etcd | Discovery::Consul => None,
         };
@@ -101,6 +99,14 @@ impl Listeners {
         let gossip = self.gossip.as_ref().map(UdpSocket::local_addr).transpose()?;
         Ok(Addresses { clients: self.clients.local_addr()?, peers, gossip, admin: self.admin.local_addr()? })
     }
+}
+
+fn bind(address: SocketAddr, key: &str) -> Result<TcpListener, Failure> {
+    listen(address).map_err(|error| bind_error(address, key, &error))
+}
+
+fn bind_error(address: SocketAddr, key: &str, error: &io::Error) -> Failure {
+    Failure::failed(format!("can't listen on {address}: {error}; set {key} to another address, or port 0"))
 }
 
 /// The addresses that a daemon listens on.
@@ -123,6 +129,7 @@ pub struct Daemon {
     membership: Arc<dyn Membership>,
     addresses: Addresses,
     listeners: Listeners,
+    redis: Option<(TcpListener, RedisServer)>,
     api: Api,
     locks: Locks,
     console: DaemonParts,
@@ -174,11 +181,11 @@ pub async fn assemble_unless(
     assemble_daemon(&config.clone().into(), listeners, is_first_start, move || read().map(Into::into), stop).await
 }
 
-/// Like [`assemble_unless`], for a configuration that may have certificates and tokens.
+/// Like [`assemble_unless`], for a configuration that may have certificates, tokens and a Redis port.
 ///
 /// # Errors
 ///
-/// As for [`assemble`], or if the certificate files are unusable.
+/// As for [`assemble`], or if the certificate files are unusable or the Redis port cannot be bound.
 pub async fn assemble_daemon(
     config: &DaemonConfig,
     listeners: Listeners,
@@ -214,6 +221,7 @@ async fn assemble_parts(
 ) -> Result<Option<Daemon>, Failure> {
     let to_failure = |error: larder::Error| Failure::failed(error.to_string());
     let (config, mut stop) = (whole.config(), pin!(stop));
+    let redis_listener = whole.redis.listen.map(|address| bind(address, "redis.listen")).transpose()?;
     let security = Security::new(whole.security_settings());
     let security = security.map_err(|error| Failure::failed(format!("security: {error}")))?;
     let tracing_secrets = SecretWatch::new(whole, "tracing".into(), &whole.observability.tracing);
@@ -290,13 +298,14 @@ async fn assemble_parts(
     let start = |builder: NodeBuilder, peers: Option<TcpListener>| async {
         let node = builder.start().await?;
         node.core().limit_handoffs(config.node.handoff);
+        let redis = redis::server(node.core().clone(), &whole.redis);
         let start_exporter = |client| Exporter::new(client, node.core(), whole);
         let exporter = otlp.clone().map(start_exporter).transpose()?.map(Box::new);
         let groups = Arc::new(GroupHost::new(node.core().clone(), config.cluster.discovery, journal.clone(), behind));
         for ((name, group), origin) in config.groups.iter().zip(origins) {
             groups.open(name, group, origin, &wrap_loader)?;
         }
-        Ok((node, groups, exporter, peers))
+        Ok((node, groups, redis, exporter, peers))
     };
     let mut running = Box::new(whole.clone());
     let joined = tokio::select! {
@@ -304,7 +313,7 @@ async fn assemble_parts(
         never = probes => match never {},
         never = Box::pin(clients.follow_secrets(&mut running.config.cluster)) => match never {},
     };
-    let Ok(Some((node, groups, exporter, peers))) = joined else {
+    let Ok(Some((node, groups, redis, exporter, peers))) = joined else {
         if let Some(journal) = journal {
             // If closing times out, the journal is checked at the next start.
             let _in_time = timeout(drain_timeout, journal.close()).await;
@@ -338,6 +347,7 @@ async fn assemble_parts(
         membership,
         addresses,
         listeners: Listeners { peers, ..listeners },
+        redis: redis_listener.map(|listener| (listener, redis)),
         api,
         locks,
         console,
@@ -405,6 +415,12 @@ impl Daemon {
     #[must_use]
     pub fn addresses(&self) -> Addresses {
         self.addresses
+    }
+
+    /// Returns the address for Redis clients, if `redis.listen` is set.
+    #[must_use]
+    pub fn redis_address(&self) -> Option<SocketAddr> {
+        self.redis.as_ref().and_then(|(listener, _)| listener.local_addr().ok())
     }
 
     /// Returns whether the daemon's listeners serve TLS.

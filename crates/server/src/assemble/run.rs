@@ -2,7 +2,7 @@
 
 use std::{future::pending, time::Duration};
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::OptionFuture};
 use larder::{
     core::behind::Records,
     lifecycle::{Drain, announce_serving, warn_of_dead_letters},
@@ -14,7 +14,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
-use super::Daemon;
+use super::{Daemon, redis};
 use crate::http::{self, HttpLimits, Operations};
 
 impl Daemon {
@@ -35,6 +35,11 @@ impl Daemon {
         let (close_ports, close_admin, ports_closed) = (CloseSignal::default(), CloseSignal::default(), Notify::new());
         let (port, handler_at) = ((security.clone(), Port::Http), move |remote| admin.at(remote));
         let admin = http::serve_secured(listeners.admin, port, handler_at, HttpLimits::default(), close_admin.wait());
+        let redis = OptionFuture::from(self.redis.map(|(listener, server)| {
+            let (measured, security, close) = (server.clone(), security.clone(), close_ports.wait());
+            api.set_redis_source(move || redis::metrics(&measured));
+            async move { server.serve(listener, security, close).await }
+        }));
         let port = (security.clone(), if listeners.peers.is_none() { Port::HttpWithNodes } else { Port::Http });
         let readiness = api.clone();
         let handler_at = move |remote| api.clients_at(remote);
@@ -50,7 +55,7 @@ impl Daemon {
                 () = close_ports.wait().then(sleep_until) => {}
             }
         };
-        let ports = async { tokio::join!(clients, peers) }.inspect(|_| ports_closed.notify_one());
+        let ports = async { tokio::join!(clients, redis, peers) }.inspect(|_| ports_closed.notify_one());
 
         let lifecycle = async {
             tokio::select! {
@@ -79,7 +84,8 @@ impl Daemon {
             (behind, budget)
         };
         // Boxed to keep the enclosing future small.
-        let ((cut_off, ()), _, (behind, budget)) = tokio::join!(Box::pin(ports), admin, Box::pin(lifecycle));
+        let ((http_cut_off, redis_cut_off, ()), _, (behind, budget)) =
+            tokio::join!(Box::pin(ports), admin, Box::pin(lifecycle));
 
         if let Some(behind) = behind {
             // Unflushed records are safe in the journal.
@@ -98,7 +104,7 @@ impl Daemon {
         if let Some(export) = export {
             export.finish(budget.end).await;
         }
-        cut_off
+        http_cut_off + redis_cut_off.unwrap_or(0)
     }
 }
 

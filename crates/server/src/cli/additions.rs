@@ -8,15 +8,15 @@ use clap_complete::Shell;
 use larder::peer::security::{CertificateFiles, SecuritySettings};
 
 use super::{
-    AdminArgs, Cli, Command, DeadLetterArgs, DeadLettersArgs, DeadLettersCommand, duration, from_matches, manuals,
-    path_parser, positive_duration,
+    AdminArgs, Cli, Command, DeadLetterArgs, DeadLettersArgs, DeadLettersCommand, ServeArgs, duration, from_matches,
+    manuals, path_parser, positive_duration,
 };
 use crate::{
     commands::{
         self, Credentials, Failure, NodeUrl, cert::CertCommand, check::CheckOptions, control, demo::DemoOptions,
         top::TopArgs,
     },
-    config::Secret,
+    config::{Override, Secret},
 };
 
 // A doc comment here would replace the description of `larder` itself.
@@ -115,8 +115,10 @@ pub(super) fn command_line() -> clap::Command {
         "open",
         "Opens the console in a browser. Without --duration, a light load then runs until Ctrl-C, for up to an hour",
     );
+    let redis = option("redis", "ADDR", "The address to listen on for Redis clients (redis.listen)");
     let command =
         AddedCommand::augment_subcommands(Cli::command()).mut_subcommands(|command| match command.get_name() {
+            "serve" => command.arg(&redis),
             "set" => command.arg(&ttl),
             "dead-letters" => command.mut_subcommands(with_dead_letter_options),
             "demo" => command.arg(&open),
@@ -186,6 +188,12 @@ impl<'a> AddedOptions<'a> {
     fn check_options(&self) -> CheckOptions {
         let set = self.0.get_many("set").into_iter().flatten().cloned().collect();
         CheckOptions { config: self.get("config"), set, prints: self.has("print"), is_strict: self.has("strict") }
+    }
+
+    /// Puts `--redis` before the values of `--set`, which override it.
+    pub(super) fn extend_serve(&self, args: ServeArgs) -> ServeArgs {
+        let redis = self.get::<String>("redis").map(|address| Override::new("--redis", "redis.listen", address));
+        ServeArgs { set: redis.into_iter().chain(args.set).collect(), ..args }
     }
 
     pub(super) fn seed(&self) -> Option<u64> {

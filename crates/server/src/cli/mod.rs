@@ -96,7 +96,7 @@ pub fn main() -> ExitCode {
         return failure.report();
     }
     let result = match cli.command {
-        Command::Serve(args) => match commands::serve::run(&args) {
+        Command::Serve(args) => match commands::serve::run(&added.extend_serve(args)) {
             Ok(()) => return ExitCode::SUCCESS,
             Err(failure) => return failure.report_nonblocking(),
         },

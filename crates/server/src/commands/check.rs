@@ -55,6 +55,9 @@ pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
         let groups: Vec<&str> = config.groups.keys().map(String::as_str).collect();
         let subject = path.map_or("the configuration".into(), |path| path.to_string_lossy());
         print(format!("{subject} is right; its groups: {}\n", groups.join(", ")).as_bytes())?;
+        if let Some(address) = whole.redis.listen {
+            print(format!("its Redis databases at {address}: {}\n", whole.redis.databases().join(", ")).as_bytes())?;
+        }
     }
     warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
     if fails { Err(Failure::failed("--strict allows no warnings")) } else { Ok(()) }

@@ -12,7 +12,7 @@ use tokio::{
 use super::Failure;
 use crate::{
     advertised_host,
-    assemble::{Addresses, Listeners, assemble_daemon},
+    assemble::{Addresses, Daemon, Listeners, assemble_daemon},
     cli::ServeArgs,
     config::DaemonConfig,
     descriptors, logging, memory,
@@ -72,8 +72,7 @@ async fn serve(config: &DaemonConfig, args: ServeArgs) -> Result<(), Failure> {
         tracing::info!("stopped before it served");
         return Ok(());
     };
-    let scheme = if daemon.has_tls() { "https" } else { "http" };
-    print_addresses(daemon.node().core().name(), scheme, daemon.addresses());
+    print_addresses(&daemon);
     let (notifier, (api, stopping)) = (Arc::new(ServiceNotifier::default()), daemon.readiness());
     tokio::spawn(reload_on_hangup(hangup, daemon.reload(), notifier.clone()));
     let notify = notifier.follow(api, stopping, config.shutdown_delay() + config.config().node.drain_timeout);
@@ -87,8 +86,14 @@ async fn serve(config: &DaemonConfig, args: ServeArgs) -> Result<(), Failure> {
 }
 
 /// Prints the listening addresses to stdout, one per line, so that scripts can discover ports chosen by the system.
-fn print_addresses(name: &str, scheme: &str, Addresses { clients, peers, gossip, admin }: Addresses) {
+fn print_addresses(daemon: &Daemon) {
+    let name: &str = daemon.node().core().name();
+    let Addresses { clients, peers, gossip, admin } = daemon.addresses();
+    let (scheme, redis_scheme) = if daemon.has_tls() { ("https", "rediss") } else { ("http", "redis") };
     let mut text = format!("larder: node {name} is serving\n  clients  {scheme}://{clients}\n");
+    if let Some(redis) = daemon.redis_address() {
+        text += &format!("  redis    {redis_scheme}://{redis}\n");
+    }
     if let Some(peers) = peers {
         text += &format!("  peers    {peers}\n");
     }

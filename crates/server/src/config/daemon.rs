@@ -22,9 +22,11 @@ use super::{
     node_options::{ClusterOptions, NodeOptions},
     observability::ObservabilityConfig,
     origin::DEFAULT_GROUP,
-    read_file, rules,
+    read_file,
+    redis::{self, ProtocolTables, RedisPortConfig},
+    rules,
     secret_watch::WrittenConfig,
-    section::{Reader, Section},
+    section::{Key, Reader, Section},
     values::kind::{Nested, ValueKind},
 };
 
@@ -40,8 +42,8 @@ const URLS: [&str; 3] = ["url", "listen_url", "redis"];
 /// An origin's header, option or URL parameter is taken for a secret if its name contains one of these.
 const SECRET_WORDS: [&str; 6] = ["auth", "cookie", "key", "password", "secret", "token"];
 
-/// A [`Config`] together with the certificates and tokens of `[security]`, the tables `[console]` and `[tracing]`, and
-/// the keys of other tables that their structs lack.
+/// A [`Config`] together with the certificates and tokens of `[security]`, the tables `[console]`, `[tracing]` and
+/// `[redis]`, and the keys of other tables that their structs lack.
 ///
 /// They are not fields of `Config`, because programs construct that struct and a new field would break them.
 ///
@@ -59,6 +61,7 @@ pub struct DaemonConfig {
     pub(crate) config: Config,
     pub(crate) access: AccessConfig,
     pub(crate) observability: ObservabilityConfig,
+    pub(crate) redis: RedisPortConfig,
     /// By the name of the group.
     pub(crate) origin_options: BTreeMap<String, OriginOptions>,
     node_options: NodeOptions,
@@ -77,6 +80,7 @@ impl From<Config> for DaemonConfig {
             config,
             access,
             observability: ObservabilityConfig::default(),
+            redis: RedisPortConfig::OFF,
             origin_options: BTreeMap::new(),
             node_options: NodeOptions::default(),
             cluster_options: None,
@@ -126,6 +130,7 @@ impl DaemonConfig {
             document.set(flag, &mut errors);
         }
         document.add_group_if_none(DEFAULT_GROUP);
+        redis::add_databases(&mut document);
         let mut daemon = read(&document, &mut errors);
         if let Some(daemon) = &mut daemon
             && !errors.has_syntax_errors()
@@ -175,6 +180,8 @@ impl DaemonConfig {
             "a Config can't hold certificates and tokens: parse a DaemonConfig instead"
         } else if self.observability != ObservabilityConfig::default() {
             "a Config can't hold [console] and [tracing]: parse a DaemonConfig instead"
+        } else if self.redis != RedisPortConfig::OFF {
+            "a Config can't hold [redis]: parse a DaemonConfig instead"
         } else if self.node_options != NodeOptions::default() || self.cluster_options.is_some() {
             "a Config can't hold shutdown_delay, the access log and dns_server: parse a DaemonConfig instead"
         } else if !self.origin_options.is_empty() {
@@ -197,6 +204,7 @@ impl DaemonConfig {
         let mut found = Differences::new(&mut differences);
         self.node_options.take_live(&new.node_options, &mut found.at("node", false));
         found.at("cluster.dns_server", false).compare_and_apply(&mut self.cluster_options, &new.cluster_options);
+        self.redis.take_live(&new.redis, &mut found.at("redis", false));
         let observability = &new.observability;
         // The config has already reported this key.
         let new = AccessConfig { insecure: self.access.insecure, ..new.access.clone() };
@@ -246,10 +254,18 @@ impl DaemonConfig {
     }
 }
 
+/// Returns the keys at the top of the file.
+pub(super) fn root_keys() -> Vec<Key> {
+    [Config::KEYS, ObservabilityConfig::KEYS, ProtocolTables::KEYS].concat()
+}
+
 fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConfig> {
     let Value::Table(table) = &document.root.value else { return None };
     let access = table.get("security").and_then(|entry| Nested::<AccessConfig>::new().read("security", entry, errors));
-    let (mut config, observability): (Config, _) = Reader::two_sections(document.root.location, table, errors)?;
+    let observability = Reader::unless_default("", table, errors).unwrap_or_default();
+    let redis =
+        Reader::unless_default("", table, errors).map_or(RedisPortConfig::OFF, |ProtocolTables { redis }| redis);
+    let mut config: Config = Reader::section_beside(&root_keys(), "", document.root.location, table, errors)?;
     let access = access.unwrap_or_else(|| AccessConfig::open(false));
     config.security.insecure = access.insecure;
     let origin_options = config.groups.iter().filter_map(|(name, group)| {
@@ -264,6 +280,7 @@ fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConf
         config,
         access,
         observability,
+        redis,
         origin_options,
         node_options: node_options.unwrap_or_default(),
         cluster_options,

@@ -201,14 +201,24 @@ impl Document {
         entry.set_location(location);
     }
 
+    /// Sets the dotted path `key` to `text`, unless it has a value.
+    pub(super) fn set_default(&mut self, key: &str, text: &str) {
+        if self.get(key).is_some() {
+            return;
+        }
+        let empty = || Entry { location: Location::Unwritten, value: Value::Table(Table::new()) };
+        let mut entry = &mut self.root;
+        for name in key.split('.') {
+            let Value::Table(table) = &mut entry.value else { return };
+            entry = table.entry(name.to_owned()).or_insert_with(empty);
+        }
+        entry.value = Value::untyped(text);
+    }
+
     /// Adds an empty group called `name` if no group is configured.
     pub(super) fn add_group_if_none(&mut self, name: &str) {
-        let empty = || Entry { location: Location::Unwritten, value: Value::Table(Table::new()) };
-        if let Value::Table(root) = &mut self.root.value
-            && let Value::Table(groups) = &mut root.entry("groups".to_owned()).or_insert_with(empty).value
-            && groups.is_empty()
-        {
-            groups.insert(name.to_owned(), empty());
+        if self.get("groups").and_then(|groups| groups.value.as_table()).is_none_or(Table::is_empty) {
+            self.set_default(&format!("groups.{name}"), "{}");
         }
     }
 

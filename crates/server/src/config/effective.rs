@@ -4,10 +4,10 @@
 //! References stay as they were written.
 
 use super::{
-    Config, DaemonConfig,
+    DaemonConfig,
+    daemon::root_keys,
     document::Value,
-    observability::ObservabilityConfig,
-    section::{DefaultColumn, Key, Section},
+    section::{DefaultColumn, Key},
     without_credentials,
 };
 
@@ -17,8 +17,7 @@ pub(super) const HIDDEN: &str = "…";
 impl DaemonConfig {
     /// Returns every key that is set or has a default, as TOML without secrets.
     pub(crate) fn effective_toml(&self) -> String {
-        let keys = [Config::KEYS, ObservabilityConfig::KEYS].concat();
-        self.written.root().map(|root| show_table(&keys, &root.value).to_string()).unwrap_or_default()
+        self.written.root().map(|root| show_table(&root_keys(), &root.value).to_string()).unwrap_or_default()
     }
 }
 

@@ -138,6 +138,8 @@ impl KeyFinder {
         keys.peek()?;
         Some(match nearest(key, keys.filter(|key| !key.contains('.'))) {
             Some(near) => format!("did you mean {PREFIX}{}?", format!("{table}_{near}").to_ascii_uppercase()),
+            // A name such as `LARDER_REDIS_URL` is more likely about an origin or a lock service.
+            None if table == "redis" => return None,
             None => "see docs/reference/configuration.md".to_owned(),
         })
     }

@@ -271,7 +271,7 @@ section! {
         /// The group's memory budget per node for keys, values and bookkeeping, including hot copies. All groups
         /// together must fit in the machine's memory or cgroup limit.
         capacity: u64 = SizeRange { min: 1024_u64, max: 1 << 44 }, Default("256MiB"), live;
-        /// The eviction policy.
+        /// The eviction policy. For a group in `redis.groups`, the default is `"lru"`.
         policy: Policy = Choice(&[Keyword("s3-fifo", Policy::S3Fifo), Keyword("lru", Policy::Lru)]), Default("s3-fifo");
         /// How long a value is fresh, counted from when its load began.
         ttl: Option<Duration> = from_1ms_to(YEAR), Optional("until it is evicted or invalidated"), live;
@@ -310,7 +310,8 @@ section! {
         /// How long HTTP clients and proxies may cache a value (`Cache-Control: max-age`), capped by its remaining TTL
         /// and by an HTTP origin's own limit. `"0s"` sends `no-cache`.
         downstream_max_age: Duration = up_to(YEAR), Default("0s"), live;
-        /// The maximum size of a value. Over gRPC, nodes forward puts and gets of up to 64 MiB.
+        /// The maximum size of a value. Over gRPC, nodes forward puts and gets of up to 64 MiB, which is the default
+        /// for a group in `redis.groups`.
         max_value: usize = SizeRange { min: 1_usize, max: 1 << 30 }, Default("8MiB"), live;
         /// The maximum number of concurrent loads per node.
         origin_concurrency: usize = IntegerRange { min: 1_usize, max: 65_536 }, Default("64"), live;

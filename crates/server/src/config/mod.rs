@@ -1,8 +1,8 @@
 //! Parses a TOML file, variables and flags into typed structs, and reports every error with its key and line.
 //!
-//! `keys.rs`, `access.rs`, `node_options.rs`, `observability.rs` and `origin*.rs` define all keys. The parser, the
-//! defaults and `docs/reference/configuration.md` are derived from them. `values/` validates individual values, and
-//! `rules/` checks constraints between keys. Acting on the settings is left to the `assemble` module.
+//! `keys.rs`, `access.rs`, `node_options.rs`, `observability.rs`, `redis.rs` and `origin*.rs` define all keys. The
+//! parser, the defaults and `docs/reference/configuration.md` are derived from them. `values/` validates individual
+//! values, and `rules/` checks constraints between keys. Acting on the settings is left to the `assemble` module.
 
 use std::{fs, io::Read, path::Path};
 
@@ -20,6 +20,7 @@ mod observability;
 mod origin;
 mod origin_options;
 mod origin_settings;
+mod redis;
 mod reference;
 mod rules;
 mod secret_watch;
@@ -50,6 +51,7 @@ pub use origin::{
     Secret, SqliteOriginConfig,
 };
 pub(crate) use origin_options::OriginOptions;
+pub(crate) use redis::RedisPortConfig;
 pub use reference::reference;
 pub(crate) use secret_watch::SecretWatch;
 pub(crate) use values::formats::is_valid_authority;

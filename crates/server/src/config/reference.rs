@@ -3,9 +3,8 @@
 
 use super::document::Value;
 use super::{
-    keys::Config,
-    observability::ObservabilityConfig,
-    section::{DefaultColumn, Key, Section},
+    daemon::root_keys,
+    section::{DefaultColumn, Key},
     values::kind::SubTable,
 };
 
@@ -69,8 +68,7 @@ pub(super) fn defaults() -> Vec<(String, &'static str, String)> {
 /// Returns all configuration tables, including nested ones.
 fn tables() -> Vec<ReferenceTable> {
     let mut tables = Vec::new();
-    collect_tables("", Config::KEYS, &mut tables);
-    collect_tables("", ObservabilityConfig::KEYS, &mut tables);
+    collect_tables("", &root_keys(), &mut tables);
     tables
 }
 

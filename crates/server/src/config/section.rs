@@ -148,17 +148,6 @@ impl<'a> Reader<'a> {
         Self::section_beside(&[], path, location, table, errors)
     }
 
-    /// Like [`section`](Self::section), for a table whose keys are divided between two sections.
-    pub(super) fn two_sections<A: Section, B: Section>(
-        location: Location,
-        table: &'a Table,
-        errors: &'a mut ValidationErrors,
-    ) -> Option<(A, B)> {
-        let mut reader = Self { path: "", location, table, errors };
-        reader.reject_unknown_keys(&[A::KEYS, B::KEYS].concat());
-        A::read(&mut reader).zip(B::read(&mut reader))
-    }
-
     /// Like [`section`](Self::section), but leaves the keys in `rest` to
     /// [`unless_default`](Self::unless_default).
     pub(super) fn section_beside<S: Section>(

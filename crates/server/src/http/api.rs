@@ -4,7 +4,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use larder::{
-    http_api::NodeApi,
+    http_api::{NodeApi, RedisMetrics},
     peer::security::{RemoteEnd, Security},
 };
 use larder_core::{GroupConfig, Locks, Node};
@@ -82,6 +82,10 @@ impl Api {
     /// Logs the clients' requests that take at least `threshold`, or none.
     pub(crate) fn set_access_log(&self, threshold: Option<Duration>) {
         self.access_log.set_threshold(threshold);
+    }
+
+    pub(crate) fn set_redis_source(&self, source: impl Fn() -> RedisMetrics + Send + Sync + 'static) {
+        self.handlers.set_redis_source(source);
     }
 
     pub(crate) fn security(&self) -> &Security {

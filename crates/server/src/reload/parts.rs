@@ -48,13 +48,16 @@ impl LiveParts {
     ) -> Result<Vec<Arc<str>>, Failure> {
         let Some(host) = self.groups.upgrade() else { return Ok(Vec::new()) };
         let (_context, old) = (self.runtime.enter(), &running.config);
-        // An empty file, which stands for the default group, must not empty the cache.
+        // An empty file, which stands for the default groups, must not empty the cache.
+        let is_implied = |name: &String| name == DEFAULT_GROUP || running.redis.implies(name);
         let keeps_none = !old.groups.keys().any(|name| new.config.groups.contains_key(name));
-        if keeps_none || old.groups.len() > 1 && new.config.groups.keys().eq([DEFAULT_GROUP]) {
+        if keeps_none || new.config.groups.keys().all(is_implied) && !old.groups.keys().all(is_implied) {
             tracing::warn!("the file names none of the running groups, so they stay: check it before you restart");
             return Ok(Vec::new());
         }
-        let removed = old.groups.keys().filter(|name| !new.config.groups.contains_key(*name));
+        // The Redis port keeps its list of groups until a restart.
+        let removed =
+            old.groups.keys().filter(|name| !new.config.groups.contains_key(*name) && !running.redis.serves(name));
         let mut changed: Vec<Arc<str>> = removed.map(|name| name.as_str().into()).collect();
         let mut added = Vec::new();
         for (name, group) in &new.config.groups {

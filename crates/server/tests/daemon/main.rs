@@ -22,6 +22,7 @@ mod openapi;
 mod operating;
 mod process;
 mod redis;
+mod redis_port;
 mod registries;
 mod requests;
 mod rollouts;

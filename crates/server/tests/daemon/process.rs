@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
     os::fd::OwnedFd,
     path::{Path, PathBuf},
-    process::{Child, ChildStdout, Command, Output, Stdio},
+    process::{Child, Command, Output, Stdio},
     time::Duration,
 };
 
@@ -67,6 +67,7 @@ pub(crate) struct Daemon {
     pub(crate) peer_address: Option<SocketAddr>,
     /// The gossip address, if gossip is enabled.
     pub(crate) gossip_address: Option<SocketAddr>,
+    pub(crate) redis_address: Option<SocketAddr>,
     child: Child,
     dir: TempDir,
 }
@@ -186,6 +187,7 @@ impl Daemon {
             admin_address: unspecified,
             peer_address: None,
             gossip_address: None,
+            redis_address: None,
             child,
             dir,
         }
@@ -193,9 +195,29 @@ impl Daemon {
 
     /// Waits until the daemon prints its listener addresses, and stores them.
     pub(crate) async fn wait_for_addresses(&mut self) {
-        let stdout = self.child.stdout.take().unwrap();
-        (self.client_address, self.peer_address, self.gossip_address, self.admin_address) =
-            within(START_TIME_MAX, "startup", read_addresses(stdout)).await;
+        within(START_TIME_MAX, "startup", self.read_addresses()).await;
+    }
+
+    async fn read_addresses(&mut self) {
+        let stdout = OwnedFd::from(self.child.stdout.take().unwrap());
+        let mut lines = BufReader::new(Receiver::from_owned_fd(stdout).unwrap()).lines();
+        loop {
+            let line = lines.next_line().await.unwrap().expect("the daemon exited during startup");
+            let Some((listener, address)) = line.trim().split_once(' ') else { continue };
+            let address = address.trim().rsplit("://").next().unwrap().parse();
+            match listener {
+                "clients" => self.client_address = address.unwrap(),
+                "redis" => self.redis_address = address.ok(),
+                "peers" => self.peer_address = address.ok(),
+                "gossip" => self.gossip_address = address.ok(),
+                // The admin address is printed last.
+                "admin" => {
+                    self.admin_address = address.unwrap();
+                    return;
+                }
+                _ => {}
+            }
+        }
     }
 
     /// Polls `/readyz` until it returns 200.
@@ -305,23 +327,4 @@ pub(crate) fn config_with_data(dir: &Path, rest: &str) -> String {
 
 fn stderr_path(dir: &TempDir) -> impl AsRef<Path> + use<> {
     dir.path().join("stderr")
-}
-
-/// Parses the client, peer, gossip and admin addresses that a daemon prints at startup.
-async fn read_addresses(stdout: ChildStdout) -> (SocketAddr, Option<SocketAddr>, Option<SocketAddr>, SocketAddr) {
-    let mut lines = BufReader::new(Receiver::from_owned_fd(OwnedFd::from(stdout)).unwrap()).lines();
-    let (mut clients, mut peers, mut gossip) = (None, None, None);
-    loop {
-        let line = lines.next_line().await.unwrap().expect("the daemon exited during startup");
-        let Some((listener, address)) = line.trim().split_once(' ') else { continue };
-        let address = address.trim().trim_start_matches("http://").trim_start_matches("https://").parse();
-        match listener {
-            "clients" => clients = address.ok(),
-            "peers" => peers = address.ok(),
-            "gossip" => gossip = address.ok(),
-            // The admin address is printed last.
-            "admin" => return (clients.unwrap(), peers, gossip, address.unwrap()),
-            _ => {}
-        }
-    }
 }

@@ -14,7 +14,7 @@ use larder_core::{
 };
 
 use super::{
-    DaemonConfig,
+    DaemonConfig, RedisPortConfig,
     access::AccessConfig,
     document::{Document, Value, without_credentials},
     error::ValidationErrors,
@@ -23,12 +23,14 @@ use super::{
     values::formats,
 };
 
+mod redis;
 mod security;
 
 /// Checks a configuration against the rules and collects the violations.
 struct RuleChecker<'a> {
     config: &'a Config,
     access: &'a AccessConfig,
+    redis: &'a RedisPortConfig,
     document: &'a Document,
     /// Errors found while parsing individual keys.
     parse_errors: &'a ValidationErrors,
@@ -37,10 +39,12 @@ struct RuleChecker<'a> {
 
 /// Returns all rule violations among the keys that parsed successfully.
 pub(super) fn check(daemon: &DaemonConfig, document: &Document, parse_errors: &ValidationErrors) -> ValidationErrors {
-    let DaemonConfig { config, access, .. } = daemon;
-    let mut rules = RuleChecker { config, access, document, parse_errors, violations: ValidationErrors::default() };
+    let DaemonConfig { config, access, redis, .. } = daemon;
+    let mut rules =
+        RuleChecker { config, access, redis, document, parse_errors, violations: ValidationErrors::default() };
     rules.check_listeners();
     rules.check_security();
+    rules.check_redis_port();
     rules.check_members();
     rules.check_transport();
     rules.check_dns();
@@ -69,9 +73,15 @@ impl RuleChecker<'_> {
         self.violations.add(self.document.location_of(key), key, message);
     }
 
-    fn check_listeners(&mut self) {
+    /// Returns the key and the address of each TCP listener.
+    fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
         let node = &self.config.node;
         let listeners = [("node.listen", node.listen), ("node.peer", node.peer), ("node.admin", node.admin)];
+        listeners.into_iter().chain(self.redis.listen.map(|address| ("redis.listen", address))).collect()
+    }
+
+    fn check_listeners(&mut self) {
+        let listeners = self.listeners();
         for (index, (key, address)) in listeners.iter().enumerate() {
             if !self.all_parsed(&[key]) {
                 continue;

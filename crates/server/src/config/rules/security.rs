@@ -29,7 +29,7 @@ impl RuleChecker<'_> {
             return;
         }
         let mut commands = Some(self.commands_to_close(has_tls));
-        for (key, address) in [("node.listen", node.listen), ("node.peer", node.peer), ("node.admin", node.admin)] {
+        for (key, address) in self.listeners() {
             if self.all_parsed(&[key]) && !is_loopback(&address) {
                 let advice = commands.take().unwrap_or_default();
                 self.report(key, format!("{}{advice}", beyond_loopback(address)));
@@ -41,7 +41,10 @@ impl RuleChecker<'_> {
     fn commands_to_close(&self, has_tls: bool) -> String {
         let node = &self.config.node;
         let name = node.name.as_deref().filter(|name| !name.contains(':')).unwrap_or("node");
-        let bound = [node.peer, node.listen].into_iter().find(|it| !is_loopback(it) && !it.ip().is_unspecified());
+        let bound = [node.peer, node.listen]
+            .into_iter()
+            .chain(self.redis.listen)
+            .find(|it| !is_loopback(it) && !it.ip().is_unspecified());
         let host = node.advertise.clone().or(bound.map(|it| it.ip().to_string())).unwrap_or_else(|| "HOST".into());
         let mut text = ", or run this and add the output to the configuration:".to_owned();
         if !has_tls {

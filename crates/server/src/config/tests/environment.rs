@@ -103,3 +103,10 @@ fn error_names_the_variable() {
     let errors = DaemonConfig::parse_from(None, "", &binary, &[]).unwrap_err();
     assert_eq!(errors.to_string(), "LARDER_NODE_ZONE: node.zone: expected UTF-8 text");
 }
+
+#[test]
+fn redis_variables_open_the_port_and_those_of_other_servers_are_left_alone() {
+    let variables = ["LARDER_REDIS_LISTEN=localhost:1", "LARDER_REDIS_GROUPS=a,db1", "LARDER_REDIS_URL=redis://x"];
+    assert_same("[groups.a]", &variables, &["redis.listen=127.0.0.1:1", "redis.groups=['a', 'db1']"]);
+    assert!(parse("", &["LARDER_REDIS_GROUP=a"], &[]).unwrap().warnings()[0].contains("LARDER_REDIS_GROUPS?"));
+}

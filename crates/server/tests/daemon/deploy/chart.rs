@@ -76,12 +76,15 @@ async fn optional_values_reach_the_api_server() {
         ] } },
         "persistence": { "enabled": false },
         "dashboard": { "enabled": true },
+        "redis": { "enabled": true },
     });
     values.as_object_mut().unwrap().extend(options.as_object().unwrap().clone());
     server.install(&values);
     let template = &server.get("statefulset", NAME)["spec"]["template"];
     assert!((0..10).all(|number| template.to_string().contains(&format!("set-{number}"))), "{template:#}");
     assert_eq!(template["spec"]["containers"][0]["image"], concat!("larder:", env!("CARGO_PKG_VERSION")));
+    assert!(template.to_string().contains("0.0.0.0:6379"), "{template:#}");
+    assert_eq!(server.get("service", NAME)["spec"]["ports"][2]["targetPort"], "redis");
     assert_selects(&server.get("poddisruptionbudget", NAME)["spec"]["selector"]["matchLabels"], template);
     let dashboard = server.read("configMap", &json!("cache-larder-dashboard"), &json!("larder.json"));
     assert!(dashboard.trim() == read_from_repository("dashboards/larder.json").trim());

@@ -10,8 +10,8 @@ use larder_testkit::http::client::{get_key, put_key, request, send_request};
 use super::{between, read_from_repository, repository_path, rule_names, run};
 use crate::process::{Daemon, larder};
 
-/// Labels whose values come from the configuration or the build, or are bounds of buckets.
-const OPEN_LABELS: [&str; 7] = ["group", "peer", "member", "token", "version", "commit", "le"];
+/// Labels whose values come from the configuration or the build, or are Redis commands or bounds of buckets.
+const OPEN_LABELS: [&str; 8] = ["group", "command", "peer", "member", "token", "version", "commit", "le"];
 
 /// Returns the cells of each metric's row in `docs/reference/metrics.md`.
 fn documented_metrics() -> Vec<Vec<String>> {

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use super::run;
 use crate::{
     process::{Daemon, larder},
-    support::sink::Sink,
+    support::{redis_client::RedisClient, sink::Sink},
 };
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -57,6 +57,8 @@ impl WatchedCluster {
             cluster.issue_certificate("1y") + "insecure = true\n" + &cluster.cert("token prometheus --may metrics");
         let configs = [0, 1, 2].map(|index| cluster.config(index, &NAMES));
         cluster.nodes = join_all(configs.iter().map(|it| Daemon::start_with_flags(it, &["--first-start"]))).await;
+        // A command has no series until it is used.
+        assert_eq!(RedisClient::connect(&cluster.nodes[0]).await.call("PING").await, "+PONG");
         cluster
     }
 
@@ -104,6 +106,7 @@ impl WatchedCluster {
             "[node]\nname = '{name}'\nlisten = '127.0.0.1:0'\npeer = '{peer}'\nadmin = '{admin}'\n\
              data_dir = {data:?}\ndrain_timeout = '5m'\nworkers = 1\n\
              [cluster]\ndiscovery = 'static'\nmembers = {members:?}\n\
+             [redis]\nlisten = '127.0.0.1:0'\ngroups = ['sessions']\n\
              [groups.pages]\n{plentiful}\n\
              [groups.users]\n{plentiful}\n\
              [groups.reports]\norigin_budget = 3\nhard_timeout = '5m'\n{scarce}\n\

@@ -5,6 +5,7 @@ mod commands;
 mod http2;
 mod nodes;
 mod real_clients;
+mod redis_port;
 mod rollout;
 mod tokens;
 

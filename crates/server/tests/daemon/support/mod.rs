@@ -5,6 +5,7 @@ pub(super) mod concurrent_gets;
 pub(super) mod gossip_relays;
 pub(super) mod malformed_requests;
 pub(super) mod raw_response;
+pub(super) mod redis_client;
 pub(super) mod sink;
 
 /// Generates a module with one test from each listed function, which takes a started server as its argument.

@@ -1,0 +1,86 @@
+//! The table `[redis]`, and the groups and defaults that it implies.
+
+use std::net::SocketAddr;
+
+use larder_core::GROUPS_MAX;
+
+use super::{
+    ValidationErrors,
+    difference::Differences,
+    document::Document,
+    origin::{DEFAULT_GROUP, OriginConfig, OriginTable},
+    section::{Default, Key, Optional, Presence, Reader, Section, section},
+    values::{
+        formats,
+        kind::{List, ListenAddress, Nested, Text, ValueKind},
+    },
+};
+
+/// The groups that need no table of their own to be databases.
+const IMPLIED_GROUPS: [&str; 3] = [DEFAULT_GROUP, "db0", "db1"];
+
+/// The defaults of a group that is a database. S3-FIFO evicts unread entries early, which would end fresh sessions and
+/// locks first. Redis takes values of 512 MB, and 64 MiB is the most that nodes forward.
+const DATABASE_DEFAULTS: [(&str, &str); 2] = [("policy", "lru"), ("max_value", "64MiB")];
+
+const GROUP_NAMES: List<Text> = List { element: formats::GROUP_NAME, len_max: GROUPS_MAX };
+
+section! {
+    /// The tables of other systems' protocols.
+    pub(crate) struct ProtocolTables {
+        /// The port for Redis clients.
+        redis: RedisPortConfig = Nested::<RedisPortConfig>::new(), Default("{}");
+    }
+}
+
+section! {
+    /// Serves [Redis clients](../redis.md). Give all nodes the same `groups` and `prefixes`.
+    pub(crate) struct RedisPortConfig {
+        /// The listen address for Redis clients. In a cluster, it requires `transport = "grpc"`.
+        listen: Option<SocketAddr> = ListenAddress, Optional("no Redis port");
+        /// The groups that are the databases 0, 1 and so on. The groups `default`, `db0` and `db1` need no table.
+        groups: Option<Vec<String>> = GROUP_NAMES, Optional("with `listen`, `[\"default\", \"db1\"]`, or `[\"db0\", \"db1\"]` if `default` has an origin");
+        /// The groups that a key's prefix selects in any database: with `["users"]`, `users:42` is the key `42` of the
+        /// group `users`.
+        prefixes: Vec<String> = GROUP_NAMES, Default("[]");
+    }
+}
+
+impl RedisPortConfig {
+    pub(super) const OFF: Self = Self { listen: None, groups: None, prefixes: Vec::new() };
+
+    pub(crate) fn databases(&self) -> &[String] {
+        self.groups.as_deref().unwrap_or_default()
+    }
+
+    /// Returns whether `group` exists even if the file has no table for it.
+    pub(crate) fn implies(&self, group: &str) -> bool {
+        IMPLIED_GROUPS.contains(&group) && self.databases().iter().any(|name| name == group)
+    }
+
+    /// Returns whether this node's Redis clients can reach `group`.
+    pub(crate) fn serves(&self, group: &str) -> bool {
+        self.listen.is_some() && self.databases().iter().chain(&self.prefixes).any(|name| name == group)
+    }
+}
+
+/// Writes the databases and their defaults into `document`, so that they are checked and printed like any other key.
+pub(super) fn add_databases(document: &mut Document) {
+    if document.get("redis.listen").is_some() {
+        let origin = peek(document, "groups.default.origin", &OriginTable);
+        let has_origin = origin.is_some_and(|origin| origin != OriginConfig::None);
+        document.set_default("redis.groups", if has_origin { "db0, db1" } else { "default, db1" });
+    }
+    for name in peek(document, "redis.groups", &GROUP_NAMES).unwrap_or_default() {
+        if IMPLIED_GROUPS.contains(&name.as_str()) || document.get(&format!("groups.{name}")).is_some() {
+            for (key, value) in DATABASE_DEFAULTS {
+                document.set_default(&format!("groups.{name}.{key}"), value);
+            }
+        }
+    }
+}
+
+/// Reads one key early. Its errors are reported when the whole document is read.
+fn peek<K: ValueKind>(document: &Document, key: &str, kind: &K) -> Option<K::Output> {
+    kind.read(key, document.get(key)?, &mut ValidationErrors::default())
+}

@@ -1,0 +1,54 @@
+//! Tests for `[redis]` and the groups that it implies.
+
+use larder_core::store::Policy;
+
+use super::*;
+
+fn with_port(text: &str) -> Result<DaemonConfig, ValidationErrors> {
+    DaemonConfig::parse(text, &overrides(&["redis.listen=127.0.0.1:6379"]))
+}
+
+#[test]
+fn default_databases_have_no_origin() {
+    for (text, databases) in [
+        ("", ["default", "db1"]),
+        ("[groups.users]", ["default", "db1"]),
+        ("groups.default.origin.kind = 'none'", ["default", "db1"]),
+        ("groups.default.origin = { kind = 'directory', path = '.' }", ["db0", "db1"]),
+    ] {
+        let daemon = with_port(text).unwrap();
+        assert_eq!(daemon.redis.databases(), databases, "{text}");
+        assert!(databases.iter().all(|name| daemon.config.groups[*name].origin == OriginConfig::None), "{text}");
+        assert_eq!(DaemonConfig::parse(&daemon.effective_toml(), &[]), Ok(daemon));
+    }
+}
+
+#[test]
+fn only_the_unset_keys_of_databases_get_other_defaults() {
+    let text = "[redis]\ngroups = ['a', 'b']\nprefixes = ['c']\n\
+                [groups.a]\n[groups.b]\npolicy = 's3-fifo'\nmax_value = '1MiB'\n[groups.c]";
+    let groups = DaemonConfig::parse(text, &[]).unwrap().config.groups;
+    let settings = Vec::from_iter(groups.values().map(|group| (group.policy, group.max_value >> 20)));
+    assert_eq!(settings, [(Policy::Lru, 64), (Policy::S3Fifo, 1), (Policy::S3Fifo, 8)]);
+}
+
+#[test]
+fn each_mistake_in_the_redis_table_is_reported_once() {
+    let http_cluster =
+        "node = { name = 'a', transport = 'http' }\n[cluster]\ndiscovery = 'static'\nmembers = ['a=a:1']";
+    for (text, expected) in [
+        ("redis.groups = ['pages']", "redis.groups: there is no group \"pages\": add [groups.pages]"),
+        ("redis.prefixes = ['user']\n[groups.users]", "there is no group \"user\"; did you mean \"users\"?"),
+        ("redis.groups = ['db1', 'db1']", "redis.groups: \"db1\" is repeated"),
+        ("redis.groups = []", "every client starts in database 0"),
+        ("redis.groups = ['A']", "redis.groups[0]: expected"),
+        ("groups.db1 = 5", "groups.db1: expected a table"),
+        ("node.admin = '127.0.0.1:6379'", "is also that of node.admin"),
+        (http_cluster, "set node.transport to \"grpc\""),
+    ] {
+        let errors = with_port(text).unwrap_err().to_string();
+        assert!(errors.contains(expected) && errors.lines().count() == 1, "{text}: {errors}");
+    }
+    assert!(error_text("redis.listen = '0.0.0.0:6379'").contains("redis.listen: 0.0.0.0:6379 is beyond loopback"));
+    assert!(error_text("redis.listen = '127.0.0.1:6379'").contains("a Config can't hold [redis]"));
+}

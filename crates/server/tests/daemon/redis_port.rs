@@ -1,0 +1,138 @@
+//! Redis clients of real daemons. The commands themselves are tested in `larder-redis`.
+
+use futures_util::future::join_all;
+use larder_testkit::http::{
+    client::{get, origin_value},
+    origin::Origin,
+};
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::{
+    cluster::{Cluster, TransportKind},
+    process::{Daemon, FREE_PORTS},
+    support::{
+        concurrent_gets::{ConcurrentGets, wait_for_earlier_requests},
+        redis_client::{REDIS_PORT, RedisClient},
+    },
+};
+
+const REDIS_FLAG: [&str; 2] = ["--redis", "127.0.0.1:0"];
+
+/// Connects `len` clients to three nodes in turn.
+async fn clients_of(cluster: &Cluster, len: usize) -> Vec<RedisClient> {
+    join_all((0..len).map(|index| RedisClient::connect(&cluster[index % 3]))).await
+}
+
+#[tokio::test]
+async fn flag_alone_gives_a_cluster_two_separate_databases() {
+    let cluster = Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &REDIS_FLAG).await;
+    let mut clients = clients_of(&cluster, 4).await;
+    let writes = [("SET k zero", "+OK"), ("SELECT 1", "+OK"), ("SET k one", "+OK"), ("SELECT 2", "-ERR")];
+    clients[3].assert_replies(&writes).await;
+    for client in &mut clients[..3] {
+        client.assert_replies(&[("GET k", "zero"), ("TTL k", ":-1"), ("SELECT 1", "+OK"), ("GET k", "one")]).await;
+    }
+    clients[1].assert_replies(&[("FLUSHDB", "+OK"), ("GET k", "$-1")]).await;
+    assert_eq!(cluster[2].send(get("/v1/groups/default/keys/k")).await.text(), "zero");
+}
+
+#[tokio::test]
+async fn redis_and_http_clients_on_three_nodes_share_one_load() {
+    let origin = Origin::start().await;
+    let config = format!("{REDIS_PORT}prefixes = ['g']\n{}", origin.group(""));
+    let cluster = Cluster::start(TransportKind::Grpc, 3, &config).await;
+    let mut clients = clients_of(&cluster, 150).await;
+    origin.hold();
+    let gets = ConcurrentGets::start(&cluster, &[0, 1, 2], vec!["cold".to_owned(); 150]).await;
+    join_all(clients.iter_mut().map(|client| client.send(&["GET", "g:cold"]))).await;
+    join_all([0, 1, 2].map(|node| wait_for_earlier_requests(&cluster, node))).await;
+    origin.release();
+    let mut values = join_all(clients.iter_mut().map(RedisClient::reply)).await;
+    values.extend(gets.responses().await.iter().map(|(_, response)| Some(response.text().to_owned())));
+    assert_eq!(values, vec![Some(origin_value("cold")); 300]);
+    assert_eq!(origin.request_paths(), ["/cold"]);
+}
+
+#[tokio::test]
+async fn contended_increments_and_scripts_return_each_number_once() {
+    const SCRIPT: &str = "local n = redis.call('GET', KEYS[1]) + 1; redis.call('SET', KEYS[1], n); return n";
+    let cluster = Cluster::start(TransportKind::Grpc, 3, REDIS_PORT).await;
+    let count = async |mut client: RedisClient| {
+        let mut numbers = Vec::new();
+        for command in [&["INCR", "n"][..], &["EVAL", SCRIPT, "1", "n"]].repeat(20) {
+            client.send(command).await;
+            let reply = client.reply().await.unwrap();
+            numbers.push(reply[1..].parse::<u32>().expect(&reply));
+        }
+        numbers
+    };
+    let mut numbers = join_all(clients_of(&cluster, 30).await.into_iter().map(count)).await.concat();
+    numbers.sort_unstable();
+    assert_eq!(numbers, Vec::from_iter(1..=1200));
+    for mut client in clients_of(&cluster, 3).await {
+        assert_eq!(client.call("GET n").await, "1200");
+    }
+}
+
+#[tokio::test]
+async fn full_database_keeps_an_unread_key_while_half_its_capacity_is_written() {
+    let node = Daemon::start(&format!("{FREE_PORTS}{REDIS_PORT}[groups.default]\ncapacity = '1MiB'")).await;
+    let (mut client, value) = (RedisClient::connect(&node).await, "x".repeat(900));
+    for number in 0..2500 {
+        assert_eq!(client.call(&format!("SET {number} {value}")).await, "+OK");
+        // A policy that counts reads would prefer these older keys.
+        if number < 2000 {
+            assert_eq!(client.call(&format!("MGET {number} {number}")).await, format!("{value} {value}"));
+        }
+    }
+    client.assert_replies(&[("EXISTS 2000", ":1"), ("EXISTS 0", ":0")]).await;
+}
+
+#[tokio::test]
+async fn drain_closes_idle_connections_and_answers_commands_in_flight() {
+    let origin = Origin::start().await;
+    let config = format!("{FREE_PORTS}drain_timeout = '1m'\n{REDIS_PORT}groups = ['g']\n{}", origin.group(""));
+    let node = Daemon::start(&config).await;
+    let (mut idle, mut busy) = (RedisClient::connect(&node).await, RedisClient::connect(&node).await);
+    assert_eq!(idle.call("PING").await, "+PONG");
+    origin.hold();
+    busy.send(&["GET", "k"]).await;
+    origin.wait_for_requests(1).await;
+    node.signal(Signal::TERM);
+    assert_eq!(idle.reply().await, None);
+    origin.release();
+    assert_eq!((busy.reply().await, busy.reply().await), (Some(origin_value("k")), None));
+    assert_eq!(node.exit_code().await, Some(0));
+    assert!(!node.stderr().contains("drain_timeout passed"), "{}", node.stderr());
+}
+
+#[tokio::test]
+async fn reload_keeps_the_groups_of_the_redis_port_and_survives_an_empty_file() {
+    let config = format!("{FREE_PORTS}[redis]\nprefixes = ['a']\n[groups.a]\n[groups.b]\n[groups.c]");
+    let node = Daemon::start_with_flags(&config, &REDIS_FLAG).await;
+    let mut client = RedisClient::connect(&node).await;
+    assert_eq!(client.call("SET a:k v").await, "+OK");
+    let reload = async |groups: &str| {
+        node.rewrite_config(&format!("{FREE_PORTS}{groups}"));
+        node.post_admin("/v1/reload").await.json()
+    };
+    assert_eq!(reload("").await["changed"], json!([]));
+    assert_eq!(
+        reload("[groups.b]\n[groups.db1]\ncapacity = '1MiB'").await,
+        json!({ "changed": ["groups.db1.capacity", "groups.c"], "needs_restart": ["groups.a", "redis.prefixes"] })
+    );
+    assert_eq!(client.call("GET a:k").await, "v");
+}
+
+#[tokio::test]
+async fn metrics_count_connections_commands_and_errors() {
+    let node = Daemon::start_with_flags(FREE_PORTS, &REDIS_FLAG).await;
+    let mut client = RedisClient::connect(&node).await;
+    client.assert_replies(&[("SET k v", "+OK"), ("GET k", "v"), ("get k", "v")]).await;
+    client.assert_replies(&[("INCR k", "-ERR"), ("invented", "-ERR")]).await;
+    let metrics = node.get_admin("/metrics").await;
+    let names = ["connections", "connections_refused_total", "commands_total{command=\"get\"}", "errors_total"];
+    assert_eq!(names.map(|name| metrics.sample(&format!("larder_redis_{name}"))), [1, 0, 2, 2]);
+    assert!(!metrics.text().contains("invented"), "a client's text must not become a label");
+}

@@ -1,0 +1,66 @@
+//! A client for a daemon's Redis port that shows replies as text.
+
+use tokio::{
+    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
+    net::TcpStream,
+};
+
+use crate::process::Daemon;
+
+/// The table that opens the Redis port.
+pub(crate) const REDIS_PORT: &str = "[redis]\nlisten = '127.0.0.1:0'\n";
+
+pub(crate) struct RedisClient<Io = TcpStream>(BufReader<Io>);
+
+impl RedisClient {
+    pub(crate) async fn connect(node: &Daemon) -> Self {
+        Self::over(TcpStream::connect(node.redis_address.unwrap()).await.unwrap())
+    }
+}
+
+impl<Io: AsyncRead + AsyncWrite + Unpin> RedisClient<Io> {
+    pub(crate) fn over(io: Io) -> Self {
+        Self(BufReader::new(io))
+    }
+
+    /// Sends the words of `command`, and returns the reply.
+    pub(crate) async fn call(&mut self, command: &str) -> String {
+        self.send(&Vec::from_iter(command.split(' '))).await;
+        self.reply().await.expect("the node closed the connection")
+    }
+
+    /// Asserts the first word of each command's reply, which for an error is its code.
+    pub(crate) async fn assert_replies(&mut self, steps: &[(&str, &str)]) {
+        for &(command, expected) in steps {
+            let reply = self.call(command).await;
+            assert_eq!(reply.split(' ').next(), Some(expected), "{command}: {reply}");
+        }
+    }
+
+    pub(crate) async fn send(&mut self, words: &[&str]) {
+        let strings = Vec::from_iter(words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())));
+        self.0.write_all(format!("*{}\r\n{}", words.len(), strings.concat()).as_bytes()).await.unwrap();
+        self.0.flush().await.unwrap();
+    }
+
+    /// Reads one reply, or `None` if the node has closed the connection. A bulk string is shown as its contents, an
+    /// array or a map as its elements with spaces between them, and anything else as its line.
+    pub(crate) async fn reply(&mut self) -> Option<String> {
+        let (mut elements, mut missing) = (Vec::new(), 1);
+        while missing > 0 {
+            missing -= 1;
+            let line = (&mut self.0).lines().next_line().await.unwrap()?;
+            match (&line[..1], line[1..].parse::<usize>()) {
+                ("*", Ok(len)) => missing += len,
+                ("%", Ok(len)) => missing += 2 * len,
+                ("$", Ok(len)) => {
+                    let mut bytes = vec![0; len + 2];
+                    self.0.read_exact(&mut bytes).await.unwrap();
+                    elements.push(String::from_utf8_lossy(&bytes[..len]).into_owned());
+                }
+                _ => elements.push(line),
+            }
+        }
+        Some(elements.join(" "))
+    }
+}
