@@ -16,6 +16,11 @@ config: |
   [groups.default]
   capacity = "256MiB"
 
+# Serves Redis clients on port 6379. Unless `config` sets redis.groups, this adds the groups of databases 0 and 1 that
+# it lacks, with 256MiB each: raise the memory for them.
+redis:
+  enabled: false
+
 # docs/operating/production.md derives the memory from the groups' capacities. A CPU limit can stall a handoff.
 resources:
   requests: { cpu: 500m, memory: 512Mi }

@@ -9,6 +9,9 @@ spec:
   ports:
     - { name: client, port: 5273, targetPort: client }
     - { name: peer, port: 5274, targetPort: peer }
+    {{- if (.Values.redis).enabled }}
+    - { name: redis, port: 6379, targetPort: redis }
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service

@@ -59,6 +59,9 @@ spec:
             - { name: LARDER_NODE_LISTEN, value: "{{ .Values.bindAddress }}:5273" }
             - { name: LARDER_NODE_PEER, value: "{{ .Values.bindAddress }}:5274" }
             - { name: LARDER_NODE_ADMIN, value: "{{ .Values.bindAddress }}:5276" }
+            {{- if (.Values.redis).enabled }}
+            - { name: LARDER_REDIS_LISTEN, value: "{{ .Values.bindAddress }}:6379" }
+            {{- end }}
             - { name: LARDER_NODE_DATA_DIR, value: /var/lib/larder }
             - { name: LARDER_NODE_SHUTDOWN_DELAY, value: {{ .Values.shutdownDelaySeconds }}s }
             - { name: LARDER_NODE_DRAIN_TIMEOUT, value: {{ .Values.drainTimeoutSeconds }}s }
@@ -90,6 +93,9 @@ spec:
             - { name: peer, containerPort: 5274 }
             - { name: gossip, containerPort: 5275, protocol: UDP }
             - { name: admin, containerPort: 5276 }
+            {{- if (.Values.redis).enabled }}
+            - { name: redis, containerPort: 6379 }
+            {{- end }}
           # A starting node passes this too, so it needs no startup probe.
           livenessProbe:
             httpGet: { path: /healthz, port: admin, scheme: {{ $scheme }} }
