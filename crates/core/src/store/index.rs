@@ -271,7 +271,7 @@ impl<'a> PinnedIndex<'a> {
 
 /// The hash value at which a scan of the index resumes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(super) struct IndexCursor(u32);
+pub(super) struct IndexCursor(pub(super) u32);
 
 /// The write side of a shard's index. Owns the tables and is protected by the shard lock.
 pub(super) struct IndexWriter {

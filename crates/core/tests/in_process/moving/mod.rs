@@ -8,5 +8,6 @@ mod paused_nodes;
 mod roll_call;
 mod rolling;
 mod scaling;
+mod scans;
 mod takeovers;
 mod views;
