@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
 use larder_core::{
-    Answer, Error, ErrorKind, GroupConfig, LoadError, Loader, Store, Value,
+    Answer, Error, ErrorKind, GroupConfig, Key, LoadError, Loader, Store, Value,
     group::{GroupEvents, LoadLock},
     peer::Condition,
     store::Policy,
@@ -105,6 +105,36 @@ impl Group {
     /// [cache-aside](GroupBuilder::cache_aside); see [`Error`].
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Value>) -> Result<(), Error> {
         self.0.put(key, value.into(), None, Condition::Always, self.0.default_timeout()).await.map(drop)
+    }
+
+    /// Adds `by` to the decimal number under `key`, atomically at its owner, and returns the sum. A missing key counts
+    /// as 0 and gets `ttl_if_new`, or else the group's ttl. An existing key keeps its expiry.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
+    /// # let node = larder::Node::builder().start().await?;
+    /// let attempts = node.plain_group("attempts").open()?;
+    /// let window = Some(std::time::Duration::from_secs(60));
+    /// assert_eq!(attempts.increment("ada", 1, window).await?, 1);
+    /// assert_eq!(attempts.increment("ada", 1, window).await?, 2);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the group has a loader, or the value or the sum is not an `i64`. After
+    /// [`ErrorKind::Indeterminate`] the increment may have been applied, so a retry could count twice.
+    pub async fn increment(&self, key: impl AsRef<[u8]>, by: i64, ttl_if_new: Option<Duration>) -> Result<i64, Error> {
+        self.0.increment(&Key::copy_from(key.as_ref())?, by, ttl_if_new, self.0.default_timeout()).await
+    }
+
+    /// Makes the value of `key` expire `ttl` from now, or with `None` never. Returns `false` if there is no value.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the group has a loader; see [`Error`].
+    pub async fn set_ttl(&self, key: impl AsRef<[u8]>, ttl: Option<Duration>) -> Result<bool, Error> {
+        self.0.set_ttl(&Key::copy_from(key.as_ref())?, ttl, self.0.default_timeout()).await
     }
 
     /// Deletes a value, also from the origin if the group [writes to it](GroupBuilder::write_through). With a read-only

@@ -25,10 +25,14 @@ use crate::{
 
 /// The client API's paths. A wildcard does not match the empty string, so each also appears without it. There is no
 /// wildcard directly under `/v1`, which leaves that prefix to the program too.
-const CLIENT_PATHS: [&str; 11] = [
+const CLIENT_PATHS: [&str; 15] = [
     "/v1/groups",
     "/v1/groups/{group}/keys/",
     "/v1/groups/{group}/keys/{*key}",
+    "/v1/groups/{group}/increment/",
+    "/v1/groups/{group}/increment/{*key}",
+    "/v1/groups/{group}/ttl/",
+    "/v1/groups/{group}/ttl/{*key}",
     "/v1/groups/{group}/get-many",
     "/v1/groups/{group}/invalidate",
     "/v1/cluster",

@@ -77,7 +77,14 @@ fn authorize_token(caller: &Caller, route: ClientRoute<'_>, parts: &Parts) -> Re
         ClientRoute::Owner(target) => require(Permission::Read, target.group),
         ClientRoute::GetMany(group) => require(Permission::Read, group),
         ClientRoute::Peer => Ok(caller.require_in(Permission::Read, &groupcache::group_of(parts.uri.path()))?),
-        ClientRoute::Put(target) | ClientRoute::Delete(target) => require(Permission::Write, target.group),
+        ClientRoute::Put(target) | ClientRoute::Delete(target) | ClientRoute::SetTtl(target) => {
+            require(Permission::Write, target.group)
+        }
+        // The response reveals the value.
+        ClientRoute::Increment(target) => {
+            require(Permission::Write, target.group)?;
+            require(Permission::Read, target.group)
+        }
         ClientRoute::Invalidate(group) => require(Permission::Write, group),
         ClientRoute::Locks => Ok(caller.require(Permission::Lock)?),
         ClientRoute::AcquireLock(name) | ClientRoute::RenewLock(name) | ClientRoute::ReleaseLock(name, _) => {

@@ -25,6 +25,7 @@ use super::{
     content,
     downloads::DownloadBudget,
     endpoints::{
+        edit::HttpEdit,
         fill::{self, PresentedTicket},
         get_many::{self, GetManyRequest},
         get_response, invalidate,
@@ -42,7 +43,7 @@ use super::{
     text, unread_body,
 };
 use crate::{
-    metrics::{COMMIT, MetricSources},
+    metrics::{COMMIT, MetricSources, redis::RedisMetrics},
     readiness,
 };
 
@@ -58,6 +59,7 @@ pub struct NodeApi {
     security: Security,
     exporter: Exporter,
     commit: &'static str,
+    redis_source: OnceLock<Box<dyn Fn() -> RedisMetrics + Send + Sync>>,
     problem_source: OnceLock<Weak<dyn ProblemSource>>,
 }
 
@@ -78,6 +80,7 @@ impl NodeApi {
             security,
             exporter,
             commit: COMMIT,
+            redis_source: OnceLock::new(),
             problem_source: OnceLock::new(),
         }
     }
@@ -109,6 +112,11 @@ impl NodeApi {
     /// Sets where the metrics and `/v1/cluster` get the current problems. Only the first call counts.
     pub fn set_problem_source(&self, source: Weak<dyn ProblemSource>) {
         self.problem_source.get_or_init(|| source);
+    }
+
+    /// Sets where the metrics of the Redis port come from. Only the first call counts.
+    pub fn set_redis_source(&self, source: impl Fn() -> RedisMetrics + Send + Sync + 'static) {
+        self.redis_source.get_or_init(|| Box::new(source));
     }
 
     fn problem_source(&self) -> Option<Arc<dyn ProblemSource>> {
@@ -157,6 +165,7 @@ impl NodeApi {
                     is_ready: self.check_ready().is_ok(),
                     commit: self.commit,
                     problems: self.problem_source().map(|source| source.count_own()).unwrap_or_default(),
+                    redis: self.redis_source.get().map(|source| source()),
                 };
                 self.exporter.respond(sources, request).await
             }
@@ -204,6 +213,8 @@ impl NodeApi {
             ClientRoute::Get(target) => self.get(target, parts, remote).await,
             ClientRoute::Put(target) => self.put(target, parts, body).await,
             ClientRoute::Delete(target) => self.delete(target, parts).await,
+            ClientRoute::Increment(target) => self.prepare_edit(target, parts)?.increment(&self.uploads, body).await,
+            ClientRoute::SetTtl(target) => self.prepare_edit(target, parts)?.set_ttl(&self.uploads, body).await,
             ClientRoute::GetMany(group) => self.get_many(group, &parts.headers, body).await,
             ClientRoute::Invalidate(group) => self.invalidate(group, &parts.headers, body).await,
             ClientRoute::Groups => Ok(json(&node_info::groups(&self.groups_covered_by(&caller)))),
@@ -373,6 +384,12 @@ impl NodeApi {
             })
             .await?;
         Ok(no_content(None))
+    }
+
+    fn prepare_edit(&self, target: KeyPath<'_>, parts: &Parts) -> Result<HttpEdit, Problem> {
+        let (group, _) = self.group(target.group)?;
+        let key = Key::new(route::key(&group, target, &parts.uri)?.into_owned())?;
+        HttpEdit::new(group, key, &parts.headers)
     }
 
     fn prepare_write<'a>(

@@ -1,9 +1,27 @@
 //! Parses JSON requests and builds JSON responses.
 
+use std::time::Duration;
+
 use http::{HeaderValue, header};
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{Response, body::Body, encoding, problem::Problem, typography};
+
+/// Whole milliseconds. As in JSON Schema, `5000.0` is whole.
+#[derive(Deserialize)]
+#[serde(try_from = "serde_json::Number")]
+pub(super) struct Millis(pub(super) Duration);
+
+impl TryFrom<serde_json::Number> for Millis {
+    type Error = String;
+
+    fn try_from(number: serde_json::Number) -> Result<Self, String> {
+        match number.as_f64().filter(|millis| *millis >= 0.0 && millis.fract() == 0.0) {
+            Some(millis) => Ok(Self(Duration::from_millis(millis as u64))),
+            None => Err(format!("expected whole milliseconds, not {number}")),
+        }
+    }
+}
 
 /// Parses a request body as a JSON object. Accepts a byte order mark and UTF-16, as found in files saved on Windows.
 ///

@@ -34,6 +34,8 @@ use http::{HeaderValue, header};
 pub use json::json;
 pub use problem::{PROBLEMS, Problem, ProblemKind, help_page};
 
+pub use crate::metrics::redis::RedisMetrics;
+
 /// An HTTP response whose body is fully in memory.
 pub type Response = http::Response<Body>;
 

@@ -27,6 +27,16 @@ const KEY: Endpoint = Endpoint {
     description: "The key's value. PUT stores the body and answers 204 with the new `ETag`; DELETE answers 204, whether or not \
             there was a value.",
 };
+const INCREMENT: Endpoint = Endpoint {
+    path: "/v1/groups/{group}/increment/{key}",
+    methods: "POST",
+    description: "Adds to a counter atomically. Takes `{\"by\":1,\"ttl_ms\":60000}` or no body, and answers `{\"value\":1}`.",
+};
+const TTL: Endpoint = Endpoint {
+    path: "/v1/groups/{group}/ttl/{key}",
+    methods: "PUT",
+    description: "Makes a value expire after `{\"ttl_ms\":60000}`, or with `null` never. 204, or 404 if there is no value.",
+};
 const GET_MANY: Endpoint =
     Endpoint { path: "/v1/groups/{group}/get-many", methods: "POST", description: "The values of up to 1,000 keys." };
 const INVALIDATE: Endpoint = Endpoint {
@@ -81,8 +91,21 @@ pub const PROBLEM: Endpoint = Endpoint {
 };
 
 /// The endpoints of the client listener.
-pub const CLIENT_ENDPOINTS: [&Endpoint; 11] =
-    [&KEY, &GET_MANY, &INVALIDATE, &GROUPS, &CLUSTER, &OWNER, &LOCKS, &LOCK, &PEER, &OPENAPI, &PROBLEM];
+pub const CLIENT_ENDPOINTS: [&Endpoint; 13] = [
+    &KEY,
+    &INCREMENT,
+    &TTL,
+    &GET_MANY,
+    &INVALIDATE,
+    &GROUPS,
+    &CLUSTER,
+    &OWNER,
+    &LOCKS,
+    &LOCK,
+    &PEER,
+    &OPENAPI,
+    &PROBLEM,
+];
 
 pub const HEALTH: Endpoint =
     Endpoint { path: "/healthz", methods: READ_METHODS, description: "200 while the process works." };
@@ -106,6 +129,8 @@ pub(super) enum ClientRoute<'a> {
     Get(KeyPath<'a>),
     Put(KeyPath<'a>),
     Delete(KeyPath<'a>),
+    Increment(KeyPath<'a>),
+    SetTtl(KeyPath<'a>),
     GetMany(&'a str),
     Invalidate(&'a str),
     Groups,
@@ -128,7 +153,13 @@ impl ClientRoute<'_> {
     pub(super) fn has_body(&self) -> bool {
         matches!(
             self,
-            Self::Put(_) | Self::GetMany(_) | Self::Invalidate(_) | Self::AcquireLock(_) | Self::RenewLock(_)
+            Self::Put(_)
+                | Self::Increment(_)
+                | Self::SetTtl(_)
+                | Self::GetMany(_)
+                | Self::Invalidate(_)
+                | Self::AcquireLock(_)
+                | Self::RenewLock(_)
         )
     }
 }
@@ -159,6 +190,13 @@ pub(super) fn match_client_route<'a>(method: &Method, uri: &'a Uri) -> Result<Cl
         let (group, rest) = rest.split_once('/').ok_or_else(unknown_path)?;
         if let Some(key) = rest.strip_prefix("keys/") {
             return match_key_route(method, KeyPath { group, key });
+        }
+        if let Some(key) = rest.strip_prefix("increment/") {
+            return require_post(method, &INCREMENT).map(|()| ClientRoute::Increment(KeyPath { group, key }));
+        }
+        if let Some(key) = rest.strip_prefix("ttl/") {
+            let route = (method == Method::PUT).then_some(ClientRoute::SetTtl(KeyPath { group, key }));
+            return route.ok_or_else(|| Problem::method_not_allowed(TTL.methods));
         }
         return match rest {
             "get-many" => require_post(method, &GET_MANY).map(|()| ClientRoute::GetMany(group)),

@@ -6,6 +6,7 @@
 mod behind;
 mod families;
 mod process;
+pub(crate) mod redis;
 mod security;
 mod traces;
 mod writer;
@@ -46,6 +47,7 @@ impl Node {
             is_ready: readiness::check(self.core(), *self.draining().borrow()).is_ok(),
             commit: COMMIT,
             problems: Vec::new(),
+            redis: None,
         };
         sources.text(MetricsFormat::Text)
     }
@@ -66,6 +68,7 @@ pub(crate) fn families() -> impl Iterator<Item = &'static MetricFamily> {
     families::FAMILIES
         .iter()
         .chain(behind::FAMILIES)
+        .chain(redis::FAMILIES)
         .chain(security::FAMILIES)
         .chain(traces::FAMILIES)
         .chain(process::FAMILIES)
@@ -81,6 +84,8 @@ pub(crate) struct MetricSources {
     pub(crate) commit: &'static str,
     /// The number of problems of each kind. Only a daemon looks for them.
     pub(crate) problems: Vec<(&'static str, u64)>,
+    /// `None` without a Redis port.
+    pub(crate) redis: Option<redis::RedisMetrics>,
 }
 
 impl MetricSources {

@@ -221,6 +221,15 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         self.store(&key, (value, Some(ttl)), Condition::Always).await
     }
 
+    /// Makes the value of `key` expire `ttl` from now, or with `None` never. Returns `false` if there is no value.
+    ///
+    /// # Errors
+    ///
+    /// See [`Group::set_ttl`].
+    pub async fn set_ttl(&self, key: impl AsKey<K>, ttl: Option<Duration>) -> Result<bool, Error> {
+        self.group.set_ttl(self.checked_key(&key)?, ttl).await
+    }
+
     /// Deletes a value, also from the origin if the group writes to it.
     ///
     /// # Errors

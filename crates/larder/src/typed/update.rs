@@ -1,4 +1,4 @@
-//! [`GroupOf::update`]: an atomic change of one value, by compare-and-set.
+//! Atomic changes of one value: [`GroupOf::update`] by compare-and-set, and [`GroupOf::increment`] at the owner.
 
 use std::time::Duration;
 
@@ -84,6 +84,25 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         })?;
         let old = codec.has_own_version(value).then(|| codec.decode_whole(value)).transpose()?;
         Ok((old, Condition::IfVersion(version)))
+    }
+}
+
+impl<K: GroupKey> GroupOf<K, i64> {
+    /// Adds `by` to the value of `key` and returns the sum, as [`Group::increment`](crate::Group::increment) does.
+    /// Unlike [`update`](Self::update), it keeps the expiry, and takes one request however many callers contend.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Group::increment`](crate::Group::increment). Also [`ErrorKind::Invalid`] if the group has tags,
+    /// `ttl_of`, a schema version or an encoding that does not write decimal text, because the owner applies none.
+    pub async fn increment(&self, key: impl AsKey<K>, by: i64, ttl_if_new: Option<Duration>) -> Result<i64, Error> {
+        let codec = &*self.shared.codec;
+        let is_decimal = codec.encoding.encode(&-10).is_ok_and(|sample| sample[..] == *b"-10");
+        if !is_decimal || codec.schema_version != 0 || codec.tags_of.is_some() || codec.ttl_of.is_some() {
+            let message = "increment needs a JSON group without tags, ttl_of or a schema version: use update";
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        self.group.increment(self.checked_key(&key)?, by, ttl_if_new).await
     }
 }
 

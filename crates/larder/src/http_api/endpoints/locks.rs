@@ -25,7 +25,7 @@ use crate::http_api::{
     api::no_content,
     body::{Body, RequestBody, UploadLimiter},
     client_eof::ClientEof,
-    json::{json, json_response, parse},
+    json::{Millis, json, json_response, parse},
     problem::{Problem, ProblemKind},
     route,
 };
@@ -48,22 +48,6 @@ pub(crate) struct LockApi {
 struct AcquireRequest {
     ttl_ms: Option<Millis>,
     wait_ms: Option<Millis>,
-}
-
-/// Whole milliseconds. As in JSON Schema, `5000.0` is whole.
-#[derive(Deserialize)]
-#[serde(try_from = "serde_json::Number")]
-struct Millis(Duration);
-
-impl TryFrom<serde_json::Number> for Millis {
-    type Error = String;
-
-    fn try_from(number: serde_json::Number) -> Result<Self, String> {
-        match number.as_f64().filter(|millis| *millis >= 0.0 && millis.fract() == 0.0) {
-            Some(millis) => Ok(Self(Duration::from_millis(millis as u64))),
-            None => Err(format!("expected whole milliseconds, not {number}")),
-        }
-    }
 }
 
 /// The JSON body of a request to renew a lock.

@@ -1,5 +1,6 @@
 //! The requests and responses of the endpoints under `/v1`. Routing and access checks happen before them.
 
+pub(super) mod edit;
 pub(super) mod fill;
 pub(super) mod get_many;
 pub(super) mod get_response;

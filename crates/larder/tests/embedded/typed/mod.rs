@@ -1,6 +1,7 @@
 //! Typed groups in a [`TestCluster`], with paused time.
 
 mod calls;
+mod edits;
 mod encodings;
 mod failures;
 mod releases;

@@ -1,5 +1,6 @@
 //! Tests of a node inside a program's own web server: the router and the caching layer.
 
+mod edits;
 mod layer_cluster;
 mod layer_rules;
 mod router;

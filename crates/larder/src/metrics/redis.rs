@@ -1,0 +1,60 @@
+//! The metrics of a daemon's Redis port.
+
+use super::{MetricFamily, MetricType};
+
+/// A copy of the Redis server's statistics, because the library does not depend on that crate.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+#[cfg_attr(not(feature = "http-api"), expect(unreachable_pub, reason = "only the HTTP API exports it"))]
+pub struct RedisMetrics {
+    /// Open connections.
+    pub connections: u64,
+    /// Connections that were closed because too many were open.
+    pub connections_refused: u64,
+    /// Commands by name.
+    pub commands: Vec<(&'static str, u64)>,
+    /// Error replies.
+    pub errors: u64,
+    /// The memory of unfinished requests and unread replies.
+    pub buffered_bytes: u64,
+}
+
+pub(super) const FAMILIES: &[MetricFamily] = &[
+    MetricFamily {
+        name: "larder_redis_connections",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "Open connections of Redis clients",
+        read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.gauge(&[], it.connections)),
+    },
+    MetricFamily {
+        name: "larder_redis_connections_refused",
+        kind: MetricType::Counter,
+        labels: &[],
+        help: "Connections of Redis clients that were closed because too many were open",
+        read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.count(&[], it.connections_refused)),
+    },
+    MetricFamily {
+        name: "larder_redis_commands",
+        kind: MetricType::Counter,
+        labels: &["command"],
+        help: "Commands of Redis clients",
+        read: |sources, samples| {
+            sources.redis.iter().flat_map(|it| &it.commands).try_for_each(|(name, n)| samples.count(&[name], *n))
+        },
+    },
+    MetricFamily {
+        name: "larder_redis_errors",
+        kind: MetricType::Counter,
+        labels: &[],
+        help: "Error replies to Redis clients",
+        read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.count(&[], it.errors)),
+    },
+    MetricFamily {
+        name: "larder_redis_buffered_bytes",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "Memory for the unfinished requests and unread replies of Redis clients",
+        read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.gauge(&[], it.buffered_bytes)),
+    },
+];
