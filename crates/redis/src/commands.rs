@@ -73,7 +73,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     on_keys("hincrby", Exactly(3), One, Both, Refuse, hashes::hincrby),
     on_keys("hincrbyfloat", Exactly(3), One, Both, Refuse, hashes::hincrbyfloat),
     on_session("multi", Exactly(0), SessionCommand::Multi),
-    on_session("exec", Exactly(0), SessionCommand::Exec),
+    on_session("exec", AtLeast(0), SessionCommand::Exec),
     on_session("discard", Exactly(0), SessionCommand::Discard),
     on_session("eval", AtLeast(2), SessionCommand::Eval),
     on_session("evalsha", AtLeast(2), SessionCommand::EvalSha),

@@ -12,7 +12,7 @@ use std::{
 use bytes::{Buf, BufMut, BytesMut};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
@@ -41,6 +41,12 @@ const NODE_BUFFERED_LEN_MAX: usize = 1 << 30;
 /// How long a client may stall within a request, with unread replies, or before it has authenticated. Otherwise it may
 /// be idle for ever, as connection pools expect.
 const STALL_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// A draining connection waits for a pause of this length, so that it doesn't cut a pipeline in two.
+const DRAIN_PAUSE_MIN: Duration = Duration::from_millis(10);
+
+/// How long it waits for that pause.
+const DRAIN_READ_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How long a closed connection still discards input. Unread input would reset it, and destroy the last replies.
 const LINGER_TIME_MAX: Duration = Duration::from_millis(250);
@@ -71,9 +77,9 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
         }
     }
 
-    /// Serves the client until it leaves. After `draining`, it may finish only its current request or transaction.
+    /// Serves the client until it leaves. After `draining`, closes at the first pause outside a transaction.
     pub(crate) async fn serve(&mut self, draining: impl Future<Output = ()>) -> io::Result<()> {
-        let (mut draining, mut is_draining) = (pin!(draining), false);
+        let (mut draining, mut read_until) = (pin!(draining), None);
         loop {
             // Requests may be left in the input if this batch runs, or has to wait for room.
             let may_have_more = !self.has_room() || self.run_batch().await;
@@ -82,8 +88,15 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
                 return self.refuse(error).await;
             }
             let is_between_requests = self.input.is_empty() && self.session.queued_len().is_none();
-            if self.is_flushed && (self.session.has_quit || is_draining && is_between_requests) {
+            if self.is_flushed && self.session.has_quit {
                 return self.close().await;
+            }
+            if let Some(until) = read_until.filter(|_| self.is_flushed && is_between_requests) {
+                let next = timeout(DRAIN_PAUSE_MIN, poll_fn(|context| self.poll_progress(context)));
+                if Instant::now() >= until || next.await.ok().transpose()?.is_none() {
+                    return self.close().await;
+                }
+                continue;
             }
             if may_have_more && self.has_room() && !self.input.is_empty() {
                 tokio::task::coop::consume_budget().await;
@@ -94,7 +107,7 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
             let stalled = async move { if may_rest { pending().await } else { sleep(STALL_TIME_MAX).await } };
             tokio::select! {
                 biased;
-                () = &mut draining, if !is_draining => is_draining = true,
+                () = &mut draining, if read_until.is_none() => read_until = Some(Instant::now() + DRAIN_READ_TIME_MAX),
                 progress = poll_fn(|context| self.poll_progress(context)) => progress?,
                 () = stalled => {
                     if !is_idle || self.session.login.check().await.is_err() {

@@ -30,6 +30,11 @@ impl<'a> Glob<'a> {
         prefix
     }
 
+    /// Returns the most steps that matching `text_len` bytes takes.
+    pub(crate) fn cost(self, text_len: usize) -> usize {
+        self.0.len().saturating_mul(text_len)
+    }
+
     /// Backtracks only to the last star (Russ Cox, "Glob matching can be simple and fast too", 2017).
     pub(crate) fn matches(self, mut text: &[u8]) -> bool {
         let (mut pattern, mut restart) = (self.0, None);

@@ -3,6 +3,7 @@
 //! A command has one step for each of its keys. All steps of a key become one get, put or edit, so they are ordered and
 //! atomic. Different keys run concurrently, and share the frames to their owners.
 
+mod budget;
 mod write;
 
 use std::{mem, ops::Range};
@@ -15,6 +16,7 @@ use larder_peer::security::{Caller, Permission};
 use smallvec::SmallVec;
 use tokio::task::yield_now;
 
+pub(crate) use self::budget::Budget;
 use self::write::Writer;
 use crate::{
     commands::{Access, KeyCommand, Keys, SCRIPT, WithOrigin},
@@ -28,6 +30,7 @@ const CONCURRENT_WRITES_MAX: usize = 256;
 
 pub(crate) struct Batch<'a> {
     server: &'a Shared,
+    pub(crate) budget: &'a Budget,
     groups: Vec<Group>,
     steps: Vec<Step<'a>>,
     commands: Vec<PendingReply>,
@@ -54,12 +57,19 @@ enum PendingReply {
 type KeySteps<'s, 'a> = SmallVec<[&'s mut Step<'a>; 1]>;
 
 impl<'a> Batch<'a> {
-    pub(crate) fn new(server: &'a Shared, capacity: usize) -> Self {
-        Self { server, groups: Vec::new(), steps: Vec::with_capacity(capacity), commands: Vec::with_capacity(capacity) }
+    pub(crate) fn new(server: &'a Shared, budget: &'a Budget, capacity: usize) -> Self {
+        Self {
+            server,
+            budget,
+            groups: Vec::new(),
+            steps: Vec::with_capacity(capacity),
+            commands: Vec::with_capacity(capacity),
+        }
     }
 
     /// Adds a reply that only has to wait for its turn.
     pub(crate) fn add_reply(&mut self, reply: Reply) {
+        self.budget.spend(reply.cost());
         self.commands.push(PendingReply::Ready(reply));
     }
 
@@ -107,17 +117,17 @@ impl<'a> Batch<'a> {
     }
 
     async fn run_steps(&mut self, protocol: Protocol) {
-        let (groups, wall_ms) = (&self.groups[..], self.server.wall_ms());
+        let (groups, budget, wall_ms) = (&self.groups[..], self.budget, self.server.wall_ms());
         let mut reads = by_key(&mut self.steps);
         let writes: Vec<_> = reads.extract_if(.., |steps| steps.iter().any(|step| step.writes())).collect();
         if writes.is_empty() {
-            read_all(groups, reads, wall_ms).await;
+            read_all(groups, budget, reads, wall_ms).await;
         } else {
-            let writer = Writer { groups, protocol, wall_ms };
+            let writer = Writer { groups, budget, protocol, wall_ms };
             // A script often releases a lock, so the keys that the lock protects come first.
             let (scripts, writes): (Vec<_>, _) =
                 writes.into_iter().partition(|steps| steps.iter().any(|step| step.script.is_some()));
-            join(read_all(groups, reads, wall_ms), write_all(&writer, writes)).await;
+            join(read_all(groups, budget, reads, wall_ms), write_all(&writer, writes)).await;
             for steps in scripts {
                 writer.write(steps).await;
             }
@@ -179,10 +189,13 @@ fn by_key<'s, 'a>(steps: &'s mut [Step<'a>]) -> Vec<KeySteps<'s, 'a>> {
 }
 
 /// Gets the keys that no step changes, and runs their steps on this node.
-async fn read_all(groups: &[Group], mut reads: Vec<KeySteps<'_, '_>>, wall_ms: i64) {
+async fn read_all(groups: &[Group], budget: &Budget, mut reads: Vec<KeySteps<'_, '_>>, wall_ms: i64) {
     reads.sort_unstable_by_key(|steps| steps[0].group);
-    let (mut rest, mut cost) = (&mut reads[..], 0);
+    let mut rest = &mut reads[..];
     while let Some(index) = rest.first().map(|steps| steps[0].group) {
+        if let Err(error) = budget.check() {
+            return rest.iter_mut().for_each(|steps| fail(steps, &error));
+        }
         let chunk;
         let len = rest.partition_point(|steps| steps[0].group == index).min(GET_MANY_MAX);
         (chunk, rest) = rest.split_at_mut(len);
@@ -193,9 +206,9 @@ async fn read_all(groups: &[Group], mut reads: Vec<KeySteps<'_, '_>>, wall_ms: i
                 Ok(answer) => {
                     let mut draft = Draft::new(answer.value, answer.ttl_left);
                     let mut target = Target::new(&mut draft, wall_ms);
-                    target.cost = cost;
+                    target.cost = budget.cost();
                     steps.iter_mut().for_each(|step| step.reply = target.apply(step.command, step.args).into());
-                    cost = target.cost;
+                    budget.spend(target.cost - budget.cost());
                 }
                 Err(error) => fail(steps, &error.into()),
             }

@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use larder_core::{ErrorKind, Group, edit::Draft, peer::Condition};
 
-use super::{KeySteps, Step, fail, origin_error};
+use super::{Budget, KeySteps, Step, fail, origin_error};
 use crate::{
     commands::WithOrigin,
     editor::{Edit, EditReplies},
     key::{COST_MAX, Target},
-    wire::{Protocol, Result},
+    wire::{Protocol, Reply, Result},
 };
 
 pub(super) struct Writer<'a> {
     pub(super) groups: &'a [Group],
+    pub(super) budget: &'a Budget,
     pub(super) protocol: Protocol,
     pub(super) wall_ms: i64,
 }
@@ -24,10 +25,12 @@ impl Writer<'_> {
         let group = &self.groups[steps[0].group];
         if group.has_origin() || steps.len() == 1 && put_condition(steps[0]).is_some() {
             for step in &mut steps {
-                step.reply = match put_condition(step) {
-                    Some(condition) => self.put(group, step, condition).await.into(),
-                    None => Box::pin(self.apply_to_copy(group, step)).await.into(),
+                step.reply = match (self.budget.check(), put_condition(step)) {
+                    (Err(error), _) => Reply::Error(error),
+                    (_, Some(condition)) => self.put(group, step, condition).await.into(),
+                    (_, None) => Box::pin(self.apply_to_copy(group, step)).await.into(),
                 };
+                self.budget.spend(step.reply.cost());
             }
             return;
         }
@@ -35,9 +38,11 @@ impl Writer<'_> {
             Ok(mut replies) => steps.iter_mut().for_each(|step| step.reply = replies.next_reply()),
             Err(error) => fail(&mut steps, &error),
         }
+        self.budget.spend(steps.iter().map(|step| step.reply.cost()).sum());
     }
 
     async fn edit(&self, group: &Group, steps: &KeySteps<'_, '_>) -> Result<EditReplies> {
+        self.budget.check()?;
         let mut edit = Edit::new(self.protocol, self.wall_ms);
         for step in steps {
             let first = step.script.as_deref().unwrap_or(step.args[0]);
@@ -81,16 +86,18 @@ impl Writer<'_> {
         let timeout = group.default_timeout();
         let answer = match step.command.with_origin {
             WithOrigin::Load => Some(group.get(step.key, timeout).await?),
-            WithOrigin::Peek => group.peek(step.key, timeout).await?,
+            // If the owner doesn't say what it has, the key is invalidated, which retries and reports a failure.
+            WithOrigin::Peek => group.peek(step.key, timeout).await.unwrap_or_default(),
             WithOrigin::Put | WithOrigin::Refuse => {
                 return Err(origin_error("SET with XX, GET or KEEPTTL", group.name()));
             }
         };
         let (value, ttl) = answer.map_or((None, None), |answer| (answer.value, answer.ttl_left));
+        let is_known_missing = value.is_none() && step.command.with_origin == WithOrigin::Load;
         let mut draft = Draft::new(value, ttl);
         let reply = self.apply(step, &mut draft)?;
         let is_shortened = draft.ttl().unwrap_or(Duration::MAX) < ttl.unwrap_or(Duration::MAX);
-        if step.writes() && (draft.value().is_none() || is_shortened) {
+        if step.writes() && !is_known_missing && (draft.value().is_none() || is_shortened) {
             group.invalidate(step.key, timeout).await?;
         }
         Ok(reply)

@@ -135,6 +135,8 @@ pub(crate) fn hstrlen(key: &mut Target<'_>, args: Args<'_>) -> Result {
 /// Returns all matching fields in one page, as Redis does for a small hash.
 pub(crate) fn hscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
     let ScanArgs { glob, type_name: None, .. } = ScanArgs::parse(&args[1..])? else { return Err(ReplyError::SYNTAX) };
+    let cost = glob.cost(key.hash()?.fields.keys().map(Bytes::len).sum());
+    key.charge(cost)?;
     let matching = flatten(key.hash()?.fields.iter().filter(|(field, _)| glob.matches(field)));
     Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(matching)]))
 }

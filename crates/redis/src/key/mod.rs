@@ -18,7 +18,7 @@ use crate::{
     wire::{Args, Reply, Result},
 };
 
-/// How many bytes the reads of one batch, or the commands of one edit, may return and copy. A short request can name a
+/// How many bytes the commands of one batch, or of one edit, may return and copy. A short request can name a
 /// large value a million times.
 pub(crate) const COST_MAX: usize = 512 << 20;
 
@@ -63,8 +63,7 @@ impl<'a> Target<'a> {
     fn charge(&mut self, cost: usize) -> Result<()> {
         self.cost = self.cost.saturating_add(cost);
         if self.cost > COST_MAX {
-            let message = format!("these commands return or copy more than {} MiB: send fewer at once", COST_MAX >> 20);
-            self.exceeded = Some(Error::new(ErrorKind::TooLarge, message));
+            self.exceeded = Some(cost_error());
         }
         self.exceeded.clone().map_or(Ok(()), |error| Err(error.into()))
     }
@@ -99,6 +98,12 @@ impl<'a> Target<'a> {
         }
         Ok(())
     }
+}
+
+#[cold]
+pub(crate) fn cost_error() -> Error {
+    let message = format!("these commands return or copy more than {} MiB: send fewer at once", COST_MAX >> 20);
+    Error::new(ErrorKind::TooLarge, message)
 }
 
 pub(crate) fn exists(key: &mut Target<'_>, _: Args<'_>) -> Result {

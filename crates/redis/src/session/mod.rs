@@ -13,7 +13,7 @@ use larder_peer::security::{Caller, Permission};
 pub(crate) use self::login::Login;
 use self::{client::Client, keyspace::Keyspace, transaction::Transaction};
 use crate::{
-    batch::Batch,
+    batch::{Batch, Budget},
     commands::{self, COMMANDS, Kind, SCRIPT, SessionCommand},
     key::Target,
     script,
@@ -42,7 +42,8 @@ impl<'s> Session<'s> {
 
     /// Runs `requests`, and appends their replies to the output.
     pub(crate) async fn run(&mut self, requests: &Requests<'_>) {
-        let mut batch = Batch::new(self.server, requests.iter().len());
+        let budget = Budget::new();
+        let mut batch = Batch::new(self.server, &budget, requests.iter().len());
         self.login.expire();
         for request in requests.iter() {
             if let Err(error) = self.accept(request, &mut batch).await {
@@ -67,6 +68,10 @@ impl<'s> Session<'s> {
         }
         match (kind, &mut self.transaction) {
             (Kind::Key(command), None) => batch.add(command, &request[1..], self.client.db, self.login.caller()?),
+            (Kind::Session(Exec), transaction) if request.len() > 1 => {
+                *transaction = None;
+                Err("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command".into())
+            }
             (Kind::Session(Exec), Some(_)) => Box::pin(self.exec(batch)).await,
             (Kind::Session(command @ (Multi | Discard | Reset | Quit)), _) | (Kind::Session(command), None) => {
                 Box::pin(self.run_alone(*command, &request[1..], batch)).await
@@ -92,7 +97,7 @@ impl<'s> Session<'s> {
         let (mut parser, mut queued) =
             (Parser::default(), self.transaction.take().unwrap_or_default().into_requests()?);
         let requests = parser.parse_all(&mut queued)?;
-        let mut batch = Batch::new(self.server, requests.iter().len());
+        let mut batch = Batch::new(self.server, earlier.budget, requests.iter().len());
         self.output.begin_array(requests.iter().len());
         for request in requests.iter() {
             let added = async {
@@ -114,6 +119,10 @@ impl<'s> Session<'s> {
 
     async fn execute<'a>(&mut self, command: SessionCommand, args: Args<'a>, batch: &mut Batch<'a>) -> Result<()> {
         use SessionCommand as Is;
+        // Refusing `MULTI` or `SELECT` would change the meaning of the commands that follow.
+        if !matches!(command, Is::Multi | Is::Discard | Is::Select | Is::Hello | Is::Auth | Is::Reset | Is::Quit) {
+            batch.budget.check()?;
+        }
         let reply = match command {
             Is::Eval | Is::EvalSha => return self.eval(args, command == Is::EvalSha, batch).await,
             Is::Script => self.script(args).await?,

@@ -65,5 +65,6 @@ async fn a_bad_key_or_size_changes_nothing() {
     client.assert_fails(&format!("MSET a 1 {} 2", "k".repeat(1_025)), "1024").await;
     client.assert_fails("SETRANGE a 8388608 x", "max_value").await;
     assert_eq!(client.ask("DBSIZE; SETRANGE a 8388607 x").await, "0; 8388608");
-    client.assert_fails(&format!("MGET {}", numbered("a", 65, " ")), "send fewer at once").await;
+    let replies = client.ask(&format!("MGET {}; EVAL 'return 1' 0; SET b 1", numbered("a", 65, " "))).await;
+    assert_eq!(replies.matches("send fewer at once").count(), 3);
 }

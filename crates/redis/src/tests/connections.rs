@@ -74,6 +74,16 @@ async fn a_drain_lets_a_transaction_finish() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_drain_answers_what_has_arrived_but_not_for_ever() {
+    let cluster = Cluster::new().await;
+    let (mut client, start) = (cluster.connect_until(0, async {}), Instant::now());
+    while client.ask(&numbered("INCR a#", 10, "; ")).await.ends_with(|last: char| last.is_ascii_digit()) {
+        assert!(start.elapsed() < Duration::from_secs(2));
+    }
+    assert_eq!(start.elapsed().as_secs(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_is_not_supported_is_an_error_on_one_line() {
     let cluster = Cluster::new().await;
     let mut client = cluster.connect(0);

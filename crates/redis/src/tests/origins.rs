@@ -38,3 +38,12 @@ async fn the_origin_gets_no_expiry() {
     let replies = cluster.connect(0).ask("SET users:1 ada EX 5; DEL users:1; TTL users:1").await;
     assert_eq!(replies, "OK; 1; -1");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pipeline_starts_no_write_after_a_minute() {
+    let cluster = Cluster::new().await;
+    cluster.table.pause_writes();
+    let start = tokio::time::Instant::now();
+    assert!(cluster.connect(0).ask(&numbered("SET users:1 #", 20, "; ")).await.ends_with("the rest didn't run"));
+    assert!(start.elapsed() < Duration::from_secs(71));
+}
