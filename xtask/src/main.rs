@@ -16,6 +16,7 @@ mod older_debian;
 mod openapi;
 mod package;
 mod readme;
+mod redis;
 mod sanitize;
 mod smoke;
 mod steps;
@@ -76,6 +77,9 @@ cargo xtask COMMAND
   fuzz     peer [--seconds N] [--seed S]: hostile frames, for longer than `test` has time for
            parsers [--seconds N] [--seed S]: mutated input for the other parsers, N seconds for each
   openapi  let schemathesis compare a daemon with its /openapi.json; installs it under target/
+  redis-suites    [--binary FILE]: run the tests of Redis clients and cache frameworks against three nodes; installs
+           them under target/
+  redis-benchmark [--binary FILE]: rates, CPU time and memory vs. the redis-server and valkey-server on PATH
   sanitize the tests of unsafe code under the address sanitizer
   torture  [--seconds N] [--seed S]: check client histories while nodes and links fail, for longer than `test` has
            time for
@@ -138,6 +142,10 @@ fn main() -> ExitCode {
         ["fuzz", "peer", arguments @ ..] => Steps::new().step("fuzz", || fuzz::peer(arguments)).finish(),
         ["fuzz", "parsers", arguments @ ..] => Steps::new().step("fuzz", || fuzz::parsers(arguments)).finish(),
         ["openapi"] => Steps::new().step("OpenAPI", openapi::check).finish(),
+        ["redis-suites", arguments @ ..] => Steps::new().step("suites", || redis::suites::check(arguments)).finish(),
+        ["redis-benchmark", arguments @ ..] => {
+            Steps::new().step("bench", || redis::benchmark::measure(arguments)).finish()
+        }
         ["sanitize"] => Steps::new().step("sanitize", sanitize::sanitize).finish(),
         ["torture", arguments @ ..] => Steps::new().step("torture", || torture::torture(arguments)).finish(),
         ["outages", arguments @ ..] => Steps::new().step("outages", || torture::outages(arguments)).finish(),

@@ -79,7 +79,7 @@ pub(crate) fn pack(binary: &Path, folder: &str) -> TaskResult<PathBuf> {
     Ok(out)
 }
 
-fn build_daemon(build: &mut Command) -> TaskResult<PathBuf> {
+pub(crate) fn build_daemon(build: &mut Command) -> TaskResult<PathBuf> {
     Ok(build_executables(build, |built| built.target.name == "larder")?.remove(0).executable)
 }
 
