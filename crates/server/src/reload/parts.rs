@@ -48,10 +48,7 @@ impl LiveParts {
     ) -> Result<Vec<Arc<str>>, Failure> {
         let Some(host) = self.groups.upgrade() else { return Ok(Vec::new()) };
         let (_context, old) = (self.runtime.enter(), &running.config);
-        // An empty file, which stands for the default groups, must not empty the cache.
-        let is_implied = |name: &String| name == DEFAULT_GROUP || running.redis.implies(name);
-        let keeps_none = !old.groups.keys().any(|name| new.config.groups.contains_key(name));
-        if keeps_none || new.config.groups.keys().all(is_implied) && !old.groups.keys().all(is_implied) {
+        if is_unrelated(running, &new.config) {
             tracing::warn!("the file names none of the running groups, so they stay: check it before you restart");
             return Ok(Vec::new());
         }
@@ -85,6 +82,15 @@ impl LiveParts {
         memory::capacity_warning(&new.config).iter().for_each(|warning| tracing::warn!("{warning}"));
         opened.map(|()| changed)
     }
+}
+
+/// Returns whether `new` looks like an empty file or another node's, which must not empty the cache. The groups that
+/// any file gets without a table are no evidence against that.
+fn is_unrelated(running: &DaemonConfig, new: &Config) -> bool {
+    let [old, new] = [&running.config, new]
+        .map(|config| Vec::from_iter(config.groups.keys().filter(|name| !running.redis.implies(name))));
+    let keeps_none = !old.is_empty() && !old.iter().any(|name| new.contains(name));
+    keeps_none || old.len() > 1 && new == [DEFAULT_GROUP]
 }
 
 /// Returns whether the running node has what `group` needs. The new file may rely on keys that need a restart.

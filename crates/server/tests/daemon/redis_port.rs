@@ -108,7 +108,7 @@ async fn drain_closes_idle_connections_and_answers_commands_in_flight() {
 }
 
 #[tokio::test]
-async fn reload_keeps_the_groups_of_the_redis_port_and_survives_an_empty_file() {
+async fn reload_keeps_the_groups_of_the_redis_port_and_survives_a_wrong_file() {
     let config = format!("{FREE_PORTS}[redis]\nprefixes = ['a']\n[groups.a]\n[groups.b]\n[groups.c]");
     let node = Daemon::start_with_flags(&config, &REDIS_FLAG).await;
     let mut client = RedisClient::connect(&node).await;
@@ -118,6 +118,7 @@ async fn reload_keeps_the_groups_of_the_redis_port_and_survives_an_empty_file() 
         node.post_admin("/v1/reload").await.json()
     };
     assert_eq!(reload("").await["changed"], json!([]));
+    assert_eq!(reload("[groups.other]").await["changed"], json!([]));
     assert_eq!(
         reload("[groups.b]\n[groups.db1]\ncapacity = '1MiB'").await,
         json!({ "changed": ["groups.db1.capacity", "groups.c"], "needs_restart": ["groups.a", "redis.prefixes"] })

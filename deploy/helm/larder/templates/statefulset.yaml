@@ -2,6 +2,11 @@
 {{- $scheme := empty $tlsSecret | ternary "HTTP" "HTTPS" }}
 {{- $domain := include "larder.podDomain" . }}
 {{- $image := required "Set image.repository to an image built from deploy/Dockerfile." .Values.image.repository }}
+{{- $sizesDatabases := regexMatch "db1|\\bgroups *=" .Values.config }}
+{{- $hasDefaultMemory := eq (toString ((.Values.resources).limits).memory) "512Mi" }}
+{{- if and (.Values.redis).enabled $hasDefaultMemory (not $sizesDatabases) }}
+{{ fail "Two Redis databases of 256MiB don't fit in 512Mi. Raise resources.limits.memory to 1Gi, or size [groups.db1] in config." }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

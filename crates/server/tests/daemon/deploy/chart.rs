@@ -77,6 +77,7 @@ async fn optional_values_reach_the_api_server() {
         "persistence": { "enabled": false },
         "dashboard": { "enabled": true },
         "redis": { "enabled": true },
+        "resources": { "limits": { "memory": "1Gi" } },
     });
     values.as_object_mut().unwrap().extend(options.as_object().unwrap().clone());
     server.install(&values);
@@ -98,6 +99,7 @@ fn missing_and_misspelt_values_are_named() {
         ("image.repository=larder", "or insecure=true"),
         ("image.repository=larder,tls.existingSecret=a,tls.certManager.issuerRef.name=b", "only one of"),
         ("image.repository=larder,insecure=true,replicas=5", "replicas"),
+        ("image.repository=larder,insecure=true,redis.enabled=true", "Raise resources.limits.memory"),
     ] {
         let chart = repository_path("deploy/helm/larder");
         let output = Command::new("helm").args(["template", "--set", values]).arg(chart).output().unwrap();
