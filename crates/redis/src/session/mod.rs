@@ -15,6 +15,7 @@ use self::{client::Client, keyspace::Keyspace, transaction::Transaction};
 use crate::{
     batch::{Batch, Budget},
     commands::{self, COMMANDS, Kind, SCRIPT, SessionCommand},
+    glob::ScanArgs,
     key::Target,
     script,
     server::Shared,
@@ -47,6 +48,7 @@ impl<'s> Session<'s> {
         self.login.expire();
         for request in requests.iter() {
             if let Err(error) = self.accept(request, &mut batch).await {
+                self.has_quit |= is_failed_scan(request);
                 batch.add_reply(Reply::Error(error));
             }
             if self.has_quit {
@@ -215,6 +217,15 @@ impl<'s> Session<'s> {
 
     fn keyspace(&self) -> Result<Keyspace<'_>> {
         Ok(Keyspace { server: self.server, db: self.client.db, caller: self.login.caller()? })
+    }
+}
+
+/// Returns whether a request that failed is a well-formed scan. phpredis 5 doesn't read the error of a scan, and would
+/// take each later reply for that of the next command. So the connection has to close.
+fn is_failed_scan(request: Args<'_>) -> bool {
+    match &*lower(request[0]) {
+        b"scan" => request.len() > 1 && ScanArgs::parse(&request[1..]).is_ok(),
+        name => matches!(name, b"sscan" | b"zscan"),
     }
 }
 

@@ -56,6 +56,9 @@ async fn a_command_fails_if_one_of_its_owners_is_unreachable() {
     for command in ["DEL", "MSET"] {
         cluster.connect(0).assert_fails(&format!("{command} {}", numbered("k#", 40, " ")), "owner-unreachable").await;
     }
+    for scan in ["SCAN 0 COUNT 100", "SSCAN a 0"] {
+        cluster.connect(0).assert_fails(&format!("{scan}; PING"), "; closed").await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -87,9 +87,10 @@ async fn a_drain_answers_what_has_arrived_but_not_for_ever() {
 async fn what_is_not_supported_is_an_error_on_one_line() {
     let cluster = Cluster::new().await;
     let mut client = cluster.connect(0);
-    for command in ["\"a\\r\\n+OK\"", "WATCH a", "SUBSCRIBE a", "SADD a b", "CLIENT TRACKING ON", "CONFIG SET a b"] {
+    for command in ["WATCH a", "SUBSCRIBE a", "SADD a b", "CLIENT TRACKING ON", "CONFIG SET a b"] {
         client.assert_fails(command, "ERR unknown").await;
     }
+    client.assert_fails(r#""a\r\n+OK""#, "unknown command 'a  +OK'").await;
     client.assert_fails("CLUSTER SLOTS", "cluster").await;
 }
 

@@ -5,11 +5,17 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn a_script_that_one_node_has_loaded_runs_at_all() {
     let cluster = Cluster::new().await;
-    let digest = cluster.connect(0).ask("SCRIPT LOAD 'return redis.call(\"incr\", KEYS[1])'").await;
-    for node in [1, 2] {
-        assert_eq!(cluster.connect(node).ask(&format!("EVALSHA {digest} 1 a; DBSIZE")).await, format!("{node}; 1"));
+    // Their digests have different keepers.
+    for number in 0..10 {
+        let digest = cluster.connect(0).ask(&format!("SCRIPT LOAD 'return {number}'")).await;
+        for node in [1, 2] {
+            assert_eq!(
+                cluster.connect(node).ask(&format!("EVALSHA {digest} 1 a; DBSIZE")).await,
+                format!("{number}; 0")
+            );
+        }
+        assert_eq!(cluster.connect(1).ask(&format!("SCRIPT FLUSH; SCRIPT EXISTS {digest}")).await, "OK; [0]");
     }
-    assert_eq!(cluster.connect(1).ask(&format!("SCRIPT FLUSH; SCRIPT EXISTS {digest}")).await, "OK; [0]");
 }
 
 #[tokio::test(start_paused = true)]

@@ -35,7 +35,7 @@ async fn token_limits_redis_commands_to_its_permissions_and_groups() {
     for (name, refused) in [
         ("read", "SET k v; DEL k; INCR k; EXPIRE k 0; GETDEL k; EVAL redis.call('DEL',KEYS[1]) 1 k; FLUSHDB"),
         ("write", "GET k; GETSET k v; SET k v GET; GETDEL k; KEYS *; EVAL return(redis.call('GET',KEYS[1])) 1 k"),
-        ("limited", "GET k; MGET k; EXISTS k; SET k v; SCAN 0; DBSIZE; FLUSHDB; FLUSHALL"),
+        ("limited", "GET k; MGET k; EXISTS k; SET k v; DBSIZE; FLUSHDB; FLUSHALL; SCAN 0"),
     ] {
         let steps = Vec::from_iter(refused.split("; ").map(|command| (command, "-NOPERM")));
         connect_as(&node, name).await.assert_replies(&steps).await;
