@@ -1,0 +1,371 @@
+//! Sends the same random commands to three nodes and to a real Redis, and compares the replies.
+//!
+//! `LARDER_FUZZ_SEED` and `LARDER_FUZZ_ROUNDS` choose other or more sequences.
+//!
+//! No result depends on timing. The nodes' time stands still, and each expiry is either past, or hours from now and
+//! from every other.
+
+#![expect(clippy::unwrap_used, reason = "a helper fails its test by panicking")]
+
+use std::{
+    collections::BTreeMap,
+    fmt, future,
+    io::{self, BufRead, BufReader, Write},
+    iter,
+    net::{SocketAddr, TcpStream},
+    sync::Arc,
+    time::Duration,
+};
+
+use fastrand::Rng;
+use larder_core::{
+    Clock, GroupConfig, Moment, Node, NodeConfig,
+    stats::Protocol,
+    testing::{
+        clock::TokioClock,
+        fake_peer::FakeNetwork,
+        node::{members, node_config},
+    },
+};
+use larder_peer::security::Security;
+use larder_redis::{RedisConfig, RedisServer};
+use larder_testkit::{
+    env::env_number,
+    servers::{self, Server},
+};
+use tokio::{net::TcpListener, task, time};
+
+const SEQUENCES: u64 = 300;
+const STEPS_PER_SEQUENCE: usize = 20;
+const HOUR_S: u64 = 3600;
+
+/// Turns a missing reply into a failure.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Commands that a script can run too. In these templates, `a|b` is a choice, `-` is nothing, `,` joins words within a
+/// choice, and [`Generator::expand`] explains the names with `$`.
+const ONE_KEY: &[&str] = &[
+    "GET|get|GETDEL|STRLEN|TYPE|DEL|EXISTS $key",
+    "SET|SETNX|GETSET|APPEND $key $value",
+    "SET $key $value -|NX|xx -|GET -|KEEPTTL|$expiry|$expiry -|-|-|-|NX|GET|$expiry",
+    "SETEX,$key,$s|PSETEX,$key,$ms $value",
+    "GETEX $key -|PERSIST|$expiry|$expiry -|-|-|PERSIST",
+    "GETRANGE|SUBSTR $key $index $index",
+    "SETRANGE $key $index $value",
+    "INCR|DECR $key",
+    "INCRBY|DECRBY $key $integer|$value",
+    "INCRBYFLOAT $key $float",
+    "EXPIRE,$key,$s|PEXPIRE,$key,$ms $condition",
+    "EXPIREAT,$key,$at_s|PEXPIREAT,$key,$at_ms $condition",
+    "TTL|PTTL|EXPIRETIME|PEXPIRETIME|PERSIST $key",
+    "HSET|HMSET $key $field $value -|$field,$value",
+    "HSETNX $key $field $value",
+    "HGET|HEXISTS|HSTRLEN $key $field",
+    "HMGET|HDEL $key $field -|$field",
+    "HGETALL|HKEYS|HVALS|HLEN $key",
+    "HINCRBY $key $field $integer|$value",
+    "HINCRBYFLOAT $key $field $float",
+    "HSCAN $key 0 -|MATCH,$pattern -|COUNT,100",
+];
+
+const OTHERS: &[&str] = &[
+    "MGET|DEL|UNLINK|EXISTS|TOUCH $key $key -|$key",
+    "MSET $key $value $key $value",
+    "KEYS $pattern",
+    "EVAL $script 1 $key $value",
+    "EVAL $script 1 $key $value",
+    "PING|PING,$value|ECHO,$value|NOSUCH,a,b|SELECT,0|SELECT,1|SELECT,99|FLUSHDB|FLUSHALL,ASYNC",
+    "EXEC|DISCARD|SCRIPT,LOAD,return|EVALSHA,0,0|EVAL,return,-1|EVAL,return,1|SCAN,x|SCAN,0,COUNT,0",
+];
+
+const SCRIPTS: &[&str] = &[
+    "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0",
+    "return redis.call('exists', KEYS[1]) < 1 and redis.call('set', KEYS[1], 'new')",
+    "redis.call('set', KEYS[1], 'kept'); return redis.call('incr', KEYS[1])",
+    "return {redis.call('set', KEYS[1], 2.5).ok, redis.call('getset', KEYS[1], 10)}",
+    "return {type(redis.pcall('get', KEYS[1])), type(redis.pcall('hlen', KEYS[1]))}",
+    "return {KEYS, ARGV, 3.9, -3.9, true, false, {}, nil, 'cut off'}",
+    "return {redis.status_reply('FINE'), redis.error_reply('MY fault'), redis.sha1hex(KEYS[1])}",
+    "return {err = 'MY fault'}",
+];
+
+const KEYS: [&str; 3] = ["a", "b", "c"];
+/// Spoils a command. In the place of a key, it is one more key.
+const JUNK: &str = "x";
+
+type Command = Vec<String>;
+
+#[tokio::test(start_paused = true)]
+#[ignore = "needs redis"]
+async fn random_commands_get_the_same_replies_as_from_redis() {
+    let redis = servers::RedisServer::start();
+    let (now_s, _): (u64, u64) = redis.run(&[b"TIME"]);
+    let nodes = start_nodes(now_s).await;
+    let first = env_number("LARDER_FUZZ_SEED").unwrap_or(0);
+    let seeds = first..first + env_number("LARDER_FUZZ_ROUNDS").unwrap_or(SEQUENCES);
+
+    // tokio doesn't advance paused time while a blocking task runs.
+    let differences = task::spawn_blocking(move || {
+        let differences = seeds.filter_map(|seed| {
+            let mut rng = Rng::with_seed(seed);
+            let commands = Generator::new(rng.fork(), now_s).sequence();
+            let (protocol, pipeline) = (rng.u8(2..=3), 1 << rng.u8(..7));
+            let context = format!("seed {seed}, RESP{protocol}, pipelines of {pipeline}");
+            let [ours, theirs] = [*rng.choice(&nodes).unwrap(), redis.address()].map(|address| {
+                send(address, protocol, pipeline, &commands).unwrap_or_else(|e| panic!("{context}: {e}: {commands:?}"))
+            });
+            let (command, ours, theirs) = first_difference(&commands, &ours, &theirs)?;
+            let kind = (command[0].clone(), ours.kind(), theirs.kind());
+            let earlier = commands.iter().take_while(|other| !std::ptr::eq(*other, command));
+            let earlier = Vec::from_iter(earlier.map(|command| command.join(" ")));
+            Some((
+                kind,
+                format!("{command:?} ({context})\n  Larder {ours:?}\n  Redis  {theirs:?}\n  after  {earlier:?}\n"),
+            ))
+        });
+        String::from_iter(BTreeMap::from_iter(differences).into_values())
+    });
+    let differences = differences.await.unwrap();
+    assert!(differences.is_empty(), "{differences}");
+}
+
+async fn start_nodes(now_s: u64) -> Vec<SocketAddr> {
+    let (network, names) = (FakeNetwork::with_claims(), ["n0", "n1", "n2"]);
+    let mut config = RedisConfig::default();
+    config.groups = vec!["db0".into(), "db1".into()];
+    let nodes = names.map(|name| {
+        let clock = Arc::new(ClockAtDate { monotonic: TokioClock::new(), wall_ms: now_s * 1000 });
+        let node =
+            Node::new(NodeConfig { clock, ..node_config(name, network.for_new_node()) }, members(&names)).unwrap();
+        for group in &config.groups {
+            node.open_group(group, GroupConfig::default(), None).unwrap();
+        }
+        network.add(name, node.service(Protocol::Grpc));
+        tokio::spawn(node.clone().claim_slots());
+        node
+    });
+    // New nodes wait for the leases of earlier ones to end.
+    time::sleep(Duration::from_secs(60)).await;
+    assert!(nodes.iter().all(Node::is_settled));
+
+    let mut addresses = Vec::new();
+    for node in nodes {
+        let (server, listener) =
+            (RedisServer::new(node, config.clone()), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        addresses.push(listener.local_addr().unwrap());
+        tokio::spawn(async move { server.serve(listener, Security::default(), future::pending()).await });
+    }
+    addresses
+}
+
+/// Has Redis's date, so that an absolute expiry means the same to both servers.
+#[derive(Debug)]
+struct ClockAtDate {
+    monotonic: TokioClock,
+    wall_ms: u64,
+}
+
+impl Clock for ClockAtDate {
+    fn now(&self) -> Moment {
+        self.monotonic.now()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.wall_ms
+    }
+}
+
+/// Sends the commands on a new connection, `pipeline` at a time, and returns their replies.
+fn send(address: SocketAddr, protocol: u8, pipeline: usize, commands: &[Command]) -> io::Result<Vec<RawReply>> {
+    let stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    let (mut reader, mut replies) = (BufReader::new(&stream), Vec::new());
+    let hello = [vec!["HELLO".into(), protocol.to_string()]];
+    for batch in iter::once(&hello[..]).chain(commands.chunks(pipeline)) {
+        let parts = batch.iter().flat_map(|command| {
+            let words = command.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
+            iter::once(format!("*{}\r\n", command.len())).chain(words)
+        });
+        (&stream).write_all(String::from_iter(parts).as_bytes())?;
+        for _ in batch {
+            replies.push(RawReply::read(&mut reader)?);
+        }
+    }
+    Ok(replies.split_off(hello.len()))
+}
+
+/// Only the first difference of a sequence counts, because the servers may hold different data after it.
+fn first_difference<'a>(
+    commands: impl IntoIterator<Item = &'a Command>,
+    ours: &'a [RawReply],
+    theirs: &'a [RawReply],
+) -> Option<(&'a Command, &'a RawReply, &'a RawReply)> {
+    let mut queued = Vec::new();
+    commands.into_iter().zip(ours).zip(theirs).find_map(|((command, ours), theirs)| {
+        match (command[0].as_str(), theirs.head.as_str()) {
+            ("MULTI", "+OK") => queued.clear(),
+            (_, "+QUEUED") => queued.push(command),
+            ("EXEC", head) if head == ours.head => return first_difference(queued.clone(), &ours.items, &theirs.items),
+            _ => {}
+        }
+        (!agree(command, ours, theirs)).then_some((command, ours, theirs))
+    })
+}
+
+fn agree(command: &Command, ours: &RawReply, theirs: &RawReply) -> bool {
+    // Redis's time passes during the test, so expiries only have to name the same hour.
+    let slack = command.iter().find_map(|word| match word.as_str() {
+        "TTL" | "EXPIRETIME" => Some(HOUR_S / 2),
+        "PTTL" | "PEXPIRETIME" => Some(HOUR_S / 2 * 1000),
+        _ => None,
+    });
+    match (slack, ours.number_after(':'), theirs.number_after(':')) {
+        (Some(slack), Some(ours), Some(theirs)) => ours.abs_diff(theirs) < slack,
+        _ if command[0] == "KEYS" => {
+            ours.head == theirs.head && theirs.items.iter().all(|key| ours.items.contains(key))
+        }
+        // Only Redis says where in a script a command failed.
+        _ if theirs.head.starts_with(&format!("{} script: ", ours.head)) => true,
+        _ => ours == theirs,
+    }
+}
+
+/// A reply as it was sent. A client library would hide differences, such as those between the kinds of nil.
+#[derive(Default, PartialEq)]
+struct RawReply {
+    /// The first line, without its end.
+    head: String,
+    bulk: Vec<u8>,
+    items: Vec<Self>,
+}
+
+impl RawReply {
+    fn read(reader: &mut impl BufRead) -> io::Result<Self> {
+        let head = reader.lines().next().ok_or(io::ErrorKind::UnexpectedEof)??;
+        let mut reply = Self { head, ..Self::default() };
+        reply.bulk = vec![0; reply.number_after('$').map_or(0, |len| len as usize + 2)];
+        reader.read_exact(&mut reply.bulk)?;
+        let items = reply.number_after('*').or(reply.number_after('%').map(|pairs| 2 * pairs));
+        reply.items = (0..items.unwrap_or(0)).map(|_| Self::read(reader)).collect::<Result<_, _>>()?;
+        Ok(reply)
+    }
+
+    fn number_after(&self, marker: char) -> Option<u64> {
+        self.head.strip_prefix(marker)?.parse().ok()
+    }
+
+    /// Returns what similar replies share: the type, and the first words of an error.
+    fn kind(&self) -> String {
+        self.head.chars().filter(|letter| !letter.is_ascii_digit()).take(20).collect()
+    }
+}
+
+impl fmt::Debug for RawReply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.head, self.bulk.escape_ascii())?;
+        if self.items.is_empty() { Ok(()) } else { self.items.fmt(f) }
+    }
+}
+
+struct Generator {
+    rng: Rng,
+    now_s: u64,
+    /// Each is used once, because GT and LT would compare equal ttls by when they were set.
+    unused_hours: Vec<u64>,
+    /// Redis's floats are wider than `f64`, so a sequence has either floats or ways to make long numbers.
+    has_floats: bool,
+}
+
+impl Generator {
+    fn new(mut rng: Rng, now_s: u64) -> Self {
+        let mut unused_hours = Vec::from_iter((1..200).map(|root| root * root));
+        rng.shuffle(&mut unused_hours);
+        Self { has_floats: rng.bool(), rng, now_s, unused_hours }
+    }
+
+    /// Returns commands that start from empty databases, and end by reading all that is left.
+    fn sequence(mut self) -> Vec<Command> {
+        let mut commands = vec![self.expand("FLUSHALL")];
+        for _ in 0..STEPS_PER_SEQUENCE {
+            if self.rng.u8(..10) == 0 {
+                commands.push(self.expand("MULTI"));
+                commands.extend((0..self.rng.u8(..5)).map(|_| self.command()));
+                commands.push(self.expand("EXEC|EXEC|EXEC|DISCARD"));
+            } else {
+                commands.push(self.command());
+            }
+        }
+        for key in KEYS.into_iter().chain([JUNK]) {
+            commands.extend(["GET", "HGETALL", "PTTL"].map(|name| vec![name.into(), key.into()]));
+        }
+        // Redis counts an expired key until something reads it, so this must come last.
+        commands.push(self.expand("DBSIZE"));
+        commands
+    }
+
+    fn command(&mut self) -> Command {
+        let templates = if self.rng.u8(..4) == 0 { OTHERS } else { ONE_KEY };
+        let template = self.rng.choice(templates).unwrap();
+        let mut command = self.expand(template);
+        let left_out = if self.has_floats { ["APPEND", "SETRANGE"] } else { ["INCRBYFLOAT", "HINCRBYFLOAT"] };
+        if left_out.contains(&command[0].as_str()) {
+            return self.command();
+        }
+        // What Redis makes of a script's number near 2^63 depends on the processor.
+        let fits_lua = self.has_floats || !template.contains("INCR");
+        let len = command.len();
+        match self.rng.u8(..30) {
+            // SCAN could become valid, with pages unlike Redis's. The others check their arguments at another moment.
+            0..3 if matches!(command[0].as_str(), "SCAN" | "HSCAN" | "SCRIPT" | "EVALSHA") => {}
+            0 => command.push(JUNK.into()),
+            1 if len > 1 => command.truncate(self.rng.usize(1..len)),
+            2 if len > 1 => command[self.rng.usize(1..len)] = JUNK.into(),
+            3..7 if templates == ONE_KEY && fits_lua => {
+                let call = if self.rng.bool() { "call" } else { "pcall" };
+                let eval = ["EVAL", &format!("return redis.{call}(unpack(ARGV))"), "1", &command[1]].map(String::from);
+                command.splice(..0, eval);
+            }
+            _ => {}
+        }
+        command
+    }
+
+    fn expand(&mut self, template: &str) -> Command {
+        let mut words = Vec::new();
+        for choices in template.split(' ') {
+            for word in self.rng.choice(Vec::from_iter(choices.split('|'))).unwrap().split(',') {
+                words.extend(match word {
+                    "-" => Vec::new(),
+                    "$key" => self.one_of(&KEYS),
+                    "$script" => self.one_of(SCRIPTS),
+                    "$field" => self.one_of(&["a", "b", "ab", ""]),
+                    "$pattern" => self.expand(r"*|?|a*|*b|[ab]|[^a]|[b-c]*|\a|[a"),
+                    "$value" => self.expand("$integer|$text"),
+                    "$text" => self.one_of(&["", "text", "é\r\n\0", "1.5", " 1", "1 ", "+1", "01"]),
+                    "$integer" if self.has_floats => self.expand("$index"),
+                    "$integer" => self.expand("$index|$index|$index|-0|9223372036854775807|-9223372036854775808"),
+                    "$index" => self.expand("0|1|2|7|-1|-2|-30"),
+                    "$float" => self.expand("0.25|-1.5|.5|3.0|2e3|inf|nan|$value"),
+                    "$condition" => self.expand("-|NX|XX|GT|lt -|-|-|-|XX|GT"),
+                    "$expiry" => self.expand("EX,$s|px,$ms|EXAT,$at_s|PXAT,$at_ms"),
+                    "$s" | "$ms" | "$at_s" | "$at_ms" => self.time(word),
+                    _ => vec![word.into()],
+                });
+            }
+        }
+        words
+    }
+
+    fn time(&mut self, name: &str) -> Command {
+        let is_absolute = name.starts_with("$at");
+        if self.rng.u8(..5) == 0 {
+            return self.expand(if is_absolute { "0|-1|1.5|1000" } else { "0|-1|1.5|9223372036854775807" });
+        }
+        let seconds = self.unused_hours.pop().unwrap() * HOUR_S + if is_absolute { self.now_s } else { 0 };
+        vec![if name.ends_with("ms") { seconds * 1000 } else { seconds }.to_string()]
+    }
+
+    fn one_of(&mut self, words: &[&str]) -> Command {
+        vec![self.rng.choice(words).unwrap().to_string()]
+    }
+}
