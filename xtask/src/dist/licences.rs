@@ -10,6 +10,8 @@ use crate::{
 /// The starts of the names of such files and of their folders, in upper case.
 const NAMES: [&str; 6] = ["LICENSE", "LICENCE", "UNLICENSE", "COPYING", "COPYRIGHT", "NOTICE"];
 
+const LUA_HEADER: &str = "lua-5.1.5/lua.h";
+
 /// Returns each distinct text once, below the crates that have it.
 pub(super) fn of_dependencies(graph: &DependencyGraph) -> TaskResult<String> {
     let (linked, mut crates_by_text) = (daemon_packages()?, BTreeMap::<String, String>::new());
@@ -22,11 +24,21 @@ pub(super) fn of_dependencies(graph: &DependencyGraph) -> TaskResult<String> {
             )?;
         }
     }
+    crates_by_text.insert(lua_licence(graph)?, format!("Lua (MIT): {LUA_HEADER}\n"));
     let mut all = "Larder contains the crates below, and Rust's standard library (MIT OR Apache-2.0).\n".to_owned();
     for (text, crates) in crates_by_text {
         writeln!(all, "\n{}\n{crates}\n{text}", "=".repeat(80))?;
     }
     Ok(all)
+}
+
+/// Lua's sources come from a build dependency, and their licence is the last comment of a header.
+fn lua_licence(graph: &DependencyGraph) -> TaskResult<String> {
+    let sources = graph.packages.iter().find(|package| package.name == "lua-src").ok_or("lua-src is missing.")?;
+    let header = fs::read_to_string(sources.manifest_path.with_file_name(LUA_HEADER))?;
+    let start = header.rfind("* Copyright").ok_or(format!("{LUA_HEADER} has no licence."))?;
+    let lines = header[start..].lines().take_while(|line| !line.ends_with("*/"));
+    Ok(Vec::from_iter(lines.map(|line| line.trim_start_matches(['*', ' ']))).join("\n"))
 }
 
 /// Returns the paths and contents of a crate's licences and notices.

@@ -14,8 +14,16 @@ use std::{
 use listing::Listing;
 use rustdoc::CrateDoc;
 
-const CRATES: [&str; 7] =
-    ["larder", "larder_bench", "larder_cluster", "larder_core", "larder_origin", "larder_peer", "larder_server"];
+const CRATES: [&str; 8] = [
+    "larder",
+    "larder_bench",
+    "larder_cluster",
+    "larder_core",
+    "larder_origin",
+    "larder_peer",
+    "larder_redis",
+    "larder_server",
+];
 
 /// The version of rustdoc's JSON that Rust 1.95 writes. Raise it together with xtask's `rust-version` and `public-api`.
 const FORMAT_VERSION: u64 = 57;
@@ -51,9 +59,12 @@ const EXEMPT: &[(&str, &[&str])] = &[
         &[
             "ClaimResponse",
             "ClaimWaiver",
+            "EditCall",
             "PastWrite",
             "PushedEntry",
             "ReleasedState",
+            "ScanReply",
+            "ScanRequest",
             "SlotCall",
             "SlotReply",
             "SlotRequest",
