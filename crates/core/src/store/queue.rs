@@ -205,6 +205,11 @@ impl ChunkPool {
 
     /// Merges the older chunk into the newer one, preserving order. Returns the number of entries moved.
     fn merge(&mut self, queue: &mut EvictionQueue, older: u32, newer: u32, index: PinnedIndex<'_>) -> usize {
+        // These entries are rarely in the CPU's cache, so overlap their misses.
+        for id in [newer, older] {
+            let live = self.chunk(id).locators.iter().filter(|locator| **locator != HOLE);
+            live.for_each(|locator| index.prefetch_entries(Locator(*locator)));
+        }
         let mut to = CHUNK_LEN;
         for from in [newer, older] {
             for offset in (0..CHUNK_LEN).rev() {

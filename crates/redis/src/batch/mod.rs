@@ -9,7 +9,7 @@ mod write;
 use std::{mem, ops::Range};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, future::join, stream::FuturesUnordered};
+use futures_util::{FutureExt, StreamExt, future::join, stream::FuturesUnordered};
 use indexmap::IndexMap;
 use larder_core::{Group, Key, edit::Draft, group::GET_MANY_MAX};
 use larder_peer::security::{Caller, Permission};
@@ -27,6 +27,9 @@ use crate::{
 
 /// How many keys of a batch are written at once.
 const CONCURRENT_WRITES_MAX: usize = 256;
+
+/// How many keys of a batch are prefetched. Many more would push each other out of the CPU's cache.
+const PREFETCHED_MAX: usize = 256;
 
 pub(crate) struct Batch<'a> {
     server: &'a Shared,
@@ -118,6 +121,9 @@ impl<'a> Batch<'a> {
 
     async fn run_steps(&mut self, protocol: Protocol) {
         let (groups, budget, wall_ms) = (&self.groups[..], self.budget, self.server.wall_ms());
+        for steps in self.steps[..self.steps.len().min(PREFETCHED_MAX)].chunk_by(|a, b| a.group == b.group) {
+            groups[steps[0].group].prefetch(&steps.iter().map(|step| step.key).collect::<SmallVec<[_; 16]>>());
+        }
         let mut reads = by_key(&mut self.steps);
         let writes: Vec<_> = reads.extract_if(.., |steps| steps.iter().any(|step| step.writes())).collect();
         if writes.is_empty() {
@@ -224,9 +230,13 @@ async fn write_all(writer: &Writer<'_>, writes: Vec<KeySteps<'_, '_>>) {
     for steps in writes {
         if running.len() == CONCURRENT_WRITES_MAX {
             running.next().await;
-            tokio::task::coop::consume_budget().await;
         }
-        running.push(writer.write(steps));
+        // Most writes of this node's own keys are done at once, and their memory is reused while it is warm.
+        let mut write = Box::pin(writer.write(steps));
+        if write.as_mut().now_or_never().is_none() {
+            running.push(write);
+        }
+        tokio::task::coop::consume_budget().await;
     }
     while running.next().await.is_some() {}
 }

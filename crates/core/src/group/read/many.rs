@@ -46,6 +46,12 @@ impl Group {
         Ok(answers)
     }
 
+    /// Hints that `keys` are about to be read or written, so that their misses of the CPU's cache overlap.
+    #[doc(hidden)]
+    pub fn prefetch(&self, keys: &[&[u8]]) {
+        self.0.cache.store().prefetch(keys);
+    }
+
     async fn get_all<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Vec<Result<Answer, Error>> {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let (mut loads, mut remote) = (Vec::new(), RemoteBatch::new(self, deadline));
