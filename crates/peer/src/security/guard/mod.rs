@@ -295,7 +295,7 @@ impl Guard {
                 Ok(None)
             }
             None => {
-                let message = "the request has no token: send one as `Authorization: Bearer TOKEN`";
+                let message = "the request has no token: send one as `Authorization: Bearer TOKEN`, or by `AUTH` on the Redis port";
                 Err((refuse(RefusalReason::NoToken, message), Duration::ZERO))
             }
         }
