@@ -58,6 +58,7 @@ pub(crate) struct Connection<'s, Io> {
     parser: Parser,
     session: Session<'s>,
     is_flushed: bool,
+    has_input_ended: bool,
     /// This connection's part of the node's buffered bytes.
     charged_len: usize,
 }
@@ -73,6 +74,7 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
             parser: Parser::default(),
             session,
             is_flushed: true,
+            has_input_ended: false,
             charged_len: 0,
         }
     }
@@ -88,12 +90,14 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
                 return self.refuse(error).await;
             }
             let is_between_requests = self.input.is_empty() && self.session.queued_len().is_none();
+            let is_overdue = read_until.is_some_and(|until| Instant::now() >= until);
+            self.session.has_quit |= self.has_input_ended || is_overdue && self.session.queued_len().is_none();
             if self.is_flushed && self.session.has_quit {
                 return self.close().await;
             }
-            if let Some(until) = read_until.filter(|_| self.is_flushed && is_between_requests) {
+            if read_until.is_some() && self.is_flushed && is_between_requests {
                 let next = timeout(DRAIN_PAUSE_MIN, poll_fn(|context| self.poll_progress(context)));
-                if Instant::now() >= until || next.await.ok().transpose()?.is_none() {
+                if next.await.ok().transpose()?.is_none() {
                     return self.close().await;
                 }
                 continue;
@@ -192,12 +196,15 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
         if !self.is_flushed && (self.poll_send(context)?.is_ready() || self.session.output.remaining() < unsent) {
             return Poll::Ready(Ok(()));
         }
-        if !self.has_room() {
+        if self.session.has_quit && !self.has_input_ended {
+            // A client may read its last replies only after it has sent its whole pipeline.
+            self.input.clear();
+        } else if !self.has_room() {
             return Poll::Pending;
         }
         self.input.reserve(READ_LEN_MIN);
         let mut room = (&mut self.input).limit(READ_LEN_MAX);
-        self.session.has_quit = ready!(pin!(self.io.read_buf(&mut room)).poll(context))? == 0;
+        self.has_input_ended = ready!(pin!(self.io.read_buf(&mut room)).poll(context))? == 0;
         Poll::Ready(Ok(()))
     }
 

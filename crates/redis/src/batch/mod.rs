@@ -25,8 +25,8 @@ use crate::{
     wire::{Args, Output, Protocol, Reply, ReplyError, Result},
 };
 
-/// How many keys of a batch are written at once.
-const CONCURRENT_WRITES_MAX: usize = 256;
+/// How many steps of a batch's writes are under way at once, unless one key has more. Each may return a value.
+const CONCURRENT_STEPS_MAX: usize = 256;
 
 /// How many keys of a batch are prefetched. Many more would push each other out of the CPU's cache.
 const PREFETCHED_MAX: usize = 256;
@@ -226,15 +226,19 @@ async fn read_all(groups: &[Group], budget: &Budget, mut reads: Vec<KeySteps<'_,
 }
 
 async fn write_all(writer: &Writer<'_>, writes: Vec<KeySteps<'_, '_>>) {
-    let mut running = FuturesUnordered::new();
+    let (mut running, mut steps_running) = (FuturesUnordered::new(), 0);
     for steps in writes {
-        if running.len() == CONCURRENT_WRITES_MAX {
-            running.next().await;
+        let count = steps.len();
+        while steps_running + count > CONCURRENT_STEPS_MAX
+            && let Some(done) = running.next().await
+        {
+            steps_running -= done;
         }
         // Most writes of this node's own keys are done at once, and their memory is reused while it is warm.
         let mut write = Box::pin(writer.write(steps));
         if write.as_mut().now_or_never().is_none() {
-            running.push(write);
+            running.push(write.map(move |()| count));
+            steps_running += count;
         }
         tokio::task::coop::consume_budget().await;
     }

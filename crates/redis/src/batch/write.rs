@@ -93,7 +93,7 @@ impl Writer<'_> {
             }
         };
         let (value, ttl) = answer.map_or((None, None), |answer| (answer.value, answer.ttl_left));
-        let is_known_missing = value.is_none() && step.command.with_origin == WithOrigin::Load;
+        let is_known_missing = value.is_none() && step.command.name == "getex";
         let mut draft = Draft::new(value, ttl);
         let reply = self.apply(step, &mut draft)?;
         let is_shortened = draft.ttl().unwrap_or(Duration::MAX) < ttl.unwrap_or(Duration::MAX);

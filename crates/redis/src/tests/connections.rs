@@ -61,6 +61,8 @@ async fn nothing_runs_after_http_bad_input_or_quit() {
     ] {
         assert_eq!(cluster.connect(0).ask(&format!("{first}; SET a 1")).await, replies);
     }
+    let pipeline = format!("{}; QUIT; {}", numbered("INFO", 50, "; "), numbered("SET a 1", 5_000, "; "));
+    assert!(cluster.connect(0).ask(&pipeline).await.contains("; OK; closed"));
     assert_eq!(cluster.connect(0).ask("GET a").await, "nil");
 }
 
