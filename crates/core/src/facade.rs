@@ -29,9 +29,9 @@ pub mod claim {
     //! The control messages between nodes, for implementations of a transport.
 
     pub use crate::message::{
-        CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, EditCall, GUARDS_MAX, MARKS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN,
-        PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, ScanReply, ScanRequest, SlotCall,
-        SlotReply, SlotRequest, SlotsClaim,
+        CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, Consent, EditCall, GUARDS_MAX, MARKS_MAX, PUSH_ENTRIES_MAX,
+        PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, ScanReply, ScanRequest,
+        SlotCall, SlotReply, SlotRequest, SlotsClaim,
     };
 }
 

@@ -13,6 +13,9 @@ const CONFIRMATION_TTL_MAX: Duration = Duration::from_millis(500);
 /// The shortest time for which a response confirms membership, since busy peers respond slowly.
 const CONFIRMATION_TTL_MIN: Duration = Duration::from_millis(250);
 
+/// How long a quorum's replies confirm a node (Q1). A stall of most of this fails requests, and a takeover waits for it.
+pub(crate) const QUORUM_TTL: Duration = Duration::from_secs(2);
+
 /// Tracks when a peer last confirmed this node's membership by answering a request.
 ///
 /// Only requests sent while the confirmation is valid extend it. Once it has expired, the node must check with its
@@ -26,6 +29,8 @@ pub(crate) struct PeerContact {
     doubt_count: AtomicU64,
     /// Whether the node has stopped, after which nothing confirms it.
     has_ended: AtomicBool,
+    /// Whether only a quorum confirms the node. `last` is then the expiry itself, and the validity is zero.
+    needs_quorum: bool,
 }
 
 impl PeerContact {
@@ -36,7 +41,13 @@ impl PeerContact {
             validity,
             doubt_count: AtomicU64::new(0),
             has_ended: AtomicBool::new(false),
+            needs_quorum: false,
         }
+    }
+
+    /// Creates a contact that is not confirmed, and that no single response extends.
+    pub(crate) fn by_quorum() -> Self {
+        Self { last: AtomicU64::new(0), validity: AtomicU64::new(0), needs_quorum: true, ..Self::new() }
     }
 
     pub(crate) fn last(&self) -> Moment {
@@ -107,6 +118,7 @@ impl PeerContact {
     /// Records whether the new view has any peers.
     pub(crate) fn set_has_peers(&self, has_peers: bool, now: Moment) {
         match (has_peers, self.is_alone()) {
+            _ if self.needs_quorum => {}
             (true, true) => self.set(now),
             // After a pause, the peers may only seem to be gone. Believe an empty member list only if a peer has
             // answered recently.

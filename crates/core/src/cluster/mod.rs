@@ -8,6 +8,7 @@ mod member_events;
 mod peer;
 mod roll_call;
 pub mod view;
+mod witness;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -16,8 +17,9 @@ use futures_util::{StreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
-use self::{contact::PeerContact, known_members::KnownMembers};
+use self::{contact::PeerContact, known_members::KnownMembers, witness::Witness};
 pub(crate) use self::{
+    contact::QUORUM_TTL,
     known_members::{ContactFailure, NewMembers, REPORT_TTL, ServingStatus},
     view::{KeyRoute, no_owner_error},
 };
@@ -91,6 +93,8 @@ pub(crate) struct Cluster {
     non_member_links: Mutex<HashMap<Arc<str>, Arc<Peer>>>,
     /// Tracks when a peer last responded, to detect that this node was paused.
     contact: Arc<PeerContact>,
+    min_members: usize,
+    witness: Witness,
     /// The number of members that have left or restarted.
     departures: Counter,
     /// When this incarnation started; peers may still hold leases from the previous one. [`Moment::NEVER`] if there
@@ -102,12 +106,17 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(config: NodeConfig, members: Members) -> Result<Self, Error> {
+    pub(crate) fn new(config: NodeConfig, members: Members, min_members: usize) -> Result<Self, Error> {
+        if min_members == 0 || min_members > 1 && !config.uses_claims() {
+            let message = "min_members must be at least 1, and more needs the gRPC transport and the ring of slots";
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        warn_of_two_quorums(min_members, 0, members.len());
         let mut rng = fastrand::Rng::with_seed(config.seed);
         let identity = NodeIdentity::new(config.name.clone(), config.incarnation, config.clock.clone());
         let identity = Arc::new(identity.with_http(config.http.clone()));
         config.transport.set_identity(identity.clone());
-        let contact = Arc::new(PeerContact::new());
+        let contact = Arc::new(if min_members > 1 { PeerContact::by_quorum() } else { PeerContact::new() });
         let link = |member: &Member| config.link(member, &contact, rng.u64(..));
         let view = View::new(members, (&config.name, config.incarnation), config.ring, 0, link)?;
         identity.set_view(view.digest(), view.members());
@@ -123,6 +132,8 @@ impl Cluster {
             former_address: Mutex::default(),
             non_member_links: Mutex::default(),
             contact,
+            min_members,
+            witness: Witness::new(now),
             departures: Counter::default(),
             started_at: if has_peers { now } else { Moment::NEVER },
             last_greeting: tokio::sync::Mutex::default(),
@@ -187,10 +198,61 @@ impl Cluster {
         &self.contact
     }
 
-    /// Fails once the node has stopped serving.
+    /// Fails once the node has stopped serving, and while it lacks a quorum.
     #[inline]
     pub(crate) fn check_running(&self) -> Result<(), Error> {
-        if self.contact().has_ended() { Err(stopped_error()) } else { Ok(()) }
+        if self.contact().has_ended() { Err(stopped_error()) } else { self.check_quorum() }
+    }
+
+    pub(crate) fn min_members(&self) -> usize {
+        self.min_members
+    }
+
+    #[inline]
+    pub(crate) fn needs_quorum(&self) -> bool {
+        self.min_members > 1
+    }
+
+    /// Returns whether enough peers have recently vouched for this node, or it needs none (Q1).
+    #[inline]
+    pub(crate) fn has_quorum(&self) -> bool {
+        !self.needs_quorum() || self.contact.is_confirmed(|| self.now())
+    }
+
+    #[inline]
+    pub(crate) fn check_quorum(&self) -> Result<(), Error> {
+        if self.has_quorum() { Ok(()) } else { Err(self.no_quorum_error()) }
+    }
+
+    /// Records that enough peers have answered the requests that were sent at `sent`.
+    pub(crate) fn confirm_quorum(&self, sent: Moment) {
+        self.contact.set(sent + QUORUM_TTL);
+        self.end_quorum_if_too_small(&self.view());
+    }
+
+    /// Otherwise a node that is left alone would acknowledge writes from one disk until its confirmation expires.
+    fn end_quorum_if_too_small(&self, view: &View) {
+        if self.needs_quorum() && view.peers().count() + 1 < self.min_members {
+            self.contact.set(Moment::default());
+        }
+    }
+
+    #[cold]
+    fn no_quorum_error(&self) -> Error {
+        if self.contact.has_ended() {
+            return stopped_error();
+        }
+        let message = format!(
+            "node {:?} is in touch with fewer than min_members = {} members, itself included: use another node, or \
+             restore the others or the network",
+            self.name(),
+            self.min_members,
+        );
+        Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
+    }
+
+    pub(crate) fn witness(&self) -> &Witness {
+        &self.witness
     }
 
     pub(crate) fn view(&self) -> Arc<View> {
@@ -229,7 +291,9 @@ impl Cluster {
 
     /// Makes `view` the one that requests and peers see.
     pub(crate) fn publish_view(&self, view: &Arc<View>) {
-        self.view.store(view.clone());
+        let old = self.view.swap(view.clone());
+        self.end_quorum_if_too_small(view);
+        warn_of_two_quorums(self.min_members, old.members().len(), view.members().len());
         self.identity.set_view(view.digest(), view.members());
         self.view_changes.add(1);
     }
@@ -386,7 +450,7 @@ impl Cluster {
     }
 
     pub(crate) fn needs_confirmation(&self) -> bool {
-        !self.contact().is_confirmed(|| self.now()) && !self.contact().has_ended()
+        !self.contact().is_confirmed(|| self.now()) && !self.contact().has_ended() && !self.needs_quorum()
     }
 
     pub(crate) async fn send_records_op(
@@ -406,6 +470,16 @@ impl Cluster {
     pub(crate) fn serving_peers(&self, view: &View) -> Vec<Arc<str>> {
         let serving = view.members().iter().filter(|member| member.takes_keys() && member.name != *self.name());
         serving.map(|member| member.name.clone()).collect()
+    }
+}
+
+fn warn_of_two_quorums(min_members: usize, before: usize, members: usize) {
+    if min_members > 1 && members > before && members / 2 >= min_members {
+        tracing::warn!(
+            members,
+            min_members,
+            "both sides of a split could serve: raise min_members above half of the members"
+        );
     }
 }
 

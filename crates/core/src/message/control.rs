@@ -119,6 +119,18 @@ pub enum SlotCall {
     },
     /// An operation on a fill ticket, sent to the key's owner (F1).
     Ticket(TicketCall),
+    /// Asks the receiver to confirm the sender as a member (Q1).
+    Vouch {
+        /// How far back the reply lists takeovers.
+        within: Duration,
+    },
+    /// Asks for consent to take slots that nobody has released (Q2).
+    TakeOver {
+        /// The slots that the sender is claiming.
+        slots: SlotSet,
+        /// How far back the reply lists the nodes that the receiver has vouched for.
+        within: Duration,
+    },
     /// Applies steps to a key that the receiver owns (P9).
     Edit(EditCall),
     /// Lists or counts the keys that the receiver owns.
@@ -207,6 +219,13 @@ pub enum SlotReply {
     /// The ID of the fill ticket that the requester now holds. `None` after an acquisition means that the key is cached
     /// or the wait is over, so the requester gets the key again.
     Ticket(Option<Version>),
+    /// The receiver lists the sender.
+    Vouched {
+        /// The slots that the sender must forfeit if its confirmation has lapsed (Q3).
+        taken: SlotSet,
+    },
+    /// The reply to [`SlotCall::TakeOver`].
+    Consent(Consent),
     /// The results of an edit that has taken effect.
     Edit(Bytes),
     /// The reply to [`SlotCall::Scan`].
@@ -276,4 +295,17 @@ pub struct RollEntry {
     pub number: u64,
     /// `None` if the node has left.
     pub state: Option<MemberState>,
+}
+
+/// What a node knows against a takeover.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Consent {
+    /// The responder's incarnation.
+    pub incarnation: u32,
+    /// The requested slots that it holds, claims or has just released.
+    pub in_use: SlotSet,
+    /// The names and incarnations of the nodes that it has vouched for.
+    pub vouched_for: Vec<(Arc<str>, u32)>,
+    /// False if it has just started, so that its last run may have vouched for others.
+    pub is_complete: bool,
 }

@@ -8,7 +8,9 @@ use std::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Node;
-use crate::{Error, ErrorKind, Members, Membership, View, message::RollEntry, types::LOOK_TIME_MAX};
+use crate::{
+    Error, ErrorKind, Members, Membership, View, message::RollEntry, support::spawn_blocking, types::LOOK_TIME_MAX,
+};
 
 /// The minimum interval between membership refreshes, because peers could report thousands of unknown views.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
@@ -37,7 +39,7 @@ impl Node {
         loop {
             let list = members.borrow_and_update().clone();
             let node = self.clone();
-            let changed = tokio::task::spawn_blocking(move || node.change_view(list)).await;
+            let changed = spawn_blocking(move || node.change_view(list)).await;
             if let Ok(Err(error)) = changed {
                 tracing::error!(%error, "the new member list is not used");
             }

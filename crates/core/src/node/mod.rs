@@ -31,7 +31,7 @@ use crate::{
     replication::WriteBehind,
     stats::Protocol,
     trace::Tracer,
-    transfer::{ClaimDriver, Claimer, NodeState, ProofFollower, Reconciler, Releaser, ViewChanger},
+    transfer::{ClaimDriver, Claimer, NodeState, ProofFollower, Quorum, Reconciler, Releaser, ViewChanger},
 };
 
 /// A cache node. Cheap to clone.
@@ -75,6 +75,7 @@ struct NodeInner {
     reconciler: Arc<Reconciler>,
     driver: Arc<ClaimDriver>,
     proofs: ProofFollower,
+    quorum: Arc<Quorum>,
     membership: OnceLock<Weak<dyn Membership>>,
     reporter: Mutex<Option<Weak<dyn Reporter>>>,
     /// Weak, because groups and lock services hold the node. The application's handles hold the strong references.
@@ -102,7 +103,17 @@ impl Node {
     ///
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a member's address is invalid.
     pub fn new(config: NodeConfig, members: Members) -> Result<Self, Error> {
-        let cluster = Arc::new(Cluster::new(config, members)?);
+        Self::with_min_members(config, members, 1)
+    }
+
+    /// Like [`new`](Self::new), for a node that serves only while it is in touch with `min_members` members, itself
+    /// included. If that is more than half of the cluster, a key never has two writers.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if `min_members` is 0, or more than 1 with a transport or a ring that has no claims.
+    pub fn with_min_members(config: NodeConfig, members: Members, min_members: usize) -> Result<Self, Error> {
+        let cluster = Arc::new(Cluster::new(config, members, min_members)?);
         let ownership = Arc::new(SlotOwnership::new(cluster.name()));
         let authority = Arc::new(Authority::new(cluster.clone(), ownership.clone()));
         let gate = Arc::new(SlotGate::new(cluster.clone(), ownership.clone(), authority.clone()));
@@ -112,7 +123,8 @@ impl Node {
 
         let reconciler = Arc::new(Reconciler::new(&state));
         let releaser = Arc::new(Releaser::new(&state));
-        let claimer = Arc::new(Claimer::new(&state, reconciler.clone()));
+        let quorum = Arc::new(Quorum::new(&state));
+        let claimer = Arc::new(Claimer::new(&state, reconciler.clone(), quorum.clone()));
         let views = Arc::new(ViewChanger::new(&state, reconciler.clone()));
         let driver = Arc::new(ClaimDriver::new(&state, reconciler.clone(), claimer, releaser.clone()));
         let proofs = ProofFollower::new(&state, reconciler.clone(), views.clone());
@@ -134,6 +146,7 @@ impl Node {
             reconciler,
             driver,
             proofs,
+            quorum,
             editors: Arc::default(),
             membership: OnceLock::new(),
             reporter: Mutex::default(),

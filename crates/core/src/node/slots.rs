@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Node;
-use crate::Group;
+use crate::{Error, Group};
 
 impl Node {
     /// Returns whether no slot is moving to or from this node: it [has all its slots](Self::has_all_its_slots), and
@@ -20,6 +20,21 @@ impl Node {
         if self.0.cluster.uses_claims() {
             self.0.driver.run().await;
         }
+    }
+
+    /// Returns how many members this node has to be in touch with, itself included.
+    #[must_use]
+    pub fn min_members(&self) -> usize {
+        self.0.cluster.min_members()
+    }
+
+    /// Checks that this node is in touch with [enough members](Self::min_members) to serve.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NoAuthority`](crate::ErrorKind::NoAuthority), with which its requests fail too.
+    pub fn check_quorum(&self) -> Result<(), Error> {
+        self.0.cluster.check_quorum()
     }
 
     /// Returns whether no reconciliation or claim is pending. Claims sent to departed members are ignored.

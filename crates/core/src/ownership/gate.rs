@@ -154,6 +154,11 @@ impl SlotGate {
         }
     }
 
+    /// Waits until enough peers vouch for this node (Q1).
+    pub(crate) async fn wait_for_quorum(&self) {
+        self.ownership.wait_until(|_| self.cluster.has_quorum()).await;
+    }
+
     /// Returns whether no reconciliation is pending, and no claim to a member.
     pub(crate) fn is_settled(&self) -> bool {
         let view = self.cluster.view();

@@ -8,12 +8,11 @@
 
 use std::collections::HashMap;
 
-use foldhash::quality::RandomState;
-
 use super::state::{ClaimRequest, NodeId, SlotRole, SlotState};
 use crate::{
     Moment, Version,
     placement::{SLOT_COUNT, Slot, SlotSet, SlotsBy},
+    support::RandomState,
 };
 
 /// Whether and how this node serves requests for a slot.
@@ -186,6 +185,12 @@ impl SlotEntry {
     /// Records that the holder may have served the slot concurrently with another node.
     pub(super) fn distrust_holder(&mut self) {
         (self.is_split, self.distrust_heir, self.quiet_before) = (true, None, self.quiet_until);
+    }
+
+    /// Forgets the slot's history, and waits for a purge (Q3).
+    pub(super) fn forfeit(&mut self) {
+        let (state, pending_purges) = (self.state.forfeited(), self.pending_purges.saturating_add(1));
+        *self = Self { state, pending_purges, leased_until: self.leased_until, ..Self::NEW };
     }
 
     /// Resets the obsolete fields of a slot that another node holds, so that slots with different histories can share

@@ -427,6 +427,16 @@ impl SlotState {
         matches!(self.role, SlotRole::Claiming(claim) if claim.hops >= HOPS_MAX)
     }
 
+    /// Treats the last release as confirmed.
+    pub(crate) fn forget_release(&mut self) {
+        self.unconfirmed = None;
+    }
+
+    /// Keeps only the terms, because another node has taken the slot over.
+    pub(crate) fn forfeited(self) -> Self {
+        Self { role: SlotRole::Idle, unconfirmed: None, ..self }
+    }
+
     /// Switches to a new term if this node is active.
     pub(crate) fn renew(&mut self, term: Version) {
         if let SlotRole::Active { unilateral } = self.role {

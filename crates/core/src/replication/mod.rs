@@ -199,6 +199,12 @@ impl WriteBehind {
         outcome
     }
 
+    /// Stops flushing `slots`, whose records another node may have flushed before `term` (Q3).
+    pub(crate) fn forfeit_records(&self, slots: &SlotSet, term: crate::Version) {
+        self.stop_flushing_inactive_slots(slots);
+        self.tracker().into_iter().for_each(|tracker| tracker.forget_recoveries_before(term, slots));
+    }
+
     /// Stops flushing the `slots` that this node gave up for `claim` (C2). The claim may show that another node served
     /// them after this one, and so may have flushed their records. This node then stops reporting those records as
     /// unflushed, because a claimer that was redirected here cannot tell.

@@ -417,7 +417,7 @@ mod tests {
     #[test]
     fn records_recovered_during_a_transfer_are_replicated_again() {
         let config = NodeConfig { seed: 1, ..node_config("a", FakeNetwork::with_claims().for_new_node()) };
-        let cluster = Arc::new(Cluster::new(config, members(&["a", "b"])).unwrap());
+        let cluster = Arc::new(Cluster::new(config, members(&["a", "b"]), 1).unwrap());
         let (ownership, view, b) = (Arc::new(SlotOwnership::new(cluster.name())), cluster.view(), Arc::from("b"));
         let tracker = ReplicaTracker::new(ownership, Arc::new(FakeRecords::new()));
         let slots: Vec<Slot> = Slot::all().take(2).collect();

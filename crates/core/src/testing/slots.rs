@@ -105,6 +105,8 @@ impl SlotCallRecorder {
                 SlotCall::Clock => SlotReply::Clock { reading: sample_version().reading() },
                 SlotCall::Raise { .. } => SlotReply::Raised { known: HybridTime::default() },
                 SlotCall::Marks { .. } => SlotReply::Marks { marks: Vec::new(), next_page: None },
+                SlotCall::Vouch { .. } => SlotReply::Vouched { taken: SlotSet::default() },
+                SlotCall::TakeOver { .. } => SlotReply::Consent(Default::default()),
                 SlotCall::Ticket(_) => SlotReply::Ticket(None),
                 SlotCall::Edit(ref call) => SlotReply::Edit(call.steps.clone()),
                 SlotCall::Scan(_) => SlotReply::Scan(ScanReply::default()),
@@ -165,7 +167,7 @@ fn sample_token() -> LockToken {
 }
 
 /// Returns one slot call of each kind.
-fn sample_calls() -> [SlotCall; 24] {
+fn sample_calls() -> [SlotCall; 26] {
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
         SlotCall::Claim(claim(sample_slots())),
@@ -202,6 +204,8 @@ fn sample_calls() -> [SlotCall; 24] {
         SlotCall::Feed { group: "g".into() },
         SlotCall::Journals,
         SlotCall::LockSlots,
+        SlotCall::Vouch { within: Duration::from_secs(7) },
+        SlotCall::TakeOver { slots: sample_slots(), within: Duration::from_secs(3) },
     ]
 }
 
@@ -369,7 +373,11 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         feed,
         journals,
         lock_slots,
+        vouch,
+        take_over,
     ] = sample_calls();
+    let vouched_for = vec![("b".into(), 9)];
+    let consent = crate::message::Consent { incarnation: 7, in_use: sample_slots(), vouched_for, is_complete: true };
     let waiver = ClaimWaiver { until: sample_version(), last_active_term: Version::ZERO };
     let outcomes = vec![
         (sample_slots(), ClaimResponse::Released { was_active: true }),
@@ -460,6 +468,8 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&copies, SlotReply::Copies { slots: sample_slots() }),
         (&held, SlotReply::Held { slots: SlotSet::default(), in_transit: sample_slots() }),
         (&held, SlotReply::Held { slots: sample_slots(), in_transit: SlotSet::default() }),
+        (&vouch, SlotReply::Vouched { taken: sample_slots() }),
+        (&take_over, SlotReply::Consent(consent)),
         (&handed_over, SlotReply::Confirmed),
         (&took_over, SlotReply::Confirmed),
         (&report, SlotReply::Report(vec![b' '; crate::REPORT_LEN_MAX].into())),

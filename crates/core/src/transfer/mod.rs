@@ -7,11 +7,13 @@
 //! - [`Claimer`] asks for gained slots, and [`Releaser`] answers and hands their entries off.
 //! - [`Reconciler`] finds and repairs the slots that two nodes served during a pause or partition.
 //! - [`ClaimDriver`] is the background task that runs those three.
+//! - [`Quorum`] keeps two nodes from serving a slot in the first place, if `min_members` is set.
 //! - [`ProofFollower`] receives the registry's proofs.
 
 mod claimer;
 mod driver;
 mod proofs;
+mod quorum;
 mod reconciler;
 mod releaser;
 mod view_change;
@@ -21,8 +23,8 @@ use std::sync::Arc;
 #[cfg(test)]
 pub(crate) use self::driver::CLAIM_BACK_INTERVAL;
 pub(crate) use self::{
-    claimer::Claimer, driver::ClaimDriver, proofs::ProofFollower, reconciler::Reconciler, releaser::Releaser,
-    view_change::ViewChanger,
+    claimer::Claimer, driver::ClaimDriver, proofs::ProofFollower, quorum::Quorum, reconciler::Reconciler,
+    releaser::Releaser, view_change::ViewChanger,
 };
 use crate::{
     cluster::Cluster,

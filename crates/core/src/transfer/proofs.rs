@@ -14,6 +14,7 @@ use crate::{
     message::{SlotCall, SlotReply},
     ownership::{AcceptedProof, Authority, SlotOwnership},
     placement::{Slot, SlotSet},
+    support::spawn_blocking,
     types::CONCURRENT_CALLS_MAX,
 };
 
@@ -68,7 +69,7 @@ impl ProofFollower {
         let is_adopted = if *self.cluster.view().members() == members {
             true
         } else if members.rank() >= self.cluster.view().members().rank() {
-            tokio::task::spawn_blocking(move || views.change_view(members)).await.is_ok_and(|changed| changed.is_ok())
+            spawn_blocking(move || views.change_view(members)).await.is_ok_and(|changed| changed.is_ok())
         } else {
             false
         };
@@ -127,7 +128,7 @@ impl ProofFollower {
                 };
                 let (old, mut groups): (SlotSet, _) = (Slot::all().filter(is_old).collect(), self.groups.all());
                 groups.retain(|group| group.is_strong() && !group.has_origin());
-                let dropped = tokio::task::spawn_blocking(move || {
+                let dropped = spawn_blocking(move || {
                     for group in groups {
                         group.cache().detach(&old);
                         group.cache().drop_slots(&old);

@@ -33,6 +33,9 @@ impl ViewChanger {
     pub(crate) fn enter_first_view(&self) {
         let Self { cluster, ownership, .. } = self;
         let (view, now, known) = (cluster.view(), cluster.now(), cluster.known_members());
+        if cluster.needs_quorum() {
+            ownership.require_consent();
+        }
         let owned = ownership.lose_unowned_slots(|slot| view.is_mine(slot, &[]), |_| false, now, Duration::ZERO);
         // Ask for each slot from the member that would have served it while this node was down (C1).
         let stand_in = |slot| view.stand_in(slot, &[]).map(|member| member.name.clone());

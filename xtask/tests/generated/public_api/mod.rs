@@ -59,6 +59,7 @@ const EXEMPT: &[(&str, &[&str])] = &[
         &[
             "ClaimResponse",
             "ClaimWaiver",
+            "Consent",
             "EditCall",
             "PastWrite",
             "PushedEntry",

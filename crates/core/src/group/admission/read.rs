@@ -181,6 +181,7 @@ impl GroupAdmission {
         replaces: Option<HybridTime>,
     ) -> Result<AdmittedLoad, FlightResult> {
         let (slot, key) = (load.slot, load.key.as_bytes());
+        self.cluster.check_quorum().map_err(|error| self.cache.fail_flight(error))?;
         if conditions.role == LoadRole::Owner {
             self.cluster.check_running().map_err(|error| self.cache.fail_flight(error))?;
             if self.cache.is_strong() {

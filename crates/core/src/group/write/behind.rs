@@ -32,7 +32,7 @@ impl Group {
     /// Acquires a permit for one origin request, from the same limit as loads. Dropping the returned value releases it.
     ///
     /// If this node was paused, it also checks here whether a peer has taken over its keys (A1). So choose the writes
-    /// to flush only after acquiring the permit. A node that has stopped never gets one.
+    /// to flush only after acquiring the permit. A node gets none without a quorum, or once it has stopped.
     pub fn origin_turn(&self) -> BoxFuture<'static, Box<dyn Any + Send>> {
         let permit = self.0.origin.get().map(Origin::acquire_flush_permit);
         let group = self.clone();
@@ -42,7 +42,8 @@ impl Group {
                 None => Box::new(()),
             };
             group.0.gate.confirm_membership().await;
-            if group.0.cluster.check_running().is_err() {
+            group.0.gate.wait_for_quorum().await;
+            if group.0.cluster.contact().has_ended() {
                 // A peer may have taken over the key and flushed a newer write. The journal keeps the record.
                 drop(permit);
                 return std::future::pending().await;

@@ -160,6 +160,14 @@ impl LockOwner {
         }
     }
 
+    /// Drops the locks of `slots`. What this node knew at its start no longer says when all locks in them have expired.
+    pub(crate) fn forfeit_locks(&self, slots: &SlotSet) {
+        let mut earlier = self.earlier.lock();
+        (earlier.own_expiry, earlier.is_first_start) = (None, false);
+        drop(earlier);
+        self.forget_locks(slots);
+    }
+
     /// Declares that this is the cluster's first start.
     pub(crate) fn vouch_for_locks(&self) {
         self.earlier.lock().is_first_start = true;

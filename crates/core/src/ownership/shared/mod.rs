@@ -2,6 +2,7 @@
 
 mod holders;
 mod locks;
+mod quorum;
 mod reconcile;
 mod windows;
 

@@ -25,10 +25,14 @@ impl ClaimTable {
         }
         let released = self.slots.retained.union_where(|_| true);
         let in_transit = self.slots.matching(&released, |entry| entry.state.is_in_transit());
-        let just_released = self.slots.retained.union_where(|until| now + HANDOFF_TIME < *until + CLAIM_WAIT);
         let claimed = self.slots.claims.union_where(|claim| !claim.request.is_polite);
         let regained = self.slots.matching(&claimed, |entry| entry.is_unreleased);
-        (self.held().union(&regained), in_transit.union(&just_released))
+        (self.held().union(&regained), in_transit.union(&self.just_released(now)))
+    }
+
+    /// Returns the slots that this node has released within the time that a search for their holder takes.
+    pub(crate) fn just_released(&self, now: Moment) -> SlotSet {
+        self.slots.retained.union_where(|until| now + HANDOFF_TIME < *until + CLAIM_WAIT)
     }
 
     /// Returns the slots that this node has released without a confirmation, except those that went to `member`.

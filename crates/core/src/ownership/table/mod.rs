@@ -47,6 +47,8 @@ pub(crate) struct ClaimTable {
     pub(super) in_flight: Slab<SlotSet>,
     /// Whether it is known that no lock was held when this node started.
     started_without_locks: bool,
+    /// Whether every slot that nobody releases needs the consent of a quorum (Q2).
+    pub(super) needs_consent: bool,
     /// The slots that are about to be gained with their entries.
     returning: SlotSet,
     /// The lost slots that a view change is bringing back. It counts on no claim taking them meanwhile.
@@ -65,6 +67,7 @@ impl ClaimTable {
             reconciliation: Reconciliation::default(),
             in_flight: Slab::new(),
             started_without_locks: false,
+            needs_consent: false,
             returning: SlotSet::default(),
             reserved: SlotSet::default(),
         }
@@ -340,7 +343,8 @@ impl ClaimTable {
                 let quiet = if is_unused { Moment::default() } else { now + QUIET_PERIOD };
                 entry.is_intact = false;
                 entry.carry_over_distrust();
-                entry.state.on_gained(previous, term);
+                // Nobody answers a claim on this node's own name, so it ends in a takeover.
+                entry.state.on_gained(previous.or(self.needs_consent.then_some(self.me)), term);
                 (entry.is_mine, entry.gained_at, entry.is_first, entry.handoff_window) = (true, now, is_first, None);
                 (entry.retained, entry.grace_until, entry.proven_release_at) = (None, None, None);
                 (entry.quiet_until, entry.proven_until) = (quiet.max(entry.quiet_before), Moment::default());

@@ -20,7 +20,7 @@ use super::{CLAIM_BACKOFF_MIN, Claimer};
 use crate::{
     Moment,
     message::{PeerError, SlotCall, SlotReply},
-    ownership::{CLAIM_WAIT, HANDOFF_TIME},
+    ownership::{CLAIM_WAIT, HANDOFF_TIME, PurgeExemptions},
     placement::SlotSet,
     support::{Rule, is_enabled},
 };
@@ -42,7 +42,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 /// The result of asking the members for the holders of some slots.
 pub(super) struct HolderSearch {
     /// The slots whose claims were redirected.
-    found: SlotSet,
+    pub(super) found: SlotSet,
     /// The slots that must not be taken yet, because a member did not reply.
     pub(super) undecided: SlotSet,
 }
@@ -124,11 +124,23 @@ impl Claimer {
         let is_skipped = |name: &str| skipped.iter().any(|skipped| **skipped == *name);
         ownership.distrust_after_timeout(&overdue.difference(&misdirected));
         let HolderSearch { found, undecided } = self.find_holders(&overdue.union(&misdirected), is_skipped).await;
-        let waiting = found.union(&if skipped.is_empty() { undecided } else { self.awaiting_silent_members(&overdue) });
+        let mut waiting =
+            found.union(&if skipped.is_empty() { undecided } else { self.awaiting_silent_members(&overdue) });
+        if self.cluster.needs_quorum() {
+            let epoch = || (self.cluster.view_changes(), self.cluster.contact().doubt_count());
+            let (before, unheld) = (epoch(), overdue.difference(&waiting).intersection(&self.overdue_claims()));
+            let free = self.quorum.ask_for_consent(&unheld).await;
+            // The previous owner may have written to the origin since this node began to serve gets.
+            let kept = PurgeExemptions { intact: free.clone(), proven: free.clone(), ..PurgeExemptions::default() };
+            self.groups.drop_slots_except(free.clone(), kept).await;
+            waiting = if epoch() == before { overdue.difference(&free) } else { overdue.clone() };
+        }
         // Check again, since a response or a new view may have arrived during the search.
         let due = overdue.difference(&waiting).intersection(&self.overdue_claims());
         for (holder, slots) in ownership.activate_unanswered_claims(&due) {
-            self.cluster.known_members().record_takeover(&holder, &slots);
+            if !self.cluster.needs_quorum() {
+                self.cluster.known_members().record_takeover(&holder, &slots);
+            }
         }
         if !waiting.is_empty() || !misdirected.is_empty() {
             // The claims may be overdue again at once, so avoid spinning.

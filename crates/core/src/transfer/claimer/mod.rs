@@ -7,7 +7,8 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 
-use super::{NodeState, reconciler::Reconciler};
+use self::holders::HolderSearch;
+use super::{NodeState, Quorum, reconciler::Reconciler};
 use crate::{
     Excerpt, MemberState, Version,
     cluster::{Cluster, ContactFailure},
@@ -47,18 +48,21 @@ pub(crate) struct Claimer {
     locks: Arc<LockOwner>,
     groups: Arc<GroupRegistry>,
     reconciler: Arc<Reconciler>,
+    pub(super) quorum: Arc<Quorum>,
 }
 
 impl Claimer {
-    pub(crate) fn new(state: &NodeState, reconciler: Arc<Reconciler>) -> Self {
+    pub(crate) fn new(state: &NodeState, reconciler: Arc<Reconciler>, quorum: Arc<Quorum>) -> Self {
         let NodeState { cluster, ownership, authority, locks, groups, .. } = state.clone();
-        Self { cluster, ownership, authority, locks, groups, reconciler }
+        Self { cluster, ownership, authority, locks, groups, reconciler, quorum }
     }
 
     /// Sends a claim and applies the response.
     pub(super) async fn claim_from(self: Arc<Self>, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt {
-        let (term, count) = (claim.term, claim.slots.len());
+        let (term, count, asked_at) = (claim.term, claim.slots.len(), self.cluster.now());
         match self.cluster.call_peer(&to, SlotCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await {
+            // After a pause, the release would pass for a fresh one (C6). A retry gets it again.
+            Ok(_) if self.cluster.now().since(asked_at) > 2 * CLAIM_TIMEOUT => ClaimAttempt::Unanswered,
             Ok(SlotReply::Claimed(answers, carried)) => {
                 self.cluster.known_members().set_claim_failure(&to, None);
                 if self
@@ -88,7 +92,11 @@ impl Claimer {
                 let slots = dead_ends.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
                 // Ask the other members whether they hold these slots. If one does, the claim moves to that member and
                 // the response below is ignored.
-                let undecided = self.find_holders(&slots, |member| member == &*to).await.undecided;
+                let HolderSearch { found, undecided } = self.find_holders(&slots, |member| member == &*to).await;
+                let unheld = slots.difference(&found).difference(&undecided);
+                let undecided = undecided.union(&unheld.difference(&self.quorum.ask_for_consent(&unheld).await));
+                // The trail of a found slot may lead back to `to`, whose response would then count.
+                let undecided = if self.cluster.needs_quorum() { undecided.union(&found) } else { undecided };
                 let decided = dead_ends.into_iter().map(|(slots, answer)| (slots.difference(&undecided), answer));
                 let decided = decided.filter(|(slots, _)| !slots.is_empty()).collect();
                 let sent = sent.max(self.handle_claim_response(&to, term, decided, &carried).await);

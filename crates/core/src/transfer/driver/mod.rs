@@ -85,13 +85,16 @@ impl ClaimDriver {
             (JoinSet::new(), JoinSet::new(), JoinSet::new(), JoinSet::new());
         // Reconcile immediately with the members that were running before this node started.
         let (mut reconciling, mut reconcile_at) = (JoinSet::new(), Instant::now());
-        background.spawn(self.reconciler.clone().keep_contact());
+        match self.cluster.needs_quorum() {
+            true => background.spawn(self.claimer.quorum.clone().keep()),
+            false => background.spawn(self.reconciler.clone().keep_contact()),
+        };
         let (mut claims_back_at, mut giving_up, mut announcing) = (None, JoinSet::new(), JoinSet::new());
         loop {
-            let now = Instant::now();
+            let (now, has_quorum) = (Instant::now(), self.cluster.has_quorum());
             self.process_claim_timers();
             let (overdue, misdirected) = (self.claimer.overdue_claims(), self.claimer.claims_on_drained_members());
-            if giving_up.is_empty() && !(overdue.is_empty() && misdirected.is_empty()) {
+            if has_quorum && giving_up.is_empty() && !(overdue.is_empty() && misdirected.is_empty()) {
                 giving_up.spawn(self.claimer.clone().take_over_overdue_slots(overdue, misdirected));
             }
             if announcing.is_empty() && self.reconciler.has_takeovers_to_announce() {
@@ -137,7 +140,7 @@ impl ClaimDriver {
                 claims_back_at = Some(now + CLAIM_BACK_INTERVAL);
                 self.claimer.claim_back().await;
             }
-            let asks = if lacks_marks { Vec::new() } else { self.ownership.claims_to_send() };
+            let asks = if lacks_marks || !has_quorum { Vec::new() } else { self.ownership.claims_to_send() };
             self.cluster.known_members().retain_claim_failures(|name| asks.iter().any(|(to, _)| **to == *name));
             for (target, claims) in retries.take_due(asks, now) {
                 let attempts = join_all(claims.into_iter().map(|claim| self.send_claim(target.0.clone(), claim)));
@@ -194,7 +197,9 @@ impl ClaimDriver {
     /// Returns how long the driver may sleep, or `None` to sleep until it is notified.
     pub(crate) fn claim_poll_delay(&self) -> Option<Duration> {
         let ownership = &self.ownership;
-        if ownership.is_claiming() || ownership.has_handoffs() || ownership.is_reconciling() {
+        if !self.cluster.has_quorum() {
+            Some(IDLE_POLL_INTERVAL)
+        } else if ownership.is_claiming() || ownership.has_handoffs() || ownership.is_reconciling() {
             Some(POLL_INTERVAL)
         } else if ownership.has_slots_to_claim_back() || self.cluster.known_members().has_unreconciled() {
             Some(IDLE_POLL_INTERVAL)

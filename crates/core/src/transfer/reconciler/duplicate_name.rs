@@ -34,6 +34,10 @@ impl Reconciler {
         else {
             return Ok(());
         };
+        if self.cluster.needs_quorum() {
+            // The other process takes them over once nobody vouches for this one (Q2).
+            return Ok(());
+        }
         for (last_active_term, slots) in self.ownership.lost_by_term() {
             let call = SlotCall::GiveBack { address: address.clone(), last_active_term, slots };
             match self.cluster.call_peer(self.cluster.name(), call, Instant::now() + GIVE_BACK_TIMEOUT).await {

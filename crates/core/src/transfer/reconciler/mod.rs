@@ -242,7 +242,11 @@ impl Reconciler {
         }
         let (mut slots, mut claimed) =
             self.ownership.report_slots(self.cluster.name(), (from, is_member), is_starting, now);
-        if !is_starting && (!is_member || self.cluster.was_partitioned_from(from)) {
+        if self.cluster.needs_quorum() {
+            // The requester would drop its entries of a reported slot, although no other node can have served it (Q2).
+            slots = if self.cluster.has_quorum() { self.ownership.unclaimed() } else { SlotSet::default() };
+            claimed = SlotSet::default();
+        } else if !is_starting && (!is_member || self.cluster.was_partitioned_from(from)) {
             // Their claimer may have given up when the partition healed, and then no node reports holding them.
             // If only the confirmation was lost and the requester has got them by a release since, it ignores them.
             let in_transit = self.ownership.in_transit_to_others(from).union(&self.ownership.abandoned());

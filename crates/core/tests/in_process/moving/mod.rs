@@ -5,6 +5,7 @@ mod forming;
 mod group_rollouts;
 pub(crate) mod handoff;
 mod paused_nodes;
+mod quorum;
 mod roll_call;
 mod rolling;
 mod scaling;

@@ -84,7 +84,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47"
+        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -181,6 +181,12 @@ pub mod request {
         /// Applies to the request's group.
         #[prost(message, tag = "47")]
         Scan(super::Scan),
+        /// Ignores the request's group and key.
+        #[prost(message, tag = "48")]
+        Vouch(super::Vouch),
+        /// Ignores the request's group and key.
+        #[prost(message, tag = "49")]
+        TakeOver(super::TakeOver),
     }
 }
 /// Requests the value of a key.
@@ -696,7 +702,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -794,6 +800,12 @@ pub mod answer {
         /// Response to `Scan`.
         #[prost(message, tag = "32")]
         Scanned(super::Scanned),
+        /// Response to `Vouch`.
+        #[prost(message, tag = "33")]
+        Vouched(super::Vouched),
+        /// Response to `TakeOver`.
+        #[prost(message, tag = "34")]
+        Consent(super::Consent),
     }
 }
 /// The result of a successful get: a value, or "not found".
@@ -1330,6 +1342,63 @@ pub struct Keys {
     /// At most 32,768, each of 1 to 1024 bytes.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Asks the receiver to confirm the sender as a member (Q1). It fails if the receiver doesn't list the sender.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Vouch {
+    /// How far back the response lists takeovers.
+    #[prost(uint64, tag = "1")]
+    pub within_ms: u64,
+}
+/// The responder lists the requester.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Vouched {
+    /// The slots whose takeover the responder may have consented to, as in `Claim`. Empty for none.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub taken: ::prost::bytes::Bytes,
+}
+/// Asks for consent to take slots that nobody has released (Q2).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakeOver {
+    /// A set of slots, as in `Claim`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub slots: ::prost::bytes::Bytes,
+    /// How far back the response lists the nodes that the receiver has vouched for.
+    #[prost(uint64, tag = "2")]
+    pub within_ms: u64,
+}
+/// What the responder knows against a takeover.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Consent {
+    /// The responder's incarnation.
+    #[prost(fixed32, tag = "1")]
+    pub incarnation: u32,
+    /// The requested slots that it holds, claims or has just released. Empty for none.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub in_use: ::prost::bytes::Bytes,
+    /// An encoded `NodeRuns` message, so that the receiver can count its elements before decoding.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub vouched_for: ::prost::bytes::Bytes,
+    /// False if the responder has run for less than `within_ms`.
+    #[prost(bool, tag = "4")]
+    pub is_complete: bool,
+}
+/// A list of nodes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeRuns {
+    /// At most twice the limit on members.
+    #[prost(message, repeated, tag = "1")]
+    pub runs: ::prost::alloc::vec::Vec<NodeRun>,
+}
+/// One run of a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeRun {
+    /// The node's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The run's incarnation.
+    #[prost(fixed32, tag = "2")]
+    pub incarnation: u32,
 }
 /// The role in which a node serves a get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

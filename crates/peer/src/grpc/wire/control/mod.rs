@@ -10,6 +10,7 @@
 //! wait for. Frames also provide the sender's identity, clock and view, and track whether a request was sent.
 
 mod claims;
+mod consent;
 mod entries;
 mod fields;
 mod locks;

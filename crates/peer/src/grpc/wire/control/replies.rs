@@ -12,7 +12,7 @@ use larder_core::{
 };
 
 use super::{
-    claims,
+    claims, consent,
     fields::{encode_optional_slots, encode_slots, invalid, parse_optional_slots, parse_slots},
     locks, marks, members, records, scans,
 };
@@ -48,6 +48,8 @@ pub(super) fn encode(reply: SlotReply) -> Outcome {
         }
         SlotReply::Lock(LockReply::Released(was_held)) => Outcome::LockReleased(proto::LockReleased { was_held }),
         SlotReply::Ticket(id) => Outcome::Ticket(proto::Ticket { id: id.map(encode_version) }),
+        SlotReply::Vouched { taken } => Outcome::Vouched(proto::Vouched { taken: encode_optional_slots(&taken) }),
+        SlotReply::Consent(reply) => Outcome::Consent(consent::encode(reply)),
         SlotReply::Edit(results) => Outcome::Edited(proto::Edited { results }),
         SlotReply::Scan(page) => Outcome::Scanned(scans::encode_page(page)),
         SlotReply::Roll(entries) => Outcome::Roll(members::encode_roll(&entries)),
@@ -107,6 +109,10 @@ pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Erro
             SlotReply::Lock(LockReply::Released(reply.was_held))
         }
         (SlotCall::Ticket(_), Outcome::Ticket(reply)) => SlotReply::Ticket(reply.id.map(parse_version)),
+        (SlotCall::Vouch { .. }, Outcome::Vouched(reply)) => {
+            SlotReply::Vouched { taken: parse_optional_slots(&reply.taken)? }
+        }
+        (SlotCall::TakeOver { .. }, Outcome::Consent(reply)) => SlotReply::Consent(consent::parse(reply)?),
         (SlotCall::Edit(_), Outcome::Edited(reply)) => SlotReply::Edit(reply.results),
         (SlotCall::Scan(_), Outcome::Scanned(reply)) => SlotReply::Scan(scans::parse_page(reply)?),
         (SlotCall::Roll(_), Outcome::Roll(reply)) => SlotReply::Roll(members::parse_roll(reply)?),

@@ -53,6 +53,10 @@ fn encode_op(call: &SlotCall) -> Op {
             let (address, acted) = (address.to_string(), Some(encode_version(*last_active_term)));
             Op::GiveBack(proto::GiveBack { address, acted, slots: encode_slots(slots) })
         }
+        SlotCall::Vouch { within } => Op::Vouch(proto::Vouch { within_ms: millis_ceil(*within) }),
+        SlotCall::TakeOver { slots, within } => {
+            Op::TakeOver(proto::TakeOver { slots: encode_slots(slots), within_ms: millis_ceil(*within) })
+        }
         SlotCall::Held => Op::AskHeld(proto::AskHeld {}),
         SlotCall::TookOver { view, slots } => {
             Op::TookOver(proto::TookOver { view: *view, slots: encode_optional_slots(slots) })
@@ -145,6 +149,10 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline:
         Op::AskFeed(_) => SlotCall::Feed { group: group()? },
         Op::AskJournals(_) => SlotCall::Journals,
         Op::AskLockSlots(_) => SlotCall::LockSlots,
+        Op::Vouch(op) => SlotCall::Vouch { within: Duration::from_millis(op.within_ms) },
+        Op::TakeOver(op) => {
+            SlotCall::TakeOver { slots: parse_slots(&op.slots)?, within: Duration::from_millis(op.within_ms) }
+        }
         Op::AskHeld(_) => SlotCall::Held,
         Op::TookOver(op) => SlotCall::TookOver { view: op.view, slots: parse_optional_slots(&op.slots)? },
         Op::HandedOver(op) => SlotCall::HandedOver { term: parse_term(op.term)?, slots: parse_slots(&op.slots)? },

@@ -1,0 +1,200 @@
+//! [`Quorum`] gives each slot one writer however the cluster splits, if `min_members` exceeds half of it.
+//!
+//! A node serves only while enough peers vouch for it (Q1), and takes a slot without a release only if enough consent
+//! (Q2). After a lapse, it first forfeits the slots that were taken meanwhile (Q3). This replaces the check after a
+//! pause (A1), and leaves reconciliation nothing to repair (W5).
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep_until};
+
+use super::NodeState;
+use crate::{
+    Error, ErrorKind, Moment,
+    cluster::QUORUM_TTL,
+    message::{Consent, PeerError, SlotCall, SlotReply},
+    ownership::CLAIM_WAIT,
+    placement::{Slot, SlotSet},
+};
+
+/// How often a node renews its confirmation. One round may time out without a lapse.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long the peers have to vouch.
+const VOUCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The shortest time between the rounds of a node that isn't confirmed, as when it has just started.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) struct Quorum(NodeState);
+
+impl Quorum {
+    pub(crate) fn new(state: &NodeState) -> Self {
+        Self(state.clone())
+    }
+
+    /// Keeps this node confirmed whenever its peers allow.
+    pub(super) async fn keep(self: Arc<Self>) {
+        let NodeState { cluster, ownership, .. } = &self.0;
+        let (mut expiry, mut was_confirmed) = (None::<Moment>, false);
+        loop {
+            let (start, sent) = (Instant::now(), cluster.now());
+            let lapse = expiry.map_or(Duration::ZERO, |expiry| sent.since(expiry));
+            let mut interval = RETRY_INTERVAL;
+            if let Some(taken) = self.ask_to_vouch(lapse + VOUCH_TIMEOUT, start + VOUCH_TIMEOUT).await {
+                // Before its first confirmation, a node has claimed nothing.
+                if expiry.is_some_and(|expiry| expiry <= cluster.now()) {
+                    cluster.contact().count_doubt();
+                    self.forfeit(taken).await;
+                }
+                was_confirmed &= cluster.has_quorum();
+                cluster.confirm_quorum(sent);
+                (expiry, interval) = (Some(sent + QUORUM_TTL), RENEWAL_INTERVAL);
+            }
+            let quorum = cluster.check_quorum();
+            if std::mem::replace(&mut was_confirmed, quorum.is_ok()) != quorum.is_ok() {
+                match quorum {
+                    Ok(()) => tracing::info!("this node reaches enough members to serve"),
+                    Err(error) => tracing::warn!("{}", error.message()),
+                }
+                ownership.notify_all();
+            }
+            sleep_until(start + interval).await;
+        }
+    }
+
+    /// Returns the slots that were taken `within` the last while, as soon as enough peers have vouched.
+    async fn ask_to_vouch(&self, within: Duration, deadline: Instant) -> Option<SlotSet> {
+        let (cluster, peers) = (&self.0.cluster, self.peers());
+        let mut replies: FuturesUnordered<_> =
+            peers.iter().map(|peer| cluster.call_peer(peer, SlotCall::Vouch { within }, deadline)).collect();
+        let (mut members, mut taken) = (1, SlotSet::default());
+        while members < cluster.min_members() {
+            match replies.next().await? {
+                Ok(SlotReply::Vouched { taken: slots }) => taken = taken.union(&slots),
+                Err(error) if is_from_older_build(&error) => {}
+                Ok(_) | Err(_) => continue,
+            }
+            members += 1;
+        }
+        // After a pause, a reply may have been read too late to cover the lapse.
+        (Instant::now() <= deadline).then_some(taken)
+    }
+
+    /// Drops all that this node has of `slots`, as a restart would, and claims its own among them again.
+    async fn forfeit(&self, slots: SlotSet) {
+        let NodeState { cluster, ownership, locks, groups, write_behind, .. } = &self.0;
+        if slots.is_empty() {
+            return;
+        }
+        let held = slots.intersection(&ownership.unclaimed()).len();
+        if held > 0 {
+            tracing::warn!(
+                slots = held,
+                "peers may have replaced this node: dropping its entries and locks of those slots"
+            );
+        }
+        {
+            let _view_stays = cluster.begin_view_change();
+            let (view, term) = (cluster.view(), cluster.next_version());
+            let stand_in = |slot: Slot| view.stand_in(slot, &[]).map(|member| member.name.clone());
+            ownership.forfeit(&slots, stand_in, term, cluster.now());
+            write_behind.forfeit_records(&slots, term);
+            locks.forfeit_locks(&slots);
+        }
+        groups.drop_slots(slots.clone()).await;
+        ownership.mark_purged(&slots);
+    }
+
+    /// Returns those of `slots` that this node may take without a release. It must have been claiming them since before
+    /// this call, which makes it object to any other node's takeover.
+    pub(super) async fn ask_for_consent(&self, slots: &SlotSet) -> SlotSet {
+        let NodeState { cluster, ownership, groups, .. } = &self.0;
+        if !cluster.needs_quorum() || slots.is_empty() {
+            return slots.clone();
+        }
+        if !cluster.has_quorum() {
+            return SlotSet::default();
+        }
+        // The previous owner must have lapsed before this round began, and its leases must be over when it ends.
+        let (within, deadline) = (QUORUM_TTL + groups.hot_lease().max(CLAIM_WAIT), Instant::now() + CLAIM_WAIT);
+        let mut tally = Tally::default();
+        tally.add(cluster.name().clone(), self.consent(slots, SlotSet::default(), within));
+        let ask = |peer: Arc<str>| async move {
+            let reply = cluster.call_peer(&peer, SlotCall::TakeOver { slots: slots.clone(), within }, deadline).await;
+            (Instant::now() <= deadline).then_some((peer, reply))
+        };
+        for (peer, reply) in join_all(self.peers().into_iter().map(ask)).await.into_iter().flatten() {
+            match reply {
+                Ok(SlotReply::Consent(consent)) => tally.add(peer, consent),
+                Err(error) if is_from_older_build(&error) => tally.witnesses += 1,
+                Ok(_) | Err(_) => {}
+            }
+        }
+        if !tally.rules_out_other_owners(cluster.min_members()) {
+            return SlotSet::default();
+        }
+        let free = slots.difference(&tally.in_use);
+        // The previous owner may have granted locks for long after the claim began.
+        ownership.restart_quiet(&free, cluster.now());
+        free
+    }
+
+    /// Answers [`SlotCall::Vouch`].
+    pub(crate) fn handle_vouch(&self, from: Arc<str>, incarnation: u32, within: Duration) -> Result<SlotSet, Error> {
+        let (cluster, view) = (&self.0.cluster, self.0.cluster.view());
+        let member = view.members().position(&from).map(|index| &view.members()[index]);
+        if !member.is_some_and(|member| member.matches_incarnation(incarnation)) {
+            return Err(Error::new(ErrorKind::NoAuthority, "the sender is not in this node's member list"));
+        }
+        Ok(cluster.witness().vouch((from, incarnation), within, cluster.now()))
+    }
+
+    /// Answers [`SlotCall::TakeOver`].
+    pub(crate) fn handle_takeover(&self, slots: &SlotSet, within: Duration) -> Consent {
+        let in_use = self.0.ownership.renounce_unless_in_use(slots, self.0.cluster.now());
+        self.consent(&slots.difference(&in_use), in_use, within)
+    }
+
+    fn consent(&self, free: &SlotSet, in_use: SlotSet, within: Duration) -> Consent {
+        let cluster = &self.0.cluster;
+        let (vouched_for, is_complete) = cluster.witness().consent(free, within, cluster.now());
+        Consent { incarnation: cluster.identity().incarnation(), in_use, vouched_for, is_complete }
+    }
+
+    /// Leaves out another process with this node's name.
+    fn peers(&self) -> Vec<Arc<str>> {
+        self.0.cluster.view().peer_names().into_iter().filter(|name| name != self.0.cluster.name()).collect()
+    }
+}
+
+/// The replies to a request for consent.
+#[derive(Default)]
+struct Tally {
+    replied: BTreeSet<(Arc<str>, u32)>,
+    /// The nodes that may be confirmed.
+    vouched_for: BTreeSet<(Arc<str>, u32)>,
+    /// How many nodes have told all that they vouched for.
+    witnesses: usize,
+    in_use: SlotSet,
+}
+
+impl Tally {
+    fn add(&mut self, name: Arc<str>, consent: Consent) {
+        self.replied.insert((name, consent.incarnation));
+        self.vouched_for.extend(consent.vouched_for);
+        self.witnesses += usize::from(consent.is_complete);
+        self.in_use = self.in_use.union(&consent.in_use);
+    }
+
+    /// Returns whether no node that failed to reply can be confirmed.
+    fn rules_out_other_owners(&self, min_members: usize) -> bool {
+        self.witnesses >= min_members && self.vouched_for.is_subset(&self.replied)
+    }
+}
+
+/// Older builds reject both calls. They count as agreeing, or the first upgraded node could not serve.
+fn is_from_older_build(error: &PeerError) -> bool {
+    matches!(error, PeerError::Remote(error) if error.is_invalid())
+}
