@@ -10,7 +10,14 @@ mod roll_call;
 pub mod view;
 mod witness;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use arc_swap::{ArcSwap, Guard};
 use futures_util::{StreamExt, stream};
@@ -95,6 +102,8 @@ pub(crate) struct Cluster {
     contact: Arc<PeerContact>,
     min_members: usize,
     witness: Witness,
+    /// Whether this node has tried for a while to get a quorum. Until then, requests wait for one.
+    is_isolated: AtomicBool,
     /// The number of members that have left or restarted.
     departures: Counter,
     /// When this incarnation started; peers may still hold leases from the previous one. [`Moment::NEVER`] if there
@@ -134,6 +143,7 @@ impl Cluster {
             contact,
             min_members,
             witness: Witness::new(now),
+            is_isolated: AtomicBool::new(false),
             departures: Counter::default(),
             started_at: if has_peers { now } else { Moment::NEVER },
             last_greeting: tokio::sync::Mutex::default(),
@@ -224,10 +234,29 @@ impl Cluster {
         if self.has_quorum() { Ok(()) } else { Err(self.no_quorum_error()) }
     }
 
-    /// Records that enough peers have answered the requests that were sent at `sent`.
-    pub(crate) fn confirm_quorum(&self, sent: Moment) {
+    /// Fails if a request need not wait for a quorum, because there is none to be had.
+    #[inline]
+    pub(crate) fn check_not_isolated(&self) -> Result<(), Error> {
+        if self.is_isolated.load(Ordering::Relaxed) { self.check_quorum() } else { Ok(()) }
+    }
+
+    /// Returns whether this is a change.
+    pub(crate) fn set_isolated(&self, is_isolated: bool) -> bool {
+        self.is_isolated.swap(is_isolated, Ordering::Relaxed) != is_isolated
+    }
+
+    /// Like [`check_running`](Self::check_running), for a request that goes on to wait for a confirmation.
+    #[inline]
+    pub(crate) fn check_may_wait(&self) -> Result<(), Error> {
+        if self.contact().has_ended() { Err(stopped_error()) } else { self.check_not_isolated() }
+    }
+
+    /// Records that enough peers have answered the requests that were sent at `sent`. Returns whether that ends a lapse.
+    pub(crate) fn confirm_quorum(&self, sent: Moment) -> bool {
+        let expiry = self.contact.expires_at();
         self.contact.set(sent + QUORUM_TTL);
         self.end_quorum_if_too_small(&self.view());
+        expiry <= self.now()
     }
 
     /// Otherwise a node that is left alone would acknowledge writes from one disk until its confirmation expires.

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use tokio::{sync::Mutex, task::spawn_blocking};
+use tokio::sync::Mutex;
 
 use super::peer::Peer;
 use crate::{
     Error, ErrorKind, Key, Member, MemberState, Members,
     placement::{GroupcacheRing, Placement, Slot, SlotTable},
+    support::spawn_blocking,
 };
 
 /// The algorithm that assigns keys to members.

@@ -132,7 +132,7 @@ impl ClusterLocks {
         if let LockCall::Acquire { wait, .. } = &mut call {
             *wait = remaining;
         }
-        self.node.check_quorum()?;
+        self.node.0.cluster.check_not_isolated()?;
         match self.node.0.gate.route_by_view(slot, call.name().as_bytes()) {
             KeyRoute::Local => self.node.0.locks.handle_lock_call(self.node.name().clone(), call).await,
             KeyRoute::NoOwner => Err(no_owner_error()),

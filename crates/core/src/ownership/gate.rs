@@ -138,6 +138,11 @@ impl SlotGate {
     /// Waits until a peer has confirmed this node's view, or none can be reached. A node that may have been paused must
     /// do this before serving as an owner (A1). A stopped node returns at once, unconfirmed.
     pub(crate) async fn confirm_membership(&self) {
+        if !self.cluster.has_quorum() {
+            let is_decided = |_: &_| self.cluster.has_quorum() || self.cluster.check_may_wait().is_err();
+            // Boxed to keep every request's future small. The caller's final check fails if there is still no quorum.
+            let _in_time = Box::pin(timeout(AUTHORITY_WAIT, self.ownership.wait_until(is_decided))).await;
+        }
         while self.cluster.needs_confirmation() {
             let check_lock = self.checking.clone().lock_owned().await;
             if !self.cluster.needs_confirmation() {
@@ -154,9 +159,9 @@ impl SlotGate {
         }
     }
 
-    /// Waits until enough peers vouch for this node (Q1).
+    /// Waits until enough peers vouch for this node (Q1), unless it has stopped.
     pub(crate) async fn wait_for_quorum(&self) {
-        self.ownership.wait_until(|_| self.cluster.has_quorum()).await;
+        self.ownership.wait_until(|_| self.cluster.has_quorum() || self.cluster.contact().has_ended()).await;
     }
 
     /// Returns whether no reconciliation is pending, and no claim to a member.

@@ -427,9 +427,9 @@ impl SlotState {
         matches!(self.role, SlotRole::Claiming(claim) if claim.hops >= HOPS_MAX)
     }
 
-    /// Treats the last release as confirmed.
+    /// Makes any repetition of the last release say that this node has nothing to hand over.
     pub(crate) fn forget_release(&mut self) {
-        self.unconfirmed = None;
+        self.unconfirmed = self.last_release().map(|release| UnconfirmedRelease { was_active: false, ..release });
     }
 
     /// Keeps only the terms, because another node has taken the slot over.

@@ -37,9 +37,10 @@ impl Quorum {
     /// Keeps this node confirmed whenever its peers allow.
     pub(super) async fn keep(self: Arc<Self>) {
         let NodeState { cluster, ownership, .. } = &self.0;
-        let (mut expiry, mut was_confirmed) = (None::<Moment>, false);
+        let (mut expiry, mut trying_since) = (None::<Moment>, None);
         loop {
             let (start, sent) = (Instant::now(), cluster.now());
+            trying_since = trying_since.or(Some(start)).filter(|_| !cluster.has_quorum());
             let lapse = expiry.map_or(Duration::ZERO, |expiry| sent.since(expiry));
             let mut interval = RETRY_INTERVAL;
             if let Some(taken) = self.ask_to_vouch(lapse + VOUCH_TIMEOUT, start + VOUCH_TIMEOUT).await {
@@ -48,13 +49,13 @@ impl Quorum {
                     cluster.contact().count_doubt();
                     self.forfeit(taken).await;
                 }
-                was_confirmed &= cluster.has_quorum();
-                cluster.confirm_quorum(sent);
-                (expiry, interval) = (Some(sent + QUORUM_TTL), RENEWAL_INTERVAL);
+                if cluster.confirm_quorum(sent) {
+                    ownership.notify_all();
+                }
+                (expiry, trying_since, interval) = (Some(sent + QUORUM_TTL), None, RENEWAL_INTERVAL);
             }
-            let quorum = cluster.check_quorum();
-            if std::mem::replace(&mut was_confirmed, quorum.is_ok()) != quorum.is_ok() {
-                match quorum {
+            if cluster.set_isolated(trying_since.is_some_and(|since| since.elapsed() >= VOUCH_TIMEOUT)) {
+                match cluster.check_quorum() {
                     Ok(()) => tracing::info!("this node reaches enough members to serve"),
                     Err(error) => tracing::warn!("{}", error.message()),
                 }
@@ -133,6 +134,8 @@ impl Quorum {
             }
         }
         if !tally.rules_out_other_owners(cluster.min_members()) {
+            let silent: Vec<_> = tally.vouched_for.difference(&tally.replied).map(|(name, _)| name).collect();
+            tracing::debug!(?silent, tally.witnesses, "a takeover waits until no silent node can be serving");
             return SlotSet::default();
         }
         let free = slots.difference(&tally.in_use);

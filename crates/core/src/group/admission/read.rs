@@ -181,9 +181,9 @@ impl GroupAdmission {
         replaces: Option<HybridTime>,
     ) -> Result<AdmittedLoad, FlightResult> {
         let (slot, key) = (load.slot, load.key.as_bytes());
-        self.cluster.check_quorum().map_err(|error| self.cache.fail_flight(error))?;
+        self.cluster.check_not_isolated().map_err(|error| self.cache.fail_flight(error))?;
         if conditions.role == LoadRole::Owner {
-            self.cluster.check_running().map_err(|error| self.cache.fail_flight(error))?;
+            self.cluster.check_may_wait().map_err(|error| self.cache.fail_flight(error))?;
             if self.cache.is_strong() {
                 let proven = until_last_deadline(load, |deadline| self.wait_for_proof(slot, key, deadline));
                 proven.await.map_err(|error| self.cache.fail_flight(error))?;

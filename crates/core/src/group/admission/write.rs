@@ -108,9 +108,9 @@ impl Acknowledgement {
 impl GroupAdmission {
     /// Waits until this node may write a key. Fails without effect if another node serves it or time runs out.
     pub(in crate::group) async fn admit_write(&self, write: &PeerWrite, slot: Slot) -> Result<AdmittedWrite, Error> {
-        self.cluster.check_running()?;
+        self.cluster.check_may_wait()?;
         match timeout_at(write.deadline, self.gate.wait_until_active(slot, write.key.as_bytes())).await {
-            Ok(true) => {}
+            Ok(true) => self.cluster.check_quorum()?,
             Ok(false) => return Err(Error::not_owner()),
             Err(_) => {
                 return Err(unreachable_error(
@@ -331,6 +331,8 @@ impl Group {
         outcome_key: Option<Arc<str>>,
     ) -> Result<AckPermit, Error> {
         let hard_timeout = self.0.cache.config().hard_timeout;
+        // If the quorum doesn't return, the invalidation fails below.
+        let _in_time = timeout_at(Instant::now() + hard_timeout, self.0.gate.wait_for_quorum()).await;
         // A claim that is still to come takes the outcome along, and no guard. A later owner's may be another write's.
         let ends_guard = !is_unclaimed || outcome_key.is_none();
         let invalidate = PeerWrite {

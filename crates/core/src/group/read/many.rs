@@ -99,7 +99,7 @@ impl Group {
         loads: &mut Vec<PendingLoad>,
         remote: &mut RemoteBatch<'_>,
     ) -> Result<Option<GetProgress>, Error> {
-        self.0.cluster.check_quorum()?;
+        self.0.cluster.check_not_isolated()?;
         let key = Key::copy_from(key)?;
         self.0.origin.check_not_loading(key.as_bytes())?;
         let slot = self.0.cache.slot_of(&key);

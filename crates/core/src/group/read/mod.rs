@@ -131,7 +131,7 @@ impl Group {
     /// Joins or starts the key's flight to the origin or the owner. Returns the answer directly if there is nothing to
     /// fetch.
     fn join_flight(&self, key: &[u8], deadline: Instant) -> Result<GetProgress, Error> {
-        self.0.cluster.check_quorum()?;
+        self.0.cluster.check_not_isolated()?;
         let key = Key::copy_from(key)?;
         let slot = Slot::of(self.name(), key.as_bytes());
         match self.0.admission.locate_owner(slot, key.as_bytes()) {

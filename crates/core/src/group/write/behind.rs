@@ -69,6 +69,7 @@ impl Group {
 
     /// Invalidates a key on all nodes because the origin did not accept the cached value.
     async fn invalidate_rejected_key(&self, key: Key) {
+        self.0.gate.wait_for_quorum().await;
         let invalidate = PeerWrite {
             group: self.name().clone(),
             key,

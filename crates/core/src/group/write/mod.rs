@@ -201,7 +201,7 @@ impl Group {
         let (mut tries, mut backoff, mut is_refused) = (1, WRITE_BACKOFF, false);
         let mut owner_error = None;
         loop {
-            self.0.cluster.check_quorum()?;
+            self.0.cluster.check_not_isolated()?;
             // Until every static member list includes a new owner, the next member in line keeps the key (C4). So try
             // that member after a refusal. This is safe: it rejects the write unless it really serves the key.
             let target = if is_refused {

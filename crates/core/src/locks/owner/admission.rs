@@ -15,7 +15,7 @@ const CLAIM_WAIT_MIN: Duration = Duration::from_millis(500);
 impl LockOwner {
     /// Waits until this node is active for a lock's slot. Fails if another node serves it, or if the claim is late.
     pub(crate) async fn admit_lock_call(&self, slot: Slot, name: &LockName, deadline: Instant) -> Result<(), Error> {
-        self.cluster.check_running()?;
+        self.cluster.check_may_wait()?;
         let active = self.gate.wait_until_active(slot, name.as_bytes());
         let deadline = deadline.max(Instant::now() + CLAIM_WAIT_MIN);
         match timeout_at(deadline, active).await {

@@ -64,7 +64,7 @@ impl Claimer {
             // Older releases reject the question.
             is_complete &= !matches!(reply, Err(PeerError::Unreachable { .. } | PeerError::TimedOut));
             let Ok(SlotReply::Held { slots: held, in_transit }) = reply else { continue };
-            if self.cluster.was_partitioned_from(&member) {
+            if self.cluster.was_partitioned_from(&member) && !self.cluster.needs_quorum() {
                 self.ownership.distrust(&held.union(&in_transit).intersection(&missing), self.cluster.now());
             }
             missing =
@@ -122,7 +122,9 @@ impl Claimer {
         let skipped: Vec<Arc<str>> =
             self.cluster.view().peers().map(|peer| peer.member().name.clone()).filter(is_waited_for).collect();
         let is_skipped = |name: &str| skipped.iter().any(|skipped| **skipped == *name);
-        ownership.distrust_after_timeout(&overdue.difference(&misdirected));
+        if !self.cluster.needs_quorum() {
+            ownership.distrust_after_timeout(&overdue.difference(&misdirected));
+        }
         let HolderSearch { found, undecided } = self.find_holders(&overdue.union(&misdirected), is_skipped).await;
         let mut waiting =
             found.union(&if skipped.is_empty() { undecided } else { self.awaiting_silent_members(&overdue) });

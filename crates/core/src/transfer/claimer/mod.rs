@@ -62,7 +62,9 @@ impl Claimer {
         let (term, count, asked_at) = (claim.term, claim.slots.len(), self.cluster.now());
         match self.cluster.call_peer(&to, SlotCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await {
             // After a pause, the release would pass for a fresh one (C6). A retry gets it again.
-            Ok(_) if self.cluster.now().since(asked_at) > 2 * CLAIM_TIMEOUT => ClaimAttempt::Unanswered,
+            Ok(_) if self.authority.uses_proofs() && self.cluster.now().since(asked_at) > 2 * CLAIM_TIMEOUT => {
+                ClaimAttempt::Unanswered
+            }
             Ok(SlotReply::Claimed(answers, carried)) => {
                 self.cluster.known_members().set_claim_failure(&to, None);
                 if self

@@ -191,8 +191,7 @@ impl Releaser {
     pub(crate) async fn handed_over(&self) {
         let has_others = || {
             let view = self.cluster.view();
-            self.cluster.has_quorum()
-                && view.members().iter().any(|member| member.takes_keys() && member.name != *self.cluster.name())
+            view.members().iter().any(|member| member.takes_keys() && member.name != *self.cluster.name())
         };
         self.ownership.wait_until(|ownership| !has_others() || !ownership.has_slots_to_hand_over()).await;
         let is_relaying =

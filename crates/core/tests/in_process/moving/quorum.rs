@@ -52,6 +52,7 @@ async fn minority_refuses_although_its_view_is_whole_and_keeps_what_nobody_took(
     let (mesh, key) = Mesh::new(None).await;
     mesh.cut_node_0_from(&[1, 2]);
     sleep(2 * SECOND).await;
+    assert_eq!(mesh.0.get(0, &key).await.unwrap_err().kind(), ErrorKind::NoAuthority);
     for key in [&key, &mesh.0.key_owned_by(1)] {
         for error in [mesh.0.get(0, key).await.unwrap_err(), mesh.0.put(0, key, "new").await.unwrap_err()] {
             assert!(error.kind() == ErrorKind::NoAuthority && error.message().contains("min_members = 2"), "{error}");
@@ -59,7 +60,6 @@ async fn minority_refuses_although_its_view_is_whole_and_keeps_what_nobody_took(
     }
     let mut flush = mesh.0.groups[0].origin_turn();
     assert!(timeout(60 * SECOND, &mut flush).await.is_err());
-    timeout(SECOND, mesh.0.nodes[0].handed_over()).await.unwrap();
 
     mesh.heal().await;
     timeout(SECOND, flush).await.unwrap();
@@ -128,4 +128,28 @@ async fn slot_is_not_taken_from_a_node_that_a_third_vouches_for() {
     mesh.0.put(third, &key, "new").await.unwrap();
     mesh.heal().await;
     mesh.0.assert_first_three_read(&key, "new").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_wait_out_a_short_lapse() {
+    let (mesh, key) = Mesh::new(None).await;
+    mesh.cut_node_0_from(&[1, 2]);
+    sleep(2 * SECOND).await;
+    let (get, put) = (mesh.0.spawn_get(0, &key), mesh.0.spawn_put(0, &key, "old"));
+    sleep(SECOND / 10).await;
+    mesh.heal().await;
+    assert_eq!(text(&get.await.unwrap().unwrap()), "old");
+    put.await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_process_with_a_name_waits_until_the_first_has_lapsed() {
+    let (mesh, key) = Mesh::new(None).await;
+    let config = NodeConfig { incarnation: 9, ..node_config("n0", mesh.1[0].for_new_node()) };
+    let second = Node::with_min_members(config, members(&names(3)), 2).unwrap();
+    let group = second.open_group("g", GroupConfig::default(), None).unwrap();
+    tokio::spawn(second.clone().claim_slots());
+    group.put(&key, "new".into(), None, Condition::Always, TIMEOUT).await.unwrap_err();
+    mesh.0.claim_tasks[0].abort();
+    group.put(&key, "new".into(), None, Condition::Always, TIMEOUT).await.unwrap();
 }
