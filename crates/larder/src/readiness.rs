@@ -14,6 +14,7 @@ pub(crate) fn check(node: &Node, is_draining: bool) -> Result<(), Error> {
     if let Some(failure) = node.records_failure() {
         return Err(failure);
     }
+    node.check_quorum()?;
     if !node.is_settled() {
         let detail = "The node is claiming slots from their previous owners: this takes milliseconds if they respond.";
         return Err(Error::new(ErrorKind::NoAuthority, detail));

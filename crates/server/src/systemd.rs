@@ -4,14 +4,22 @@
 
 use std::time::Duration;
 
+use larder_core::Node;
 use parking_lot::Mutex;
 use sd_notify::NotifyState;
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use crate::http::Api;
 
 /// How often a starting node checks its readiness, which has several conditions and no event.
 const READINESS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a start waits for a quorum. Running peers answer sooner, and the script that starts the others may be
+/// waiting for this node.
+const QUORUM_WAIT: Duration = Duration::from_secs(5);
 
 /// The time that a node gets to exit after its drain has timed out.
 const EXIT_TIME: Duration = Duration::from_secs(5);
@@ -31,11 +39,12 @@ enum ServiceState {
 }
 
 impl ServiceNotifier {
-    /// Reports when `/readyz` first passes, and returns once it has reported that the node stops. It asks for
-    /// `stop_time`, so that the unit's timeout need not follow the configuration.
-    pub(crate) async fn follow(&self, api: Api, mut stopping: watch::Receiver<bool>, stop_time: Duration) {
+    /// Reports when `/readyz` first passes or the node is left waiting for its peers. Returns once it has reported that
+    /// the node stops. It asks for `stop_time`, so that the unit's timeout need not follow the configuration.
+    pub(crate) async fn follow(&self, node: Node, api: Api, mut stopping: watch::Receiver<bool>, stop_time: Duration) {
+        let start = Instant::now();
         while !*stopping.borrow() {
-            if api.is_ready() {
+            if api.is_ready() || start.elapsed() >= QUORUM_WAIT && node.check_quorum().is_err() {
                 self.advance(ServiceState::Starting, ServiceState::Ready, NotifyState::Ready);
                 break;
             }

@@ -2,11 +2,11 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use larder_core::{Group, Member, MemberState, Membership, Node, behind::Records, placement::Slot};
 use tokio::{
     sync::Notify,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{is_listed_as_serving, leave};
@@ -14,6 +14,12 @@ use super::{is_listed_as_serving, leave};
 /// The minimum time allowed for leaving the cluster and for closing the journal, even if the drain timeout has passed.
 /// Both normally take milliseconds, while skipping them costs peers seconds.
 const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
+
+/// How long each step waits for a lost quorum. This is two rounds of asking the peers, so a short stall loses no entry.
+const QUORUM_WAIT: Duration = Duration::from_secs(1);
+
+/// How often a draining node checks its quorum, which expires without an event.
+const QUORUM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A node that is about to leave.
 pub struct Drain<'a> {
@@ -50,7 +56,11 @@ impl Drain<'_> {
             pending().await
         };
         let serving = async {
-            tokio::join!(self.hand_over_slots(budget, &keeps_slots), self.hand_over_feeds(budget.feeds));
+            tokio::select! {
+                biased;
+                _ = join(self.hand_over_slots(budget, &keeps_slots), self.hand_over_feeds(budget.feeds)) => {}
+                () = self.quorum_lost() => tracing::warn!("stopping without a quorum or a handoff"),
+            }
             let has_ended_flushing = self.end_flushing_before_takeover(budget.flush / 2).await;
             let journal_time = if has_ended_flushing { budget.close_journal } else { budget.flush / 2 };
             if !self.keeps_groups_usable {
@@ -69,7 +79,7 @@ impl Drain<'_> {
         on_left();
         if let Some(records) = self.records {
             let until = if has_ended_flushing { Instant::now() } else { self.flush_until(budget, budget.flush / 4) };
-            warn_of_unflushed(records.drain(until).await);
+            warn_of_unflushed(self.flush(records, until).await);
         }
         budget
     }
@@ -133,10 +143,33 @@ impl Drain<'_> {
         }
         // The second half of the time is for the flushes that have started.
         let start = Instant::now();
-        records.drain(start + within / 2).await;
+        self.flush(records, start + within / 2).await;
         warn_of_unflushed(records.drain(Instant::now()).await);
         records.release(Arc::new(Slot::all().collect()), start + within).await;
         true
+    }
+
+    /// Flushes up to `until` or the loss of the quorum, and returns the number of keys that are left.
+    async fn flush(&self, records: &dyn Records, until: Instant) -> usize {
+        tokio::select! {
+            biased;
+            left = records.drain(until) => left,
+            () = self.quorum_lost() => records.drain(Instant::now()).await,
+        }
+    }
+
+    /// Completes once the node has had no quorum for [`QUORUM_WAIT`]. It neither flushes nor releases slots then (Q1),
+    /// so waiting for either would only use up the timeout.
+    async fn quorum_lost(&self) {
+        let mut confirmed_at = Instant::now();
+        loop {
+            if self.node.check_quorum().is_ok() {
+                confirmed_at = Instant::now();
+            } else if confirmed_at.elapsed() >= QUORUM_WAIT {
+                return;
+            }
+            sleep(QUORUM_INTERVAL).await;
+        }
     }
 
     /// Returns the flush deadline for a step that has this `share` of the budget.

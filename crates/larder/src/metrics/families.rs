@@ -278,6 +278,13 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         read: |sources, samples| samples.gauge(&[], sources.is_ready.into()),
     },
     MetricFamily {
+        name: "larder_quorum",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "1 if this node is in contact with as many nodes as `min_members` requires, otherwise 0",
+        read: |sources, samples| samples.gauge(&[], sources.node.check_quorum().is_ok().into()),
+    },
+    MetricFamily {
         name: "larder_problems",
         kind: MetricType::Gauge,
         labels: &["kind"],

@@ -150,8 +150,8 @@ impl NodeBuilder {
 }
 
 impl Node {
-    /// Waits until the node is a serving member, has taken over its slots and, if the program mounts
-    /// [`peer_service`](Self::peer_service), has been called there.
+    /// Waits until the node is a serving member, has its [quorum](NodeBuilder::min_members), has taken over its slots
+    /// and, if the program mounts [`peer_service`](Self::peer_service), has been called there.
     ///
     /// Call this after opening the groups. A node that joins a running cluster takes no keys before its first group
     /// opens, and this call tells it not to wait for one. Requests work before the node is ready, but a key that is
@@ -181,20 +181,22 @@ impl Node {
         }
     }
 
-    fn unready_reason(&self) -> Option<&'static str> {
-        if self.is_mounted && !self.endpoint.0.was_called() {
-            Some("mount node.peer_service() in the server at the address in .advertise(...), or call .listen(address)")
+    fn unready_reason(&self) -> Option<String> {
+        let quorum = self.core.check_quorum();
+        let reason = if self.is_mounted && !self.endpoint.0.was_called() {
+            "mount node.peer_service() in the server at the address in .advertise(...), or call .listen(address)"
         } else if !self.view().is_serving() {
-            Some("it is not listed as serving; call .listen(address), and check .name(...) against the member list")
+            "it is not listed as serving; call .listen(address), and check .name(...) against the member list"
+        } else if let Err(error) = &quorum {
+            error.message()
         } else if !self.core.has_all_its_slots() {
-            Some("peers have not released its slots; check that they are reachable, or raise .join_timeout(...)")
+            "peers have not released its slots; check that they are reachable, or raise .join_timeout(...)"
         } else if !self.core.has_established_authority() {
-            Some(
-                "the registry has not confirmed it as an owner for strong groups; check it, or raise .join_timeout(...)",
-            )
+            "the registry has not confirmed it as an owner for strong groups; check it, or raise .join_timeout(...)"
         } else {
-            None
-        }
+            return None;
+        };
+        Some(reason.to_owned())
     }
 
     /// Waits a limited time until no member is joining and, if `includes_slots`, no slot is moving and all peers answer.

@@ -30,6 +30,7 @@ use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 use self::{
     discovery::{Discovery, MemberSource},
     joining::{DeferredAnnouncement, expect_groups},
+    quorum::QuorumLocks,
     reachability::{PeerSetup, ReachabilityCheck},
     settings::ClusterSettings,
     shutdown::{StopOnDrop, Supervisor},
@@ -41,6 +42,7 @@ mod discovery;
 #[cfg(feature = "gossip")]
 mod gossip;
 mod joining;
+mod quorum;
 mod reachability;
 #[cfg(feature = "tls")]
 mod security;
@@ -200,6 +202,7 @@ pub struct NodeBuilder {
     http: Arc<str>,
     cluster: Arc<str>,
     settings: ClusterSettings,
+    min_members: usize,
     ring: Ring,
     transport: Option<Arc<dyn Transport>>,
     clock: Arc<dyn Clock>,
@@ -223,6 +226,7 @@ impl Default for NodeBuilder {
             http: Arc::from(""),
             cluster: Arc::from(""),
             settings: ClusterSettings::default(),
+            min_members: 1,
             ring: Ring::default(),
             transport: None,
             clock: Arc::new(SystemClock),
@@ -352,6 +356,7 @@ impl NodeBuilder {
     ///   the same name. The message names the call to add or change.
     /// - [`ErrorKind::TimedOut`] if the cluster does not accept the node within the [timeout](Self::join_timeout).
     pub async fn start(mut self) -> Result<Node, Error> {
+        self.check_min_members()?;
         let rng = fastrand::Rng::with_seed(self.seed.unwrap_or_else(random_seed));
         #[cfg(feature = "tls")]
         {
@@ -401,7 +406,8 @@ impl NodeBuilder {
             clock: clock.clone(),
             transport: transport.unwrap_or_else(|| Arc::new(GrpcTransport::with_security(security.clone()))),
         };
-        let core = larder_core::Node::new(config, membership.members().borrow().clone())?;
+        let core =
+            larder_core::Node::with_min_members(config, membership.members().borrow().clone(), self.min_members)?;
         core.identity().name_cluster(self.cluster);
         core.pass_rolls_to(&membership);
         if let Some(journal) = &journal {
@@ -411,6 +417,7 @@ impl NodeBuilder {
             core.vouch_for_locks();
         }
         let service: Arc<dyn LockService> = match (locks, seed) {
+            (Some(service), _) if self.min_members > 1 => Arc::new(QuorumLocks { node: core.clone(), service }),
             (Some(service), _) => service,
             (None, None) => Arc::new(ClusterLocks::new(core.clone(), secure_token_generator())),
             // A seeded run must be reproducible, so its lock tokens are predictable.

@@ -8,10 +8,12 @@ use std::{
 };
 
 use larder::{
-    Change, Group, Key, Node, SystemClock, Value, loader_fn,
+    Change, Group, Key, Node, NodeBuilder, SystemClock, Value, loader_fn,
     origin::{behind::Behind, journal::JournalConfig},
     store_fn,
 };
+
+use crate::{gossiping, in_time, put_all, wait_until, wait_until_formed};
 
 type Rows = Arc<Mutex<BTreeMap<Key, Value>>>;
 
@@ -19,8 +21,12 @@ type Rows = Arc<Mutex<BTreeMap<Key, Value>>>;
 const NEVER: Duration = Duration::from_secs(3_600);
 
 async fn start(dir: &Path, rows: &Rows) -> (Node, Group, Behind) {
+    start_with(Node::builder().name("a"), dir, rows).await
+}
+
+async fn start_with(builder: NodeBuilder, dir: &Path, rows: &Rows) -> (Node, Group, Behind) {
     let behind = Behind::open(dir, JournalConfig::default(), SystemClock).await.unwrap();
-    let node = Node::builder().name("a").journal(behind.clone()).start().await.unwrap();
+    let node = builder.journal(behind.clone()).start().await.unwrap();
     let (read, written) = (rows.clone(), rows.clone());
     let loader = loader_fn(move |key| {
         let row = read.lock().unwrap().get(&key).cloned();
@@ -68,5 +74,21 @@ async fn flush_all_can_be_called_again_after_more_writes() {
     users.put("42", "Ada").await.unwrap();
     assert_eq!(behind.flush_all(Duration::from_secs(10)).await, 0);
     assert_eq!(rows.lock().unwrap().get(&Key::new("42").unwrap()), Some(&"Ada".into()));
+    behind.close().await;
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn node_without_a_quorum_shuts_down_without_flushing_or_waiting() {
+    let (dirs, rows) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), Rows::default());
+    let (a, users, behind) =
+        start_with(gossiping("a", None).min_members(2).drain_timeout(NEVER), dirs[0].path(), &rows).await;
+    let (b, ..) = start_with(gossiping("b", Some(&a)).min_members(2), dirs[1].path(), &rows).await;
+    wait_until_formed(&[&a, &b]).await;
+    put_all(&users).await;
+    drop(b);
+    wait_until(|| a.core().check_quorum().is_err()).await;
+    in_time(a.shutdown()).await;
+    assert_eq!(*rows.lock().unwrap(), BTreeMap::new());
     behind.close().await;
 }

@@ -1,6 +1,6 @@
 //! A start with incomplete settings fails with an error that names the call to add or change.
 
-use larder::{ErrorKind, peer::http::HttpTransport};
+use larder::{ErrorKind, Member, cluster::Static, peer::http::HttpTransport};
 use larder_testkit::log::LogCapture;
 
 use super::*;
@@ -45,6 +45,9 @@ async fn incomplete_settings_name_the_missing_call() {
         (listening().gossip(ANY_PORT, NO_SEEDS).gossip_key("secret"), "takes 32 bytes"),
         (listening().members(list).gossip_key(key), "no effect without .gossip("),
         (listening().gossip(ANY_PORT, ["127.0.0.1"]), "is not a member's host:port"),
+        (named().min_members(0), "give it 1 or more"),
+        (named().min_members(2), ".min_members(2) needs peers"),
+        (listening().members(list).min_members(3), "more than .members(...) lists"),
         (listening().dns("nodes.larder.test:1"), "leave out .name(...)"),
         (Node::builder().listen(ANY_PORT).dns("nodes.larder.test"), "expected HOST:PORT"),
         (listening().gossip(ANY_PORT, NO_SEEDS).transport(HttpTransport::new()), "remove .transport(...)"),
@@ -74,6 +77,14 @@ async fn ready_gives_up_and_names_the_missing_call() {
     let error = in_time(node.ready()).await.unwrap_err();
     assert!(error.kind() == ErrorKind::TimedOut && error.message().contains("mount node.peer_service()"), "{error}");
     assert!(log.count("mount node.peer_service()") > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn ready_names_the_missing_quorum() {
+    let alone = Static::new([Member::new("a", "")]).unwrap();
+    let node = named().membership(alone).min_members(2).start().await.unwrap();
+    let error = in_time(node.ready()).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::TimedOut && error.message().contains("min_members"), "{error}");
 }
 
 #[tokio::test]

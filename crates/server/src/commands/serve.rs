@@ -75,7 +75,8 @@ async fn serve(config: &DaemonConfig, args: ServeArgs) -> Result<(), Failure> {
     print_addresses(&daemon);
     let (notifier, (api, stopping)) = (Arc::new(ServiceNotifier::default()), daemon.readiness());
     tokio::spawn(reload_on_hangup(hangup, daemon.reload(), notifier.clone()));
-    let notify = notifier.follow(api, stopping, config.shutdown_delay() + config.config().node.drain_timeout);
+    let stop_time = config.shutdown_delay() + config.config().node.drain_timeout;
+    let notify = notifier.follow(daemon.node().core().clone(), api, stopping, stop_time);
     // The demo passes the same type, so that `run` and its servers are compiled once.
     let (cut_off, ()) = tokio::join!(Box::pin(daemon.run(wait_for_stop(stopped).boxed())), notify);
     if cut_off > 0 {

@@ -65,7 +65,7 @@ pub struct DaemonConfig {
     /// By the name of the group.
     pub(crate) origin_options: BTreeMap<String, OriginOptions>,
     node_options: NodeOptions,
-    cluster_options: Option<ClusterOptions>,
+    cluster_options: ClusterOptions,
     pub(super) written: WrittenConfig,
     /// The files that hold a secret, each with the key that names the file or stands in it.
     secret_files: Vec<(String, PathBuf)>,
@@ -83,7 +83,7 @@ impl From<Config> for DaemonConfig {
             redis: RedisPortConfig::OFF,
             origin_options: BTreeMap::new(),
             node_options: NodeOptions::default(),
-            cluster_options: None,
+            cluster_options: ClusterOptions::default(),
             written: WrittenConfig::default(),
             secret_files: Vec::new(),
             source_warnings: Vec::new(),
@@ -171,7 +171,11 @@ impl DaemonConfig {
     }
 
     pub(crate) fn dns_server(&self) -> Option<SocketAddr> {
-        self.cluster_options.as_ref()?.dns_server.as_ref()?.parse().ok()
+        self.cluster_options.dns_server.as_ref()?.parse().ok()
+    }
+
+    pub(crate) fn min_members(&self) -> usize {
+        self.cluster_options.min_members
     }
 
     /// Returns the [`Config`]. Fails instead of dropping certificates or tokens, which would leave the node open.
@@ -182,8 +186,8 @@ impl DaemonConfig {
             "a Config can't hold [console] and [tracing]: parse a DaemonConfig instead"
         } else if self.redis != RedisPortConfig::OFF {
             "a Config can't hold [redis]: parse a DaemonConfig instead"
-        } else if self.node_options != NodeOptions::default() || self.cluster_options.is_some() {
-            "a Config can't hold shutdown_delay, the access log and dns_server: parse a DaemonConfig instead"
+        } else if self.node_options != NodeOptions::default() || self.cluster_options != ClusterOptions::default() {
+            "a Config can't hold shutdown_delay, the access log, dns_server and min_members: parse a DaemonConfig instead"
         } else if !self.origin_options.is_empty() {
             "a Config can't hold all of these origins' keys: parse a DaemonConfig instead"
         } else {
@@ -203,7 +207,7 @@ impl DaemonConfig {
         }
         let mut found = Differences::new(&mut differences);
         self.node_options.take_live(&new.node_options, &mut found.at("node", false));
-        found.at("cluster.dns_server", false).compare_and_apply(&mut self.cluster_options, &new.cluster_options);
+        self.cluster_options.take_live(&new.cluster_options, &mut found.at("cluster", false));
         self.redis.take_live(&new.redis, &mut found.at("redis", false));
         let observability = &new.observability;
         // The config has already reported this key.
@@ -226,6 +230,14 @@ impl DaemonConfig {
                     "the token {name:?} is for {group:?}, but there is no such group: correct the name or add the group"
                 )
             }));
+        }
+        // With any other discovery, only the running node knows the cluster's size.
+        let (min_members, listed) = (self.min_members(), self.config.cluster.members.len());
+        if self.config.cluster.discovery == Discovery::Static && (2..=listed / 2).contains(&min_members) {
+            warnings.push(format!(
+                "cluster.min_members: both sides of a partition can have {min_members} of {listed} members: set it to {}",
+                listed / 2 + 1
+            ));
         }
         warnings
     }
@@ -283,7 +295,7 @@ fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConf
         redis,
         origin_options,
         node_options: node_options.unwrap_or_default(),
-        cluster_options,
+        cluster_options: cluster_options.unwrap_or_default(),
         written: WrittenConfig::new(document),
         secret_files: Vec::new(),
         source_warnings: Vec::new(),

@@ -3,10 +3,12 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use larder_core::membership::MEMBERS_MAX;
+
 use super::{
     difference::Differences,
     section::{Default, Key, Optional, Presence, Reader, Section, section},
-    values::kind::{Boolean, DurationRange, Text},
+    values::kind::{Boolean, DurationRange, IntegerRange, Text},
 };
 
 const NAME_SERVER: Text = Text {
@@ -40,5 +42,14 @@ section! {
     pub(crate) struct ClusterOptions {
         /// The name server that resolves `dns_name`.
         dns_server: Option<String> = NAME_SERVER, Optional("the system's name servers");
+        /// How many nodes, including this one, must be in contact for it to serve. If that is
+        /// [more than half](../operating/production.md#a-quorum), at most one side of a partition serves.
+        min_members: usize = IntegerRange { min: 1_usize, max: MEMBERS_MAX }, Default("1");
+    }
+}
+
+impl std::default::Default for ClusterOptions {
+    fn default() -> Self {
+        Self { dns_server: None, min_members: 1 }
     }
 }

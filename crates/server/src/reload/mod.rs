@@ -184,7 +184,9 @@ impl ReloadTarget {
             config.cluster.gossip_key.clone_from(&old.config.cluster.gossip_key);
             defer("cluster.gossip_key");
         }
-        if differences.iter().any(|it| MEMBER_LIST_DEPENDENCIES.contains(&it.key.as_str())) || self.list.is_none() {
+        let is_reinterpreted = differences.iter().any(|it| MEMBER_LIST_DEPENDENCIES.contains(&it.key.as_str()));
+        // A lower `min_members` needs a restart, and until then the node could not serve with so short a list.
+        if is_reinterpreted || config.cluster.members.len() < old.min_members() || self.list.is_none() {
             config.cluster.members.clone_from(&old.config.cluster.members);
             differences.iter_mut().filter(|it| it.key == "cluster.members").for_each(|it| it.live = false);
         }

@@ -54,7 +54,7 @@ pub(crate) struct Cluster {
     /// The client ports of static gRPC nodes, which tests still call after a node has stopped.
     _client_ports: Vec<ReservedPort>,
     /// The gossip relays, if the cluster uses gossip.
-    _relays: Option<GossipRelays>,
+    pub(crate) relays: Option<GossipRelays>,
 }
 
 impl Cluster {
@@ -104,7 +104,7 @@ impl Cluster {
         };
         let configs: Vec<String> = lists.iter().enumerate().map(config).collect();
         let nodes = join_all(configs.iter().map(|config| Daemon::start_with_flags(config, flags))).await;
-        Self { nodes, configs, ports, _client_ports: client_ports, _relays: None }
+        Self { nodes, configs, ports, _client_ports: client_ports, relays: None }
     }
 
     /// Starts `len` gossip nodes, each with its own data directory under `data`, and waits until their views agree. A
@@ -120,7 +120,7 @@ impl Cluster {
         };
         let configs: Vec<String> = (0..len).map(config).collect();
         let nodes = join_all(configs.iter().map(|config| Daemon::start(config))).await;
-        let cluster = Self { nodes, configs, ports: Vec::new(), _client_ports: Vec::new(), _relays: Some(relays) };
+        let cluster = Self { nodes, configs, ports: Vec::new(), _client_ports: Vec::new(), relays: Some(relays) };
         cluster.wait_for_view(&(0..len).collect::<Vec<_>>()).await;
         crate::gossip::wait_until_settled(&cluster.nodes.iter().collect::<Vec<_>>()).await;
         cluster

@@ -46,6 +46,7 @@ pub(super) fn check(daemon: &DaemonConfig, document: &Document, parse_errors: &V
     rules.check_security();
     rules.check_redis_port();
     rules.check_members();
+    rules.check_min_members(daemon.min_members());
     rules.check_transport();
     rules.check_dns();
     rules.check_gossip();
@@ -202,6 +203,22 @@ impl RuleChecker<'_> {
                     self.report("node.weight", "expected 1: the list of static members carries no weights");
                 }
             }
+        }
+    }
+
+    fn check_min_members(&mut self, count: usize) {
+        let Config { node, cluster, .. } = self.config;
+        if count == 1 || !self.all_parsed(&["cluster.discovery", "cluster.members", "node.transport"]) {
+            return;
+        }
+        let (key, listed) = ("cluster.min_members", cluster.members.len());
+        if cluster.discovery == Discovery::None {
+            self.report(key, "a node without peers would never serve: set cluster.discovery, or leave this key out");
+        } else if node.transport == Transport::Http {
+            self.report(key, "nodes that speak HTTP can't form a quorum: set node.transport to \"grpc\"");
+        } else if cluster.discovery == Discovery::Static && (1..count).contains(&listed) {
+            let majority = listed / 2 + 1;
+            self.report(key, format!("cluster.members lists only {listed}: set this to {majority}, or add members"));
         }
     }
 

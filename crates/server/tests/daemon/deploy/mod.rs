@@ -2,7 +2,7 @@
 
 mod api_server;
 mod chart;
-mod notifications;
+pub(crate) mod notifications;
 mod packages;
 mod pods;
 mod sandbox;

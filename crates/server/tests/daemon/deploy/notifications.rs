@@ -15,13 +15,13 @@ use crate::{
 const RELOADED: &str = "the configuration was reloaded";
 
 /// systemd's end of `NOTIFY_SOCKET`.
-pub(super) struct NotifySocket {
+pub(crate) struct NotifySocket {
     socket: UnixDatagram,
     dir: TempDir,
 }
 
 impl NotifySocket {
-    pub(super) fn bind() -> Self {
+    pub(crate) fn bind() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let socket = UnixDatagram::bind(dir.path().join("notify")).unwrap();
         socket.set_nonblocking(true).unwrap();
@@ -33,7 +33,7 @@ impl NotifySocket {
     }
 
     /// Waits for the next message, which must be `expected`.
-    pub(super) async fn receive(&self, expected: &str) {
+    pub(crate) async fn receive(&self, expected: &str) {
         poll_until(PATIENCE, expected, async || self.take().inspect(|it| assert_eq!(it, expected)).is_some()).await;
     }
 
@@ -45,7 +45,7 @@ impl NotifySocket {
         }
     }
 
-    async fn start_node(&self, config: &str) -> Daemon {
+    pub(crate) async fn start_node(&self, config: &str) -> Daemon {
         let (dir, path) = write_config(config);
         Daemon::start_command(dir, larder().args(["serve", "--config", &path]).env("NOTIFY_SOCKET", self.path())).await
     }

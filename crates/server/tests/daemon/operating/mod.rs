@@ -6,5 +6,6 @@ pub(super) mod lifecycle;
 mod log_failures;
 mod memory;
 mod probes;
+mod quorum;
 pub(super) mod reload;
 pub(super) mod secrets;
