@@ -9,6 +9,9 @@ image:
 imagePullSecrets: []
 
 replicaCount: 3
+# cluster.min_members. With auto, a new release needs a majority of three or more replicas. A release that runs without
+# the setting stays so, and so does the output of `helm template`: give those a number.
+minMembers: auto
 
 # The nodes' configuration file. The chart sets names, addresses, discovery and certificates by variables, which beat
 # this file. A change restarts the pods one at a time.
@@ -54,8 +57,9 @@ bindAddress: 0.0.0.0
 shutdownDelaySeconds: 10
 drainTimeoutSeconds: 30
 
-# Parallel replaces a pod while an earlier one is not ready, but also adds and removes several at once.
-podManagementPolicy: OrderedReady
+# Parallel, which a quorum needs, or OrderedReady. By default, a release keeps its policy and a new one gets Parallel.
+# `helm template` can't tell them apart, and gives OrderedReady unless minMembers is above 1.
+podManagementPolicy: ""
 
 persistence:
   # Turn this off only if no group writes behind.

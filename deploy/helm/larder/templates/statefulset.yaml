@@ -1,6 +1,7 @@
 {{- $tlsSecret := include "larder.tlsSecret" . }}
 {{- $scheme := empty $tlsSecret | ternary "HTTP" "HTTPS" }}
 {{- $domain := include "larder.podDomain" . }}
+{{- $quorum := include "larder.quorum" . | fromJson }}
 {{- $image := required "Set image.repository to an image built from deploy/Dockerfile." .Values.image.repository }}
 {{- $sizesDatabases := regexMatch "db1|\\bgroups *=" .Values.config }}
 {{- $hasDefaultMemory := eq (toString ((.Values.resources).limits).memory) "512Mi" }}
@@ -15,7 +16,7 @@ metadata:
 spec:
   serviceName: {{ include "larder.name" . }}-headless
   replicas: {{ .Values.replicaCount }}
-  podManagementPolicy: {{ .Values.podManagementPolicy }}
+  podManagementPolicy: {{ $quorum.podManagementPolicy }}
   # A node is ready once it has its slots, but their entries may still be arriving. And DNS may remember for 30 s that
   # there was no pod, so that the next would not find the first.
   minReadySeconds: 35
@@ -72,6 +73,9 @@ spec:
             - { name: LARDER_NODE_DRAIN_TIMEOUT, value: {{ .Values.drainTimeoutSeconds }}s }
             - { name: LARDER_CLUSTER_NAME, value: {{ include "larder.host" . }} }
             - { name: LARDER_CLUSTER_DISCOVERY, value: {{ .Values.discovery }} }
+            {{- with $quorum.minMembers }}
+            - { name: LARDER_CLUSTER_MIN_MEMBERS, value: {{ quote . }} }
+            {{- end }}
             {{- if eq .Values.discovery "gossip" }}
             - { name: LARDER_CLUSTER_GOSSIP, value: "{{ .Values.bindAddress }}:5275" }
             - { name: LARDER_CLUSTER_GOSSIP_KEY, value: "file:/etc/larder/secrets/gossip-key" }

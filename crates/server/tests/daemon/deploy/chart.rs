@@ -13,11 +13,11 @@ use serde_json::{Value, json};
 
 use super::{
     CHECK_INTERVAL, PATIENCE,
-    api_server::{ApiServer, assert_selects, list, text},
+    api_server::{ApiServer, assert_selects, list, named, text},
     pods::Pod,
 };
 use crate::{
-    monitoring::{read_from_repository, repository_path},
+    monitoring::{read_from_repository, repository_path, run},
     process::output_of,
 };
 
@@ -91,6 +91,48 @@ async fn optional_values_reach_the_api_server() {
     assert!(dashboard.trim() == read_from_repository("dashboards/larder.json").trim());
 }
 
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
+async fn new_release_has_a_quorum_and_an_existing_one_keeps_its_policy() {
+    let server = ApiServer::start().await;
+    let upgrade = |release: &str, values: &str| {
+        let line = format!("helm upgrade --install {release} --set image.repository=larder,insecure=true,{values}");
+        let output = server.command(&line).arg(repository_path("deploy/helm/larder")).output().unwrap();
+        if !output.status.success() {
+            return String::from_utf8(output.stderr).unwrap();
+        }
+        let set = &server.get("statefulset", &format!("{release}-larder"))["spec"];
+        let count = named(&set["template"]["spec"]["containers"][0]["env"], "LARDER_CLUSTER_MIN_MEMBERS");
+        let (policy, count) = (text(&set["podManagementPolicy"]), count.map_or("none", |count| text(&count["value"])));
+        format!("{policy} with {count}\n{}", String::from_utf8(output.stdout).unwrap())
+    };
+    for (release, values, expected) in [
+        ("new", "replicaCount=2", "Parallel with 1"),
+        ("new", "replicaCount=4", "Parallel with 3"),
+        ("new", "replicaCount=3", "interrupts the service"),
+        ("new", "replicaCount=3", "Parallel with 2"),
+        ("new", "replicaCount=5", "Until all pods have restarted"),
+        ("new", "minMembers=3", "below replicaCount"),
+        ("new", "replicaCount=0", "Parallel with 1"),
+        ("old", "podManagementPolicy=OrderedReady", "OrderedReady with none"),
+        ("old", "replicaCount=5", "OrderedReady with none"),
+        ("old", "minMembers=2", "--cascade=orphan"),
+    ] {
+        let outcome = upgrade(release, values);
+        assert!(outcome.contains(expected), "{release}, {values}: {outcome}");
+    }
+    server.run("kubectl delete statefulset old-larder new-larder");
+    server.run("kubectl create serviceaccount default");
+    server.run("kubectl run new-larder-0 --image=larder --env=LARDER_CLUSTER_MIN_MEMBERS=2");
+    for (release, expected) in [("old", "OrderedReady with none"), ("new", "Parallel with 2")] {
+        let outcome = upgrade(release, "replicaCount=3");
+        assert!(outcome.contains(expected), "{release} without its StatefulSet: {outcome}");
+    }
+    let mut template = server.command("helm template old --set image.repository=larder,insecure=true");
+    let rendered = run(template.arg(repository_path("deploy/helm/larder")));
+    assert!(rendered.contains("Policy: OrderedReady") && !rendered.contains("MIN_MEMBERS"), "{rendered}");
+}
+
 #[test]
 #[ignore = "run by `cargo xtask deploy`"]
 fn missing_and_misspelt_values_are_named() {
@@ -149,8 +191,14 @@ async fn operate(server: &ApiServer, mut values: Value, client: &str) {
     assert_ne!(upgraded["spec"]["template"], set["spec"]["template"], "only a changed template starts a rollout");
     for ordinal in (0..pods.len()).rev() {
         let old = pods.remove(ordinal);
+        let replace = async {
+            old.delete().await;
+            let new = Pod::start(server, &upgraded, ordinal, &pods).await;
+            new.wait_until_ready().await;
+            new
+        };
         let new = tokio::select! {
-            new = async { old.delete().await; Pod::start(server, &upgraded, ordinal, &pods).await } => new,
+            new = replace => new,
             never = async { loop { read_all(&pods[0]).await } } => never,
         };
         pods.insert(ordinal, new);
@@ -165,6 +213,9 @@ async fn operate(server: &ApiServer, mut values: Value, client: &str) {
 }
 
 async fn wait_for_three_members(pods: &[Pod]) {
+    for pod in pods {
+        pod.wait_until_ready().await;
+    }
     let sees_all = |pod: &Pod| {
         let cluster = &serde_json::from_str::<Value>(&pod.exec("larder status --json")).unwrap()["cluster"];
         let states = list(&cluster["members"]).iter().map(|member| text(&member["state"]));

@@ -34,7 +34,7 @@ pub(super) struct Pod {
 }
 
 impl Pod {
-    /// Starts a pod of `set` at a new address, beside the running `others`, and waits until it is ready.
+    /// Starts a pod of `set` at a new address, beside the running `others`.
     pub(super) async fn start(server: &ApiServer, set: &Value, ordinal: usize, others: &[Self]) -> Self {
         let (name, ip) = (format!("{}-{ordinal}", text(&set["metadata"]["name"])), own_address().ip());
         let (dir, template) = (server.authority.dir(), set["spec"]["template"].clone());
@@ -75,9 +75,12 @@ impl Pod {
         let arguments = Vec::from_iter(list(&container["args"]).iter().map(text)).join(" ");
         let daemon = sandbox.start(&format!("larder {arguments}")).await;
         let pod = Self { name, ip, template, sandbox, daemon };
-        poll_every(CHECK_INTERVAL, PATIENCE, "readiness", async || pod.probe("readinessProbe").await == "200").await;
         assert_eq!(pod.probe("livenessProbe").await, "200");
         pod
+    }
+
+    pub(super) async fn wait_until_ready(&self) {
+        poll_every(CHECK_INTERVAL, PATIENCE, "readiness", async || self.probe("readinessProbe").await == "200").await;
     }
 
     /// Stops the pod. It must become unready while it is alive, and exit within its grace period.
