@@ -35,6 +35,7 @@ struct FlightEntry<F> {
     /// The epoch in which the flight started running. Ignored while it is queued.
     epoch: SealEpoch,
     open: bool,
+    open_until: Option<Instant>,
     attached: bool,
     running: bool,
     waiters: usize,
@@ -131,7 +132,8 @@ impl<F: Clone, W> KeyState<F, W> {
     /// Adds a waiter to the open flight, if there is one.
     pub(super) fn join(&mut self, deadline: Instant, epoch: SealEpoch) -> Option<F> {
         let is_open = |entry: &&mut FlightEntry<F>| entry.open && (entry.epoch == epoch || !entry.running);
-        let entry = self.entries.iter_mut().find(is_open)?;
+        let is_recent = |entry: &&mut FlightEntry<F>| entry.open_until.is_none_or(|until| Instant::now() <= until);
+        let entry = self.entries.iter_mut().filter(is_open).find(is_recent)?;
         entry.waiters += 1;
         entry.deadline = entry.deadline.max(deadline);
         Some(entry.flight.clone())
@@ -140,7 +142,17 @@ impl<F: Clone, W> KeyState<F, W> {
     /// Adds a new flight. If there [is no room](Self::has_room) for it to run, it is queued.
     pub(super) fn lead(&mut self, id: FlightId, deadline: Instant, flight: F, epoch: SealEpoch) {
         let running = self.has_room();
-        self.entries.push(FlightEntry { id, epoch, open: true, attached: true, running, waiters: 1, deadline, flight });
+        self.entries.push(FlightEntry {
+            id,
+            epoch,
+            open: true,
+            open_until: None,
+            attached: true,
+            running,
+            waiters: 1,
+            deadline,
+            flight,
+        });
     }
 
     /// Returns whether another flight may start running.
@@ -154,6 +166,12 @@ impl<F: Clone, W> KeyState<F, W> {
         // A caller must not join a request that was already sent (G2).
         entry.open &= !is_enabled(Rule::G2);
         (entry.waiters > 0).then_some(entry.deadline)
+    }
+
+    pub(super) fn seal_at(&mut self, id: FlightId, time: Instant) {
+        if let Some(entry) = self.entry(id) {
+            entry.open_until.get_or_insert(time);
+        }
     }
 
     /// Detaches the running flights: they accept no more callers, and their results must not be cached. A queued flight

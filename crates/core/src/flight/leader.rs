@@ -106,6 +106,15 @@ impl<T: Clone> Leader<T> {
         seal(&self.flight)
     }
 
+    /// Closes the flight to callers that arrive after `time`, unless it has such a limit already. They check it
+    /// themselves, because after a pause they could get ahead of a timer.
+    pub(crate) fn seal_at(&self, time: Instant) {
+        let flight = &self.flight;
+        if let Some(state) = flight.state(&mut flight.lock_shard()) {
+            state.seal_at(flight.id, time);
+        }
+    }
+
     /// Returns a handle with which the transport can seal the flight when it sends the request.
     #[must_use]
     pub fn sealer(&self) -> Sealer<T> {

@@ -83,8 +83,9 @@ pub(crate) struct Authority {
 struct AuthorityHistory {
     /// The end of the last gap.
     gap_ended_at: Moment,
-    /// The start of the last gap in which peers took over, or may have.
-    replaced_at: Moment,
+    /// A proof from the series that followed the last gap in which peers took over, or may have. The time before the
+    /// first proof is such a gap.
+    after_replacement: Option<Arc<AcceptedProof>>,
     /// The last member that left the view without having drained, and when.
     removal: Option<(Arc<str>, Moment)>,
 }
@@ -93,6 +94,14 @@ impl AcceptedProof {
     /// Returns the registry's lease, which bounds how long a removed node may still have a valid proof.
     fn lease(&self) -> Duration {
         self.until.since(self.sent) * LEASE_NINTHS / 9
+    }
+
+    /// Returns whether no peer can have served a slot between its proven release and the end of the last gap. That also
+    /// holds for a claim from the gap's last moments, because a takeover waits a tenth of the lease longer than the
+    /// releaser's proof lasts.
+    fn covers_release(&self, gained: Moment, released_at: Moment) -> bool {
+        let resumed_at = self.settled_at.before(self.lease());
+        released_at >= self.unbroken_since || resumed_at < gained + self.lease() / LEASE_NINTHS
     }
 
     /// Returns the time after which a registry read must be sent to let this node serve a slot. `gained` is when the
@@ -177,9 +186,12 @@ impl Authority {
     /// Returns whether the previous owner of `slot` released it with a proof, and its entries are still as good as this
     /// node's own. A gap ends that for a group with an origin, and otherwise a gap in which peers took over.
     pub(crate) fn has_current_release(&self, slot: Slot, has_origin: bool) -> bool {
-        let Some(released_at) = self.ownership.takeover_times(slot).1 else { return false };
+        let (gained, Some(released_at)) = self.ownership.takeover_times(slot) else { return false };
         let history = self.history.lock();
-        released_at >= if has_origin { history.gap_ended_at } else { history.replaced_at }
+        if has_origin {
+            return released_at >= history.gap_ended_at;
+        }
+        history.after_replacement.as_ref().is_none_or(|proof| proof.covers_release(gained, released_at))
     }
 
     /// Records that `member` has left the view. Unless it has released its slots in a drain, it may serve until its
@@ -262,8 +274,8 @@ impl Authority {
         self.cluster.contact().doubt_count() + self.proof_gap_count()
     }
 
-    pub(crate) fn has_unexpired_proof(&self) -> bool {
-        self.latest.load().as_ref().is_some_and(|proven| self.cluster.now() < proven.until)
+    pub(crate) fn proof_expiry(&self) -> Moment {
+        self.latest.load().as_ref().map_or_else(Moment::default, |proven| proven.until)
     }
 
     pub(crate) fn proof_gap_count(&self) -> u64 {
@@ -333,7 +345,9 @@ impl Authority {
                 (sent, now + lease)
             }
         };
-        self.latest.store(Some(Arc::new(AcceptedProof { members, sent, until, unbroken_since, settled_at })));
+        let accepted = Arc::new(AcceptedProof { members, sent, until, unbroken_since, settled_at });
+        self.history.lock().after_replacement.get_or_insert_with(|| accepted.clone());
+        self.latest.store(Some(accepted));
         self.changed.send_replace(());
     }
 
@@ -350,9 +364,9 @@ impl Authority {
             .is_some_and(|it| it.unbroken_since == earlier.unbroken_since && self.cluster.now() < it.until)
     }
 
-    /// Records that peers may have taken over in the gap that followed `before`.
-    pub(crate) fn note_replacement(&self, before: &AcceptedProof) {
-        self.history.lock().replaced_at = before.until;
+    /// Records that peers may have taken over in the last gap before `current`.
+    pub(crate) fn note_replacement(&self, current: Arc<AcceptedProof>) {
+        self.history.lock().after_replacement = Some(current);
     }
 
     pub(crate) fn end_doubt(&self) {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Replication;
 use crate::{
-    Error, ErrorKind, Member, View,
+    Error, ErrorKind, Member, MemberState, View,
     message::{FetchCursor, PeerError, RecordsOp, RecordsReply},
     placement::SlotSet,
     types::CONCURRENT_CALLS_MAX,
@@ -34,7 +34,9 @@ impl Replication {
     pub(super) async fn forget_departed_members(&self) -> Result<(), Error> {
         let (view, remembered) = (self.cluster.view(), self.tracker.records.members().unwrap_or_default());
         let (present, departed): (Vec<_>, Vec<_>) = remembered.into_iter().partition(|name| view.lists(name));
-        if departed.is_empty() {
+        // A draining node recovers nothing, so it cannot tell whether any member has taken their records over.
+        let is_leaving = !self.history.is_static() && view.me().is_none_or(|me| me.state == MemberState::Draining);
+        if departed.is_empty() || is_leaving {
             return Ok(());
         }
         let groups = self.groups.writing_behind();

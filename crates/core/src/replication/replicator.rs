@@ -19,7 +19,7 @@ use futures_util::{
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::{
-    task::spawn_blocking,
+    sync::RwLock,
     time::{Instant, sleep, timeout_at},
 };
 
@@ -34,7 +34,7 @@ use crate::{
     message::{Holder, Mark, PIECE_LEN, PeerError, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordsOp},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
-    support::{Rule, is_enabled},
+    support::{Rule, is_enabled, spawn_blocking},
 };
 
 /// How long a member may take to persist replicas. This normally takes milliseconds.
@@ -96,6 +96,9 @@ pub(crate) struct Replicator {
     tracker: Arc<ReplicaTracker>,
     suspects: Mutex<HashMap<Arc<str>, Instant>>,
     turns: SendTurns,
+    /// The newest version that a transfer of whole slots has read. It is locked during such a read and while a write is
+    /// taken back, so that no transfer copies a write that is reported as rejected.
+    newest_transferred: RwLock<Version>,
 }
 
 impl Replicator {
@@ -112,6 +115,7 @@ impl Replicator {
             tracker: tracker.clone(),
             suspects: Mutex::default(),
             turns: SendTurns::default(),
+            newest_transferred: RwLock::new(Version::ZERO),
         }
     }
 
@@ -152,8 +156,7 @@ impl Replicator {
         record: &Record,
         deadline: Instant,
     ) -> Result<(RecordDurability, Option<Arc<str>>), Error> {
-        let held_term = || self.ownership.held_term(record.id.place.slot);
-        let term = held_term();
+        let term = self.ownership.held_term(record.id.place.slot);
         let mut local = self.tracker.records.append(vec![record.clone()]);
         // Poll once, so that no replica is sent if the journal rejects the record outright.
         let immediate = (&mut local).now_or_never().transpose()?;
@@ -187,18 +190,25 @@ impl Replicator {
             ReplicaOutcome::Stored(name) => Ok((RecordDurability::Safe, Some(name))),
             ReplicaOutcome::Alone => Ok((RecordDurability::Safe, None)),
             ReplicaOutcome::Unknown => Ok((RecordDurability::Unknown, None)),
-            // A later owner may have fetched the record, and rely on this copy.
-            ReplicaOutcome::NotStored if held_term() != term => Ok((RecordDurability::Unknown, None)),
-            ReplicaOutcome::NotStored => match self.tracker.records.discard(vec![record.id.clone()]).await {
-                Ok(()) => {
-                    let message =
-                        "no other member can be reached to keep a second copy of the write: nothing was written";
-                    Err(Error::new(ErrorKind::OwnerUnreachable, message))
-                }
-                Err(error) if error.kind() == ErrorKind::Indeterminate => Err(unconfirmed_replica_error()),
-                // The record stays and decides conditions, so gets and the origin must see it too.
-                Err(_) => Ok((RecordDurability::Unknown, None)),
-            },
+            ReplicaOutcome::NotStored => Ok((self.take_back(&record.id, term).await?, None)),
+        }
+    }
+
+    /// Discards a record whose replica no member has accepted, and fails its write. The record stays if a peer may have
+    /// it all the same: a later owner may have fetched it, or a transfer may have copied it.
+    async fn take_back(&self, id: &RecordId, term: Option<Version>) -> Result<RecordDurability, Error> {
+        let newest_transferred = self.newest_transferred.read().await;
+        if self.ownership.held_term(id.place.slot) != term || id.version <= *newest_transferred {
+            return Ok(RecordDurability::Unknown);
+        }
+        match self.tracker.records.discard(vec![id.clone()]).await {
+            Ok(()) => {
+                let message = "no other member can be reached to keep a second copy of the write: nothing was written";
+                Err(Error::new(ErrorKind::OwnerUnreachable, message))
+            }
+            Err(error) if error.kind() == ErrorKind::Indeterminate => Err(unconfirmed_replica_error()),
+            // The record stays and decides conditions, so gets and the origin must see it too.
+            Err(_) => Ok(RecordDurability::Unknown),
         }
     }
 
@@ -421,7 +431,10 @@ impl Replicator {
             let group = group.name();
             let mut after = None;
             loop {
+                let mut newest = self.newest_transferred.write().await;
                 let page = records.records(group.clone(), slots.clone(), after, RECORDS_LEN).await?;
+                *newest = page.iter().map(|record| record.id.version).fold(*newest, Version::max);
+                drop(newest);
                 let Some(last) = page.last() else { break };
                 after = Some(last.id.clone());
                 // A record that has not been recovered may be stale.

@@ -12,7 +12,7 @@ use crate::{
     cluster::Cluster,
     group::GroupRegistry,
     message::{SlotCall, SlotReply},
-    ownership::{AcceptedProof, Authority, SlotOwnership},
+    ownership::{AcceptedProof, Authority},
     placement::{Slot, SlotSet},
     support::spawn_blocking,
     types::CONCURRENT_CALLS_MAX,
@@ -28,7 +28,6 @@ const DOUBT_TIME_MAX: Duration = Duration::from_secs(60);
 /// Follows the proofs of a registry.
 pub(crate) struct ProofFollower {
     cluster: Arc<Cluster>,
-    ownership: Arc<SlotOwnership>,
     authority: Arc<Authority>,
     groups: Arc<GroupRegistry>,
     reconciler: Arc<Reconciler>,
@@ -37,8 +36,8 @@ pub(crate) struct ProofFollower {
 
 impl ProofFollower {
     pub(crate) fn new(state: &NodeState, reconciler: Arc<Reconciler>, views: Arc<ViewChanger>) -> Self {
-        let NodeState { cluster, ownership, authority, groups, .. } = state.clone();
-        Self { cluster, ownership, authority, groups, reconciler, views }
+        let NodeState { cluster, authority, groups, .. } = state.clone();
+        Self { cluster, authority, groups, reconciler, views }
     }
 
     /// Processes incoming proofs until the membership closes.
@@ -103,7 +102,7 @@ impl ProofFollower {
             drop(proofs.changed().await);
             let Some((before, current)) = self.authority.unresolved_gap() else { continue };
             let requested_at = self.cluster.now();
-            let found = self.was_replaced_since(&before).await;
+            let found = self.was_replaced_between(&before, &current).await;
 
             if !self.authority.is_unbroken_since(&current) {
                 continue;
@@ -118,14 +117,9 @@ impl ProofFollower {
                 tracing::warn!(
                     "peers may have taken over while this node had no proof: dropping entries of groups without an origin"
                 );
-                self.authority.note_replacement(&before);
+                self.authority.note_replacement(current.clone());
                 // Keep slots that an owner with a valid proof handed over after this node's own proofs resumed.
-                let is_old = |slot: &Slot| {
-                    self.ownership
-                        .takeover_times(*slot)
-                        .1
-                        .is_none_or(|released_at| released_at < current.unbroken_since)
-                };
+                let is_old = |slot: &Slot| !self.authority.has_current_release(*slot, false);
                 let (old, mut groups): (SlotSet, _) = (Slot::all().filter(is_old).collect(), self.groups.all());
                 groups.retain(|group| group.is_strong() && !group.has_origin());
                 let dropped = spawn_blocking(move || {
@@ -142,13 +136,13 @@ impl ProofFollower {
         }
     }
 
-    /// Returns whether peers may have served this node's slots since the proof `before`, or `None` if that is not known
+    /// Returns whether peers may have served this node's slots between two proofs, or `None` if that is not known
     /// yet.
     ///
     /// A node that took over either still holds the slots or has left. A takeover also requires this node to have been
-    /// off the member list, which members that stayed throughout would have seen. Only a node that joined and left
-    /// unseen by all of them goes undetected.
-    async fn was_replaced_since(&self, before: &AcceptedProof) -> Option<bool> {
+    /// off the member list, which members that stayed throughout would have seen. Without such a witness, any change
+    /// in the registry may have been a node that joined and left.
+    async fn was_replaced_between(&self, before: &AcceptedProof, current: &AcceptedProof) -> Option<bool> {
         let (view, requested_at) = (self.cluster.view(), self.cluster.now());
         let is_member = |member: &Member| {
             let index = view.members().position(&member.name);
@@ -156,6 +150,10 @@ impl ProofFollower {
         };
         // A draining member owned no slots, so its departure does not matter.
         if before.members.iter().any(|member| member.state != MemberState::Draining && !is_member(member)) {
+            return Some(true);
+        }
+        let has_witness = before.members.iter().any(|member| member.name != *self.cluster.name() && is_member(member));
+        if !has_witness && before.members.rank() != current.members.rank() {
             return Some(true);
         }
         let query = async |name: Arc<str>| {

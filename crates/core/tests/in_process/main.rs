@@ -3,6 +3,7 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail the test by panicking")]
 
+mod coincidences;
 mod events;
 mod fleet;
 mod getting;

@@ -76,6 +76,8 @@ pub(in crate::group) struct CommitPermit {
 pub(in crate::group) struct MovedWrite {
     /// Whether no peer had claimed the slot when the write ended, so that none inherits its guard.
     is_unclaimed: bool,
+    /// After this time, the guard on the new owner may be another write's.
+    guarded_until: Moment,
 }
 
 /// Permission to apply a write to the store. It is only lent out during a final check, under the key's lock.
@@ -159,13 +161,19 @@ impl GroupAdmission {
     /// without inheriting its guard. That peer may have judged conditions without knowing of the write, so it must not
     /// be reported as a success (A2).
     pub(in crate::group) fn may_have_been_overtaken(&self, locked: &LockedWrite, commit: &CommitPermit) -> bool {
-        let SlotTerm { slot, term, proof_gaps } = locked.held;
-        let had_gap = || !self.authority.has_unexpired_proof() || self.authority.proof_gap_count() != proof_gaps;
+        self.guarded_until(locked.held, commit) <= self.cache.now()
+    }
+
+    /// Returns the time before which no node can serve a running write's key without having inherited its guard.
+    fn guarded_until(&self, SlotTerm { slot, term, proof_gaps }: SlotTerm, commit: &CommitPermit) -> Moment {
+        let had_gap = || self.authority.proof_gap_count() != proof_gaps;
         // Only a release is sure to pass the guard on, and the node that inherited it may have died with it.
         let has_heir = || self.ownership.is_released(slot) && self.cluster.departures() == commit.departures;
         let has_lost_heir = || self.ownership.held_term(slot) != term && !has_heir();
-        commit.exclusive_until <= self.cache.now()
-            && (had_gap() || self.ownership.lost().contains(slot) || has_lost_heir())
+        if !self.cache.is_strong() || had_gap() || self.ownership.lost().contains(slot) || has_lost_heir() {
+            return commit.exclusive_until;
+        }
+        self.authority.proof_expiry()
     }
 
     /// Checks that a write may still be sent to the origin.
@@ -191,12 +199,12 @@ impl GroupAdmission {
 
     /// Ends a write that has changed nothing here, but that the slot's new owner may know of.
     pub(in crate::group) fn abandon_write(&self, LockedWrite { writer, held }: LockedWrite) -> MovedWrite {
-        writer.end(|| self.moved_write(held))
+        writer.end(|| self.moved_write(held, Moment::NEVER))
     }
 
     /// Called under the key's lock, as the write ends.
-    fn moved_write(&self, held: SlotTerm) -> MovedWrite {
-        MovedWrite { is_unclaimed: self.ownership.held_term(held.slot) == held.term }
+    fn moved_write(&self, held: SlotTerm, guarded_until: Moment) -> MovedWrite {
+        MovedWrite { is_unclaimed: self.ownership.held_term(held.slot) == held.term, guarded_until }
     }
 
     /// Acknowledges a write that reached the origin or the journal. In a strong group, this fails if the registry's
@@ -298,7 +306,7 @@ impl Group {
         &self,
         key: &Key,
         locked: LockedWrite,
-        _: CommitPermit,
+        commit: CommitPermit,
         on_success: OnSuccess<'_>,
         apply: impl FnOnce(&StorePermit) -> Option<Version>,
         on_moved: impl FnOnce(),
@@ -316,7 +324,7 @@ impl Group {
             } else if let Some(version) = apply(&StorePermit(())) {
                 on_success(version);
             }
-            (!has_slot).then(|| self.0.admission.moved_write(held))
+            (!has_slot).then(|| self.0.admission.moved_write(held, self.0.admission.guarded_until(held, &commit)))
         });
         let to_notify = moved.filter(|_| self.writes_behind() || is_enabled(Rule::W3));
         to_notify.map_or(Ok(AckPermit { slot: Some(held.slot) }), Err)
@@ -327,7 +335,7 @@ impl Group {
     pub(in crate::group) async fn notify_new_owner(
         &self,
         write: &PeerWrite,
-        MovedWrite { is_unclaimed }: MovedWrite,
+        MovedWrite { is_unclaimed, guarded_until }: MovedWrite,
         outcome_key: Option<Arc<str>>,
     ) -> Result<AckPermit, Error> {
         let hard_timeout = self.0.cache.config().hard_timeout;
@@ -335,11 +343,15 @@ impl Group {
         let _in_time = timeout_at(Instant::now() + hard_timeout, self.0.gate.wait_for_quorum()).await;
         // A claim that is still to come takes the outcome along, and no guard. A later owner's may be another write's.
         let ends_guard = !is_unclaimed || outcome_key.is_none();
+        // In a strong group only a known outcome ends a guard, so it must arrive while that is still this write's.
+        let guarded_for = guarded_until.since(self.now());
+        let outcome_key = outcome_key.filter(|_| ends_guard && !guarded_for.is_zero());
+        let timeout = if outcome_key.is_some() { hard_timeout.min(guarded_for) } else { hard_timeout };
         let invalidate = PeerWrite {
             op: WriteOp::Invalidate { ends_guard },
             condition: Condition::Always,
-            idempotency_key: outcome_key.filter(|_| ends_guard),
-            deadline: Instant::now() + hard_timeout,
+            idempotency_key: outcome_key,
+            deadline: Instant::now() + timeout,
             ..write.clone()
         };
         let indeterminate = |error: Error| {

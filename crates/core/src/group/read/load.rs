@@ -1,18 +1,16 @@
 //! Loads keys from the origin, as their owner or as a stand-in.
 
 use std::{
-    future::Future,
     ops::ControlFlow::{Break, Continue},
-    pin::{Pin, pin},
+    pin::pin,
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use crate::{
     Change, Error, Key, Moment, Version,
-    flight::Leader,
     group::{
         FlightResult, Group, JoinedFlight,
         admission::{AdmittedLoad, LoadCompletion, LoadConditions, PendingLoad},
@@ -134,7 +132,7 @@ impl Group {
         let load: BoxFuture<'static, ()> = Box::pin(async move {
             let started_at = self.now();
             let mut conditions = self.0.admission.load_conditions(role);
-            let seal_at = self.0.admission.join_deadline(&pending, role);
+            self.limit_joining(&pending, role);
             // Released only after the flight completes, so that the lock's next holder finds the value.
             let mut lock = None;
             // Steps 1 to 5 start when the key's queued writes have finished, and stop if all callers cancel.
@@ -217,7 +215,7 @@ impl Group {
                         Err(error) => Break(self.failed_outcome(error)),
                     }
                 });
-                run_and_seal_at(seal_at, pending.leader(), pin!(pending.leader().unless_abandoned(work))).await
+                pending.leader().unless_abandoned(work).await
             };
 
             // 6. Call the origin, unless an earlier step produced the outcome.
@@ -237,19 +235,18 @@ impl Group {
                         pending.leader().seal();
                     }
                     // The slot may have left and returned while the load was queued.
-                    let seal_at = seal_at.or_else(|| self.0.admission.join_deadline(&pending, role));
+                    self.limit_joining(&pending, role);
                     // The origin keeps working if all callers cancel, so keep waiting and hold the permit. Otherwise
                     // its concurrency limit would be exceeded.
-                    let request = pin!(async {
-                        let mut request = pin!(self.0.origin.load(permit, &pending.key));
-                        tokio::select! {
-                            biased;
-                            loaded = &mut request => return loaded,
-                            () = pending.leader().abandoned(), if lock.is_some() => drop(lock.take()),
+                    let mut request = pin!(self.0.origin.load(permit, &pending.key));
+                    let loaded = tokio::select! {
+                        biased;
+                        loaded = &mut request => loaded,
+                        () = pending.leader().abandoned(), if lock.is_some() => {
+                            drop(lock.take());
+                            request.await
                         }
-                        request.await
-                    });
-                    let loaded = run_and_seal_at(seal_at, pending.leader(), request).await;
+                    };
                     Some(LoadOutcome::FromOrigin(admitted, start, loaded))
                 }
             };
@@ -263,6 +260,13 @@ impl Group {
         match span {
             Some(span) => span.around(load),
             None => load,
+        }
+    }
+
+    /// A node that is not the active owner sees no writes, so late callers must not share its load (S1).
+    fn limit_joining(&self, load: &PendingLoad, role: LoadRole) {
+        if let Some(deadline) = self.0.admission.join_deadline(load, role) {
+            load.leader().seal_at(deadline);
         }
     }
 
@@ -418,22 +422,5 @@ pub(in crate::group) fn source(role: LoadRole) -> Source {
     match role {
         LoadRole::Owner | LoadRole::NonOwner => Source::Origin,
         LoadRole::StandIn => Source::StandIn,
-    }
-}
-
-/// Runs `work`, and closes the flight to new callers if it is still running at `seal_at`. A node that is not the owner
-/// sees no writes, so late callers could otherwise get a value older than `hot_lease` (S1).
-async fn run_and_seal_at<T>(
-    seal_at: Option<Instant>,
-    leader: &Leader<FlightResult>,
-    mut work: Pin<&mut impl Future<Output = T>>,
-) -> T {
-    let Some(seal_at) = seal_at else { return work.await };
-    match timeout_at(seal_at, &mut work).await {
-        Ok(done) => done,
-        Err(_) => {
-            leader.seal();
-            work.await
-        }
     }
 }

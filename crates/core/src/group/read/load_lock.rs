@@ -6,7 +6,8 @@
 //! holder finds it.
 //!
 //! A peer's value was loaded under another view and may predate writes that this node acknowledged. It is accepted only
-//! if it was at most `hot_lease` old when the flight started, which is the staleness allowed while views differ.
+//! if it was at most `hot_lease` old when the flight started, which is the staleness allowed while views differ. It
+//! is cached for only `hot_lease`, because the peer may die before reconciling would drop it.
 //!
 //! If the lock service is unavailable, loads proceed without the lock, unless the group uses [`LoadLock::Strict`].
 
@@ -34,7 +35,7 @@ use crate::{
         handoff::{GroupHandoff, TransferredEntry},
     },
     locks::{LOAD_LOCK_PREFIX, LOCK_WAIT_MAX},
-    message::{PeerResponse, ReceiverRole},
+    message::{PeerMeta, PeerResponse, ReceiverRole},
     placement::Slot,
     stats::{LoadLockResult, Source},
     support::CRC_64,
@@ -200,7 +201,8 @@ impl LoadLocks {
             return None;
         }
         let (peers, wait) = self.likely_loaders(key, slot, locked.0.note_before()).await;
-        let age_max = self.cache.config().hot_lease + self.cache.now().since(since);
+        let lease = self.cache.config().hot_lease;
+        let age_max = lease + self.cache.now().since(since);
         let as_of = self.cache.now();
         let deadline = Instant::now() + wait;
         let mut requests: FuturesUnordered<_> =
@@ -209,6 +211,7 @@ impl LoadLocks {
             if let Ok(PeerResponse::Found { value, meta: Some(meta), .. }) = answer
                 && meta.age <= age_max
             {
+                let meta = PeerMeta { ttl_left: Some(meta.ttl_left.map_or(lease, |left| left.min(lease))), ..meta };
                 let entry = TransferredEntry { value, meta, as_of, term: Version::ZERO };
                 if !self.handoff.is_invalidated_here(&entry) {
                     self.cache.stats().load_locks.of(LoadLockResult::Found).add(1);

@@ -231,7 +231,15 @@ impl WriteState {
     /// Unblocks `key` after its previous owner has finished writing it. `outcome_key` is the write's idempotency key,
     /// which is stored to recognize retries. `None` means that the result is unknown, so the key is not cached for a
     /// while (P3).
+    ///
+    /// A report does not name its write. So while any write of the key is unaccounted for, the guard has to time out:
+    ///
+    /// 1. A write ends with an unknown outcome, or outlasts its guard. Its report is delayed.
+    /// 2. The next owner starts another write, and the slot moves here with that write's guard.
+    /// 3. The first report arrives. Ending the guard would let a third write run alongside the second.
     pub(super) fn finish_inherited_write(&self, key: &Key, outcome_key: Option<Arc<str>>) {
+        // A takeover without a release loses track of such writes, which a strong group cannot risk.
+        let ends_guard = self.is_cacheable(key) && (outcome_key.is_some() || !self.cache.is_strong());
         // Record the outcome before releasing the guard, because the waiting requests depend on it.
         match outcome_key {
             Some(outcome_key) if self.outcome_of(key, &outcome_key).is_some() => {}
@@ -241,7 +249,7 @@ impl WriteState {
             }
             None => self.suspend_caching(key),
         }
-        if let Some(done_tx) = self.guards.lock().remove(key) {
+        if ends_guard && let Some(done_tx) = self.guards.lock().remove(key) {
             // The guard's task may have timed out already.
             let _gone = done_tx.send(());
         }

@@ -27,6 +27,8 @@ impl ClaimTable {
         let in_transit = self.slots.matching(&released, |entry| entry.state.is_in_transit());
         let claimed = self.slots.claims.union_where(|claim| !claim.request.is_polite);
         let regained = self.slots.matching(&claimed, |entry| entry.is_unreleased);
+        // A slot that this node has given up regaining may still have a write at the origin.
+        let in_transit = in_transit.union(&self.abandoned());
         (self.held().union(&regained), in_transit.union(&self.just_released(now)))
     }
 

@@ -241,3 +241,22 @@ async fn value_over_max_value_is_an_error_and_is_not_cached() {
     assert_eq!(cluster.get(0, "kk").await.unwrap_err().kind(), ErrorKind::TooLarge);
     assert_eq!(cluster.groups[0].store_stats().items(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn get_does_not_join_a_load_from_before_the_stand_ins_pause() {
+    let cluster = Cluster::new(3);
+    let stand_in = cluster.stand_in("k");
+    cluster.kill(cluster.owner("k"));
+    cluster.nodes.iter().for_each(|node| drop(node.place("g", b"k")));
+    cluster.origin.close_gate();
+    let _early = cluster.spawn_get(stand_in, "k");
+    cluster.origin.wait_for_requests(1).await;
+    cluster.origin.change("k");
+    // One poll moves the clock, and lets no timer fire.
+    futures_util::FutureExt::now_or_never(tokio::time::advance(Duration::from_secs(3)));
+    let (late, ()) = tokio::join!(cluster.get(stand_in, "k"), async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        cluster.origin.let_through(2);
+    });
+    assert_eq!(text(&late.unwrap()), "k=1");
+}

@@ -356,3 +356,28 @@ async fn nodes_that_drain_together_stay_until_their_successors_have_recovered() 
         assert_eq!(fixture.get(3, &format!("k{number}")).await, None);
     }
 }
+
+/// The successor has crashed, so the other draining nodes ran out of time and still have their records.
+#[tokio::test(start_paused = true)]
+async fn draining_node_waits_after_a_restart_for_those_that_stopped_before_it() {
+    let fixture = start_nodes(disks(4), &FakeTable::new(), 4).await;
+    serve_only(&fixture, &[0, 1, 2, 3], &[0, 1, 2]).await;
+    let ([owner, stand_in, last], successor) = (fixture.cluster.roles("k"), 3);
+    fixture.put(owner, "k", "new").await.unwrap();
+    fixture.disks[last].reject_appends(Some(disk_full_error()));
+    serve_only(&fixture, &[0, 1, 2, 3], &[owner, stand_in]).await;
+    fixture.kill(successor);
+    serve_only(&fixture, &[0, 1, 2, 3], &[successor]).await;
+    [owner, stand_in].into_iter().for_each(|index| fixture.kill(index));
+    serve_only(&fixture, &[last, successor], &[successor]).await;
+    sleep(FAILOVER_WAIT).await;
+    fixture.kill(last);
+
+    let disks = fixture.disks.iter().map(FakeRecords::restarted).collect();
+    let fixture = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &fixture.table);
+    [owner, stand_in].into_iter().for_each(|index| fixture.kill(index));
+    serve_only(&fixture, &[last, successor], &[last]).await;
+    fixture.cluster.spawn_claims(last);
+    sleep(2 * FAILOVER_WAIT).await;
+    assert_eq!(fixture.cluster.get(last, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}

@@ -29,7 +29,7 @@ use super::{
 const HANDOFF_WAIT: Duration = Duration::from_millis(300);
 
 /// Enough simulated time for nodes to replace an unresponsive member.
-const FAILOVER_WAIT: Duration = Duration::from_secs(10);
+pub(crate) const FAILOVER_WAIT: Duration = Duration::from_secs(10);
 
 /// Starts three nodes with the unflushed write `k = old`. Also returns the indexes of the key's owner, its stand-in and
 /// the third node.
@@ -49,7 +49,7 @@ async fn drain(fixture: &WriteBehindCluster, index: Option<usize>) {
 }
 
 /// Gives the `present` nodes a view of themselves in which all but the `serving` ones are draining.
-async fn serve_only(fixture: &WriteBehindCluster, present: &[usize], serving: &[usize]) {
+pub(crate) async fn serve_only(fixture: &WriteBehindCluster, present: &[usize], serving: &[usize]) {
     let nodes = &fixture.cluster.nodes;
     let draining = present.iter().filter(|index| !serving.contains(index));
     let states: Vec<_> = draining.map(|index| (*index, MemberState::Draining)).collect();
@@ -65,7 +65,7 @@ fn open_group(fixture: &WriteBehindCluster, index: usize, name: &str) -> Result<
     fixture.cluster.nodes[index].open_group_behind(name, GroupConfig::default(), origin.clone(), origin, Duration::ZERO)
 }
 
-fn disk_full_error() -> Error {
+pub(crate) fn disk_full_error() -> Error {
     Error::new(ErrorKind::Overloaded, "the disk is full")
 }
 
@@ -262,7 +262,7 @@ fn is_fetch(call: &SlotCall) -> bool {
     matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Fetch { .. }, .. }))
 }
 
-fn is_forget(call: &SlotCall) -> bool {
+pub(crate) fn is_forget(call: &SlotCall) -> bool {
     matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Forget { .. }, .. }))
 }
 

@@ -129,3 +129,20 @@ async fn re_replication_is_batched() {
     let messages = appends() - before;
     assert!(messages <= keys.len() / 2, "{messages} messages");
 }
+
+/// No member accepts the write's own replica, but a later owner would recover the transferred one.
+#[tokio::test(start_paused = true)]
+async fn write_that_a_transfer_has_copied_is_not_reported_as_rejected() {
+    let behind = three_nodes().await;
+    let [owner, stand_in, third] = behind.cluster.roles("k");
+    behind.put(owner, "k", "old").await.unwrap();
+    behind.cluster.network.hold(behind.cluster.nodes[stand_in].name());
+    let put = behind.cluster.spawn_put(owner, "k", "new");
+    run_ready_tasks().await;
+    behind.shrink_view_to(&[owner, third]);
+    sleep(Duration::from_millis(100)).await;
+    assert_eq!(behind.records(third, "k").last().unwrap().id, behind.records(owner, "k").last().unwrap().id);
+    [stand_in, third].into_iter().for_each(|index| behind.kill(index));
+    assert_eq!(put.await.unwrap().unwrap_err().kind(), ErrorKind::Indeterminate);
+    assert_eq!(behind.get(owner, "k").await, some("new"));
+}

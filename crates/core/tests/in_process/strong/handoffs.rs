@@ -282,3 +282,45 @@ async fn slot_that_returns_after_a_long_time_without_a_claim_has_lost_its_values
     strong.prove_for(2 * LEASE_TTL, &[0, 1]).await;
     assert_eq!(strong.cluster.get(0, &key).await.unwrap().value, None);
 }
+
+/// Node 2 receives the key without a proof. Node 1 replaces it, writes the key and dies.
+#[tokio::test(start_paused = true)]
+async fn handoff_from_before_a_replacement_is_not_used_after_it() {
+    for had_proof in [true, false] {
+        let mut strong = StrongCluster::without_origin().await;
+        let key = moving_key(&strong.cluster);
+        strong.put(0, &key, "old").await.unwrap();
+        if had_proof {
+            strong.prove(2);
+        }
+        strong.prove_for(LEASE_TTL, &[0, 1]).await;
+        let view = members_with_states(&strong.cluster, &[(0, MemberState::Draining)]);
+        strong.publish_members(view.clone(), &[0, 1, 2]).await;
+        strong.cluster.kill(2);
+        strong.publish_members(without(&view, "n2"), &[0, 1]).await;
+        strong.prove_for(2 * LEASE_TTL, &[0, 1]).await;
+        strong.put(1, &key, "new").await.unwrap();
+        strong.cluster.kill(1);
+        strong.cluster.reconnect(2);
+        strong.publish_members(without(&view, "n1"), &[0, 2]).await;
+        strong.prove_for(2 * LEASE_TTL, &[0, 2]).await;
+        assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None, "had a proof: {had_proof}");
+    }
+}
+
+/// A node may have joined during the gap, written the key and died, and no peer would know.
+#[tokio::test(start_paused = true)]
+async fn lone_node_keeps_its_values_across_a_gap_only_if_the_registry_has_not_changed() {
+    for has_changed in [false, true] {
+        let cluster = Cluster::on_network(&FakeNetwork::with_claims(), 1, &config(), FakeOrigin::new(1), None);
+        let mut strong = StrongCluster::follow(cluster, |_| members(&names(1)));
+        strong.prove_for(2 * LEASE_TTL, &[0]).await;
+        strong.put(0, "k", "old").await.unwrap();
+        sleep(3 * LEASE_TTL).await;
+        if has_changed {
+            strong.publish_members(members(&names(1)), &[0]).await;
+        }
+        strong.prove_for(2 * LEASE_TTL, &[0]).await;
+        assert_eq!(strong.cluster.get(0, "k").await.unwrap().value.is_none(), has_changed);
+    }
+}

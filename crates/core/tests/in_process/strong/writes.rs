@@ -275,7 +275,7 @@ async fn slow_write_is_indeterminate_if_its_slot_moves_on_without_a_release() {
     let (key, group) = (moving_key(&strong.cluster), strong.cluster.groups[0].clone());
     let (draining, joining) = ((0, MemberState::Draining), (2, MemberState::Joining));
     table.pause_writes();
-    let put = group.put(&key, Value::from("new"), None, Condition::IfAbsent, 2 * LEASE_TTL);
+    let put = group.put(&key, Value::from("new"), None, Condition::IfAbsent, 3 * LEASE_TTL);
     let (written, ()) = tokio::join!(put, async {
         table.wait_for_writes(1).await;
         let claims = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Claim(_)));
@@ -287,6 +287,8 @@ async fn slow_write_is_indeterminate_if_its_slot_moves_on_without_a_release() {
         strong.publish_members(members_with_states(&strong.cluster, &[draining, joining]), &[0, 1, 2]).await;
         strong.prove_for(LEASE_TTL + Duration::from_secs(2), &[0, 1, 2]).await;
         table.allow_writes(1);
+        // The write's report waits until the new owner's guard has timed out.
+        strong.prove_for(LEASE_TTL, &[0, 1, 2]).await;
     });
     let error = written.unwrap_err();
     assert!(error.kind() == ErrorKind::Indeterminate && error.message().contains("proof"), "{error}");
@@ -308,4 +310,66 @@ async fn get_does_not_join_a_load_while_an_indeterminate_write_may_still_be_appl
     run_ready_tasks().await;
     table.allow_loads(2);
     assert_eq!(text(&late.await.unwrap().unwrap()), "new");
+}
+
+/// The report of a write with an unknown outcome is still backing off when the slot returns with another write's guard.
+#[tokio::test(start_paused = true)]
+async fn late_report_of_an_unknown_outcome_does_not_let_two_conditional_writes_succeed() {
+    let table = FakeTable::new();
+    let mut strong = StrongCluster::start(&table).await;
+    let (key, groups) = (moving_key(&strong.cluster), strong.cluster.groups.clone());
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    table.pause_writes();
+    table.set_write_mode(FakeWriteMode::Defer);
+    let _unknown = strong.cluster.spawn_put(0, &key, "lost");
+    table.wait_for_writes(1).await;
+    strong.publish_members(members(&names(3)), &[0]).await;
+    table.allow_writes(1);
+    sleep(Duration::from_millis(80)).await;
+    table.set_write_mode(FakeWriteMode::Apply);
+    let create = |index: usize| groups[index].put(&key, Value::from("new"), None, Condition::IfAbsent, TIMEOUT);
+    strong.publish_members(members(&names(3)), &[1, 2]).await;
+    let (first, (second, ())) = tokio::join!(create(2), async {
+        table.wait_for_writes(2).await;
+        strong.publish_members(members_with_states(&strong.cluster, &[(2, MemberState::Draining)]), &[0, 1, 2]).await;
+        tokio::join!(create(0), async {
+            sleep(Duration::from_secs(1)).await;
+            table.allow_writes(2);
+        })
+    });
+    assert!(second.is_err(), "{first:?} {second:?}");
+    assert_eq!(table.row(&key).as_deref(), Some("new"));
+}
+
+/// The delete's guard dies with node 1. Its report comes after the slot has returned with the guard of node 2's write.
+#[tokio::test(start_paused = true)]
+async fn late_report_of_a_write_whose_guard_was_lost_does_not_end_another_guard() {
+    let table = FakeTable::new();
+    let mut strong = StrongCluster::start(&table).await;
+    let (key, groups) = (strong.cluster.key_owned_by(0), strong.cluster.groups.clone());
+    let [to_1, to_2, to_0] = [[0, 2], [0, 1], [1, 2]]
+        .map(|others| members_with_states(&strong.cluster, &others.map(|index| (index, MemberState::Draining))));
+    let create = |index: usize| groups[index].put(&key, Value::from("new"), None, Condition::IfAbsent, TIMEOUT);
+    strong.prove_on_refresh();
+    table.pause_writes();
+    let mut delete = Box::pin(groups[0].delete(&key, Condition::Always, 2 * LEASE_TTL));
+    tokio::select! {
+        deleted = &mut delete => panic!("{deleted:?}"),
+        () = table.wait_for_writes(1) => {}
+    }
+    strong.publish_members(to_1, &[0, 1, 2]).await;
+    strong.cluster.kill(1);
+    strong.publish_members(without(&to_2, "n1"), &[0, 2]).await;
+    strong.prove_for(LEASE_TTL + Duration::from_secs(2), &[0, 2]).await;
+    let (first, (second, ())) = tokio::join!(create(2), async {
+        tokio::time::timeout(TIMEOUT, table.wait_for_writes(2)).await.unwrap();
+        strong.publish_members(without(&to_0, "n1"), &[0, 2]).await;
+        table.allow_writes(1);
+        tokio::join!(create(0), async {
+            sleep(Duration::from_secs(1)).await;
+            table.allow_writes(2);
+        })
+    });
+    assert!(second.is_err(), "{first:?} {second:?}");
 }

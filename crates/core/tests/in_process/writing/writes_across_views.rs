@@ -702,3 +702,26 @@ async fn replay_leaves_the_version_of_a_later_put_valid() {
     spawn_put_once(&cluster.groups[0], &key, Condition::Always).await.unwrap().unwrap();
     assert_eq!(cluster.get(0, &key).await.unwrap().version, later);
 }
+
+/// The slot leaves, returns and leaves again. Its next owner claims it from a node that never had it.
+#[tokio::test(start_paused = true)]
+async fn guard_is_found_on_a_node_that_gave_up_regaining_its_slot() {
+    let (table, config) = (FakeTable::new(), GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() });
+    let cluster = start_with_joiner(write_through_with_new_joiner(&config, &table)).await;
+    let joined = Cluster::without_origin(3);
+    let key = (0..).map(|n| format!("k{n}")).find(|key| cluster.owner(key) == 0 && joined.owner(key) == 2).unwrap();
+    let (draining, joining) = ((0, MemberState::Draining), (2, MemberState::Joining));
+    table.pause_writes();
+    let first = spawn_put_once(&cluster.groups[0], &key, Condition::IfAbsent);
+    table.wait_for_writes(1).await;
+    cluster.change_views(&[0, 1], &members_with_states(&cluster, &[]));
+    cluster.change_views(&[0], &members_with_states(&cluster, &[joining]));
+    cluster.settle_with_states(&[draining, joining]).await;
+    let second = cluster.groups[1].put(&key, Value::from("second"), None, Condition::IfAbsent, TIMEOUT);
+    let (second, ()) = tokio::join!(second, async {
+        sleep(Duration::from_secs(2)).await;
+        table.allow_writes(2);
+    });
+    first.await.unwrap().unwrap();
+    assert_eq!(second.unwrap_err().kind(), ErrorKind::VersionMismatch);
+}
