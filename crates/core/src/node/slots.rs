@@ -72,6 +72,7 @@ impl Node {
     /// its keys, so it could serve values that they have overwritten, and acknowledge writes that they never see.
     pub fn stop_serving(&self) {
         self.0.cluster.contact().end();
+        self.0.ownership.notify_all();
         self.stop_issuing_tickets();
     }
 

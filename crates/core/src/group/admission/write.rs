@@ -111,8 +111,10 @@ impl GroupAdmission {
     /// Waits until this node may write a key. Fails without effect if another node serves it or time runs out.
     pub(in crate::group) async fn admit_write(&self, write: &PeerWrite, slot: Slot) -> Result<AdmittedWrite, Error> {
         self.cluster.check_may_wait()?;
-        match timeout_at(write.deadline, self.gate.wait_until_active(slot, write.key.as_bytes())).await {
-            Ok(true) => self.cluster.check_quorum()?,
+        let is_active = timeout_at(write.deadline, self.gate.wait_until_active(slot, write.key.as_bytes())).await;
+        self.cluster.check_quorum()?;
+        match is_active {
+            Ok(true) => {}
             Ok(false) => return Err(Error::not_owner()),
             Err(_) => {
                 return Err(unreachable_error(

@@ -6,8 +6,7 @@
 //! holder finds it.
 //!
 //! A peer's value was loaded under another view and may predate writes that this node acknowledged. It is accepted only
-//! if it was at most `hot_lease` old when the flight started, which is the staleness allowed while views differ. It
-//! is cached for only `hot_lease`, because the peer may die before reconciling would drop it.
+//! if it was at most `hot_lease` old when the flight started, which is the staleness allowed while views differ.
 //!
 //! If the lock service is unavailable, loads proceed without the lock, unless the group uses [`LoadLock::Strict`].
 
@@ -35,7 +34,7 @@ use crate::{
         handoff::{GroupHandoff, TransferredEntry},
     },
     locks::{LOAD_LOCK_PREFIX, LOCK_WAIT_MAX},
-    message::{PeerMeta, PeerResponse, ReceiverRole},
+    message::{PeerResponse, ReceiverRole},
     placement::Slot,
     stats::{LoadLockResult, Source},
     support::CRC_64,
@@ -201,8 +200,7 @@ impl LoadLocks {
             return None;
         }
         let (peers, wait) = self.likely_loaders(key, slot, locked.0.note_before()).await;
-        let lease = self.cache.config().hot_lease;
-        let age_max = lease + self.cache.now().since(since);
+        let age_max = self.cache.config().hot_lease + self.cache.now().since(since);
         let as_of = self.cache.now();
         let deadline = Instant::now() + wait;
         let mut requests: FuturesUnordered<_> =
@@ -211,7 +209,6 @@ impl LoadLocks {
             if let Ok(PeerResponse::Found { value, meta: Some(meta), .. }) = answer
                 && meta.age <= age_max
             {
-                let meta = PeerMeta { ttl_left: Some(meta.ttl_left.map_or(lease, |left| left.min(lease))), ..meta };
                 let entry = TransferredEntry { value, meta, as_of, term: Version::ZERO };
                 if !self.handoff.is_invalidated_here(&entry) {
                     self.cache.stats().load_locks.of(LoadLockResult::Found).add(1);

@@ -18,7 +18,9 @@ impl LockOwner {
         self.cluster.check_may_wait()?;
         let active = self.gate.wait_until_active(slot, name.as_bytes());
         let deadline = deadline.max(Instant::now() + CLAIM_WAIT_MIN);
-        match timeout_at(deadline, active).await {
+        let is_active = timeout_at(deadline, active).await;
+        self.cluster.check_quorum()?;
+        match is_active {
             // A slot that has just arrived needs a newer proof, which takes one read of the registry.
             Ok(true) if self.authority.uses_proofs() && self.authority.time_until_provable(slot) < CLAIM_WAIT_MIN => {
                 let proven = self.gate.fetch_proofs_until(slot, name.as_bytes(), || self.authority.has_authority(slot));
