@@ -112,11 +112,12 @@ impl SlotGate {
         }
     }
 
-    /// Waits until this node is active for a key. Returns `false` if the key belongs to another node.
+    /// Waits until this node is active for a key. Returns `false` if the key belongs to another node, or no claim
+    /// can succeed for lack of a quorum.
     pub(crate) async fn wait_until_active(&self, slot: Slot, key: &[u8]) -> bool {
         self.confirm_membership().await;
         match self.cluster.ring() {
-            Ring::Slots => self.ownership.wait_until_active(slot).await,
+            Ring::Slots => self.ownership.wait_until_active(slot, || self.cluster.check_not_isolated().is_err()).await,
             Ring::Groupcache => self.phase(slot, key) == SlotPhase::Active,
         }
     }

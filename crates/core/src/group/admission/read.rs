@@ -189,11 +189,11 @@ impl GroupAdmission {
                 proven.await.map_err(|error| self.cache.fail_flight(error))?;
             }
             self.gate.wait_until_claimed(slot).await;
-            self.cluster.check_quorum().map_err(|error| self.cache.fail_flight(error))?;
             // Wait for the claim instead of reporting "not found": the previous owner may have the value.
             if !self.cache.has_origin() && self.gate.phase(slot, key) == SlotPhase::ReadOnly {
                 self.gate.wait_until_active(slot, key).await;
             }
+            self.cluster.check_quorum().map_err(|error| self.cache.fail_flight(error))?;
             if self.cache.writes_behind() {
                 let recovered =
                     until_last_deadline(load, |deadline| self.journal.wait_for_records(slot, key, deadline));

@@ -204,12 +204,13 @@ impl SlotOwnership {
     }
 
     /// Waits until this node is active for `slot`. Returns `false` if the slot belongs to another node.
-    pub(crate) async fn wait_until_active(&self, slot: Slot) -> bool {
+    pub(crate) async fn wait_until_active(&self, slot: Slot, is_hopeless: impl Fn() -> bool) -> bool {
         loop {
             let mut changed = self.changed.subscribe();
             match self.phase(slot) {
                 SlotPhase::Active => return true,
                 SlotPhase::Inactive | SlotPhase::GracePeriod => return false,
+                _ if is_hopeless() => return false,
                 // Cannot fail, because `self` owns the sender.
                 SlotPhase::Claiming | SlotPhase::ReadOnly => drop(changed.changed().await),
             }

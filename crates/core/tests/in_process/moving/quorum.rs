@@ -102,12 +102,12 @@ async fn replaced_node_forfeits_its_values_even_if_its_successor_has_died() {
 #[tokio::test(start_paused = true)]
 async fn majoritys_values_survive_the_end_of_a_split() {
     let (mesh, key) = Mesh::new(None).await;
-    let keys = [key, mesh.0.key_owned_by(1), mesh.0.key_owned_by(2)];
+    let keys = [mesh.0.key_owned_by(1), key, mesh.0.key_owned_by(2)];
     mesh.cut_node_0_from(&[1, 2]);
     mesh.0.set_views(&[1, 2], &[1, 2]);
     mesh.0.set_views(&[0], &[0]);
     for key in &keys {
-        mesh.0.put(0, key, "lost").await.unwrap_err();
+        timeout(2 * SECOND, mesh.0.put(0, key, "lost")).await.unwrap().unwrap_err();
         mesh.0.put(1, key, "new").await.unwrap();
     }
     mesh.heal().await;
