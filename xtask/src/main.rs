@@ -81,6 +81,7 @@ cargo xtask COMMAND
            them under target/
   redis-benchmark [--binary FILE]: rates, CPU time and memory vs. the redis-server and valkey-server on PATH
   sanitize the tests of unsafe code under the address sanitizer
+  sim      [--seeds N] [--mode MODE] [--seed S] [--rules] [--help]: simulate whole clusters under faults, one for each seed
   torture  [--seconds N] [--seed S]: check client histories while nodes and links fail, for longer than `test` has
            time for
   outages  [--seconds N]: minute-long outages of etcd, Consul and an origin; `test` uses a few seconds
@@ -147,6 +148,7 @@ fn main() -> ExitCode {
             Steps::new().step("bench", || redis::benchmark::measure(arguments)).finish()
         }
         ["sanitize"] => Steps::new().step("sanitize", sanitize::sanitize).finish(),
+        ["sim", arguments @ ..] => Steps::new().step("sim", || simulate(arguments)).finish(),
         ["torture", arguments @ ..] => Steps::new().step("torture", || torture::torture(arguments)).finish(),
         ["outages", arguments @ ..] => Steps::new().step("outages", || torture::outages(arguments)).finish(),
         ["rollouts"] => Steps::new().step("rollouts", upgrade::rollouts).finish(),
@@ -199,6 +201,11 @@ fn test(level: Level) -> ExitCode {
 fn explore() -> TaskResult {
     let mut tests = cargo(["test", "--package", "larder-core", "--lib", "--locked"]);
     run(tests.args(command::OPTIMIZED).args(["explore::", "--", "--nocapture"]))
+}
+
+fn simulate(arguments: &[&str]) -> TaskResult {
+    let build = ["run", "--package=larder-sim", "--features=simulation", "--profile=sim", "--locked", "--"];
+    run(cargo(build).args(arguments))
 }
 
 fn quick() -> ExitCode {

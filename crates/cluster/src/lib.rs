@@ -32,6 +32,9 @@ pub mod locks;
 mod member_entry;
 #[cfg(feature = "registry")]
 mod registry;
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub mod simulation;
 mod static_list;
 #[cfg(any(feature = "registry", feature = "redis"))]
 mod tls;

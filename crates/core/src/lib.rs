@@ -58,6 +58,9 @@ pub use ports::{
     transport::{PeerClient, PeerService, Transport},
 };
 pub use store::value::{Value, directives::Reuse};
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use support::simulation;
 pub use support::{Excerpt, bisection as halves};
 pub use types::{
     Clock, Error, ErrorKind, HybridClock, KEY_LEN_MAX, Key, LoadError, Member, MemberState, Members, Moment, Version,

@@ -16,12 +16,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("larder-bench", &[]),
     ("larder-server", &["larder", "larder-core", "larder-net", "larder-redis", "larder-bench"]),
     ("larder-count", &["larder-core", "larder-peer", "larder-server"]),
+    ("larder-sim", &["larder", "larder-core", "larder-peer", "larder-cluster"]),
     ("larder-testkit", &["larder-core"]),
     ("xtask", &[]),
 ];
 
 /// The load generator and the test kit.
-const TEST_TOOLS: [&str; 2] = ["larder-bench", "larder-testkit"];
+const TEST_TOOLS: [&str; 3] = ["larder-bench", "larder-sim", "larder-testkit"];
 
 /// The modules that the core must not use.
 const IO_MODULES: &[&str] = &[

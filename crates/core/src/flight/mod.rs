@@ -56,7 +56,6 @@ use std::{
     task::Waker,
 };
 
-use foldhash::quality::RandomState;
 use futures_util::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::oneshot, time::Instant};
@@ -73,7 +72,7 @@ pub use writer::Writer;
 
 #[doc(hidden)]
 pub use self::JoinOutcome as Boarding;
-use crate::{Key, trace::OpenSpan};
+use crate::{Key, support::RandomState, trace::OpenSpan};
 
 /// The approximate capacity of a flight table, which is enforced per shard. Each flight belongs to an open request and
 /// takes about 500 bytes.

@@ -17,11 +17,10 @@ use std::{
     time::Duration,
 };
 
-use foldhash::quality::RandomState;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{Error, ErrorKind, Key};
+use crate::{Error, ErrorKind, Key, support::RandomState};
 
 /// Failures of a key within this time of the first count as one, so that a transient error does not trigger a backoff
 /// for concurrent callers or an immediate retry.

@@ -169,6 +169,13 @@ impl MemberBin {
 
 /// Computes the owner of each slot. `candidates` must be sorted by name, which breaks ties in cost.
 fn assign(candidates: &[Candidate]) -> Box<[u16]> {
+    #[cfg(feature = "simulation")]
+    return crate::support::simulation::compute_once(candidates, match_slots);
+    #[cfg(not(feature = "simulation"))]
+    match_slots(candidates)
+}
+
+fn match_slots(candidates: &[Candidate]) -> Box<[u16]> {
     let mut owners = vec![NO_OWNER; usize::from(SLOT_COUNT)].into_boxed_slice();
     let mut bins = empty_bins(candidates);
     if bins.is_empty() {

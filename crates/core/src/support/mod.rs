@@ -2,15 +2,19 @@
 
 pub mod bisection;
 mod checksum;
+mod entropy;
 mod excerpt;
 mod log_limit;
 mod rules;
+#[cfg(feature = "simulation")]
+pub mod simulation;
 
 #[cfg(test)]
 pub(crate) use self::rules::without_rule;
 pub(crate) use self::{
     bisection::Halves,
     checksum::{CRC_16, CRC_64, crc_32},
+    entropy::{FastRandomState, RandomState, spawn_blocking},
     rules::{Rule, is_enabled},
 };
 pub use self::{excerpt::Excerpt, log_limit::LogLimit};

@@ -1,14 +1,23 @@
 //! Switches that let tests disable one protocol rule to show that it is needed.
 //!
-//! The code that implements a rule checks [`is_enabled`]. Outside this crate's unit tests that is a constant `true` and
-//! costs nothing.
+//! The code that implements a rule checks [`is_enabled`]. Outside this crate's unit tests and the simulator, that is a
+//! constant `true` and costs nothing.
 
-#[cfg(test)]
-pub(crate) use switch::{is_enabled, without_rule};
+/// Defines [`Rule`] and the list of its names, so that the simulator misses none.
+macro_rules! rules {
+    ($($(#[$doc:meta])* $rule:ident,)*) => {
+        /// A rule of the protocol.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub(crate) enum Rule {
+            $($(#[$doc])* $rule,)*
+        }
 
-/// A rule of the protocol.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Rule {
+        #[cfg(feature = "simulation")]
+        pub(super) const RULES: &[(&str, Rule)] = &[$((stringify!($rule), Rule::$rule),)*];
+    };
+}
+
+rules! {
     /// On a node that does not own the key, callers may share a request to the owner only until it is sent.
     G2,
     /// A loaded value is not cached if a write or a change of owner has overtaken its load.
@@ -69,36 +78,32 @@ pub(crate) enum Rule {
 }
 
 /// Returns whether a rule is enabled, which outside tests it always is.
-#[cfg(not(test))]
+#[cfg(not(any(test, feature = "simulation")))]
 #[inline(always)]
 pub(crate) const fn is_enabled(_rule: Rule) -> bool {
     true
 }
 
+#[cfg(any(test, feature = "simulation"))]
+thread_local! {
+    pub(super) static TAKEN_OUT: std::cell::Cell<Option<Rule>> = const { std::cell::Cell::new(None) };
+}
+
+/// Returns whether `rule` is enabled on this thread.
+#[cfg(any(test, feature = "simulation"))]
+pub(crate) fn is_enabled(rule: Rule) -> bool {
+    TAKEN_OUT.get() != Some(rule)
+}
+
+/// Runs `work` with `rule` disabled on this thread.
 #[cfg(test)]
-mod switch {
-    use std::cell::Cell;
-
-    use super::Rule;
-
-    thread_local! {
-        static TAKEN_OUT: Cell<Option<Rule>> = const { Cell::new(None) };
-    }
-
-    /// Returns whether `rule` is enabled on this thread.
-    pub(crate) fn is_enabled(rule: Rule) -> bool {
-        TAKEN_OUT.get() != Some(rule)
-    }
-
-    /// Runs `work` with `rule` disabled on this thread.
-    pub(crate) fn without_rule<R>(rule: Option<Rule>, work: impl FnOnce() -> R) -> R {
-        struct RestoreRule(Option<Rule>);
-        impl Drop for RestoreRule {
-            fn drop(&mut self) {
-                TAKEN_OUT.set(self.0);
-            }
+pub(crate) fn without_rule<R>(rule: Option<Rule>, work: impl FnOnce() -> R) -> R {
+    struct RestoreRule(Option<Rule>);
+    impl Drop for RestoreRule {
+        fn drop(&mut self) {
+            TAKEN_OUT.set(self.0);
         }
-        let _restores = RestoreRule(TAKEN_OUT.replace(rule));
-        work()
     }
+    let _restores = RestoreRule(TAKEN_OUT.replace(rule));
+    work()
 }

@@ -26,6 +26,9 @@ mod streams;
 mod wire;
 
 pub use endpoint::PeerEndpoint;
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use link::simulation;
 pub use link::{GrpcTransport, MemberRefusal};
 pub use serve::{serve, serve_node, serve_node_with_security};
 

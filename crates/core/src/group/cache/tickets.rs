@@ -8,11 +8,10 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-use foldhash::quality::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::{Key, Moment, Version, flight::FLIGHTS_MAX};
+use crate::{Key, Moment, Version, flight::FLIGHTS_MAX, support::RandomState};
 
 /// The maximum number of open tickets per group and node. A ticket stands for one load, like a flight.
 const TICKETS_MAX: usize = FLIGHTS_MAX;

@@ -5,10 +5,9 @@ use std::{
     hash::BuildHasher,
 };
 
-use foldhash::quality::RandomState;
 use parking_lot::Mutex;
 
-use crate::{Key, Version};
+use crate::{Key, Version, support::RandomState};
 
 /// The maximum number of tombstones per group, about 8 MB at 30 bytes each. This exceeds what a busy group writes
 /// during a handoff. If the table is full, a write makes this node reject all further entries from its slot's previous

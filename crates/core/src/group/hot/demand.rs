@@ -17,9 +17,7 @@ use std::{
     time::Duration,
 };
 
-use foldhash::quality::RandomState;
-
-use crate::Moment;
+use crate::{Moment, support::RandomState};
 
 /// Buckets per group (64 KiB). They track 8,192 keys in total, half the capacity of the [lease table](super::leases).
 const BUCKET_COUNT: usize = 2_048;

@@ -8,7 +8,6 @@
 
 use std::{hash::BuildHasher, sync::Arc};
 
-use foldhash::quality::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
@@ -16,6 +15,7 @@ use crate::{
     Key, Moment,
     message::ReleasedState,
     placement::{Slot, SlotSet},
+    support::RandomState,
 };
 
 const BUCKET_COUNT: usize = 1_024;

@@ -16,12 +16,12 @@ use std::{
     time::Duration,
 };
 
-use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 
 use crate::{
     Key, Moment,
     group::{Group, cache::LocalCache},
+    support::FastRandomState,
 };
 
 /// The most keys that a group tracks on one node, and so the most that [`Group::hot_keys`] returns.
@@ -108,7 +108,7 @@ pub(in crate::group) struct HotKeyTracker {
     cache: Arc<LocalCache>,
     /// A get is sampled if its scrambled count is at least this. Zero samples every get.
     threshold: AtomicU32,
-    hasher: RandomState,
+    hasher: FastRandomState,
     table: Mutex<HotKeyTable>,
 }
 
@@ -117,7 +117,7 @@ impl HotKeyTracker {
         Self {
             cache: cache.clone(),
             threshold: AtomicU32::default(),
-            hasher: RandomState::default(),
+            hasher: FastRandomState::default(),
             table: Mutex::default(),
         }
     }

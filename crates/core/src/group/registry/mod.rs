@@ -16,6 +16,7 @@ use crate::{
     cluster::Cluster,
     ownership::{PurgeExemptions, SlotOwnership},
     placement::{Slot, SlotSet},
+    support::spawn_blocking,
 };
 
 /// The hot lease assumed until a group is opened.
@@ -196,7 +197,7 @@ impl GroupRegistry {
             return;
         }
         let groups = self.all();
-        let dropped = tokio::task::spawn_blocking(move || {
+        let dropped = spawn_blocking(move || {
             for group in groups {
                 group.0.cache.detach(&slots);
                 group.0.cache.drop_slots_except(&slots, &kept);

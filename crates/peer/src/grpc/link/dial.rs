@@ -107,6 +107,11 @@ pub(super) async fn dial<S>(
 where
     S: stream::Stream<Item = Bytes> + Send + 'static,
 {
+    #[cfg(feature = "simulation")]
+    if let Some(connect) = super::simulation::CONNECT.with_borrow(Clone::clone) {
+        let frames = super::simulation::dial(&*connect, address, outgoing);
+        return Ok(PeerConnection { frames, _tasks: ConnectionTasks::default() });
+    }
     let stream = security.connect(address, HttpVersion::Two).await.map_err(|error| DialError {
         reason: format!("connecting failed: {error}"),
         cause: match (error.kind(), error.raw_os_error()) {

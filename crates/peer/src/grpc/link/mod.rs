@@ -4,6 +4,8 @@ mod dial;
 pub(super) mod exchange;
 mod lane;
 mod member_refusal;
+#[cfg(feature = "simulation")]
+pub mod simulation;
 mod traced_write;
 mod transit;
 mod transport;

@@ -63,6 +63,8 @@ pub(super) struct FrameArrival {
 
 impl FrameArrival {
     pub(super) fn new(responder_time: u64, now: Moment) -> Self {
+        #[cfg(feature = "simulation")]
+        let responder_time = if super::simulation::COUNTS_TRANSIT.get() { responder_time } else { 0 };
         let transit_ns = if responder_time == 0 { 0 } else { now.as_nanos().saturating_sub(responder_time) };
         Self { at: Instant::now(), transit_ms: transit_ns / 1_000_000 }
     }

@@ -1,0 +1,10 @@
+//! Hash seeds and threads: the two sources of chance that a node's seed does not decide. The simulator fixes both.
+
+#[cfg(not(feature = "simulation"))]
+pub(crate) use {
+    foldhash::{fast::RandomState as FastRandomState, quality::RandomState},
+    tokio::task::spawn_blocking,
+};
+
+#[cfg(feature = "simulation")]
+pub(crate) use super::simulation::{RandomState, RandomState as FastRandomState, spawn_blocking};

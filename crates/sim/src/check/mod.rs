@@ -1,0 +1,11 @@
+//! Checkers for the promises in `docs/concepts/consistency.md`, `locks.md` and `fills.md`.
+//!
+//! Each reads the [`Operation`]s on one key, sorted by start time, and knows nothing of the cluster that served them.
+
+pub mod counters;
+pub mod exclusion;
+pub mod freshness;
+pub mod linearizability;
+mod operation;
+
+pub use self::operation::{Allowances, OpKind, Operation, Outcome, Period, Version, Violation, WriteId, overlap};

@@ -1,0 +1,83 @@
+//! Runs whole clusters under faults from a seed, and checks what their clients saw (`docs/internals/testing.md`).
+//!
+//! A seed gives a [`plan`]. The [`world`] carries it out while the [`workload`] records a history, which gets a
+//! [`verdict`]. That is one [`run`], and a [`search`] starts many.
+
+#[cfg(target_os = "linux")]
+mod entropy;
+mod log;
+mod plan;
+mod run;
+mod search;
+mod verdict;
+mod workload;
+mod world;
+
+use std::{env, error::Error, process::ExitCode};
+
+use larder_sim::check;
+
+use crate::{plan::Mode, run::Run, search::Search};
+
+/// A result whose error is a message for the user.
+type SimResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+const USAGE: &str = "\
+cargo xtask sim [OPTIONS]
+
+  --seeds N       run N seeds on all cores (default 100)
+  --from S        start with seed S (default 0)
+  --mode MODE     single: one fault at a time; min-members, strong: overlapping faults (default: each in turn)
+  --without RULE  switch one rule of the protocol off
+  --rules         find the first seed that fails without each rule, or without the one given
+  --seed S        replay one seed
+  --log           with --seed: also print the nodes' logs and all calls";
+
+fn main() -> ExitCode {
+    match execute(env::args().skip(1)) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("{error}\n\n{USAGE}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// Returns whether all checks passed.
+fn execute(mut arguments: impl Iterator<Item = String>) -> SimResult<bool> {
+    let mut search = Search { from: 0, count: 100, mode: None, without: None };
+    let (mut seed, mut finds_rules, mut logs) = (None, false, false);
+    while let Some(option) = arguments.next() {
+        let mut value = || arguments.next().ok_or(format!("{option} needs a value"));
+        let number = |text: String| text.parse().map_err(|_| format!("{option} takes a number, not {text:?}"));
+        match option.as_str() {
+            "--seeds" => search.count = number(value()?)?,
+            "--from" => search.from = number(value()?)?,
+            "--seed" => seed = Some(number(value()?)?),
+            "--mode" => search.mode = Some(choose(&value()?, &Mode::ALL, Mode::name)?),
+            "--without" => search.without = Some(choose(&value()?, &Run::rules(), |rule| rule)?),
+            "--rules" => finds_rules = true,
+            "--log" => logs = true,
+            "--help" | "-h" => {
+                println!("{USAGE}");
+                return Ok(true);
+            }
+            _ => return Err(format!("there is no option {option:?}").into()),
+        }
+    }
+    match seed {
+        Some(_) if finds_rules => Err("--rules needs many seeds: use --seeds".into()),
+        Some(seed) => search.run_of(seed).execute(logs),
+        None if logs => Err("--log shows one run: add --seed".into()),
+        None if search.count == 0 => Err("--seeds must be at least 1".into()),
+        None if finds_rules => search.find_rules().map(|()| true),
+        None => search.find_failures(),
+    }
+}
+
+fn choose<T: Copy>(wanted: &str, choices: &[T], name: fn(T) -> &'static str) -> Result<T, String> {
+    let names: Vec<&str> = choices.iter().copied().map(name).collect();
+    let index = names.iter().position(|name| *name == wanted);
+    index.map(|index| choices[index]).ok_or_else(|| format!("{wanted:?} is none of {}", names.join(", ")))
+}

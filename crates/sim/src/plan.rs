@@ -1,0 +1,269 @@
+//! [`Plan`]: the cluster, the groups and the faults that a seed stands for.
+
+use std::{ops::Range, time::Duration};
+
+use fastrand::Rng;
+
+pub(crate) const HOT_LEASE: Duration = Duration::from_secs(1);
+// These three are shorter than their defaults, so that a short run outlasts them.
+pub(crate) const HARD_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const LEASE_TTL: Duration = Duration::from_secs(3);
+pub(crate) const WRITE_DELAY: Duration = Duration::from_millis(300);
+
+/// How long a member is silent before gossip removes it.
+pub(crate) const GOSSIP_DETECTION: Duration = Duration::from_secs(3);
+
+/// The most nodes in a run, joiners included.
+pub(crate) const NODES_MAX: usize = 5;
+
+/// How many faults a plan draws at most. Some do not apply to its cluster.
+const DRAWS_MAX: usize = 500;
+
+/// The time between faults that do not overlap. It covers a removal, a readmission and the claims that follow.
+const CALM: Duration = Duration::from_secs(7);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Mode {
+    /// One fault at a time.
+    Single,
+    /// Overlapping faults, with `min_members` set to a majority.
+    MinMembers,
+    /// Overlapping faults, with only strong groups.
+    Strong,
+}
+
+impl Mode {
+    pub(crate) const ALL: [Self; 3] = [Self::Single, Self::MinMembers, Self::Strong];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Single => "single",
+            Self::MinMembers => "min-members",
+            Self::Strong => "strong",
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Discovery {
+    Static,
+    Gossip,
+    Registry,
+}
+
+/// How a group's writes reach its origin.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Backing {
+    None,
+    Through,
+    Behind,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct GroupPlan {
+    pub(crate) name: &'static str,
+    pub(crate) backing: Backing,
+    pub(crate) is_strong: bool,
+}
+
+const GROUPS: [GroupPlan; 5] = [
+    GroupPlan { name: "plain", backing: Backing::None, is_strong: false },
+    GroupPlan { name: "through", backing: Backing::Through, is_strong: false },
+    GroupPlan { name: "behind", backing: Backing::Behind, is_strong: false },
+    GroupPlan { name: "strong", backing: Backing::None, is_strong: true },
+    GroupPlan { name: "strong-through", backing: Backing::Through, is_strong: true },
+];
+
+/// A fault or a change of members. Nodes are given by their numbers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Fault {
+    /// Each message takes up to `max` longer.
+    Delay { from: usize, to: usize, max: Duration },
+    /// The node's datagrams are lost at random, and its connections break with messages in them.
+    Loss { node: usize },
+    /// Nothing passes in one direction. A connection delivers its backlog afterwards, however old.
+    Cut { from: usize, to: usize },
+    /// The nodes in this bit set are cut off from the others and from the registry.
+    Split { minority: u8 },
+    /// The node dies, and restarts when the fault ends. If it `moves`, its host is silent and it gets a new address.
+    Crash { node: usize, keeps_disk: bool, moves: bool },
+    /// No task or timer of the node runs.
+    Pause { node: usize },
+    /// The node's wall clock jumps, and jumps back when the fault ends.
+    Skew { node: usize, ms: i64 },
+    /// The registry's responses, or gossip, reach the node late.
+    RegistryLag { node: usize, by: Duration },
+    /// The node reaches its peers, but not the registry.
+    RegistryCut { node: usize },
+    /// No node reaches the registry, whose leases still expire.
+    RegistryDown,
+    /// The origin refuses connections.
+    OriginDown,
+    /// Writes to the origin fail with an unknown outcome, and apply within [`HARD_TIMEOUT`] or never.
+    OriginLate,
+    /// A new node starts, and stays.
+    Join { node: usize },
+    /// The node shuts down. If it `returns`, it restarts when both the drain and the fault have ended.
+    Drain { node: usize, returns: bool },
+}
+
+impl Fault {
+    /// Returns the node that this fault starts or stops.
+    fn restarted_node(self) -> Option<usize> {
+        match self {
+            Self::Crash { node, .. } | Self::Join { node } | Self::Drain { node, .. } => Some(node),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PlannedFault {
+    pub(crate) start: Duration,
+    pub(crate) end: Duration,
+    pub(crate) fault: Fault,
+}
+
+#[derive(Debug)]
+pub(crate) struct Plan {
+    pub(crate) seed: u64,
+    pub(crate) mode: Mode,
+    pub(crate) discovery: Discovery,
+    /// The number of nodes at the start. Joiners get the next numbers.
+    pub(crate) nodes: usize,
+    pub(crate) min_members: usize,
+    pub(crate) groups: Vec<GroupPlan>,
+    pub(crate) origin_fences: bool,
+    /// The most that a healthy network adds to some messages.
+    pub(crate) jitter: Duration,
+    /// The most that a request takes to reach the origin, and its response to return.
+    pub(crate) origin_latency: Duration,
+    /// In the order of their starts.
+    pub(crate) faults: Vec<PlannedFault>,
+}
+
+impl Plan {
+    pub(crate) fn new(seed: u64, mode: Mode) -> Self {
+        let rng = &mut Rng::with_seed(seed).fork();
+        let discovery = match (mode, rng.u8(..5)) {
+            (Mode::Strong, _) | (_, 0 | 1) => Discovery::Registry,
+            (_, 2 | 3) => Discovery::Gossip,
+            _ => Discovery::Static,
+        };
+        let nodes = pick(rng, [3, 3, 4]);
+        let mut plan = Self {
+            seed,
+            mode,
+            discovery,
+            nodes,
+            min_members: if mode == Mode::MinMembers { nodes / 2 + 1 } else { 1 },
+            groups: groups(rng, mode, discovery),
+            origin_fences: rng.bool(),
+            jitter: Duration::from_millis(pick(rng, [0, 15, 40])),
+            origin_latency: Duration::from_millis(pick(rng, [10, 50, 200])),
+            faults: Vec::new(),
+        };
+        // A new cluster serves strong groups only after one lease.
+        let has_strong_group = plan.groups.iter().any(|group| group.is_strong);
+        let start = millis(rng, 3_000..4_000) + if has_strong_group { LEASE_TTL } else { Duration::ZERO };
+        match rng.u8(..20) {
+            0 => plan.add_blackout(rng, start),
+            kind => plan.add_faults(rng, start, kind <= 4 && discovery != Discovery::Static),
+        }
+        plan
+    }
+
+    pub(crate) fn faults_end(&self) -> Duration {
+        self.faults.iter().map(|planned| planned.end).max().unwrap_or_default()
+    }
+
+    pub(crate) fn writes_behind(&self) -> bool {
+        self.groups.iter().any(|group| group.backing == Backing::Behind)
+    }
+
+    /// Kills all nodes at once, and restarts them one by one.
+    fn add_blackout(&mut self, rng: &mut Rng, start: Duration) {
+        for node in 0..self.nodes {
+            let fault = Fault::Crash { node, keeps_disk: true, moves: false };
+            self.faults.push(PlannedFault { start, end: start + fault_length(rng), fault });
+        }
+    }
+
+    /// A rollout is a burst of joins and drains. Those are no failures, so it counts as one fault.
+    fn add_faults(&mut self, rng: &mut Rng, mut start: Duration, is_rollout: bool) {
+        let is_single = self.mode == Mode::Single && !is_rollout;
+        let count = if is_single { pick(rng, [1, 1, 2]) } else { rng.usize(2..=6) };
+        let mut members: Vec<usize> = (0..self.nodes).collect();
+        for _ in 0..DRAWS_MAX {
+            rng.shuffle(&mut members);
+            let Some(fault) = self.draw_fault(rng, &members) else { continue };
+            let mut active = self.faults.iter().filter(|other| other.end >= start);
+            let node = fault.restarted_node();
+            match fault {
+                _ if node.is_some() && active.any(|other| other.fault.restarted_node() == node) => continue,
+                Fault::Join { node } => members.push(node),
+                // Two of the first nodes stay, to hold the records.
+                _ if is_rollout && !matches!(fault, Fault::Drain { node: 2.., .. }) => continue,
+                Fault::Drain { node, returns: false } => members.retain(|member| *member != node),
+                _ => {}
+            }
+            let end = start + if is_rollout { millis(rng, 20..3_000) } else { fault_length(rng) };
+            self.faults.push(PlannedFault { start, end, fault });
+            if self.faults.len() == count {
+                return;
+            }
+            let gap = if is_rollout { 0..150 } else { pick(rng, [0..200, 200..2_000, 2_000..5_000]) };
+            start = if is_single { end + CALM } else { start + millis(rng, gap) };
+        }
+    }
+
+    /// Returns a fault of the first `members`, or `None` if the kind that was drawn does not apply to this cluster.
+    fn draw_fault(&self, rng: &mut Rng, members: &[usize]) -> Option<Fault> {
+        let (node, other) = (members[0], members[1]);
+        let (is_dynamic, has_registry) = (self.discovery != Discovery::Static, self.discovery == Discovery::Registry);
+        let has_origin = self.groups.iter().any(|group| group.backing != Backing::None);
+        let joiner = self.nodes + self.faults.iter().filter(|it| matches!(it.fault, Fault::Join { .. })).count();
+        let nodes_max = if self.min_members > 1 { 2 * self.min_members - 1 } else { NODES_MAX };
+        let may_shrink = is_dynamic && members.len() > self.min_members.max(2);
+        Some(match rng.u8(..24) {
+            0 | 1 => Fault::Delay { from: node, to: other, max: millis(rng, 100..2_500) },
+            2 => Fault::Loss { node },
+            3 | 4 => Fault::Cut { from: node, to: other },
+            5 | 6 => Fault::Split { minority: (1 << node) | (u8::from(members.len() > 3 && rng.bool()) << other) },
+            7..=10 => Fault::Crash { node, keeps_disk: rng.u8(..3) > 0, moves: is_dynamic && rng.u8(..3) == 0 },
+            11 | 12 => Fault::Pause { node },
+            // Two clocks stay within the 10 s that nodes accept (V2).
+            13 => Fault::Skew { node, ms: rng.i64(-4_000..=4_000) },
+            14 if is_dynamic => Fault::RegistryLag { node, by: millis(rng, 100..1_500) },
+            15 if has_registry => Fault::RegistryCut { node },
+            16 if has_registry => Fault::RegistryDown,
+            17 if has_origin => Fault::OriginDown,
+            18 if has_origin => Fault::OriginLate,
+            19 | 20 if is_dynamic && joiner < nodes_max => Fault::Join { node: joiner },
+            21..=23 => Fault::Drain { node, returns: !may_shrink || rng.bool() },
+            _ => return None,
+        })
+    }
+}
+
+fn groups(rng: &mut Rng, mode: Mode, discovery: Discovery) -> Vec<GroupPlan> {
+    let mut groups = GROUPS.to_vec();
+    groups.retain(|group| if group.is_strong { discovery == Discovery::Registry } else { mode != Mode::Strong });
+    rng.shuffle(&mut groups);
+    groups.truncate(rng.usize(1..=2));
+    groups
+}
+
+/// Returns a time that is shorter than a lease, too short for a removal, or long enough for a takeover.
+fn fault_length(rng: &mut Rng) -> Duration {
+    let range = pick(rng, [20..600, 600..3_500, 3_500..9_000]);
+    millis(rng, range)
+}
+
+fn pick<T: Clone, const N: usize>(rng: &mut Rng, choices: [T; N]) -> T {
+    choices[rng.usize(..N)].clone()
+}
+
+fn millis(rng: &mut Rng, range: Range<u64>) -> Duration {
+    Duration::from_millis(rng.u64(range))
+}

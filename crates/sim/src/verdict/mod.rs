@@ -1,0 +1,64 @@
+//! Decides whether a run kept the promises: applies the checkers to each key, with the documented [`exceptions`].
+
+mod exceptions;
+
+use std::time::Duration;
+
+use self::exceptions::Exceptions;
+use crate::{
+    check::{OpKind, Operation, Outcome, Version, Violation, counters, exclusion, freshness, linearizability},
+    plan::Backing,
+    workload::{History, KeyHistory, Usage, parse_id},
+    world::World,
+};
+
+/// A broken promise.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    /// The name of the check.
+    pub(crate) promise: &'static str,
+    pub(crate) message: String,
+    /// The key's last operations, by their starts.
+    pub(crate) trace: Vec<(Duration, String)>,
+}
+
+pub(crate) fn check(world: &World, history: &History) -> Result<(), Failure> {
+    let exceptions = Exceptions::new(world);
+    history.iter().try_for_each(|key| check_key(world, key, &exceptions))
+}
+
+fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -> Result<(), Failure> {
+    let KeyHistory { group, key, usage, .. } = history;
+    let mut operations = history.operations.clone();
+    if history.has_recovered && *usage == Usage::Register && group.backing != Backing::None {
+        operations.push(read_origin(world, history));
+    }
+    exceptions.allow_late_writes(history, &mut operations);
+    let allowances = exceptions.allowances(history);
+    let keeps = |promise, result: Result<(), Violation>| {
+        result.map_err(|violation| Failure {
+            promise,
+            message: format!("{}/{key} ({usage:?}): {}", group.name, violation.message),
+            trace: violation.trace(&operations),
+        })
+    };
+    keeps("freshness", freshness::check(&operations, &allowances))?;
+    keeps("counters", counters::check(&operations, &allowances))?;
+    keeps("exclusion", exclusion::check(&operations, &allowances))?;
+    if group.is_strong && *usage == Usage::Register {
+        keeps("linearizability", linearizability::check(&operations, &allowances))?;
+    }
+    if history.has_recovered || exceptions.needs_takeover(history) {
+        return Ok(());
+    }
+    let failed = operations.iter().rposition(|it| matches!(it.outcome, Outcome::Failed | Outcome::Unknown(_)));
+    keeps("recovery", Err(Violation::new(failed.unwrap_or(0), "requests still fail long after the last fault")))
+}
+
+/// Returns the origin's final row as one more get, so that a write that never arrived there counts as missed.
+fn read_origin(world: &World, history: &KeyHistory) -> Operation {
+    let row = world.origin.row(history.group.name, history.key.as_bytes());
+    let outcome = row.map_or(Outcome::NotFound, |row| Outcome::Found(parse_id(&row), Version::MAX));
+    let now = world.now();
+    Operation { node: "origin".into(), op: OpKind::Get, began: now, ended: now, outcome, summary: String::new() }
+}

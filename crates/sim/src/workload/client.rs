@@ -1,0 +1,93 @@
+//! [`KeyClient`]: sends the requests of one key to the nodes, and records them.
+
+use std::{sync::Arc, time::Duration};
+
+use fastrand::Rng;
+use larder_core::{Value, store::Tags};
+use parking_lot::Mutex;
+
+use super::{
+    KeyHistory, Usage,
+    requests::{Call, Request},
+};
+use crate::{
+    check::{OpKind, Operation, Outcome, WriteId},
+    plan::GroupPlan,
+    world::World,
+};
+
+pub(super) struct KeyClient {
+    pub(super) world: Arc<World>,
+    pub(super) group: GroupPlan,
+    pub(super) key: String,
+    pub(super) usage: Usage,
+    state: Mutex<ClientState>,
+}
+
+struct ClientState {
+    operations: Vec<Operation>,
+    last_id: WriteId,
+    rng: Rng,
+}
+
+impl KeyClient {
+    pub(super) fn new(world: &Arc<World>, group: GroupPlan, key: String, usage: Usage) -> Arc<Self> {
+        let state = Mutex::new(ClientState { operations: Vec::new(), last_id: 0, rng: world.rng() });
+        let client = Arc::new(Self { world: world.clone(), group, key, usage, state });
+        // A row exists from the start, because "not found" has no tag to invalidate.
+        if usage == Usage::Row {
+            client.begin("origin", OpKind::Put(client.change_row()), Outcome::Acknowledged(None));
+        }
+        client
+    }
+
+    pub(super) async fn send(self: &Arc<Self>, node: usize, request: Request) -> Outcome {
+        let (client, rng) = (self.clone(), self.state.lock().rng.fork());
+        let call = self.world.call(node, move |node| Call::run(client, node, rng, request));
+        call.await.unwrap_or(Outcome::Failed)
+    }
+
+    pub(super) async fn send_to_any(self: &Arc<Self>, request: Request) {
+        let Some(node) = self.state.lock().rng.choice(self.world.running()) else { return };
+        self.send(node, request).await;
+    }
+
+    /// Records the start of an operation, with the `outcome` that stands if its node dies. Returns its index.
+    pub(super) fn begin(&self, node: &str, op: OpKind, outcome: Outcome) -> usize {
+        let (began, operations) = (self.world.now(), &mut self.state.lock().operations);
+        operations.push(Operation { node: node.into(), op, began, ended: began, outcome, summary: String::new() });
+        operations.len() - 1
+    }
+
+    pub(super) fn end(&self, index: usize, ended: Duration, outcome: Outcome, summary: String) {
+        let operation = &mut self.state.lock().operations[index];
+        (operation.ended, operation.outcome, operation.summary) = (ended, outcome, summary);
+    }
+
+    pub(super) fn next_id(&self) -> WriteId {
+        let mut state = self.state.lock();
+        state.last_id += 1;
+        state.last_id
+    }
+
+    /// Returns the value for a write. Its tag is the key's name.
+    pub(super) fn value(&self, id: WriteId) -> Value {
+        Value::from(id.to_string()).with_tags(Tags::from_names([&self.key]).unwrap_or_default())
+    }
+
+    /// Changes the key's row without telling Larder.
+    pub(super) fn change_row(&self) -> WriteId {
+        let id = self.next_id();
+        self.world.origin.change(self.group.name, self.key.as_bytes(), self.value(id));
+        id
+    }
+
+    pub(super) fn row(&self) -> Value {
+        self.value(self.state.lock().last_id)
+    }
+
+    pub(super) fn history(&self, has_recovered: bool) -> KeyHistory {
+        let operations = std::mem::take(&mut self.state.lock().operations);
+        KeyHistory { group: self.group, key: self.key.clone(), usage: self.usage, operations, has_recovered }
+    }
+}

@@ -1,0 +1,177 @@
+//! The clients of a run. They use a few keys in short episodes, which gather around the starts and ends of faults.
+//!
+//! Races need many requests in a few milliseconds, and stale entries need keys that nobody overwrites. So each key has
+//! its own pace, and is idle between its episodes.
+
+mod client;
+mod requests;
+
+use std::{sync::Arc, time::Duration};
+
+use fastrand::Rng;
+use futures_util::{
+    StreamExt,
+    future::join_all,
+    stream::{FuturesOrdered, FuturesUnordered},
+};
+use larder_core::lock::LOCK_TTL_MAX;
+use tokio::{join, time::sleep};
+
+use self::{client::KeyClient, requests::Request};
+use crate::{
+    check::{Operation, Outcome, WriteId},
+    plan::{Backing, GroupPlan, HOT_LEASE},
+    world::World,
+};
+
+/// How soon after the last fault every node must serve every key, and the origin have every write. The longest waits
+/// are a flush's backoff and an unanswered claim, of 30 s and 35 s. Locks may take a quiet period more.
+pub(crate) const RECOVERY_TIME_MAX: Duration = Duration::from_secs(40);
+
+/// The pause between attempts while the cluster recovers.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The keys of all groups together.
+const KEYS_LEN: usize = 12;
+
+/// One run in this many has locks, whose quiet period makes it several times as long.
+const LOCKS_ONE_IN: u8 = 8;
+const LOCKS_LEN: usize = 4;
+
+/// The longest pause between the episodes of a busy, an ordinary and a quiet key, in milliseconds.
+const PAUSES_MS_MAX: [u64; 3] = [800, 2_500, 8_000];
+
+/// The gets per node in a race. Enough to make a key hot half-way through.
+const RACE_GETS: usize = 8;
+
+/// What the clients saw of each key.
+pub(crate) type History = Vec<KeyHistory>;
+
+#[derive(Debug)]
+pub(crate) struct KeyHistory {
+    pub(crate) group: GroupPlan,
+    pub(crate) key: String,
+    pub(crate) usage: Usage,
+    /// Sorted by start time.
+    pub(crate) operations: Vec<Operation>,
+    /// Whether all nodes served the key within [`RECOVERY_TIME_MAX`].
+    pub(crate) has_recovered: bool,
+}
+
+/// What the clients use a key for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Usage {
+    /// Puts, deletes and conditional puts.
+    Register,
+    /// A row that changes outside Larder and is then invalidated. Without an origin, the clients fill the key.
+    Row,
+    Counter,
+    Lock,
+}
+
+pub(crate) async fn run(world: &Arc<World>) -> History {
+    let (mut rng, groups) = (world.rng(), &world.plan.groups);
+    let locks_len = if rng.u8(..LOCKS_ONE_IN) == 0 { LOCKS_LEN } else { 0 };
+    let keys = (0..KEYS_LEN + locks_len).map(|index| {
+        let group = groups[index % groups.len()];
+        let usage = match rng.u8(..8) {
+            _ if index >= KEYS_LEN => Usage::Lock,
+            0 | 1 => Usage::Row,
+            2 if group.backing == Backing::None => Usage::Counter,
+            _ => Usage::Register,
+        };
+        use_key(KeyClient::new(world, group, format!("k{index}-{}", rng.u16(..)), usage), rng.fork())
+    });
+    let history = FuturesOrdered::from_iter(keys).collect().await;
+    let deadline = world.now() + RECOVERY_TIME_MAX;
+    while world.unflushed() > 0 && world.now() < deadline {
+        sleep(PROBE_INTERVAL).await;
+    }
+    history
+}
+
+async fn use_key(client: Arc<KeyClient>, mut rng: Rng) -> KeyHistory {
+    let plan = &client.world.plan;
+    let (end, pause_ms_max) = (plan.faults_end() + 2 * HOT_LEASE, PAUSES_MS_MAX[rng.usize(..PAUSES_MS_MAX.len())]);
+    let (mut starts, mut next) = (Vec::new(), HOT_LEASE);
+    while next < end {
+        starts.push(next);
+        next += up_to_ms(&mut rng, pause_ms_max);
+    }
+    for edge in plan.faults.iter().flat_map(|fault| [fault.start, fault.end]) {
+        let start = (edge + up_to_ms(&mut rng, 300)).saturating_sub(up_to_ms(&mut rng, 400));
+        starts.extend(rng.bool().then_some(start));
+    }
+    let episodes: FuturesUnordered<_> = starts.into_iter().map(|start| episode(&client, start, rng.fork())).collect();
+    join!(sleep(end), episodes.count());
+    let has_recovered = recovers(&client, rng.bool()).await;
+    client.history(has_recovered)
+}
+
+async fn episode(client: &Arc<KeyClient>, start: Duration, mut rng: Rng) {
+    sleep(start).await;
+    match (client.usage, rng.u8(..8)) {
+        (Usage::Counter | Usage::Lock, _) => {
+            join!(client.send_to_any(Request::Write), client.send_to_any(Request::Write));
+        }
+        (_, 0..2) => race(client, rng).await,
+        (_, 2..4) => read_everywhere(client).await,
+        _ => write_and_read(client).await,
+    }
+}
+
+/// Writes while all nodes read, so that the writes meet loads, shared requests and hot copies.
+async fn race(client: &Arc<KeyClient>, mut rng: Rng) {
+    let span_ms = rng.u64(50..400);
+    let gets = client.world.running().repeat(RACE_GETS).into_iter();
+    let gets = join_all(gets.map(|node| after(up_to_ms(&mut rng, span_ms), client.send(node, Request::Read))));
+    let writes = join_all((0..rng.u8(..3)).map(|_| after(up_to_ms(&mut rng, span_ms), write_and_read(client))));
+    let misses = (0..rng.u8(..2)).map(|_| after(up_to_ms(&mut rng, span_ms), client.send_to_any(Request::Invalidate)));
+    join!(gets, writes, join_all(misses));
+}
+
+async fn write_and_read(client: &Arc<KeyClient>) {
+    client.send_to_any(Request::Write).await;
+    read_everywhere(client).await;
+}
+
+async fn read_everywhere(client: &Arc<KeyClient>) {
+    join_all(client.world.running().into_iter().map(|node| client.send(node, Request::Read))).await;
+}
+
+/// Returns whether every node serves the key in time. Not every key is written, since that would hide a lost flush.
+async fn recovers(client: &Arc<KeyClient>, writes: bool) -> bool {
+    let (requests, quiet_period): (&[Request], _) = match client.usage {
+        Usage::Lock => (&[Request::Write], LOCK_TTL_MAX),
+        Usage::Counter => (&[], Duration::ZERO),
+        _ if writes => (&[Request::Read, Request::Write, Request::Read], Duration::ZERO),
+        _ => (&[Request::Read], Duration::ZERO),
+    };
+    let world = &client.world;
+    let deadline = world.plan.faults_end() + RECOVERY_TIME_MAX + quiet_period;
+    for &request in requests {
+        let is_served = async |node| !matches!(client.send(node, request).await, Outcome::Failed | Outcome::Unknown(_));
+        while world.running().is_empty() || join_all(world.running().into_iter().map(is_served)).await.contains(&false)
+        {
+            if world.now() > deadline {
+                return false;
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+    true
+}
+
+/// Returns the ID in a value. For a damaged value it is one that nobody has written.
+pub(crate) fn parse_id(value: &[u8]) -> WriteId {
+    String::from_utf8_lossy(value).parse().unwrap_or(WriteId::MAX)
+}
+
+async fn after(delay: Duration, work: impl Future) {
+    sleep(delay).await;
+    work.await;
+}
+
+fn up_to_ms(rng: &mut Rng, ms_max: u64) -> Duration {
+    Duration::from_millis(rng.u64(..=ms_max))
+}

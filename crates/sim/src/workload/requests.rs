@@ -1,0 +1,230 @@
+//! [`Call`]: one request of a client, as it runs on a node.
+
+use std::{sync::Arc, time::Duration};
+
+use fastrand::Rng;
+use larder_core::{
+    Answer, Error, ErrorKind, Group, Key, LockService, Node, Version,
+    group::{Fill, FillTicket},
+    lock::{Acquired, ClusterLocks, Hold, LockName, LockRequest},
+    peer::Condition,
+    version::HybridTime,
+};
+use tokio::time::sleep;
+
+use super::{Usage, client::KeyClient, parse_id, up_to_ms};
+use crate::{
+    check::{self, OpKind, Outcome},
+    plan::{Backing, HARD_TIMEOUT},
+    world::TICK,
+};
+
+/// Short timeouts let a message outlive its request, and long ones let a request outlive a takeover.
+const TIMEOUTS: [Duration; 3] = [Duration::from_millis(300), Duration::from_millis(1_500), Duration::from_secs(4)];
+
+/// An owner starts no write later than this after the request's timeout.
+const LATENESS_MAX: Duration = Duration::from_millis(100);
+
+/// Longer than most faults, so that a ticket is closed by a rule and not by its expiry.
+const FILL_TIME: Duration = Duration::from_secs(5);
+
+/// Each increment takes two bits of the sum.
+const INCREMENTS_MAX: u64 = 30;
+
+#[derive(Clone, Copy)]
+pub(super) enum Request {
+    Read,
+    /// The change that suits the key's [`Usage`].
+    Write,
+    Invalidate,
+}
+
+pub(super) struct Call {
+    client: Arc<KeyClient>,
+    node: Node,
+    group: Group,
+    timeout: Duration,
+}
+
+impl Call {
+    pub(super) async fn run(client: Arc<KeyClient>, node: Node, mut rng: Rng, request: Request) -> Outcome {
+        let Ok(group) = node.group(client.group.name) else { return Outcome::Failed };
+        let call = Self { client, node, group, timeout: TIMEOUTS[rng.usize(..TIMEOUTS.len())] };
+        match (call.client.usage, request) {
+            (Usage::Lock, _) => call.lock(rng).await,
+            (Usage::Counter, _) => call.increment().await,
+            (Usage::Row, Request::Read) if !call.group.has_origin() => call.get_or_fill(rng).await,
+            (_, Request::Read) => call.get().await,
+            (Usage::Row, _) => call.change_row(rng).await,
+            (Usage::Register, Request::Write) => call.write(rng).await,
+            (Usage::Register, Request::Invalidate) => {
+                let op = if call.group.has_origin() { OpKind::Invalidate } else { OpKind::Delete };
+                call.record_write(op, async { call.invalidate(rng).await.map(|()| Outcome::Acknowledged(None)) }).await
+            }
+        }
+    }
+
+    async fn get(&self) -> Outcome {
+        let index = self.begin(OpKind::Get, Outcome::Failed);
+        self.end_get(index, self.group.get(&self.client.key, self.timeout).await)
+    }
+
+    async fn get_or_fill(&self, rng: Rng) -> Outcome {
+        let index = self.begin(OpKind::Get, Outcome::Failed);
+        match self.group.get_or_ticket(&self.client.key, FILL_TIME, self.timeout).await {
+            Ok(Fill::Ticket(ticket)) => self.fill(ticket, rng).await,
+            Ok(Fill::Found(answer)) => self.end_get(index, Ok(answer)),
+            Err(error) => self.end_get(index, Err(error)),
+        }
+    }
+
+    /// If the fill is stored, its ticket was open during the whole load.
+    async fn fill(&self, ticket: FillTicket, mut rng: Rng) -> Outcome {
+        let (index, row) = (self.begin(OpKind::Hold, Outcome::Failed), self.client.row());
+        let load_ms_max = if rng.u8(..8) == 0 { 4_000 } else { 100 };
+        sleep(up_to_ms(&mut rng, load_ms_max)).await;
+        let loaded = self.now();
+        let (outcome, summary) = match ticket.fill(row, None).await {
+            Ok(true) => (Outcome::Granted(None), String::new()),
+            Ok(false) => (Outcome::ConditionFailed, String::new()),
+            Err(error) => (Outcome::Failed, error.to_string()),
+        };
+        self.client.end(index, loaded, outcome, summary);
+        outcome
+    }
+
+    async fn write(&self, mut rng: Rng) -> Outcome {
+        let (key, id) = (&self.client.key, self.client.next_id());
+        let (op, condition) = match rng.u8(..8) {
+            0 => (OpKind::Delete, Condition::Always),
+            1 => (OpKind::PutIfAbsent(id), Condition::IfAbsent),
+            2 | 3 => match self.get().await {
+                Outcome::Found(_, version) => (OpKind::PutIf(version, id), Condition::IfVersion(from_number(version))),
+                _ => (OpKind::PutIfAbsent(id), Condition::IfAbsent),
+            },
+            _ => (OpKind::Put(id), Condition::Always),
+        };
+        let write = async {
+            let version = match op {
+                OpKind::Delete => self.group.delete(key, condition, self.timeout).await?,
+                _ => self.group.put(key, self.client.value(id), None, condition, self.timeout).await?,
+            };
+            Ok(Outcome::Acknowledged(version.map(to_number)))
+        };
+        self.record_write(op, write).await
+    }
+
+    /// Changes the row, which counts as acknowledged once it is invalidated. Its ID serves as its version.
+    async fn change_row(&self, rng: Rng) -> Outcome {
+        let id = self.client.change_row();
+        let unseen = Outcome::Unknown(self.now());
+        let index = self.begin(OpKind::Put(id), unseen);
+        match self.invalidate(rng).await {
+            Ok(()) => self.end(index, Outcome::Acknowledged(Some(id.into())), String::new()),
+            Err(error) => self.end(index, unseen, error.to_string()),
+        }
+    }
+
+    /// Invalidates the key, its tag or its group. The last two are not ordered with writes, so they must not remove the
+    /// only copy of a register.
+    async fn invalidate(&self, mut rng: Rng) -> Result<(), Error> {
+        let Self { client, group, timeout, .. } = self;
+        match rng.u8(..32) {
+            0 if group.has_origin() => group.invalidate_all(*timeout).await,
+            1..12 if group.has_origin() || client.usage == Usage::Row => {
+                group.invalidate_tags(&[&client.key], *timeout).await
+            }
+            _ => group.invalidate(&client.key, *timeout).await,
+        }
+    }
+
+    async fn increment(&self) -> Outcome {
+        let id @ ..=INCREMENTS_MAX = self.client.next_id() else { return Outcome::Failed };
+        let by = 1_u64 << (2 * id);
+        let increment = async {
+            let key = Key::new(self.client.key.clone())?;
+            Ok(Outcome::Sum(self.group.increment(&key, by as i64, None, self.timeout).await? as u64))
+        };
+        self.record_write(OpKind::Increment(by), increment).await
+    }
+
+    async fn lock(&self, rng: Rng) -> Outcome {
+        let index = self.begin(OpKind::Hold, Outcome::Failed);
+        self.hold_lock(rng).await.unwrap_or_else(|error| self.end(index, Outcome::Failed, error.to_string()))
+    }
+
+    /// Acquires the lock, and then releases it, or renews it and lets it expire. The holder outlives its node.
+    async fn hold_lock(&self, mut rng: Rng) -> Result<Outcome, Error> {
+        let (name, token) = (LockName::new(self.client.key.clone())?, rng.u128(..));
+        let locks = ClusterLocks::new(self.node.clone(), move || Ok(token));
+        let request = LockRequest::new(name.clone(), Duration::from_secs(rng.u64(1..10)), self.timeout / 4)?;
+        let Acquired::Granted(grant) = locks.acquire(request).await? else { return Ok(Outcome::ConditionFailed) };
+        let time_left = |hold: Hold| hold.until().since(self.node.clock().now());
+        if time_left(grant.hold).is_zero() {
+            return Ok(Outcome::ConditionFailed);
+        }
+        let granted = Outcome::Granted(Some(grant.fence));
+        let index = self.begin(OpKind::Hold, granted);
+        let hold_for = |time| self.client.end(index, self.now() + time, granted, String::new());
+        hold_for(time_left(grant.hold));
+        sleep(up_to_ms(&mut rng, 800)).await;
+        if rng.u8(..4) > 0 && !time_left(grant.hold).is_zero() {
+            hold_for(Duration::ZERO);
+            locks.release(&name, &grant.token).await?;
+        } else if let Some(hold) = locks.renew(&name, &grant.token).await?
+            && !time_left(grant.hold).is_zero()
+        {
+            hold_for(time_left(hold));
+        }
+        Ok(granted)
+    }
+
+    /// Only `indeterminate`, or no response, leaves a write's outcome open, and only for the documented time.
+    async fn record_write(&self, op: OpKind, write: impl Future<Output = Result<Outcome, Error>>) -> Outcome {
+        let at_origin = if self.client.group.backing == Backing::Through { HARD_TIMEOUT } else { Duration::ZERO };
+        let unknown = Outcome::Unknown(self.now() + self.timeout + LATENESS_MAX + at_origin + TICK);
+        let index = self.begin(op, unknown);
+        match write.await {
+            Ok(outcome) => self.end(index, outcome, String::new()),
+            Err(error) => match error.kind() {
+                ErrorKind::VersionMismatch => self.end(index, Outcome::ConditionFailed, String::new()),
+                ErrorKind::Indeterminate => self.end(index, unknown, error.to_string()),
+                _ => self.end(index, Outcome::Failed, error.to_string()),
+            },
+        }
+    }
+
+    fn end_get(&self, index: usize, result: Result<Answer, Error>) -> Outcome {
+        let answer = match result {
+            Ok(answer) => answer,
+            Err(error) => return self.end(index, Outcome::Failed, error.to_string()),
+        };
+        let outcome = match answer.value.map(|value| parse_id(&value)) {
+            Some(id) if self.client.usage == Usage::Row => Outcome::Found(id, id.into()),
+            Some(id) => Outcome::Found(id, answer.version.map_or(0, to_number)),
+            None => Outcome::NotFound,
+        };
+        self.end(index, outcome, format!("{:?}", answer.outcome))
+    }
+
+    fn begin(&self, op: OpKind, outcome: Outcome) -> usize {
+        self.client.begin(self.node.name(), op, outcome)
+    }
+
+    fn end(&self, index: usize, outcome: Outcome, summary: String) -> Outcome {
+        self.client.end(index, self.now(), outcome, summary);
+        outcome
+    }
+
+    fn now(&self) -> Duration {
+        self.client.world.now()
+    }
+}
+
+fn to_number(version: Version) -> check::Version {
+    (u128::from(version.reading().to_bits()) << u32::BITS) | u128::from(version.incarnation())
+}
+
+fn from_number(number: check::Version) -> Version {
+    Version::new(HybridTime::from_bits((number >> u32::BITS) as u64), number as u32)
+}

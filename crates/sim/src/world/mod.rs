@@ -1,0 +1,174 @@
+//! [`World`]: the time, network, disks, registry and origin around the nodes.
+//!
+//! The nodes are real from their links and their lifecycle down. Each has a tokio runtime of its own, and one more
+//! runs everything outside them. The [`Scheduler`] steps them all on one thread.
+
+mod gossip;
+mod journal;
+mod network;
+mod origin;
+mod process;
+mod registry;
+mod scheduler;
+
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use fastrand::Rng;
+use larder_core::{MemberState, Node, behind::Holder, testing::fake_records::FakeRecords};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+use self::{gossip::GossipPorts, network::Listeners, registry::FakeRegistry};
+pub(crate) use self::{origin::FakeOrigin, scheduler::Scheduler};
+use crate::plan::{Fault, NODES_MAX, Plan};
+
+/// How far each runtime advances in its turn. A message arrives in a later tick than it was sent in.
+pub(crate) const TICK: Duration = Duration::from_millis(5);
+
+pub(crate) struct World {
+    pub(crate) plan: Plan,
+    pub(crate) origin: FakeOrigin,
+    registry: FakeRegistry,
+    listeners: Listeners,
+    gossip_ports: GossipPorts,
+    disks: Mutex<[FakeRecords; NODES_MAX]>,
+    /// The nodes that accept clients, and their runtimes.
+    open_nodes: Mutex<[Option<(Node, Handle)>; NODES_MAX]>,
+    /// The runtime of the clients and of messages in transit, which never pauses.
+    outside: Handle,
+    now_ns: AtomicU64,
+    current_node: AtomicUsize,
+    rng: Mutex<Rng>,
+    timeline: Mutex<Vec<(Duration, Event)>>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Event {
+    Began(Fault),
+    Ended(Fault),
+    Started {
+        node: usize,
+    },
+    Stopped {
+        node: usize,
+    },
+    /// The node adopted a view. Each member has its number, state and incarnation.
+    View {
+        node: usize,
+        members: Vec<(usize, MemberState, u32)>,
+    },
+}
+
+impl World {
+    fn new(plan: Plan, outside: Handle) -> Arc<Self> {
+        Arc::new(Self {
+            rng: Mutex::new(Rng::with_seed(!plan.seed)),
+            plan,
+            origin: FakeOrigin::default(),
+            registry: FakeRegistry::default(),
+            listeners: Listeners::default(),
+            gossip_ports: GossipPorts::default(),
+            disks: Mutex::default(),
+            open_nodes: Mutex::default(),
+            outside,
+            now_ns: AtomicU64::new(0),
+            current_node: AtomicUsize::new(0),
+            timeline: Mutex::default(),
+        })
+    }
+
+    /// Returns the time, accurate to a tick. Each call adds a nanosecond, so that times also give the exact order.
+    pub(crate) fn now(&self) -> Duration {
+        Duration::from_nanos(self.now_ns.fetch_add(1, Relaxed))
+    }
+
+    pub(crate) fn tick_start(&self) -> Duration {
+        Duration::from_millis(self.now_ns.load(Relaxed) / 1_000_000)
+    }
+
+    /// Returns the node whose turn it is.
+    pub(crate) fn current_node(&self) -> usize {
+        self.current_node.load(Relaxed)
+    }
+
+    pub(crate) fn rng(&self) -> Rng {
+        self.rng.lock().fork()
+    }
+
+    /// Returns the faults that are in effect.
+    pub(crate) fn faults(&self) -> impl Iterator<Item = Fault> {
+        let now = self.tick_start();
+        self.plan.faults.iter().filter(move |it| (it.start..it.end).contains(&now)).map(|it| it.fault)
+    }
+
+    /// Returns the nodes that accept clients, paused ones included.
+    pub(crate) fn running(&self) -> Vec<usize> {
+        (0..NODES_MAX).filter(|node| self.open_nodes.lock()[*node].is_some()).collect()
+    }
+
+    /// Runs a client's call on a node. Returns `None` if the node is down, or dies first.
+    pub(crate) async fn call<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+        &self,
+        node: usize,
+        call: impl FnOnce(Node) -> F + Send + 'static,
+    ) -> Option<T> {
+        let (node, runtime) = self.open_nodes.lock()[node].clone()?;
+        runtime.spawn(async move { call(node).await }).await.ok()
+    }
+
+    pub(crate) fn timeline(&self) -> Vec<(Duration, Event)> {
+        self.timeline.lock().clone()
+    }
+
+    /// Returns the number of records that running nodes have yet to flush.
+    pub(crate) fn unflushed(&self) -> usize {
+        let records = self.running().into_iter().flat_map(|node| self.disks.lock()[node].all_records());
+        records.filter(|record| record.holder == Holder::Owner).count()
+    }
+
+    fn has_fault(&self, fault: Fault) -> bool {
+        self.faults().any(|active| active == fault)
+    }
+
+    fn record(&self, event: Event) {
+        self.timeline.lock().push((self.now(), event));
+    }
+
+    fn one_in(&self, count: u32) -> bool {
+        self.rng.lock().u32(..count) == 0
+    }
+
+    fn up_to(&self, max: Duration) -> Duration {
+        Duration::from_millis(self.rng.lock().u64(..=max.as_millis() as u64))
+    }
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Began(fault) => write!(f, "begin {fault:?}"),
+            Self::Ended(fault) => write!(f, "end {fault:?}"),
+            Self::Started { node } => write!(f, "n{node} starts"),
+            Self::Stopped { node } => write!(f, "n{node} stops"),
+            Self::View { node, members } => {
+                write!(f, "n{node} lists")?;
+                members.iter().try_for_each(|(member, state, incarnation)| match state {
+                    MemberState::Serving => write!(f, " n{member}#{incarnation}"),
+                    _ => write!(f, " n{member}#{incarnation}({state})"),
+                })
+            }
+        }
+    }
+}
+
+/// Returns a node's number from its name or address, which both start like `n3`.
+fn number_of(name: &str) -> usize {
+    usize::from(name.as_bytes()[1] - b'0')
+}

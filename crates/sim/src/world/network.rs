@@ -1,0 +1,113 @@
+//! The connections under the real link. Like TCP, each delivers in order, and goes on after its sender has given up.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream};
+use larder_peer::grpc::{
+    PeerEndpoint,
+    simulation::{ByteStream, serve},
+};
+use parking_lot::Mutex;
+use tokio::{runtime::Handle, sync::mpsc::unbounded_channel, task::JoinSet, time::sleep};
+
+use super::{World, number_of};
+use crate::plan::Fault;
+
+/// The first wait before a retransmission. It doubles up to the maximum, so new connections overtake old ones.
+const RETRANSMISSION_MIN: Duration = Duration::from_millis(200);
+const RETRANSMISSION_MAX: Duration = Duration::from_millis(1_600);
+
+/// The last process that listened at each address.
+#[derive(Default)]
+pub(super) struct Listeners(Mutex<BTreeMap<Arc<str>, (PeerEndpoint, Handle)>>);
+
+impl World {
+    pub(super) fn listen(&self, address: Arc<str>, endpoint: PeerEndpoint) {
+        self.listeners.0.lock().insert(address, (endpoint, Handle::current()));
+    }
+
+    /// Connects the current node to `address`, and returns the responses. They end at once if no process listens there.
+    pub(crate) fn connect(self: &Arc<Self>, address: &str, requests: ByteStream) -> ByteStream {
+        let (client, server) = (self.current_node(), number_of(address));
+        let (send_requests, requests) = self.pipe(client, server, requests);
+        let Some((endpoint, runtime)) = self.listeners.0.lock().get(address).cloned() else {
+            return self.pipe(server, client, stream::empty().boxed()).1;
+        };
+        let (send_responses, responses) = self.pipe(server, client, serve(endpoint, requests));
+        runtime.spawn(send_responses);
+        let mut sending = JoinSet::new();
+        sending.spawn(send_requests);
+        // Dropping the responses closes the connection.
+        Box::pin(responses.inspect(move |_| {
+            let _open = &sending;
+        }))
+    }
+
+    /// Returns one direction of a connection: the task that its sender runs, and the bytes that arrive.
+    fn pipe(
+        self: &Arc<Self>,
+        from: usize,
+        to: usize,
+        mut sent: ByteStream,
+    ) -> (impl Future<Output = ()> + use<>, ByteStream) {
+        let ((enter, mut in_transit), (deliver, mut arrived)) = (unbounded_channel(), unbounded_channel());
+        let world = self.clone();
+        let send = async move {
+            while let Some(bytes) = sent.next().await {
+                // The sender learns of a broken connection only from the other direction.
+                let _is_open = enter.send((world.tick_start() + world.latency(from, to), bytes));
+            }
+        };
+        let world = self.clone();
+        self.outside.spawn(async move {
+            while let Some((due, bytes)) = in_transit.recv().await {
+                if due > world.tick_start() {
+                    sleep(due - world.tick_start()).await;
+                }
+                world.retransmit_while_cut(from, to).await;
+                if world.loses_message(from, to) || deliver.send(bytes).is_err() {
+                    break;
+                }
+            }
+            world.retransmit_while_cut(from, to).await;
+        });
+        (send, stream::poll_fn(move |cx| arrived.poll_recv(cx)).boxed())
+    }
+
+    async fn retransmit_while_cut(&self, from: usize, to: usize) {
+        let mut wait = RETRANSMISSION_MIN;
+        while self.is_cut(from, to) {
+            sleep(wait).await;
+            wait = RETRANSMISSION_MAX.min(wait * 2);
+        }
+    }
+
+    pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
+        self.faults().any(|fault| match fault {
+            Fault::Split { minority } => (minority >> from) & 1 != (minority >> to) & 1,
+            Fault::Crash { node, moves, .. } => moves && node == from,
+            _ => fault == Fault::Cut { from, to },
+        })
+    }
+
+    pub(super) fn loses_message(&self, from: usize, to: usize) -> bool {
+        [from, to].into_iter().any(|node| self.has_fault(Fault::Loss { node })) && self.one_in(8)
+    }
+
+    pub(super) fn latency(&self, sender: usize, receiver: usize) -> Duration {
+        let delay = self.faults().find_map(|fault| match fault {
+            Fault::Delay { from, to, max } if (from, to) == (sender, receiver) => Some(max),
+            _ => None,
+        });
+        delay.or(self.one_in(4).then_some(self.plan.jitter)).map_or(Duration::ZERO, |max| self.up_to(max))
+    }
+
+    /// Returns how late news of the members reaches a node.
+    pub(super) fn membership_lag(&self, receiver: usize) -> Duration {
+        let lag = self.faults().find_map(|fault| match fault {
+            Fault::RegistryLag { node, by } if node == receiver => Some(by),
+            _ => None,
+        });
+        lag.unwrap_or_default()
+    }
+}

@@ -1,0 +1,144 @@
+//! [`Process`]: one incarnation of a node. It joins, serves and drains with the same steps as the daemon.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use futures_util::FutureExt;
+use larder::{
+    NodeBuilder,
+    lifecycle::{Drain, Join, announce_serving},
+};
+use larder_cluster::Static;
+use larder_core::{
+    Clock, Error, Group, GroupConfig, Member, Membership, Moment, Node, behind::Records, group::Consistency,
+    testing::clock::TokioClock,
+};
+use larder_peer::{grpc::GrpcTransport, security::Security};
+use tokio::{runtime::Handle, sync::Notify, time::timeout_at};
+
+use super::{World, gossip::FakeGossip, journal::FakeJournal, origin::OriginClient, registry::RegistryClient};
+use crate::plan::{Backing, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LEASE_TTL, WRITE_DELAY};
+
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Small enough for one shard, so that the order of a handoff does not depend on the machine's cores.
+const CAPACITY_BYTES: u64 = 1 << 20;
+
+pub(super) struct Process {
+    pub(super) world: Arc<World>,
+    pub(super) node: usize,
+    pub(super) incarnation: u32,
+    /// How often the node's address has changed.
+    pub(super) moves: u32,
+    /// Starts the drain.
+    pub(super) stop: Arc<Notify>,
+}
+
+impl Process {
+    pub(super) async fn run(self) -> Result<(), Error> {
+        let (world, me) = (&self.world, Member { incarnation: self.incarnation, ..member(self.node, self.moves) });
+        let clock = HostClock { world: world.clone(), node: self.node, boot: world.now(), uptime: TokioClock::new() };
+        let membership = self.membership(me.clone(), clock.clone())?;
+        let journal = world.plan.writes_behind().then(|| FakeJournal::mount(world, self.node));
+        let mut builder = larder::Node::builder()
+            .name(me.name)
+            .incarnation(me.incarnation)
+            .seed(world.rng().u64(..))
+            .clock(clock)
+            .transport(GrpcTransport::new())
+            .min_members(world.plan.min_members)
+            .membership(membership.clone());
+        if let Some(journal) = &journal {
+            builder = builder.journal(journal.clone());
+        }
+        if world.tick_start().is_zero() {
+            builder = builder.first_start();
+        }
+
+        let (address, security) = (Some(me.address.to_string()), Security::default());
+        let join = Join { builder, address, security, listener: None, leave_time_max: DRAIN_TIMEOUT };
+        let start = |builder: NodeBuilder, _| builder.start();
+        let Some(node) = join.run(&*membership, start, self.stop.notified()).await? else { return Ok(()) };
+        for group in &world.plan.groups {
+            self.open_group(node.core(), *group)?;
+        }
+        let endpoint = node.peer_service();
+        world.listen(me.address, endpoint.clone());
+        world.open_nodes.lock()[self.node] = Some((node.core().clone(), Handle::current()));
+        tokio::select! {
+            () = announce_serving(&*membership).then(|()| pending()) => {}
+            () = self.stop.notified() => {}
+        }
+
+        let drain = Drain {
+            node: node.core(),
+            membership: &*membership,
+            records: journal.as_ref().map(|journal| journal as &dyn Records),
+            timeout: DRAIN_TIMEOUT,
+            may_keep_slots: false,
+            keeps_groups_usable: false,
+            closes_journal: false,
+        };
+        let close_ports = |until| async move {
+            world.open_nodes.lock()[self.node] = None;
+            endpoint.close();
+            let _in_time = timeout_at(until, endpoint.wait_until_idle()).await;
+        };
+        drain.run(close_ports, || ()).await;
+        Ok(())
+    }
+
+    fn membership(&self, me: Member, clock: HostClock) -> Result<Arc<dyn Membership>, Error> {
+        let (world, seed) = (self.world.clone(), self.world.rng().u64(..));
+        Ok(match world.plan.discovery {
+            Discovery::Static => Arc::new(Static::new((0..world.plan.nodes).map(|node| member(node, 0)))?),
+            Discovery::Gossip => FakeGossip::start(world, me),
+            Discovery::Registry => {
+                let client = RegistryClient { world, node: self.node, incarnation: self.incarnation };
+                Arc::new(larder_cluster::simulation::registrant(client, me, LEASE_TTL, Arc::new(clock), seed)?)
+            }
+        })
+    }
+
+    fn open_group(&self, node: &Node, group: GroupPlan) -> Result<Group, Error> {
+        let config = GroupConfig {
+            capacity_bytes: CAPACITY_BYTES,
+            value_len_max: 1_024,
+            hot_lease: HOT_LEASE,
+            hard_timeout: HARD_TIMEOUT,
+            consistency: if group.is_strong { Consistency::Strong } else { Consistency::Eventual },
+            ..GroupConfig::default()
+        };
+        let origin = Arc::new(OriginClient { world: self.world.clone(), group: group.name });
+        match group.backing {
+            Backing::None => node.open_group(group.name, config, None),
+            Backing::Through => node.open_group_through(group.name, config, origin.clone(), origin),
+            Backing::Behind => node.open_group_behind(group.name, config, origin.clone(), origin, WRITE_DELAY),
+        }
+    }
+}
+
+fn member(node: usize, moves: u32) -> Member {
+    Member::new(format!("n{node}"), format!("n{node}-{moves}.invalid:1"))
+}
+
+#[derive(Clone)]
+struct HostClock {
+    world: Arc<World>,
+    node: usize,
+    boot: Duration,
+    uptime: TokioClock,
+}
+
+impl Clock for HostClock {
+    fn now(&self) -> Moment {
+        self.uptime.now()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        let skew = self.world.faults().find_map(|fault| match fault {
+            Fault::Skew { node, ms } if node == self.node => Some(ms),
+            _ => None,
+        });
+        (self.uptime.wall_ms() + self.boot.as_millis() as u64).saturating_add_signed(skew.unwrap_or(0))
+    }
+}
