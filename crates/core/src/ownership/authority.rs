@@ -166,6 +166,24 @@ impl Authority {
         self.ownership.set_proven_until(&lost.collect(), until);
     }
 
+    /// Saves a proof for those of `slots` that a view took away while their proven release was in transit. `until` is
+    /// the expiry of the proof that this node had at `asked_at`, when it still owned them. Without it, the next owner
+    /// would reject their entries.
+    pub(crate) fn save_proof_for_late_releases(
+        &self,
+        slots: impl Iterator<Item = Slot>,
+        asked_at: Moment,
+        until: Moment,
+    ) {
+        let ownership = &self.ownership;
+        let late = slots.filter(|&slot| {
+            !ownership.holds(slot)
+                && ownership.takeover_times(slot).1 >= Some(asked_at)
+                && ownership.proven_until(slot) < until
+        });
+        ownership.set_proven_until(&late.collect(), until);
+    }
+
     /// Returns the subset of `slots` that this node can release with proof that no other node has been active for them.
     /// Idempotent, because the response may be lost.
     pub(crate) fn prove_release(&self, slots: &SlotSet, now: Moment) -> SlotSet {

@@ -60,6 +60,8 @@ impl Claimer {
     /// Sends a claim and applies the response.
     pub(super) async fn claim_from(self: Arc<Self>, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt {
         let (term, count, asked_at) = (claim.term, claim.slots.len(), self.cluster.now());
+        // In this order, the proof is of no later view.
+        let (proof_expiry, view) = (self.authority.proof_expiry(), self.cluster.view());
         match self.cluster.call_peer(&to, SlotCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await {
             // After a pause, the release would pass for a fresh one (C6). A retry gets it again.
             Ok(_) if self.authority.uses_proofs() && self.cluster.now().since(asked_at) > 2 * CLAIM_TIMEOUT => {
@@ -88,6 +90,8 @@ impl Claimer {
                 }
                 let (dead_ends, answers) = self.split_off_dead_ends(answers);
                 let sent = self.handle_claim_response(&to, term, answers, &carried).await;
+                let proven = carried.proven.iter().filter(|slot| view.is_mine(*slot, &[]));
+                self.authority.save_proof_for_late_releases(proven, asked_at, proof_expiry);
                 if dead_ends.is_empty() {
                     return sent;
                 }

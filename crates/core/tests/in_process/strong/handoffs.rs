@@ -324,3 +324,20 @@ async fn lone_node_keeps_its_values_across_a_gap_only_if_the_registry_has_not_ch
         assert_eq!(strong.cluster.get(0, "k").await.unwrap().value.is_none(), has_changed);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn value_survives_a_release_that_arrives_after_its_slot_has_moved_on() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, "v").await.unwrap();
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    strong.cluster.network.hold("n0");
+    for other in [(2, MemberState::Joining), (1, MemberState::Draining)] {
+        let list = members_with_states(&strong.cluster, &[(0, MemberState::Draining), other]);
+        strong.publish_members(list, &[0, 1, 2]).await;
+    }
+    strong.cluster.network.release("n0");
+    strong.prove_for(LEASE_TTL * 2, &[0, 1, 2]).await;
+    assert_eq!(text(&strong.cluster.get(2, &key).await.unwrap()), "v");
+}
