@@ -70,6 +70,10 @@ impl JournalHistory {
         self.dismissed.lock().extend(members);
     }
 
+    pub(super) fn dismissed(&self) -> BTreeSet<Arc<str>> {
+        self.dismissed.lock().clone()
+    }
+
     /// Returns the members that the journal no longer lists, but that a peer may still rely on.
     pub(super) fn departed(&self) -> BTreeSet<Arc<str>> {
         self.departed.lock().clone()
@@ -132,7 +136,7 @@ impl JournalHistory {
     /// Stops treating the members that `is_seen` as possible holders of records from before the restart. Call this once
     /// every group has all its records.
     pub(super) fn mark_members_seen(&self, is_seen: impl Fn(&str) -> bool) {
-        let dismissed = self.dismissed.lock().clone();
+        let dismissed = self.dismissed();
         self.unseen_members.lock().retain(|name| !is_seen(name) && !dismissed.contains(name));
     }
 }

@@ -257,6 +257,7 @@ impl Recoverer {
                     sources.add_members(member_names(&view));
                 }
                 sources.follow_journals(|name| self.journals.heir(&view, name));
+                sources.share_witness(&self.history.dismissed());
                 sources.require_only(|name| self.history.is_static() || view.peer(name).is_some());
                 (sources.take_members_to_query(), *is_forced || sources.is_complete())
             };

@@ -60,3 +60,26 @@ async fn returning_node_does_not_wait_for_members_that_the_cluster_has_outlived(
     old.cluster.nodes[..2].iter().for_each(|node| node.change_view(back.nodes[0].view().members().clone()).unwrap());
     assert_serves_them(&back).await;
 }
+
+/// The newcomer never knew the member that left, and its release starts a recovery of its own.
+#[tokio::test(start_paused = true)]
+async fn returning_node_does_not_wait_for_them_in_the_slots_of_a_newcomer() {
+    let mut old = with_unflushed_writes(4).await;
+    for (gone, remaining) in [(2, &[0, 1, 3][..]), (3, &[0, 1])] {
+        old.kill(gone);
+        old.shrink_view_to(remaining);
+        sleep(TIMEOUT).await;
+    }
+    old.disks[3] = FakeRecords::new();
+    let newcomer = start_as(&old, &[("y", 3)], &["n0", "n1", "y"]);
+    old.cluster.change_views(&[0, 1], newcomer.nodes[0].view().members());
+    sleep(TIMEOUT).await;
+    let back = start_as(&old, &[("n2", 2)], &["n0", "n1", "n2", "y"]);
+    newcomer.change_all_views(back.nodes[0].view().members());
+    sleep(Duration::from_millis(700)).await;
+    old.cluster.change_views(&[0, 1], back.nodes[0].view().members());
+    assert_serves_them(&back).await;
+    for key in names(200) {
+        back.get(0, &key).await.unwrap();
+    }
+}

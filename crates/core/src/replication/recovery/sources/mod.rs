@@ -53,8 +53,10 @@ pub(super) struct RecordSources {
     /// Former members. They are asked for records only while one of the `releasers` is unreachable.
     departed: Names,
     /// Members that left while this node was down. They are not needed if the previous owners have all records,
-    /// provided that one of those was a member with them and so has waited for them in turn.
+    /// provided that there is a witness.
     bygone: Names,
+    /// Whether a previous owner, of these slots or of others, was a member with them and so has waited for them in turn.
+    has_witness: bool,
     missing_max: usize,
     /// Members that may not be skipped, because they may have been alone until now and have the only copies.
     required: Names,
@@ -90,12 +92,14 @@ impl RecordSources {
         departed.retain(|name| !pending.contains(name));
         let may_have_been_alone = |name: &&_| !is_static || (present.len() == 2 && present.contains(*name));
         required.extend(releasers.iter().flatten().filter(may_have_been_alone).cloned());
-        let has_witness = !is_static && releasers.as_ref().is_some_and(|releasers| !releasers.is_disjoint(&previous));
-        let is_bygone = |name: &&Arc<str>| has_witness && pending.contains(*name) && !required.contains(*name);
+        let is_handoff = !is_static && releasers.is_some();
+        let has_witness = releasers.as_ref().is_some_and(|releasers| !releasers.is_disjoint(&previous));
+        let is_bygone = |name: &&Arc<str>| is_handoff && pending.contains(*name) && !required.contains(*name);
         let bygone = previous.difference(&present).filter(is_bygone).cloned().collect();
         let mut sources = Self {
             me: me.clone(),
             bygone,
+            has_witness,
             to_query: pending.clone(),
             pending,
             unreachable: Names::new(),
@@ -133,7 +137,8 @@ impl RecordSources {
     /// Removes and returns the members to query next.
     pub(super) fn take_members_to_query(&mut self) -> Names {
         if self.releasers.is_subset(&self.responded) {
-            self.pending.retain(|name| !self.departed.contains(name) && !self.bygone.contains(name));
+            let is_dismissed = |name: &Arc<str>| self.has_witness && self.bygone.contains(name);
+            self.pending.retain(|name| !self.departed.contains(name) && !is_dismissed(name));
         } else if self.releasers.iter().any(|name| self.unreachable.contains(name) && self.pending.contains(name)) {
             for name in self.departed.difference(&self.responded) {
                 if self.pending.insert(name.clone()) {
@@ -167,7 +172,13 @@ impl RecordSources {
 
     /// Returns the members that were not needed because they left while this node was down.
     pub(super) fn dismissed(&self) -> Names {
-        self.bygone.difference(&self.pending).cloned().collect()
+        self.bygone.difference(&self.pending).filter(|_| self.has_witness).cloned().collect()
+    }
+
+    /// Relies on the witness of another recovery, which has `dismissed` the same members. Releases arrive in any
+    /// grouping, so this one may cover only the slots of a newer member.
+    pub(super) fn share_witness(&mut self, dismissed: &Names) {
+        self.has_witness |= !dismissed.is_empty() && self.bygone.is_subset(dismissed);
     }
 
     /// Replaces each pending member with the node that has its journal now, if `heir_of` knows one.
