@@ -56,18 +56,13 @@ pub(crate) struct Fleet {
     table: Arc<FakeTable>,
     announced: RefCell<Vec<Announcement>>,
     starts: Cell<u32>,
-    has_crashed: Cell<bool>,
     running: RefCell<Vec<Option<RunningNode>>>,
     rng: RefCell<fastrand::Rng>,
 }
 
 impl Fleet {
-    /// Starts one node in each of `states` and waits for their initial claims.
-    pub(crate) async fn new(seed: u64, states: &[MemberState]) -> Rc<Self> {
-        Self::busy(seed, &states.iter().copied().map(Some).collect::<Vec<_>>(), 0).await
-    }
-
-    /// Like [`new`](Self::new), with [busy nodes](BusyService). A node without a state can be [started](Self::start) later.
+    /// Starts one [busy node](BusyService) in each of `states` and waits for their initial claims. A node without a
+    /// state can be [started](Self::start) later.
     pub(crate) async fn busy(seed: u64, states: &[Option<MemberState>], stall_ms_max: u64) -> Rc<Self> {
         let first = |(&state, incarnation)| Announcement { sequence: 0, state, incarnation };
         let fleet = Rc::new(Self {
@@ -77,7 +72,6 @@ impl Fleet {
             clock: Arc::new(TokioClock::new()),
             table: Arc::new(FakeTable::new()),
             announced: RefCell::new(states.iter().zip(1..).map(first).collect()),
-            has_crashed: Cell::new(false),
             starts: Cell::new(states.len() as u32),
             running: RefCell::new(states.iter().map(|_| None).collect()),
             rng: RefCell::new(fastrand::Rng::with_seed(seed)),
@@ -123,31 +117,9 @@ impl Fleet {
     pub(crate) async fn drain(&self, index: usize) {
         self.announce(index, Some(MemberState::Draining));
         let node = self.running.borrow()[index].as_ref().unwrap().node.clone();
-        // After a crash, retries of pushes to the dead node can outlast the drain timeout.
-        assert!(
-            timeout(TIMEOUT, node.handed_over()).await.is_ok() || self.has_crashed(),
-            "seed {}: n{index} can't hand over",
-            self.seed
-        );
+        assert!(timeout(TIMEOUT, node.handed_over()).await.is_ok(), "seed {}: n{index} can't hand over", self.seed);
         self.announce(index, None);
         sleep(self.random_delay(GOSSIP_DELAY_MS_MAX)).await;
-        self.kill(index);
-    }
-
-    /// Kills a node without notice. Its peers detect the failure after a random delay.
-    pub(crate) async fn crash(&self, index: usize) {
-        self.has_crashed.set(true);
-        self.kill(index);
-        sleep(self.random_delay(10 * GOSSIP_DELAY_MS_MAX)).await;
-        self.announce(index, None);
-    }
-
-    /// Returns true if any node has crashed, in which case values without an origin may be lost.
-    pub(crate) fn has_crashed(&self) -> bool {
-        self.has_crashed.get()
-    }
-
-    fn kill(&self, index: usize) {
         self.running.borrow_mut()[index].take().unwrap().driver.abort();
         self.network.remove(&name(index));
     }
@@ -186,11 +158,8 @@ impl Fleet {
         node.open_group(NO_ORIGIN_GROUP, GroupConfig::default(), None).unwrap();
         node.open_group_through(WRITE_THROUGH_GROUP, GroupConfig::default(), self.table.clone(), self.table.clone())
             .unwrap();
-        let mut service = node.service(Protocol::Grpc);
-        if self.stall_ms_max > 0 {
-            let rng = Mutex::new(self.rng.borrow_mut().fork());
-            service = Arc::new(BusyService { service, stall_ms_max: self.stall_ms_max, rng });
-        }
+        let (service, rng) = (node.service(Protocol::Grpc), Mutex::new(self.rng.borrow_mut().fork()));
+        let service = Arc::new(BusyService { service, stall_ms_max: self.stall_ms_max, rng });
         self.network.add(name(index), service);
         let driver = tokio::spawn(node.clone().claim_slots()).abort_handle();
         self.running.borrow_mut()[index] =

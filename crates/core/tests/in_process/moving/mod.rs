@@ -7,7 +7,6 @@ pub(crate) mod handoff;
 mod paused_nodes;
 mod quorum;
 mod roll_call;
-mod rolling;
 mod scaling;
 mod scans;
 mod takeovers;

@@ -1,7 +1,7 @@
 //! Several nodes join or drain together, and the others learn of it in seeded random orders. Slots then move twice, or
 //! return to a node that has not released them yet. No entry may get lost on the way, and no lock be refused.
 //!
-//! `LARDER_ROLLS` chooses other seeds, as in `rolling.rs`.
+//! Set `LARDER_ROLLS=500` to run more seeds, or `LARDER_ROLLS=41..42` to run a specific one.
 
 use std::ops::Range;
 
@@ -17,7 +17,6 @@ use tokio::{task::LocalSet, time::sleep};
 
 use crate::{
     fleet::{Fleet, GOSSIP_DELAY_MS_MAX, NO_ORIGIN_GROUP, WRITE_THROUGH_GROUP},
-    moving::rolling::seeds_or,
     *,
 };
 
@@ -28,6 +27,12 @@ const KEY_COUNT: usize = 400;
 
 /// A busy node answers about as late as gossip arrives.
 const STALL_MS_MAX: u64 = 150;
+
+fn seeds() -> Range<u64> {
+    let Ok(rolls) = std::env::var("LARDER_ROLLS") else { return SEEDS };
+    let (start, end) = rolls.split_once("..").unwrap_or(("0", &rolls));
+    start.parse().expect("a number")..end.parse().expect("a number")
+}
 
 /// Returns how many of the futures that `check` creates for the keys yield `false`.
 async fn count_failures(check: impl AsyncFn(usize) -> bool) -> usize {
@@ -58,7 +63,7 @@ async fn count_losses(fleet: &Fleet, change: impl AsyncFn(&Fleet)) -> [usize; 3]
 
 async fn assert_nothing_is_lost(states: &[Option<MemberState>], change: impl AsyncFn(&Fleet)) {
     let mut failed = Vec::new();
-    for seed in seeds_or(SEEDS) {
+    for seed in seeds() {
         let run = async { count_losses(&*Fleet::busy(seed, states, STALL_MS_MAX).await, &change).await };
         let losses = LocalSet::new().run_until(run).await;
         failed.extend((losses != [0; 3]).then_some((seed, losses)));
