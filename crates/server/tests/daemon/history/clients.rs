@@ -17,6 +17,7 @@ use std::{
 use fastrand::Rng;
 use http::{Method, Request};
 use http_body_util::Full;
+use larder_sim::check::{OpKind, Operation, Outcome, Version, WriteId};
 use larder_testkit::{
     http::client::{Connection, HttpResponse, RequestError, request},
     poll::POLL_INTERVAL,
@@ -27,15 +28,15 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
-    ledger::Ledger,
-    record::{History, OpKind, Operation, Outcome, Version, WriteId},
-};
+use super::{ledger::Ledger, record::History};
 
 const GET_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Writes get more time because they may have to wait out a lease.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The documented bound on a write of unknown outcome, with the default timeouts.
+const WRITE_LATENESS_MAX: Duration = Duration::from_secs(21);
 
 /// One in this many writes is a delete.
 const DELETE_ONE_IN: u64 = 12;
@@ -203,7 +204,7 @@ impl RecordingClient {
         let request = request(method, &self.path(key), &headers, body);
         let began = self.shared.history.now();
         let (node, response) = self.send(request, WRITE_TIMEOUT).await;
-        let outcome = outcome_of_write(&response, parse_version);
+        let outcome = outcome_of_write(&response, began, parse_version);
         self.record(node, key, op, began, outcome, &response);
     }
 
@@ -224,10 +225,10 @@ impl RecordingClient {
         let began = self.shared.history.now();
         let id = ledger.change(key);
         let (node, response) = self.send(request, WRITE_TIMEOUT).await;
-        let outcome = match outcome_of_write(&response, |_| None) {
+        let outcome = match outcome_of_write(&response, began, |_| None) {
             // IDs give the order of origin changes, so the ID serves as the version.
             Outcome::Acknowledged(_) => Outcome::Acknowledged(Some(id.into())),
-            _ => Outcome::Unknown,
+            _ => Outcome::Unknown(self.shared.history.now()),
         };
         self.record(node, key, OpKind::Put(id), began, outcome, &response);
     }
@@ -273,14 +274,15 @@ impl RecordingClient {
             Ok(response) => format!("{} {}", response.status, String::from_utf8_lossy(&response.body)),
             Err(error) => error.to_string(),
         };
-        let (client, key, ended) = (self.number, key.clone(), self.shared.history.now());
-        self.shared.history.add(Operation { client, node, key, op, began, ended, outcome, summary });
+        let ended = self.shared.history.now();
+        self.shared.history.add(key, Operation { node, op, began, ended, outcome, summary });
     }
 }
 
 /// Classifies the response to a write.
 fn outcome_of_write(
     response: &Result<HttpResponse, RequestError>,
+    began: Duration,
     version: impl Fn(&HttpResponse) -> Option<Version>,
 ) -> Outcome {
     match response {
@@ -288,9 +290,9 @@ fn outcome_of_write(
         Ok(response) if response.status == 412 => Outcome::ConditionFailed,
         Ok(response) if response.status == 503 => Outcome::Failed,
         // The write may have been applied before the timeout or connection error.
-        Ok(response) if response.status == 504 => Outcome::Unknown,
+        Ok(response) if response.status == 504 => Outcome::Unknown(began + WRITE_LATENESS_MAX),
         Ok(response) => panic!("unexpected response: {response:?}"),
-        Err(_) => Outcome::Unknown,
+        Err(_) => Outcome::Unknown(began + WRITE_LATENESS_MAX),
     }
 }
 

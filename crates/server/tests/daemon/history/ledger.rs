@@ -15,11 +15,10 @@ use fastrand::Rng;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
+use larder_sim::check::{Version, WriteId};
 use larder_testkit::http::server::{serve, status};
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, time::sleep};
-
-use super::record::{Version, WriteId};
 
 /// The maximum random delay of a request, which lets changes race with loads.
 const DELAY_MAX: Duration = Duration::from_millis(20);

@@ -6,6 +6,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use fastrand::Rng;
+use larder_sim::check::{Allowances, linearizability};
 use larder_testkit::{
     http::client::within,
     proxy::{Mode, Proxy},
@@ -20,8 +21,7 @@ use tokio::{
 use super::{
     clients::{ClientAction, ClientPool, ClientSpec},
     ledger::Ledger,
-    linearizability,
-    record::{History, OpKind, Operation, Outcome},
+    record::History,
     torture::{LEAVE_TIME_MAX, REQUESTS_BETWEEN_FAULTS, keys, seed, test_deadline},
 };
 use crate::{
@@ -157,20 +157,12 @@ fn start_clients(addresses: Vec<(String, SocketAddr)>) -> ClientPool {
 fn assert_linearizable(history: &History) {
     let mut writes = 0;
     let mut violations = Vec::new();
-    for mut operations in history.by_key().into_values() {
+    let allowances = Allowances { has_origin: true, ..Allowances::default() };
+    for operations in history.by_key().into_values() {
         writes += operations.iter().filter(|operation| operation.is_acknowledged()).count();
-        operations.iter_mut().for_each(ignore_failed_cas);
-        violations.extend(linearizability::check(&operations).err());
+        violations.extend(linearizability::check(&operations, &allowances).err().map(|it| it.report(&operations)));
     }
     eprintln!("{} requests; {writes} writes done; {} keys wrong", history.len(), violations.len());
     assert!(violations.is_empty(), "seed {}:\n{}", seed(), violations.join("\n"));
     assert!(writes > WRITES_MIN, "{writes} writes");
-}
-
-/// Excludes a failed compare-and-set from the check. A reloaded value may get a new version, so a compare-and-set can
-/// fail spuriously (V3).
-fn ignore_failed_cas(operation: &mut Operation) {
-    if matches!((operation.op, operation.outcome), (OpKind::PutIf(..), Outcome::ConditionFailed)) {
-        operation.outcome = Outcome::Failed;
-    }
 }

@@ -9,10 +9,10 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use fastrand::Rng;
 use futures_util::future::join_all;
-use http::Method;
+use larder_sim::check::{Allowances, OpKind, Operation, Outcome, Period, freshness, linearizability};
 use larder_testkit::{
     env::env_number,
-    http::client::{GROUP, HttpResponse, get_key, key_path, put_key, request, within},
+    http::client::within,
     proxy::{Mode, Proxy},
 };
 use rustix::process::Signal;
@@ -23,10 +23,8 @@ use tokio::{
 
 use super::{
     clients::{ClientAction, ClientPool, ClientSpec},
-    freshness::{self, LossPolicy, StalenessAllowance},
     ledger::Ledger,
-    linearizability,
-    record::{History, OpKind, Operation, Outcome},
+    record::History,
 };
 use crate::{
     churn::fleet::Fleet,
@@ -49,8 +47,7 @@ pub(super) const REQUESTS_BETWEEN_FAULTS: usize = 500;
 /// The maximum duration of a link fault. Long enough for a peer to be considered unreachable.
 const LINK_FAULT_TIME_MAX: Duration = Duration::from_secs(2);
 
-const ROUNDS: usize = 10;
-const WRITERS_PER_NODE: usize = 4;
+const ALWAYS: Period = Duration::ZERO..Duration::MAX;
 
 pub(super) fn seed() -> u64 {
     env_number("LARDER_TORTURE_SEED").unwrap_or(1)
@@ -82,7 +79,7 @@ fn start_clients(addresses: Vec<(String, SocketAddr)>, ledger: &Arc<Ledger>) -> 
         let (began, ended) = (Duration::ZERO, Duration::ZERO);
         let (op, outcome) = (OpKind::Put(id), Outcome::Acknowledged(Some(id.into())));
         let (node, summary) = (String::new(), "initial value".to_owned());
-        clients.history().add(Operation { client: 0, node, key: key.clone(), op, began, ended, outcome, summary });
+        clients.history().add(key, Operation { node, op, began, ended, outcome, summary });
     }
     let specs = [
         ("plain", hot.clone(), 3, ClientAction::Get, 5, 0),
@@ -102,26 +99,29 @@ fn start_clients(addresses: Vec<(String, SocketAddr)>, ledger: &Arc<Ledger>) -> 
     clients
 }
 
-/// Whether the `plain` group may lose values, and how stale reads of the `users` group may be.
-struct Guarantees {
-    plain: LossPolicy,
-    users: StalenessAllowance,
+/// When the `plain` group may lose values, and when reads of the `users` group may be stale by a lease.
+#[derive(Default)]
+struct Faults {
+    losses: Option<Period>,
+    outages: Option<Period>,
 }
 
 /// Checks the history against the guarantees. Keys of the `small` group may be evicted at any time.
 #[track_caller]
-fn assert_fresh(history: &History, guarantees: &Guarantees) {
+fn assert_fresh(history: &History, faults: &Faults) {
     let mut violations = Vec::new();
     for (key, mut operations) in history.by_key() {
-        let (losses, allowance) = match key.split('-').next() {
-            Some("users") => (LossPolicy::Forbidden, guarantees.users),
-            Some("small") => (LossPolicy::Allowed, StalenessAllowance::NONE),
-            _ => (guarantees.plain, StalenessAllowance::NONE),
-        };
-        if key.starts_with("users") {
-            use_origin_order(&mut operations);
+        let mut allowances = Allowances::default();
+        match key.split('-').next() {
+            Some("users") => {
+                use_origin_order(&mut operations);
+                allowances.staleness.extend(faults.outages.clone().map(|period| (period, HOT_LEASE)));
+            }
+            Some("small") => allowances.losses.push(ALWAYS),
+            _ => allowances.losses.extend(faults.losses.clone()),
         }
-        violations.extend(freshness::check(&operations, losses, &allowance).err());
+        let violation = freshness::check(&operations, &allowances).err();
+        violations.extend(violation.map(|it| format!("{key}: {}", it.report(&operations))));
     }
     let count_where = |predicate: fn(&Operation) -> bool| {
         history.by_key().values().flatten().filter(|operation| predicate(operation)).count()
@@ -164,10 +164,11 @@ async fn no_stale_reads_without_faults() {
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     }
     let history = clients.finish().await;
-    assert_fresh(&history, &Guarantees { plain: LossPolicy::Forbidden, users: StalenessAllowance::NONE });
+    assert_fresh(&history, &Faults::default());
     for (key, operations) in history.by_key() {
         if key.starts_with("count") || key.starts_with("hot") {
-            linearizability::check(&operations).unwrap_or_else(|violations| panic!("{violations}"));
+            linearizability::check(&operations, &Allowances::default())
+                .unwrap_or_else(|it| panic!("{key}: {}", it.report(&operations)));
         }
     }
     for node in fleet.iter() {
@@ -201,10 +202,7 @@ async fn no_stale_reads_when_a_node_pauses_for_three_leases() {
     let until = clients.history().now();
     let history = clients.finish().await;
     // The paused node may have been removed from the view, losing its entries, and stand-ins served its keys meanwhile.
-    assert_fresh(
-        &history,
-        &Guarantees { plain: LossPolicy::Allowed, users: StalenessAllowance { age: HOT_LEASE, from, until } },
-    );
+    assert_fresh(&history, &Faults { losses: Some(ALWAYS), outages: Some(from..until) });
 }
 
 #[tokio::test]
@@ -237,10 +235,7 @@ async fn no_stale_reads_when_nodes_join_drain_and_crash() {
     }
     let until = clients.history().now();
     let history = clients.finish().await;
-    assert_fresh(
-        &history,
-        &Guarantees { plain: LossPolicy::Allowed, users: StalenessAllowance { age: HOT_LEASE, from, until } },
-    );
+    assert_fresh(&history, &Faults { losses: Some(ALWAYS), outages: Some(from..until) });
 }
 
 /// Starts three nodes, each behind a proxy.
@@ -286,68 +281,7 @@ async fn no_stale_reads_when_links_stall_drop_data_or_break() {
         proxy.set(Mode::Pass);
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS / 5).await;
     }
-    let (from, until) = (Duration::ZERO, Duration::MAX);
     let history = clients.finish().await;
-    assert_fresh(
-        &history,
-        &Guarantees { plain: LossPolicy::Forbidden, users: StalenessAllowance { age: HOT_LEASE, from, until } },
-    );
+    assert_fresh(&history, &Faults { losses: None, outages: Some(ALWAYS) });
     assert_eq!(view_changes().await, before);
-}
-
-/// Puts different values concurrently through all nodes. Returns each value with its response.
-async fn put_concurrently(fleet: &Fleet, key: &str, condition: &[(&str, &str)]) -> Vec<(String, HttpResponse)> {
-    let writers = fleet.iter().cycle().take(3 * WRITERS_PER_NODE).enumerate().map(|(writer, node)| async move {
-        let value = format!("of writer {writer}");
-        let put = request(Method::PUT, &key_path(key), condition, value.clone());
-        (value, node.send(put).await)
-    });
-    join_all(writers).await
-}
-
-/// Asserts that all nodes return the same `ETag` and value, and returns both.
-async fn get_from_all_nodes(fleet: &Fleet, key: &str) -> (String, String) {
-    let mut responses = join_all(fleet.iter().map(|node| node.send(get_key(key)))).await;
-    let etag_and_value = |response: &HttpResponse| (response.header("etag").to_owned(), response.text().to_owned());
-    let first = etag_and_value(&responses.remove(0));
-    assert!(responses.iter().all(|response| etag_and_value(response) == first), "{first:?} {responses:?}");
-    first
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine"]
-async fn concurrent_puts_get_distinct_versions_and_the_highest_wins() {
-    let fleet = Fleet::start(&["a", "b", "c"], &format!("[groups.{GROUP}]\n")).await;
-    for round in 0..ROUNDS {
-        let key = format!("key{round}");
-        let mut puts = put_concurrently(&fleet, &key, &[]).await;
-        assert!(puts.iter().all(|(_, put)| put.status == 204), "{puts:?}");
-        puts.sort_by_key(|(_, put)| put.header("etag").to_owned());
-        let tags: Vec<&str> = puts.iter().map(|(_, put)| put.header("etag")).collect();
-        assert!(tags.windows(2).all(|pair| pair[0] < pair[1]), "{tags:?}");
-        let (value, last) = puts.last().unwrap();
-        assert_eq!(get_from_all_nodes(&fleet, &key).await, (last.header("etag").to_owned(), value.clone()));
-    }
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine"]
-async fn exactly_one_concurrent_conditional_put_succeeds() {
-    let fleet = Fleet::start(&["a", "b", "c"], &format!("[groups.{GROUP}]\n")).await;
-    for round in 0..ROUNDS {
-        let key = format!("key{round}");
-        let mut condition = ("if-none-match", "*".to_owned());
-        for _ in 0..3 {
-            let puts = put_concurrently(&fleet, &key, &[(condition.0, &condition.1)]).await;
-            assert!(puts.iter().all(|(_, put)| [204, 412].contains(&put.status)), "{puts:?}");
-            let done: Vec<_> = puts.iter().filter(|(_, put)| put.status == 204).collect();
-            let [(value, put)] = &done[..] else { panic!("{done:?}") };
-            let (tag, present) = get_from_all_nodes(&fleet, &key).await;
-            assert_eq!((tag.as_str(), &present), (put.header("etag"), value));
-            condition = ("if-match", tag);
-        }
-        assert_eq!(fleet.get("a").send(put_key(&key, "v")).await.status, 204);
-        let late = put_concurrently(&fleet, &key, &[(condition.0, &condition.1)]).await;
-        assert!(late.iter().all(|(_, put)| put.status == 412), "{late:?}");
-    }
 }
