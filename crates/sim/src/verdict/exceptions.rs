@@ -101,12 +101,17 @@ impl<'a> Exceptions<'a> {
         self.lost_owners().chain(self.slow_handoffs()).chain(gaps).chain(self.starts_during_lapses()).collect()
     }
 
-    /// "The loss of the owner": a crash, a removal, or any stop of a static node, which has no successor.
+    /// "The loss of the owner": a crash, a removal, or "any stop of a static node or of the only serving one".
     fn lost_owners(&self) -> impl Iterator<Item = Period> {
         let is_static = self.world.plan.discovery == Discovery::Static;
+        let mut has_successor = BTreeMap::new();
         let stops = self.world.timeline().into_iter().filter_map(move |(at, event)| match event {
             Event::Began(Fault::Crash { .. }) => Some(at..at),
-            Event::Stopped { .. } if is_static => Some(at..at),
+            Event::Stopped { node } if is_static || has_successor.get(&node) == Some(&false) => Some(at..at),
+            Event::View { node, members } => {
+                has_successor.insert(node, members.iter().any(|it| it.0 != node && it.1 == MemberState::Serving));
+                None
+            }
             _ => None,
         });
         stops.chain(self.removals.iter().cloned())
