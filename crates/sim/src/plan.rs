@@ -66,10 +66,12 @@ pub(crate) struct GroupPlan {
     pub(crate) is_strong: bool,
 }
 
+const BEHIND: GroupPlan = GroupPlan { name: "behind", backing: Backing::Behind, is_strong: false };
+
 const GROUPS: [GroupPlan; 5] = [
     GroupPlan { name: "plain", backing: Backing::None, is_strong: false },
     GroupPlan { name: "through", backing: Backing::Through, is_strong: false },
-    GroupPlan { name: "behind", backing: Backing::Behind, is_strong: false },
+    BEHIND,
     GroupPlan { name: "strong", backing: Backing::None, is_strong: true },
     GroupPlan { name: "strong-through", backing: Backing::Through, is_strong: true },
 ];
@@ -181,8 +183,11 @@ impl Plan {
         self.groups.iter().any(|group| group.backing == Backing::Behind)
     }
 
-    /// Kills all nodes at once, and restarts them one by one.
+    /// Kills all nodes at once, and restarts them one by one. Write-behind has the most to lose then.
     fn add_blackout(&mut self, rng: &mut Rng, start: Duration) {
+        if self.mode != Mode::Strong && !self.writes_behind() {
+            self.groups[0] = BEHIND;
+        }
         for node in 0..self.nodes {
             let fault = Fault::Crash { node, keeps_disk: true, moves: false };
             self.faults.push(PlannedFault { start, end: start + fault_length(rng), fault });

@@ -87,7 +87,9 @@ impl<'a> Exceptions<'a> {
             Fault::Drain { .. } => self.world.plan.discovery == Discovery::Static,
             _ => breaks_links(fault),
         });
-        let outages = outages.map(|outage| (outage.start..outage.end + BACK_OFF_MAX, Duration::ZERO));
+        // "A peer in backoff counts as unreachable." The request that ends a backoff may have to wait for a takeover.
+        let probe = if self.world.plan.min_members > 1 { QUORUM_TTL + HOT_LEASE } else { Duration::ZERO };
+        let outages = outages.map(|outage| (outage.start..outage.end + BACK_OFF_MAX + probe, Duration::ZERO));
         let disagreements = self.disagreements.iter().map(|period| {
             (period.clone(), if self.world.plan.min_members > 1 { until_lapse } else { period.end - period.start })
         });
