@@ -35,7 +35,7 @@ const LINE_WAIT_MAX: Duration = Duration::from_secs(60);
 const STATUS_MARKER: &str = "command finished with status ";
 
 #[test]
-#[ignore = "needs curl, python"]
+#[ignore = "needs curl, python, redis"]
 fn guide_commands_print_the_output_shown() {
     let guide = fs::read_to_string(Path::new(DOCS).join("guide.md")).unwrap();
     let mut ports = PortMap::new(&guide);
