@@ -112,11 +112,12 @@ impl SlotGate {
         }
     }
 
-    /// Waits until this node is active for a key. Returns `false` if the key belongs to another node.
+    /// Waits until this node is active for a key. Returns `false` if the key belongs to another node, or no claim
+    /// can succeed for lack of a quorum.
     pub(crate) async fn wait_until_active(&self, slot: Slot, key: &[u8]) -> bool {
         self.confirm_membership().await;
         match self.cluster.ring() {
-            Ring::Slots => self.ownership.wait_until_active(slot).await,
+            Ring::Slots => self.ownership.wait_until_active(slot, || self.cluster.check_not_isolated().is_err()).await,
             Ring::Groupcache => self.phase(slot, key) == SlotPhase::Active,
         }
     }
@@ -138,6 +139,11 @@ impl SlotGate {
     /// Waits until a peer has confirmed this node's view, or none can be reached. A node that may have been paused must
     /// do this before serving as an owner (A1). A stopped node returns at once, unconfirmed.
     pub(crate) async fn confirm_membership(&self) {
+        if !self.cluster.has_quorum() {
+            let is_decided = |_: &_| self.cluster.has_quorum() || self.cluster.check_may_wait().is_err();
+            // Boxed to keep every request's future small. The caller's final check fails if there is still no quorum.
+            let _in_time = Box::pin(timeout(AUTHORITY_WAIT, self.ownership.wait_until(is_decided))).await;
+        }
         while self.cluster.needs_confirmation() {
             let check_lock = self.checking.clone().lock_owned().await;
             if !self.cluster.needs_confirmation() {
@@ -152,6 +158,11 @@ impl SlotGate {
             // If the task panicked, the loop starts another.
             drop(check.await);
         }
+    }
+
+    /// Waits until enough peers vouch for this node (Q1), unless it has stopped.
+    pub(crate) async fn wait_for_quorum(&self) {
+        self.ownership.wait_until(|_| self.cluster.has_quorum() || self.cluster.contact().has_ended()).await;
     }
 
     /// Returns whether no reconciliation is pending, and no claim to a member.

@@ -427,6 +427,16 @@ impl SlotState {
         matches!(self.role, SlotRole::Claiming(claim) if claim.hops >= HOPS_MAX)
     }
 
+    /// Makes any repetition of the last release say that this node has nothing to hand over.
+    pub(crate) fn forget_release(&mut self) {
+        self.unconfirmed = self.last_release().map(|release| UnconfirmedRelease { was_active: false, ..release });
+    }
+
+    /// Keeps only the terms, because another node has taken the slot over.
+    pub(crate) fn forfeited(self) -> Self {
+        Self { role: SlotRole::Idle, unconfirmed: None, ..self }
+    }
+
     /// Switches to a new term if this node is active.
     pub(crate) fn renew(&mut self, term: Version) {
         if let SlotRole::Active { unilateral } = self.role {
