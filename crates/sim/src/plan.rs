@@ -265,8 +265,8 @@ fn fault_length(rng: &mut Rng) -> Duration {
     millis(rng, range)
 }
 
-fn pick<T: Clone, const N: usize>(rng: &mut Rng, choices: [T; N]) -> T {
-    choices[rng.usize(..N)].clone()
+fn pick<T, const N: usize>(rng: &mut Rng, choices: [T; N]) -> T {
+    Vec::from(choices).swap_remove(rng.usize(..N))
 }
 
 fn millis(rng: &mut Rng, range: Range<u64>) -> Duration {

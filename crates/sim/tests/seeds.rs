@@ -1,7 +1,8 @@
 //! Runs the simulator as a program, for as many seeds as an unoptimized build has time for.
 
 // Elsewhere a seed does not decide its run (`src/entropy.rs`).
-#![cfg(all(test, target_os = "linux"))]
+#![cfg(target_os = "linux")]
+#![expect(clippy::unwrap_used, reason = "test helpers fail the test by panicking")]
 
 use std::process::Command;
 

@@ -24,7 +24,7 @@ use futures_util::{StreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
-use self::{contact::PeerContact, known_members::KnownMembers, witness::Witness};
+use self::{contact::PeerContact, known_members::KnownMembers, witness::QuorumWitness};
 pub(crate) use self::{
     contact::QUORUM_TTL,
     known_members::{ContactFailure, NewMembers, REPORT_TTL, ServingStatus},
@@ -101,7 +101,7 @@ pub(crate) struct Cluster {
     /// Tracks when a peer last responded, to detect that this node was paused.
     contact: Arc<PeerContact>,
     min_members: usize,
-    witness: Witness,
+    witness: QuorumWitness,
     /// Whether this node has tried for a while to get a quorum. Until then, requests wait for one.
     is_isolated: AtomicBool,
     /// The number of members that have left or restarted.
@@ -142,7 +142,7 @@ impl Cluster {
             non_member_links: Mutex::default(),
             contact,
             min_members,
-            witness: Witness::new(now),
+            witness: QuorumWitness::new(now),
             is_isolated: AtomicBool::new(false),
             departures: Counter::default(),
             started_at: if has_peers { now } else { Moment::NEVER },
@@ -280,7 +280,7 @@ impl Cluster {
         Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
     }
 
-    pub(crate) fn witness(&self) -> &Witness {
+    pub(crate) fn witness(&self) -> &QuorumWitness {
         &self.witness
     }
 

@@ -1,4 +1,4 @@
-//! [`Witness`] remembers what this node has promised its peers under `min_members` (Q1 to Q3).
+//! [`QuorumWitness`] remembers what this node has promised its peers under `min_members` (Q1 to Q3).
 //!
 //! Any two quorums share a node. So among the nodes that consent to a takeover, one knows whether the previous owner
 //! may still be serving. And among those that vouch for that owner later, one knows of the takeover.
@@ -21,14 +21,14 @@ const TAKEOVERS_MAX: usize = 64;
 /// A node's name and incarnation.
 pub(crate) type NodeRun = (Arc<str>, u32);
 
-pub(crate) struct Witness {
+pub(crate) struct QuorumWitness {
     started_at: Moment,
     vouched_at: Mutex<BTreeMap<NodeRun, Moment>>,
     /// The last takeover of each slot, oldest first.
     takeovers: Mutex<Vec<(Moment, SlotSet)>>,
 }
 
-impl Witness {
+impl QuorumWitness {
     /// An earlier run of this node may have consented to anything.
     pub(super) fn new(now: Moment) -> Self {
         Self {

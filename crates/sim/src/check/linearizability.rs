@@ -12,7 +12,7 @@ use super::operation::{Allowances, OpKind, Operation, Outcome, Version, Violatio
 
 /// Returns the first operation whose response fits no order.
 pub fn check(operations: &[Operation], allowances: &Allowances) -> Result<(), Violation> {
-    let search = Search { operations, allowances, ids: ids_by_version(operations) };
+    let search = OrderSearch { operations, allowances, ids: ids_by_version(operations) };
     let mut events = Vec::new();
     for (index, operation) in operations.iter().enumerate() {
         let is_relevant = match (operation.op, operation.outcome) {
@@ -46,13 +46,13 @@ struct KeyState {
     pending: Vec<usize>,
 }
 
-struct Search<'a> {
+struct OrderSearch<'a> {
     operations: &'a [Operation],
     allowances: &'a Allowances,
     ids: HashMap<Version, WriteId>,
 }
 
-impl Search<'_> {
+impl OrderSearch<'_> {
     fn start(&self, states: BTreeSet<KeyState>, index: usize) -> BTreeSet<KeyState> {
         states.into_iter().map(|state| self.after_reads(state.put, state.pending.into_iter().chain([index]))).collect()
     }
