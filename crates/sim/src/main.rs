@@ -17,7 +17,7 @@ use std::{env, error::Error, process::ExitCode};
 
 use larder_sim::check;
 
-use crate::{plan::Mode, run::Run, search::Search};
+use crate::{plan::Mode, run::Run, search::SeedSearch};
 
 /// A result whose error is a message for the user.
 type SimResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -46,7 +46,7 @@ fn main() -> ExitCode {
 
 /// Returns whether all checks passed.
 fn execute(mut arguments: impl Iterator<Item = String>) -> SimResult<bool> {
-    let mut search = Search { from: 0, count: 100, mode: None, without: None };
+    let mut search = SeedSearch { from: 0, count: 100, mode: None, without: None };
     let (mut seed, mut finds_rules, mut logs) = (None, false, false);
     while let Some(option) = arguments.next() {
         let mut value = || arguments.next().ok_or(format!("{option} needs a value"));

@@ -1,4 +1,4 @@
-//! [`Search`]: many seeds on all cores.
+//! [`SeedSearch`]: many seeds on all cores.
 
 use std::{
     ops::ControlFlow,
@@ -16,7 +16,7 @@ use crate::{
 };
 
 #[derive(Clone, Copy)]
-pub(crate) struct Search {
+pub(crate) struct SeedSearch {
     pub(crate) from: u64,
     pub(crate) count: u64,
     /// `None` takes the modes in turn.
@@ -24,7 +24,7 @@ pub(crate) struct Search {
     pub(crate) without: Option<&'static str>,
 }
 
-impl Search {
+impl SeedSearch {
     pub(crate) fn run_of(self, seed: u64) -> Run {
         let mode = self.mode.unwrap_or(Mode::ALL[seed as usize % Mode::ALL.len()]);
         Run { seed, mode, without: self.without }

@@ -14,7 +14,7 @@ pub(super) fn check_module_docs(workspace: &Workspace) -> Vec<Violation> {
 
 /// Directories of binaries and test helpers, which are allowed to print.
 const MAY_PRINT: &[&str] =
-    &["crates/bench/compare/", "crates/core/src/testing/", "crates/count/", "crates/server/", "xtask/"];
+    &["crates/bench/compare/", "crates/core/src/testing/", "crates/count/", "crates/server/", "crates/sim/", "xtask/"];
 
 /// Rejects print macros in libraries. Clippy has a lint for this, but every example would then need an exemption.
 pub(super) fn check_print_macros(workspace: &Workspace) -> Vec<Violation> {

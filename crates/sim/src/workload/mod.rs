@@ -20,7 +20,7 @@ use tokio::{join, time::sleep};
 use self::{client::KeyClient, requests::Request};
 use crate::{
     check::{Operation, Outcome, WriteId},
-    plan::{Backing, GroupPlan, HOT_LEASE},
+    plan::{Backing, Fault, GroupPlan, HOT_LEASE},
     world::World,
 };
 
@@ -103,7 +103,12 @@ async fn use_key(client: Arc<KeyClient>, mut rng: Rng) -> KeyHistory {
         starts.extend(rng.bool().then_some(start));
     }
     let episodes: FuturesUnordered<_> = starts.into_iter().map(|start| episode(&client, start, rng.fork())).collect();
-    join!(sleep(end), episodes.count());
+    // These writes are still at the origin when their owner starts to drain.
+    let drains = plan.faults.iter().filter(|it| matches!(it.fault, Fault::Drain { .. }));
+    let writes = drains
+        .filter(|_| client.group.backing == Backing::Through)
+        .map(|drain| after(drain.start - plan.origin_latency.mul_f64(rng.f64()), write_and_read(&client)));
+    join!(sleep(end), episodes.count(), join_all(writes));
     let has_recovered = recovers(&client, rng.bool()).await;
     client.history(has_recovered)
 }

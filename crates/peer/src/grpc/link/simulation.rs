@@ -21,10 +21,10 @@ use crate::grpc::{
 /// One direction of a connection.
 pub type ByteStream = BoxStream<'static, Bytes>;
 
-type Connect = dyn Fn(&str, ByteStream) -> ByteStream;
+type SimulatedDial = dyn Fn(&str, ByteStream) -> ByteStream;
 
 thread_local! {
-    pub(super) static CONNECT: RefCell<Option<Rc<Connect>>> = const { RefCell::new(None) };
+    pub(super) static CONNECT: RefCell<Option<Rc<SimulatedDial>>> = const { RefCell::new(None) };
     pub(super) static COUNTS_TRANSIT: Cell<bool> = const { Cell::new(true) };
 }
 
@@ -47,7 +47,7 @@ pub fn serve(endpoint: PeerEndpoint, requests: ByteStream) -> ByteStream {
 }
 
 pub(super) fn dial(
-    connect: &Connect,
+    connect: &SimulatedDial,
     address: &str,
     frames: impl Stream<Item = Bytes> + Send + 'static,
 ) -> Streaming<RawFrame> {
