@@ -52,7 +52,8 @@ const EXEMPT: &[(&str, &[&str])] = &[
             "unread_body",
         ],
     ),
-    ("larder_core", &["testing", "PeerClient", "PeerService", "Transport"]),
+    ("larder_cluster", &["simulation"]),
+    ("larder_core", &["simulation", "testing", "PeerClient", "PeerService", "Transport"]),
     ("larder_core::behind", &["FetchCursor", "RecordsCall", "RecordsOp", "RecordsReply", "SentRecord"]),
     (
         "larder_core::claim",
@@ -76,7 +77,7 @@ const EXEMPT: &[(&str, &[&str])] = &[
     ("larder_core::lock", &["CarriedLock", "CarriedLocks", "Granted", "LockCall", "LockReply"]),
     ("larder_core::peer", &["PeerError", "PeerGet", "Requester", "SendDecision"]),
     ("larder_origin::storage", &["fake"]),
-    ("larder_peer::grpc", &["proto"]),
+    ("larder_peer::grpc", &["proto", "simulation"]),
 ];
 
 fn is_exempt(path: &str) -> bool {
