@@ -12,7 +12,7 @@ mod sources;
 pub(super) mod takeover;
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -159,7 +159,8 @@ impl Recoverer {
         let batches = self.unrecovered_batches(&groups, &held, &from_start, &recoveries);
         self.publish_recovered_slots(held.clone());
         let plan = |batch| self.plan_recovery(view, batch, trusts_journal, &recoveries);
-        let started: Vec<Recovery> = batches.into_iter().map(plan).collect();
+        let started: Vec<Recovery> =
+            batches.into_iter().flat_map(|batch| self.split_by_releaser(view, batch)).map(plan).collect();
         // A slot that this node lost and regained now has a new recovery, so remove it from the older ones.
         let restarted =
             started.iter().fold(SlotSet::default(), |restarted, recovery| restarted.union(&recovery.slots.all()));
@@ -174,6 +175,24 @@ impl Recoverer {
             recoveries.push(recovery);
         }
         tasks
+    }
+
+    /// Splits a start's recovery if a member has left while this node was down. A releaser reports for all requested
+    /// slots whether it ever held one without recovering it, and that must not count against those that it released (B6).
+    fn split_by_releaser(&self, view: &View, batch: RecoveryBatch) -> Vec<RecoveryBatch> {
+        if !batch.is_startup
+            || self.history.is_static()
+            || self.history.unseen_members().iter().all(|name| view.lists(name))
+        {
+            return vec![batch];
+        }
+        let (now, mut parts) = (self.cluster.now(), BTreeMap::<_, SlotSet>::new());
+        for slot in batch.slots.all().iter() {
+            parts.entry(self.ownership.handoff_source(slot, now).map(|(from, _)| from)).or_default().insert(slot);
+        }
+        let part =
+            |slots| RecoveryBatch { groups: batch.groups.clone(), slots: batch.slots.intersection(slots), ..batch };
+        parts.values().map(part).collect()
     }
 
     /// Decides which members to ask for the records of `batch`, and whether this node trusts its own records.
