@@ -29,7 +29,7 @@ const CRATES: [&str; 8] = [
 const FORMAT_VERSION: u64 = 57;
 
 /// Items that may change freely, by parent module: the feature `testing`, the messages between nodes, which only
-/// Larder's own crates send and serve, and the hidden parts of the library that only the daemon uses.
+/// Larder's own crates send and serve, and the hidden parts that only the daemon or the simulator uses.
 const EXEMPT: &[(&str, &[&str])] = &[
     ("larder", &["lifecycle"]),
     (
