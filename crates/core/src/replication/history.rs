@@ -3,7 +3,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use parking_lot::Mutex;
@@ -30,8 +33,10 @@ pub(super) struct JournalHistory {
     /// Members from this node's previous run that may still hold its records. One is removed once it is in a view in
     /// which this node has all records. If it leaves after that, it hands its records over.
     unseen_members: Mutex<BTreeSet<Arc<str>>>,
-    /// Those of them that a recovery did not need, because the cluster had gone on without them.
-    dismissed: Mutex<BTreeSet<Arc<str>>>,
+    /// Whether one of them has handed slots to this node, which shows that the cluster has gone on since.
+    has_witness: AtomicBool,
+    /// Whether this run has yet to have the records of all its slots.
+    is_joiner: AtomicBool,
     /// Departed members that were removed from the journal's member list, but whose replicas a peer may still rely on
     /// (`departed.rs`).
     departed: Mutex<BTreeSet<Arc<str>>>,
@@ -46,7 +51,8 @@ impl JournalHistory {
             startup_floor: records.floor(),
             unchecked: records.unchecked_groups().map(Mutex::new),
             unseen_members: Mutex::new(records.members().into_iter().flatten().collect()),
-            dismissed: Mutex::default(),
+            has_witness: AtomicBool::new(false),
+            is_joiner: AtomicBool::new(true),
             departed: Mutex::default(),
             records,
         }
@@ -65,13 +71,16 @@ impl JournalHistory {
         self.had_id
     }
 
-    /// Records that a recovery did not need `members`.
-    pub(super) fn dismiss(&self, members: impl IntoIterator<Item = Arc<str>>) {
-        self.dismissed.lock().extend(members);
+    pub(super) fn is_joiner(&self) -> bool {
+        self.is_joiner.load(Ordering::Relaxed)
     }
 
-    pub(super) fn dismissed(&self) -> BTreeSet<Arc<str>> {
-        self.dismissed.lock().clone()
+    pub(super) fn note_witness(&self) {
+        self.has_witness.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_witness(&self) -> bool {
+        self.has_witness.load(Ordering::Relaxed)
     }
 
     /// Returns the members that the journal no longer lists, but that a peer may still rely on.
@@ -136,7 +145,7 @@ impl JournalHistory {
     /// Stops treating the members that `is_seen` as possible holders of records from before the restart. Call this once
     /// every group has all its records.
     pub(super) fn mark_members_seen(&self, is_seen: impl Fn(&str) -> bool) {
-        let dismissed = self.dismissed();
-        self.unseen_members.lock().retain(|name| !is_seen(name) && !dismissed.contains(name));
+        self.is_joiner.store(false, Ordering::Relaxed);
+        self.unseen_members.lock().retain(|name| !is_seen(name) && !self.has_witness());
     }
 }

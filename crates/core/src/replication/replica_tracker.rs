@@ -396,7 +396,7 @@ impl ReplicaTracker {
 }
 
 /// Returns whether `name` is a member that does not drain. The replicas on one that does are replaced before it leaves.
-fn is_staying(view: &View, name: &str) -> bool {
+pub(super) fn is_staying(view: &View, name: &str) -> bool {
     view.members().position(name).is_some_and(|index| view.members()[index].state != MemberState::Draining)
 }
 

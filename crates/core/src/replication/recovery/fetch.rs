@@ -69,11 +69,12 @@ impl Recoverer {
         let (mut all_missing, mut append_error) = (Vec::new(), None);
         let names = self.with_recovery(id, |recovery| recovery.groups.clone()).unwrap_or_default();
         let prefers_own = self.with_recovery(id, |recovery| recovery.age_check.prefers_own()).unwrap_or_default();
+        let released = released.intersection(slots);
         for group in &self.groups.named(&names) {
             let (name, wait) = (group.name(), group.config().hard_timeout + FETCH_GRACE);
-            let mut after = FetchCursor::Start;
+            let (mut after, mut asked) = (FetchCursor::Start, slots);
             loop {
-                let request = RecordsOp::Fetch { slots: slots.clone(), after: after.clone() };
+                let request = RecordsOp::Fetch { slots: asked.clone(), after: after.clone() };
                 let reply = match self.cluster.send_records_op(from, name, request, Instant::now() + wait).await {
                     // The member has no journal, and therefore no records.
                     Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return Ok(Vec::new()),
@@ -94,15 +95,23 @@ impl Recoverer {
                     recovery.age_check.add_unflushed_keys(pending);
                     recovery.age_check.add_horizon(name, horizon);
                 });
-                // On a page of records, the member names itself for replicas too.
-                all_missing.extend(missing.into_iter().filter(|name| name != from || records.is_empty()));
+                all_missing.extend(missing.into_iter().filter(|name| name != from));
                 if horizon > self.tracker.records.horizon(name) {
                     self.tracker.records.raise_horizon(name.clone(), horizon).await.map_err(PeerError::Remote)?;
                 }
                 after = match (marks.last(), records.last()) {
                     (Some(mark), _) => FetchCursor::Mark(mark.place.clone()),
                     (None, Some(sent)) => FetchCursor::Record(sent.record.id.clone()),
-                    (None, None) => break,
+                    // The last page names the member if it ever held any of the slots without recovering it, as after a
+                    // concurrent start. Only those that it has just released matter, so ask for that page again.
+                    (None, None) if !had_recovered && !released.is_empty() && *asked != released => {
+                        asked = &released;
+                        continue;
+                    }
+                    (None, None) => {
+                        all_missing.extend((!had_recovered).then(|| from.clone()));
+                        break;
+                    }
                 };
                 let mut fetched = Vec::with_capacity(records.len());
                 let is_wanted = |sent: &SentRecord| append_error.is_none() && slots.contains(sent.record.id.place.slot);

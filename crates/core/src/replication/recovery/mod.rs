@@ -12,7 +12,7 @@ mod sources;
 pub(super) mod takeover;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeSet, HashMap},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
@@ -29,7 +29,7 @@ use super::{
     history::JournalHistory,
     horizon::{AgeCheck, OwnRecords},
     journal_ids::KnownJournals,
-    replica_tracker::{ReplicaTracker, SlotsByTerm},
+    replica_tracker::{ReplicaTracker, SlotsByTerm, is_staying},
 };
 use crate::{
     Error, Group, Version, View,
@@ -159,8 +159,7 @@ impl Recoverer {
         let batches = self.unrecovered_batches(&groups, &held, &from_start, &recoveries);
         self.publish_recovered_slots(held.clone());
         let plan = |batch| self.plan_recovery(view, batch, trusts_journal, &recoveries);
-        let started: Vec<Recovery> =
-            batches.into_iter().flat_map(|batch| self.split_by_releaser(view, batch)).map(plan).collect();
+        let started: Vec<Recovery> = batches.into_iter().map(plan).collect();
         // A slot that this node lost and regained now has a new recovery, so remove it from the older ones.
         let restarted =
             started.iter().fold(SlotSet::default(), |restarted, recovery| restarted.union(&recovery.slots.all()));
@@ -175,24 +174,6 @@ impl Recoverer {
             recoveries.push(recovery);
         }
         tasks
-    }
-
-    /// Splits a start's recovery if a member has left while this node was down. A releaser reports for all requested
-    /// slots whether it ever held one without recovering it, and that must not count against those that it released (B6).
-    fn split_by_releaser(&self, view: &View, batch: RecoveryBatch) -> Vec<RecoveryBatch> {
-        if !batch.is_startup
-            || self.history.is_static()
-            || self.history.unseen_members().iter().all(|name| view.lists(name))
-        {
-            return vec![batch];
-        }
-        let (now, mut parts) = (self.cluster.now(), BTreeMap::<_, SlotSet>::new());
-        for slot in batch.slots.all().iter() {
-            parts.entry(self.ownership.handoff_source(slot, now).map(|(from, _)| from)).or_default().insert(slot);
-        }
-        let part =
-            |slots| RecoveryBatch { groups: batch.groups.clone(), slots: batch.slots.intersection(slots), ..batch };
-        parts.values().map(part).collect()
     }
 
     /// Decides which members to ask for the records of `batch`, and whether this node trusts its own records.
@@ -218,6 +199,7 @@ impl Recoverer {
                 usize::from(!is_startup || has_new_journal || lists_former_name)
             },
             is_startup,
+            is_joiner: self.history.is_joiner(),
             is_static: self.history.is_static(),
         };
         if is_startup && !trusts_journal {
@@ -276,8 +258,11 @@ impl Recoverer {
                     sources.add_members(member_names(&view));
                 }
                 sources.follow_journals(|name| self.journals.heir(&view, name));
-                sources.share_witness(&self.history.dismissed());
                 sources.require_only(|name| self.history.is_static() || view.peer(name).is_some());
+                if sources.has_witness() {
+                    self.history.note_witness();
+                }
+                sources.dismiss_leavers(|name| is_staying(&view, name), self.history.has_witness());
                 (sources.take_members_to_query(), *is_forced || sources.is_complete())
             };
             let Some((to_query, is_complete)) = self.with_recovery(id, next_step) else { return };
@@ -302,7 +287,6 @@ impl Recoverer {
             }
         }
         drop(fetches);
-        self.with_recovery(id, |recovery| self.history.dismiss(recovery.sources.dismissed()));
         let age_check = self.with_recovery(id, |recovery| std::mem::take(&mut recovery.age_check)).unwrap_or_default();
         while let Err(error) = self.finish_recovery(id, &age_check).await {
             tracing::warn!(%error, "failed to take over write-behind records; retrying");
@@ -396,9 +380,10 @@ impl Recoverer {
 
     /// Returns the members that have not yet sent the group's records for some of `slots`.
     pub(super) fn missing_members_for(&self, group: &str, slots: &SlotSet) -> Vec<Arc<str>> {
-        let recoveries = self.recoveries.lock();
+        let (view, recoveries) = (self.cluster.view(), self.recoveries.lock());
         let matching = recoveries.iter().filter(|recovery| recovery.covers(group, slots));
-        let missing: BTreeSet<_> = matching.flat_map(|recovery| recovery.sources.pending()).cloned().collect();
+        let missing: BTreeSet<_> =
+            matching.flat_map(|recovery| recovery.sources.missing(|name| is_staying(&view, name))).cloned().collect();
         missing.into_iter().collect()
     }
 

@@ -1,6 +1,7 @@
 //! Tests of write-behind recovery when slots move, members leave or owners pause mid-step. No acknowledged record may
 //! be lost or flushed over a newer one (B4, B5).
 
+mod leavers;
 mod members;
 mod replaced_owners;
 mod static_restarts;

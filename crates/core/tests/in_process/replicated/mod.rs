@@ -3,7 +3,7 @@
 
 mod failover;
 mod large_values;
-mod renames;
+pub(crate) mod renames;
 mod restarts;
 mod transfers;
 mod writes;

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Starts a node on each disk, under the given name and with a view of `view`.
-fn start_as(old: &WriteBehindCluster, nodes: &[(&str, usize)], view: &[&str]) -> Cluster {
+pub(crate) fn start_as(old: &WriteBehindCluster, nodes: &[(&str, usize)], view: &[&str]) -> Cluster {
     let (names, table) = (Vec::from_iter(nodes.iter().map(|(name, _)| name.to_string())), Arc::new(old.table.clone()));
     let view = members(&Vec::from_iter(view.iter().map(ToString::to_string)));
     Cluster::with_views(

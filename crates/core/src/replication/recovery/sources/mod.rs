@@ -4,6 +4,9 @@
 //! argument fails: a member that was alone had no second disk, and the second disk may be on a member that has left or
 //! that this node has not heard of yet.
 //!
+//! In a handoff, it is for the previous owners to say whether a *leaver* is needed: a member that drains or has left.
+//! It cannot have waited for this node (H3) if this node joined too late for it.
+//!
 //! This is a state machine without I/O. `Recoverer` sends the requests and reports the results.
 
 #[cfg(test)]
@@ -34,6 +37,8 @@ pub(super) struct SourceCandidates {
     pub(super) missing_max: usize,
     /// Whether this is the first recovery of the groups in this run.
     pub(super) is_startup: bool,
+    /// Whether this run has yet to have the records of all its slots.
+    pub(super) is_joiner: bool,
     pub(super) is_static: bool,
 }
 
@@ -52,11 +57,10 @@ pub(super) struct RecordSources {
     releasers: Names,
     /// Former members. They are asked for records only while one of the `releasers` is unreachable.
     departed: Names,
-    /// Members that left while this node was down. They are not needed if the previous owners have all records,
-    /// provided that there is a witness.
-    bygone: Names,
-    /// Whether a previous owner, of these slots or of others, was a member with them and so has waited for them in turn.
-    has_witness: bool,
+    /// The members of this node's last run. The previous owners may belong to a new cluster that never knew them.
+    previous: Names,
+    /// The previous owners among them, except those that turn out to lack records.
+    witnesses: Names,
     missing_max: usize,
     /// Members that may not be skipped, because they may have been alone until now and have the only copies.
     required: Names,
@@ -65,6 +69,7 @@ pub(super) struct RecordSources {
     listed: Names,
     /// Set if there is no previous owner, or once one turns out to lack records.
     requires_listed: bool,
+    is_joiner: bool,
     is_static: bool,
 }
 
@@ -79,6 +84,7 @@ impl RecordSources {
             mut required,
             missing_max,
             is_startup,
+            is_joiner,
             is_static,
         } = candidates;
         let mut pending: Names = present.union(&remembered).cloned().collect();
@@ -92,14 +98,10 @@ impl RecordSources {
         departed.retain(|name| !pending.contains(name));
         let may_have_been_alone = |name: &&_| !is_static || (present.len() == 2 && present.contains(*name));
         required.extend(releasers.iter().flatten().filter(may_have_been_alone).cloned());
-        let is_handoff = !is_static && releasers.is_some();
-        let has_witness = releasers.as_ref().is_some_and(|releasers| !releasers.is_disjoint(&previous));
-        let is_bygone = |name: &&Arc<str>| is_handoff && pending.contains(*name) && !required.contains(*name);
-        let bygone = previous.difference(&present).filter(is_bygone).cloned().collect();
         let mut sources = Self {
             me: me.clone(),
-            bygone,
-            has_witness,
+            witnesses: releasers.iter().flat_map(|releasers| releasers.intersection(&previous)).cloned().collect(),
+            previous,
             to_query: pending.clone(),
             pending,
             unreachable: Names::new(),
@@ -110,6 +112,7 @@ impl RecordSources {
             missing_max,
             required,
             listed: Names::new(),
+            is_joiner,
             is_static,
         };
         sources.note_listed(present);
@@ -137,8 +140,7 @@ impl RecordSources {
     /// Removes and returns the members to query next.
     pub(super) fn take_members_to_query(&mut self) -> Names {
         if self.releasers.is_subset(&self.responded) {
-            let is_dismissed = |name: &Arc<str>| self.has_witness && self.bygone.contains(name);
-            self.pending.retain(|name| !self.departed.contains(name) && !is_dismissed(name));
+            self.pending.retain(|name| !self.departed.contains(name));
         } else if self.releasers.iter().any(|name| self.unreachable.contains(name) && self.pending.contains(name)) {
             for name in self.departed.difference(&self.responded) {
                 if self.pending.insert(name.clone()) {
@@ -154,15 +156,13 @@ impl RecordSources {
     pub(super) fn mark_responded(&mut self, name: &Arc<str>, missing: Vec<Arc<str>>) {
         self.pending.remove(name);
         self.responded.insert(name.clone());
-        if self.releasers.contains(name) {
-            // This previous owner may not have received all records itself. The members that it was waiting for have
+        if self.releasers.contains(name) && missing.contains(name) {
+            // This previous owner had not received all records itself. The members that it was waiting for have
             // the rest, and their second copies may be on members that have since left.
             self.releasers.extend(missing.iter().filter(|other| **other != self.me).cloned());
-            if missing.contains(name) {
-                self.requires_listed = true;
-                self.bygone.clear();
-                self.required.append(&mut self.listed);
-            }
+            self.witnesses.remove(name);
+            self.requires_listed = true;
+            self.required.append(&mut self.listed);
         }
         if self.required.contains(name) {
             self.required.extend(missing.iter().cloned());
@@ -170,15 +170,33 @@ impl RecordSources {
         missing.into_iter().for_each(|other| self.wait_for(other));
     }
 
-    /// Returns the members that were not needed because they left while this node was down.
-    pub(super) fn dismissed(&self) -> Names {
-        self.bygone.difference(&self.pending).filter(|_| self.has_witness).cloned().collect()
+    /// Returns whether a member of this node's last run has handed over all records of some slots. It has waited for the
+    /// other such members in turn, so the cluster has gone on with their records.
+    pub(super) fn has_witness(&self) -> bool {
+        !self.is_static && !self.witnesses.is_disjoint(&self.responded)
     }
 
-    /// Relies on the witness of another recovery, which has `dismissed` the same members. Releases arrive in any
-    /// grouping, so this one may cover only the slots of a newer member.
-    pub(super) fn share_witness(&mut self, dismissed: &Names) {
-        self.has_witness |= !dismissed.is_empty() && self.bygone.is_subset(dismissed);
+    /// Stops waiting for the unreachable leavers that the previous owners did not need. Releases arrive in any
+    /// grouping, so `has_witness` is that of any recovery in this run.
+    pub(super) fn dismiss_leavers(&mut self, is_staying: impl Fn(&str) -> bool, has_witness: bool) {
+        // An owner that lacked records may not have known who has them. Only an older member can know better.
+        if self.releasers.is_subset(&self.responded) && (!self.requires_listed || self.is_joiner) {
+            let dismissed = self.unreachable.iter().filter(|name| {
+                !is_staying(name) && self.is_dispensable(name) && (has_witness || !self.previous.contains(*name))
+            });
+            self.pending = &self.pending - &dismissed.cloned().collect();
+        }
+    }
+
+    /// Returns the members that the next owner must wait for, if the slots move on.
+    pub(super) fn missing(&self, is_staying: impl Fn(&str) -> bool) -> impl Iterator<Item = &Arc<str>> {
+        self.pending.iter().filter(move |name| !self.is_joiner || is_staying(name) || !self.is_dispensable(name))
+    }
+
+    /// Returns whether this is a handoff, and nothing so far says that `name` has records that the others lack.
+    fn is_dispensable(&self, name: &str) -> bool {
+        let is_handoff = !self.is_static && !self.releasers.is_empty();
+        is_handoff && !self.releasers.contains(name) && !self.required.contains(name)
     }
 
     /// Replaces each pending member with the node that has its journal now, if `heir_of` knows one.
@@ -188,7 +206,7 @@ impl RecordSources {
             self.pending.remove(&name);
             self.to_query.remove(&name);
             self.departed.remove(&name);
-            for names in [&mut self.releasers, &mut self.required] {
+            for names in [&mut self.releasers, &mut self.required, &mut self.previous] {
                 if names.remove(&name) && heir != self.me {
                     names.insert(heir.clone());
                 }
@@ -227,7 +245,6 @@ impl RecordSources {
     }
 
     fn wait_for(&mut self, name: Arc<str>) {
-        self.bygone.remove(&name);
         self.departed.remove(&name);
         if name != self.me && !self.responded.contains(&name) && self.pending.insert(name.clone()) {
             self.to_query.insert(name);

@@ -70,6 +70,7 @@ impl RecoveryState {
         event(&mut next);
         next.sources.add_members(next.view.clone());
         next.sources.require_only(|name| next.view.contains(name));
+        next.sources.dismiss_leavers(|name| next.view.contains(name), false);
         next.queried.append(&mut next.sources.take_members_to_query());
         next
     }

@@ -1,0 +1,101 @@
+//! Members that have left, or are about to, when a node joins. They cannot have waited for its recovery (B4, B6).
+
+use super::*;
+use crate::replicated::renames::start_as;
+
+const KEYS_LEN: usize = 100;
+
+/// Starts six nodes and writes without a flush. All but the first two then drain and stop, but are still listed.
+async fn shrunk_cluster() -> WriteBehindCluster {
+    let (fixture, all) = (start_nodes(disks(6), &FakeTable::new(), 6).await, Vec::from_iter(0..6));
+    // As in a concurrent start, the first node holds all slots for a moment, and does not recover them.
+    let slow = MessageFilter::install(&fixture.cluster, 5, is_fetch);
+    serve_only(&fixture, &all, &[0]).await;
+    slow.disable();
+    serve_only(&fixture, &all, &all).await;
+    sleep(FAILOVER_WAIT).await;
+    for key in names(KEYS_LEN) {
+        fixture.put(0, &key, "unflushed").await.unwrap();
+    }
+    serve_only(&fixture, &all, &[0, 1]).await;
+    sleep(FAILOVER_WAIT).await;
+    (2..6).for_each(|index| fixture.kill(index));
+    fixture
+}
+
+/// Starts a stopped node again, as joining. It lists the `present` nodes, of which only the first two serve.
+fn rejoin(fixture: &mut WriteBehindCluster, index: usize, present: usize, keeps_disk: bool) {
+    let mut states = vec![(index, MemberState::Joining)];
+    states.extend((2..present).map(|other| (other, MemberState::Draining)));
+    let view = Members::new(members_with_states(&fixture.cluster, &states).iter().take(present).cloned()).unwrap();
+    let node = fixture.cluster.restart(index, view);
+    fixture.disks[index] = if keeps_disk { fixture.disks[index].restarted() } else { FakeRecords::new() };
+    node.set_records(Arc::new(fixture.disks[index].clone()), false).unwrap();
+    tokio::spawn(node.clone().keep_records());
+    fixture.cluster.nodes[index] = node;
+    fixture.cluster.groups[index] = open_group(fixture, index, "g").unwrap();
+}
+
+async fn assert_all_are_flushed(fixture: &WriteBehindCluster, owners: &[usize]) {
+    // Long enough for a withheld fetch to time out.
+    sleep(2 * FAILOVER_WAIT).await;
+    fixture.flush_all(owners).await;
+    assert_eq!(names(KEYS_LEN).iter().filter(|key| fixture.table.row(key).is_some()).count(), KEYS_LEN);
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_does_not_wait_for_draining_members_that_have_closed_their_ports() {
+    for keeps_disk in [false, true] {
+        let mut fixture = shrunk_cluster().await;
+        rejoin(&mut fixture, 2, 6, keeps_disk);
+        serve_only(&fixture, &[0, 1, 2, 3, 4, 5], &[0, 1, 2]).await;
+        assert_all_are_flushed(&fixture, &[0, 1, 2]).await;
+    }
+}
+
+/// A cluster shrinks, and grows again by two nodes at once. Some slots pass through the first to the second.
+#[tokio::test(start_paused = true)]
+async fn slots_that_pass_through_a_returning_node_do_not_wait_for_its_former_members() {
+    for keeps_disk in [false, true] {
+        let mut fixture = shrunk_cluster().await;
+        fixture.shrink_view_to(&[0, 1]);
+        sleep(FAILOVER_WAIT).await;
+        rejoin(&mut fixture, 2, 4, true);
+        rejoin(&mut fixture, 3, 4, keeps_disk);
+        let slow = MessageFilter::install(&fixture.cluster, 0, is_fetch);
+        serve_only(&fixture, &[0, 1, 2, 3], &[0, 1, 2]).await;
+        slow.disable();
+        fixture.shrink_view_to(&[0, 1, 2, 3]);
+        assert_all_are_flushed(&fixture, &[0, 1, 2, 3]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_waits_for_the_leavers_that_the_previous_owner_was_waiting_for() {
+    let mut fixture = shrunk_cluster().await;
+    fixture.shrink_view_to(&[0, 1]);
+    rejoin(&mut fixture, 2, 4, false);
+    sleep(FAILOVER_WAIT).await;
+    (0..2).for_each(|index| fixture.kill(index));
+    fixture.shrink_view_to(&[2]);
+    sleep(FAILOVER_WAIT).await;
+    rejoin(&mut fixture, 3, 4, false);
+    serve_only(&fixture, &[2, 3], &[2]).await;
+    serve_only(&fixture, &[2, 3], &[3]).await;
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.cluster.nodes[3].take_over_records().without, ["n0".into(), "n1".into()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn returning_node_waits_for_its_former_members_if_the_cluster_never_knew_them() {
+    let old = three_nodes().await;
+    old.put(0, "k", "unflushed").await.unwrap();
+    (0..3).for_each(|index| old.kill(index));
+    let old = WriteBehindCluster { disks: vec![old.disks[0].clone(), FakeRecords::new()], ..old };
+    let stranger = start_as(&old, &[("x", 1)], &["x"]);
+    sleep(FAILOVER_WAIT).await;
+    let back = start_as(&old, &[("n0", 0)], &["n0", "x"]);
+    stranger.change_all_views(back.nodes[0].view().members());
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(back.nodes[0].take_over_records().without, ["n1".into(), "n2".into()]);
+}
