@@ -90,4 +90,11 @@ impl Node {
     pub async fn handed_over(&self) {
         self.0.releaser.handed_over().await;
     }
+
+    /// Claims no more slots. Call this after the handoff: a view from before the drain may still arrive, and the slots
+    /// that it assigns to this node would leave with it (H3).
+    #[doc(hidden)]
+    pub fn stop_claiming(&self) {
+        self.0.driver.retire();
+    }
 }

@@ -104,6 +104,7 @@ impl Drain<'_> {
         }
         let handed_over = async {
             self.node.handed_over().await;
+            self.node.stop_claiming();
             // Unflushed records reach a slot's new owner shortly after the slot itself.
             self.node.drain_records(self.flush_until(budget, Duration::ZERO), Instant::now() + budget.hand_over).await;
         };
@@ -232,5 +233,63 @@ pub fn warn_of_dead_letters(count: u64) {
 fn warn_of_unflushed(keys: usize) {
     if keys > 0 {
         tracing::warn!(keys, "not all writes reached their origins in time: the journal keeps them");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use larder_core::{
+        GroupConfig, Members,
+        peer::Condition,
+        stats::Protocol,
+        testing::{fake_peer::FakeNetwork, node::node_config},
+    };
+    use tokio::sync::watch;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    /// A membership whose views the test delivers itself.
+    struct LaggingMembership;
+
+    impl Membership for LaggingMembership {
+        fn members(&self) -> watch::Receiver<Members> {
+            watch::channel(Members::default()).1
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn joiner_that_is_stopped_takes_no_values_with_it_if_it_is_then_listed_as_serving() {
+        let view = |state| Members::new([Member::new("a", "a"), Member { state, ..Member::new("b", "b") }]).unwrap();
+        let network = FakeNetwork::with_claims();
+        let [(a, group), (b, _group)] = ["a", "b"].map(|name| {
+            let node = Node::new(node_config(name, network.for_new_node()), view(MemberState::Joining)).unwrap();
+            network.add(name, node.service(Protocol::Grpc));
+            tokio::spawn(node.clone().claim_slots());
+            (node.clone(), node.open_group("g", GroupConfig::default(), None).unwrap())
+        });
+        for key in 0..20 {
+            group.put(key.to_string(), "v".into(), None, Condition::Always, TIMEOUT).await.unwrap();
+        }
+        let drain = Drain {
+            node: &b,
+            membership: &LaggingMembership,
+            records: None,
+            timeout: TIMEOUT,
+            may_keep_slots: false,
+            keeps_groups_usable: false,
+            closes_journal: false,
+        };
+        let close_ports = async |_| {
+            network.remove("b");
+            b.change_view(view(MemberState::Serving)).unwrap();
+            sleep(TIMEOUT / 10).await;
+        };
+        drain.run(close_ports, || ()).await;
+        a.change_view(Members::new([Member::new("a", "a")]).unwrap()).unwrap();
+        for key in 0..20 {
+            assert!(group.get(key.to_string(), TIMEOUT).await.unwrap().value.is_some(), "{key}");
+        }
     }
 }

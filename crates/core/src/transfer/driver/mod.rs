@@ -3,7 +3,14 @@
 mod mark_sync;
 mod retries;
 
-use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{
+    panic::AssertUnwindSafe,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::{FutureExt, future::join_all};
 use tokio::{
@@ -65,6 +72,7 @@ pub(crate) struct ClaimDriver {
     reconciler: Arc<Reconciler>,
     claimer: Arc<Claimer>,
     releaser: Arc<Releaser>,
+    has_retired: AtomicBool,
 }
 
 impl ClaimDriver {
@@ -75,7 +83,16 @@ impl ClaimDriver {
         releaser: Arc<Releaser>,
     ) -> Self {
         let NodeState { cluster, ownership, locks, groups, .. } = state.clone();
-        Self { cluster, ownership, locks, groups, reconciler, claimer, releaser }
+        Self { cluster, ownership, locks, groups, reconciler, claimer, releaser, has_retired: AtomicBool::new(false) }
+    }
+
+    /// Takes no more slots from peers, whatever the views say.
+    pub(crate) fn retire(&self) {
+        self.has_retired.store(true, Ordering::Relaxed);
+    }
+
+    fn may_claim(&self) -> bool {
+        self.cluster.has_quorum() && !self.has_retired.load(Ordering::Relaxed)
     }
 
     /// Runs the claim driver until the future is dropped.
@@ -91,10 +108,10 @@ impl ClaimDriver {
         };
         let (mut claims_back_at, mut giving_up, mut announcing) = (None, JoinSet::new(), JoinSet::new());
         loop {
-            let (now, has_quorum) = (Instant::now(), self.cluster.has_quorum());
+            let (now, may_claim) = (Instant::now(), self.may_claim());
             self.process_claim_timers();
             let (overdue, misdirected) = (self.claimer.overdue_claims(), self.claimer.claims_on_drained_members());
-            if has_quorum && giving_up.is_empty() && !(overdue.is_empty() && misdirected.is_empty()) {
+            if may_claim && giving_up.is_empty() && !(overdue.is_empty() && misdirected.is_empty()) {
                 giving_up.spawn(self.claimer.clone().take_over_overdue_slots(overdue, misdirected));
             }
             if announcing.is_empty() && self.reconciler.has_takeovers_to_announce() {
@@ -140,7 +157,7 @@ impl ClaimDriver {
                 claims_back_at = Some(now + CLAIM_BACK_INTERVAL);
                 self.claimer.claim_back().await;
             }
-            let asks = if lacks_marks || !has_quorum { Vec::new() } else { self.ownership.claims_to_send() };
+            let asks = if lacks_marks || !may_claim { Vec::new() } else { self.ownership.claims_to_send() };
             self.cluster.known_members().retain_claim_failures(|name| asks.iter().any(|(to, _)| **to == *name));
             for (target, claims) in retries.take_due(asks, now) {
                 let attempts = join_all(claims.into_iter().map(|claim| self.send_claim(target.0.clone(), claim)));
@@ -197,7 +214,7 @@ impl ClaimDriver {
     /// Returns how long the driver may sleep, or `None` to sleep until it is notified.
     pub(crate) fn claim_poll_delay(&self) -> Option<Duration> {
         let ownership = &self.ownership;
-        if !self.cluster.has_quorum() {
+        if !self.may_claim() {
             Some(IDLE_POLL_INTERVAL)
         } else if ownership.is_claiming() || ownership.has_handoffs() || ownership.is_reconciling() {
             Some(POLL_INTERVAL)

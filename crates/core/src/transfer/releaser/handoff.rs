@@ -193,12 +193,15 @@ impl Releaser {
             let view = self.cluster.view();
             view.members().iter().any(|member| member.takes_keys() && member.name != *self.cluster.name())
         };
-        self.ownership.wait_until(|ownership| !has_others() || !ownership.has_slots_to_hand_over()).await;
+        let is_done = |ownership: &SlotOwnership| !has_others() || !ownership.has_slots_to_hand_over();
+        self.ownership.wait_until(is_done).await;
         let is_relaying =
             |ownership: &SlotOwnership| ownership.is_receiving_from(|name| self.cluster.view().peer(name).is_some());
         if timeout(RELAY_WAIT, self.ownership.wait_until(|ownership| !is_relaying(ownership))).await.is_err() {
             tracing::warn!("a handoff to this node has not ended: groups without an origin may lose its last values");
         }
+        // A late view may have brought more slots meanwhile.
+        self.ownership.wait_until(is_done).await;
     }
 }
 
