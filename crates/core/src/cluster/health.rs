@@ -255,6 +255,11 @@ pub struct Permit {
 }
 
 impl Permit {
+    #[inline]
+    pub(super) fn is_probe(&self) -> bool {
+        self.probe_since.is_some()
+    }
+
     /// Reports that the peer responded. This marks it as up even if other requests have failed in the meantime.
     pub fn succeeded(self) {
         self.health.mark_up();

@@ -8,12 +8,12 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use tokio::{
     sync::{Mutex, Semaphore},
-    time::{Instant, timeout_at},
+    time::{Instant, sleep, timeout_at},
 };
 
 use super::{
     contact::PeerContact,
-    health::{Admission, Health, Permit},
+    health::{Admission, BACK_OFF_MIN, Health, HealthState, Permit},
 };
 use crate::{
     Clock, ErrorKind, Member, Moment, PeerClient, Version,
@@ -210,13 +210,31 @@ impl Peer {
         let span = OpenSpan::child_of_current(span_name, SpanKind::Client);
         span.iter().for_each(|span| self.describe_span(span));
         match self.health.admit(Instant::now) {
-            Admission::Go(permit) => Ok(AdmittedRequest { peer: self, permit, sent: None, span }),
+            Admission::Go(permit) => {
+                if permit.is_probe() {
+                    self.ping_if_still_probing();
+                }
+                Ok(AdmittedRequest { peer: self, permit, sent: None, span })
+            }
             Admission::BackOff { .. } => {
                 let error = PeerError::not_sent(format!("node {:?} is in backoff after failures", self.member.name));
                 span.iter().for_each(|span| Self::end_span(span, Some(&error)));
                 Err(error)
             }
         }
+    }
+
+    /// The request that ends a backoff keeps all others out, and may wait for seconds on a peer that is well, as for
+    /// a slow origin. A ping then decides in its place.
+    #[cold]
+    fn ping_if_still_probing(self: &Arc<Self>) {
+        let peer = self.clone();
+        tokio::spawn(async move {
+            sleep(BACK_OFF_MIN).await;
+            if peer.health.state() == HealthState::Probing {
+                peer.probe_afresh(Instant::now() + PROBE_TIMEOUT).await;
+            }
+        });
     }
 
     #[cold]

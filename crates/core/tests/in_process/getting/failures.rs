@@ -260,3 +260,19 @@ async fn get_does_not_join_a_load_from_before_the_stand_ins_pause() {
     });
     assert_eq!(text(&late.unwrap()), "k=1");
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_request_after_a_backoff_does_not_keep_the_others_from_the_owner() {
+    let cluster = Cluster::new(3);
+    let [owner, _, third] = cluster.roles("slow");
+    let key = cluster.key_owned_by(owner);
+    cluster.kill(owner);
+    cluster.groups[third].invalidate(&key, TIMEOUT).await.unwrap_err();
+    cluster.reconnect(owner);
+    tokio::time::advance(larder_core::health::BACK_OFF_MAX).await;
+    cluster.origin.close_gate();
+    let slow = cluster.spawn_get(third, "slow");
+    cluster.origin.wait_for_requests(1).await;
+    cluster.groups[third].invalidate(&key, TIMEOUT).await.unwrap();
+    assert!(!slow.is_finished());
+}
