@@ -7,6 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::NodeState;
@@ -27,19 +28,23 @@ const VOUCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time between the rounds of a node that isn't confirmed, as when it has just started.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) struct Quorum(NodeState);
+pub(crate) struct Quorum {
+    node: NodeState,
+    /// When the last confirmation ends. It outlives [`Self::keep`], since the time between two calls is a lapse too.
+    expiry: Mutex<Option<Moment>>,
+}
 
 impl Quorum {
     pub(crate) fn new(state: &NodeState) -> Self {
-        Self(state.clone())
+        Self { node: state.clone(), expiry: Mutex::default() }
     }
 
     /// Keeps this node confirmed whenever its peers allow.
     pub(super) async fn keep(self: Arc<Self>) {
-        let NodeState { cluster, ownership, .. } = &self.0;
-        let (mut expiry, mut trying_since) = (None::<Moment>, None);
+        let NodeState { cluster, ownership, .. } = &self.node;
+        let mut trying_since = None;
         loop {
-            let (start, sent) = (Instant::now(), cluster.now());
+            let (start, sent, expiry) = (Instant::now(), cluster.now(), *self.expiry.lock());
             trying_since = trying_since.or(Some(start)).filter(|_| !cluster.has_quorum());
             let lapse = expiry.map_or(Duration::ZERO, |expiry| sent.since(expiry));
             let mut interval = RETRY_INTERVAL;
@@ -52,7 +57,8 @@ impl Quorum {
                 if cluster.confirm_quorum(sent) {
                     ownership.notify_all();
                 }
-                (expiry, trying_since, interval) = (Some(sent + QUORUM_TTL), None, RENEWAL_INTERVAL);
+                *self.expiry.lock() = Some(sent + QUORUM_TTL);
+                (trying_since, interval) = (None, RENEWAL_INTERVAL);
             }
             if cluster.set_isolated(trying_since.is_some_and(|since| since.elapsed() >= VOUCH_TIMEOUT)) {
                 match cluster.check_quorum() {
@@ -67,7 +73,7 @@ impl Quorum {
 
     /// Returns the slots that were taken `within` the last while, as soon as enough peers have vouched.
     async fn ask_to_vouch(&self, within: Duration, deadline: Instant) -> Option<SlotSet> {
-        let (cluster, peers) = (&self.0.cluster, self.peers());
+        let (cluster, peers) = (&self.node.cluster, self.peers());
         let mut replies: FuturesUnordered<_> =
             peers.iter().map(|peer| cluster.call_peer(peer, SlotCall::Vouch { within }, deadline)).collect();
         let (mut members, mut taken) = (1, SlotSet::default());
@@ -85,7 +91,7 @@ impl Quorum {
 
     /// Drops all that this node has of `slots`, as a restart would, and claims its own among them again.
     async fn forfeit(&self, slots: SlotSet) {
-        let NodeState { cluster, ownership, locks, groups, write_behind, .. } = &self.0;
+        let NodeState { cluster, ownership, locks, groups, write_behind, .. } = &self.node;
         if slots.is_empty() {
             return;
         }
@@ -111,7 +117,7 @@ impl Quorum {
     /// Returns those of `slots` that this node may take without a release. It must have been claiming them since before
     /// this call, which makes it object to any other node's takeover.
     pub(super) async fn ask_for_consent(&self, slots: &SlotSet) -> SlotSet {
-        let NodeState { cluster, ownership, groups, .. } = &self.0;
+        let NodeState { cluster, ownership, groups, .. } = &self.node;
         if !cluster.needs_quorum() || slots.is_empty() {
             return slots.clone();
         }
@@ -146,7 +152,7 @@ impl Quorum {
 
     /// Answers [`SlotCall::Vouch`].
     pub(crate) fn handle_vouch(&self, from: Arc<str>, incarnation: u32, within: Duration) -> Result<SlotSet, Error> {
-        let (cluster, view) = (&self.0.cluster, self.0.cluster.view());
+        let (cluster, view) = (&self.node.cluster, self.node.cluster.view());
         let member = view.members().position(&from).map(|index| &view.members()[index]);
         if !member.is_some_and(|member| member.matches_incarnation(incarnation)) {
             return Err(Error::new(ErrorKind::NoAuthority, "the sender is not in this node's member list"));
@@ -156,19 +162,19 @@ impl Quorum {
 
     /// Answers [`SlotCall::TakeOver`].
     pub(crate) fn handle_takeover(&self, slots: &SlotSet, within: Duration) -> Consent {
-        let in_use = self.0.ownership.renounce_unless_in_use(slots, self.0.cluster.now());
+        let in_use = self.node.ownership.renounce_unless_in_use(slots, self.node.cluster.now());
         self.consent(&slots.difference(&in_use), in_use, within)
     }
 
     fn consent(&self, free: &SlotSet, in_use: SlotSet, within: Duration) -> Consent {
-        let cluster = &self.0.cluster;
+        let cluster = &self.node.cluster;
         let (vouched_for, is_complete) = cluster.witness().consent(free, within, cluster.now());
         Consent { incarnation: cluster.identity().incarnation(), in_use, vouched_for, is_complete }
     }
 
     /// Leaves out another process with this node's name.
     fn peers(&self) -> Vec<Arc<str>> {
-        self.0.cluster.view().peer_names().into_iter().filter(|name| name != self.0.cluster.name()).collect()
+        self.node.cluster.view().peer_names().into_iter().filter(|name| name != self.node.cluster.name()).collect()
     }
 }
 

@@ -10,6 +10,7 @@ mod getting;
 mod insight;
 mod lifetimes;
 mod locks;
+mod mesh;
 mod message_filter;
 mod moving;
 mod recovery;

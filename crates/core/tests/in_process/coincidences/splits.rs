@@ -8,78 +8,42 @@ use larder_core::{
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::*;
+use crate::mesh::Mesh;
 
-/// A write-behind cluster in which each node has its own network, so that single links can be cut.
-struct Mesh {
-    fixture: WriteBehindCluster,
-    networks: Vec<FakeNetwork>,
-    clock: Arc<TokioClock>,
-    min_members: usize,
+/// Starts three nodes with the unflushed write `k = old`. Also returns its owner, its stand-in and the third node.
+async fn three_nodes(min_members: usize) -> (WriteBehindCluster, Mesh, [usize; 3]) {
+    let (mut fixture, mut mesh) = (start_nodes(disks(0), &FakeTable::new(), 0).await, Mesh::new(min_members));
+    (0..3).for_each(|_| add_node(&mut fixture, &mut mesh, members(&names(3))).vouch_for_locks());
+    mesh.connect(&[0, 1, 2]);
+    sleep(TIMEOUT).await;
+    fixture.put(0, "k", "old").await.unwrap();
+    let roles = fixture.cluster.roles("k");
+    (fixture, mesh, roles)
 }
 
-impl Mesh {
-    /// Starts three nodes with the unflushed write `k = old`. Also returns its owner, its stand-in and the third node.
-    async fn start(min_members: usize) -> (Self, [usize; 3]) {
-        let fixture = start_nodes(disks(0), &FakeTable::new(), 0).await;
-        let mut mesh = Self { fixture, networks: Vec::new(), clock: Arc::new(TokioClock::new()), min_members };
-        (0..3).for_each(|_| mesh.add_node(members(&names(3))).vouch_for_locks());
-        mesh.connect(&[0, 1, 2]);
-        sleep(TIMEOUT).await;
-        mesh.fixture.put(0, "k", "old").await.unwrap();
-        let roles = mesh.fixture.cluster.roles("k");
-        (mesh, roles)
-    }
+fn add_node(fixture: &mut WriteBehindCluster, mesh: &mut Mesh, view: Members) -> Node {
+    let (disk, origin) = (FakeRecords::new(), Arc::new(fixture.table.clone()));
+    let node = mesh.add_node(&mut fixture.cluster, view, |node| {
+        node.set_records(Arc::new(disk.clone()), false)?;
+        node.open_group_behind("g", GroupConfig::default(), origin.clone(), origin.clone(), Duration::ZERO)
+    });
+    fixture.disks.push(disk);
+    fixture.record_tasks.push(tokio::spawn(node.clone().keep_records()).abort_handle());
+    node
+}
 
-    fn add_node(&mut self, view: Members) -> Node {
-        let WriteBehindCluster { cluster, table, disks, record_tasks } = &mut self.fixture;
-        let (index, network, origin) = (disks.len(), FakeNetwork::with_claims(), Arc::new(table.clone()));
-        let config = node_config(format!("n{index}"), network.clone());
-        let config = NodeConfig { incarnation: index as u32 + 1, clock: self.clock.clone(), ..config };
-        let node = Node::with_min_members(config, view, self.min_members).unwrap();
-        disks.push(FakeRecords::new());
-        node.set_records(Arc::new(disks[index].clone()), false).unwrap();
-        let group = node.open_group_behind("g", GroupConfig::default(), origin.clone(), origin, Duration::ZERO);
-        cluster.groups.push(group.unwrap());
-        cluster.nodes.push(node.clone());
-        cluster.claim_tasks.push(cluster.spawn_claims(index));
-        record_tasks.push(tokio::spawn(node.clone().keep_records()).abort_handle());
-        self.networks.push(network);
-        node
-    }
-
-    fn connect(&self, indexes: &[usize]) {
-        for node in indexes.iter().map(|to| &self.fixture.cluster.nodes[*to]) {
-            indexes.iter().for_each(|from| self.networks[*from].add(node.name().clone(), node.service(Protocol::Grpc)));
-        }
-    }
-
-    fn cut_off(&self, index: usize) {
-        let nodes = &self.fixture.cluster.nodes;
-        for (node, network) in nodes.iter().zip(&self.networks) {
-            network.remove(nodes[index].name());
-            self.networks[index].remove(node.name());
-        }
-    }
-
-    fn stop(&self, index: usize) {
-        self.cut_off(index);
-        self.fixture.kill(index);
-    }
-
-    /// Cuts the owner off, and lets its successor acknowledge `k = new`.
-    async fn replace_owner(&self, [owner, successor, third]: [usize; 3]) {
-        self.cut_off(owner);
-        self.fixture.shrink_view_to(&[successor, third]);
-        sleep(FAILOVER_WAIT).await;
-        self.fixture.put(successor, "k", "new").await.unwrap();
-    }
+/// Cuts the owner off, and lets its successor acknowledge `k = new`.
+async fn replace_owner(fixture: &WriteBehindCluster, mesh: &Mesh, [owner, successor, third]: [usize; 3]) {
+    mesh.cut_off(owner);
+    fixture.shrink_view_to(&[successor, third]);
+    sleep(FAILOVER_WAIT).await;
+    fixture.put(successor, "k", "new").await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn write_goes_unnoticed_if_its_side_stops_before_the_merge() {
     for (min_members, expected) in [(1, Ok(())), (2, Err(ErrorKind::NoAuthority))] {
-        let (mesh, [owner, taker, third]) = Mesh::start(min_members).await;
-        let fixture = &mesh.fixture;
+        let (fixture, mesh, [owner, taker, third]) = three_nodes(min_members).await;
         fixture.flush_all(&[owner]).await;
         mesh.cut_off(taker);
         fixture.shrink_view_to(&[taker]);
@@ -88,7 +52,7 @@ async fn write_goes_unnoticed_if_its_side_stops_before_the_merge() {
         fixture.table.set("k", "new");
         let invalidated = fixture.cluster.groups[taker].invalidate("k", TIMEOUT).await;
         assert_eq!(invalidated.map_err(|error| error.kind()), expected);
-        mesh.stop(taker);
+        fixture.kill(taker);
         sleep(FAILOVER_WAIT).await;
         assert_eq!(fixture.get(third, "k").await, some("old"));
     }
@@ -97,8 +61,8 @@ async fn write_goes_unnoticed_if_its_side_stops_before_the_merge() {
 #[tokio::test(start_paused = true)]
 async fn lock_of_a_cut_off_node_is_forgotten_after_a_delayed_claim() {
     for (min_members, is_granted_twice) in [(1, true), (2, false)] {
-        let (mesh, _) = Mesh::start(min_members).await;
-        let (cluster, node) = (&mesh.fixture.cluster, &mesh.fixture.cluster.nodes[0]);
+        let (fixture, mesh, _) = three_nodes(min_members).await;
+        let (cluster, node) = (&fixture.cluster, &fixture.cluster.nodes[0]);
         let mut names = (0..).map(|number| LockName::new(format!("lock {number}")).unwrap());
         let name = names.find(|name| node.lock_owner(name).as_ref() == Some(node.name())).unwrap();
         let is_granted = async |token| {
@@ -129,9 +93,8 @@ async fn lock_of_a_cut_off_node_is_forgotten_after_a_delayed_claim() {
 #[tokio::test(start_paused = true)]
 async fn replaced_owner_flushes_if_its_successor_does_not_reply() {
     for (min_members, reaches_third, row) in [(1, false, "old"), (2, false, "new"), (2, true, "new")] {
-        let (mesh, roles @ [owner, successor, third]) = Mesh::start(min_members).await;
-        mesh.replace_owner(roles).await;
-        let fixture = &mesh.fixture;
+        let (fixture, mesh, roles @ [owner, successor, third]) = three_nodes(min_members).await;
+        replace_owner(&fixture, &mesh, roles).await;
         fixture.flush_all(&[successor]).await;
         fixture.cluster.set_views(&[owner], &[successor, third]);
         if reaches_third {
@@ -150,16 +113,17 @@ async fn replaced_owner_flushes_if_its_successor_does_not_reply() {
 #[tokio::test(start_paused = true)]
 async fn joiner_trusts_the_records_of_a_replaced_owner() {
     for (min_members, expected) in [(1, some("old")), (2, None)] {
-        let (mut mesh, roles @ [owner, successor, third]) = Mesh::start(min_members).await;
-        mesh.replace_owner(roles).await;
-        mesh.stop(successor);
+        let (mut fixture, mut mesh, roles @ [owner, successor, third]) = three_nodes(min_members).await;
+        replace_owner(&fixture, &mesh, roles).await;
+        mesh.cut_off(successor);
+        fixture.kill(successor);
         // A new node takes the successor's place, and reaches only the replaced owner.
         let member = |index: usize, state| Member { state, ..Member::new(format!("n{index}"), format!("n{index}")) };
         let view = [(owner, MemberState::Serving), (third, MemberState::Serving), (3, MemberState::Joining)];
-        mesh.add_node(Members::new(view.map(|(index, state)| member(index, state))).unwrap());
+        add_node(&mut fixture, &mut mesh, Members::new(view.map(|(index, state)| member(index, state))).unwrap());
         mesh.connect(&[owner, 3]);
         let view = [(owner, MemberState::Draining), (third, MemberState::Draining), (3, MemberState::Serving)];
-        let cluster = &mesh.fixture.cluster;
+        let cluster = &fixture.cluster;
         cluster.change_views(&[owner, 3], &Members::new(view.map(|(index, state)| member(index, state))).unwrap());
         sleep(FAILOVER_WAIT).await;
         let answer = cluster.get(3, "k").await.ok();

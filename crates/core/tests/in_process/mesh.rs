@@ -1,0 +1,50 @@
+//! [`Mesh`]: a network for each node of a cluster, so that single links can be cut.
+
+use super::*;
+
+pub(crate) struct Mesh {
+    pub(crate) networks: Vec<FakeNetwork>,
+    nodes: Vec<Node>,
+    clock: Arc<TokioClock>,
+    min_members: usize,
+}
+
+impl Mesh {
+    pub(crate) fn new(min_members: usize) -> Self {
+        Self { networks: Vec::new(), nodes: Vec::new(), clock: Arc::new(TokioClock::new()), min_members }
+    }
+
+    /// Starts one more node of `cluster`, which has no links yet.
+    pub(crate) fn add_node(
+        &mut self,
+        cluster: &mut Cluster,
+        view: Members,
+        open: impl Fn(&Node) -> Result<Group, Error>,
+    ) -> Node {
+        let (index, network) = (self.nodes.len(), FakeNetwork::with_claims());
+        let config = node_config(format!("n{index}"), network.clone());
+        let config = NodeConfig { incarnation: index as u32 + 1, clock: self.clock.clone(), ..config };
+        let node = Node::with_min_members(config, view, self.min_members).unwrap();
+        cluster.groups.push(open(&node).unwrap());
+        cluster.nodes.push(node.clone());
+        cluster.claim_tasks.push(cluster.spawn_claims(index));
+        self.networks.push(network);
+        self.nodes.push(node.clone());
+        node
+    }
+
+    pub(crate) fn connect(&self, indexes: &[usize]) {
+        for node in indexes.iter().map(|to| &self.nodes[*to]) {
+            indexes.iter().for_each(|from| self.networks[*from].add(node.name().clone(), node.service(Protocol::Grpc)));
+        }
+    }
+
+    pub(crate) fn cut(&self, one: usize, other: usize) {
+        self.networks[one].remove(self.nodes[other].name());
+        self.networks[other].remove(self.nodes[one].name());
+    }
+
+    pub(crate) fn cut_off(&self, index: usize) {
+        (0..self.nodes.len()).for_each(|other| self.cut(index, other));
+    }
+}
