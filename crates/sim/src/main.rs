@@ -27,7 +27,8 @@ cargo xtask sim [OPTIONS]
 
   --seeds N       run N seeds on all cores (default 100)
   --from S        start with seed S (default 0)
-  --mode MODE     single: one fault at a time; min-members, strong: overlapping faults (default: each in turn)
+  --mode MODE     single: one fault at a time; min-members, strong: overlapping faults;
+                  rollout: only joins and drains (default: each in turn)
   --without RULE  switch one rule of the protocol off
   --rules         find the first seed that fails without each rule, or without the one given
   --seed S        replay one seed

@@ -30,16 +30,19 @@ pub(crate) enum Mode {
     MinMembers,
     /// Overlapping faults, with only strong groups.
     Strong,
+    /// Only bursts of joins and drains.
+    Rollout,
 }
 
 impl Mode {
-    pub(crate) const ALL: [Self; 3] = [Self::Single, Self::MinMembers, Self::Strong];
+    pub(crate) const ALL: [Self; 4] = [Self::Single, Self::MinMembers, Self::Strong, Self::Rollout];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Single => "single",
             Self::MinMembers => "min-members",
             Self::Strong => "strong",
+            Self::Rollout => "rollout",
         }
     }
 }
@@ -126,6 +129,16 @@ pub(crate) struct PlannedFault {
     pub(crate) fault: Fault,
 }
 
+impl PlannedFault {
+    /// Returns when the nodes no longer feel the fault. The last delayed message holds up its connection.
+    pub(crate) fn felt_until(&self) -> Duration {
+        match self.fault {
+            Fault::Delay { max, .. } => self.end + max,
+            _ => self.end,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
@@ -149,7 +162,7 @@ impl Plan {
         let rng = &mut Rng::with_seed(seed).fork();
         let discovery = match (mode, rng.u8(..5)) {
             (Mode::Strong, _) | (_, 0 | 1) => Discovery::Registry,
-            (_, 2 | 3) => Discovery::Gossip,
+            (Mode::Rollout, _) | (_, 2 | 3) => Discovery::Gossip,
             _ => Discovery::Static,
         };
         let nodes = pick(rng, [3, 3, 4]);
@@ -169,6 +182,7 @@ impl Plan {
         let has_strong_group = plan.groups.iter().any(|group| group.is_strong);
         let start = millis(rng, 3_000..4_000) + if has_strong_group { LEASE_TTL } else { Duration::ZERO };
         match rng.u8(..20) {
+            _ if mode == Mode::Rollout => plan.add_faults(rng, start, true),
             0 => plan.add_blackout(rng, start),
             kind => plan.add_faults(rng, start, kind <= 4 && discovery != Discovery::Static),
         }

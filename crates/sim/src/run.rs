@@ -57,7 +57,7 @@ impl Run {
         let outcome = verdict::check(&world, &history);
         let mut lines: Vec<_> = world.timeline().into_iter().map(|(at, event)| (at, event.to_string())).collect();
         let headline = match &outcome {
-            Ok(()) => format!("passed after {:.1?}", world.now()),
+            Ok(()) => format!("passed after {:.1?} of simulated time", world.now()),
             Err(failure) => {
                 lines.extend_from_slice(&failure.trace);
                 format!("{}: {}", failure.promise, failure.message)

@@ -30,6 +30,11 @@ fn strong_groups_keep_their_promises_under_overlapping_faults() {
 }
 
 #[test]
+fn promises_hold_in_bursts_of_joins_and_drains() {
+    simulate("--mode rollout --seeds 6", 0);
+}
+
+#[test]
 fn seed_gives_the_same_log_twice_and_the_same_run_without_a_log() {
     for seed in 0..3 {
         let run = |options| simulate(&format!("--seed {seed} {options}"), 0);

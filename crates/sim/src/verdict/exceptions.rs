@@ -2,13 +2,16 @@
 //!
 //! Each method is one exception, and quotes it. Nothing else may excuse a failure.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use larder_core::{MemberState, health::BACK_OFF_MAX, lock::LOCK_TTL_MAX};
+use larder_core::{MemberState, health::BACK_OFF_MAX, lock::LOCK_TTL_MAX, placement::Slot};
 
 use crate::{
     check::{Allowances, OpKind, Operation, Outcome, Period, overlap},
-    plan::{Backing, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LEASE_TTL},
+    plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE, LEASE_TTL, Mode},
     workload::{KeyHistory, Usage},
     world::{Event, TICK, World},
 };
@@ -36,12 +39,12 @@ pub(super) struct Exceptions<'a> {
 
 impl<'a> Exceptions<'a> {
     pub(super) fn new(world: &'a World) -> Self {
-        let faults = world.plan.faults.iter().map(|it| (it.fault, it.start..it.end + 2 * TICK)).collect();
+        let faults = world.plan.faults.iter().map(|it| (it.fault, it.start..it.felt_until() + 2 * TICK)).collect();
         let (mut disagreements, mut removals) = (Vec::new(), Vec::new());
         let (mut views, mut differ_since, mut removed_at) = (BTreeMap::new(), None, None);
         for (at, event) in world.timeline() {
             match event {
-                Event::View { node, members } => {
+                Event::View { node, members, .. } => {
                     let before = views.insert(node, members.clone()).unwrap_or_default();
                     let is_removed = |member: &(usize, MemberState, u32)| {
                         views.get(&member.0).is_some_and(|own| own.contains(member) || member.0 == node)
@@ -71,7 +74,7 @@ impl<'a> Exceptions<'a> {
         let has_origin = key.group.backing != Backing::None;
         Allowances {
             staleness: if key.group.is_strong { Vec::new() } else { self.stale_gets(key.usage) },
-            losses: if has_origin { Vec::new() } else { self.lost_values(key.group) },
+            losses: if has_origin { Vec::new() } else { self.lost_values(key) },
             splits: if key.group.is_strong { Vec::new() } else { self.two_sides() },
             has_origin,
         }
@@ -87,9 +90,8 @@ impl<'a> Exceptions<'a> {
             Fault::Drain { .. } => self.world.plan.discovery == Discovery::Static,
             _ => breaks_links(fault),
         });
-        // "A peer in backoff counts as unreachable." The request that ends a backoff may have to wait for a takeover.
-        let probe = if self.world.plan.min_members > 1 { QUORUM_TTL + HOT_LEASE } else { Duration::ZERO };
-        let outages = outages.map(|outage| (outage.start..outage.end + BACK_OFF_MAX + probe, Duration::ZERO));
+        // "A peer in backoff counts as unreachable."
+        let outages = outages.map(|outage| (outage.start..outage.end + BACK_OFF_MAX, Duration::ZERO));
         let disagreements = self.disagreements.iter().map(|period| {
             (period.clone(), if self.world.plan.min_members > 1 { until_lapse } else { period.end - period.start })
         });
@@ -98,20 +100,28 @@ impl<'a> Exceptions<'a> {
     }
 
     /// "A group without an origin can lose values."
-    fn lost_values(&self, group: GroupPlan) -> Vec<Period> {
-        let gaps = self.proof_gaps().chain(self.held_back_views()).filter(|_| group.is_strong);
-        self.lost_owners().chain(self.slow_handoffs()).chain(gaps).chain(self.starts_during_lapses()).collect()
+    fn lost_values(&self, key: &KeyHistory) -> Vec<Period> {
+        let gaps = self.proof_gaps().chain(self.held_back_views()).filter(|_| key.group.is_strong);
+        self.lost_owners(key).chain(self.slow_handoffs()).chain(gaps).chain(self.starts_during_lapses()).collect()
     }
 
     /// "The loss of the owner": a crash, a removal, or "any stop of a static node or of the only serving one".
-    fn lost_owners(&self) -> impl Iterator<Item = Period> {
+    fn lost_owners(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
         let is_static = self.world.plan.discovery == Discovery::Static;
-        let mut has_successor = BTreeMap::new();
+        let (slot, first_fault) = (Slot::of(key.group.name, key.key.as_bytes()), self.world.plan.faults[0].start);
+        // A node may have the value if it has owned the key in its own view since the cluster formed.
+        let (mut has_successor, mut owners) = (BTreeMap::new(), BTreeSet::new());
         let stops = self.world.timeline().into_iter().filter_map(move |(at, event)| match event {
+            Event::Began(Fault::Crash { node, .. }) | Event::Stopped { node } if !owners.contains(&node) => None,
             Event::Began(Fault::Crash { .. }) => Some(at..at),
             Event::Stopped { node } if is_static || has_successor.get(&node) == Some(&false) => Some(at..at),
-            Event::View { node, members } => {
+            Event::View { node, members, slots } => {
                 has_successor.insert(node, members.iter().any(|it| it.0 != node && it.1 == MemberState::Serving));
+                if slots.contains(slot) {
+                    owners.insert(node);
+                } else if at < first_fault {
+                    owners.remove(&node);
+                }
                 None
             }
             _ => None,
@@ -169,7 +179,7 @@ impl<'a> Exceptions<'a> {
     pub(super) fn needs_takeover(&self, key: &KeyHistory) -> bool {
         let mut departures = self.periods_of(|fault| matches!(fault, Fault::Drain { returns: false, .. }));
         let is_waiting = key.operations.iter().any(|it| it.summary.contains("take over without them"));
-        is_waiting && self.world.plan.mode != crate::plan::Mode::Single && departures.next().is_some()
+        is_waiting && self.world.plan.mode == Mode::MinMembers && departures.next().is_some()
     }
 
     /// "If a cluster splits into two views, both sides accept writes", unless `min_members` is set.

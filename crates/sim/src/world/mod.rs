@@ -21,7 +21,7 @@ use std::{
 };
 
 use fastrand::Rng;
-use larder_core::{MemberState, Node, behind::Holder, testing::fake_records::FakeRecords};
+use larder_core::{MemberState, Node, behind::Holder, placement::SlotSet, testing::fake_records::FakeRecords};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -63,6 +63,8 @@ pub(crate) enum Event {
     View {
         node: usize,
         members: Vec<(usize, MemberState, u32)>,
+        /// The node's own slots in it.
+        slots: SlotSet,
     },
 }
 
@@ -157,7 +159,7 @@ impl fmt::Display for Event {
             Self::Ended(fault) => write!(f, "end {fault:?}"),
             Self::Started { node } => write!(f, "n{node} starts"),
             Self::Stopped { node } => write!(f, "n{node} stops"),
-            Self::View { node, members } => {
+            Self::View { node, members, .. } => {
                 write!(f, "n{node} lists")?;
                 members.iter().try_for_each(|(member, state, incarnation)| match state {
                     MemberState::Serving => write!(f, " n{member}#{incarnation}"),

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use larder_core::{Member, testing::fake_records::FakeRecords};
+use larder_core::{Member, placement::Slot, testing::fake_records::FakeRecords};
 use tokio::{
     runtime::{Builder, Runtime},
     sync::Notify,
@@ -125,7 +125,9 @@ impl Scheduler {
             && process.recorded_view.replace(core.view_changes()) != process.recorded_view
         {
             let describe = |member: &Member| (number_of(&member.name), member.state, member.incarnation);
-            self.world.record(Event::View { node, members: core.view().members().iter().map(describe).collect() });
+            let view = core.view();
+            let slots = Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
+            self.world.record(Event::View { node, members: view.members().iter().map(describe).collect(), slots });
         }
         if process.main.is_finished() {
             self.kill(node);
