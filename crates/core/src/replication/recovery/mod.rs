@@ -193,6 +193,7 @@ impl Recoverer {
             departed,
             releasers: self.ownership.releasers(&slots.all()),
             required: BTreeSet::new(),
+            named: BTreeSet::new(),
             missing_max: if is_trusted_restart {
                 usize::MAX
             } else {
@@ -212,6 +213,7 @@ impl Recoverer {
         for earlier in running.iter().filter(|earlier| groups.iter().any(|group| earlier.covers(group, &slots.all()))) {
             candidates.remembered.extend(earlier.sources.pending().iter().cloned());
             candidates.required.extend(earlier.sources.required().iter().cloned());
+            candidates.named.extend(self.missing_in(earlier, view));
         }
         let mut sources = RecordSources::new(self.cluster.name(), candidates);
         sources.follow_journals(|name| self.journals.heir(view, name));
@@ -382,9 +384,12 @@ impl Recoverer {
     pub(super) fn missing_members_for(&self, group: &str, slots: &SlotSet) -> Vec<Arc<str>> {
         let (view, recoveries) = (self.cluster.view(), self.recoveries.lock());
         let matching = recoveries.iter().filter(|recovery| recovery.covers(group, slots));
-        let missing: BTreeSet<_> =
-            matching.flat_map(|recovery| recovery.sources.missing(|name| is_staying(&view, name))).cloned().collect();
+        let missing: BTreeSet<_> = matching.flat_map(|recovery| self.missing_in(recovery, &view)).collect();
         missing.into_iter().collect()
+    }
+
+    fn missing_in(&self, recovery: &Recovery, view: &View) -> BTreeSet<Arc<str>> {
+        recovery.sources.missing(|name| is_staying(view, name), self.history.has_witness())
     }
 
     /// Returns the members that any recovery is still waiting for.

@@ -33,6 +33,8 @@ pub(super) struct SourceCandidates {
     pub(super) releasers: Option<Names>,
     /// Members that are known to have possibly been alone.
     pub(super) required: Names,
+    /// Members that earlier recoveries of the slots were missing.
+    pub(super) named: Names,
     /// How many unreachable members may be skipped.
     pub(super) missing_max: usize,
     /// Whether this is the first recovery of the groups in this run.
@@ -61,6 +63,8 @@ pub(super) struct RecordSources {
     previous: Names,
     /// The previous owners among them, except those that turn out to lack records.
     witnesses: Names,
+    /// Members that any earlier recovery of the slots was missing, here or on a peer.
+    named: Names,
     missing_max: usize,
     /// Members that may not be skipped, because they may have been alone until now and have the only copies.
     required: Names,
@@ -82,6 +86,7 @@ impl RecordSources {
             mut departed,
             releasers,
             mut required,
+            named,
             missing_max,
             is_startup,
             is_joiner,
@@ -102,6 +107,7 @@ impl RecordSources {
             me: me.clone(),
             witnesses: releasers.iter().flat_map(|releasers| releasers.intersection(&previous)).cloned().collect(),
             previous,
+            named,
             to_query: pending.clone(),
             pending,
             unreachable: Names::new(),
@@ -167,6 +173,7 @@ impl RecordSources {
         if self.required.contains(name) {
             self.required.extend(missing.iter().cloned());
         }
+        self.named.extend(missing.iter().cloned());
         missing.into_iter().for_each(|other| self.wait_for(other));
     }
 
@@ -179,24 +186,33 @@ impl RecordSources {
     /// Stops waiting for the unreachable leavers that the previous owners did not need. Releases arrive in any
     /// grouping, so `has_witness` is that of any recovery in this run.
     pub(super) fn dismiss_leavers(&mut self, is_staying: impl Fn(&str) -> bool, has_witness: bool) {
-        // An owner that lacked records may not have known who has them. Only an older member can know better.
-        if self.releasers.is_subset(&self.responded) && (!self.requires_listed || self.is_joiner) {
-            let dismissed = self.unreachable.iter().filter(|name| {
-                !is_staying(name) && self.is_dispensable(name) && (has_witness || !self.previous.contains(*name))
-            });
-            self.pending = &self.pending - &dismissed.cloned().collect();
+        if !self.releasers.is_subset(&self.responded) {
+            return;
         }
+        // An owner that lacked records may not have known who has them. Only an older member can know better.
+        let may_have_more = |name| self.requires_listed && (!self.is_joiner || self.named.contains(name));
+        let dismissed = self.unreachable.iter().filter(|name| {
+            let is_needed = is_staying(name) || self.required.contains(*name) || may_have_more(*name);
+            !is_needed && self.is_up_to_releasers(name, has_witness)
+        });
+        self.pending = &self.pending - &dismissed.cloned().collect();
     }
 
-    /// Returns the members that the next owner must wait for, if the slots move on.
-    pub(super) fn missing(&self, is_staying: impl Fn(&str) -> bool) -> impl Iterator<Item = &Arc<str>> {
-        self.pending.iter().filter(move |name| !self.is_joiner || is_staying(name) || !self.is_dispensable(name))
+    /// Returns the members that the next recovery of the slots must wait for. A joiner leaves out the leavers that it
+    /// expects to dismiss: the previous owners that have yet to respond will name those that they need.
+    pub(super) fn missing(&self, is_staying: impl Fn(&str) -> bool, has_witness: bool) -> Names {
+        let expects_witness = has_witness || !self.witnesses.is_empty();
+        let missing = self.pending.iter().filter(|name| {
+            let is_needed = !self.is_joiner || is_staying(name) || self.named.contains(*name);
+            is_needed || !self.is_up_to_releasers(name, expects_witness)
+        });
+        missing.cloned().collect()
     }
 
-    /// Returns whether this is a handoff, and nothing so far says that `name` has records that the others lack.
-    fn is_dispensable(&self, name: &str) -> bool {
+    /// Returns whether the previous owners can say if the leaver `name` is needed.
+    fn is_up_to_releasers(&self, name: &str, has_witness: bool) -> bool {
         let is_handoff = !self.is_static && !self.releasers.is_empty();
-        is_handoff && !self.releasers.contains(name) && !self.required.contains(name)
+        is_handoff && !self.releasers.contains(name) && (has_witness || !self.previous.contains(name))
     }
 
     /// Replaces each pending member with the node that has its journal now, if `heir_of` knows one.
@@ -206,7 +222,7 @@ impl RecordSources {
             self.pending.remove(&name);
             self.to_query.remove(&name);
             self.departed.remove(&name);
-            for names in [&mut self.releasers, &mut self.required, &mut self.previous] {
+            for names in [&mut self.releasers, &mut self.required, &mut self.previous, &mut self.named] {
                 if names.remove(&name) && heir != self.me {
                     names.insert(heir.clone());
                 }

@@ -42,7 +42,7 @@ struct RecoveryState {
     has_listed_late: bool,
 }
 
-fn names(names: &[&str]) -> Names {
+pub(super) fn names(names: &[&str]) -> Names {
     names.iter().map(|name| Arc::from(*name)).collect()
 }
 

@@ -1,3 +1,4 @@
-//! The model checker of a recovery's sources.
+//! Tests of the members that a recovery waits for.
 
 mod explore;
+mod leavers;

@@ -1,0 +1,44 @@
+//! A joiner has its slots from `middle`, which had them from `first` and did not recover them. `x` and `y` have left.
+
+use super::{super::*, explore::names};
+
+fn joiner(previous: &[&str], named: &[&str]) -> RecordSources {
+    let candidates = SourceCandidates {
+        present: names(&["me", "first", "middle"]),
+        remembered: names(&["x", "y"]),
+        previous: names(previous),
+        named: names(named),
+        releasers: Some(names(&["middle"])),
+        is_joiner: true,
+        ..SourceCandidates::default()
+    };
+    RecordSources::new(&"me".into(), candidates)
+}
+
+fn is_staying(name: &str) -> bool {
+    !["x", "y"].contains(&name)
+}
+
+#[test]
+fn leavers_are_needed_if_any_earlier_recovery_was_missing_them() {
+    let (both, nobody) = (&["x", "y"][..], &[][..]);
+    for (by_first, by_me, expected) in [(nobody, nobody, nobody), (both, nobody, both), (nobody, both, both)] {
+        for order in [[0, 1], [1, 0]] {
+            let (mut sources, replies) = (joiner(&[], by_me), [("first", by_first), ("middle", &["first", "middle"])]);
+            names(both).iter().for_each(|name| sources.set_unreachable(name, true));
+            for (name, missing) in order.map(|index| replies[index]) {
+                sources.mark_responded(&name.into(), names(missing).into_iter().collect());
+                sources.require_only(is_staying);
+                sources.dismiss_leavers(is_staying, false);
+            }
+            assert_eq!(sources.missing(is_staying, false), names(expected), "{by_first:?} {by_me:?} {order:?}");
+            assert_eq!(sources.is_complete(), expected.is_empty());
+        }
+    }
+}
+
+#[test]
+fn former_members_are_passed_on_unless_a_previous_owner_knew_them() {
+    assert!(joiner(&["x"], &[]).missing(is_staying, false).contains("x"));
+    assert!(!joiner(&["x", "middle"], &[]).missing(is_staying, false).contains("x"));
+}
