@@ -87,7 +87,11 @@ pub enum RecordsOp {
     },
     /// Asks whether the sender, which is draining, may leave. Succeeds once the receiver knows of the drain and has the
     /// records of all its slots, in every group. Fails as overloaded if that takes a while.
-    AwaitRecovery,
+    AwaitRecovery {
+        /// A digest of the members that the sender asks, unless it is of an older build. They must be those that serve
+        /// in the receiver's view.
+        successors: Option<u64>,
+    },
 }
 
 /// The position at which a paged fetch of records and flush marks continues.

@@ -15,6 +15,7 @@ use super::Replication;
 use crate::{
     ErrorKind, View,
     message::{PeerError, RecordsOp},
+    support::CRC_64,
     types::CONCURRENT_CALLS_MAX,
 };
 
@@ -55,8 +56,9 @@ impl Replication {
             if takes_keys(&view, self.cluster.name()) && !self.ownership.unclaimed().is_empty() {
                 return;
             }
-            let replies =
-                stream::iter(self.cluster.serving_peers(&view)).map(|peer| self.may_be_recovering(peer, &group));
+            let successors = successors_digest(&view, self.cluster.name());
+            let replies = stream::iter(self.cluster.serving_peers(&view))
+                .map(|peer| self.may_be_recovering(peer, &group, successors));
             let is_needed = replies.buffer_unordered(CONCURRENT_CALLS_MAX).any(std::future::ready).await;
             // Under a new view, more slots may have moved.
             if !is_needed && view.number() == self.cluster.view().number() {
@@ -67,9 +69,9 @@ impl Replication {
     }
 
     /// Returns whether `peer` may still lack records. A dead one counts until it is removed.
-    async fn may_be_recovering(&self, peer: Arc<str>, group: &Arc<str>) -> bool {
-        match self.cluster.send_records_op(&peer, group, RecordsOp::AwaitRecovery, Instant::now() + REPLY_TIMEOUT).await
-        {
+    async fn may_be_recovering(&self, peer: Arc<str>, group: &Arc<str>, successors: u64) -> bool {
+        let request = RecordsOp::AwaitRecovery { successors: Some(successors) };
+        match self.cluster.send_records_op(&peer, group, request, Instant::now() + REPLY_TIMEOUT).await {
             Ok(_) => false,
             // The peer has no journal, or is of an older release that does not know the question.
             Err(PeerError::Remote(error)) => error.kind() != ErrorKind::Invalid,
@@ -81,4 +83,15 @@ impl Replication {
 pub(super) fn takes_keys(view: &View, name: &str) -> bool {
     let members = view.members();
     members.position(name).is_some_and(|index| members[index].takes_keys())
+}
+
+/// Returns a digest of the members that `leaver` has to wait for. A peer with another digest may have passed slots that
+/// it has not recovered to a joiner that `leaver` does not know.
+pub(super) fn successors_digest(view: &View, leaver: &str) -> u64 {
+    let mut digest = CRC_64.digest();
+    for member in view.members().iter().filter(|member| member.takes_keys() && *member.name != *leaver) {
+        digest.update(member.name.as_bytes());
+        digest.update(&[0]);
+    }
+    digest.finalize()
 }

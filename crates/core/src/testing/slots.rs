@@ -253,7 +253,8 @@ fn sample_records_calls() -> Vec<SlotCall> {
         RecordsOp::FetchPiece { id: id.clone(), offset: 7 },
         RecordsOp::Forget { slots: sample_slots() },
         RecordsOp::RollBack { id },
-        RecordsOp::AwaitRecovery,
+        RecordsOp::AwaitRecovery { successors: None },
+        RecordsOp::AwaitRecovery { successors: Some(u64::MAX) },
     ];
     tells.into_iter().chain(all).map(records_call).collect()
 }

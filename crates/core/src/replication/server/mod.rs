@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::stand_in::CoverageReports;
 use super::{
-    drain::takes_keys,
+    drain::{successors_digest, takes_keys},
     pieces::{OutgoingValues, ValueAssembler, split_for_sending, take_message},
     recovery::Recoverer,
     replica_tracker::ReplicaTracker,
@@ -98,7 +98,7 @@ impl ReplicaServer {
                 Ok(RecordsReply::Piece(piece))
             }
             RecordsOp::RollBack { id } => self.drop_replica(from, id).await,
-            RecordsOp::AwaitRecovery => self.confirm_recovery_without(from).await,
+            RecordsOp::AwaitRecovery { successors } => self.confirm_recovery_without(from, successors).await,
             RecordsOp::Forget { slots } => {
                 self.forget_records(from, group, slots).await?;
                 self.tracker.changed.send_replace(());
@@ -258,7 +258,7 @@ impl ReplicaServer {
     }
 
     /// Answers the draining member `leaver`, which asks whether it may leave.
-    pub(super) async fn confirm_recovery_without(&self, leaver: &str) -> Result<RecordsReply, Error> {
+    async fn confirm_recovery_without(&self, leaver: &str, successors: Option<u64>) -> Result<RecordsReply, Error> {
         let is_done = || {
             let view = self.cluster.view();
             let has_stand_in = !self.cluster.serving_peers(&view).is_empty();
@@ -267,6 +267,9 @@ impl ReplicaServer {
             self.groups.writing_behind().is_empty() || (!takes_keys(&view, leaver) && is_safe)
         };
         match timeout(RECOVERY_WAIT, self.tracker.wait_for_records(is_done)).await {
+            Ok(()) if successors.is_some_and(|theirs| theirs != successors_digest(&self.cluster.view(), leaver)) => {
+                Err(Error::new(ErrorKind::Overloaded, "other members serve in this node's view"))
+            }
             Ok(()) => Ok(RecordsReply::Done),
             Err(_) => Err(Error::new(ErrorKind::Overloaded, "this node is still taking over write-behind records")),
         }

@@ -1,5 +1,7 @@
 //! Members that have left, or are about to, when a node joins. They cannot have waited for its recovery (B4, B6).
 
+use tokio::time::timeout;
+
 use super::*;
 use crate::replicated::renames::start_as;
 
@@ -98,4 +100,17 @@ async fn returning_node_waits_for_its_former_members_if_the_cluster_never_knew_t
     stranger.change_all_views(back.nodes[0].view().members());
     sleep(FAILOVER_WAIT).await;
     assert_eq!(back.nodes[0].take_over_records().without, ["n1".into(), "n2".into()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn draining_node_stays_until_it_knows_all_that_serve() {
+    let fixture = three_nodes().await;
+    serve_only(&fixture, &[0, 1, 2], &[1]).await;
+    let view = members_with_states(&fixture.cluster, &[(0, MemberState::Draining)]);
+    fixture.cluster.change_views(&[1, 2], &view);
+    let now = Instant::now();
+    let mut leave = Box::pin(fixture.cluster.nodes[0].drain_records(now, now + 2 * FAILOVER_WAIT));
+    timeout(FAILOVER_WAIT, &mut leave).await.unwrap_err();
+    fixture.cluster.change_all_views(&view);
+    timeout(HANDOFF_WAIT, leave).await.unwrap();
 }

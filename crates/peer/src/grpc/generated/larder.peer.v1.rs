@@ -655,7 +655,12 @@ pub struct TakeBackRecord {
 /// Asks whether the sender, which is draining, may leave. Succeeds once the receiver knows of the drain and has the
 /// records of all its slots, in every group. Rejected as `overloaded` if that takes more than half a second.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AwaitRecovery {}
+pub struct AwaitRecovery {
+    /// A digest of the members that the sender asks. The request is also rejected as `overloaded` if others serve in the
+    /// receiver's view. Older builds neither send nor check it.
+    #[prost(fixed64, optional, tag = "1")]
+    pub successors: ::core::option::Option<u64>,
+}
 /// Asks an owner for which of its slots the sender holds a complete set of replicas (S1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AskCopies {

@@ -122,7 +122,7 @@ fn encode_records_op(op: &RecordsOp) -> Op {
         RecordsOp::FetchPiece { id, offset } => Op::TellPiece(proto::TellPiece { record: record(id), at: *offset }),
         RecordsOp::Forget { slots } => Op::ForgetRecords(proto::ForgetRecords { slots: encode_slots(slots) }),
         RecordsOp::RollBack { id } => Op::TakeBackRecord(proto::TakeBackRecord { record: record(id) }),
-        RecordsOp::AwaitRecovery => Op::AwaitRecovery(proto::AwaitRecovery {}),
+        RecordsOp::AwaitRecovery { successors } => Op::AwaitRecovery(proto::AwaitRecovery { successors: *successors }),
     }
 }
 
@@ -207,7 +207,7 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline:
         Op::TellPiece(op) => records_call(RecordsOp::FetchPiece { id: id(op.record)?, offset: op.at })?,
         Op::ForgetRecords(op) => records_call(RecordsOp::Forget { slots: parse_slots(&op.slots)? })?,
         Op::TakeBackRecord(op) => records_call(RecordsOp::RollBack { id: id(op.record)? })?,
-        Op::AwaitRecovery(_) => records_call(RecordsOp::AwaitRecovery)?,
+        Op::AwaitRecovery(asked) => records_call(RecordsOp::AwaitRecovery { successors: asked.successors })?,
         Op::AskCopies(op) => SlotCall::Copies { view: op.view, dropped: parse_optional_slots(&op.dropped)? },
         Op::Get(_) | Op::Put(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_) => {
             return Err(invalid("expected a control message"));
