@@ -186,14 +186,12 @@ impl RecordSources {
     /// Stops waiting for the unreachable leavers that the previous owners did not need. Releases arrive in any
     /// grouping, so `has_witness` is that of any recovery in this run.
     pub(super) fn dismiss_leavers(&mut self, is_staying: impl Fn(&str) -> bool, has_witness: bool) {
-        if !self.releasers.is_subset(&self.responded) {
+        // An owner that lacked records may not have known who has them. Only an older member can know better.
+        if !self.releasers.is_subset(&self.responded) || (self.requires_listed && !self.is_joiner) {
             return;
         }
-        // An owner that lacked records may not have known who has them. Only an older member can know better.
-        let may_have_more = |name| self.requires_listed && (!self.is_joiner || self.named.contains(name));
         let dismissed = self.unreachable.iter().filter(|name| {
-            let is_needed = is_staying(name) || self.required.contains(*name) || may_have_more(*name);
-            !is_needed && self.is_up_to_releasers(name, has_witness)
+            !is_staying(name) && !self.required.contains(*name) && self.is_up_to_releasers(name, has_witness)
         });
         self.pending = &self.pending - &dismissed.cloned().collect();
     }
@@ -202,17 +200,18 @@ impl RecordSources {
     /// expects to dismiss: the previous owners that have yet to respond will name those that they need.
     pub(super) fn missing(&self, is_staying: impl Fn(&str) -> bool, has_witness: bool) -> Names {
         let expects_witness = has_witness || !self.witnesses.is_empty();
-        let missing = self.pending.iter().filter(|name| {
-            let is_needed = !self.is_joiner || is_staying(name) || self.named.contains(*name);
-            is_needed || !self.is_up_to_releasers(name, expects_witness)
-        });
+        let missing = self
+            .pending
+            .iter()
+            .filter(|name| !self.is_joiner || is_staying(name) || !self.is_up_to_releasers(name, expects_witness));
         missing.cloned().collect()
     }
 
     /// Returns whether the previous owners can say if the leaver `name` is needed.
     fn is_up_to_releasers(&self, name: &str, has_witness: bool) -> bool {
         let is_handoff = !self.is_static && !self.releasers.is_empty();
-        is_handoff && !self.releasers.contains(name) && (has_witness || !self.previous.contains(name))
+        let is_wanted = self.releasers.contains(name) || self.named.contains(name);
+        is_handoff && !is_wanted && (has_witness || !self.previous.contains(name))
     }
 
     /// Replaces each pending member with the node that has its journal now, if `heir_of` knows one.

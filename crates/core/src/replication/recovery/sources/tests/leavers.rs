@@ -23,8 +23,9 @@ fn is_staying(name: &str) -> bool {
 fn leavers_are_needed_if_any_earlier_recovery_was_missing_them() {
     let (both, nobody) = (&["x", "y"][..], &[][..]);
     for (by_first, by_me, expected) in [(nobody, nobody, nobody), (both, nobody, both), (nobody, both, both)] {
-        for order in [[0, 1], [1, 0]] {
-            let (mut sources, replies) = (joiner(&[], by_me), [("first", by_first), ("middle", &["first", "middle"])]);
+        // After a restart, `middle` names nobody.
+        for (order, by_middle) in [([0, 1], &["first", "middle"][..]), ([1, 0], &["first", "middle"]), ([1, 0], &[])] {
+            let (mut sources, replies) = (joiner(&[], by_me), [("first", by_first), ("middle", by_middle)]);
             names(both).iter().for_each(|name| sources.set_unreachable(name, true));
             for (name, missing) in order.map(|index| replies[index]) {
                 sources.mark_responded(&name.into(), names(missing).into_iter().collect());
