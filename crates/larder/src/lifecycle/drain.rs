@@ -117,6 +117,12 @@ impl Drain<'_> {
         };
         if is_late && !budget.hand_over.is_zero() {
             tracing::warn!("the other nodes did not take over all slots in time: they will reload those keys");
+            if self.records.is_some() {
+                tracing::warn!(
+                    "write-behind groups may wait for this node: keep its data directory until `larder status` shows \
+                     no problem, and raise the drain timeout"
+                );
+            }
         }
     }
 
