@@ -1,7 +1,7 @@
 //! Measures how nodes joining and leaving under load affect the origin and the clients.
 
 pub(crate) mod fleet;
-mod view_change_races;
+mod paused_node;
 
 use std::{sync::Arc, time::Duration};
 

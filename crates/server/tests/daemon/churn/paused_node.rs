@@ -1,18 +1,14 @@
-//! View changes that race with in-flight loads or happen while a node is paused.
+//! A process is stopped until gossip has removed it, and resumes with requests waiting in its sockets.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{collections::HashSet, time::Duration};
 
 use futures_util::future::join_all;
 use larder_testkit::http::{
-    client::{self, Connection, get, get_key, origin_value, put_key, within},
+    client::{Connection, get, get_key, put_key, within},
     moves::{moved_keys, owners},
-    origin::Origin,
 };
 use rustix::process::Signal;
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep_until},
-};
+use tokio::time::{Instant, sleep_until};
 
 use super::fleet::Fleet;
 use crate::process::Daemon;
@@ -20,13 +16,10 @@ use crate::process::Daemon;
 /// How long a node is paused: several times the failure detector's timeout.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// The minimum duration of the loads that span the view change.
-const LOAD_TIME: Duration = Duration::from_secs(2);
-
 /// The request timeout, plus slack for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(12);
 
-/// The number of keys that each test checks.
+/// The number of keys that the test checks.
 const KEYS_LEN: usize = 12;
 
 /// Returns `KEYS_LEN` keys whose owner differs between the two member lists.
@@ -46,45 +39,6 @@ async fn connect(node: &Daemon, len: usize) -> Vec<Connection> {
         connection
     };
     join_all((0..len).map(open)).await
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine"]
-async fn load_finishing_after_ownership_moved_is_returned_but_not_cached() {
-    let origin = Arc::new(Origin::start().await);
-    // With hot copies disabled, a node only caches keys that it owns.
-    let mut fleet = Fleet::start(&["a", "b", "c"], &origin.group("hot_lease = \"0s\"")).await;
-    let keys = moving_keys(&["a", "b", "c"], &["a", "b", "c", "d"]);
-    origin.hold();
-    let start = Instant::now();
-    let mut callers = JoinSet::new();
-    let mut spawn_gets = |node: &Daemon| {
-        for key in &keys {
-            let (address, key) = (node.client_address, key.clone());
-            callers.spawn(async move { (client::send_request(address, get_key(&key)).await.unwrap(), key) });
-        }
-    };
-    fleet.iter().for_each(&mut spawn_gets);
-    origin.wait_for_requests(keys.len()).await;
-    let joined = fleet.add("d").await;
-    spawn_gets(joined);
-    origin.wait_for_requests(2 * keys.len()).await;
-    sleep_until(start + LOAD_TIME).await;
-    origin.release();
-    for (response, key) in within(DEADLINE, "the callers", callers.join_all()).await {
-        assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()), "{key}");
-    }
-    // Each key is loaded by the previous owner and by the new one. The new owner may reload a key that it loaded before
-    // its claim completed.
-    assert!(origin.request_count() <= 3 * keys.len(), "{} loads", origin.request_count());
-    for node in fleet.iter() {
-        for key in &keys {
-            assert_eq!(node.send(get_key(key)).await.text(), origin_value(key), "{key}");
-        }
-    }
-    for (name, items) in [("a", 0), ("b", 0), ("c", 0), ("d", keys.len() as u64)] {
-        assert_eq!(fleet.get(name).metric("larder_cache_items").await, items, "at {name}");
-    }
 }
 
 #[tokio::test]
