@@ -33,7 +33,7 @@ fn rejoin(fixture: &mut WriteBehindCluster, index: usize, present: usize, keeps_
     let node = fixture.cluster.restart(index, view);
     fixture.disks[index] = if keeps_disk { fixture.disks[index].restarted() } else { FakeRecords::new() };
     node.set_records(Arc::new(fixture.disks[index].clone()), false).unwrap();
-    tokio::spawn(node.clone().keep_records());
+    fixture.record_tasks[index] = tokio::spawn(node.clone().keep_records()).abort_handle();
     fixture.cluster.nodes[index] = node;
     fixture.cluster.groups[index] = open_group(fixture, index, "g").unwrap();
 }
@@ -50,7 +50,11 @@ async fn joiner_does_not_wait_for_draining_members_that_have_closed_their_ports(
     for keeps_disk in [false, true] {
         let mut fixture = shrunk_cluster().await;
         rejoin(&mut fixture, 2, 6, keeps_disk);
+        // One recovery then covers the slots of both previous owners.
+        fixture.record_tasks[2].abort();
         serve_only(&fixture, &[0, 1, 2, 3, 4, 5], &[0, 1, 2]).await;
+        sleep(FAILOVER_WAIT).await;
+        tokio::spawn(fixture.cluster.nodes[2].clone().keep_records());
         assert_all_are_flushed(&fixture, &[0, 1, 2]).await;
     }
 }
