@@ -4,8 +4,8 @@
 //! argument fails: a member that was alone had no second disk, and the second disk may be on a member that has left or
 //! that this node has not heard of yet.
 //!
-//! In a handoff, it is for the previous owners to say whether a *leaver* is needed: a member that drains or has left.
-//! It cannot have waited for this node (H3) if this node joined too late for it.
+//! A *leaver* is a member that drains or has left. It waits only for the recoveries of members that it knows (H3), so a
+//! joiner may never reach it. After a handoff, the previous owners therefore say whether it is needed.
 //!
 //! This is a state machine without I/O. `Recoverer` sends the requests and reports the results.
 
@@ -177,8 +177,8 @@ impl RecordSources {
         missing.into_iter().for_each(|other| self.wait_for(other));
     }
 
-    /// Returns whether a member of this node's last run has handed over all records of some slots. It has waited for the
-    /// other such members in turn, so the cluster has gone on with their records.
+    /// Returns whether a member of this node's last run has handed over all records of some slots. It has waited for
+    /// the other such members in turn, so the cluster has gone on with their records.
     pub(super) fn has_witness(&self) -> bool {
         !self.is_static && !self.witnesses.is_disjoint(&self.responded)
     }
@@ -186,7 +186,7 @@ impl RecordSources {
     /// Stops waiting for the unreachable leavers that the previous owners did not need. Releases arrive in any
     /// grouping, so `has_witness` is that of any recovery in this run.
     pub(super) fn dismiss_leavers(&mut self, is_staying: impl Fn(&str) -> bool, has_witness: bool) {
-        // An owner that lacked records may not have known who has them. Only an older member can know better.
+        // An owner that lacked records may not know who has them. This node may, unless it has only just started.
         if !self.releasers.is_subset(&self.responded) || (self.requires_listed && !self.is_joiner) {
             return;
         }
