@@ -72,11 +72,17 @@ impl MessageFilter {
 
     /// Delivers the withheld slot calls to the node.
     pub(crate) async fn deliver(&self) {
+        self.try_to_deliver().await.unwrap();
+    }
+
+    /// Like [`Self::deliver`], but stops at a call that the node refuses.
+    pub(crate) async fn try_to_deliver(&self) -> Result<(), Error> {
         let withheld = std::mem::take(&mut *self.withheld.lock());
         assert!(!withheld.is_empty());
         for request in withheld {
-            self.service.slots(request).await.unwrap();
+            self.service.slots(request).await?;
         }
+        Ok(())
     }
 }
 

@@ -118,3 +118,20 @@ async fn draining_node_stays_until_it_knows_all_that_serve() {
     fixture.cluster.change_all_views(&view);
     timeout(HANDOFF_WAIT, leave).await.unwrap();
 }
+
+/// Otherwise the node would name the members of that recovery to each later owner, long after they have left.
+#[tokio::test(start_paused = true)]
+async fn abandoned_recovery_ends_even_if_some_of_its_slots_return_before_the_cleanup() {
+    let fixture = three_nodes().await;
+    let slow = MessageFilter::install(&fixture.cluster, 2, is_fetch);
+    serve_only(&fixture, &[0, 1, 2], &[0]).await;
+    slow.disable();
+    let late = MessageFilter::install(&fixture.cluster, 0, is_forget);
+    serve_only(&fixture, &[0, 1, 2], &[1]).await;
+    late.disable();
+    serve_only(&fixture, &[0, 1, 2], &[0, 1]).await;
+    late.try_to_deliver().await.unwrap_err();
+    fixture.kill(2);
+    fixture.shrink_view_to(&[0, 1]);
+    fixture.wait_until_recovered(&[0, 1]).await;
+}
