@@ -95,6 +95,6 @@ impl Node {
     /// that it assigns to this node would leave with it (H3).
     #[doc(hidden)]
     pub fn stop_claiming(&self) {
-        self.0.driver.retire();
+        self.0.driver.stop_claiming();
     }
 }

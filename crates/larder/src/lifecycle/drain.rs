@@ -61,7 +61,7 @@ impl Drain<'_> {
                 _ = join(self.hand_over_slots(budget, &keeps_slots), self.hand_over_feeds(budget.feeds)) => {}
                 () = self.quorum_lost() => tracing::warn!("stopping without a quorum or a handoff"),
             }
-            // The handoff may not have got that far.
+            // A handoff that was cut short has not stopped the claims.
             self.node.stop_claiming();
             let has_ended_flushing = self.end_flushing_before_takeover(budget.flush / 2).await;
             let journal_time = if has_ended_flushing { budget.close_journal } else { budget.flush / 2 };

@@ -206,7 +206,7 @@ impl ReplicaServer {
 
     /// Drops the records in `slots` after `owner` has recovered them, except replicas stored for that owner.
     async fn forget_records(&self, owner: &Arc<str>, group: Arc<str>, slots: SlotSet) -> Result<(), Error> {
-        // This holds even if the records must stay, and the owner does not say it again.
+        // Before any refusal below, because the owner reports its recovery only once.
         self.recoverer.mark_recovered_elsewhere(&group, &slots.difference(&self.tracker.active_slots()));
         let (slots, replica) = (Arc::new(slots), Holder::CopyFor(owner.clone()));
         let mut after: Option<RecordId> = None;

@@ -72,7 +72,7 @@ pub(crate) struct ClaimDriver {
     reconciler: Arc<Reconciler>,
     claimer: Arc<Claimer>,
     releaser: Arc<Releaser>,
-    has_retired: AtomicBool,
+    has_stopped_claiming: AtomicBool,
 }
 
 impl ClaimDriver {
@@ -83,16 +83,25 @@ impl ClaimDriver {
         releaser: Arc<Releaser>,
     ) -> Self {
         let NodeState { cluster, ownership, locks, groups, .. } = state.clone();
-        Self { cluster, ownership, locks, groups, reconciler, claimer, releaser, has_retired: AtomicBool::new(false) }
+        Self {
+            cluster,
+            ownership,
+            locks,
+            groups,
+            reconciler,
+            claimer,
+            releaser,
+            has_stopped_claiming: AtomicBool::new(false),
+        }
     }
 
     /// Takes no more slots from peers, whatever the views say.
-    pub(crate) fn retire(&self) {
-        self.has_retired.store(true, Ordering::Relaxed);
+    pub(crate) fn stop_claiming(&self) {
+        self.has_stopped_claiming.store(true, Ordering::Relaxed);
     }
 
     fn may_claim(&self) -> bool {
-        self.cluster.has_quorum() && !self.has_retired.load(Ordering::Relaxed)
+        self.cluster.has_quorum() && !self.has_stopped_claiming.load(Ordering::Relaxed)
     }
 
     /// Runs the claim driver until the future is dropped.
