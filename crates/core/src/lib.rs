@@ -24,6 +24,8 @@ mod facade;
 pub mod flight;
 pub mod group;
 mod identity;
+#[doc(hidden)]
+pub mod internal;
 mod locks;
 mod message;
 mod node;

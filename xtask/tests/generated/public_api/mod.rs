@@ -81,6 +81,10 @@ const EXEMPT: &[(&str, &[&str])] = &[
 ];
 
 fn is_exempt(path: &str) -> bool {
+    // Each crate may have a hidden module for the items that only our own crates need.
+    if path.split("::").nth(1) == Some("internal") {
+        return true;
+    }
     EXEMPT.iter().any(|(module, names)| {
         let name = path.strip_prefix(&format!("{module}::")).and_then(|rest| rest.split("::").next());
         name.is_some_and(|name| names.contains(&name))
