@@ -21,12 +21,16 @@ const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
+/// The clock's reading at boot, about three years. A node on a machine that has just booted receives values that expired
+/// earlier and may still be served stale, and a [`Moment`] can't be negative.
+const BOOT_NANOS: u64 = 100_000_000 * 1_000_000_000;
+
 impl Clock for SystemClock {
     #[inline]
     fn now(&self) -> Moment {
         let time = clock_gettime(CLOCK);
         // Neither field can be negative, because the clock starts at boot.
-        Moment::from_nanos(time.tv_sec.cast_unsigned() * 1_000_000_000 + time.tv_nsec.cast_unsigned())
+        Moment::from_nanos(BOOT_NANOS + time.tv_sec.cast_unsigned() * 1_000_000_000 + time.tv_nsec.cast_unsigned())
     }
 
     fn wall_ms(&self) -> u64 {

@@ -25,7 +25,9 @@ fn generate() -> Files {
     let mut files = Files::new();
     // The files of one package are compiled together, because they produce a single Rust file. The peer service has no
     // generated server, which would have to build a message struct for every response.
-    add(&mut files, PEER, codec("FrameCodec").build_server(false), "proto", &peer_protos);
+    // A piece is rare, and would enlarge every request.
+    let peer = codec("FrameCodec").build_server(false).boxed(".larder.peer.v1.Request.op.push_piece");
+    add(&mut files, PEER, peer, "proto", &peer_protos);
     add(&mut files, PEER, codec("CountedCodec"), "proto", &client_protos);
     add(&mut files, ETCD, tonic_prost_build::configure().build_server(false), "proto/etcd", &["etcd.proto"]);
     let served = peer_protos.iter().chain(&client_protos);

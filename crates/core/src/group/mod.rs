@@ -124,7 +124,7 @@ pub use self::{
 };
 pub(crate) use self::{
     edit::Editors,
-    handoff::HandoffItem,
+    handoff::{OutgoingEntry, PushFailure, PushSource},
     journal::{CoverageLease, RecordDurability, Records, Replicas, unconfirmed_replica_error},
     marks::FAN_OUT_MAX,
     registry::{GroupRegistry, unknown_group_error},

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{lock::CarriedLocks, request::PeerMeta};
-use crate::{Key, Value, Version, placement::SlotSet};
+use crate::{Key, Value, Version, placement::SlotSet, store::EvictionRank};
 
 /// The maximum number of entries in one [`SlotCall::Push`](super::SlotCall::Push).
 pub const PUSH_ENTRIES_MAX: usize = 512;
@@ -11,7 +11,8 @@ pub const PUSH_ENTRIES_MAX: usize = 512;
 /// A push is sent once it holds this many bytes of keys and values, about 2 ms on a gigabit link.
 pub const PUSH_LEN: usize = 256 * 1024;
 
-/// The size in bytes of the largest value that is pushed. The new owner fetches larger values on demand.
+/// The size in bytes of the largest value that shares a push with others. Larger values are sent alone, in pieces of
+/// [`PUSH_LEN`].
 pub const PUSH_VALUE_LEN_MAX: usize = 64 * 1024;
 
 /// The maximum number of write guards in the response to a claim, across all groups. Few nodes have this many origin
@@ -85,6 +86,37 @@ pub struct PushedEntry {
     pub value: Option<Value>,
     /// The entry's version, age and remaining ttl.
     pub meta: PeerMeta,
+    /// The time since the ttl ended, or zero if the entry is fresh.
+    pub stale_for: Duration,
+    /// The entry's place in the sender's order of eviction, or `None` if the sender does not report it.
+    pub rank: Option<EvictionRank>,
+}
+
+impl PushedEntry {
+    /// Returns whether the entry's ttl has ended.
+    #[must_use]
+    pub fn is_stale(&self) -> bool {
+        self.meta.ttl_left == Some(Duration::ZERO)
+    }
+
+    /// Deducts `time` from the ttl.
+    pub(crate) fn shorten_ttl(&mut self, time: Duration) {
+        if let Some(left) = &mut self.meta.ttl_left {
+            self.stale_for = self.stale_for.saturating_add(time.saturating_sub(*left));
+            *left = left.saturating_sub(time);
+        }
+    }
+}
+
+/// A part of an entry whose value is larger than [`PUSH_VALUE_LEN_MAX`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PushedPiece {
+    /// The entry, with all its metadata but at most [`PUSH_LEN`] bytes of its value.
+    pub entry: PushedEntry,
+    /// Where these bytes start in the value.
+    pub offset: usize,
+    /// The length of the whole value.
+    pub value_len: usize,
 }
 
 /// The state, other than cached entries, that moves to the claimer with released slots (C2).

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use super::{
-    claim::{ClaimResponse, PushedEntry, ReleasedState, SlotsClaim},
+    claim::{ClaimResponse, PushedEntry, PushedPiece, ReleasedState, SlotsClaim},
     edit::EditCall,
     lock::{LockCall, LockReply},
     replication::{JournalIds, RecordsCall, RecordsReply},
@@ -78,6 +78,8 @@ pub enum SlotCall {
         term: Version,
         /// Some or all of the slots released under that term.
         slots: SlotSet,
+        /// Whether the sender has no entries of these slots left, so that misses need not ask it.
+        is_complete: bool,
     },
     /// Transfers cached entries of released slots to their new owner (H1).
     Push {
@@ -87,6 +89,15 @@ pub enum SlotCall {
         group: Arc<str>,
         /// At most [`PUSH_ENTRIES_MAX`](super::PUSH_ENTRIES_MAX), the hottest first.
         entries: Vec<PushedEntry>,
+    },
+    /// Like [`Push`](Self::Push), for the next piece of a large value. The last piece stores the entry.
+    PushPiece {
+        /// The term of the claim.
+        term: Version,
+        /// The group that the entry belongs to.
+        group: Arc<str>,
+        /// The piece.
+        piece: Box<PushedPiece>,
     },
     /// Revokes a lease. The receiver drops its hot copy and does not cache one that is still in flight (P5).
     Revoke {
@@ -190,7 +201,7 @@ pub enum SlotReply {
         /// The responder's incarnation, or 0 if it is not reported.
         incarnation: u32,
     },
-    /// The reply to [`SlotCall::Push`].
+    /// The reply to [`SlotCall::Push`] and [`SlotCall::PushPiece`].
     Pushed {
         /// Whether the responder accepts more entries of this handoff.
         wants_more: bool,

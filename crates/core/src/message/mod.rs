@@ -15,7 +15,7 @@ pub(crate) use self::{claim::PUSH_TIMEOUT, edit::EDIT_RESULTS_LEN_MAX};
 pub use self::{
     claim::{
         CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX,
-        PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, SlotsClaim,
+        PastWrite, PushedEntry, PushedPiece, REMEMBERED_MAX, ReleasedState, SlotsClaim,
     },
     control::{Consent, FeedStatus, MARKS_MAX, RollEntry, SlotCall, SlotReply, SlotRequest, TicketCall, TicketOp},
     edit::EditCall,

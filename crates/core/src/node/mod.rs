@@ -7,7 +7,7 @@ mod members;
 mod peer_service;
 mod records;
 mod reports;
-mod slots;
+pub(crate) mod slots;
 #[cfg(test)]
 mod tests;
 mod traces;
@@ -31,7 +31,9 @@ use crate::{
     replication::WriteBehind,
     stats::Protocol,
     trace::Tracer,
-    transfer::{ClaimDriver, Claimer, NodeState, ProofFollower, Quorum, Reconciler, Releaser, ViewChanger},
+    transfer::{
+        ClaimDriver, Claimer, HandoffReceiver, NodeState, ProofFollower, Quorum, Reconciler, Releaser, ViewChanger,
+    },
 };
 
 /// A cache node. Cheap to clone.
@@ -72,6 +74,7 @@ struct NodeInner {
     write_behind: Arc<WriteBehind>,
     views: Arc<ViewChanger>,
     releaser: Arc<Releaser>,
+    receiver: Arc<HandoffReceiver>,
     reconciler: Arc<Reconciler>,
     driver: Arc<ClaimDriver>,
     proofs: ProofFollower,
@@ -122,7 +125,8 @@ impl Node {
         let state = NodeState { cluster, ownership, authority, gate, locks, groups, write_behind: Arc::default() };
 
         let reconciler = Arc::new(Reconciler::new(&state));
-        let releaser = Arc::new(Releaser::new(&state));
+        let receiver = Arc::new(HandoffReceiver::new(&state));
+        let releaser = Arc::new(Releaser::new(&state, receiver.clone()));
         let quorum = Arc::new(Quorum::new(&state));
         let claimer = Arc::new(Claimer::new(&state, reconciler.clone(), quorum.clone()));
         let views = Arc::new(ViewChanger::new(&state, reconciler.clone()));
@@ -143,6 +147,7 @@ impl Node {
             write_behind,
             views,
             releaser,
+            receiver,
             reconciler,
             driver,
             proofs,

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::Node;
 use crate::{
-    Error, ErrorKind, Group, Moment, PeerService, Version,
+    Error, ErrorKind, Group, PeerService, Version,
     group::TIMEOUT_MAX,
     message::{
         ClaimResponse, PeerResponse, PeerWrite, ReceivedGet, RecordsOp, ReleasedState, SlotCall, SlotReply, SlotRequest,
@@ -166,13 +166,14 @@ impl PeerService for NodePeerService {
                     node.0.reconciler.handle_takeover(view, &slots)?;
                     SlotReply::Confirmed
                 }
-                SlotCall::HandedOver { term, slots } => {
-                    node.0.ownership.pin(&slots, term, Moment::default());
-                    SlotReply::Confirmed
+                SlotCall::HandedOver { term, slots, is_complete } => {
+                    node.0.receiver.handle_end(&from, term, &slots, is_complete)?
                 }
                 SlotCall::Push { term, group, entries } => {
-                    let group = node.0.groups.group_for_push(&group).await?;
-                    SlotReply::Pushed { wants_more: group.handoff().handle_push(&from, term, entries).await }
+                    node.0.receiver.handle_push((&from, term, &group), entries).await?
+                }
+                SlotCall::PushPiece { term, group, piece } => {
+                    node.0.receiver.handle_piece((&from, term, &group), *piece).await?
                 }
                 SlotCall::Revoke { group, key } => {
                     node.group(&group)?.hot_copies().handle_revoke(&key);

@@ -5,6 +5,13 @@ use std::sync::atomic::Ordering;
 use super::Node;
 use crate::{Error, Group};
 
+/// Returns whether `node` has just started, and its peers have yet to hand over all that they have for it. If one of them
+/// stopped now, the others would need room for its entries and for these as well.
+#[must_use]
+pub fn is_receiving_first_entries(node: &Node) -> bool {
+    node.0.receiver.is_receiving_first_entries()
+}
+
 impl Node {
     /// Returns whether no slot is moving to or from this node: it [has all its slots](Self::has_all_its_slots), and
     /// peers have claimed the slots that it lost.

@@ -98,10 +98,14 @@ impl SlotGate {
         self.cluster.ring() == Ring::Groupcache || self.ownership.is_settled_at(slot)
     }
 
-    /// Returns whether this node is active for all its slots in `view`, and no member is still pushing entries to it.
-    pub(crate) fn has_all_entries(&self, view: &View) -> bool {
+    /// Returns whether this node is active for all its slots in `view`.
+    pub(crate) fn has_all_slots(&self, view: &View) -> bool {
         Slot::all().all(|slot| self.phase(slot, &[]) == SlotPhase::Active || !view.is_mine(slot, &[]))
-            && !self.ownership.is_receiving_from(|name| view.lists(name))
+    }
+
+    /// Returns whether this node [has all its slots](Self::has_all_slots), and no member is still pushing entries to it.
+    pub(crate) fn has_all_entries(&self, view: &View) -> bool {
+        self.has_all_slots(view) && self.ownership.receiving_from(|name| view.lists(name)).is_empty()
     }
 
     /// Waits until it is decided whether this node serves `slot`.

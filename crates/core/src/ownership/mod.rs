@@ -31,5 +31,5 @@ pub(crate) use self::{
     shared::SlotOwnership,
     slots::SlotPhase,
     table::{CLAIM_WAIT, HANDOFF_TIME},
-    window::{CONFIRM_WAIT, HANDOFF_HOLD_MAX, Handoff, RelayRoute},
+    window::{HANDOFF_HOLD_MAX, Handoff, RelayRoute},
 };

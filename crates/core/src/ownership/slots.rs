@@ -99,6 +99,17 @@ pub(super) struct HandoffWindow {
     pub(super) until: Moment,
     /// The slot is not released before this time, because entries of a group without an origin are still arriving.
     pub(super) pinned_until: Moment,
+    pub(super) stage: HandoffStage,
+}
+
+/// How far the previous owner has got with its entries.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(super) enum HandoffStage {
+    Pushing,
+    /// It pushes no more, but a miss may still find an entry there.
+    Ended,
+    /// It has no entries left, so misses do not ask it and writes leave no tombstones.
+    Complete,
 }
 
 impl SlotEntry {
@@ -148,10 +159,15 @@ impl SlotEntry {
         self.handoff_window.filter(|window| self.held_term().is_some() && self.acquired_term() == window.term)
     }
 
+    /// Returns the handoff window, unless the previous owner has no entries left.
+    pub(super) fn open_window(&self) -> Option<HandoffWindow> {
+        self.handoff_window.filter(|window| window.stage != HandoffStage::Complete)
+    }
+
     /// Returns whether this node must not release the slot yet. The previous owner is still sending entries that cannot
     /// be reloaded from an origin.
     pub(super) fn is_pinned(&self, now: Moment) -> bool {
-        self.handoff_window.is_some_and(|window| now < window.pinned_until)
+        self.handoff_window.is_some_and(|window| window.stage == HandoffStage::Pushing && now < window.pinned_until)
     }
 
     /// Returns the term in which this node last acquired the slot. A term that it started while already holding the

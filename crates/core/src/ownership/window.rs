@@ -4,9 +4,9 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
-    slots::SlotEntry,
+    slots::{HandoffStage, SlotEntry},
     state::SlotRole,
-    table::{CLAIM_WAIT, ClaimTable, HANDOFF_TIME},
+    table::{CLAIM_WAIT, ClaimTable},
 };
 use crate::{
     Moment, Version,
@@ -22,7 +22,7 @@ pub(crate) const CONFIRM_WAIT: Duration = Duration::from_millis(200);
 
 /// How long a new owner may refuse to pass a slot on while it receives entries that have no origin to reload from. This
 /// allows about 200 MB on a gigabit link. The next owner's writes wait meanwhile. Entries that arrive after the slot
-/// has moved on are forwarded, but are lost if the slot moves back or the forwarding node leaves.
+/// has moved on are forwarded.
 pub(crate) const HANDOFF_HOLD_MAX: Duration = Duration::from_secs(2);
 
 /// A pending transfer of the slots that were released to one claim.
@@ -59,7 +59,7 @@ impl ClaimTable {
     pub(crate) fn open_terms(&self) -> BTreeSet<Version> {
         self.slots
             .entries(&self.slots.handoff_windows.union_where(|_| true))
-            .filter_map(|(entry, _)| Some(entry.handoff_window?.term))
+            .filter_map(|(entry, _)| Some(entry.open_window()?.term))
             .collect()
     }
 
@@ -80,13 +80,13 @@ impl ClaimTable {
     /// Returns the term (claim version) under which the previous owner may still send entries for `slot`. This node may
     /// be storing those entries or forwarding them to a later owner.
     pub(crate) fn open_term(&self, slot: Slot, now: Moment) -> Option<Version> {
-        self.slots.get(slot).handoff_window.filter(|window| now < window.until).map(|window| window.term)
+        self.slots.get(slot).open_window().filter(|window| now < window.until).map(|window| window.term)
     }
 
     /// Returns the route for relaying entries if `slot` moved on before its handoff finished.
     pub(crate) fn relay_route(&self, slot: Slot, now: Moment) -> Option<RelayRoute> {
         let entry = self.slots.get(slot);
-        let window = entry.handoff_window.filter(|window| now < window.until)?;
+        let window = entry.open_window().filter(|window| now < window.until)?;
         let to = match *entry.state.role() {
             SlotRole::Released { to } | SlotRole::GaveUp { from: to, to: None } => to,
             // This node is asking for the slot back and may have been redirected since. Forward to the node that it
@@ -99,9 +99,9 @@ impl ClaimTable {
         Some(RelayRoute { from, inbound_term: window.term, to, outbound_term })
     }
 
-    /// Returns whether this node last released `slot` under `term`.
-    pub(crate) fn was_released_under(&self, slot: Slot, term: Version) -> bool {
-        self.slots.get(slot).retained.is_some_and(|(known_term, _)| known_term == term)
+    /// Returns those of `slots` that this node last released under `term`, and has not regained since.
+    pub(crate) fn released_under(&self, slots: &SlotSet, term: Version) -> SlotSet {
+        self.slots.matching(slots, |entry| entry.retained.is_some_and(|(known_term, _)| known_term == term))
     }
 
     /// Returns whether this node accepts cached entries for `slot` from `from`. That node must have given up the slot
@@ -126,45 +126,57 @@ impl ClaimTable {
         });
     }
 
-    /// Returns whether a previous owner that `is_chosen` has yet to report the end of a [pinned](Self::pin) handoff.
-    pub(crate) fn is_receiving_from(&self, is_chosen: impl Fn(&str) -> bool) -> bool {
-        let open = self.slots.handoff_windows.union_where(|_| true);
-        let mut windows = self.slots.entries(&open).filter_map(|(entry, _)| entry.handoff_window);
-        windows.any(|window| window.pinned_until != Moment::default() && is_chosen(self.nodes.name_ref(window.from)))
+    /// Records that the previous owner pushes no more entries of the `slots` that it released under `term`. Returns the
+    /// affected slots.
+    pub(crate) fn end_handoff(&mut self, slots: &SlotSet, term: Version, is_complete: bool) -> SlotSet {
+        let mut ended = SlotSet::default();
+        self.slots.change_all(slots, |slots, entry| {
+            let window = entry.handoff_window.as_mut();
+            if let Some(window) = window.filter(|window| window.term == term && window.stage == HandoffStage::Pushing) {
+                window.stage = if is_complete { HandoffStage::Complete } else { HandoffStage::Ended };
+                ended = ended.union(slots);
+            }
+        });
+        ended
     }
 
-    /// Records that this node has finished pushing the `slots` that it released under `term`.
-    pub(crate) fn end_push(&mut self, slots: &SlotSet, term: Version) {
-        self.slots.change_all(slots, |_, entry| {
-            entry.is_pushing &= entry.retained.is_some_and(|(known_term, _)| known_term != term);
+    /// Returns the slots whose previous owner `is_chosen` and has yet to report the end of its handoff.
+    pub(crate) fn receiving_from(&self, is_chosen: impl Fn(&str) -> bool) -> SlotSet {
+        self.slots.matching(&self.slots.handoff_windows.union_where(|_| true), |entry| {
+            let window = entry.handoff_window.filter(|window| window.stage == HandoffStage::Pushing);
+            window.is_some_and(|window| is_chosen(self.nodes.name_ref(window.from)))
+        })
+    }
+
+    /// Records that this node has finished pushing the `slots` that it released under `term`. Those that it
+    /// [expects back](Self::expect_back) may now be claimed.
+    pub(crate) fn end_push(&mut self, slots: &SlotSet, term: Version, now: Moment) {
+        self.slots.change_all(&self.released_under(slots, term), |_, entry| {
+            entry.is_pushing = false;
+            entry.grace_until = entry.grace_until.map(|until| until.min(now + HANDOFF_HOLD_MAX + CLAIM_WAIT));
         });
+    }
+
+    /// Returns those of `slots` that this node [expects back](Self::expect_back) and is still sending entries for.
+    pub(super) fn expected_back(&self, slots: &SlotSet) -> SlotSet {
+        self.slots.matching(slots, |entry| entry.is_pushing && entry.grace_until.is_some())
     }
 
     /// Returns the `gained` slots that this node has just given to a member and is still sending entries for.
     ///
     /// A node normally drops its entries for a slot that it gains, but the member is waiting for these. So this node
-    /// keeps them and [asks for the slots back](Self::claim_back). Requests wait meanwhile.
-    pub(crate) fn expect_back(
-        &mut self,
-        gained: &SlotSet,
-        is_member: impl Fn(&str) -> bool,
-        term: Version,
-        now: Moment,
-    ) -> SlotSet {
-        let pinned = self
-            .slots
-            .retained
-            .union_where(|until| now + HANDOFF_TIME < *until + HANDOFF_HOLD_MAX)
-            .intersection(gained);
+    /// keeps them, and [asks for the slots back](Self::claim_back) once it has sent them. Requests wait meanwhile.
+    pub(crate) fn expect_back(&mut self, gained: &SlotSet, is_member: impl Fn(&str) -> bool, term: Version) -> SlotSet {
+        let retained = self.slots.retained.union_where(|_| true).intersection(gained);
         let (names, mut expected) = (&self.nodes, SlotSet::default());
-        self.slots.change_all(&pinned, |slots, entry| {
+        self.slots.change_all(&retained, |slots, entry| {
             // A claim-back has been abandoned if the view in between took the slot away.
             let (SlotRole::Released { to } | SlotRole::GaveUp { from: to, to: None }) = *entry.state.role() else {
                 return;
             };
             if entry.is_pushing && is_member(names.name_ref(to)) {
                 entry.state.renew_abandoned_claim(term);
-                (entry.is_mine, entry.grace_until) = (true, Some(now + HANDOFF_HOLD_MAX + CLAIM_WAIT));
+                (entry.is_mine, entry.grace_until) = (true, entry.retained.map(|(_, until)| until));
                 expected = expected.union(slots);
             }
         });
@@ -189,6 +201,7 @@ mod tests {
     use super::*;
     use crate::{
         message::{ClaimResponse, SlotsClaim},
+        ownership::HANDOFF_TIME,
         types::HybridTime,
     };
 

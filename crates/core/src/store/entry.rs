@@ -50,7 +50,7 @@ pub(super) const HEAT_MAX: u32 = HEAT_MASK;
 const REFS_MAX: u32 = u32::MAX / 2;
 
 /// The bytes that an entry uses outside its own allocation. The terms are for the hash index (at 72 to 90% load), the
-/// eviction queue, and the table of recently evicted keys.
+/// eviction queue, and the table of recently evicted keys or, with LRU, the time of the last use.
 const ENTRY_BOOKKEEPING_BYTES: u64 = 12 + 6 + 5;
 
 /// The cost of the smallest possible entry, in bytes.

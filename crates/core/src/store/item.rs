@@ -53,6 +53,14 @@ impl Hit {
         Self(entry)
     }
 
+    pub(super) const fn entry(&self) -> &Entry {
+        &self.0
+    }
+
+    pub(crate) fn key(&self) -> &[u8] {
+        self.0.key()
+    }
+
     /// Returns the entry's metadata.
     #[inline]
     #[must_use]

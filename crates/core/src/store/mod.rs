@@ -42,8 +42,8 @@ mod batch;
 mod budget;
 mod entry;
 mod expired;
+pub(crate) mod handoff;
 mod hash;
-mod hottest;
 mod index;
 mod item;
 mod marks;
@@ -79,8 +79,9 @@ pub use self::{ConditionalInsert as Judged, MemoryStore as Store};
 use crate::{Moment, Version, types::HybridTime};
 use budget::CapacityBudget;
 pub(crate) use entry::Entry;
+pub(crate) use handoff::EvictionRank;
+pub use handoff::Hottest;
 use hash::{KeyHash, KeyHasher};
-pub use hottest::Hottest;
 pub use item::{ConditionalInsert, Hit, Inserted, Meta, Tier};
 pub use marks::Mark;
 pub(crate) use marks::NAMES_PER_NUMBER_MAX;
@@ -287,6 +288,7 @@ impl MemoryStore {
 
     fn get_locked(&self, hash: KeyHash, key: &[u8], now: Moment) -> Option<Hit> {
         let mut shard = self.lock_for(hash);
+        shard.advance_time(now);
         let entry = shard.pinned_index().find(hash.locator(), key)?.clone();
         if let Some(reason) = self.removal_reason(&entry, now) {
             shard.remove_entry(hash.locator(), &entry, Some(reason));
@@ -426,6 +428,7 @@ impl MemoryStore {
             return too_large(shard);
         }
         if let Some(now) = now {
+            shard.advance_time(now);
             let current =
                 shard.pinned_index().find(locator, key).filter(|entry| self.removal_reason(entry, now).is_none());
             let current = current.map(|entry| Hit::new(entry.clone()));

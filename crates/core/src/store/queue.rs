@@ -30,6 +30,10 @@ impl QueuePosition {
     /// A sentinel for entries in no queue. Its offset is out of range.
     pub(super) const NONE: Self = Self(127);
 
+    /// Set in the policy bits of an entry that is in no queue, so that its policy can use the other 31 bits. Such an
+    /// entry's position is that of no other.
+    pub(super) const UNQUEUED_FLAG: u32 = 1 << 31;
+
     const fn new(chunk: u32, offset: usize) -> Self {
         Self(chunk << 7 | offset as u32)
     }
@@ -37,7 +41,7 @@ impl QueuePosition {
     /// Reads the position from the low bits of [`Entry::policy_bits`].
     #[inline]
     pub(super) fn from_entry(entry: &Entry) -> Self {
-        Self(entry.policy_bits() & ((1 << Self::BITS) - 1))
+        Self(entry.policy_bits() & (Self::UNQUEUED_FLAG | ((1 << Self::BITS) - 1)))
     }
 
     /// Stores this position in `entry`, preserving the policy's other bits.
@@ -80,6 +84,9 @@ impl QueueChunk {
 pub(super) struct ChunkPool {
     #[expect(clippy::vec_box, reason = "with inline chunks, growing the Vec would double memory use")]
     chunks: Vec<Box<QueueChunk>>,
+    /// A number for each position of each chunk, which moves with the entry. Empty unless the policy sets them.
+    #[expect(clippy::vec_box, reason = "as for the chunks")]
+    stamps: Vec<Box<[u32; CHUNK_LEN]>>,
     free: Vec<u32>,
     last_sequence: u32,
 }
@@ -110,6 +117,19 @@ impl ChunkPool {
         chunk.end += 1;
         chunk.live_count += 1;
         QueuePosition::new(queue.newest, offset).write_to(entry);
+    }
+
+    /// Records a number for the entry at `position`. A policy does that either for every entry or for none.
+    #[inline]
+    pub(super) fn set_stamp(&mut self, position: QueuePosition, stamp: u32) {
+        if self.stamps.len() < self.chunks.len() {
+            self.stamps.push(Box::new([0; CHUNK_LEN]));
+        }
+        self.stamps[position.chunk() as usize][position.offset()] = stamp;
+    }
+
+    pub(super) fn stamp(&self, position: QueuePosition) -> u32 {
+        self.stamps[position.chunk() as usize][position.offset()]
     }
 
     fn append_chunk(&mut self, queue: &mut EvictionQueue) {
@@ -220,6 +240,9 @@ impl ChunkPool {
                 to -= 1;
                 self.chunk(newer).locators[to] = locator;
                 let (old_position, new_position) = (QueuePosition::new(from, offset), QueuePosition::new(newer, to));
+                if !self.stamps.is_empty() {
+                    self.set_stamp(new_position, self.stamp(old_position));
+                }
                 if let Some(entry) =
                     index.find_by(Locator(locator), |entry| QueuePosition::from_entry(entry) == old_position)
                 {

@@ -6,7 +6,7 @@ use std::{panic::AssertUnwindSafe, sync::Arc};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    Policy, StoreStats, Tier,
+    EvictionRank, Policy, StoreStats, Tier,
     entry::{self, Entry},
     expired::ExpiredVersions,
     hash::{KeyHash, KeyHasher, Locator},
@@ -17,6 +17,7 @@ use super::{
     stats::EvictionReason,
     table::{self, TablePosition},
 };
+use crate::Moment;
 
 /// Number of entries a long operation examines before it yields the shard lock. This takes tens of microseconds.
 pub(super) const TOUCHED_MAX: usize = 256;
@@ -94,11 +95,11 @@ pub(super) struct LockedShard<'a> {
 impl StoreShard {
     pub(super) fn new(policy: Policy, limit: u64, hasher: KeyHasher) -> Self {
         let (index, writer) =
-            index::new_index(usize::try_from(limit / BYTES_PER_DIRECTORY_SLOT).unwrap_or(usize::MAX), hasher);
+            index::new_index(usize::try_from(limit / BYTES_PER_DIRECTORY_SLOT).unwrap_or(usize::MAX), hasher.clone());
         let state = StoreShardState {
             stats: StoreStats::default(),
             limit,
-            eviction: ShardPolicy::new(policy),
+            eviction: ShardPolicy::new(policy, hasher),
             writer,
             listener: None,
             expired: None,
@@ -207,6 +208,26 @@ impl LockedShard<'_> {
     /// Returns how popular the eviction policy considers the entry, from 0 to [`HEAT_MAX`](super::entry::HEAT_MAX).
     pub(super) fn heat(&self, entry: &Entry) -> u32 {
         self.state.eviction.heat(entry)
+    }
+
+    /// Tells the eviction policy the time of the reads and inserts that follow.
+    #[inline]
+    pub(super) fn advance_time(&mut self, now: Moment) {
+        if let ShardPolicy::Lru(lru) = &mut self.state.eviction {
+            lru.advance_time(now);
+        }
+    }
+
+    pub(super) fn rank(&self, entry: &Entry) -> EvictionRank {
+        self.state.eviction.rank(entry)
+    }
+
+    /// Moves the key's entry, if any, to the place in the order of eviction that `rank` describes.
+    pub(super) fn restore_rank(&mut self, locator: Locator, key: &[u8], rank: EvictionRank) {
+        let StoreShardState { eviction, writer, .. } = &mut *self.state;
+        let index = self.index.pin_locked(writer);
+        let moved = index.find(locator, key).map_or(0, |entry| eviction.policy().restore(locator, &entry, index, rank));
+        self.record_entries_touched(1 + moved);
     }
 
     /// Evicts until `bytes` more bytes fit or the shard is empty. Returns false if it stopped early at the work limit.

@@ -28,12 +28,12 @@ use crate::{
     message::{
         CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, FeedStatus, FetchCursor, Granted, JournalIds, LockCall,
         LockReply, Mark as RecordMark, PIECE_LEN, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PeerError,
-        PeerGet, PeerMeta, PeerResponse, PeerWrite, PushedEntry, RECORDS_MAX, ReceivedGet, ReceiverRole, Record,
-        RecordKey, RecordsCall, RecordsOp, RecordsReply, ReleasedState, RollEntry, ScanReply, SentRecord, SlotCall,
-        SlotReply, SlotRequest, SlotsClaim, TicketCall, TicketOp, WriteOp,
+        PeerGet, PeerMeta, PeerResponse, PeerWrite, PushedEntry, PushedPiece, RECORDS_MAX, ReceivedGet, ReceiverRole,
+        Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, ReleasedState, RollEntry, ScanReply, SentRecord,
+        SlotCall, SlotReply, SlotRequest, SlotsClaim, TicketCall, TicketOp, WriteOp,
     },
     placement::{Slot, SlotSet},
-    store::{Mark, TAG_COUNT, Tag},
+    store::{EvictionRank, Mark, TAG_COUNT, Tag},
     types::{HybridTime, LockName, LockToken},
 };
 
@@ -100,7 +100,7 @@ impl SlotCallRecorder {
                     earlier_locks: None,
                     incarnation: 0,
                 },
-                SlotCall::Push { .. } => SlotReply::Pushed { wants_more: true },
+                SlotCall::Push { .. } | SlotCall::PushPiece { .. } => SlotReply::Pushed { wants_more: true },
                 SlotCall::Revoke { .. } => SlotReply::Revoked,
                 SlotCall::Clock => SlotReply::Clock { reading: sample_version().reading() },
                 SlotCall::Raise { .. } => SlotReply::Raised { known: HybridTime::default() },
@@ -167,7 +167,7 @@ fn sample_token() -> LockToken {
 }
 
 /// Returns one slot call of each kind.
-fn sample_calls() -> [SlotCall; 26] {
+fn sample_calls() -> [SlotCall; 27] {
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
         SlotCall::Claim(claim(sample_slots())),
@@ -175,7 +175,16 @@ fn sample_calls() -> [SlotCall; 26] {
         SlotCall::Reconcile { served_your_slots: true, is_starting: true },
         SlotCall::Held,
         SlotCall::TookOver { view: u64::MAX, slots: sample_slots() },
-        SlotCall::HandedOver { term: sample_version(), slots: sample_slots() },
+        SlotCall::HandedOver { term: sample_version(), slots: sample_slots(), is_complete: true },
+        SlotCall::PushPiece {
+            term: sample_version(),
+            group: "users".into(),
+            piece: Box::new(PushedPiece {
+                entry: entry("k", Some(Value::new(vec![b'v'; PUSH_LEN])), Some(Duration::ZERO)),
+                offset: PUSH_LEN,
+                value_len: 3 * PUSH_LEN,
+            }),
+        },
         SlotCall::GiveBack {
             address: "10.0.0.1:5274".into(),
             last_active_term: sample_version(),
@@ -270,6 +279,11 @@ fn entry(key: &str, value: Option<Value>, ttl_left: Option<Duration>) -> PushedE
             ttl_left,
             load_start: HybridTime::from_bits(5),
         },
+        stale_for: Duration::from_millis(if ttl_left == Some(Duration::ZERO) { 90_500 } else { 0 }),
+        rank: Some(match ttl_left {
+            Some(_) => EvictionRank::Lru { idle: Duration::from_secs(7) },
+            None => EvictionRank::S3Fifo { is_in_main: true, heat: 2 },
+        }),
     }
 }
 
@@ -292,7 +306,6 @@ pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
     let entries = vec![
         entry("plain", Some(Value::from("v")), None),
         entry("typed", Some(json.clone()), Some(Duration::from_secs(90))),
-        entry("known again", Some(json.with_validator("\"e-1\"")), Some(Duration::ZERO)),
         entry("empty", Some(Value::from("").with_validator("W/\"\"")), Some(Duration::from_millis(1))),
         entry("not there", None, Some(Duration::from_millis(2_500))),
         entry(
@@ -300,6 +313,7 @@ pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
             Some(Value::from("v").with_tags(["de", "shoes"].map(|tag| Tag::of(tag.as_bytes())).into_iter().collect())),
             None,
         ),
+        entry("known again", Some(json.with_validator("\"e-1\"")), Some(Duration::ZERO)),
     ];
     let pushes =
         [Vec::new(), entries].map(|entries| SlotCall::Push { term: sample_version(), group: "users".into(), entries });
@@ -356,6 +370,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         held,
         took_over,
         handed_over,
+        push_piece,
         back,
         push,
         revoke,
@@ -453,6 +468,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&recall, recalled(Some(Duration::from_millis(86_400_001)), Slot::all().collect())),
         (&push, SlotReply::Pushed { wants_more: true }),
         (&push, SlotReply::Pushed { wants_more: false }),
+        (&push_piece, SlotReply::Pushed { wants_more: true }),
         (&revoke, SlotReply::Revoked),
         (&clock, SlotReply::Clock { reading: sample_version().reading() }),
         (&clock, SlotReply::Clock { reading: HybridTime::default() }),

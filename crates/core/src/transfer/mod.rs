@@ -4,7 +4,8 @@
 //! groups, the locks and the journal.
 //!
 //! - [`ViewChanger`] applies a new member list.
-//! - [`Claimer`] asks for gained slots, and [`Releaser`] answers and hands their entries off.
+//! - [`Claimer`] asks for gained slots, and [`Releaser`] answers and pushes their entries to the
+//!   [`HandoffReceiver`].
 //! - [`Reconciler`] finds and repairs the slots that two nodes served during a pause or partition.
 //! - [`ClaimDriver`] is the background task that runs those three.
 //! - [`Quorum`] keeps two nodes from serving a slot in the first place, if `min_members` is set.
@@ -14,6 +15,7 @@ mod claimer;
 mod driver;
 mod proofs;
 mod quorum;
+mod receiver;
 mod reconciler;
 mod releaser;
 mod view_change;
@@ -23,8 +25,8 @@ use std::sync::Arc;
 #[cfg(test)]
 pub(crate) use self::driver::CLAIM_BACK_INTERVAL;
 pub(crate) use self::{
-    claimer::Claimer, driver::ClaimDriver, proofs::ProofFollower, quorum::Quorum, reconciler::Reconciler,
-    releaser::Releaser, view_change::ViewChanger,
+    claimer::Claimer, driver::ClaimDriver, proofs::ProofFollower, quorum::Quorum, receiver::HandoffReceiver,
+    reconciler::Reconciler, releaser::Releaser, view_change::ViewChanger,
 };
 use crate::{
     cluster::Cluster,

@@ -1,29 +1,38 @@
 //! Handoff: transfers cached entries from a slot's previous owner to its new owner (H1, H2).
 //!
-//! During the handoff window the previous owner pushes its entries, and a miss checks the previous owner before the
+//! The previous owner pushes its entries, and until it is done a miss checks the previous owner before the
 //! origin. Each key written on the new owner gets a tombstone, so that a transferred entry never replaces a newer
 //! write.
 
+mod pieces;
+mod pushes;
 mod relay;
+mod sender;
 mod tombstones;
 
 use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use self::tombstones::Tombstones;
+use self::{pieces::PartialValues, sender::EntrySender, tombstones::Tombstones};
+pub(crate) use self::{
+    pushes::PushSource,
+    sender::{OutgoingEntry, PushFailure},
+};
 use super::{
-    Answer, FlightResult, GroupHost, ROUTE_TRIES_MAX, admission::LoadCompletion, answer::FetchedValue,
-    cache::LocalCache, journal::GroupJournal, unreachable_error,
+    Answer, FlightResult, GroupHost, admission::LoadCompletion, answer::FetchedValue, cache::LocalCache,
+    journal::GroupJournal, unreachable_error,
 };
 use crate::{
-    Error, ErrorKind, Key, Moment, Value, Version,
+    Error, Key, Moment, Value, Version,
     cluster::Cluster,
-    message::{PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PeerError, PeerMeta, PeerResponse, PushedEntry, ReceiverRole},
+    message::{PeerError, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole},
     ownership::{Authority, SlotGate, SlotOwnership},
     placement::Slot,
+    ports::transport::ServeResult,
     stats::{Direction, Source},
-    store::{ConditionalInsert, Hottest, Meta, Tier},
+    store::{ConditionalInsert, Hit, Meta, Tier},
     types::HybridTime,
 };
 
@@ -36,17 +45,6 @@ const NO_ORIGIN_PEEK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The delay between attempts to reach the previous owner.
 const PEEK_BACKOFF: Duration = Duration::from_millis(20);
-
-/// How long the new owner may take to pull a large value and return it. The value crosses the link twice.
-const PULL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// An entry to transfer to its slot's new owner.
-pub(crate) enum HandoffItem {
-    /// An entry that is small enough to push.
-    Entry(PushedEntry),
-    /// The key and size of a large value that the new owner must [pull](GroupHandoff::make_owner_pull_value).
-    Large(Key, usize),
-}
 
 /// The result of looking up a key on the slot's previous owner.
 pub(super) enum PeekResult {
@@ -68,6 +66,8 @@ pub(super) struct TransferredEntry {
     pub(super) meta: PeerMeta,
     /// The local time from which the remaining ttl counts.
     pub(super) as_of: Moment,
+    /// For how long the ttl had been over at that time.
+    pub(super) stale_for: Duration,
     /// The term under which this node claimed the slot.
     pub(super) term: Version,
 }
@@ -81,6 +81,10 @@ pub(crate) struct GroupHandoff {
     cache: Arc<LocalCache>,
     journal: Arc<GroupJournal>,
     tombstones: Tombstones,
+    sender: EntrySender,
+    partial_values: PartialValues,
+    /// The store's count of evictions when the current handoff's first entries arrived, in a group without an origin.
+    evictions_before: Mutex<Option<u64>>,
 }
 
 impl GroupHandoff {
@@ -93,127 +97,20 @@ impl GroupHandoff {
             cache: cache.clone(),
             journal: journal.clone(),
             tombstones: Tombstones::default(),
+            sender: EntrySender::new(host, cache),
+            partial_values: PartialValues::default(),
+            evictions_before: Mutex::default(),
         }
+    }
+
+    pub(crate) fn sender(&self) -> &EntrySender {
+        &self.sender
     }
 
     /// Returns whether the previous owner of `slot` may still have entries that this node lacks.
     #[inline]
     pub(super) fn is_open(&self, slot: Slot) -> bool {
         !self.gate.is_settled_at(slot)
-    }
-
-    /// Returns the cursor for a handoff of at most `len_max` bytes. Going hottest first misses entries that are read
-    /// meanwhile, so a group that can't reload them does that only if it may have to leave some behind anyway.
-    pub(crate) fn start_scan(&self, len_max: usize) -> Hottest {
-        let must_be_complete = !self.cache.has_origin() && self.cache.store().stats().bytes() <= len_max as u64;
-        if must_be_complete { Hottest::in_any_order() } else { Hottest::start() }
-    }
-
-    /// Visits the entries to hand off, like [`hottest`](crate::store::MemoryStore::hottest). A value
-    /// that is too large to push is reported by key and size, or skipped if the group has an origin.
-    pub(crate) fn scan(
-        &self,
-        from: &mut Hottest,
-        scan_max: usize,
-        is_wanted: impl Fn(Slot) -> bool,
-        mut visit: impl FnMut(Slot, HandoffItem),
-    ) -> bool {
-        let now = self.cache.now();
-        self.cache.store().hottest(from, scan_max, now, is_wanted, |key, hit| {
-            let Meta { slot, tier, version, load_start, fresh_until, .. } = hit.meta();
-            let len = hit.bytes().map_or(0, |bytes| bytes.len());
-            let is_pushable = len <= PUSH_VALUE_LEN_MAX;
-            if tier == Tier::Main
-                && now < fresh_until
-                && (is_pushable || !self.cache.has_origin())
-                && let Ok(key) = Key::copy_from(key)
-            {
-                if !is_pushable {
-                    return visit(slot, HandoffItem::Large(key, len));
-                }
-                let ttl_left = (fresh_until != Moment::NEVER).then(|| fresh_until.since(now));
-                let meta = PeerMeta { version, age: self.cache.age_of(load_start), ttl_left, load_start };
-                visit(slot, HandoffItem::Entry(PushedEntry { key, value: hit.into_value(), meta }));
-            }
-        })
-    }
-
-    /// Transfers a value that is too large to push. This node sends the new owner a get, which misses there and makes
-    /// it fetch the value from here. Follows redirects if the slot has moved again. Returns `false` if the caller
-    /// should retry.
-    pub(crate) async fn make_owner_pull_value(&self, owner: &str, key: &Key) -> bool {
-        let (mut owner, deadline) = (Arc::from(owner), Instant::now() + PULL_TIMEOUT);
-        for _ in 0..ROUTE_TRIES_MAX {
-            let Some(peer) = self.cluster.link_to(&owner) else { return false };
-            match peer.get(self.cache.peer_request(key, ReceiverRole::Owner, deadline)).await {
-                Ok(PeerResponse::NotOwner { to: Some(to), .. }) if to != *self.cluster.name() => owner = to,
-                Ok(_) => return true,
-                Err(PeerError::Unreachable { .. } | PeerError::TimedOut) => return false,
-                // Retry if the new owner did not get the value in time or has not opened the group yet.
-                Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => {
-                    let is_transient = matches!(
-                        error.kind(),
-                        ErrorKind::OwnerUnreachable
-                            | ErrorKind::TimedOut
-                            | ErrorKind::Overloaded
-                            | ErrorKind::UnknownGroup
-                    );
-                    return !is_transient;
-                }
-            }
-        }
-        false
-    }
-
-    /// Stores entries sent by the previous owner `from`, and returns whether it should continue. A group without an
-    /// origin cannot reload lost entries. So if a slot has moved again, this node forwards them to its new owner. For
-    /// such a group, `false` asks the sender to retry.
-    pub(crate) async fn handle_push(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> bool {
-        let count = entries.len();
-        let unaccepted = self.store_pushed_entries(from, term, entries);
-        if self.cache.has_origin() {
-            count == 0 || unaccepted.len() < count
-        } else {
-            self.relay_push(from, term, unaccepted).await
-        }
-    }
-
-    /// Stores pushed entries. Returns the entries whose slots this node does not currently accept.
-    fn store_pushed_entries(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> Vec<PushedEntry> {
-        let as_of = self.cache.now();
-        let mut unaccepted = Vec::new();
-        for entry in entries {
-            let slot = self.cache.slot_of(&entry.key);
-            let accepts = || self.ownership.accepts_handoff(slot, from, term, as_of) && self.accepts_handoff(slot);
-            if !accepts() {
-                unaccepted.push(entry);
-                continue;
-            }
-            let PushedEntry { key, value, meta } = &entry;
-            // The age excludes the time in transit. Unless the sender says when the load began, assume the worst case,
-            // or the entry could look newer than an invalidation that should remove it.
-            let transit = if meta.load_start == HybridTime::default() { PUSH_TIMEOUT } else { Duration::ZERO };
-            let meta = PeerMeta { age: meta.age + transit, ..*meta };
-            let transferred = TransferredEntry { value: value.clone(), meta, as_of, term };
-            // Check again under the key's lock: the slot may have moved, or the key may have been written.
-            let store = || {
-                let is_superseded = self.is_superseded(key, slot, term);
-                accepts().then(|| !is_superseded && self.install(key, slot, &transferred))
-            };
-            // Without an origin this is the only copy, so store it even if the key is guarded: the queued write may
-            // still fail.
-            let is_stored = if self.cache.has_origin() {
-                self.cache.loads().unless_guarded(key, store)
-            } else {
-                Some(self.cache.loads().with_key_locked(key, store))
-            };
-            match is_stored {
-                Some(Some(true)) => self.cache.stats().handoffs.of(Direction::In).add(1),
-                Some(None) => unaccepted.push(entry),
-                Some(Some(false)) | None => {}
-            }
-        }
-        unaccepted
     }
 
     /// Returns whether this node may use the previous owner's entries for `slot`. In a strong group, the membership
@@ -224,20 +121,37 @@ impl GroupHandoff {
             && !(self.cache.has_origin() && self.ownership.is_split(slot))
     }
 
-    /// Looks up `key` in the local store for the new owner, which claimed `slot` from this node under `term`.
-    pub(super) fn serve_peek(&self, key: &Key, slot: Slot, term: Version) -> PeerResponse {
+    /// Looks up a key in the local store for the new owner, which claimed `slot` from this node under `term`.
+    pub(super) fn serve_peek(self: &Arc<Self>, request: ReceivedGet, slot: Slot, term: Version) -> ServeResult {
         let now = self.cache.now();
-        let cached = || {
-            let hit = self.cache.store().peek(key.as_bytes(), now)?;
-            (hit.meta().tier == Tier::Main && now < hit.meta().fresh_until).then_some(hit)
-        };
-        match self.ownership.was_released_under(slot, term).then(cached).flatten() {
-            None => PeerResponse::NotHeld,
-            Some(hit) => {
-                self.cache.stats().handoffs.of(Direction::Out).add(1);
-                Answer::from_store(hit, now).into_peer_response(self.cluster.clock().wall_ms())
+        match (self.retained_entry(&request.key, slot, term), request.asker.clone()) {
+            (Some(hit), _) if now < hit.meta().fresh_until => ServeResult::Now(Ok(self.peek_response(hit, now))),
+            // A response can't say for how long a value has been stale. So push it first, and the new owner finds it
+            // when it revalidates the key or its origin fails.
+            (Some(hit), Some(owner)) => {
+                let this = self.clone();
+                ServeResult::Later(Box::pin(async move {
+                    // After a failure the entry stays here, and moves with the others.
+                    let _pushed = this.sender.hand_off(&owner, term, &[OutgoingEntry { hit, rank: None }]).await;
+                    Ok(PeerResponse::NotHeld)
+                }))
             }
+            (None, _) if self.should_relay_peek(slot, term) => {
+                ServeResult::Later(Box::pin(self.clone().relay_peek(request, slot, term)))
+            }
+            _ => ServeResult::Now(Ok(PeerResponse::NotHeld)),
         }
+    }
+
+    /// Returns the key's entry if this node has released `slot` under `term` and not pushed the entry yet.
+    fn retained_entry(&self, key: &Key, slot: Slot, term: Version) -> Option<Hit> {
+        let is_released = self.ownership.released_under(&[slot].into_iter().collect(), term).contains(slot);
+        is_released.then(|| self.cache.peek_main(key)).flatten()
+    }
+
+    fn peek_response(&self, hit: Hit, now: Moment) -> PeerResponse {
+        self.cache.stats().handoffs.of(Direction::Out).add(1);
+        Answer::from_store(hit, now).into_peer_response(self.cluster.clock().wall_ms())
     }
 
     /// Looks up `key` on the previous owner. Without an origin that node has the only copy, so connection failures are
@@ -275,7 +189,9 @@ impl GroupHandoff {
         let request = self.cache.peer_request(key, ReceiverRole::Before(term), deadline);
         match peer.get(request).await {
             Ok(PeerResponse::Found { value, meta: Some(meta), .. }) => {
-                let entry = TransferredEntry { value, meta, as_of, term };
+                // Without an origin a key must not expire early, so its ttl counts from the response.
+                let as_of = if self.cache.has_origin() { as_of } else { self.cache.now() };
+                let entry = TransferredEntry { value, meta, as_of, stale_for: Duration::ZERO, term };
                 if self.is_invalidated_here(&entry) { PeekResult::NotHeld } else { PeekResult::Found(entry) }
             }
             Ok(PeerResponse::NotHeld) => PeekResult::NotHeld,
@@ -372,22 +288,22 @@ impl GroupHandoff {
 
     /// Stores a transferred entry unless a newer version exists. Called under the key's lock in the flight table.
     pub(super) fn install(&self, key: &Key, slot: Slot, transferred: &TransferredEntry) -> bool {
-        let TransferredEntry { value, meta: PeerMeta { version, ttl_left, .. }, as_of, .. } = transferred;
+        let TransferredEntry { value, meta: PeerMeta { version, ttl_left, .. }, as_of, stale_for, .. } = transferred;
         // An unflushed record is authoritative for its key (B3).
         if self.journal.newest_version(key).is_some_and(|newest| newest > *version) {
             return false;
         }
-        let fresh_until = ttl_left.map_or(Moment::NEVER, |left| *as_of + left);
-        let window = self.cache.config().retention_past_ttl(value.as_ref());
-        let meta = Meta {
-            slot,
-            tier: Tier::Main,
-            version: *version,
-            load_start: self.estimate_load_start(&transferred.meta, *as_of),
-            fresh_until,
-            keep_until: fresh_until + window,
+        let fresh_until = ttl_left.map_or(Moment::NEVER, |left| as_of.before(*stale_for) + left);
+        let keep_until = match value {
+            Some(_) if !self.cache.has_origin() => self.cache.retained_until(fresh_until),
+            _ => fresh_until + self.cache.config().retention_past_ttl(value.as_ref()),
         };
-
+        // An expiry from before the start of this node's clock would pass for a later one.
+        if !stale_for.is_zero() && (keep_until <= *as_of || fresh_until == Moment::default()) {
+            return false;
+        }
+        let load_start = self.estimate_load_start(&transferred.meta, *as_of);
+        let meta = Meta { slot, tier: Tier::Main, version: *version, load_start, fresh_until, keep_until };
         let stored = self.cache.store().insert_newer(key.as_bytes(), value.clone(), meta, self.cache.now());
         matches!(stored, ConditionalInsert::Stored)
     }
@@ -411,9 +327,11 @@ impl GroupHandoff {
             .is_some_and(|(_, term)| self.tombstones.contains(key, term))
     }
 
-    /// Clears the tombstones. Called once all handoff windows have closed.
-    pub(crate) fn clear_tombstones(&self) {
+    /// Frees what the handoffs to this node have left. Called once all their windows have closed.
+    pub(crate) fn clear(&self) {
         self.tombstones.clear();
+        self.partial_values.clear();
+        self.report_evictions();
     }
 
     /// Drops the entry of a key that has changed elsewhere, and keeps a handoff from restoring it. Called under the

@@ -5,13 +5,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tokio::time::Instant;
-
-use super::GroupHandoff;
+use super::{GroupHandoff, PushSource};
 use crate::{
     Error, Version,
     group::unreachable_error,
-    message::{PeerError, PeerResponse, PushedEntry, ReceivedGet, ReceiverRole, SlotCall, SlotReply},
+    message::{PeerError, PeerResponse, PushedEntry, ReceivedGet, ReceiverRole},
     ownership::RelayRoute,
     placement::Slot,
 };
@@ -29,8 +27,9 @@ impl GroupHandoff {
         self.ownership.relay_route(slot, self.cache.now())
     }
 
-    /// Forwards entries pushed by `from` to their slots' new owners. Returns whether all were accepted.
-    pub(super) async fn relay_push(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> bool {
+    /// Forwards pushed entries to their slots' new owners. Returns whether all were accepted.
+    pub(super) async fn relay_push(&self, source: PushSource<'_>, entries: Vec<PushedEntry>) -> bool {
+        let PushSource { from, term, arrived_at } = source;
         let (mut all_accepted, mut by_owner) = (true, BTreeMap::<_, Vec<PushedEntry>>::new());
         let ownership = &self.ownership;
         for entry in entries {
@@ -51,23 +50,22 @@ impl GroupHandoff {
             }
         }
         for ((to, term), entries) in by_owner {
-            let call = SlotCall::Push { term, group: self.cache.name().clone(), entries };
-            let reply = self.cluster.call_peer(&to, call, Instant::now() + RELAY_TIMEOUT).await;
-            all_accepted &= matches!(reply, Ok(SlotReply::Pushed { wants_more: true }));
+            all_accepted &= self.sender.push(&to, term, entries, arrived_at, RELAY_TIMEOUT).await.is_ok();
         }
         all_accepted
     }
 
     /// Returns whether to forward a lookup by the slot's new owner to the node that owned the slot before this one.
-    pub(in crate::group) fn should_relay_peek(&self, slot: Slot, term: Version) -> bool {
+    pub(super) fn should_relay_peek(&self, slot: Slot, term: Version) -> bool {
         self.relay_route(slot).is_some_and(|route| route.outbound_term == term)
     }
 
     /// Forwards the current owner's peek to the slot's original owner.
-    pub(in crate::group) async fn relay_peek(
+    pub(super) async fn relay_peek(
         self: Arc<Self>,
         request: ReceivedGet,
         slot: Slot,
+        term: Version,
     ) -> Result<PeerResponse, Error> {
         let Some(RelayRoute { from, inbound_term, .. }) = self.relay_route(slot) else {
             return Ok(PeerResponse::NotHeld);
@@ -80,7 +78,13 @@ impl GroupHandoff {
             .get(self.cache.peer_request(&request.key, ReceiverRole::Before(inbound_term), request.deadline))
             .await
         {
-            Ok(answer @ (PeerResponse::Found { .. } | PeerResponse::NotHeld)) => Ok(answer),
+            Ok(answer @ PeerResponse::Found { .. }) => Ok(answer),
+            // The original owner drops what it has pushed, and this node may have been storing the entry just now.
+            Ok(PeerResponse::NotHeld) => {
+                let now = self.cache.now();
+                let hit = self.retained_entry(&request.key, slot, term).filter(|hit| now < hit.meta().fresh_until);
+                Ok(hit.map_or(PeerResponse::NotHeld, |hit| self.peek_response(hit, now)))
+            }
             Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
             Ok(PeerResponse::NotOwner { .. }) | Err(_) => {
                 Err(unreachable_error("the key's original owner did not respond"))

@@ -119,6 +119,11 @@ impl Group {
         // If a slot moved here recently, its previous owner may have the value (H1).
         let peeks = moved.into_iter().map(|(admitted, pending)| async move {
             let PeekResult::Found(entry) = self.0.handoff.peek_previous_owner(&pending.key, pending.slot).await else {
+                // A push may have overtaken the peek. A load of its own starts with another look at the store.
+                if self.0.cache.fresh_entry(&pending.key).is_some() {
+                    tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+                    return None;
+                }
                 return Some((admitted, pending));
             };
             let pause = self.0.admission.check_for_pause(conditions).await;

@@ -142,6 +142,7 @@ impl Group {
                     let (key, slot) = (&pending.key, pending.slot);
 
                     // 1. Wait until this node may answer for the slot.
+                    let may_receive_entry = self.0.handoff.is_open(slot);
                     let admitted = match self.0.admission.admit_load(&pending, &mut conditions, replaces).await {
                         Ok(admitted) => admitted,
                         Err(result) => return Break(LoadOutcome::Finished(result)),
@@ -169,6 +170,12 @@ impl Group {
                     if role == LoadRole::Owner && replaces.is_none() {
                         match self.0.handoff.peek_previous_owner(key, slot).await {
                             PeekResult::Found(entry) => return Break(LoadOutcome::FromHandoff(admitted, entry)),
+                            // A push may have overtaken the peek, and the previous owner drops what it has pushed.
+                            _ if self.has_origin() && may_receive_entry => {
+                                if let Some(result) = self.0.admission.recheck_before_load(key, slot, role, None) {
+                                    return Break(LoadOutcome::Finished(result));
+                                }
+                            }
                             PeekResult::Closed => {}
                             _ if self.has_origin() => {}
                             PeekResult::NotHeld if !self.is_strong() => {}

@@ -209,7 +209,7 @@ impl LoadLocks {
             if let Ok(PeerResponse::Found { value, meta: Some(meta), .. }) = answer
                 && meta.age <= age_max
             {
-                let entry = TransferredEntry { value, meta, as_of, term: Version::ZERO };
+                let entry = TransferredEntry { value, meta, as_of, stale_for: Duration::ZERO, term: Version::ZERO };
                 if !self.handoff.is_invalidated_here(&entry) {
                     self.cache.stats().load_locks.of(LoadLockResult::Found).add(1);
                     return Some(entry);

@@ -249,9 +249,13 @@ impl Group {
     fn stale_fallback(&self, key: &[u8]) -> Option<Answer> {
         let (now, purges) = (self.now(), self.0.cache.store().purge_count());
         let hit = self.0.cache.store().peek(key, now)?;
+        let config = self.0.cache.config();
+        // A value that may be served during a refresh gets here only if a handoff has brought it since the miss.
+        let is_revalidating =
+            self.has_origin() && now >= hit.meta().fresh_until && config.can_serve_while_revalidating(&hit, now);
         let allowed = hit.meta().tier == Tier::Main
             && self.0.admission.admit_hit(key, &hit.meta(), purges, || self.now())
-            && self.0.cache.config().can_serve_on_error(&hit, now);
+            && (config.can_serve_on_error(&hit, now) || is_revalidating);
         allowed.then(|| Answer::from_store(hit, now))
     }
 

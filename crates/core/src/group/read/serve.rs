@@ -95,12 +95,7 @@ impl Group {
         let ReceivedGet { key, deadline, .. } = &request;
         let slot = Slot::of(self.name(), key.as_bytes());
         if let ReceiverRole::Before(term) = request.asked_as {
-            return match self.0.handoff.serve_peek(key, slot, term) {
-                PeerResponse::NotHeld if self.0.handoff.should_relay_peek(slot, term) => {
-                    ServeResult::Later(Box::pin(self.0.handoff.clone().relay_peek(request, slot)))
-                }
-                answer => ServeResult::Now(Ok(answer)),
-            };
+            return self.0.handoff.serve_peek(request, slot, term);
         }
         if request.asked_as == ReceiverRole::Another {
             let wall_ms = self.0.cluster.clock().wall_ms();

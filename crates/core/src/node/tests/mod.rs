@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::Node;
 use crate::{
-    GroupConfig, Key, Moment, NodeConfig, Version,
+    GroupConfig, Key, NodeConfig, Version,
     cluster::ContactFailure,
     message::{CarriedLocks, ClaimResponse, PastWrite, ReleasedState, SlotsClaim},
     ownership::HANDOFF_TIME,
@@ -84,7 +84,7 @@ async fn claim_newly_acquired_slots(unblock: std::sync::mpsc::Sender<()>) {
     assert!(answers.iter().all(|(_, answer)| is_refused(answer)), "its stores may hold stale entries: {answers:?}");
     drop(unblock);
     answered.await;
-    b.0.ownership.pin(&claim.slots, claim.term, Moment::default());
+    b.0.ownership.end_handoff(&claim.slots, claim.term, true);
     let next = SlotsClaim { term: b.0.cluster.next_version(), ..claim };
     let (answers, passed_on) = b.0.releaser.handle_claim(&a, &next);
     assert_eq!(answers, [(next.slots, ClaimResponse::Released { was_active: true })]);

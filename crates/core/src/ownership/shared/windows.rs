@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use super::SlotOwnership;
+use super::{SlotOwnership, WARMING};
 use crate::{
     Moment, Version,
     ownership::window::RelayRoute,
@@ -33,8 +33,8 @@ impl SlotOwnership {
         if self.is_warming(slot) { self.claims.lock().relay_route(slot, now) } else { None }
     }
 
-    pub(crate) fn was_released_under(&self, slot: Slot, term: Version) -> bool {
-        self.claims.lock().was_released_under(slot, term)
+    pub(crate) fn released_under(&self, slots: &SlotSet, term: Version) -> SlotSet {
+        self.claims.lock().released_under(slots, term)
     }
 
     pub(crate) fn accepts_handoff(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
@@ -47,26 +47,32 @@ impl SlotOwnership {
 
     pub(crate) fn pin(&self, slots: &SlotSet, term: Version, until: Moment) {
         self.claims.lock().pin(slots, term, until);
+    }
+
+    pub(crate) fn end_handoff(&self, slots: &SlotSet, term: Version, is_complete: bool) {
+        let mut claims = self.claims.lock();
+        let ended = claims.end_handoff(slots, term, is_complete);
+        if is_complete {
+            // Only the flag may change. The phase of a slot must not be published before its purge has ended.
+            for slot in ended.iter() {
+                self.phase_byte(slot).fetch_and(!WARMING, Ordering::Release);
+            }
+        }
         self.changed.send_replace(());
     }
 
-    pub(crate) fn is_receiving_from(&self, is_chosen: impl Fn(&str) -> bool) -> bool {
-        self.claims.lock().is_receiving_from(is_chosen)
+    pub(crate) fn receiving_from(&self, is_chosen: impl Fn(&str) -> bool) -> SlotSet {
+        self.claims.lock().receiving_from(is_chosen)
     }
 
-    pub(crate) fn end_push(&self, slots: &SlotSet, term: Version) {
-        self.claims.lock().end_push(slots, term);
+    pub(crate) fn end_push(&self, slots: &SlotSet, term: Version, now: Moment) {
+        self.claims.lock().end_push(slots, term, now);
+        self.work.notify_one();
     }
 
-    pub(crate) fn expect_back(
-        &self,
-        gained: &SlotSet,
-        is_member: impl Fn(&str) -> bool,
-        term: Version,
-        now: Moment,
-    ) -> SlotSet {
+    pub(crate) fn expect_back(&self, gained: &SlotSet, is_member: impl Fn(&str) -> bool, term: Version) -> SlotSet {
         let mut claims = self.claims.lock();
-        let expected = claims.expect_back(gained, is_member, term, now);
+        let expected = claims.expect_back(gained, is_member, term);
         self.publish_locked(&mut claims, &expected);
         expected
     }

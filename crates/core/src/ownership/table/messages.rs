@@ -8,7 +8,7 @@ use crate::{
     message::{ClaimResponse, SlotsClaim},
     ownership::{
         outcomes::{ClaimProgress, ReleaseOutcome},
-        slots::{HandoffWindow, SlotPhase},
+        slots::{HandoffStage, HandoffWindow, SlotPhase},
         state::{ClaimDecision, ClaimRequest, ClaimStep, NodeId, SlotRole},
     },
     placement::SlotSet,
@@ -25,8 +25,13 @@ impl ClaimTable {
     pub(crate) fn claims_to_send(&self) -> Vec<(Arc<str>, SlotsClaim)> {
         let mut requests: BTreeMap<(NodeId, ClaimRequest), SlotSet> = BTreeMap::new();
         for (claim, slots) in self.slots.claims.iter().filter(|(claim, _)| !claim.is_dirty) {
-            let asked = requests.entry((claim.from, claim.request)).or_default();
-            *asked = asked.union(slots);
+            // The release would purge the entries that this node has yet to push (H1).
+            let slots =
+                if claim.request.is_polite { slots.difference(&self.expected_back(slots)) } else { slots.clone() };
+            if !slots.is_empty() {
+                let asked = requests.entry((claim.from, claim.request)).or_default();
+                *asked = asked.union(&slots);
+            }
         }
         let named = |((to, request), slots)| (self.nodes.name(to), self.to_claim_message(request, slots));
         requests.into_iter().map(named).collect()
@@ -164,9 +169,10 @@ impl ClaimTable {
                         if is_held_over || was_left && (hands_over || is_unaccounted) {
                             entry.quiet_until = entry.quiet_until.max(now + QUIET_PERIOD);
                         }
-                        let window =
-                            HandoffWindow { from, term, until: now + HANDOFF_TIME, pinned_until: Moment::default() };
-                        entry.handoff_window = hands_over.then_some(window);
+                        let (until, pinned_until, stage) =
+                            (now + HANDOFF_TIME, Moment::default(), HandoffStage::Pushing);
+                        entry.handoff_window =
+                            hands_over.then_some(HandoffWindow { from, term, until, pinned_until, stage });
                         (entry.is_pushing, entry.grace_until) = (false, None);
                         entry.retained = is_held_over.then_some((Version::ZERO, now + HANDOFF_TIME));
                         entry.resumable_until =

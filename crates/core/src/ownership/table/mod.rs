@@ -85,7 +85,7 @@ impl ClaimTable {
     pub(crate) fn publish(&mut self, slots: &SlotSet, on_publish: impl Fn(&SlotSet, SlotPhase, bool)) {
         self.slots.change_all(slots, |slots, entry| {
             entry.published = entry.phase();
-            on_publish(slots, entry.published, entry.handoff_window.is_some());
+            on_publish(slots, entry.published, entry.open_window().is_some());
         });
     }
 

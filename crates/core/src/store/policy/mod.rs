@@ -9,9 +9,9 @@ mod s3_fifo;
 pub(super) use miniature::Miniature;
 
 use super::{
-    Policy,
+    EvictionRank, Policy,
     entry::{Entry, EntryRef},
-    hash::Locator,
+    hash::{KeyHasher, Locator},
     index::PinnedIndex,
 };
 
@@ -43,6 +43,12 @@ pub(super) trait EvictionPolicy {
 
     /// Returns how popular the entry is, from 0 (least) to [`HEAT_MAX`](super::entry::HEAT_MAX).
     fn heat(&self, entry: &Entry) -> u32;
+
+    /// Returns the entry's place in the order of eviction.
+    fn rank(&self, entry: &Entry) -> EvictionRank;
+
+    /// Moves an entry to the place that it had in another store. Does nothing if `rank` is that of another policy.
+    fn restore(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, rank: EvictionRank) -> usize;
 }
 
 /// The state of a shard's configured eviction policy.
@@ -52,9 +58,9 @@ pub(super) enum ShardPolicy {
 }
 
 impl ShardPolicy {
-    pub(super) fn new(policy: Policy) -> Self {
+    pub(super) fn new(policy: Policy, hasher: KeyHasher) -> Self {
         match policy {
-            Policy::Lru => Self::Lru(lru::Lru::new()),
+            Policy::Lru => Self::Lru(lru::Lru::new(hasher)),
             Policy::S3Fifo => Self::S3Fifo(s3_fifo::S3Fifo::new()),
         }
     }
@@ -70,6 +76,13 @@ impl ShardPolicy {
         match self {
             Self::Lru(lru) => lru.heat(entry),
             Self::S3Fifo(s3_fifo) => s3_fifo.heat(entry),
+        }
+    }
+
+    pub(super) fn rank(&self, entry: &Entry) -> EvictionRank {
+        match self {
+            Self::Lru(lru) => lru.rank(entry),
+            Self::S3Fifo(s3_fifo) => s3_fifo.rank(entry),
         }
     }
 }

@@ -23,6 +23,7 @@ use super::{
     history::EvictionHistory,
 };
 use crate::store::{
+    EvictionRank,
     entry::{Entry, EntryRef, HEAT_MAX},
     hash::Locator,
     index::PinnedIndex,
@@ -199,5 +200,22 @@ impl EvictionPolicy for S3Fifo {
 
     fn heat(&self, entry: &Entry) -> u32 {
         entry.heat()
+    }
+
+    fn rank(&self, entry: &Entry) -> EvictionRank {
+        EvictionRank::S3Fifo { is_in_main: is_in_main(entry), heat: entry.heat() }
+    }
+
+    fn restore(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, rank: EvictionRank) -> usize {
+        let EvictionRank::S3Fifo { is_in_main, heat } = rank else { return 0 };
+        let (moved, heat) = (self.forget(entry, index), heat.min(HEAT_MAX));
+        self.items += 1;
+        if is_in_main {
+            self.push_main(locator, entry, heat);
+        } else {
+            entry.set_heat(heat);
+            self.push_small(locator, entry);
+        }
+        moved
     }
 }

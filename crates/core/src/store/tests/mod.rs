@@ -413,6 +413,42 @@ fn lru_order_survives_chunk_merges() {
     }
 }
 
+/// Many entries share each time, and the reads make the queues merge their chunks.
+#[test]
+fn lru_evicts_by_the_last_use_in_whichever_store_that_was() {
+    let (count, mut random) = (6_000 / SCALE, fastrand::Rng::with_seed(1));
+    let [from, to] = [(); 2].map(|()| store(1 << 30, Policy::Lru));
+    let (mut used_at, time) = (vec![0; count as usize], |step: u64| at((step / 500) << 30));
+    for step in 0..4 * count {
+        if step == 3 * count {
+            let mut scan = Hottest::in_any_order();
+            while !scan.is_at_end() {
+                for (hit, rank) in from.next_ranked(&mut scan, 100, time(step), |_| true) {
+                    assert_eq!(to.insert(hit.key(), value(10), meta()), Inserted::Stored);
+                    to.restore_rank(hit.key(), rank, time(step));
+                    from.remove_moved(&hit);
+                }
+            }
+        }
+        let number = if step < count { step } else { random.u64(..count) };
+        let store = if number % 2 == 0 && step < 3 * count { &from } else { &to };
+        if step < count || random.bool() {
+            let stored = store.insert_if(&key(number), value(10), meta(), time(step), |_| true);
+            assert_eq!(stored, ConditionalInsert::Stored);
+        } else {
+            assert!(store.get(&key(number), time(step)).is_some());
+        }
+        used_at[number as usize] = step / 500;
+    }
+    for left in [count * 9 / 10, count / 2, count / 10] {
+        to.set_capacity(left * cost(10));
+        let (kept, evicted): (Vec<u64>, _) = (0..count).partition(|number| to.peek(&key(*number), at(0)).is_some());
+        let times = |numbers: Vec<u64>| numbers.into_iter().map(|number| used_at[number as usize]);
+        assert_eq!((kept.len() as u64, from.stats().items()), (left, 0));
+        assert!(times(evicted).max() <= times(kept).min());
+    }
+}
+
 #[test]
 fn default_policy_resists_scans_better_than_lru() {
     const HELD: u64 = 1_000 / SCALE;

@@ -168,6 +168,11 @@ impl Value {
         Self(ValueRepr::Bytes { bytes, metadata })
     }
 
+    /// Returns a value with these bytes and the same metadata.
+    pub(crate) fn with_bytes(&self, bytes: Bytes) -> Self {
+        Self(ValueRepr::Bytes { bytes, metadata: self.metadata().cloned() })
+    }
+
     pub(crate) fn metadata(&self) -> Option<&Arc<ValueMetadata>> {
         match &self.0 {
             ValueRepr::Bytes { metadata, .. } => metadata.as_ref(),

@@ -115,6 +115,7 @@ impl ClaimDriver {
             true => background.spawn(self.claimer.quorum.clone().keep()),
             false => background.spawn(self.reconciler.clone().keep_contact()),
         };
+        background.spawn(self.releaser.receiver.clone().follow_start());
         let (mut claims_back_at, mut giving_up, mut announcing) = (None, JoinSet::new(), JoinSet::new());
         loop {
             let (now, may_claim) = (Instant::now(), self.may_claim());
@@ -183,9 +184,9 @@ impl ClaimDriver {
             tokio::select! {
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
                 () = self.ownership.work.notified() => {}
-                Some(remainder) = pushing.join_next() => {
-                    for remainder in remainder.into_iter().flatten() {
-                        late.spawn(self.releaser.clone().deliver_remaining_entries(remainder));
+                Some(handoffs) = pushing.join_next() => {
+                    for handoff in handoffs.into_iter().flatten() {
+                        late.spawn(self.releaser.clone().finish(handoff));
                     }
                     if late.is_empty() && pushing.is_empty() {
                         self.ownership.finish_handoffs();
@@ -251,7 +252,7 @@ impl ClaimDriver {
             self.groups.all().iter().for_each(|group| group.cache().detach(&stopped));
         }
         self.ownership.close_expired_windows(now, || {
-            self.groups.all().iter().for_each(|group| group.handoff().clear_tombstones());
+            self.groups.all().iter().for_each(|group| group.handoff().clear());
         });
         let (forgotten, unclaimed) = self.ownership.expire_retained(now);
         if !forgotten.is_empty() {

@@ -4,7 +4,7 @@ mod handoff;
 
 use std::{collections::HashMap, sync::Arc};
 
-use super::NodeState;
+use super::{HandoffReceiver, NodeState};
 use crate::{
     Excerpt, Moment, Version, View,
     cluster::Cluster,
@@ -25,12 +25,13 @@ pub(crate) struct Releaser {
     locks: Arc<LockOwner>,
     groups: Arc<GroupRegistry>,
     write_behind: Arc<WriteBehind>,
+    pub(super) receiver: Arc<HandoffReceiver>,
 }
 
 impl Releaser {
-    pub(crate) fn new(state: &NodeState) -> Self {
+    pub(crate) fn new(state: &NodeState, receiver: Arc<HandoffReceiver>) -> Self {
         let NodeState { cluster, ownership, authority, locks, groups, write_behind, .. } = state.clone();
-        Self { cluster, ownership, authority, locks, groups, write_behind }
+        Self { cluster, ownership, authority, locks, groups, write_behind, receiver }
     }
 
     /// Refuses a claim from a non-member, and names each slot's owner in this node's view (C4).

@@ -101,15 +101,18 @@ async fn joiner_takes_over_entries_without_origin_loads() {
     assert_eq!(cluster.groups[3].store_stats().main.items, moved as u64);
 }
 
-/// Previous owners retain entries for the 30 s in which the new owner may ask for them, and no longer.
+/// Previous owners drop the entries that they have pushed. They retain those beyond the limit for the 30 s in which the
+/// new owner may ask for them, and no longer.
 #[tokio::test(start_paused = true)]
-async fn handed_off_entries_are_freed_after_the_handoff_window() {
+async fn entries_are_freed_once_they_are_pushed_or_the_handoff_window_ends() {
     for has_origin in [true, false] {
         let cluster = cluster_with_joiner(3, has_origin, &GroupConfig::default()).await;
-        let stats_at = |index: usize| cluster.groups[index].store_stats();
-        let last_joining = [(3, MemberState::Joining)];
+        let items_at = |index: usize| cluster.groups[index].store_stats().main.items as usize;
+        let surplus =
+            || (0..3).map(items_at).sum::<usize>() - keys().iter().filter(|key| cluster.owner(key) < 3).count();
         // The last node joins, leaves and joins again.
-        for round in 0..2 {
+        for len_max in [usize::MAX, 100] {
+            cluster.nodes[..3].iter().for_each(|node| node.limit_handoffs(len_max));
             for key in keys() {
                 if has_origin {
                     cluster.get(0, &key).await.unwrap();
@@ -118,17 +121,13 @@ async fn handed_off_entries_are_freed_after_the_handoff_window() {
                 }
             }
             cluster.settle_with_states(&[]).await;
-            assert!(
-                (0..3).map(|index| stats_at(index).items()).sum::<u64>() >= KEYS as u64,
-                "entries are retained during the handoff window"
-            );
+            sleep(Duration::from_millis(1)).await;
+            assert_eq!(surplus() > 0, len_max == 100, "{has_origin}");
+            assert!(items_at(3) > 0);
+            get_all(&cluster, &[3]).await;
             sleep(PAST_HANDOFF_WINDOW).await;
-            for index in 0..4 {
-                let own = keys().iter().filter(|key| cluster.owner(key) == index).count();
-                assert_eq!(stats_at(index).items(), own as u64, "at {index} in round {round}, {has_origin}");
-            }
-            assert!(stats_at(3).bytes() > 0);
-            cluster.settle_with_states(&last_joining).await;
+            assert_eq!((surplus(), cluster.origin.requests()), (0, if has_origin { KEYS } else { 0 }));
+            cluster.settle_with_states(&[(3, MemberState::Joining)]).await;
         }
     }
 }
@@ -385,12 +384,14 @@ async fn drain_hands_off_large_values_even_if_peers_lack_another_group() {
 /// that the second ends up with all of them.
 #[tokio::test(start_paused = true)]
 async fn entries_follow_a_slot_that_moves_again_during_handoff() {
-    // Values over 64 KiB are fetched rather than pushed.
+    // Values over 64 KiB are pushed in pieces.
     for (reads_immediately, value_len) in [(true, 20_000), (false, 20_000), (false, 70_000)] {
         let network = FakeNetwork::with_claims().with_latency(Duration::from_millis(5));
         let cluster = Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None);
         // Delay the pushes for longer than a slot waits for its entries.
-        let relay = MessageFilter::install(&cluster, 1, |call| matches!(call, SlotCall::Push { .. }));
+        let relay = MessageFilter::install(&cluster, 1, |call| {
+            matches!(call, SlotCall::Push { .. } | SlotCall::PushPiece { .. })
+        });
         let cluster = start_with_states(cluster, &[(1, MemberState::Joining), (2, MemberState::Joining)]).await;
         let value = |key: &str| Value::from(key.repeat(value_len / key.len()).into_bytes());
         for key in keys() {
@@ -457,7 +458,7 @@ async fn values_put_after_an_invalidation_survive_a_handoff() {
     }
 }
 
-/// The new owner fetches values too large to push while an unrelated tag is repeatedly invalidated.
+/// The new owner receives large values while an unrelated tag is repeatedly invalidated.
 #[tokio::test(start_paused = true)]
 async fn large_values_survive_unrelated_invalidations_during_handoff() {
     let network = FakeNetwork::with_claims().with_latency(Duration::from_millis(5));

@@ -1,6 +1,7 @@
 //! Members that join, drain, pause and die, and the slots that move with them.
 
 mod duplicate_names;
+mod entries;
 mod forming;
 mod group_rollouts;
 pub(crate) mod handoff;

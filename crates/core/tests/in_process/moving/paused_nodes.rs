@@ -6,13 +6,14 @@ use std::{
     thread,
 };
 
-use larder_core::{MemberState, Moment, Value, peer::Condition};
+use larder_core::{MemberState, Moment, Value, claim::SlotCall, peer::Condition};
 use tokio::{
     task::JoinHandle,
     time::{advance, sleep, timeout},
 };
 
 use crate::{
+    message_filter::MessageFilter,
     moving::handoff::{cluster_with_joiner, members_with_states, start_with_joiner, steal_key, wait_until_settled},
     *,
 };
@@ -306,7 +307,7 @@ impl Clock for SuspendingClock {
     }
 }
 
-/// The previous owner keeps its entries for the handoff. A hit reads the clock between the entry and the slot's phase.
+/// The previous owner keeps its entries until they are pushed. A hit reads the clock between the entry and the slot's phase.
 #[tokio::test(start_paused = true)]
 async fn entry_read_before_its_slot_returned_is_not_served_afterwards() {
     let (resume, time) = mpsc::channel();
@@ -316,12 +317,14 @@ async fn entry_read_before_its_slot_returned_is_not_served_afterwards() {
     let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
     let cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, |_| clock.clone());
     let cluster = start_with_joiner(cluster).await;
+    let pushes = MessageFilter::install(&cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
     let key = steal_key(&cluster).await;
     let (group, asked) = (cluster.groups[0].clone(), key.clone());
     let get = thread::Builder::new().name("suspended".into()).spawn(move || group.get_now(asked.as_bytes())).unwrap();
     clock.has_suspended.wait();
+    pushes.disable();
     cluster.nodes[2].change_view(cluster.nodes[0].view().members().clone()).unwrap();
-    sleep(Duration::from_secs(1)).await;
+    sleep(TIMEOUT).await;
     assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "new");
     resume.send(clock.now()).unwrap();
     let answer = get.join().unwrap();

@@ -84,7 +84,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49"
+        tags = "5, 6, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -107,6 +107,9 @@ pub mod request {
         /// Entries of the request's group.
         #[prost(message, tag = "12")]
         Push(super::Push),
+        /// A piece of a large entry of the request's group.
+        #[prost(message, tag = "52")]
+        PushPiece(::prost::alloc::boxed::Box<super::PushPiece>),
         #[prost(message, tag = "13")]
         Confirm(super::Confirm),
         #[prost(message, tag = "14")]
@@ -441,6 +444,9 @@ pub struct HandedOver {
     /// Some or all of the slots released in that term.
     #[prost(bytes = "bytes", tag = "2")]
     pub slots: ::prost::bytes::Bytes,
+    /// Whether the requester has no entries of these slots left, so that misses need not ask it.
+    #[prost(bool, tag = "3")]
+    pub is_complete: bool,
 }
 /// Hands off cached entries of released slots to their new owner (H1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -452,12 +458,32 @@ pub struct Push {
     #[prost(bytes = "bytes", tag = "2")]
     pub entries: ::prost::bytes::Bytes,
 }
-/// Entries of one group.
+/// Hands off the next piece of an entry whose value is too large for `Push`. The response is `Pushed`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PushPiece {
+    /// The term of the claim. Required.
+    #[prost(message, optional, tag = "1")]
+    pub term: ::core::option::Option<Version>,
+    /// The entry, with at most 256 KiB of its value. Required.
+    #[prost(message, optional, tag = "2")]
+    pub entry: ::core::option::Option<Entry>,
+    /// Where those bytes start in the value.
+    #[prost(uint32, tag = "3")]
+    pub offset: u32,
+    /// The length of the whole value.
+    #[prost(uint32, tag = "4")]
+    pub value_len: u32,
+}
+/// At most 512 entries of one group.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Entries {
-    /// At most 512 entries, hottest first.
+    /// The fresh entries.
     #[prost(message, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<Entry>,
+    /// The entries whose TTL has ended. They have a field of their own, because a node that doesn't know `stale_ms` would
+    /// serve them for too long.
+    #[prost(message, repeated, tag = "2")]
+    pub stale_entries: ::prost::alloc::vec::Vec<Entry>,
 }
 /// A cached entry that is handed off to the new owner of its slot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -465,7 +491,7 @@ pub struct Entry {
     /// 1 to 1024 bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// The value, at most 64 KiB. Absent if the key does not exist at the origin.
+    /// The value, at most 64 KiB in a `Push`. Absent if the key does not exist at the origin.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
     /// The media type, or empty if unknown.
@@ -503,6 +529,18 @@ pub struct Entry {
     /// Whether the sender knows `max_age_seconds`. If not, the receiver takes the value's present TTL for it.
     #[prost(bool, tag = "13")]
     pub knows_max_age: bool,
+    /// Milliseconds since the TTL ended, if it has.
+    #[prost(uint64, tag = "14")]
+    pub stale_ms: u64,
+    /// Under LRU, the milliseconds since the entry was last used.
+    #[prost(uint64, optional, tag = "15")]
+    pub idle_ms: ::core::option::Option<u64>,
+    /// Under S3-FIFO, the number of recent reads, from 0 to 3.
+    #[prost(uint32, optional, tag = "16")]
+    pub heat: ::core::option::Option<u32>,
+    /// Under S3-FIFO, whether the entry is in the main queue.
+    #[prost(bool, tag = "17")]
+    pub is_in_main: bool,
 }
 /// The origin's caching directives for a value, other than the TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -183,7 +183,7 @@ async fn push_is_split_into_parts_and_skips_an_oversized_entry() {
     let meta = PeerMeta { version: Version::ZERO, age: Duration::ZERO, ttl_left: None, load_start: Default::default() };
     let entry = |key: Key| {
         let len = if key.as_bytes() == b"key 300" { 600_000 } else { 30_000 };
-        PushedEntry { key, value: Some(value_with_type_len(len)), meta }
+        PushedEntry { key, value: Some(value_with_type_len(len)), meta, stale_for: Duration::ZERO, rank: None }
     };
     let entries = keys().into_iter().map(entry).collect();
     let push = SlotCall::Push { term: Version::ZERO, group: "g".into(), entries };

@@ -56,7 +56,10 @@ fn entry() -> proto::Entry {
 }
 
 fn push(entries: Vec<proto::Entry>) -> Op {
-    Op::Push(proto::Push { term: term(), entries: proto::Entries { entries }.encode_to_vec().into() })
+    Op::Push(proto::Push {
+        term: term(),
+        entries: proto::Entries { entries, stale_entries: Vec::new() }.encode_to_vec().into(),
+    })
 }
 
 fn request(id: u64, op: Op) -> Request {

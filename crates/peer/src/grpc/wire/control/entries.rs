@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use larder_core::{
-    Error, Key, Value,
-    claim::{PUSH_ENTRIES_MAX, PUSH_VALUE_LEN_MAX, PushedEntry},
+    Error, Key, Value, Version,
+    claim::{PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PushedEntry},
+    internal::{EvictionRank, PushedPiece},
     peer::PeerMeta,
     version::HybridTime,
 };
@@ -14,23 +15,41 @@ use prost::Message;
 use super::fields::{invalid, parse_counted};
 use crate::grpc::{
     proto,
-    wire::convert::{self, encode_version, millis, parse_version},
+    wire::convert::{self, encode_version, millis, millis_ceil, parse_version},
 };
 
 pub(super) fn encode(entries: &[PushedEntry]) -> Bytes {
-    proto::Entries { entries: entries.iter().map(encode_entry).collect() }.encode_to_vec().into()
+    let list = |is_stale| entries.iter().filter(|entry| entry.is_stale() == is_stale).map(encode_entry).collect();
+    proto::Entries { entries: list(false), stale_entries: list(true) }.encode_to_vec().into()
 }
 
 pub(super) fn parse(entries: Bytes) -> Result<Vec<PushedEntry>, Error> {
-    let proto::Entries { entries } = parse_counted(entries, PUSH_ENTRIES_MAX)?;
-    if entries.len() > PUSH_ENTRIES_MAX {
+    let proto::Entries { entries, stale_entries } = parse_counted(entries, PUSH_ENTRIES_MAX)?;
+    if entries.len() + stale_entries.len() > PUSH_ENTRIES_MAX {
         return Err(invalid("a push has too many entries"));
     }
-    entries.into_iter().map(parse_entry).collect()
+    entries.into_iter().chain(stale_entries).map(|entry| parse_entry(entry, PUSH_VALUE_LEN_MAX)).collect()
+}
+
+pub(super) fn encode_piece(term: Version, PushedPiece { entry, offset, value_len }: &PushedPiece) -> proto::PushPiece {
+    // A store holds no value of 4 GiB or more.
+    let [offset, value_len] = [offset, value_len].map(|len| u32::try_from(*len).unwrap_or(u32::MAX));
+    proto::PushPiece { term: Some(encode_version(term)), entry: Some(encode_entry(entry)), offset, value_len }
+}
+
+pub(super) fn parse_piece(piece: proto::PushPiece) -> Result<PushedPiece, Error> {
+    let (offset, value_len) = (piece.offset as usize, piece.value_len as usize);
+    let entry = piece.entry.filter(|entry| entry.value.is_some()).ok_or_else(|| invalid("a piece has no value"))?;
+    Ok(PushedPiece { entry: parse_entry(entry, PUSH_LEN.min(value_len.saturating_sub(offset)))?, offset, value_len })
 }
 
 fn encode_entry(entry: &PushedEntry) -> proto::Entry {
-    let PushedEntry { key, value, meta: PeerMeta { version, age, ttl_left, load_start } } = entry;
+    let PushedEntry { key, value, meta: PeerMeta { version, age, ttl_left, load_start }, stale_for, rank } = entry;
+    let (idle_ms, heat, is_in_main) = match *rank {
+        Some(EvictionRank::Lru { idle }) => (Some(millis_ceil(idle)), None, false),
+        Some(EvictionRank::S3Fifo { is_in_main, heat }) => (None, Some(heat), is_in_main),
+        None => (None, None, false),
+    };
     let text = |text: Option<&str>| text.map(str::to_owned).unwrap_or_default();
     proto::Entry {
         key: key.to_bytes(),
@@ -39,22 +58,26 @@ fn encode_entry(entry: &PushedEntry) -> proto::Entry {
         validator: text(value.as_ref().and_then(Value::validator)),
         version: Some(encode_version(*version)),
         age_ms: millis(*age),
-        ttl_left_ms: ttl_left.map(millis),
+        ttl_left_ms: ttl_left.map(millis_ceil),
         load_start: load_start.to_bits(),
         tags: value.as_ref().map(convert::encode_tags).unwrap_or_default(),
         reuse: value.as_ref().and_then(convert::encode_reuse),
         header_lines: value.as_ref().map(|value| Bytes::copy_from_slice(value.header_lines())).unwrap_or_default(),
         max_age_seconds: value.as_ref().and_then(Value::max_age_seconds),
         knows_max_age: true,
+        stale_ms: millis_ceil(*stale_for),
+        idle_ms,
+        heat,
+        is_in_main,
     }
 }
 
-fn parse_entry(entry: proto::Entry) -> Result<PushedEntry, Error> {
+fn parse_entry(entry: proto::Entry, value_len_max: usize) -> Result<PushedEntry, Error> {
     let proto::Entry {
         key, value, content_type, validator, version, age_ms, ttl_left_ms, tags, reuse, load_start, ..
     } = entry;
     let key = Key::copy_from(&key).map_err(|error| invalid(error.message()))?;
-    if value.as_ref().is_some_and(|value| value.len() > PUSH_VALUE_LEN_MAX) {
+    if value.as_ref().is_some_and(|value| value.len() > value_len_max) {
         return Err(invalid("a pushed value is too long"));
     }
     let max_age_seconds = match entry.knows_max_age || validator.is_empty() {
@@ -75,12 +98,14 @@ fn parse_entry(entry: proto::Entry) -> Result<PushedEntry, Error> {
         ttl_left: ttl_left_ms.map(Duration::from_millis),
         load_start: HybridTime::from_bits(load_start),
     };
-    Ok(PushedEntry { key, value, meta })
+    let lru = entry.idle_ms.map(|idle| EvictionRank::Lru { idle: Duration::from_millis(idle) });
+    let rank = lru.or(entry.heat.map(|heat| EvictionRank::S3Fifo { is_in_main: entry.is_in_main, heat }));
+    Ok(PushedEntry { key, value, meta, stale_for: Duration::from_millis(entry.stale_ms), rank })
 }
 
 #[cfg(test)]
 mod tests {
-    use larder_core::{Reuse, Version};
+    use larder_core::Reuse;
 
     use super::*;
 
@@ -96,10 +121,28 @@ mod tests {
             PeerMeta { version: Version::ZERO, age: Duration::ZERO, ttl_left: None, load_start: Default::default() };
         for reuse in [directives, Reuse::default()] {
             let value = Some(Value::from("v").with_reuse(reuse));
-            let sent = encode_entry(&PushedEntry { key: Key::new("k").unwrap(), value, meta });
+            let sent = encode_entry(&PushedEntry {
+                key: Key::new("k").unwrap(),
+                value,
+                meta,
+                stale_for: Duration::ZERO,
+                rank: None,
+            });
             assert_eq!(sent.reuse.is_some(), reuse == directives, "default directives are omitted");
-            assert_eq!(parse_entry(sent).unwrap().value.unwrap().reuse(), reuse);
+            assert_eq!(parse_entry(sent, 1).unwrap().value.unwrap().reuse(), reuse);
         }
+    }
+
+    #[test]
+    fn ttl_is_rounded_up_and_older_nodes_see_no_stale_entry() {
+        let entry = |ttl_left| {
+            let meta =
+                PeerMeta { version: Version::ZERO, age: Duration::ZERO, ttl_left, load_start: Default::default() };
+            PushedEntry { key: Key::new("k").unwrap(), value: None, meta, stale_for: Duration::ZERO, rank: None }
+        };
+        let sent =
+            proto::Entries::decode(encode(&[0, 1].map(|nanos| entry(Some(Duration::from_nanos(nanos)))))).unwrap();
+        assert_eq!(sent.entries.iter().map(|entry| entry.ttl_left_ms).collect::<Vec<_>>(), [Some(1)]);
     }
 
     #[test]
@@ -115,7 +158,7 @@ mod tests {
                 knows_max_age,
                 ..proto::Entry::default()
             };
-            parse_entry(entry).unwrap().value.unwrap().max_age_seconds()
+            parse_entry(entry, 1).unwrap().value.unwrap().max_age_seconds()
         };
         assert_eq!([true, false].map(max_age), [None, Some(10)]);
     }

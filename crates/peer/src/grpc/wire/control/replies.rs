@@ -90,7 +90,9 @@ pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Erro
             slots: parse_optional_slots(&reply.slots)?,
             in_transit: parse_optional_slots(&reply.in_transit)?,
         },
-        (SlotCall::Push { .. }, Outcome::Pushed(reply)) => SlotReply::Pushed { wants_more: reply.wants_more },
+        (SlotCall::Push { .. } | SlotCall::PushPiece { .. }, Outcome::Pushed(reply)) => {
+            SlotReply::Pushed { wants_more: reply.wants_more }
+        }
         (SlotCall::Revoke { .. }, Outcome::Revoked(_)) => SlotReply::Revoked,
         (SlotCall::Clock, Outcome::Clock(reply)) => SlotReply::Clock { reading: HybridTime::from_bits(reply.reading) },
         (SlotCall::Raise { .. }, Outcome::Raised(reply)) => {

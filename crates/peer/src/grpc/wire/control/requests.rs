@@ -26,6 +26,7 @@ use crate::grpc::{
 pub(super) fn encode(call: &SlotCall) -> ControlRequest {
     let (group, key) = match call {
         SlotCall::Push { group, .. }
+        | SlotCall::PushPiece { group, .. }
         | SlotCall::Raise { group, .. }
         | SlotCall::Marks { group, .. }
         | SlotCall::Feed { group }
@@ -61,9 +62,12 @@ fn encode_op(call: &SlotCall) -> Op {
         SlotCall::TookOver { view, slots } => {
             Op::TookOver(proto::TookOver { view: *view, slots: encode_optional_slots(slots) })
         }
-        SlotCall::HandedOver { term, slots } => {
-            Op::HandedOver(proto::HandedOver { term: Some(encode_version(*term)), slots: encode_slots(slots) })
-        }
+        SlotCall::HandedOver { term, slots, is_complete } => Op::HandedOver(proto::HandedOver {
+            term: Some(encode_version(*term)),
+            slots: encode_slots(slots),
+            is_complete: *is_complete,
+        }),
+        SlotCall::PushPiece { term, piece, .. } => Op::PushPiece(Box::new(entries::encode_piece(*term, piece))),
         SlotCall::Push { term, entries, .. } => {
             Op::Push(proto::Push { term: Some(encode_version(*term)), entries: entries::encode(entries) })
         }
@@ -155,7 +159,16 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline:
         }
         Op::AskHeld(_) => SlotCall::Held,
         Op::TookOver(op) => SlotCall::TookOver { view: op.view, slots: parse_optional_slots(&op.slots)? },
-        Op::HandedOver(op) => SlotCall::HandedOver { term: parse_term(op.term)?, slots: parse_slots(&op.slots)? },
+        Op::HandedOver(op) => SlotCall::HandedOver {
+            term: parse_term(op.term)?,
+            slots: parse_slots(&op.slots)?,
+            is_complete: op.is_complete,
+        },
+        Op::PushPiece(op) => SlotCall::PushPiece {
+            term: parse_term(op.term)?,
+            group: group()?,
+            piece: Box::new(entries::parse_piece(*op)?),
+        },
         Op::Push(op) => {
             SlotCall::Push { term: parse_term(op.term)?, group: group()?, entries: entries::parse(op.entries)? }
         }

@@ -61,8 +61,13 @@ fn claims() -> Vec<(SlotCall, SlotReply)> {
         earlier_locks: None,
         incarnation: 0,
     };
-    let entries =
-        [Some(value().with_validator("\"e\"")), None].map(|value| PushedEntry { key: key(), value, meta: meta() });
+    let entries = [Some(value().with_validator("\"e\"")), None].map(|value| PushedEntry {
+        key: key(),
+        value,
+        meta: meta(),
+        stale_for: ms(0),
+        rank: None,
+    });
     vec![
         (SlotCall::Claim(claim), SlotReply::Claimed(responses, released_state())),
         (SlotCall::Confirm { term, slots: slots(2) }, SlotReply::Confirmed),

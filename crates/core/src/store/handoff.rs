@@ -1,0 +1,134 @@
+//! What a slot handoff needs of a store: a scan from the hottest entries to the coldest, and a way to move an entry
+//! without changing when it is evicted.
+
+use std::time::Duration;
+
+use super::{EvictionReason, Hit, MemoryStore, entry::HEAT_MAX, index::IndexCursor, shard::TOUCHED_MAX};
+use crate::{Moment, placement::Slot};
+
+/// An entry's place in the order of eviction, in a form that another store with the same policy can restore.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum EvictionRank {
+    /// The rank under [`Policy::Lru`](super::Policy::Lru).
+    Lru {
+        /// The time since the entry was last read or written.
+        idle: Duration,
+    },
+    /// The rank under [`Policy::S3Fifo`](super::Policy::S3Fifo).
+    S3Fifo {
+        /// Whether the entry has left the queue for newcomers.
+        is_in_main: bool,
+        /// The number of recent reads.
+        heat: u32,
+    },
+}
+
+/// A cursor for [`MemoryStore::hottest`].
+#[derive(Clone, Debug)]
+pub struct Hottest {
+    /// Whether one pass visits the entries of every heat.
+    ignores_heat: bool,
+    passes_done: u32,
+    shard: usize,
+    cursor: IndexCursor,
+}
+
+impl Hottest {
+    /// Returns a cursor positioned at the hottest entries.
+    #[must_use]
+    pub fn start() -> Self {
+        Self { ignores_heat: false, passes_done: 0, shard: 0, cursor: IndexCursor::default() }
+    }
+
+    /// Returns a cursor that visits the entries in any order, and so misses none whose heat changes.
+    pub(crate) fn in_any_order() -> Self {
+        Self { ignores_heat: true, passes_done: HEAT_MAX, ..Self::start() }
+    }
+
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.passes_done > HEAT_MAX
+    }
+}
+
+impl MemoryStore {
+    /// Calls `visit` for the next batch of live entries in the slots selected by `slot_filter`, hottest first. Returns
+    /// false when the iteration is complete.
+    ///
+    /// Each call examines up to `entries_max` entries, capped at a few hundred. No lock is held between calls or while
+    /// `visit` runs. `slot_filter` must not call the store.
+    ///
+    /// The iteration makes one pass for each of the four heat levels. An entry whose heat changes meanwhile may be
+    /// visited twice or missed, and one moved by concurrent inserts may be visited twice. All others are visited
+    /// exactly once.
+    pub fn hottest(
+        &self,
+        position: &mut Hottest,
+        entries_max: usize,
+        now: Moment,
+        slot_filter: impl Fn(Slot) -> bool,
+        mut visit: impl FnMut(&[u8], Hit),
+    ) -> bool {
+        for (hit, _) in self.next_ranked(position, entries_max, now, slot_filter) {
+            visit(hit.clone().key(), hit);
+        }
+        !position.is_at_end()
+    }
+
+    /// Returns the next batch of [`hottest`](Self::hottest), with the rank of each entry.
+    pub(crate) fn next_ranked(
+        &self,
+        position: &mut Hottest,
+        entries_max: usize,
+        now: Moment,
+        slot_filter: impl Fn(Slot) -> bool,
+    ) -> Vec<(Hit, EvictionRank)> {
+        let Some(heat) = HEAT_MAX.checked_sub(position.passes_done) else { return Vec::new() };
+        let mut found = Vec::new();
+        {
+            let mut shard = self.lock(position.shard);
+            shard.advance_time(now);
+            let (touched, next) = shard.pinned_index().walk(position.cursor, entries_max.min(TOUCHED_MAX), |entry| {
+                if (position.ignores_heat || shard.heat(&entry) == heat)
+                    && slot_filter(entry.slot())
+                    && self.removal_reason(&entry, now).is_none()
+                {
+                    found.push((Hit::new(entry.clone()), shard.rank(&entry)));
+                }
+            });
+            self.record_entries_scanned(touched);
+            position.cursor = next.unwrap_or_default();
+            if next.is_none() {
+                position.shard += 1;
+            }
+        }
+        if position.shard == self.shards.len() {
+            position.shard = 0;
+            position.passes_done += 1;
+        }
+        found
+    }
+
+    /// Gives the key's entry the rank that it had in another store. A rank of another policy is ignored.
+    pub(crate) fn restore_rank(&self, key: &[u8], rank: EvictionRank, now: Moment) {
+        let hash = self.hasher.hash(key);
+        let mut shard = self.lock_for(hash);
+        shard.advance_time(now);
+        shard.restore_rank(hash.locator(), key, rank);
+    }
+
+    /// Removes an entry that another node now has, unless it has been replaced.
+    pub(crate) fn remove_moved(&self, hit: &Hit) {
+        let hash = self.hasher.hash(hit.key());
+        let mut shard = self.lock_for(hash);
+        shard.remove_entry(hash.locator(), hit.entry(), Some(EvictionReason::Moved));
+        self.budget.rebalance(&mut shard, self.shards.len(), true);
+    }
+
+    /// Lets every shard use the room that the others have. A handoff can fill the store almost to its capacity, and the
+    /// shard that fills up first would otherwise evict.
+    pub(crate) fn pool_spare_capacity(&self) {
+        for shard_index in 0..self.shards.len() {
+            self.budget.rebalance(&mut self.lock(shard_index), self.shards.len(), false);
+        }
+    }
+}

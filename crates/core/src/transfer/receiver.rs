@@ -1,0 +1,131 @@
+//! [`HandoffReceiver`] takes the entries that previous owners push, and knows when they have all arrived (H1).
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use tokio::time::timeout;
+
+use super::NodeState;
+use crate::{
+    Error, ErrorKind, Group, Version,
+    cluster::Cluster,
+    group::{GroupRegistry, PushSource},
+    message::{PushedEntry, PushedPiece, SlotReply},
+    ownership::{SlotGate, SlotOwnership},
+    placement::{Slot, SlotSet},
+};
+
+/// How long to wait for a previous owner that sends nothing. This is more than a push and the delay before its retry
+/// take. The message that ends a handoff can get lost, and the oldest builds don't send it.
+const PUSH_SILENCE_MAX: Duration = Duration::from_secs(3);
+
+/// How long a starting node waits for slots that peers keep because they do not list it yet. Gossip and registries need
+/// far less, and a static list may wait for an operator.
+const LISTING_WAIT: Duration = Duration::from_secs(3);
+
+/// The new owner's side of a handoff.
+pub(crate) struct HandoffReceiver {
+    cluster: Arc<Cluster>,
+    ownership: Arc<SlotOwnership>,
+    gate: Arc<SlotGate>,
+    groups: Arc<GroupRegistry>,
+    /// The number of pushes so far, which shows whether a handoff is still making progress.
+    pushes: AtomicU64,
+    has_first_entries: AtomicBool,
+}
+
+impl HandoffReceiver {
+    pub(crate) fn new(state: &NodeState) -> Self {
+        let NodeState { cluster, ownership, gate, groups, .. } = state.clone();
+        Self { cluster, ownership, gate, groups, pushes: AtomicU64::new(0), has_first_entries: AtomicBool::new(false) }
+    }
+
+    pub(crate) async fn handle_push(
+        &self,
+        (from, term, group): (&str, Version, &Arc<str>),
+        entries: Vec<PushedEntry>,
+    ) -> Result<SlotReply, Error> {
+        let (group, source) = self.begin_push(from, term, group).await?;
+        Ok(SlotReply::Pushed { wants_more: group.handoff().handle_push(source, entries).await? })
+    }
+
+    pub(crate) async fn handle_piece(
+        &self,
+        (from, term, group): (&str, Version, &Arc<str>),
+        piece: PushedPiece,
+    ) -> Result<SlotReply, Error> {
+        let (group, source) = self.begin_push(from, term, group).await?;
+        Ok(SlotReply::Pushed { wants_more: group.handoff().handle_piece(source, piece).await? })
+    }
+
+    async fn begin_push<'a>(
+        &self,
+        from: &'a str,
+        term: Version,
+        group: &Arc<str>,
+    ) -> Result<(Group, PushSource<'a>), Error> {
+        // The ttls keep running while the push waits for its group.
+        let source = PushSource { from, term, arrived_at: self.cluster.now() };
+        let group = self.groups.group_for_push(group).await?;
+        self.pushes.fetch_add(1, Ordering::Relaxed);
+        Ok((group, source))
+    }
+
+    /// Handles the end of the handoff of the `slots` that `from` released under `term`.
+    pub(crate) fn handle_end(
+        &self,
+        from: &Arc<str>,
+        term: Version,
+        slots: &SlotSet,
+        is_complete: bool,
+    ) -> Result<SlotReply, Error> {
+        let is_early = !self.ownership.awaiting_response(slots, from, term).is_empty();
+        self.ownership.end_handoff(slots, term, is_complete);
+        self.groups.all().iter().for_each(|group| group.handoff().report_evictions());
+        if is_early {
+            return Err(Error::new(ErrorKind::OwnerUnreachable, "the release has not arrived yet: try again"));
+        }
+        Ok(SlotReply::Confirmed)
+    }
+
+    /// Waits until no member is pushing entries of `slots` to this node, or the pushes have stopped coming.
+    pub(crate) async fn wait_for_entries(&self, slots: &SlotSet) {
+        let has_entries = |ownership: &SlotOwnership| {
+            let view = self.cluster.view();
+            ownership.receiving_from(|name| view.peer(name).is_some()).is_disjoint(slots)
+        };
+        loop {
+            let pushes = self.pushes.load(Ordering::Relaxed);
+            let has_ended = timeout(PUSH_SILENCE_MAX, self.ownership.wait_until(has_entries)).await.is_ok();
+            if has_ended || self.pushes.load(Ordering::Relaxed) == pushes {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether this node has started, but lacks some of the slots or entries that its peers have for it.
+    ///
+    /// Later handoffs don't count. They reach all nodes at once when a member drains, and the nodes serve meanwhile.
+    pub(crate) fn is_receiving_first_entries(&self) -> bool {
+        self.cluster.uses_claims()
+            && !self.has_first_entries.load(Ordering::Relaxed)
+            && !self.gate.has_all_entries(&self.cluster.view())
+    }
+
+    /// Runs until [`is_receiving_first_entries`](Self::is_receiving_first_entries) is over for good.
+    pub(crate) async fn follow_start(self: Arc<Self>) {
+        let is_serving =
+            |_: &_| self.cluster.view().is_serving() && self.cluster.has_quorum() && self.gate.is_settled();
+        self.ownership.wait_until(is_serving).await;
+        let has_slots = |_: &_| self.gate.has_all_slots(&self.cluster.view());
+        let _in_time = timeout(LISTING_WAIT, self.ownership.wait_until(has_slots)).await;
+        self.ownership.wait_until(is_serving).await;
+        self.wait_for_entries(&Slot::all().collect()).await;
+        self.has_first_entries.store(true, Ordering::Relaxed);
+    }
+}
