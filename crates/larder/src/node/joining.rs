@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use larder_core::{Error, ErrorKind, GroupsExpected, MemberState, Members, NodeIdentity};
+use larder_core::{
+    Error, ErrorKind, GroupsExpected, MemberState, Members, NodeIdentity, internal::is_receiving_first_entries,
+};
 use larder_peer::grpc::PeerEndpoint;
 use tokio::{
     net::TcpListener,
@@ -151,7 +153,7 @@ impl NodeBuilder {
 
 impl Node {
     /// Waits until the node is a serving member, has its [quorum](NodeBuilder::min_members), has taken over its slots
-    /// and, if the program mounts [`peer_service`](Self::peer_service), has been called there.
+    /// with their entries and, if the program mounts [`peer_service`](Self::peer_service), has been called there.
     ///
     /// Call this after opening the groups. A node that joins a running cluster takes no keys before its first group
     /// opens, and this call tells it not to wait for one. Requests work before the node is ready, but a key that is
@@ -191,6 +193,9 @@ impl Node {
             error.message()
         } else if !self.core.has_all_its_slots() {
             "peers have not released its slots; check that they are reachable, or raise .join_timeout(...)"
+        } else if is_receiving_first_entries(&self.core) && !self.core.has_requests_waiting_for_groups() {
+            // Entries that wait for a group would never arrive if the program opens it only after this call.
+            "its entries are still arriving from its peers; raise .join_timeout(...)"
         } else if !self.core.has_established_authority() {
             "the registry has not confirmed it as an owner for strong groups; check it, or raise .join_timeout(...)"
         } else {
