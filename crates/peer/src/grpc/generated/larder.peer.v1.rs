@@ -1392,6 +1392,9 @@ pub struct Vouch {
     /// How far back the response lists takeovers.
     #[prost(uint64, tag = "1")]
     pub within_ms: u64,
+    /// The position of the receiver's consent log from before that time, if the sender knows one (Q3).
+    #[prost(message, optional, tag = "2")]
+    pub after: ::core::option::Option<LogPosition>,
 }
 /// The responder lists the requester.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1399,6 +1402,53 @@ pub struct Vouched {
     /// The slots whose takeover the responder may have consented to, as in `Claim`. Empty for none.
     #[prost(bytes = "bytes", tag = "1")]
     pub taken: ::prost::bytes::Bytes,
+    /// Set if the responder has run for less than `within_ms`. It replaces `taken`, which then has all slots.
+    #[prost(message, optional, tag = "2")]
+    pub restart: ::core::option::Option<Restart>,
+    /// How far the responder's consent log has got, if it keeps one.
+    #[prost(message, optional, tag = "3")]
+    pub position: ::core::option::Option<LogPosition>,
+    /// The last known positions of nodes that are no longer members: an encoded `NodeLogs` message, so that the receiver
+    /// can count its elements before decoding.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub absent: ::prost::bytes::Bytes,
+}
+/// What a node that has restarted knows of its consents to takeovers.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Restart {
+    /// The slots whose takeover it has consented to, as in `Claim`. Empty for none.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub consented: ::prost::bytes::Bytes,
+    /// Whether those include all consents of its earlier runs after the requested position.
+    #[prost(bool, tag = "2")]
+    pub is_logged: bool,
+}
+/// A point in a node's log of its consents to takeovers.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogPosition {
+    /// Distinguishes the log from the node's earlier logs.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// Later consents have higher numbers.
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+}
+/// A list of consent logs.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeLogs {
+    /// At most twice the limit on members.
+    #[prost(message, repeated, tag = "1")]
+    pub logs: ::prost::alloc::vec::Vec<NodeLog>,
+}
+/// The consent log of one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeLog {
+    /// The node's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// How far the log had got.
+    #[prost(message, optional, tag = "2")]
+    pub position: ::core::option::Option<LogPosition>,
 }
 /// Asks for consent to take slots that nobody has released (Q2).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1422,7 +1472,7 @@ pub struct Consent {
     /// An encoded `NodeRuns` message, so that the receiver can count its elements before decoding.
     #[prost(bytes = "bytes", tag = "3")]
     pub vouched_for: ::prost::bytes::Bytes,
-    /// False if the responder has run for less than `within_ms`.
+    /// False if the responder has run for less than `within_ms`, or could not log this consent in time.
     #[prost(bool, tag = "4")]
     pub is_complete: bool,
 }
