@@ -1,3 +1,8 @@
 //! Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 
-pub use crate::{message::PushedPiece, node::slots::is_receiving_first_entries, store::handoff::EvictionRank};
+pub use crate::{
+    cluster::CONSENT_LOG_LEN_MAX,
+    message::{Coverage, LogPosition, PushedPiece, Testimony},
+    node::{log_consents, slots::is_receiving_first_entries},
+    store::handoff::EvictionRank,
+};

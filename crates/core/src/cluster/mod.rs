@@ -1,12 +1,14 @@
 //! [`Cluster`]: who this node is, who the other members are, and how to reach them. It does not know which slots
 //! this node serves.
 
+mod consent_log;
 mod contact;
 pub mod health;
 mod known_members;
 mod member_events;
 mod peer;
 mod roll_call;
+mod takeovers;
 pub mod view;
 mod witness;
 
@@ -24,18 +26,21 @@ use futures_util::{StreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
-use self::{contact::PeerContact, known_members::KnownMembers, witness::QuorumWitness};
-pub(crate) use self::{
-    contact::QUORUM_TTL,
-    known_members::{ContactFailure, NewMembers, REPORT_TTL, ServingStatus},
-    view::{KeyRoute, no_owner_error},
-};
 pub use self::{
+    consent_log::CONSENT_LOG_LEN_MAX,
     member_events::MemberEvent,
     peer::{Peer, PeerStats},
     roll_call::RollCall,
     view::{Ring, View},
 };
+pub(crate) use self::{
+    consent_log::ConsentLog,
+    contact::QUORUM_TTL,
+    known_members::{ContactFailure, NewMembers, REPORT_TTL, ServingStatus},
+    view::{KeyRoute, no_owner_error},
+    witness::NodeRun,
+};
+use self::{contact::PeerContact, known_members::KnownMembers, witness::QuorumWitness};
 use crate::{
     Clock, Error, ErrorKind, Member, Members, Moment, NodeIdentity, Transport, Version,
     message::{PeerError, RecordsCall, RecordsOp, RecordsReply, SlotCall, SlotReply, SlotRequest},

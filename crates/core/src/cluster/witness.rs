@@ -3,20 +3,23 @@
 //! Any two quorums share a node. So among the nodes that consent to a takeover, one knows whether the previous owner
 //! may still be serving. And among those that vouch for that owner later, one knows of the takeover.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 
+use super::{consent_log::ConsentLog, takeovers::Takeovers};
 use crate::{
     Moment,
-    placement::{Slot, SlotSet},
+    message::{Coverage, LogPosition, Testimony},
+    placement::SlotSet,
 };
 
 /// How long a node is remembered after this one has vouched for it: longer than a confirmation and the longest lease.
 const VOUCHED_RETENTION: Duration = Duration::from_secs(120);
-
-/// How many takeovers keep their own time. An older one gets that of the next, so a node may forfeit too much.
-const TAKEOVERS_MAX: usize = 64;
 
 /// A node's name and incarnation.
 pub(crate) type NodeRun = (Arc<str>, u32);
@@ -24,45 +27,62 @@ pub(crate) type NodeRun = (Arc<str>, u32);
 pub(crate) struct QuorumWitness {
     started_at: Moment,
     vouched_at: Mutex<BTreeMap<NodeRun, Moment>>,
-    /// The last takeover of each slot, oldest first.
-    takeovers: Mutex<Vec<(Moment, SlotSet)>>,
+    /// The consents of this run.
+    takeovers: Mutex<Takeovers<Moment>>,
+    /// The consents of all runs, if the node has a disk.
+    log: OnceLock<Arc<ConsentLog>>,
 }
 
 impl QuorumWitness {
-    /// An earlier run of this node may have consented to anything.
     pub(super) fn new(now: Moment) -> Self {
-        Self {
-            started_at: now,
-            vouched_at: Mutex::default(),
-            takeovers: Mutex::new(vec![(now, Slot::all().collect())]),
-        }
+        Self { started_at: now, vouched_at: Mutex::default(), takeovers: Mutex::default(), log: OnceLock::new() }
     }
 
-    /// Vouches for `node`. Returns the slots that may have been taken over `within` the last while.
-    pub(crate) fn vouch(&self, node: NodeRun, within: Duration, now: Moment) -> SlotSet {
+    /// Returns the consent log, which the first call opens.
+    pub(crate) fn open_log(&self, open: impl FnOnce() -> ConsentLog) -> Arc<ConsentLog> {
+        self.log.get_or_init(|| Arc::new(open())).clone()
+    }
+
+    /// Vouches for `node`, and tells it which takeovers this node has consented to `within` the last while. The log
+    /// answers for the part of that time before this run, with the consents `after` a position that `node` has heard.
+    pub(crate) fn vouch(&self, node: NodeRun, within: Duration, after: Option<LogPosition>, now: Moment) -> Testimony {
         let mut vouched_at = self.vouched_at.lock();
         if !vouched_at.contains_key(&node) {
             vouched_at.retain(|_, at| now.since(*at) < VOUCHED_RETENTION);
         }
         vouched_at.entry(node).and_modify(|at| *at = now.max(*at)).or_insert(now);
-        let takeovers = self.takeovers.lock();
-        let recent = takeovers.iter().filter(|(at, _)| now.since(*at) <= within);
-        recent.fold(SlotSet::default(), |all, (_, slots)| all.union(slots))
+        let (recent, log) = (self.takeovers.lock().slots_where(|at| now.since(at) <= within), self.log.get());
+        let (consented, coverage) = if now.since(self.started_at) > within {
+            (recent, Coverage::Memory)
+        } else if let Some(logged) = log.zip(after).and_then(|(log, after)| log.consents_after(after)) {
+            (recent.union(&logged), Coverage::Log)
+        } else {
+            (recent, Coverage::Partial)
+        };
+        Testimony { consented, coverage, position: log.and_then(|log| log.announce()), absent: Vec::new() }
     }
 
-    /// Consents to a takeover of `slots`. Returns the nodes that this one has vouched for `within` the last while, and
-    /// whether it has run for that long.
-    pub(crate) fn consent(&self, slots: &SlotSet, within: Duration, now: Moment) -> (Vec<NodeRun>, bool) {
-        let (vouched_at, mut takeovers) = (self.vouched_at.lock(), self.takeovers.lock());
-        let at = takeovers.last().map_or(now, |(last, _)| now.max(*last));
-        takeovers.iter_mut().for_each(|(_, earlier)| *earlier = earlier.difference(slots));
-        takeovers.push((at, slots.clone()));
-        takeovers.retain(|(_, slots)| !slots.is_empty());
-        if takeovers.len() > TAKEOVERS_MAX {
-            let (_, oldest) = takeovers.remove(0);
-            takeovers[0].1 = takeovers[0].1.union(&oldest);
+    /// Consents to a takeover of `slots`. Returns the nodes that this one has vouched for `within` the last while, and a
+    /// future that tells whether the consent counts: this node has run for that long, and has logged the consent.
+    pub(crate) fn consent(
+        &self,
+        slots: SlotSet,
+        within: Duration,
+        now: Moment,
+    ) -> (Vec<NodeRun>, impl Future<Output = bool>) {
+        let vouched_at = self.vouched_at.lock();
+        // No takeover rests on a consent that doesn't count, so no peer needs to forfeit for it.
+        let has_run_long_enough = now.since(self.started_at) > within;
+        if has_run_long_enough {
+            self.takeovers.lock().add(now, &slots);
         }
         let recent = vouched_at.iter().filter(|(_, at)| now.since(**at) <= within);
-        (recent.map(|(node, _)| node.clone()).collect(), now.since(self.started_at) > within)
+        let counts = async move {
+            match self.log.get() {
+                Some(log) if has_run_long_enough && !slots.is_empty() => log.append(&slots).await,
+                _ => has_run_long_enough,
+            }
+        };
+        (recent.map(|(node, _)| node.clone()).collect(), counts)
     }
 }

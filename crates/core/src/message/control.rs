@@ -134,6 +134,8 @@ pub enum SlotCall {
     Vouch {
         /// How far back the reply lists takeovers.
         within: Duration,
+        /// The position of the receiver's consent log from before that time, if the sender knows one.
+        after: Option<LogPosition>,
     },
     /// Asks for consent to take slots that nobody has released (Q2).
     TakeOver {
@@ -231,10 +233,7 @@ pub enum SlotReply {
     /// or the wait is over, so the requester gets the key again.
     Ticket(Option<Version>),
     /// The receiver lists the sender.
-    Vouched {
-        /// The slots that the sender must forfeit if its confirmation has lapsed (Q3).
-        taken: SlotSet,
-    },
+    Vouched(Testimony),
     /// The reply to [`SlotCall::TakeOver`].
     Consent(Consent),
     /// The results of an edit that has taken effect.
@@ -317,6 +316,41 @@ pub struct Consent {
     pub in_use: SlotSet,
     /// The names and incarnations of the nodes that it has vouched for.
     pub vouched_for: Vec<(Arc<str>, u32)>,
-    /// False if it has just started, so that its last run may have vouched for others.
+    /// False if it has just started, so that its last run may have vouched for others, or if it could not log this
+    /// consent in time.
     pub is_complete: bool,
+}
+
+/// What a node that vouches knows of the takeovers during the requester's lapse (Q3).
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Testimony {
+    /// The slots whose takeover the responder has consented to.
+    pub consented: SlotSet,
+    /// Whether those are all such slots.
+    pub coverage: Coverage,
+    /// How far the responder's consent log has got, if it keeps one.
+    pub position: Option<LogPosition>,
+    /// The last known positions of nodes that are no longer members.
+    pub absent: Vec<(Arc<str>, LogPosition)>,
+}
+
+/// How a node knows of its consents during some time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Coverage {
+    /// It has run throughout.
+    #[default]
+    Memory,
+    /// It has restarted, and its consent log covers the earlier runs.
+    Log,
+    /// It has restarted, and its earlier runs may have consented to anything.
+    Partial,
+}
+
+/// A point in a node's log of its consents to takeovers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LogPosition {
+    /// Distinguishes the log from the node's earlier logs.
+    pub id: u64,
+    /// Later consents have higher numbers.
+    pub number: u64,
 }

@@ -17,7 +17,10 @@ pub use self::{
         CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX,
         PastWrite, PushedEntry, PushedPiece, REMEMBERED_MAX, ReleasedState, SlotsClaim,
     },
-    control::{Consent, FeedStatus, MARKS_MAX, RollEntry, SlotCall, SlotReply, SlotRequest, TicketCall, TicketOp},
+    control::{
+        Consent, Coverage, FeedStatus, LogPosition, MARKS_MAX, RollEntry, SlotCall, SlotReply, SlotRequest, Testimony,
+        TicketCall, TicketOp,
+    },
     edit::EditCall,
     lock::{CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockReply},
     record::{Appended, Change, Holder, Mark, Record, RecordId, RecordKey, Settled, Settlement},

@@ -1,6 +1,7 @@
 //! [`Node`] creates the parts of a node, connects them, and offers them to programs and peers.
 
 mod cluster_locks;
+mod consents;
 mod groups;
 mod locks;
 mod members;
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 
 pub use self::{
     cluster_locks::ClusterLocks,
+    consents::log_consents,
     reports::{QUESTION_LEN_MAX, REPORT_LEN_MAX, Reporter},
 };
 use self::{groups::NodeResources, peer_service::NodePeerService};

@@ -152,11 +152,11 @@ impl PeerService for NodePeerService {
                     node.0.reconciler.handle_give_back(&from, &address, last_active_term, slots).await?;
                     SlotReply::Confirmed
                 }
-                SlotCall::Vouch { within } => {
-                    SlotReply::Vouched { taken: node.0.quorum.handle_vouch(from, incarnation, within)? }
+                SlotCall::Vouch { within, after } => {
+                    SlotReply::Vouched(node.0.quorum.handle_vouch((from, incarnation), within, after)?)
                 }
                 SlotCall::TakeOver { slots, within } => {
-                    SlotReply::Consent(node.0.quorum.handle_takeover(&slots, within))
+                    SlotReply::Consent(node.0.quorum.handle_takeover(&slots, within).await)
                 }
                 SlotCall::Held => {
                     let (slots, in_transit) = node.0.ownership.held_and_in_transit(node.0.cluster.now());

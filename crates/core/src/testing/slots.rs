@@ -105,7 +105,7 @@ impl SlotCallRecorder {
                 SlotCall::Clock => SlotReply::Clock { reading: sample_version().reading() },
                 SlotCall::Raise { .. } => SlotReply::Raised { known: HybridTime::default() },
                 SlotCall::Marks { .. } => SlotReply::Marks { marks: Vec::new(), next_page: None },
-                SlotCall::Vouch { .. } => SlotReply::Vouched { taken: SlotSet::default() },
+                SlotCall::Vouch { .. } => SlotReply::Vouched(Default::default()),
                 SlotCall::TakeOver { .. } => SlotReply::Consent(Default::default()),
                 SlotCall::Ticket(_) => SlotReply::Ticket(None),
                 SlotCall::Edit(ref call) => SlotReply::Edit(call.steps.clone()),
@@ -213,7 +213,10 @@ fn sample_calls() -> [SlotCall; 27] {
         SlotCall::Feed { group: "g".into() },
         SlotCall::Journals,
         SlotCall::LockSlots,
-        SlotCall::Vouch { within: Duration::from_secs(7) },
+        SlotCall::Vouch {
+            within: Duration::from_secs(7),
+            after: Some(crate::message::LogPosition { id: 5, number: 6 }),
+        },
         SlotCall::TakeOver { slots: sample_slots(), within: Duration::from_secs(3) },
     ]
 }
@@ -392,6 +395,11 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         vouch,
         take_over,
     ] = sample_calls();
+    let vouched = |coverage| {
+        let position = |id| crate::message::LogPosition { id, number: 2 };
+        let (position, absent) = (Some(position(u64::MAX)), vec![("c".into(), position(3))]);
+        SlotReply::Vouched(crate::message::Testimony { consented: sample_slots(), coverage, position, absent })
+    };
     let vouched_for = vec![("b".into(), 9)];
     let consent = crate::message::Consent { incarnation: 7, in_use: sample_slots(), vouched_for, is_complete: true };
     let waiver = ClaimWaiver { until: sample_version(), last_active_term: Version::ZERO };
@@ -485,7 +493,10 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&copies, SlotReply::Copies { slots: sample_slots() }),
         (&held, SlotReply::Held { slots: SlotSet::default(), in_transit: sample_slots() }),
         (&held, SlotReply::Held { slots: sample_slots(), in_transit: SlotSet::default() }),
-        (&vouch, SlotReply::Vouched { taken: sample_slots() }),
+        (&vouch, SlotReply::Vouched(Default::default())),
+        (&vouch, vouched(crate::message::Coverage::Memory)),
+        (&vouch, vouched(crate::message::Coverage::Log)),
+        (&vouch, vouched(crate::message::Coverage::Partial)),
         (&take_over, SlotReply::Consent(consent)),
         (&handed_over, SlotReply::Confirmed),
         (&took_over, SlotReply::Confirmed),

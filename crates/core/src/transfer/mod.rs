@@ -13,6 +13,7 @@
 
 mod claimer;
 mod driver;
+mod log_positions;
 mod proofs;
 mod quorum;
 mod receiver;

@@ -4,17 +4,21 @@
 //! (Q2). After a lapse, it first forfeits the slots that were taken meanwhile (Q3). This replaces the check after a
 //! pause (A1), and leaves reconciliation nothing to repair (W5).
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, future::ready, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use futures_util::{
+    Stream, StreamExt,
+    future::{join, join_all},
+    stream::FuturesUnordered,
+};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::NodeState;
+use super::{NodeState, log_positions::LogPositions};
 use crate::{
     Error, ErrorKind, Moment,
-    cluster::QUORUM_TTL,
-    message::{Consent, PeerError, SlotCall, SlotReply},
+    cluster::{NodeRun, QUORUM_TTL},
+    message::{Consent, Coverage, LogPosition, PeerError, SlotCall, SlotReply, Testimony},
     ownership::CLAIM_WAIT,
     placement::{Slot, SlotSet},
 };
@@ -32,11 +36,12 @@ pub(crate) struct Quorum {
     node: NodeState,
     /// When the last confirmation ends. It outlives [`Self::keep`], since the time between two calls is a lapse too.
     expiry: Mutex<Option<Moment>>,
+    positions: Mutex<LogPositions>,
 }
 
 impl Quorum {
     pub(crate) fn new(state: &NodeState) -> Self {
-        Self { node: state.clone(), expiry: Mutex::default() }
+        Self { node: state.clone(), expiry: Mutex::default(), positions: Mutex::default() }
     }
 
     /// Keeps this node confirmed whenever its peers allow.
@@ -48,11 +53,24 @@ impl Quorum {
             trying_since = trying_since.or(Some(start)).filter(|_| !cluster.has_quorum());
             let lapse = expiry.map_or(Duration::ZERO, |expiry| sent.since(expiry));
             let mut interval = RETRY_INTERVAL;
-            if let Some(taken) = self.ask_to_vouch(lapse + VOUCH_TIMEOUT, start + VOUCH_TIMEOUT).await {
-                // Before its first confirmation, a node has claimed nothing.
-                if expiry.is_some_and(|expiry| expiry <= cluster.now()) {
+            let mut round = VouchRound {
+                pending: Box::pin(self.ask_to_vouch(lapse + VOUCH_TIMEOUT, start + VOUCH_TIMEOUT)),
+                replies: Vec::new(),
+                needed: cluster.min_members() - 1,
+            };
+            // Before its first confirmation, a node has claimed nothing.
+            let has_lapsed = || expiry.is_some_and(|expiry| expiry <= cluster.now());
+            let is_vouched_for = round.wait_for_quorum().await;
+            if is_vouched_for && has_lapsed() && round.count(|coverage| coverage == Coverage::Memory) < round.needed {
+                // A slower peer may be able to answer for a restarted one, or know of a takeover that its log lacks.
+                round.wait_for_all(start + RENEWAL_INTERVAL).await;
+            }
+            // After a pause, a reply may have been read too late to cover the lapse.
+            let is_confirmed = is_vouched_for && start.elapsed() <= VOUCH_TIMEOUT;
+            if is_confirmed {
+                if has_lapsed() {
                     cluster.contact().count_doubt();
-                    self.forfeit(taken).await;
+                    self.forfeit(round.slots_at_risk()).await;
                 }
                 if cluster.confirm_quorum(sent) {
                     ownership.notify_all();
@@ -67,26 +85,28 @@ impl Quorum {
                 }
                 ownership.notify_all();
             }
+            if is_confirmed {
+                round.wait_for_all(start + interval).await;
+                let now = cluster.now();
+                if now < sent + QUORUM_TTL {
+                    self.positions.lock().update(round.replies, &cluster.view(), cluster.min_members(), now);
+                }
+            }
             sleep_until(start + interval).await;
         }
     }
 
-    /// Returns the slots that were taken `within` the last while, as soon as enough peers have vouched.
-    async fn ask_to_vouch(&self, within: Duration, deadline: Instant) -> Option<SlotSet> {
-        let (cluster, peers) = (&self.node.cluster, self.peers());
-        let mut replies: FuturesUnordered<_> =
-            peers.iter().map(|peer| cluster.call_peer(peer, SlotCall::Vouch { within }, deadline)).collect();
-        let (mut members, mut taken) = (1, SlotSet::default());
-        while members < cluster.min_members() {
-            match replies.next().await? {
-                Ok(SlotReply::Vouched { taken: slots }) => taken = taken.union(&slots),
-                Err(error) if is_from_older_build(&error) => {}
-                Ok(_) | Err(_) => continue,
+    /// Returns the testimonies of the peers that vouch, as they arrive.
+    fn ask_to_vouch(&self, within: Duration, deadline: Instant) -> impl Stream<Item = (Arc<str>, Testimony)> {
+        let ask = |peer: Arc<str>| async move {
+            let call = SlotCall::Vouch { within, after: self.positions.lock().of(&peer) };
+            match self.node.cluster.call_peer(&peer, call, deadline).await {
+                Ok(SlotReply::Vouched(testimony)) => Some((peer, testimony)),
+                Err(error) if is_from_older_build(&error) => Some((peer, Testimony::default())),
+                Ok(_) | Err(_) => None,
             }
-            members += 1;
-        }
-        // After a pause, a reply may have been read too late to cover the lapse.
-        (Instant::now() <= deadline).then_some(taken)
+        };
+        self.peers().into_iter().map(ask).collect::<FuturesUnordered<_>>().filter_map(ready)
     }
 
     /// Drops all that this node has of `slots`, as a restart would, and claims its own among them again.
@@ -126,13 +146,15 @@ impl Quorum {
         }
         // The previous owner must have lapsed before this round began, and its leases must be over when it ends.
         let (within, deadline) = (QUORUM_TTL + groups.hot_lease().max(CLAIM_WAIT), Instant::now() + CLAIM_WAIT);
-        let mut tally = Tally::default();
-        tally.add(cluster.name().clone(), self.consent(slots, SlotSet::default(), within));
+        let own = self.consent(slots.clone(), SlotSet::default(), within);
         let ask = |peer: Arc<str>| async move {
             let reply = cluster.call_peer(&peer, SlotCall::TakeOver { slots: slots.clone(), within }, deadline).await;
             (Instant::now() <= deadline).then_some((peer, reply))
         };
-        for (peer, reply) in join_all(self.peers().into_iter().map(ask)).await.into_iter().flatten() {
+        let (own, replies) = join(own, join_all(self.peers().into_iter().map(ask))).await;
+        let mut tally = Tally::default();
+        tally.add(cluster.name().clone(), own);
+        for (peer, reply) in replies.into_iter().flatten() {
             match reply {
                 Ok(SlotReply::Consent(consent)) => tally.add(peer, consent),
                 Err(error) if is_from_older_build(&error) => tally.witnesses += 1,
@@ -151,30 +173,77 @@ impl Quorum {
     }
 
     /// Answers [`SlotCall::Vouch`].
-    pub(crate) fn handle_vouch(&self, from: Arc<str>, incarnation: u32, within: Duration) -> Result<SlotSet, Error> {
+    pub(crate) fn handle_vouch(
+        &self,
+        (from, incarnation): NodeRun,
+        within: Duration,
+        after: Option<LogPosition>,
+    ) -> Result<Testimony, Error> {
         let (cluster, view) = (&self.node.cluster, self.node.cluster.view());
         let member = view.members().position(&from).map(|index| &view.members()[index]);
         if !member.is_some_and(|member| member.matches_incarnation(incarnation)) {
             return Err(Error::new(ErrorKind::NoAuthority, "the sender is not in this node's member list"));
         }
-        Ok(cluster.witness().vouch((from, incarnation), within, cluster.now()))
+        let testimony = cluster.witness().vouch((from, incarnation), within, after, cluster.now());
+        Ok(Testimony { absent: self.positions.lock().absent(), ..testimony })
     }
 
     /// Answers [`SlotCall::TakeOver`].
-    pub(crate) fn handle_takeover(&self, slots: &SlotSet, within: Duration) -> Consent {
+    pub(crate) async fn handle_takeover(&self, slots: &SlotSet, within: Duration) -> Consent {
         let in_use = self.node.ownership.renounce_unless_in_use(slots, self.node.cluster.now());
-        self.consent(&slots.difference(&in_use), in_use, within)
+        self.consent(slots.difference(&in_use), in_use, within).await
     }
 
-    fn consent(&self, free: &SlotSet, in_use: SlotSet, within: Duration) -> Consent {
+    /// Consents at once, and returns the reply when the consent is logged.
+    fn consent(&self, free: SlotSet, in_use: SlotSet, within: Duration) -> impl Future<Output = Consent> {
         let cluster = &self.node.cluster;
-        let (vouched_for, is_complete) = cluster.witness().consent(free, within, cluster.now());
-        Consent { incarnation: cluster.identity().incarnation(), in_use, vouched_for, is_complete }
+        let (vouched_for, counts) = cluster.witness().consent(free, within, cluster.now());
+        async move {
+            Consent { incarnation: cluster.identity().incarnation(), in_use, vouched_for, is_complete: counts.await }
+        }
     }
 
     /// Leaves out another process with this node's name.
     fn peers(&self) -> Vec<Arc<str>> {
         self.node.cluster.view().peer_names().into_iter().filter(|name| name != self.node.cluster.name()).collect()
+    }
+}
+
+/// One request to all peers to vouch.
+struct VouchRound<S> {
+    pending: S,
+    replies: Vec<(Arc<str>, Testimony)>,
+    /// How many peers make a quorum with this node.
+    needed: usize,
+}
+
+impl<S: Stream<Item = (Arc<str>, Testimony)> + Unpin> VouchRound<S> {
+    /// Returns whether enough peers vouch.
+    async fn wait_for_quorum(&mut self) -> bool {
+        while self.replies.len() < self.needed {
+            let Some(reply) = self.pending.next().await else { return false };
+            self.replies.push(reply);
+        }
+        true
+    }
+
+    async fn wait_for_all(&mut self, deadline: Instant) {
+        while let Ok(Some(reply)) = timeout_at(deadline, self.pending.next()).await {
+            self.replies.push(reply);
+        }
+    }
+
+    fn count(&self, is_counted: impl Fn(Coverage) -> bool) -> usize {
+        self.replies.iter().filter(|(_, testimony)| is_counted(testimony.coverage)).count()
+    }
+
+    /// Returns the slots that may have been taken during the lapse. A takeover needed the consent of a node in every
+    /// quorum, so it takes a quorum that knows all its consents to rule one out.
+    fn slots_at_risk(&self) -> SlotSet {
+        if self.count(|coverage| coverage != Coverage::Partial) < self.needed {
+            return Slot::all().collect();
+        }
+        self.replies.iter().fold(SlotSet::default(), |all, (_, testimony)| all.union(&testimony.consented))
     }
 }
 

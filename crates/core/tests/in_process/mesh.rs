@@ -33,6 +33,20 @@ impl Mesh {
         node
     }
 
+    /// Replaces a node with a new incarnation, which has no links yet and a group without an origin.
+    pub(crate) fn restart(&mut self, cluster: &mut Cluster, index: usize, view: Members) {
+        self.cut_off(index);
+        cluster.claim_tasks[index].abort();
+        self.networks[index] = FakeNetwork::with_claims();
+        let config = node_config(self.nodes[index].name().clone(), self.networks[index].clone());
+        let incarnation = self.nodes[index].identity().incarnation() + 100;
+        let config = NodeConfig { incarnation, clock: self.clock.clone(), ..config };
+        self.nodes[index] = Node::with_min_members(config, view, self.min_members).unwrap();
+        cluster.groups[index] = self.nodes[index].open_group("g", GroupConfig::default(), None).unwrap();
+        cluster.nodes[index] = self.nodes[index].clone();
+        cluster.resume_claims(index);
+    }
+
     pub(crate) fn connect(&self, indexes: &[usize]) {
         for node in indexes.iter().map(|to| &self.nodes[*to]) {
             indexes.iter().for_each(|from| self.networks[*from].add(node.name().clone(), node.service(Protocol::Grpc)));

@@ -7,6 +7,7 @@
 use std::{
     fmt,
     net::SocketAddr,
+    path::PathBuf,
     sync::{Arc, Mutex, atomic::AtomicBool},
     time::Duration,
 };
@@ -28,6 +29,7 @@ use larder_peer::{
 use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
 use self::{
+    consent_file::ConsentFile,
     discovery::{Discovery, MemberSource},
     joining::{DeferredAnnouncement, expect_groups},
     quorum::QuorumLocks,
@@ -38,6 +40,7 @@ use self::{
 use crate::{GroupBuilder, SystemClock};
 
 mod addresses;
+mod consent_file;
 mod discovery;
 #[cfg(feature = "gossip")]
 mod gossip;
@@ -203,6 +206,9 @@ pub struct NodeBuilder {
     cluster: Arc<str>,
     settings: ClusterSettings,
     min_members: usize,
+    consent_dir: Option<PathBuf>,
+    /// Read from that directory when the node starts.
+    consent_file: Option<ConsentFile>,
     ring: Ring,
     transport: Option<Arc<dyn Transport>>,
     clock: Arc<dyn Clock>,
@@ -227,6 +233,8 @@ impl Default for NodeBuilder {
             cluster: Arc::from(""),
             settings: ClusterSettings::default(),
             min_members: 1,
+            consent_dir: None,
+            consent_file: None,
             ring: Ring::default(),
             transport: None,
             clock: Arc::new(SystemClock),
@@ -357,6 +365,9 @@ impl NodeBuilder {
     /// - [`ErrorKind::TimedOut`] if the cluster does not accept the node within the [timeout](Self::join_timeout).
     pub async fn start(mut self) -> Result<Node, Error> {
         self.check_min_members()?;
+        if let Some(dir) = self.consent_dir.take() {
+            self.consent_file = ConsentFile::open(dir, self.min_members > 1).await?;
+        }
         let rng = fastrand::Rng::with_seed(self.seed.unwrap_or_else(random_seed));
         #[cfg(feature = "tls")]
         {
@@ -434,6 +445,9 @@ impl NodeBuilder {
         if let Some(journal) = self.clock_journal {
             crate::clock_reservation::restore_clock(&core, &journal, membership.is_fixed());
             tasks.spawn(crate::clock_reservation::renew_reservation(core.clone(), journal).boxed());
+        }
+        if let Some(file) = self.consent_file {
+            tasks.spawn(file.attach(&core));
         }
         tasks.spawn(sweep(core.clone()).boxed());
         #[cfg(feature = "tls")]

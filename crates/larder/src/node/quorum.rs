@@ -1,6 +1,6 @@
 //! [`NodeBuilder::min_members`], and its effect on external lock services. The core enforces it everywhere else.
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use larder_core::{
@@ -19,6 +19,16 @@ impl NodeBuilder {
     /// [`NoAuthority`](larder_core::ErrorKind::NoAuthority). So start the nodes without waiting for each to be ready.
     pub fn min_members(mut self, count: usize) -> Self {
         self.min_members = count;
+        self
+    }
+
+    /// Sets a directory, of this node alone, in which it logs the takeovers that it consents to under
+    /// [`min_members`](Self::min_members). The node creates the directory if necessary.
+    ///
+    /// By default, a restarted node can't tell whether it has consented to one. A peer that needs it to regain its
+    /// quorum then drops all its entries. Give each run the same directory, and never restore it from a backup.
+    pub fn consent_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.consent_dir = Some(dir.into());
         self
     }
 

@@ -1,6 +1,8 @@
 //! Three nodes with `min_members = 2`. The simulator searches further; these tests fix the errors and the times.
 
-use larder_core::ErrorKind;
+use std::future::ready;
+
+use larder_core::{ErrorKind, internal::log_consents};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{mesh::Mesh, *};
@@ -137,4 +139,139 @@ async fn second_process_with_a_name_waits_until_the_first_has_lapsed() {
     group.put(&key, "new".into(), None, Condition::Always, TIMEOUT).await.unwrap_err();
     cluster.claim_tasks[0].abort();
     group.put(&key, "new".into(), None, Condition::Always, TIMEOUT).await.unwrap();
+}
+
+/// Three nodes that log their consents, of which node 0 has the value `old` for `key`.
+struct Logging {
+    cluster: Cluster,
+    mesh: Mesh,
+    key: String,
+    disks: [watch::Sender<Option<Vec<u8>>>; 3],
+}
+
+impl Logging {
+    async fn start() -> Self {
+        let (cluster, mesh, key) = three_nodes(None).await;
+        let nodes = Self { cluster, mesh, key, disks: Default::default() };
+        (0..3).for_each(|index| nodes.mount(index));
+        sleep(SECOND).await;
+        nodes
+    }
+
+    fn mount(&self, index: usize) {
+        let disk = self.disks[index].clone();
+        let stored = disk.borrow().clone();
+        tokio::spawn(log_consents(&self.cluster.nodes[index], stored, move |log| {
+            disk.send_replace(log);
+            ready(Ok(()))
+        }));
+    }
+
+    fn kill(&self, index: usize) {
+        self.cluster.claim_tasks[index].abort();
+        self.mesh.cut_off(index);
+    }
+
+    /// Restarts the `restarted` nodes, and lets the `members` find each other.
+    async fn restart(&mut self, restarted: &[usize], members: &[usize]) {
+        let names: Vec<_> = members.iter().map(|index| format!("n{index}")).collect();
+        for index in restarted {
+            self.mesh.restart(&mut self.cluster, *index, crate::members(&names));
+            self.mount(*index);
+        }
+        self.mesh.connect(members);
+        self.cluster.set_views(members, members);
+        sleep(5 * SECOND).await;
+    }
+
+    /// Drains a node, which then leaves the other `members`.
+    async fn drain(&self, index: usize, members: [usize; 2]) {
+        self.cluster.settle_with_states(&[(index, MemberState::Draining)]).await;
+        self.cluster.nodes[index].handed_over().await;
+        self.kill(index);
+        self.cluster.set_views(&members, &members);
+        sleep(5 * SECOND).await;
+    }
+
+    async fn value(&self) -> Option<Value> {
+        self.cluster.get(0, &self.key).await.unwrap().value
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn survivor_keeps_its_values_only_if_the_restarted_peer_has_its_log() {
+    for (returning, has_log) in [(1, true), (2, true), (1, false)] {
+        let mut nodes = Logging::start().await;
+        nodes.drain(2, [0, 1]).await;
+        nodes.kill(1);
+        sleep(60 * SECOND).await;
+        if !has_log {
+            nodes.disks[returning].send_replace(None);
+        }
+        nodes.restart(&[returning], &[0, returning]).await;
+        assert_eq!(nodes.value().await, has_log.then(|| "old".into()), "{returning}, {has_log}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_forfeits_what_two_restarted_peers_wrote_before_they_died_unseen() {
+    for has_log in [true, false] {
+        let mut nodes = Logging::start().await;
+        nodes.mesh.cut_off(0);
+        nodes.restart(&[1, 2], &[1, 2]).await;
+        nodes.cluster.put(1, &nodes.key, "new").await.unwrap();
+        nodes.kill(2);
+        if !has_log {
+            nodes.disks[1].send_replace(None);
+        }
+        // The first restart must not make the log forget.
+        nodes.restart(&[1], &[1]).await;
+        nodes.restart(&[1], &[0, 1]).await;
+        assert_eq!(nodes.value().await, None, "{has_log}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_of_a_node_that_left_before_the_survivor_started_is_proof_too() {
+    let mut nodes = Logging::start().await;
+    nodes.drain(2, [0, 1]).await;
+    nodes.restart(&[0], &[0, 1]).await;
+    nodes.cluster.put(0, &nodes.key, "kept").await.unwrap();
+    sleep(SECOND).await;
+    nodes.kill(1);
+    sleep(5 * SECOND).await;
+    nodes.restart(&[2], &[0, 2]).await;
+    assert_eq!(nodes.value().await, Some("kept".into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_of_a_replaced_node_is_no_proof() {
+    let mut nodes = Logging::start().await;
+    nodes.drain(2, [0, 1]).await;
+    let view = members(&["n0".into(), "n1".into(), "n3".to_owned()]);
+    nodes.mesh.add_node(&mut nodes.cluster, view, |node| node.open_group("g", GroupConfig::default(), None));
+    nodes.restart(&[], &[0, 1, 3]).await;
+    nodes.key = nodes.cluster.key_owned_by(0);
+    nodes.cluster.put(0, &nodes.key, "old").await.unwrap();
+
+    nodes.mesh.cut_off(0);
+    nodes.restart(&[], &[1, 3]).await;
+    nodes.cluster.put(1, &nodes.key, "new").await.unwrap();
+    nodes.kill(1);
+    nodes.kill(3);
+    nodes.restart(&[2], &[0, 2]).await;
+    let answer = nodes.cluster.get(0, &nodes.key).await.unwrap();
+    assert_eq!(answer.value, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn peer_that_ran_throughout_answers_for_one_that_restarted_without_a_log() {
+    for restarted in [1, 2] {
+        let (mut cluster, mut mesh, key) = three_nodes(None).await;
+        mesh.cut_off(0);
+        sleep(5 * SECOND).await;
+        mesh.restart(&mut cluster, restarted, members(&names(3)));
+        heal(&cluster, &mesh).await;
+        cluster.assert_first_three_read(&key, "old").await;
+    }
 }

@@ -48,7 +48,7 @@ pub(super) fn encode(reply: SlotReply) -> Outcome {
         }
         SlotReply::Lock(LockReply::Released(was_held)) => Outcome::LockReleased(proto::LockReleased { was_held }),
         SlotReply::Ticket(id) => Outcome::Ticket(proto::Ticket { id: id.map(encode_version) }),
-        SlotReply::Vouched { taken } => Outcome::Vouched(proto::Vouched { taken: encode_optional_slots(&taken) }),
+        SlotReply::Vouched(testimony) => Outcome::Vouched(consent::encode_testimony(testimony)),
         SlotReply::Consent(reply) => Outcome::Consent(consent::encode(reply)),
         SlotReply::Edit(results) => Outcome::Edited(proto::Edited { results }),
         SlotReply::Scan(page) => Outcome::Scanned(scans::encode_page(page)),
@@ -111,9 +111,7 @@ pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Erro
             SlotReply::Lock(LockReply::Released(reply.was_held))
         }
         (SlotCall::Ticket(_), Outcome::Ticket(reply)) => SlotReply::Ticket(reply.id.map(parse_version)),
-        (SlotCall::Vouch { .. }, Outcome::Vouched(reply)) => {
-            SlotReply::Vouched { taken: parse_optional_slots(&reply.taken)? }
-        }
+        (SlotCall::Vouch { .. }, Outcome::Vouched(reply)) => SlotReply::Vouched(consent::parse_testimony(reply)?),
         (SlotCall::TakeOver { .. }, Outcome::Consent(reply)) => SlotReply::Consent(consent::parse(reply)?),
         (SlotCall::Edit(_), Outcome::Edited(reply)) => SlotReply::Edit(reply.results),
         (SlotCall::Scan(_), Outcome::Scanned(reply)) => SlotReply::Scan(scans::parse_page(reply)?),

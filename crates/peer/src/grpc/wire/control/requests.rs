@@ -14,7 +14,7 @@ use larder_core::{
 use tokio::time::Instant;
 
 use super::{
-    ControlRequest, claims, entries,
+    ControlRequest, claims, consent, entries,
     fields::{encode_optional_slots, encode_slots, invalid, parse_optional_slots, parse_slots, parse_term},
     marks, members, records,
 };
@@ -54,7 +54,9 @@ fn encode_op(call: &SlotCall) -> Op {
             let (address, acted) = (address.to_string(), Some(encode_version(*last_active_term)));
             Op::GiveBack(proto::GiveBack { address, acted, slots: encode_slots(slots) })
         }
-        SlotCall::Vouch { within } => Op::Vouch(proto::Vouch { within_ms: millis_ceil(*within) }),
+        SlotCall::Vouch { within, after } => {
+            Op::Vouch(proto::Vouch { within_ms: millis_ceil(*within), after: after.map(consent::encode_position) })
+        }
         SlotCall::TakeOver { slots, within } => {
             Op::TakeOver(proto::TakeOver { slots: encode_slots(slots), within_ms: millis_ceil(*within) })
         }
@@ -153,7 +155,10 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline:
         Op::AskFeed(_) => SlotCall::Feed { group: group()? },
         Op::AskJournals(_) => SlotCall::Journals,
         Op::AskLockSlots(_) => SlotCall::LockSlots,
-        Op::Vouch(op) => SlotCall::Vouch { within: Duration::from_millis(op.within_ms) },
+        Op::Vouch(op) => SlotCall::Vouch {
+            within: Duration::from_millis(op.within_ms),
+            after: op.after.map(consent::parse_position),
+        },
         Op::TakeOver(op) => {
             SlotCall::TakeOver { slots: parse_slots(&op.slots)?, within: Duration::from_millis(op.within_ms) }
         }

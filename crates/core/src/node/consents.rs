@@ -1,0 +1,22 @@
+//! Gives a node a disk for its consents to takeovers (Q3).
+
+use std::io;
+
+use super::Node;
+use crate::cluster::ConsentLog;
+
+/// Makes `node` log its consents, and returns the task that saves them. Call this once, before the node serves its
+/// peers, with the log that its previous run has `stored`.
+///
+/// `store` must durably replace the stored log with the bytes that it is given, or remove it for `None`.
+pub fn log_consents<S, F>(node: &Node, stored: Option<Vec<u8>>, store: S) -> impl Future<Output = ()> + use<S, F>
+where
+    S: Fn(Option<Vec<u8>>) -> F,
+    F: Future<Output = io::Result<()>>,
+{
+    let cluster = &node.0.cluster;
+    // The time tells two logs apart even if a program gives each run the same incarnation.
+    let new_id = (u64::from(cluster.identity().incarnation()) << 32) ^ cluster.clock().wall_ms();
+    let log = cluster.witness().open_log(|| ConsentLog::new(cluster.name(), stored.as_deref(), new_id));
+    async move { log.keep_saved(store).await }
+}

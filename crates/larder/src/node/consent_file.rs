@@ -1,0 +1,74 @@
+//! Stores a node's consent log in a file (Q3). The core decides what the file holds and when it is written.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    path::{Path, PathBuf},
+};
+
+use futures_util::future::BoxFuture;
+use larder_core::{Error, internal};
+use larder_net::read_file;
+use tokio::task::spawn_blocking;
+
+use super::invalid;
+
+const FILE_NAME: &str = "consents";
+
+pub(super) struct ConsentFile {
+    dir: PathBuf,
+    /// What the previous run has left.
+    stored: Option<Vec<u8>>,
+}
+
+impl ConsentFile {
+    /// Reads the file in `dir`. A node without a quorum takes slots without logging them, so it removes the file instead.
+    pub(super) async fn open(dir: PathBuf, needs_quorum: bool) -> Result<Option<Self>, Error> {
+        let path = dir.join(FILE_NAME);
+        let opened = blocking(move || {
+            // Opening a pipe or a device could block forever.
+            let exists = dir.join(FILE_NAME).is_file();
+            if !needs_quorum {
+                return if exists { store(&dir, None).map(|()| None) } else { Ok(None) };
+            }
+            let stored = exists.then(|| read_file(dir.join(FILE_NAME), internal::CONSENT_LOG_LEN_MAX as u64));
+            let stored = stored.transpose().unwrap_or_else(|error| {
+                tracing::warn!(dir = %dir.display(), %error, "can't read the consent log: starting a new one");
+                None
+            });
+            Ok(Some(Self { dir, stored }))
+        });
+        let advice = "which must not outlast a run without min_members";
+        opened.await.map_err(|error| invalid(format!("can't remove {}, {advice}: {error}", path.display())))
+    }
+
+    /// Makes `node` log its consents here, and returns the task that writes them.
+    pub(super) fn attach(self, node: &larder_core::Node) -> BoxFuture<'static, ()> {
+        let Self { dir, stored } = self;
+        Box::pin(internal::log_consents(node, stored, move |log| {
+            let dir = dir.clone();
+            let in_dir = |dir: &Path, error| io::Error::other(format!("{}: {error}", dir.display()));
+            blocking(move || store(&dir, log).map_err(|error| in_dir(&dir, error)))
+        }))
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    spawn_blocking(work).await?
+}
+
+/// Replaces or removes the file, atomically and durably.
+fn store(dir: &Path, log: Option<Vec<u8>>) -> io::Result<()> {
+    let path = dir.join(FILE_NAME);
+    if let Some(log) = log {
+        fs::create_dir_all(dir)?;
+        let new = path.with_extension("new");
+        let mut file = File::create(&new)?;
+        file.write_all(&log)?;
+        file.sync_all()?;
+        fs::rename(new, path)?;
+    } else if path.try_exists()? {
+        fs::remove_file(path)?;
+    }
+    File::open(dir)?.sync_all()
+}
