@@ -267,6 +267,9 @@ async fn assemble_parts(
     security.follow(&membership);
     let mut builder = larder::Node::builder().name(name).http(http).ring(config.cluster.ring);
     builder = builder.cluster(config.cluster.name.as_str()).incarnation(incarnation).min_members(whole.min_members());
+    if let Some(dir) = config.data_dir().or_else(|| config.node.data_dir.clone()) {
+        builder = builder.consent_dir(dir);
+    }
     let uses_dns = config.cluster.discovery == Discovery::Dns;
     if uses_dns && config.node.transport == Transport::Grpc {
         membership = announced_over_link(membership, &builder, &security);

@@ -85,6 +85,31 @@ async fn minority_refuses_during_a_split_and_no_older_put_wins() {
     }
 }
 
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn survivor_keeps_its_values_if_a_peer_returns_with_its_data_directory() {
+    let data = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::with_gossip(3, "min_members = 2\n[groups.g]", data.path()).await;
+    let key = cluster.key_owned_by(0, "key").await;
+    assert_eq!(cluster[0].send(put_key(&key, "kept")).await.status, 204);
+    cluster.nodes[2].kill();
+    cluster.wait_for_view(&[0, 1]).await;
+    cluster.nodes[1].kill();
+    cluster.wait_for_view(&[0]).await;
+    cluster.restart(1).await;
+    cluster[0].wait_until_ready().await;
+    assert_eq!(cluster[0].send(get_key(&key)).await.text(), "kept");
+}
+
+#[tokio::test]
+async fn run_without_a_quorum_removes_the_consent_log() {
+    let data = tempfile::tempdir().unwrap();
+    let log = data.path().join("consents");
+    std::fs::write(&log, "an earlier run's").unwrap();
+    let _node = Daemon::start(&format!("{FREE_PORTS}\ndata_dir = {:?}\n[groups.g]", data.path())).await;
+    assert!(!log.exists());
+}
+
 async fn assert_refuses(node: &Daemon, key: &str) {
     let lock = request(Method::POST, "/v1/locks/job", &[], r#"{"ttl_ms":1000,"wait_ms":0}"#);
     let responses =
