@@ -12,6 +12,8 @@ replicaCount: 3
 # cluster.min_members. With auto, a new release needs a majority of three or more replicas. A release that runs without
 # the setting stays so, and so does the output of `helm template`: give those a number.
 minMembers: auto
+# Lets one upgrade lower replicaCount to the running pods' minMembers or below. Requests fail during that rollout.
+allowQuorumLoss: false
 
 # The nodes' configuration file. The chart sets names, addresses, discovery and certificates by variables, which beat
 # this file. A change restarts the pods one at a time.
@@ -62,7 +64,8 @@ drainTimeoutSeconds: 30
 podManagementPolicy: ""
 
 persistence:
-  # Turn this off only if no group writes behind.
+  # Write-behind groups need this. Without it, a pod also drops all its values if it loses its quorum and regains it
+  # through a new pod.
   enabled: true
   size: 4Gi
   storageClass: ""

@@ -12,8 +12,12 @@ use crate::{
 };
 
 /// Debian lacks these programs. Each comes with its package in conda-forge.
-const KUBERNETES: [(&str, &str); 3] =
-    [("helm", "kubernetes-helm"), ("kubectl", "kubernetes-client"), ("kube-apiserver", "kubernetes-server")];
+const KUBERNETES: [(&str, &str); 4] = [
+    ("helm", "kubernetes-helm"),
+    ("kubectl", "kubernetes-client"),
+    ("kube-apiserver", "kubernetes-server"),
+    ("kube-controller-manager", "kubernetes-server"),
+];
 
 pub(crate) fn debian() -> TaskResult {
     needs::PACKAGE_TOOLS.iter().try_for_each(Prerequisite::require)?;
@@ -28,11 +32,16 @@ pub(crate) fn chart() -> TaskResult {
     if !KUBERNETES.iter().all(|(program, _)| bin.join(program).exists() || succeeds(&format!("command -v {program}"))) {
         let mut install = Command::new("micromamba");
         install.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]).arg(&prefix);
-        run(install.args(KUBERNETES.map(|(_, package)| package)))
-            .map_err(|error| format!("Put helm, kubectl and kube-apiserver on PATH, or install micromamba. {error}"))?;
+        run(install.args(KUBERNETES.map(|(_, package)| package))).map_err(|error| {
+            format!(
+                "Put helm, kubectl, kube-apiserver and kube-controller-manager on PATH, or install micromamba. {error}"
+            )
+        })?;
     }
     let path = env::join_paths(env::split_paths(&env::var_os("PATH").unwrap_or_default()).chain([bin]))?;
-    run(tests_in("deploy::chart::", &[]).env("PATH", path))
+    ["deploy::chart::", "deploy::disruptions::"]
+        .iter()
+        .try_for_each(|tests| run(tests_in(tests, &[]).env("PATH", &path)))
 }
 
 pub(crate) fn sizing() -> TaskResult {

@@ -14,12 +14,7 @@ because Helm needs that permission anyway.
   {{- /* The StatefulSet may have been deleted with --cascade=orphan. */}}
   {{- $pod = lookup "v1" "Pod" .Release.Namespace (print $name "-0") }}
 {{- end }}
-{{- $runningCount := 0 }}
-{{- range (($pod).spec).containers }}
-  {{- range .env }}
-    {{- if eq .name "LARDER_CLUSTER_MIN_MEMBERS" }}{{ $runningCount = int .value }}{{ end }}
-  {{- end }}
-{{- end }}
+{{- $runningCount := include "larder.minMembersOf" $pod | int }}
 
 {{- $replicas := int .Values.replicaCount }}
 {{- $majority := lt $replicas 3 | ternary 1 (div $replicas 2 | add1) }}
@@ -28,6 +23,14 @@ because Helm needs that permission anyway.
 {{- $policy = coalesce .Values.podManagementPolicy $running.podManagementPolicy $policy }}
 {{- if and (not $count) (eq $policy "Parallel") (or $isNew $runningCount) }}{{ $count = $majority }}{{ end }}
 
+{{- if and $replicas (lt $replicas (int $running.replicas)) }}
+  {{- /* The rollout of a lower minMembers may not have reached all pods yet. */}}
+  {{- range until $replicas }}
+    {{- $pod = lookup "v1" "Pod" $.Release.Namespace (print $name "-" .) }}
+    {{- $runningCount = include "larder.minMembersOf" $pod | int | max $runningCount | int }}
+  {{- end }}
+{{- end }}
+
 {{- if regexMatch "(?m)^[^#\n]*\\bmin_members *=" .Values.config }}
   {{- fail "Set minMembers instead of min_members in config." }}
 {{- else if and (gt $count 1) (has "OrderedReady" (list $policy $running.podManagementPolicy)) }}
@@ -35,6 +38,19 @@ because Helm needs that permission anyway.
     "of a release, first run: kubectl delete statefulset " $name " --cascade=orphan" | fail }}
 {{- else if and $replicas (gt $count 1) (ge $count $replicas) }}
   {{- fail "Set minMembers below replicaCount, or no pod would serve while one restarts." }}
+{{- else if and $replicas (gt $runningCount 1) (ge $runningCount $replicas) (not .Values.allowQuorumLoss) }}
+  {{- print "The running pods need " $runningCount " members, so replicaCount=" $replicas " would interrupt the service. "
+    "First roll out minMembers=" (max $count 1) " with the current replicaCount, and wait until all pods have it. Or "
+    "set allowQuorumLoss=true." | fail }}
 {{- end }}
 {{- dict "podManagementPolicy" $policy "minMembers" $count "running" $runningCount | toJson }}
+{{- end -}}
+
+{{/* The minMembers of a pod or of a pod template, or nothing. */}}
+{{- define "larder.minMembersOf" -}}
+{{- range ((.).spec).containers }}
+  {{- range .env }}
+    {{- if eq .name "LARDER_CLUSTER_MIN_MEMBERS" }}{{ .value }}{{ end }}
+  {{- end }}
+{{- end }}
 {{- end -}}

@@ -17,9 +17,10 @@ spec:
   serviceName: {{ include "larder.name" . }}-headless
   replicas: {{ .Values.replicaCount }}
   podManagementPolicy: {{ $quorum.podManagementPolicy }}
-  # A node is ready once it has its slots, but their entries may still be arriving. And DNS may remember for 30 s that
-  # there was no pod, so that the next would not find the first.
+  {{- if le (int $quorum.minMembers) 1 }}
+  # DNS may remember its last answer for 30 s. Without a quorum, a pod that finds no other there would serve alone.
   minReadySeconds: 35
+  {{- end }}
   selector:
     matchLabels:
       {{- include "larder.selector" . | nindent 6 }}

@@ -1,4 +1,4 @@
-//! A real Kubernetes API server on loopback. It validates and stores objects, but no controller or kubelet runs.
+//! A real Kubernetes API server on loopback. It validates and stores objects, but starts no controller or kubelet.
 
 use std::{
     env,

@@ -12,7 +12,7 @@ use larder_testkit::{
 use serde_json::{Value, json};
 
 use super::{
-    CHECK_INTERVAL, PATIENCE,
+    CHECK_INTERVAL, NAME, PATIENCE,
     api_server::{ApiServer, assert_selects, list, named, text},
     pods::Pod,
 };
@@ -20,9 +20,6 @@ use crate::{
     monitoring::{read_from_repository, repository_path, run},
     process::output_of,
 };
-
-/// The name of the release's objects.
-const NAME: &str = "cache-larder";
 
 /// The number of values that must survive a rollout. Their group has no origin.
 const KEYS: usize = 100;
@@ -109,11 +106,14 @@ async fn new_release_has_a_quorum_and_an_existing_one_keeps_its_policy() {
     for (release, values, expected) in [
         ("new", "replicaCount=2", "Parallel with 1"),
         ("new", "replicaCount=4", "Parallel with 3"),
-        ("new", "replicaCount=3", "interrupts the service"),
+        ("new", "replicaCount=3", "First roll out minMembers=2"),
+        ("new", "replicaCount=3,allowQuorumLoss=true", "interrupts the service"),
         ("new", "replicaCount=3", "Parallel with 2"),
+        ("new", "replicaCount=2", "First roll out minMembers=1"),
         ("new", "replicaCount=5", "Until all pods have restarted"),
         ("new", "minMembers=3", "below replicaCount"),
         ("new", "replicaCount=0", "Parallel with 1"),
+        ("new", "replicaCount=4,minMembers=2", "Parallel with 2"),
         ("old", "podManagementPolicy=OrderedReady", "OrderedReady with none"),
         ("old", "replicaCount=5", "OrderedReady with none"),
         ("old", "minMembers=2", "--cascade=orphan"),
@@ -121,8 +121,14 @@ async fn new_release_has_a_quorum_and_an_existing_one_keeps_its_policy() {
         let outcome = upgrade(release, values);
         assert!(outcome.contains(expected), "{release}, {values}: {outcome}");
     }
-    server.run("kubectl delete statefulset old-larder new-larder");
     server.run("kubectl create serviceaccount default");
+    server.run("kubectl run new-larder-1 --image=larder --env=LARDER_CLUSTER_MIN_MEMBERS=3");
+    let outcome = upgrade("new", "replicaCount=3");
+    assert!(outcome.contains("need 3 members"), "while the lower number is rolled out: {outcome}");
+    server.run("kubectl delete pod new-larder-1");
+    assert!(upgrade("new", "replicaCount=3").contains("Parallel with 2"));
+
+    server.run("kubectl delete statefulset old-larder new-larder");
     server.run("kubectl run new-larder-0 --image=larder --env=LARDER_CLUSTER_MIN_MEMBERS=2");
     for (release, expected) in [("old", "OrderedReady with none"), ("new", "Parallel with 2")] {
         let outcome = upgrade(release, "replicaCount=3");

@@ -2,6 +2,8 @@
 
 mod api_server;
 mod chart;
+mod disruptions;
+mod kubelet;
 pub(crate) mod notifications;
 mod packages;
 mod pods;
@@ -9,6 +11,9 @@ mod sandbox;
 mod sizing;
 
 use std::time::Duration;
+
+/// The name of the release's objects.
+const NAME: &str = "cache-larder";
 
 /// Far longer than any wait takes on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -5,7 +5,7 @@
 
 use std::{
     fs::{self, Permissions},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     os::unix::fs::PermissionsExt,
     path::Path,
     process::Command,
@@ -13,6 +13,7 @@ use std::{
 };
 
 use larder_testkit::{http::client::within, loopback::own_address, poll::poll_every};
+use rustix::process::{WaitId, WaitIdOptions, waitid};
 use serde_json::Value;
 
 use super::{
@@ -49,8 +50,8 @@ impl Pod {
         }
         for mount in list(&container["volumeMounts"]) {
             let (volume, at) = (text(&mount["name"]), text(&mount["mountPath"]));
-            if let Some(volume) = named(&template["spec"]["volumes"], volume) {
-                project(server, &template, &volume["projected"], &dir.join(ip.to_string()));
+            if let Some(files) = named(&template["spec"]["volumes"], volume).and_then(|it| it.get("projected")) {
+                project(server, &template, files, &dir.join(ip.to_string()));
                 sandbox.mount(dir.join(ip.to_string()), at);
             } else {
                 assert_eq!(set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"], volume);
@@ -80,17 +81,38 @@ impl Pod {
     }
 
     pub(super) async fn wait_until_ready(&self) {
-        poll_every(CHECK_INTERVAL, PATIENCE, "readiness", async || self.probe("readinessProbe").await == "200").await;
+        poll_every(CHECK_INTERVAL, PATIENCE, "readiness", async || self.is_ready().await).await;
+    }
+
+    pub(super) async fn is_ready(&self) -> bool {
+        self.probe("readinessProbe").await == "200"
+    }
+
+    pub(super) fn client_address(&self) -> SocketAddr {
+        self.daemon.client_address
+    }
+
+    pub(super) fn terminate(&self) {
+        terminate(&self.daemon);
+    }
+
+    pub(super) fn has_exited(&self) -> bool {
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
+        waitid(WaitId::Pid(self.daemon.pid()), options).unwrap().is_some()
+    }
+
+    pub(super) async fn assert_exited_cleanly(&self) {
+        assert_eq!(self.daemon.exit_code().await, Some(0));
     }
 
     /// Stops the pod. It must become unready while it is alive, and exit within its grace period.
     pub(super) async fn delete(self) {
-        terminate(&self.daemon);
+        self.terminate();
         let grace = Duration::from_secs(self.template["spec"]["terminationGracePeriodSeconds"].as_u64().unwrap());
         within(grace, "the pod's end", async {
             while self.probe("readinessProbe").await != "503" {}
             assert_eq!(self.probe("livenessProbe").await, "200");
-            assert_eq!(self.daemon.exit_code().await, Some(0));
+            self.assert_exited_cleanly().await;
         })
         .await;
     }
