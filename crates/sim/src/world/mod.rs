@@ -39,6 +39,8 @@ pub(crate) struct World {
     listeners: Listeners,
     gossip_ports: GossipPorts,
     disks: Mutex<[FakeRecords; NODES_MAX]>,
+    /// The other file on each disk.
+    consent_logs: Mutex<[Option<Vec<u8>>; NODES_MAX]>,
     /// The nodes that accept clients, and their runtimes.
     open_nodes: Mutex<[Option<(Node, Handle)>; NODES_MAX]>,
     /// The runtime of the clients and of messages in transit, which never pauses.
@@ -78,6 +80,7 @@ impl World {
             listeners: Listeners::default(),
             gossip_ports: GossipPorts::default(),
             disks: Mutex::default(),
+            consent_logs: Mutex::default(),
             open_nodes: Mutex::default(),
             outside,
             now_ns: AtomicU64::new(0),

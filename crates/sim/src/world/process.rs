@@ -2,7 +2,7 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, TryFutureExt};
 use larder::{
     NodeBuilder,
     lifecycle::{Drain, Join, announce_serving},
@@ -13,12 +13,19 @@ use larder_core::{
     testing::clock::TokioClock,
 };
 use larder_peer::{grpc::GrpcTransport, security::Security};
-use tokio::{runtime::Handle, sync::Notify, time::timeout_at};
+use tokio::{
+    runtime::Handle,
+    sync::Notify,
+    time::{sleep, timeout_at},
+};
 
 use super::{World, gossip::FakeGossip, journal::FakeJournal, origin::OriginClient, registry::RegistryClient};
 use crate::plan::{Backing, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LEASE_TTL, WRITE_DELAY};
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The longest write of the consent log. Some writes outlast the time that a consent waits for them.
+const CONSENT_WRITE_TIME_MAX: Duration = Duration::from_millis(300);
 
 /// Small enough for one shard, so that the order of a handoff does not depend on the machine's cores.
 const CAPACITY_BYTES: u64 = 1 << 20;
@@ -56,7 +63,7 @@ impl Process {
 
         let (address, security) = (Some(me.address.to_string()), Security::default());
         let join = Join { builder, address, security, listener: None, leave_time_max: DRAIN_TIMEOUT };
-        let start = |builder: NodeBuilder, _| builder.start();
+        let start = |builder: NodeBuilder, _| builder.start().inspect_ok(|node| self.log_consents(node.core()));
         let Some(node) = join.run(&*membership, start, self.stop.notified()).await? else { return Ok(()) };
         for group in &world.plan.groups {
             self.open_group(node.core(), *group)?;
@@ -85,6 +92,22 @@ impl Process {
         };
         drain.run(close_ports, || ()).await;
         Ok(())
+    }
+
+    fn log_consents(&self, node: &Node) {
+        if self.world.plan.min_members == 1 {
+            return;
+        }
+        let (world, index) = (self.world.clone(), self.node);
+        let stored = world.consent_logs.lock()[index].clone();
+        tokio::spawn(larder_core::internal::log_consents(node, stored, move |log| {
+            let world = world.clone();
+            async move {
+                sleep(world.up_to(CONSENT_WRITE_TIME_MAX)).await;
+                world.consent_logs.lock()[index] = log;
+                Ok(())
+            }
+        }));
     }
 
     fn membership(&self, me: Member, clock: HostClock) -> Result<Arc<dyn Membership>, Error> {

@@ -88,6 +88,7 @@ impl Scheduler {
                 self.kill(node);
                 if !keeps_disk {
                     self.world.disks.lock()[node] = FakeRecords::new();
+                    self.world.consent_logs.lock()[node] = None;
                 }
             }
             // The part of the world that any other fault affects looks it up itself.
