@@ -173,7 +173,7 @@ impl Group {
         let (now, is_listing, mut len) = (self.now(), request.count > 0, 0);
         while let Some(position) = reply.next {
             let (examined, next) = self.0.cache.store().scan(position, now, |slot, key| {
-                // A previous owner retains the entries that it has handed off.
+                // A previous owner retains the entries that it has not pushed yet.
                 if key.starts_with(&request.prefix) && view.is_mine(slot, key) {
                     reply.matched += 1;
                     if is_listing && let Ok(copy) = Key::copy_from(key) {

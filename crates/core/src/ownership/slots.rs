@@ -82,6 +82,8 @@ pub(super) struct SlotEntry {
     pub(super) retained: Option<(Version, Moment)>,
     /// Whether this node is still pushing the retained entries to the claimer.
     pub(super) is_pushing: bool,
+    /// Whether those may include values without an origin, which the slot's return to this node would purge.
+    pub(super) delays_return: bool,
     /// The term of the slot's last [renewal](super::table::ClaimTable::renew), and the term in which this node acquired
     /// the slot.
     pub(super) renewal: Option<(Version, Version)>,
@@ -135,6 +137,7 @@ impl SlotEntry {
         quiet_before: Moment::from_nanos(0),
         retained: None,
         is_pushing: false,
+        delays_return: false,
         renewal: None,
         recovered_term: Version::ZERO,
     };

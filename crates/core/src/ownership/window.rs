@@ -25,6 +25,9 @@ pub(crate) const CONFIRM_WAIT: Duration = Duration::from_millis(200);
 /// has moved on are forwarded.
 pub(crate) const HANDOFF_HOLD_MAX: Duration = Duration::from_secs(2);
 
+/// How long requests wait for a slot that this node is asking back from a node that may still pin it.
+const RETURN_WAIT: Duration = HANDOFF_HOLD_MAX.saturating_add(CLAIM_WAIT);
+
 /// A pending transfer of the slots that were released to one claim.
 pub(crate) struct Handoff {
     /// The claimer's name.
@@ -148,25 +151,36 @@ impl ClaimTable {
         })
     }
 
-    /// Records that this node has finished pushing the `slots` that it released under `term`. Those that it
-    /// [expects back](Self::expect_back) may now be claimed.
-    pub(crate) fn end_push(&mut self, slots: &SlotSet, term: Version, now: Moment) {
+    /// Records that this node has finished pushing the `slots` that it released under `term`.
+    pub(crate) fn end_push(&mut self, slots: &SlotSet, term: Version) {
+        self.slots.change_all(&self.released_under(slots, term), |_, entry| entry.is_pushing = false);
+    }
+
+    /// Records that this node has no more values without an origin to push for the `slots` that it released under
+    /// `term`. It may now claim those that it [expects back](Self::expect_back).
+    pub(crate) fn allow_return(&mut self, slots: &SlotSet, term: Version, now: Moment) {
         self.slots.change_all(&self.released_under(slots, term), |_, entry| {
-            entry.is_pushing = false;
-            entry.grace_until = entry.grace_until.map(|until| until.min(now + HANDOFF_HOLD_MAX + CLAIM_WAIT));
+            entry.delays_return = false;
+            entry.grace_until = entry.grace_until.map(|until| until.min(now + RETURN_WAIT));
         });
     }
 
-    /// Returns those of `slots` that this node [expects back](Self::expect_back) and is still sending entries for.
-    pub(super) fn expected_back(&self, slots: &SlotSet) -> SlotSet {
-        self.slots.matching(slots, |entry| entry.is_pushing && entry.grace_until.is_some())
+    /// Returns those of `slots` that this node [expects back](Self::expect_back) but must not claim yet.
+    pub(super) fn expected_later(&self, slots: &SlotSet) -> SlotSet {
+        self.slots.matching(slots, |entry| entry.is_pushing && entry.delays_return && entry.grace_until.is_some())
     }
 
     /// Returns the `gained` slots that this node has just given to a member and is still sending entries for.
     ///
     /// A node normally drops its entries for a slot that it gains, but the member is waiting for these. So this node
     /// keeps them, and [asks for the slots back](Self::claim_back) once it has sent them. Requests wait meanwhile.
-    pub(crate) fn expect_back(&mut self, gained: &SlotSet, is_member: impl Fn(&str) -> bool, term: Version) -> SlotSet {
+    pub(crate) fn expect_back(
+        &mut self,
+        gained: &SlotSet,
+        is_member: impl Fn(&str) -> bool,
+        term: Version,
+        now: Moment,
+    ) -> SlotSet {
         let retained = self.slots.retained.union_where(|_| true).intersection(gained);
         let (names, mut expected) = (&self.nodes, SlotSet::default());
         self.slots.change_all(&retained, |slots, entry| {
@@ -176,7 +190,8 @@ impl ClaimTable {
             };
             if entry.is_pushing && is_member(names.name_ref(to)) {
                 entry.state.renew_abandoned_claim(term);
-                (entry.is_mine, entry.grace_until) = (true, entry.retained.map(|(_, until)| until));
+                let retained_until = entry.retained.filter(|_| entry.delays_return).map(|(_, until)| until);
+                (entry.is_mine, entry.grace_until) = (true, retained_until.or(Some(now + RETURN_WAIT)));
                 expected = expected.union(slots);
             }
         });

@@ -3,12 +3,13 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
-use tokio::time::timeout;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::NodeState;
 use crate::{
@@ -20,9 +21,9 @@ use crate::{
     placement::{Slot, SlotSet},
 };
 
-/// How long to wait for a previous owner that sends nothing. This is more than a push and the delay before its retry
-/// take. The message that ends a handoff can get lost, and the oldest builds don't send it.
-const PUSH_SILENCE_MAX: Duration = Duration::from_secs(3);
+/// How long a starting node waits for previous owners that send nothing, which is as long as they retry a push. The
+/// message that ends a handoff can get lost, and the oldest builds don't send it.
+const PUSH_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// How long a starting node waits for slots that peers keep because they do not list it yet. Gossip and registries need
 /// far less, and a static list may wait for an operator.
@@ -34,15 +35,22 @@ pub(crate) struct HandoffReceiver {
     ownership: Arc<SlotOwnership>,
     gate: Arc<SlotGate>,
     groups: Arc<GroupRegistry>,
-    /// The number of pushes so far, which shows whether a handoff is still making progress.
-    pushes: AtomicU64,
+    /// When the last push arrived.
+    pushed_at: Mutex<Option<Instant>>,
     has_first_entries: AtomicBool,
 }
 
 impl HandoffReceiver {
     pub(crate) fn new(state: &NodeState) -> Self {
         let NodeState { cluster, ownership, gate, groups, .. } = state.clone();
-        Self { cluster, ownership, gate, groups, pushes: AtomicU64::new(0), has_first_entries: AtomicBool::new(false) }
+        Self {
+            cluster,
+            ownership,
+            gate,
+            groups,
+            pushed_at: Mutex::default(),
+            has_first_entries: AtomicBool::new(false),
+        }
     }
 
     pub(crate) async fn handle_push(
@@ -71,9 +79,8 @@ impl HandoffReceiver {
     ) -> Result<(Group, PushSource<'a>), Error> {
         // The ttls keep running while the push waits for its group.
         let source = PushSource { from, term, arrived_at: self.cluster.now() };
-        let group = self.groups.group_for_push(group).await?;
-        self.pushes.fetch_add(1, Ordering::Relaxed);
-        Ok((group, source))
+        *self.pushed_at.lock() = Some(Instant::now());
+        Ok((self.groups.group_for_push(group).await?, source))
     }
 
     /// Handles the end of the handoff of the `slots` that `from` released under `term`.
@@ -86,25 +93,23 @@ impl HandoffReceiver {
     ) -> Result<SlotReply, Error> {
         let is_early = !self.ownership.awaiting_response(slots, from, term).is_empty();
         self.ownership.end_handoff(slots, term, is_complete);
-        self.groups.all().iter().for_each(|group| group.handoff().report_evictions());
+        self.groups.all().iter().for_each(|group| group.handoff().report_losses());
         if is_early {
             return Err(Error::new(ErrorKind::OwnerUnreachable, "the release has not arrived yet: try again"));
         }
         Ok(SlotReply::Confirmed)
     }
 
-    /// Waits until no member is pushing entries of `slots` to this node, or the pushes have stopped coming.
-    pub(crate) async fn wait_for_entries(&self, slots: &SlotSet) {
+    /// Waits until no member is pushing entries of `slots` to this node, or no push has come for `silence_max`.
+    pub(crate) async fn wait_for_entries(&self, slots: &SlotSet, silence_max: Duration) {
         let has_entries = |ownership: &SlotOwnership| {
             let view = self.cluster.view();
             ownership.receiving_from(|name| view.peer(name).is_some()).is_disjoint(slots)
         };
-        loop {
-            let pushes = self.pushes.load(Ordering::Relaxed);
-            let has_ended = timeout(PUSH_SILENCE_MAX, self.ownership.wait_until(has_entries)).await.is_ok();
-            if has_ended || self.pushes.load(Ordering::Relaxed) == pushes {
-                return;
-            }
+        let mut since = Instant::now();
+        while timeout_at(since + silence_max, self.ownership.wait_until(has_entries)).await.is_err() {
+            let Some(pushed_at) = self.pushed_at.lock().filter(|pushed_at| *pushed_at > since) else { return };
+            since = pushed_at;
         }
     }
 
@@ -125,7 +130,7 @@ impl HandoffReceiver {
         let has_slots = |_: &_| self.gate.has_all_slots(&self.cluster.view());
         let _in_time = timeout(LISTING_WAIT, self.ownership.wait_until(has_slots)).await;
         self.ownership.wait_until(is_serving).await;
-        self.wait_for_entries(&Slot::all().collect()).await;
+        self.wait_for_entries(&Slot::all().collect(), PUSH_SILENCE_MAX).await;
         self.has_first_entries.store(true, Ordering::Relaxed);
     }
 }

@@ -84,7 +84,8 @@ impl ViewChanger {
         let mut gained =
             ownership.lose_unowned_slots(|slot| new.is_mine(slot, &[]), is_member, self.cluster.now(), grace);
         if self.groups.any_lacks_origin() && is_enabled(Rule::H1Back) {
-            gained = gained.difference(&ownership.expect_back(&gained, is_member, self.cluster.next_version()));
+            let (term, now) = (self.cluster.next_version(), self.cluster.now());
+            gained = gained.difference(&ownership.expect_back(&gained, is_member, term, now));
         }
         // Fetches that start after this line see the new view. Earlier ones are dealt with per group below.
         self.cluster.publish_view(&new);

@@ -153,7 +153,8 @@ impl NodeBuilder {
 
 impl Node {
     /// Waits until the node is a serving member, has its [quorum](NodeBuilder::min_members), has taken over its slots
-    /// with their entries and, if the program mounts [`peer_service`](Self::peer_service), has been called there.
+    /// and, if the program mounts [`peer_service`](Self::peer_service), has been called there. Within the join timeout,
+    /// it also waits for the slots' entries, so that a rolling restart may then stop the next node.
     ///
     /// Call this after opening the groups. A node that joins a running cluster takes no keys before its first group
     /// opens, and this call tells it not to wait for one. Requests work before the node is ready, but a key that is
@@ -171,13 +172,19 @@ impl Node {
             if *self.draining.borrow() {
                 return Err(Error::new(ErrorKind::Draining, "the node is shutting down"));
             }
-            let Some(reason) = self.unready_reason() else {
-                self.wait_for_agreement(&|| false, true).await;
-                return Ok(());
-            };
-            if began.elapsed() >= self.join_timeout {
-                let message = format!("this node was not ready within {:?}: {reason}", self.join_timeout);
-                return Err(Error::new(ErrorKind::TimedOut, message));
+            // Entries that wait for a group would never arrive if the program opens it only after this call.
+            let awaits_entries =
+                || is_receiving_first_entries(&self.core) && !self.core.has_requests_waiting_for_groups();
+            match (self.unready_reason(), began.elapsed() >= self.join_timeout) {
+                (Some(reason), true) => {
+                    let message = format!("this node was not ready within {:?}: {reason}", self.join_timeout);
+                    return Err(Error::new(ErrorKind::TimedOut, message));
+                }
+                (None, is_late) if is_late || !awaits_entries() => {
+                    self.wait_for_agreement(&|| false, true).await;
+                    return Ok(());
+                }
+                _ => {}
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -193,9 +200,6 @@ impl Node {
             error.message()
         } else if !self.core.has_all_its_slots() {
             "peers have not released its slots; check that they are reachable, or raise .join_timeout(...)"
-        } else if is_receiving_first_entries(&self.core) && !self.core.has_requests_waiting_for_groups() {
-            // Entries that wait for a group would never arrive if the program opens it only after this call.
-            "its entries are still arriving from its peers; raise .join_timeout(...)"
         } else if !self.core.has_established_authority() {
             "the registry has not confirmed it as an owner for strong groups; check it, or raise .join_timeout(...)"
         } else {

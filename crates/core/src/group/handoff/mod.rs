@@ -15,7 +15,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use self::{pieces::PartialValues, sender::EntrySender, tombstones::Tombstones};
+use self::{pieces::IncomingValues, pushes::HandoffLosses, sender::EntrySender, tombstones::Tombstones};
 pub(crate) use self::{
     pushes::PushSource,
     sender::{OutgoingEntry, PushFailure},
@@ -82,9 +82,8 @@ pub(crate) struct GroupHandoff {
     journal: Arc<GroupJournal>,
     tombstones: Tombstones,
     sender: EntrySender,
-    partial_values: PartialValues,
-    /// The store's count of evictions when the current handoff's first entries arrived, in a group without an origin.
-    evictions_before: Mutex<Option<u64>>,
+    incoming_values: IncomingValues,
+    losses: Mutex<HandoffLosses>,
 }
 
 impl GroupHandoff {
@@ -98,8 +97,8 @@ impl GroupHandoff {
             journal: journal.clone(),
             tombstones: Tombstones::default(),
             sender: EntrySender::new(host, cache),
-            partial_values: PartialValues::default(),
-            evictions_before: Mutex::default(),
+            incoming_values: IncomingValues::default(),
+            losses: Mutex::default(),
         }
     }
 
@@ -330,8 +329,8 @@ impl GroupHandoff {
     /// Frees what the handoffs to this node have left. Called once all their windows have closed.
     pub(crate) fn clear(&self) {
         self.tombstones.clear();
-        self.partial_values.clear();
-        self.report_evictions();
+        self.incoming_values.clear();
+        self.report_losses();
     }
 
     /// Drops the entry of a key that has changed elsewhere, and keeps a handoff from restoring it. Called under the

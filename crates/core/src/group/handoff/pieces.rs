@@ -1,4 +1,4 @@
-//! [`PartialValues`] joins the pieces in which a previous owner pushes a large value.
+//! [`IncomingValues`] joins the pieces in which a previous owner pushes a large value.
 
 use std::collections::HashMap;
 
@@ -17,16 +17,16 @@ const PARTIAL_LEN_MAX: usize = 64 << 20;
 /// The values of which some pieces have arrived. A version always has the same bytes, so it does not matter which
 /// attempt a piece belongs to.
 #[derive(Default)]
-pub(super) struct PartialValues(Mutex<HashMap<(Key, Version), PartialValue, RandomState>>);
+pub(super) struct IncomingValues(Mutex<HashMap<(Key, Version), IncomingValue, RandomState>>);
 
-struct PartialValue {
+struct IncomingValue {
     bytes: Vec<u8>,
     len: usize,
     /// When the sender has given up, unless another piece arrives.
     abandoned_at: Moment,
 }
 
-impl PartialValues {
+impl IncomingValues {
     /// Adds a piece, and returns the entry if its value is now complete. After an error, the sender starts again.
     pub(super) fn add(&self, piece: PushedPiece, now: Moment) -> Result<Option<PushedEntry>, Error> {
         let PushedPiece { entry, offset, value_len: len } = piece;
@@ -37,10 +37,10 @@ impl PartialValues {
         if offset == 0 && !values.contains_key(&id) {
             values.retain(|_, partial| now < partial.abandoned_at);
             if values.is_empty() || values.values().map(|partial| partial.len).sum::<usize>() + len <= PARTIAL_LEN_MAX {
-                values.insert(id.clone(), PartialValue { bytes: Vec::with_capacity(len), len, abandoned_at: now });
+                values.insert(id.clone(), IncomingValue { bytes: Vec::with_capacity(len), len, abandoned_at: now });
             }
         }
-        let fits = |partial: &&mut PartialValue| partial.len == len && offset <= partial.bytes.len();
+        let fits = |partial: &&mut IncomingValue| partial.len == len && offset <= partial.bytes.len();
         let Some(partial) = values.get_mut(&id).filter(fits) else {
             return Err(Error::new(ErrorKind::Overloaded, "this node has no room for the value yet: send it again"));
         };
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn repeated_pieces_are_skipped_and_a_gap_is_an_error() {
-        let values = PartialValues::default();
+        let values = IncomingValues::default();
         let add = |bytes, offset| values.add(piece("k", bytes, offset, 6), Moment::default());
         assert!(add("cd", 2).is_err());
         assert_eq!((add("ab", 0).unwrap(), add("ab", 0).unwrap()), (None, None));
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn value_waits_for_room_until_another_is_abandoned() {
-        let (values, start) = (PartialValues::default(), Moment::default());
+        let (values, start) = (IncomingValues::default(), Moment::default());
         assert!(values.add(piece("first", "a", 0, PARTIAL_LEN_MAX + 1), start).is_ok());
         assert!(values.add(piece("second", "a", 0, 2), start + PUSH_TIMEOUT).is_err());
         assert!(values.add(piece("second", "a", 0, 2), start + 2 * PUSH_TIMEOUT).is_ok());

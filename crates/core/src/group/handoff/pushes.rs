@@ -20,18 +20,27 @@ pub(crate) struct PushSource<'a> {
     pub(crate) arrived_at: Moment,
 }
 
+/// What the current handoffs have cost a group without an origin.
+#[derive(Default)]
+pub(super) struct HandoffLosses {
+    /// The store's count of evictions when the first entries arrived.
+    evictions_before: Option<u64>,
+    /// The number of entries that arrived after their slot's window had closed.
+    pub(super) too_late: usize,
+}
+
 impl GroupHandoff {
     /// Stores entries sent by the previous owner, and returns whether it should continue. A group without an origin
     /// cannot reload lost entries. So if a slot has moved again, this node forwards them to its new owner. For such a
     /// group, `false` asks the sender to retry.
     pub(crate) async fn handle_push(&self, source: PushSource<'_>, entries: Vec<PushedEntry>) -> Result<bool, Error> {
         self.cache.store().pool_spare_capacity();
-        if !self.cache.has_origin() {
-            self.evictions_before.lock().get_or_insert_with(|| self.evictions());
-        }
-        let count = entries.len();
+        let (count, evictions) = (entries.len(), self.evictions());
         let unaccepted: Vec<_> = entries.into_iter().filter(|entry| !self.store_pushed_entry(source, entry)).collect();
         if !self.cache.has_origin() {
+            if unaccepted.len() < count {
+                self.losses.lock().evictions_before.get_or_insert(evictions);
+            }
             return Ok(self.relay_push(source, unaccepted).await);
         }
         let is_early = |entry: &PushedEntry| {
@@ -48,7 +57,7 @@ impl GroupHandoff {
         if piece.value_len > self.cache.settings().value_len_max() {
             return Err(Error::new(ErrorKind::TooLarge, "the value is longer than the new owner's group allows"));
         }
-        match self.partial_values.add(piece, source.arrived_at)? {
+        match self.incoming_values.add(piece, source.arrived_at)? {
             Some(entry) => self.handle_push(source, vec![entry]).await,
             None => Ok(true),
         }
@@ -104,9 +113,17 @@ impl GroupHandoff {
         self.cache.store().stats().main.evictions.capacity
     }
 
-    /// Logs the values without an origin that were evicted since entries began to arrive. Called when a handoff ends.
-    pub(crate) fn report_evictions(&self) {
-        let evicted = self.evictions_before.lock().take().map_or(0, |before| self.evictions() - before);
+    /// Logs the values without an origin that were lost since entries began to arrive. Called when a handoff ends.
+    pub(crate) fn report_losses(&self) {
+        let HandoffLosses { evictions_before, too_late } = std::mem::take(&mut *self.losses.lock());
+        if too_late > 0 {
+            tracing::error!(
+                group = %self.cache.name(),
+                count = too_late,
+                "values without an origin are lost, because their handoff took too long or met too many writes"
+            );
+        }
+        let evicted = evictions_before.map_or(0, |before| self.evictions() - before);
         if evicted > 0 {
             tracing::warn!(
                 group = %self.cache.name(),

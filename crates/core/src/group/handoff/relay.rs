@@ -36,6 +36,7 @@ impl GroupHandoff {
             let slot = self.cache.slot_of(&entry.key);
             if ownership.holds(slot) && ownership.open_term(slot, self.cache.now()).is_none() {
                 // The slot's handoff window has closed, so a retry would not help.
+                self.losses.lock().too_late += 1;
                 continue;
             }
             let route = self.relay_route(slot);

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use crate::{
     ErrorKind, Key, Moment, Version,
     cluster::Cluster,
-    group::{GroupHost, cache::LocalCache},
+    group::{GroupHost, ROUTE_TRIES_MAX, cache::LocalCache},
     message::{
         PUSH_LEN, PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PeerError, PeerMeta, PeerResponse, PushedEntry, PushedPiece,
         ReceiverRole, SlotCall, SlotReply,
@@ -170,11 +170,16 @@ impl EntrySender {
         if self.cache.has_origin() || entry.is_stale() {
             return Err(PushFailure::TooLarge);
         }
-        let peer = self.cluster.link_to(to).ok_or(PushFailure::Unavailable)?;
-        let request = self.cache.peer_request(&entry.key, ReceiverRole::Owner, Instant::now() + PUSH_TIMEOUT);
-        match peer.get(request).await? {
-            PeerResponse::Found { .. } => Ok(()),
-            PeerResponse::NotOwner { .. } | PeerResponse::NotHeld => Err(PushFailure::Declined),
+        let (mut owner, deadline) = (Arc::from(to), Instant::now() + PUSH_TIMEOUT);
+        for _ in 0..ROUTE_TRIES_MAX {
+            let peer = self.cluster.link_to(&owner).ok_or(PushFailure::Unavailable)?;
+            match peer.get(self.cache.peer_request(&entry.key, ReceiverRole::Owner, deadline)).await? {
+                PeerResponse::Found { .. } => return Ok(()),
+                // The slot has moved on.
+                PeerResponse::NotOwner { to: Some(next), .. } if next != *self.cluster.name() => owner = next,
+                PeerResponse::NotOwner { .. } | PeerResponse::NotHeld => break,
+            }
         }
+        Err(PushFailure::Declined)
     }
 }

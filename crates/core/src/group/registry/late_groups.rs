@@ -34,8 +34,8 @@ use crate::{
 /// previous owner still invalidates a key whose guard is dropped, when its write ends.
 const KEPT_MAX: usize = 8 * (GUARDS_MAX + REMEMBERED_MAX);
 
-/// How long a push waits for its group. The reply must arrive before the sender's timeout, because a timeout ends the
-/// handoff for all groups.
+/// How long a push waits for its group. The reply must arrive before the sender's timeout, because a timeout delays
+/// the handoff of all groups.
 const PUSH_WAIT_MAX: Duration = PUSH_TIMEOUT.saturating_sub(Duration::from_millis(500));
 
 /// How often a waiting push checks whether its group has fetched the marks. That takes one round trip.

@@ -65,14 +65,24 @@ impl SlotOwnership {
         self.claims.lock().receiving_from(is_chosen)
     }
 
-    pub(crate) fn end_push(&self, slots: &SlotSet, term: Version, now: Moment) {
-        self.claims.lock().end_push(slots, term, now);
+    pub(crate) fn end_push(&self, slots: &SlotSet, term: Version) {
+        self.claims.lock().end_push(slots, term);
+    }
+
+    pub(crate) fn allow_return(&self, slots: &SlotSet, term: Version, now: Moment) {
+        self.claims.lock().allow_return(slots, term, now);
         self.work.notify_one();
     }
 
-    pub(crate) fn expect_back(&self, gained: &SlotSet, is_member: impl Fn(&str) -> bool, term: Version) -> SlotSet {
+    pub(crate) fn expect_back(
+        &self,
+        gained: &SlotSet,
+        is_member: impl Fn(&str) -> bool,
+        term: Version,
+        now: Moment,
+    ) -> SlotSet {
         let mut claims = self.claims.lock();
-        let expected = claims.expect_back(gained, is_member, term);
+        let expected = claims.expect_back(gained, is_member, term, now);
         self.publish_locked(&mut claims, &expected);
         expected
     }

@@ -27,7 +27,7 @@ impl ClaimTable {
         for (claim, slots) in self.slots.claims.iter().filter(|(claim, _)| !claim.is_dirty) {
             // The release would purge the entries that this node has yet to push (H1).
             let slots =
-                if claim.request.is_polite { slots.difference(&self.expected_back(slots)) } else { slots.clone() };
+                if claim.request.is_polite { slots.difference(&self.expected_later(slots)) } else { slots.clone() };
             if !slots.is_empty() {
                 let asked = requests.entry((claim.from, claim.request)).or_default();
                 *asked = asked.union(&slots);
@@ -78,6 +78,7 @@ impl ClaimTable {
                 && entry.retained.is_some_and(|(term, _)| term != request.term);
             if (was_held && matches!(answer, ClaimDecision::Released { .. })) || is_released_again {
                 (entry.retained, entry.is_pushing) = (Some((request.term, now + HANDOFF_TIME)), true);
+                entry.delays_return = true;
                 claimed.to_hand_off = claimed.to_hand_off.union(slots);
             }
             // The distrust applies to the node that this one was claiming from, not to a later holder.
@@ -173,7 +174,7 @@ impl ClaimTable {
                             (now + HANDOFF_TIME, Moment::default(), HandoffStage::Pushing);
                         entry.handoff_window =
                             hands_over.then_some(HandoffWindow { from, term, until, pinned_until, stage });
-                        (entry.is_pushing, entry.grace_until) = (false, None);
+                        (entry.is_pushing, entry.delays_return, entry.grace_until) = (false, false, None);
                         entry.retained = is_held_over.then_some((Version::ZERO, now + HANDOFF_TIME));
                         entry.resumable_until =
                             if is_held_over && !entry.is_first { now + RESUME_TIME } else { Moment::default() };

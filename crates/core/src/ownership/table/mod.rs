@@ -458,7 +458,7 @@ impl ClaimTable {
         let expired = self.slots.retained.union_where(|until| *until <= now);
         let mut forgotten = SlotSet::default();
         self.slots.change_all(&expired, |slots, entry| {
-            (entry.retained, entry.is_pushing) = (None, false);
+            (entry.retained, entry.is_pushing, entry.delays_return) = (None, false, false);
             if entry.phase() != SlotPhase::Active {
                 forgotten = forgotten.union(slots);
                 entry.pending_purges += 1;

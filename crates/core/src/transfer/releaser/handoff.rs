@@ -12,7 +12,7 @@ use crate::{
     Excerpt, Group,
     group::{OutgoingEntry, PushFailure},
     message::{PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_TIMEOUT, PeerError, SlotCall},
-    ownership::Handoff,
+    ownership::{HANDOFF_TIME, Handoff},
     placement::SlotSet,
 };
 
@@ -22,6 +22,10 @@ const PUSH_RETRY_PERIOD: Duration = Duration::from_secs(10);
 
 /// The delay between push retries. The claimer may not have seen the release yet, or may be briefly unavailable.
 const PUSH_BACKOFF: Duration = Duration::from_millis(500);
+
+/// How long a node that has passed slots on waits for an earlier owner of theirs that sends nothing. This is more than a
+/// push and the delay before its retry take, and leaves a drain most of its time.
+const RELAY_SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// How often the end of a handoff is sent. The new owner stops waiting for it after a few seconds anyway.
 const END_TRIES_MAX: usize = 4;
@@ -33,8 +37,9 @@ pub(crate) struct HandoffProgress {
     slots: SlotSet,
     /// The remaining byte budget.
     len_left: usize,
-    /// When to stop retrying, unless a push succeeds.
-    gives_up_at: Instant,
+    started_at: Instant,
+    /// When a push last succeeded, or the retries began.
+    advanced_at: Instant,
     /// Whether the claimer has failed to answer in this round, so that further pushes would only time out too.
     is_unavailable: bool,
     /// The groups that still have entries for the claimer.
@@ -46,6 +51,8 @@ struct Leftover {
     group: Group,
     count: usize,
     may_retry: bool,
+    /// Whether the claimer would take them if it answered.
+    is_awaited: bool,
 }
 
 /// The part of one scan of a group that goes to one claimer.
@@ -66,14 +73,19 @@ impl Releaser {
             slots: self.ownership.released_under(&handoff.slots, handoff.term),
             handoff,
             len_left: self.ownership.handoff_len_max(),
-            gives_up_at: Instant::now() + PUSH_RETRY_PERIOD,
+            started_at: Instant::now(),
+            advanced_at: Instant::now(),
             is_unavailable: false,
             leftovers: Vec::new(),
         };
-        let (mut handoffs, mut groups) = (handoffs.into_iter().map(start).collect::<Vec<_>>(), self.groups.all());
+        let mut handoffs: Vec<_> = handoffs.into_iter().map(start).collect();
         // Groups without an origin cannot reload their entries, so they use the budget first.
-        groups.sort_by_key(Group::has_origin);
-        for group in &groups {
+        let (reloadable, unique): (Vec<_>, Vec<_>) = self.groups.all().into_iter().partition(Group::has_origin);
+        for group in &unique {
+            self.push_group(group, &mut handoffs).await;
+        }
+        handoffs.iter().for_each(|progress| self.allow_return_if_pushed(progress));
+        for group in &reloadable {
             self.push_group(group, &mut handoffs).await;
         }
         handoffs
@@ -81,11 +93,13 @@ impl Releaser {
 
     /// Retries the failed pushes of a handoff for a limited time, and then tells the claimer that it has ended.
     pub(crate) async fn finish(self: Arc<Self>, mut progress: HandoffProgress) {
+        // The other claimers' pushes may have taken all the time so far.
+        progress.advanced_at = Instant::now();
         loop {
             // Entries that can be reloaded are not worth waiting for a node that has left.
             let is_listed = self.cluster.view().lists(&progress.handoff.to);
             let is_due = |leftover: &mut Leftover| leftover.may_retry && (is_listed || !leftover.group.has_origin());
-            if Instant::now() >= progress.gives_up_at || !progress.leftovers.iter_mut().any(is_due) {
+            if progress.advanced_at.elapsed() >= PUSH_RETRY_PERIOD || !progress.leftovers.iter_mut().any(is_due) {
                 break;
             }
             sleep(PUSH_BACKOFF).await;
@@ -95,9 +109,25 @@ impl Releaser {
             for leftover in progress.leftovers.extract_if(.., is_due).collect::<Vec<_>>() {
                 self.push_group(&leftover.group, slice::from_mut(&mut progress)).await;
             }
+            self.allow_return_if_pushed(&progress);
         }
-        progress.leftovers.iter().for_each(|leftover| leftover.log(&progress));
+        if self.ownership.handoff_len_max() > 0 {
+            progress.leftovers.iter().for_each(|leftover| leftover.log(&progress));
+        }
+        if progress.started_at.elapsed() >= HANDOFF_TIME && self.groups.any_lacks_origin() {
+            tracing::error!(
+                to = %Excerpt(&progress.handoff.to),
+                "a handoff took longer than {HANDOFF_TIME:?}, so values without an origin may be lost: add nodes"
+            );
+        }
         self.end(progress.handoff, progress.leftovers.is_empty()).await;
+    }
+
+    /// Lets the slots come back to this node, unless that would drop values that the claimer is about to get.
+    fn allow_return_if_pushed(&self, progress: &HandoffProgress) {
+        if !progress.leftovers.iter().any(|leftover| leftover.is_awaited && !leftover.group.has_origin()) {
+            self.ownership.allow_return(&progress.slots, progress.handoff.term, self.cluster.now());
+        }
     }
 
     /// Pushes a group's entries, and adds a leftover to each handoff that did not get all of its own.
@@ -128,12 +158,15 @@ impl Releaser {
 
     /// Tells the new owner that no more entries are coming, so it is free to pass the slots on.
     async fn end(&self, Handoff { to, term, slots, .. }: Handoff, has_pushed_all: bool) {
-        // The slots' earlier owner may still be sending entries, which this node forwards.
-        self.receiver.wait_for_entries(&slots).await;
+        if self.groups.any_lacks_origin() {
+            // The slots' earlier owner may still be sending entries, which this node forwards.
+            self.receiver.wait_for_entries(&self.ownership.released_under(&slots, term), RELAY_SILENCE_MAX).await;
+        }
         let is_complete = has_pushed_all
             && self.ownership.released_under(&slots, term) == slots
             && slots.iter().all(|slot| !self.ownership.is_warming(slot));
-        self.ownership.end_push(&slots, term, self.cluster.now());
+        self.ownership.allow_return(&slots, term, self.cluster.now());
+        self.ownership.end_push(&slots, term);
         for _ in 0..END_TRIES_MAX {
             let call = SlotCall::HandedOver { term, slots: slots.clone(), is_complete };
             match self.cluster.call_peer(&to, call, Instant::now() + PUSH_TIMEOUT / 2).await {
@@ -161,7 +194,7 @@ impl Releaser {
 
 impl<'a> GroupPush<'a> {
     fn new(group: &Group, progress: &'a mut HandoffProgress) -> Self {
-        let leftover = Leftover { group: group.clone(), count: 0, may_retry: false };
+        let leftover = Leftover { group: group.clone(), count: 0, may_retry: false, is_awaited: false };
         Self { progress, leftover, batch: Vec::new(), batch_len: 0, is_refused: false }
     }
 
@@ -198,13 +231,15 @@ impl<'a> GroupPush<'a> {
         };
         let Err(failure) = sent else {
             progress.len_left -= entries.iter().map(OutgoingEntry::len).sum::<usize>();
-            progress.gives_up_at = Instant::now() + PUSH_RETRY_PERIOD;
+            progress.advanced_at = Instant::now();
             return;
         };
         leftover.count += entries.len();
         match failure {
             PushFailure::TooLarge => {}
-            PushFailure::Unavailable => (progress.is_unavailable, leftover.may_retry) = (true, true),
+            PushFailure::Unavailable => {
+                (progress.is_unavailable, leftover.may_retry, leftover.is_awaited) = (true, true, true);
+            }
             // A claimer has good reasons to reject entries that it can reload (H2).
             _ if leftover.group.has_origin() => *is_refused = true,
             PushFailure::Refused => (*is_refused, leftover.may_retry) = (true, true),
@@ -221,7 +256,7 @@ impl Leftover {
         } else if self.may_retry {
             tracing::error!(
                 %to, %group, count,
-                "gave up handing off values that have no origin: check that the new owner is reachable and has the group"
+                "gave up handing values over that have no origin: check that the new owner is reachable and has the group"
             );
         } else {
             tracing::error!(

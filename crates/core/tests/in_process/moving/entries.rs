@@ -269,3 +269,36 @@ async fn new_owner_stops_asking_once_it_has_all_entries() {
     cluster.kill(0);
     assert_eq!(count_missing(&cluster, &keys("k", 20)).await, 20);
 }
+
+/// The previous owner retries such a group for longer than a drain may take.
+#[tokio::test(start_paused = true)]
+async fn slots_return_at_once_from_a_node_that_lacks_another_group() {
+    let (cluster, keys) = (cluster_with_joiner(1, false, &GroupConfig::default()).await, keys("k", 20));
+    let extra = cluster.nodes[0].open_group("extra", GroupConfig::default(), None).unwrap();
+    put_all(&cluster, &keys, 1).await;
+    for key in &keys {
+        extra.put(key, "v".into(), None, Condition::Always, TIMEOUT).await.unwrap();
+    }
+    cluster.settle_with_states(&[]).await;
+    sleep(3 * SECOND).await;
+    drain(&cluster, 1).await;
+    cluster.kill(1);
+    assert_eq!(count_missing(&cluster, &keys).await, 0);
+}
+
+/// The pushes to node 2 take longer than those to node 1 are retried.
+#[tokio::test(start_paused = true)]
+async fn push_that_failed_is_retried_after_a_long_scan() {
+    let network = FakeNetwork::with_claims().with_latency(SECOND / 10);
+    let cluster = Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None);
+    let stalled = MessageFilter::install(&cluster, 1, |call| matches!(call, SlotCall::PushPiece { .. }));
+    let cluster = start_with_joiner(cluster).await;
+    cluster.settle_with_states(&[]).await;
+    let keys: Vec<_> = keys("k", 750).into_iter().filter(|key| cluster.owner(key) == 0).collect();
+    put_all(&cluster, &keys, 70_000).await;
+    cluster.settle_with_states(&[(0, MemberState::Draining)]).await;
+    sleep(3 * SECOND).await;
+    stalled.disable();
+    cluster.nodes[0].handed_over().await;
+    assert_eq!(cluster.groups[0].store_stats().main.items, 0);
+}
