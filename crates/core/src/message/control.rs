@@ -161,6 +161,8 @@ pub enum SlotCall {
     Journals,
     /// Asks a member of a new cluster in which slots it may have granted locks (C4).
     LockSlots,
+    /// Says that the sender is stopping, and asks whether the receiver is too (H3).
+    Stopping,
     /// An operation on write-behind records.
     Records(RecordsCall),
     /// Asks an owner which of its slots have all their write-behind records replicated on the sender. If the owner
@@ -250,6 +252,8 @@ pub enum SlotReply {
     Journals(JournalIds),
     /// The reply to [`SlotCall::LockSlots`]. It has all slots unless the responder knows that the cluster is new.
     LockSlots(SlotSet),
+    /// The reply to [`SlotCall::Stopping`]: whether the responder has been told to stop.
+    Stopping(bool),
     /// The result of an operation on write-behind records.
     Records(RecordsReply),
     /// The reply to [`SlotCall::Copies`].

@@ -9,6 +9,7 @@ mod peer_service;
 mod records;
 mod reports;
 pub(crate) mod slots;
+pub(crate) mod stopping;
 #[cfg(test)]
 mod tests;
 mod traces;
@@ -88,6 +89,7 @@ struct NodeInner {
     /// The lock service used for load locks.
     load_locks: Weak<OnceLock<Locks>>,
     tracer: OnceLock<Tracer>,
+    stops: stopping::StopNotices,
 }
 
 /// The slot of a key and the members responsible for it.
@@ -160,6 +162,7 @@ impl Node {
             resources: Arc::downgrade(&resources),
             load_locks: Arc::downgrade(&resources.load_locks),
             tracer: OnceLock::new(),
+            stops: stopping::StopNotices::default(),
         });
         Ok(Self(inner, Some(resources)))
     }

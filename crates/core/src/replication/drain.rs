@@ -29,22 +29,27 @@ impl Replication {
     /// Flushes until `flushed_by`, waits for the peers until `until`, and returns the number of pending writes.
     pub(crate) async fn drain_records(&self, flushed_by: Instant, until: Instant) -> u64 {
         self.tracker.records.drain(flushed_by).await;
-        let remaining = || {
-            self.groups
-                .writing_behind()
-                .iter()
-                .map(|group| self.tracker.records.stats(group.name()).pending)
-                .sum::<u64>()
-        };
-        if !self.cluster.serving_peers(&self.cluster.view()).is_empty() {
+        let has_successor = || !self.cluster.serving_peers(&self.cluster.view()).is_empty();
+        if has_successor() {
             let taken_over = async {
                 // The count drops when the new owners confirm that they have all the records.
-                self.tracker.wait_for_records(|| remaining() == 0).await;
+                self.tracker.wait_for_records(|| self.pending_writes() == 0 || !has_successor()).await;
                 self.wait_until_peers_recovered().await;
             };
             drop(timeout_at(until, taken_over).await);
         }
-        remaining()
+        self.pending_writes()
+    }
+
+    /// Returns the number of writes that this node has neither flushed nor handed over.
+    pub(crate) fn pending_writes(&self) -> u64 {
+        self.groups.writing_behind().iter().map(|group| self.tracker.records.stats(group.name()).pending).sum()
+    }
+
+    /// Waits until this node has the records of all slots that its view assigns to it.
+    pub(crate) async fn wait_until_recovered(&self) {
+        let is_done = || self.groups.writing_behind().is_empty() || self.tracker.has_all_records(&self.cluster.view());
+        self.tracker.wait_for_records(is_done).await;
     }
 
     /// Waits until each serving member has the records of all its slots, and replicas on members that stay.

@@ -116,6 +116,7 @@ impl SlotCallRecorder {
                 SlotCall::Feed { .. } => SlotReply::Feed(FeedStatus::default()),
                 SlotCall::Journals => SlotReply::Journals(JournalIds { own: sample_version(), members: [].into() }),
                 SlotCall::LockSlots => SlotReply::LockSlots(sample_slots()),
+                SlotCall::Stopping => SlotReply::Stopping(false),
                 SlotCall::Copies { .. } => SlotReply::Copies { slots: SlotSet::default() },
                 SlotCall::Lock(LockCall::Acquire { .. }) => SlotReply::Lock(LockReply::Acquired(None)),
                 SlotCall::Lock(LockCall::Renew { .. }) => SlotReply::Lock(LockReply::Renewed(None)),
@@ -167,7 +168,7 @@ fn sample_token() -> LockToken {
 }
 
 /// Returns one slot call of each kind.
-fn sample_calls() -> [SlotCall; 27] {
+fn sample_calls() -> [SlotCall; 28] {
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
         SlotCall::Claim(claim(sample_slots())),
@@ -213,6 +214,7 @@ fn sample_calls() -> [SlotCall; 27] {
         SlotCall::Feed { group: "g".into() },
         SlotCall::Journals,
         SlotCall::LockSlots,
+        SlotCall::Stopping,
         SlotCall::Vouch {
             within: Duration::from_secs(7),
             after: Some(crate::message::LogPosition { id: 5, number: 6 }),
@@ -392,6 +394,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         feed,
         journals,
         lock_slots,
+        stopping,
         vouch,
         take_over,
     ] = sample_calls();
@@ -465,6 +468,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&feed, SlotReply::Feed(FeedStatus { is_candidate: true, lag: Some(Duration::from_secs(5)) })),
         (&journals, SlotReply::Journals(ids)),
         (&lock_slots, SlotReply::LockSlots(sample_slots())),
+        (&stopping, SlotReply::Stopping(true)),
         (&claim, SlotReply::Claimed(outcomes.clone(), ReleasedState::default())),
         (&claim, SlotReply::Claimed(outcomes.clone(), no_locks)),
         (&claim, SlotReply::Claimed(outcomes, carried)),

@@ -5,7 +5,10 @@ mod stand_in;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
 
 use self::stand_in::CoverageReports;
 use super::{
@@ -52,6 +55,8 @@ pub(crate) struct ReplicaServer {
     reports: CoverageReports,
     partial: ValueAssembler,
     outgoing: OutgoingValues,
+    /// Whether this node is about to exit, and so reports records without waiting for their flushes.
+    has_abandoned_flushes: watch::Sender<bool>,
 }
 
 impl ReplicaServer {
@@ -71,7 +76,14 @@ impl ReplicaServer {
             reports: CoverageReports::default(),
             partial: ValueAssembler::default(),
             outgoing: OutgoingValues::default(),
+            has_abandoned_flushes: watch::Sender::new(false),
         }
+    }
+
+    /// Stops holding back records whose flushes are in flight. The node's exit abandons those flushes anyway, and the
+    /// new owners could not recover the slots afterwards (H3).
+    pub(crate) fn abandon_flushes(&self) {
+        self.has_abandoned_flushes.send_replace(true);
     }
 
     /// Handles a peer's replication or recovery request.
@@ -163,7 +175,13 @@ impl ReplicaServer {
             let wait =
                 self.groups.get(&group).map_or(RELEASE_WAIT, |group| group.config().hard_timeout + RELEASE_GRACE);
             let release = || self.tracker.records.release(slots.clone(), Instant::now() + wait);
-            self.unless_active(&slots, release).await?;
+            let mut abandoned = self.has_abandoned_flushes.subscribe();
+            tokio::select! {
+                // The first poll of the release stops new flushes, so it must come first.
+                biased;
+                released = self.unless_active(&slots, release) => released?,
+                _ = abandoned.wait_for(|is_abandoned| *is_abandoned) => {}
+            }
         }
         let mut missing = self.recoverer.missing_members_for(&group, &slots);
         let after_mark = match after {

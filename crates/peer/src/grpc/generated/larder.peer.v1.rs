@@ -84,7 +84,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49"
+        tags = "5, 6, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 56, 45, 46, 47, 48, 49"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -175,6 +175,8 @@ pub mod request {
         AskJournals(super::AskJournals),
         #[prost(message, tag = "44")]
         AskLockSlots(super::AskLockSlots),
+        #[prost(message, tag = "56")]
+        AskStopping(super::AskStopping),
         /// Applies to the request's group and key.
         #[prost(message, tag = "45")]
         RejectValue(super::RejectValue),
@@ -745,7 +747,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 31, 32, 33, 34"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -837,6 +839,9 @@ pub mod answer {
         /// Response to `AskLockSlots`.
         #[prost(message, tag = "30")]
         LockSlots(super::LockSlots),
+        /// Response to `AskStopping`.
+        #[prost(message, tag = "40")]
+        Stopping(super::Stopping),
         /// Response to `Edit`.
         #[prost(message, tag = "31")]
         Edited(super::Edited),
@@ -1317,6 +1322,16 @@ pub struct NamedJournal {
     /// The journal's ID.
     #[prost(message, optional, tag = "2")]
     pub id: ::core::option::Option<Version>,
+}
+/// Says that the sender is stopping, and asks whether the receiver is too (H3).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskStopping {}
+/// Whether the responder has been told to stop. It may still be listed as serving.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Stopping {
+    /// False while the responder intends to stay.
+    #[prost(bool, tag = "1")]
+    pub is_stopping: bool,
 }
 /// Asks a member of a new cluster in which slots it may have granted locks (C4).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -107,6 +107,7 @@ fn encode_op(call: &SlotCall) -> Op {
         SlotCall::Feed { .. } => Op::AskFeed(proto::AskFeed {}),
         SlotCall::Journals => Op::AskJournals(proto::AskJournals {}),
         SlotCall::LockSlots => Op::AskLockSlots(proto::AskLockSlots {}),
+        SlotCall::Stopping => Op::AskStopping(proto::AskStopping {}),
         SlotCall::Report(json) => Op::AskReport(proto::Report { json: json.clone() }),
         SlotCall::Records(call) => encode_records_op(&call.op),
         SlotCall::Copies { view, dropped } => {
@@ -155,6 +156,7 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline:
         Op::AskFeed(_) => SlotCall::Feed { group: group()? },
         Op::AskJournals(_) => SlotCall::Journals,
         Op::AskLockSlots(_) => SlotCall::LockSlots,
+        Op::AskStopping(_) => SlotCall::Stopping,
         Op::Vouch(op) => SlotCall::Vouch {
             within: Duration::from_millis(op.within_ms),
             after: op.after.map(consent::parse_position),

@@ -1,0 +1,116 @@
+//! [`StoppingNode`]: what a drain needs to know of its node, and which peers are stopping too (H3).
+//!
+//! A node that waits for a missing member is still listed as serving, so the member list cannot show that it is about
+//! to stop. Stopping nodes therefore ask each other. The `larder` crate decides what follows from the answers.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Node;
+use crate::message::{PeerError, SlotCall, SlotReply};
+
+/// How long a peer has to say whether it is stopping. It has as long to vouch.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a peer that said that it was stopping counts as stopping together with this node. This covers the delay
+/// between the signals of one shutdown.
+const NOTICE_TTL: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct StopNotices {
+    is_stopping: AtomicBool,
+    /// When each peer last said that it was stopping.
+    peers: Mutex<BTreeMap<Arc<str>, Instant>>,
+}
+
+impl Node {
+    /// Answers [`SlotCall::Stopping`].
+    pub(super) fn handle_stop_notice(&self, from: Arc<str>) -> bool {
+        self.note_stopping(from, true);
+        self.0.stops.is_stopping.load(Ordering::SeqCst)
+    }
+
+    fn note_stopping(&self, peer: Arc<str>, is_stopping: bool) {
+        let mut peers = self.0.stops.peers.lock();
+        peers.retain(|name, at| *name != peer && at.elapsed() < NOTICE_TTL);
+        if is_stopping && self.view().lists(&peer) {
+            peers.insert(peer, Instant::now());
+        }
+    }
+}
+
+/// A node that has been told to stop.
+pub struct StoppingNode<'a>(&'a Node);
+
+impl<'a> StoppingNode<'a> {
+    /// Makes `node` tell the peers that ask that it is stopping.
+    #[must_use]
+    pub fn new(node: &'a Node) -> Self {
+        node.0.stops.is_stopping.store(true, Ordering::SeqCst);
+        Self(node)
+    }
+
+    /// Tells `peer` that this node is stopping. Returns whether the peer is too, or `None` if it does not answer.
+    pub async fn is_peer_stopping(&self, peer: &Arc<str>) -> Option<bool> {
+        let reply = self.0.0.cluster.call_peer(peer, SlotCall::Stopping, Instant::now() + REPLY_TIMEOUT).await;
+        let is_stopping = match reply {
+            Ok(SlotReply::Stopping(is_stopping)) => is_stopping,
+            // An older build does not know the question, and announces its drain at once.
+            Err(PeerError::Remote(error)) if error.is_invalid() => false,
+            Ok(_) | Err(_) => return None,
+        };
+        self.0.note_stopping(peer.clone(), is_stopping);
+        Some(is_stopping)
+    }
+
+    /// Returns the peers that said in the last seconds that they were stopping. They may have left since.
+    #[must_use]
+    pub fn recently_stopping(&self) -> Vec<Arc<str>> {
+        let peers = self.0.0.stops.peers.lock();
+        peers.iter().filter(|(_, at)| at.elapsed() < NOTICE_TTL).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the number of slots that no peer has claimed.
+    #[must_use]
+    pub fn slots_left(&self) -> usize {
+        self.0.0.ownership.unclaimed().len()
+    }
+
+    /// Returns an upper bound on the values without an origin that only this node has.
+    #[must_use]
+    pub fn values_left(&self) -> u64 {
+        if !self.0.0.ownership.has_slots_to_hand_over() {
+            return 0;
+        }
+        self.0.groups().iter().filter(|group| !group.has_origin()).map(|group| group.store_stats().main.items).sum()
+    }
+
+    /// Returns the number of write-behind writes that this node has neither flushed nor handed over.
+    #[must_use]
+    pub fn pending_writes(&self) -> u64 {
+        self.0.0.write_behind.get().map_or(0, |replication| replication.pending_writes())
+    }
+
+    /// Waits until this node has the write-behind records of all its slots.
+    pub async fn wait_until_recovered(&self) {
+        if let Some(replication) = self.0.0.write_behind.get() {
+            replication.wait_until_recovered().await;
+        }
+    }
+
+    /// Lets new owners recover records whose flushes are still in flight, as they would after a crash.
+    pub fn abandon_flushes(&self) {
+        if let Some(replication) = self.0.0.write_behind.get() {
+            replication.server().abandon_flushes();
+        }
+    }
+}
