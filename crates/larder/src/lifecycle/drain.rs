@@ -2,24 +2,26 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
-use futures_util::future::{join, join_all};
-use larder_core::{Group, Member, MemberState, Membership, Node, behind::Records, placement::Slot};
+use futures_util::{
+    FutureExt,
+    future::{join, join_all},
+};
+use larder_core::{
+    Group, Member, MemberState, Membership, Node, behind::Records, internal::StoppingNode, placement::Slot,
+};
 use tokio::{
     sync::Notify,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep_until, timeout_at},
 };
 
-use super::{is_listed_as_serving, leave};
+use super::{
+    is_listed_as_serving, leave,
+    quorum_guard::{Outlook, QuorumGuard},
+};
 
 /// The minimum time allowed for leaving the cluster and for closing the journal, even if the drain timeout has passed.
 /// Both normally take milliseconds, while skipping them costs peers seconds.
 const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
-
-/// How long each step waits for a lost quorum. This is two rounds of asking the peers, so a short stall loses no entry.
-const QUORUM_WAIT: Duration = Duration::from_secs(1);
-
-/// How often a draining node checks its quorum, which expires without an event.
-const QUORUM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A node that is about to leave.
 pub struct Drain<'a> {
@@ -40,8 +42,8 @@ pub struct Drain<'a> {
 }
 
 impl Drain<'_> {
-    /// Announces the drain, flushes, hands over, closes the ports, leaves, and flushes the last writes. Returns the
-    /// budget, for the caller's own last steps.
+    /// Waits until the quorum can spare the node, announces the drain, hands over, closes the ports, leaves, and flushes
+    /// the writes that are left. Returns the budget, for the caller's own last steps.
     ///
     /// `close_ports` stops accepting requests, and answers the pending ones until the deadline that it is given.
     /// `on_left` runs before the last flush, which may be cancelled.
@@ -50,25 +52,29 @@ impl Drain<'_> {
         close_ports: impl FnOnce(Instant) -> F,
         on_left: impl FnOnce(),
     ) -> DrainBudget {
-        let (budget, keeps_slots) = (DrainBudget::start(&self), Notify::new());
+        let (budget, stopping) = (DrainBudget::start(&self), StoppingNode::new(self.node));
+        let (guard, keeps_slots) = (QuorumGuard::new(self.node, &stopping, self.membership), Notify::new());
+        guard.while_useful(budget.hand_over_by, self.prepare(budget, &guard, &stopping)).await;
+
         let announcement = async {
             self.announce(&keeps_slots).await;
             pending().await
         };
         let serving = async {
-            tokio::select! {
-                biased;
-                _ = join(self.hand_over_slots(budget, &keeps_slots), self.hand_over_feeds(budget.feeds)) => {}
-                () = self.quorum_lost() => tracing::warn!("stopping without a quorum or a handoff"),
-            }
+            let handoff = async {
+                join(self.hand_over_slots(budget, &guard, &stopping, &keeps_slots), self.hand_over_feeds(budget)).await;
+                guard.wait_until_spared().await;
+            };
+            guard.while_useful(budget.hand_over_by, handoff).await;
             // A handoff that was cut short has not stopped the claims.
             self.node.stop_claiming();
-            let has_ended_flushing = self.end_flushing_before_takeover(budget.flush / 2).await;
-            let journal_time = if has_ended_flushing { budget.close_journal } else { budget.flush / 2 };
+            let has_ended_flushing = self.end_flushing_before_takeover(budget, &guard).await;
+            let journal_time = if has_ended_flushing { budget.close_journal } else { budget.flush };
             if !self.keeps_groups_usable {
                 self.node.stop_issuing_tickets();
             }
-            close_ports(budget.end - budget.leave - journal_time).await;
+            let earliest = (Instant::now() + budget.requests).min(budget.end);
+            close_ports((budget.end - budget.leave - journal_time).max(earliest)).await;
             (has_ended_flushing, journal_time)
         };
         // An announcement blocks while the registry is unreachable, so it runs beside the other steps.
@@ -77,13 +83,33 @@ impl Drain<'_> {
             never = announcement => never,
             served = serving => served,
         };
+        self.report_slots_and_values(&stopping);
         leave(self.membership, budget.last_step_until(journal_time)).await;
         on_left();
-        if let Some(records) = self.records {
-            let until = if has_ended_flushing { Instant::now() } else { self.flush_until(budget, budget.flush / 4) };
-            warn_of_unflushed(self.flush(records, until).await);
+        if let Some(records) = self.records.filter(|_| !has_ended_flushing) {
+            flush(records, budget.end - budget.close_journal, &guard).await;
         }
+        report_unflushed(stopping.pending_writes());
         budget
+    }
+
+    /// Serves on while the quorum needs this node. Then flushes, if no other node will take the unflushed writes over.
+    async fn prepare(&self, budget: DrainBudget, guard: &QuorumGuard<'_>, stopping: &StoppingNode<'_>) {
+        guard.wait_for_replacement(budget.announce_by).await;
+        let Some(records) = self.records else { return };
+        let is_fixed = self.membership.is_fixed();
+        if is_fixed || guard.outlook().await == Outlook::ClusterStops {
+            let flushed = async {
+                if !is_fixed {
+                    // Members that began to drain a moment ago are handing their writes to this node. It can recover
+                    // and flush them only until it announces its own drain.
+                    stopping.wait_until_recovered().await;
+                }
+                records.drain(budget.end).await
+            };
+            // Flushing continues without the write delay after this wait.
+            let _in_time = timeout_at(Instant::now() + budget.flush, flushed).await;
+        }
     }
 
     /// Announces the drain, and notifies `keeps_slots` if the membership has ignored it.
@@ -98,93 +124,119 @@ impl Drain<'_> {
         }
     }
 
-    /// Flushes, and then waits until peers have taken over the slots with their entries and remaining records.
-    async fn hand_over_slots(&self, budget: DrainBudget, keeps_slots: &Notify) {
-        if let Some(records) = self.records {
-            // Flushing continues without the write delay after this wait.
-            let _in_time = timeout(budget.flush / 2, records.drain(budget.end)).await;
+    /// Waits until peers have taken over the slots with their entries and unflushed writes.
+    ///
+    /// It starts no flush early, because a new owner gets a slot's records only once its flushes have ended.
+    async fn hand_over_slots(
+        &self,
+        budget: DrainBudget,
+        guard: &QuorumGuard<'_>,
+        stopping: &StoppingNode<'_>,
+        keeps_slots: &Notify,
+    ) {
+        if self.membership.is_fixed() {
+            return;
         }
         let handed_over = async {
             self.node.handed_over().await;
+            // The handoff also ends if the view lists no successor, as during a cut.
+            while guard.may_get_successor().await {
+                self.node.handed_over().await;
+            }
             self.node.stop_claiming();
             // Unflushed records reach a slot's new owner shortly after the slot itself.
-            self.node.drain_records(self.flush_until(budget, Duration::ZERO), Instant::now() + budget.hand_over).await;
+            self.node.drain_records(Instant::now(), budget.end).await;
         };
-        let is_late = tokio::select! {
+        tokio::select! {
             biased;
-            in_time = timeout(budget.hand_over, handed_over) => in_time.is_err(),
-            () = keeps_slots.notified() => false,
-        };
-        if is_late && !budget.hand_over.is_zero() {
-            tracing::warn!("the other nodes did not take over all slots in time: they will reload those keys");
-            if self.records.is_some() {
-                tracing::warn!(
-                    "write-behind groups may wait for this node: keep its data directory until `larder status` shows \
-                     no problem, and raise the drain timeout"
-                );
-            }
+            () = handed_over => {}
+            () = keeps_slots.notified() => {}
+            never = self.save_writes_from_late_handoff(budget, stopping) => never,
         }
     }
 
+    /// Keeps a handoff that runs out of time from stranding unflushed writes. Never completes.
+    async fn save_writes_from_late_handoff(&self, budget: DrainBudget, stopping: &StoppingNode<'_>) {
+        if let Some(records) = self.records {
+            let now = Instant::now();
+            sleep_until(now + budget.flush_by.saturating_duration_since(now) / 2).await;
+            // This starts flushes only in the slots that nobody has claimed.
+            let keys = records.drain(budget.flush_by).await;
+            sleep_until(budget.flush_by).await;
+            stopping.abandon_flushes();
+            tracing::warn!(
+                keys,
+                "the handoff is running out of time, so it no longer waits for flushes, and write-behind groups may \
+                 wait for this node: keep its data directory until `larder status` shows no problem, and raise the \
+                 drain timeout"
+            );
+        }
+        pending().await
+    }
+
     /// Waits until other nodes follow the change feeds that only this one has followed without a gap (T3).
-    async fn hand_over_feeds(&self, within: Duration) {
-        let groups = self.node.groups();
-        if timeout(within, join_all(groups.iter().map(Group::hand_over_feed))).await.is_err() {
+    async fn hand_over_feeds(&self, budget: DrainBudget) {
+        let (groups, until) = (self.node.groups(), (Instant::now() + budget.feeds).min(budget.flush_by));
+        if timeout_at(until, join_all(groups.iter().map(Group::hand_over_feed))).await.is_err() {
             tracing::warn!(
                 "no other node took over a change feed in time, so its group may be reloaded: raise the drain timeout"
             );
         }
     }
 
-    /// Flushes for at most `within` and then starts no more flushes, if a peer may take this node's slots over. Returns
-    /// whether that is so.
+    /// Flushes a last time and then starts no more flushes, if a peer may take this node's slots over. Returns whether
+    /// that is so. Otherwise flushing goes on without the write delay.
     ///
     /// The peer port closes next. From then on the node hears no claim, so a flush could overwrite what a
     /// slot's new owner has flushed. That owner recovers the remaining records from their replicas (B4).
-    async fn end_flushing_before_takeover(&self, within: Duration) -> bool {
+    async fn end_flushing_before_takeover(&self, budget: DrainBudget, guard: &QuorumGuard<'_>) -> bool {
         let Some(records) = self.records else { return false };
+        if !self.has_successor() {
+            let _runs_on = records.drain(budget.end).now_or_never();
+            return false;
+        }
+        flush(records, (Instant::now() + budget.flush).min(budget.flush_by), guard).await;
+        records.release(Arc::new(Slot::all().collect()), budget.hand_over_by).await;
+        true
+    }
+
+    /// Returns whether another member may take this node's slots.
+    fn has_successor(&self) -> bool {
         // A joining member holds replicas too, and may start to serve at any moment.
         let is_successor = |member: &Member| {
             member.weight > 0 && member.state != MemberState::Draining && member.name != *self.node.name()
         };
-        if self.membership.is_fixed() || !self.node.view().members().iter().any(is_successor) {
-            return false;
-        }
-        // The second half of the time is for the flushes that have started.
-        let start = Instant::now();
-        self.flush(records, start + within / 2).await;
-        warn_of_unflushed(records.drain(Instant::now()).await);
-        records.release(Arc::new(Slot::all().collect()), start + within).await;
-        true
+        !self.membership.is_fixed() && self.node.view().members().iter().any(is_successor)
     }
 
-    /// Flushes up to `until` or the loss of the quorum, and returns the number of keys that are left.
-    async fn flush(&self, records: &dyn Records, until: Instant) -> usize {
-        tokio::select! {
-            biased;
-            left = records.drain(until) => left,
-            () = self.quorum_lost() => records.drain(Instant::now()).await,
+    /// Logs the slots and values that the handoff has not moved.
+    fn report_slots_and_values(&self, stopping: &StoppingNode<'_>) {
+        let (slots, values) = (stopping.slots_left(), stopping.values_left());
+        if slots > 0 && (self.has_successor() || !self.membership.is_fixed() && self.node.check_quorum().is_err()) {
+            tracing::error!(
+                slots,
+                "this node stops with slots that no other node has taken over: their keys will be loaded again and \
+                 their locks delayed"
+            );
+        }
+        // The values of a standalone node are not expected to outlive it.
+        if values > 0 && !(self.membership.is_fixed() && self.node.view().members().len() == 1) {
+            tracing::error!(
+                values,
+                "this node stops with values that have no origin: those that no other node has received are lost"
+            );
         }
     }
+}
 
-    /// Completes once the node has had no quorum for [`QUORUM_WAIT`]. It neither flushes nor releases slots then (Q1),
-    /// so waiting for either would only use up the timeout.
-    async fn quorum_lost(&self) {
-        let mut confirmed_at = Instant::now();
-        loop {
-            if self.node.check_quorum().is_ok() {
-                confirmed_at = Instant::now();
-            } else if confirmed_at.elapsed() >= QUORUM_WAIT {
-                return;
-            }
-            sleep(QUORUM_INTERVAL).await;
-        }
+/// Flushes up to `until` or the loss of the quorum, and starts no flush afterwards.
+async fn flush(records: &dyn Records, until: Instant, guard: &QuorumGuard<'_>) {
+    tokio::select! {
+        biased;
+        _ = records.drain(until) => {}
+        () = guard.quorum_lost() => {}
     }
-
-    /// Returns the flush deadline for a step that has this `share` of the budget.
-    fn flush_until(&self, budget: DrainBudget, share: Duration) -> Instant {
-        if self.closes_journal { Instant::now() + share } else { budget.end }
-    }
+    records.drain(Instant::now()).await;
 }
 
 /// How the drain timeout is divided among the steps. Unused time carries over to later steps.
@@ -192,29 +244,39 @@ impl Drain<'_> {
 pub struct DrainBudget {
     /// When the timeout passes. Time not allotted below goes to in-flight requests.
     pub end: Instant,
-    /// Time for flushing write-behind records: half at the start of the drain and half at the end.
+    /// When the node stops waiting for a missing member, so that the handoff still has time.
+    announce_by: Instant,
+    /// When the handoff stops waiting for flushes, so that their records can still move.
+    flush_by: Instant,
+    /// When the handoff ends at the latest. The steps after it normally take milliseconds.
+    hand_over_by: Instant,
+    /// Time for each flush that other steps wait for.
     flush: Duration,
-    /// Time for handing slots over to their new owners.
-    hand_over: Duration,
     /// Time for handing change feeds over, alongside the slots. The default covers the six seconds that it takes at
     /// most.
     feeds: Duration,
+    /// The least time for in-flight requests.
+    requests: Duration,
     /// Time for leaving the cluster and finishing admin requests.
     leave: Duration,
-    /// The part of the time for flushing that is left to the caller, to wait for flushes in flight.
+    /// Time that is left to the caller, to wait for flushes in flight and close the journal.
     pub close_journal: Duration,
 }
 
 impl DrainBudget {
     fn start(drain: &Drain<'_>) -> Self {
         let part = |applies: bool, divisor: u32| if applies { drain.timeout / divisor } else { Duration::ZERO };
+        let (now, percent) = (Instant::now(), drain.timeout / 100);
         // A node in a fixed list cannot announce that it is draining, so it neither hands over nor leaves.
         let (is_registered, writes_behind) = (!drain.membership.is_fixed(), drain.records.is_some());
         Self {
-            end: Instant::now() + drain.timeout,
-            flush: part(writes_behind, 4),
-            hand_over: part(is_registered, 2),
-            feeds: drain.timeout / 20 * 13,
+            end: now + drain.timeout,
+            announce_by: now + percent * 50,
+            flush_by: now + percent * 85,
+            hand_over_by: now + percent * 90,
+            flush: part(writes_behind, 8),
+            feeds: percent * 65,
+            requests: percent * 3,
             leave: part(is_registered, 10),
             close_journal: part(writes_behind && drain.closes_journal, 16),
         }
@@ -238,66 +300,12 @@ pub fn warn_of_dead_letters(count: u64) {
     }
 }
 
-fn warn_of_unflushed(keys: usize) {
-    if keys > 0 {
-        tracing::warn!(keys, "not all writes reached their origins in time: the journal keeps them");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use larder_core::{
-        GroupConfig, Members,
-        peer::Condition,
-        stats::Protocol,
-        testing::{fake_peer::FakeNetwork, node::node_config},
-    };
-    use tokio::sync::watch;
-
-    use super::*;
-
-    const TIMEOUT: Duration = Duration::from_secs(10);
-
-    /// A membership whose views the test delivers itself.
-    struct LaggingMembership;
-
-    impl Membership for LaggingMembership {
-        fn members(&self) -> watch::Receiver<Members> {
-            watch::channel(Members::default()).1
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn joiner_that_is_stopped_takes_no_values_with_it_if_it_is_then_listed_as_serving() {
-        let view = |state| Members::new([Member::new("a", "a"), Member { state, ..Member::new("b", "b") }]).unwrap();
-        let network = FakeNetwork::with_claims();
-        let [(a, group), (b, _group)] = ["a", "b"].map(|name| {
-            let node = Node::new(node_config(name, network.for_new_node()), view(MemberState::Joining)).unwrap();
-            network.add(name, node.service(Protocol::Grpc));
-            tokio::spawn(node.clone().claim_slots());
-            (node.clone(), node.open_group("g", GroupConfig::default(), None).unwrap())
-        });
-        for key in 0..20 {
-            group.put(key.to_string(), "v".into(), None, Condition::Always, TIMEOUT).await.unwrap();
-        }
-        let drain = Drain {
-            node: &b,
-            membership: &LaggingMembership,
-            records: None,
-            timeout: TIMEOUT,
-            may_keep_slots: false,
-            keeps_groups_usable: false,
-            closes_journal: false,
-        };
-        let close_ports = async |_| {
-            network.remove("b");
-            b.change_view(view(MemberState::Serving)).unwrap();
-            sleep(TIMEOUT / 10).await;
-        };
-        drain.run(close_ports, || ()).await;
-        a.change_view(Members::new([Member::new("a", "a")]).unwrap()).unwrap();
-        for key in 0..20 {
-            assert!(group.get(key.to_string(), TIMEOUT).await.unwrap().value.is_some(), "{key}");
-        }
+fn report_unflushed(writes: u64) {
+    if writes > 0 {
+        tracing::error!(
+            writes,
+            "this node stops with writes that it has neither flushed nor handed over: its journal has them, so keep \
+             its data directory and start it again"
+        );
     }
 }

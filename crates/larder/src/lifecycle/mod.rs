@@ -5,6 +5,9 @@
 
 mod drain;
 mod join;
+mod quorum_guard;
+#[cfg(test)]
+mod tests;
 
 pub use drain::{Drain, DrainBudget, warn_of_dead_letters};
 pub use join::{Join, announce_serving, announced_over_link};

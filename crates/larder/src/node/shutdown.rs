@@ -28,9 +28,10 @@ impl Node {
     /// Leaves the cluster without losing what this node holds, within the
     /// [drain timeout](super::NodeBuilder::drain_timeout) plus 200 ms.
     ///
-    /// The node announces that it is draining, flushes its write-behind groups, hands its entries and locks over to the
-    /// other members, answers the pending requests of its peers, and leaves. Its ports are then free. The log reports
-    /// any step that ran out of time.
+    /// The node announces that it is draining, hands its entries, locks and unflushed writes over to the other members,
+    /// answers the pending requests of its peers, flushes the writes that are left, and leaves. Its ports are then free.
+    /// If the others would be fewer than [`min_members`](super::NodeBuilder::min_members), it first waits for another
+    /// member. Anything that it leaves behind is logged as an error.
     ///
     /// Every call waits for the same shutdown, which continues if the caller stops waiting. Close the node's journal
     /// afterwards, if it has one.

@@ -89,7 +89,7 @@ impl Daemon {
 
         if let Some(behind) = behind {
             // Unflushed records are safe in the journal.
-            let _in_time = timeout(budget.close_journal, behind.close()).await;
+            let _in_time = timeout(budget.close_journal / 2, behind.close()).await;
         }
         if let Some(expiry_file) = self.expiry_file.filter(|_| node.core().kept_locks().is_empty()) {
             expiry_file.remove();

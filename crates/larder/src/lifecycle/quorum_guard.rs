@@ -1,0 +1,158 @@
+//! [`QuorumGuard`] keeps a stopping node in its cluster while the others need it for `min_members` (H3).
+//!
+//! The node cannot tell whether a missing member will return, so it waits as long as its drain timeout allows. It does
+//! not wait if the whole cluster is stopping.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use larder_core::{Member, MemberState, Membership, Node, internal::StoppingNode};
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// How long a step waits for a lost quorum if no value depends on it. This is two rounds of asking the peers, which
+/// outlasts a short stall.
+const QUORUM_WAIT: Duration = Duration::from_secs(1);
+
+/// How often a draining node checks its quorum and its peers, which change without an event.
+const QUORUM_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What becomes of the cluster if this node leaves now.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Outlook {
+    /// Enough members stay.
+    ClusterServes,
+    /// Too few members are known to stay.
+    ClusterLacksQuorum,
+    /// The members that this node was in touch with are all stopping.
+    ClusterStops,
+}
+
+pub(super) struct QuorumGuard<'a> {
+    node: &'a Node,
+    stopping: &'a StoppingNode<'a>,
+    is_fixed: bool,
+    /// Whether the cluster is known to be stopping. This lasts while the peers disappear, until one says that it stays.
+    is_cluster_stopping: AtomicBool,
+}
+
+impl<'a> QuorumGuard<'a> {
+    pub(super) fn new(node: &'a Node, stopping: &'a StoppingNode<'a>, membership: &dyn Membership) -> Self {
+        Self { node, stopping, is_fixed: membership.is_fixed(), is_cluster_stopping: AtomicBool::new(false) }
+    }
+
+    /// Runs `step` up to `until`, or until the quorum is lost and not worth waiting for.
+    pub(super) async fn while_useful(&self, until: Instant, step: impl Future<Output = ()>) {
+        let useless = async {
+            self.quorum_lost().await;
+            while self.has_values_to_save() && self.outlook().await != Outlook::ClusterStops {
+                self.quorum_lost().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            // The drain reports what a late step has left undone.
+            _in_time = timeout_at(until, step) => {}
+            () = useless => {}
+        }
+    }
+
+    /// Waits up to `until` for enough members to stay, so that they share this node's values. Waits on while this node
+    /// has no quorum, because it can hand nothing over then.
+    pub(super) async fn wait_for_replacement(&self, until: Instant) {
+        if !self.is_needed().await {
+            return;
+        }
+        let min_members = self.node.min_members();
+        tracing::warn!(min_members, "too few members would remain: waiting for another one before this node stops");
+        let _in_time = timeout_at(until, self.wait_until_spared()).await;
+        while self.node.check_quorum().is_err() && self.is_needed().await {
+            sleep(QUORUM_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the other members have a quorum without this node, or are stopping too.
+    pub(super) async fn wait_until_spared(&self) {
+        while self.is_needed().await {
+            sleep(QUORUM_INTERVAL).await;
+        }
+    }
+
+    /// Returns, after a pause, whether this node still has values that a returning member could take.
+    pub(super) async fn may_get_successor(&self) -> bool {
+        let is_possible =
+            self.node.min_members() > 1 && self.has_values_to_save() && self.outlook().await != Outlook::ClusterStops;
+        if is_possible {
+            sleep(QUORUM_INTERVAL).await;
+        }
+        is_possible
+    }
+
+    /// Completes once the node has had no quorum for [`QUORUM_WAIT`]. It neither flushes nor releases slots then (Q1).
+    pub(super) async fn quorum_lost(&self) {
+        let mut confirmed_at = Instant::now();
+        loop {
+            if self.node.check_quorum().is_ok() {
+                confirmed_at = Instant::now();
+            } else if confirmed_at.elapsed() >= QUORUM_WAIT {
+                return;
+            }
+            sleep(QUORUM_INTERVAL).await;
+        }
+    }
+
+    /// Asks the peers whether they stay.
+    pub(super) async fn outlook(&self) -> Outlook {
+        let (view, me, min_members) = (self.node.view(), self.node.name(), self.node.min_members());
+        // Of the nodes that stop together, the first in this order stay for the quorum and let the others go.
+        let is_draining = |member: &Member| member.state == MemberState::Draining;
+        let my_rank = (view.members().iter().any(|member| member.name == *me && is_draining(member)), me);
+        let peers = view.members().iter().filter(|member| member.name != *me);
+        let mut replies: FuturesUnordered<_> =
+            peers.map(|peer| async move { (peer, self.stopping.is_peer_stopping(&peer.name).await) }).collect();
+        let (mut remaining, mut stopping, mut has_staying_peer, mut silent) = (0, 1, false, Vec::new());
+        while let Some((peer, is_stopping)) = replies.next().await {
+            match is_stopping {
+                None if is_draining(peer) => {}
+                None => silent.push(&peer.name),
+                Some(false) if !is_draining(peer) => {
+                    has_staying_peer = true;
+                    self.is_cluster_stopping.store(false, Ordering::Relaxed);
+                    remaining += usize::from(peer.state == MemberState::Serving);
+                }
+                Some(is_stopping) => {
+                    stopping += 1;
+                    // A draining node of an older build waits for nobody.
+                    remaining += usize::from(is_stopping && (is_draining(peer), &peer.name) < my_rank);
+                }
+            }
+            if has_staying_peer && remaining >= min_members {
+                return Outlook::ClusterServes;
+            }
+        }
+        // A silent member may be running behind a cut, unless it has said that it stops or cannot have a quorum.
+        let recent = self.stopping.recently_stopping();
+        let have_all_stopped = recent.len() + 1 >= min_members && silent.iter().all(|name| recent.contains(name));
+        if !has_staying_peer && (have_all_stopped || min_members > 1 && stopping >= min_members) {
+            self.is_cluster_stopping.store(true, Ordering::Relaxed);
+        }
+        match self.is_cluster_stopping.load(Ordering::Relaxed) {
+            true => Outlook::ClusterStops,
+            false => Outlook::ClusterLacksQuorum,
+        }
+    }
+
+    async fn is_needed(&self) -> bool {
+        let min_members = self.node.min_members();
+        // No member can replace this one in a static list that has none to spare.
+        let is_replaceable = !self.is_fixed || self.node.view().members().len() > min_members;
+        min_members > 1 && is_replaceable && self.outlook().await == Outlook::ClusterLacksQuorum
+    }
+
+    /// Unflushed writes do not count, because the journal keeps them. A node in a static list hands nothing over.
+    fn has_values_to_save(&self) -> bool {
+        !self.is_fixed && self.stopping.values_left() > 0
+    }
+}
