@@ -23,13 +23,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use hickory_resolver::{
-    TokioResolver,
-    config::{ConnectionConfig, NameServerConfig, ProtocolConfig, ResolverConfig, ResolverOpts},
-    net::{NetError, runtime::TokioRuntimeProvider},
-    proto::rr::{RData, RecordType},
-    system_conf::read_system_conf,
-};
+use hickory_resolver::{net::NetError, proto::rr::Name};
 use larder_core::{Error, ErrorKind, Member, Members, Membership, membership::LOOK_TIME_MAX};
 use parking_lot::Mutex;
 use tokio::{
@@ -38,14 +32,11 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, timeout},
 };
 
+use self::lookup::{Found, NameServers, Protocol};
+
+mod lookup;
 #[cfg(test)]
 mod tests;
-
-/// How long to wait for a response before retrying the query.
-const QUERY_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// The number of attempts per query.
-const ATTEMPTS_MAX: usize = 2;
 
 /// How long to wait for TCP before falling back to UDP. Some networks silently drop DNS over TCP.
 const TCP_TIME_MAX: Duration = Duration::from_secs(1);
@@ -167,8 +158,9 @@ pub struct Dns {
 
 struct MemberResolver {
     name: DnsName,
-    tcp_resolver: TokioResolver,
-    udp_resolver: TokioResolver,
+    servers: NameServers,
+    /// The fully qualified name that the current list came from.
+    source: Mutex<Option<Name>>,
     /// When the last response over TCP arrived.
     last_tcp_response: Mutex<Option<Instant>>,
     /// When to try TCP again after falling back to UDP.
@@ -202,15 +194,17 @@ impl Dns {
     }
 
     async fn spawn(config: DnsConfig, me: Option<String>) -> Result<Self, Error> {
-        let DnsConfig { name, every, server } = config;
-        let no_resolver = |error: NetError| {
+        let servers = NameServers::new(config.server).map_err(|error| {
             Error::new(ErrorKind::Invalid, format!("can't determine the name servers: {error}; check /etc/resolv.conf"))
-        };
-        let [tcp_resolver, udp_resolver] = build_resolvers(server).map_err(no_resolver)?;
+        })?;
+        Ok(Self::with_servers(config, servers, me).await)
+    }
+
+    async fn with_servers(DnsConfig { name, every, .. }: DnsConfig, servers: NameServers, me: Option<String>) -> Self {
         let lookup = Arc::new(MemberResolver {
             name,
-            tcp_resolver,
-            udp_resolver,
+            servers,
+            source: Mutex::default(),
             last_tcp_response: Mutex::default(),
             retry_tcp_at: Mutex::default(),
             members: watch::Sender::new(Members::default()),
@@ -223,40 +217,8 @@ impl Dns {
         }
         let mut tasks = JoinSet::new();
         tasks.spawn(refresh_periodically(lookup.clone(), every));
-        Ok(Self { lookup, _tasks: tasks })
+        Self { lookup, _tasks: tasks }
     }
-}
-
-/// Builds a TCP and a UDP resolver for `server`, or for the system's name servers.
-fn build_resolvers(server: Option<SocketAddr>) -> Result<[TokioResolver; 2], NetError> {
-    let (config, mut options) = match server {
-        None => read_system_conf()?,
-        Some(server) => {
-            let port = |mut connection: ConnectionConfig| {
-                connection.port = server.port();
-                connection
-            };
-            let connections = vec![port(ConnectionConfig::udp()), port(ConnectionConfig::tcp())];
-            let server = NameServerConfig::new(server.ip(), true, connections);
-            (ResolverConfig::from_parts(None, Vec::new(), vec![server]), ResolverOpts::default())
-        }
-    };
-    options.timeout = QUERY_TIME_MAX;
-    options.attempts = ATTEMPTS_MAX;
-    // Disable caching, so that only the configured interval determines freshness.
-    options.cache_size = 0;
-    // Allow UDP responses longer than 512 bytes.
-    options.edns0 = true;
-    let (domain, search, mut servers) = config.clone().into_parts();
-    for server in &mut servers {
-        server.connections.retain(|connection| matches!(connection.protocol, ProtocolConfig::Tcp));
-    }
-    let build = |config: ResolverConfig| {
-        let mut builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-        *builder.options_mut() = options.clone();
-        builder.build()
-    };
-    Ok([build(ResolverConfig::from_parts(domain, search, servers))?, build(config)?])
 }
 
 async fn refresh_periodically(lookup: Arc<MemberResolver>, every: Duration) {
@@ -286,17 +248,16 @@ impl Membership for Dns {
 impl MemberResolver {
     async fn refresh(&self) {
         let name = &self.name;
-        let addresses = match self.addresses().await {
-            Ok(addresses) if addresses.is_empty() => {
-                return tracing::warn!(%name, "DNS returned no members; keeping the current list");
-            }
-            Ok(addresses) => addresses,
+        let Found { source, addresses } = match self.look_up().await {
+            Ok(None) => return tracing::warn!(%name, "DNS returned no members; keeping the current list"),
+            Ok(Some(found)) => found,
             Err(error) => return tracing::warn!(%name, %error, "DNS lookup failed; keeping the current list"),
         };
         self.log_own_presence(&addresses);
         let members = addresses.into_iter().map(|address| Member::new(address.as_str(), address.as_str()));
         match Members::new(members) {
             Ok(members) => {
+                *self.source.lock() = Some(source);
                 self.members.send_if_modified(|current| {
                     let has_changed = *current != members;
                     *current = members;
@@ -326,73 +287,25 @@ impl MemberResolver {
         }
     }
 
-    /// Queries over TCP. Falls back to UDP only if TCP fails and has not worked recently.
-    async fn query(&self, name: &str, kind: RecordType) -> Result<hickory_resolver::lookup::Lookup, NetError> {
+    /// Looks the members up over TCP. Falls back to UDP only if TCP fails and has not worked recently.
+    async fn look_up(&self) -> Result<Option<Found>, NetError> {
+        let source = self.source.lock().clone();
+        let over = |protocol| self.servers.find_members(&self.name, protocol, source.as_ref());
+        let note_tcp_response = |_: &Option<Found>| *self.last_tcp_response.lock() = Some(Instant::now());
         if self.last_tcp_response.lock().is_some_and(|answered| answered.elapsed() < PROTOCOL_STICKY_TIME) {
             // Do not fall back: a truncated UDP response would remove live members, whereas a failure keeps the current
             // list.
-            let response = self.tcp_resolver.lookup(name, kind).await;
-            if response.as_ref().map_or_else(NetError::is_no_records_found, |_| true) {
-                *self.last_tcp_response.lock() = Some(Instant::now());
-            }
-            return response;
+            return over(Protocol::Tcp).await.inspect(note_tcp_response);
         }
         let skip_tcp = self.retry_tcp_at.lock().is_some_and(|until| Instant::now() < until);
-        if !skip_tcp && let Ok(response) = timeout(TCP_TIME_MAX, self.tcp_resolver.lookup(name, kind)).await {
-            match response {
-                Err(error) if !error.is_no_records_found() => {}
-                response => {
-                    *self.last_tcp_response.lock() = Some(Instant::now());
-                    return response;
-                }
-            }
+        if !skip_tcp && let Ok(Ok(found)) = timeout(TCP_TIME_MAX, over(Protocol::Tcp)).await {
+            note_tcp_response(&found);
+            return Ok(found);
         }
-        let response = self.udp_resolver.lookup(name, kind).await;
-        if !skip_tcp && response.is_ok() {
+        let found = over(Protocol::Udp).await?;
+        if !skip_tcp && found.is_some() {
             *self.retry_tcp_at.lock() = Some(Instant::now() + PROTOCOL_STICKY_TIME);
         }
-        response
-    }
-
-    async fn addresses(&self) -> Result<BTreeSet<String>, NetError> {
-        match &self.name {
-            DnsName::Addresses { host, port } => {
-                let at_port = |address: std::net::IpAddr| SocketAddr::new(address, *port).to_string();
-                let found = extract_addresses(self.query(host, RecordType::A).await, |data| match data {
-                    RData::A(address) => Some(at_port(address.0.into())),
-                    _ => None,
-                })?;
-                if !found.is_empty() {
-                    return Ok(found);
-                }
-                extract_addresses(self.query(host, RecordType::AAAA).await, |data| match data {
-                    RData::AAAA(address) => Some(at_port(address.0.into())),
-                    _ => None,
-                })
-            }
-            DnsName::Services(name) => extract_addresses(self.query(name, RecordType::SRV).await, service_address),
-        }
-    }
-}
-
-/// Returns the `host:port` of an SRV record.
-fn service_address(data: &RData) -> Option<String> {
-    let RData::SRV(service) = data else { return None };
-    let target = service.target.to_utf8();
-    let host = target.trim_end_matches('.');
-    // A target of "." means that the service is not available (RFC 2782). A DNS name may hold any byte, and one invalid
-    // address would make the node reject the whole list.
-    is_host(host).then(|| format!("{host}:{}", service.port))
-}
-
-/// Extracts the addresses from a response. "No records found" yields an empty set instead of an error.
-fn extract_addresses(
-    response: Result<hickory_resolver::lookup::Lookup, NetError>,
-    read: impl Fn(&RData) -> Option<String>,
-) -> Result<BTreeSet<String>, NetError> {
-    match response {
-        Ok(response) => Ok(response.answers().iter().filter_map(|record| read(&record.data)).collect()),
-        Err(error) if error.is_no_records_found() => Ok(BTreeSet::new()),
-        Err(error) => Err(error),
+        Ok(found)
     }
 }

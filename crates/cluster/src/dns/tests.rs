@@ -3,7 +3,7 @@ use std::collections::HashMap;
 use hickory_resolver::proto::{
     op::{Message, OpCode, ResponseCode},
     rr::{
-        DNSClass, Name, Record, RecordType,
+        DNSClass, RData, Record, RecordType,
         rdata::{A, AAAA, SRV},
     },
     serialize::binary::{BinDecodable, BinEncodable},
@@ -14,7 +14,7 @@ use tokio::{
     net::{TcpSocket, UdpSocket},
 };
 
-use super::*;
+use super::{lookup::service_address, *};
 
 /// How long to wait for a DNS change to take effect on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -56,7 +56,10 @@ enum ScriptedReply {
 struct FakeNameServer {
     address: SocketAddr,
     replies: Arc<Mutex<HashMap<RecordType, ScriptedReply>>>,
+    /// Replies for one name, which take precedence.
+    named_replies: Arc<Mutex<HashMap<(String, RecordType), ScriptedReply>>>,
     query_count: watch::Sender<u64>,
+    open_connections: watch::Sender<usize>,
     /// The server's TCP port. It refuses connections until [`with_tcp`](Self::with_tcp) listens on it.
     tcp: Arc<Mutex<Option<TcpSocket>>>,
     /// Whether to close TCP connections without replying.
@@ -69,7 +72,9 @@ impl FakeNameServer {
         let server = Self {
             address: socket.local_addr().unwrap(),
             replies: Arc::default(),
+            named_replies: Arc::default(),
             query_count: watch::Sender::new(0),
+            open_connections: watch::Sender::new(0),
             tcp: Arc::new(Mutex::new(Some(tcp))),
             closes_tcp: Arc::default(),
         };
@@ -94,7 +99,8 @@ impl FakeNameServer {
         let query = request.queries[0].clone();
         let mut response = Message::response(request.metadata.id, request.metadata.op_code);
         response.add_query(query.clone());
-        match self.replies.lock().get(&query.query_type()).cloned() {
+        let named = self.named_replies.lock().get(&(query.name().to_ascii(), query.query_type())).cloned();
+        match named.or_else(|| self.replies.lock().get(&query.query_type()).cloned()) {
             Some(ScriptedReply::Records(records)) => {
                 response.add_answers(records.into_iter().map(|data| {
                     let mut record = Record::from_rdata(query.name().clone(), 60, data);
@@ -128,18 +134,20 @@ impl FakeNameServer {
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let server = server.clone();
+                server.open_connections.send_modify(|open| *open += 1);
                 tokio::spawn(async move {
                     while let Ok(len) = stream.read_u16().await {
                         let mut bytes = vec![0; len.into()];
                         stream.read_exact(&mut bytes).await.unwrap();
                         server.query_count.send_modify(|queries| *queries += 1);
                         if server.closes_tcp.load(Ordering::Relaxed) {
-                            return;
+                            break;
                         }
                         let response = server.respond(&Message::from_bytes(&bytes).unwrap()).unwrap();
                         stream.write_u16(response.len().try_into().unwrap()).await.unwrap();
                         stream.write_all(&response).await.unwrap();
                     }
+                    server.open_connections.send_modify(|open| *open -= 1);
                 });
             }
         });
@@ -150,6 +158,18 @@ impl FakeNameServer {
         let name = name.parse().unwrap();
         let every = Duration::from_millis(20);
         Dns::start(DnsConfig { every, server: Some(self.address), ..DnsConfig::new(name) }).await.unwrap()
+    }
+
+    /// Starts a membership that has the search domains `one` and `two`, and looks up only on request.
+    async fn start_searching(&self, name: &str) -> Dns {
+        let mut servers = NameServers::new(Some(self.address)).unwrap();
+        servers.search = ["one.", "two."].map(|domain| domain.parse().unwrap()).into();
+        let config = DnsConfig { every: Duration::from_secs(3_600), ..DnsConfig::new(name.parse().unwrap()) };
+        Dns::with_servers(config, servers, None).await
+    }
+
+    fn set_reply_for(&self, name: &str, kind: RecordType, reply: ScriptedReply) {
+        self.named_replies.lock().insert((name.to_owned(), kind), reply);
     }
 
     /// Waits until the server has received two more queries.
@@ -253,6 +273,78 @@ async fn empty_failed_or_missing_response_keeps_the_list() {
     }
     server.set_addresses(&[1, 2, 3]);
     wait_for_members(&dns, &["10.0.0.1:5274", "10.0.0.2:5274", "10.0.0.3:5274"]).await;
+}
+
+fn ipv4(last: u8) -> ScriptedReply {
+    ScriptedReply::Records(vec![RData::A(A::new(10, 0, 0, last))])
+}
+
+fn ipv6(last: u16) -> ScriptedReply {
+    ScriptedReply::Records(vec![RData::AAAA(AAAA::new(0xfd00, 0, 0, 0, 0, 0, 0, last))])
+}
+
+fn service(port: u16) -> ScriptedReply {
+    ScriptedReply::Records(vec![RData::SRV(SRV::new(0, 0, port, "a.test.".parse().unwrap()))])
+}
+
+#[tokio::test]
+async fn failure_is_not_mistaken_for_a_name_without_ipv4_records() {
+    let server = FakeNameServer::start().await.with_tcp().await;
+    server.set_reply_for("larder.test.", RecordType::AAAA, ipv6(1));
+    server.set_reply_for("larder.test.", RecordType::A, ScriptedReply::Code(ResponseCode::ServFail));
+    let dns = server.start_searching("larder.test:5274").await;
+    assert!(list(&dns).is_empty(), "{:?}", list(&dns));
+    for reply in [ipv4(1), ScriptedReply::Code(ResponseCode::ServFail), ScriptedReply::Code(ResponseCode::Refused)] {
+        server.set_reply_for("larder.test.", RecordType::A, reply);
+        dns.lookup.refresh().await;
+        assert_eq!(list(&dns), ["10.0.0.1:5274"]);
+    }
+}
+
+#[tokio::test]
+async fn failure_does_not_let_a_later_search_domain_replace_the_list() {
+    for (name, kind, ours, theirs) in [
+        ("larder:5274", RecordType::A, ipv4(1), ipv4(2)),
+        ("larder:5274", RecordType::AAAA, ipv6(1), ipv6(2)),
+        ("_larder", RecordType::SRV, service(1), service(2)),
+    ] {
+        let (server, host) = (FakeNameServer::start().await, name.trim_end_matches(":5274"));
+        server.set_reply_for(&format!("{host}.one."), kind, ours);
+        server.set_reply_for(&format!("{host}.two."), kind, theirs);
+        let dns = server.start_searching(name).await;
+        let before = list(&dns);
+        assert_eq!(before.len(), 1);
+        for failure in [ScriptedReply::Code(ResponseCode::ServFail), ScriptedReply::NoReply] {
+            // A timeout takes seconds, so one kind stands for all.
+            if matches!(failure, ScriptedReply::Code(_)) || kind == RecordType::A {
+                server.set_reply_for(&format!("{host}.one."), kind, failure);
+                dns.lookup.refresh().await;
+                assert_eq!(list(&dns), before, "{kind}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn search_domain_that_always_fails_does_not_hide_the_members() {
+    let server = FakeNameServer::start().await.with_tcp().await;
+    server.set_reply_for("larder.one.", RecordType::A, ScriptedReply::Code(ResponseCode::Refused));
+    server.set_reply_for("larder.two.", RecordType::A, ipv4(1));
+    let dns = server.start_searching("larder:5274").await;
+    assert_eq!(list(&dns), ["10.0.0.1:5274"]);
+    server.set_reply_for("larder.two.", RecordType::A, ipv4(2));
+    dns.lookup.refresh().await;
+    assert_eq!(list(&dns), ["10.0.0.2:5274"]);
+}
+
+#[tokio::test]
+async fn no_connection_stays_open_between_lookups() {
+    let server = FakeNameServer::start().await.with_tcp().await;
+    server.set_addresses(&[1]);
+    let dns = server.start_searching("larder.test:5274").await;
+    assert!(dns.lookup.last_tcp_response.lock().is_some());
+    let mut open = server.open_connections.subscribe();
+    timeout(TEST_TIMEOUT, open.wait_for(|open| *open == 0)).await.expect("the connection is closed").unwrap();
 }
 
 #[tokio::test]
@@ -360,7 +452,7 @@ async fn udp_uses_edns_for_responses_over_512_bytes() {
 #[tokio::test]
 #[ignore = "needs resolver"]
 async fn system_resolvers_use_edns_too() {
-    assert!(build_resolvers(None).unwrap().iter().all(|resolver| resolver.options().edns0));
+    assert!(NameServers::new(None).unwrap().options.edns0);
 }
 
 #[tokio::test]
