@@ -2,8 +2,8 @@
 //!
 //! A starting node does not know which locks its previous run granted, so it grants none until they must have expired.
 //! In a cluster, peers can usually report the held locks. A standalone node instead uses [`ExpiryRecordingLocks`] to
-//! write an upper bound on lock expiry to a file before each grant. If that file is missing at startup, or its time has
-//! passed, the node grants locks immediately.
+//! write an upper bound on lock expiry to a file before each grant. A graceful stop lowers it to the expiry of the locks
+//! that are still held. The next run grants locks once that time has passed, or immediately if the file is missing.
 //!
 //! The file contains only a timestamp. The locks themselves do not survive a restart.
 
@@ -91,6 +91,24 @@ impl LockExpiryFile {
         let _ignored = fs::remove_file(&self.path);
     }
 
+    /// Returns how long locks from earlier runs may still be held.
+    pub(crate) fn earlier_locks_left(&self) -> Duration {
+        self.earlier_locks_expire_at.since(SystemClock.now())
+    }
+
+    /// Records that the locks of this run expire within `held_for`. Call this only when no more will be granted.
+    pub(crate) async fn shorten(&self, held_for: Duration) {
+        let left = held_for.max(self.earlier_locks_left());
+        if left.is_zero() {
+            return self.remove();
+        }
+        // Both terms are rounded down.
+        let until_ms = SystemClock.wall_ms() + millis(left) + 2;
+        if let Err(error) = self.record(&mut *self.until_ms.lock().await, until_ms).await {
+            tracing::warn!(%error, "the next start may delay locks for a minute");
+        }
+    }
+
     /// Extends the recorded expiry, if needed, to cover any lock requested now.
     async fn extend_if_needed(&self) -> Result<(), Error> {
         // Hold the mutex during the write, because concurrent requests must wait for it too.
@@ -100,7 +118,11 @@ impl LockExpiryFile {
         if (millis(COVERAGE_MIN)..=millis(COVERAGE_MIN + COVERAGE_MARGIN)).contains(&ahead) {
             return Ok(());
         }
-        let (path, new) = (self.path.clone(), now + millis(COVERAGE_MIN + COVERAGE_MARGIN));
+        self.record(&mut until_ms, now + millis(COVERAGE_MIN + COVERAGE_MARGIN)).await
+    }
+
+    async fn record(&self, until_ms: &mut u64, new: u64) -> Result<(), Error> {
+        let path = self.path.clone();
         let written =
             spawn_blocking(move || write(&path, new)).await.unwrap_or_else(|error| Err(io::Error::other(error)));
         written.map_err(|error| {
@@ -211,6 +233,21 @@ mod tests {
         third.earlier_locks_expire_at = SystemClock.now();
         third.remove();
         assert!(start().is_over(), "a run that outlasts the earlier locks removes the file");
+    }
+
+    #[tokio::test]
+    async fn graceful_stop_records_the_expiry_of_held_locks_and_of_earlier_runs() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = || LockExpiryFile::open(dir.path(), "a").unwrap();
+        let (first, held_for) = (start(), LOCK_TTL_MAX / 2);
+        first.extend_if_needed().await.unwrap();
+        let expiry_ms = SystemClock.wall_ms() + millis(held_for);
+        first.shorten(held_for).await;
+        // The second run holds no lock, but stops before the first run's lock has expired.
+        start().shorten(Duration::ZERO).await;
+        let third = start();
+        assert!(*third.until_ms.lock().await >= expiry_ms);
+        assert!(third.earlier_locks_left() < held_for + Duration::from_secs(10));
     }
 
     #[tokio::test]

@@ -52,7 +52,7 @@ impl Node {
     /// start.
     ///
     /// Once all members have declared this, a starting cluster grants locks after that time instead of after a minute.
-    /// Call this before the node [claims slots](Self::claim_slots), and only with [fixed
+    /// If the node has peers, call this before it [claims slots](Self::claim_slots). Call it only with [fixed
     /// membership](crate::Membership::is_fixed).
     pub fn limit_earlier_locks(&self, remaining: Duration) {
         self.0.locks.limit_earlier_locks(remaining);

@@ -301,6 +301,9 @@ async fn assemble_parts(
     let start = |builder: NodeBuilder, peers: Option<TcpListener>| async {
         let node = builder.start().await?;
         node.core().limit_handoffs(config.node.handoff);
+        if let Some(expiry_file) = &expiry_file {
+            node.core().limit_earlier_locks(expiry_file.earlier_locks_left());
+        }
         let redis = redis::server(node.core().clone(), &whole.redis);
         let start_exporter = |client| Exporter::new(client, node.core(), whole);
         let exporter = otlp.clone().map(start_exporter).transpose()?.map(Box::new);

@@ -91,8 +91,9 @@ impl Daemon {
             // Unflushed records are safe in the journal.
             let _in_time = timeout(budget.close_journal / 2, behind.close()).await;
         }
-        if let Some(expiry_file) = self.expiry_file.filter(|_| node.core().kept_locks().is_empty()) {
-            expiry_file.remove();
+        if let Some(expiry_file) = self.expiry_file {
+            let held_for = node.core().kept_locks().iter().map(|lock| lock.ttl_left).max();
+            expiry_file.shorten(held_for.unwrap_or_default()).await;
         }
         drop((groups, node));
         if let Some(journal) = journal {

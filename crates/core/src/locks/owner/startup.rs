@@ -179,5 +179,8 @@ impl LockOwner {
         let (view, mut earlier) = (self.cluster.view(), self.earlier.lock());
         earlier.own_expiry = Some(self.cluster.now() + remaining);
         earlier.first_members = view.members().iter().map(|member| member.name.clone()).collect();
+        drop(earlier);
+        // A node without peers has no other report to wait for.
+        self.shorten_startup_quiet_period();
     }
 }

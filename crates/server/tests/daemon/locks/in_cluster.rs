@@ -3,8 +3,12 @@
 use std::{fs, time::Duration};
 
 use futures_util::future::join_all;
-use larder_testkit::http::client::{HttpResponse, get, within};
+use larder_testkit::{
+    http::client::{HttpResponse, get, within},
+    poll::poll_until,
+};
 use rustix::process::Signal;
+use tokio::time::Instant;
 
 use crate::{
     cluster::{Cluster, TransportKind},
@@ -14,7 +18,7 @@ use crate::{
         LOCK_TIMEOUT, acquire_request, check_contention, check_tokens_at_every_node, parse_grant, release_request,
         renew_request, wait_until_granting,
     },
-    process::Daemon,
+    process::{Daemon, FREE_PORTS},
 };
 
 /// Longer than any of these tests takes.
@@ -129,6 +133,25 @@ async fn single_node_grants_immediately_but_not_twice_after_a_crash() {
     node.signal(Signal::TERM);
     assert_eq!(within(LOCK_TIMEOUT, "shutdown", node.exit_code()).await, Some(0));
     assert!(!node.file(marker_file).exists(), "nobody holds a lock that it granted");
+}
+
+#[tokio::test]
+async fn single_node_that_stops_gracefully_waits_only_for_its_held_locks() {
+    const SHORT_TTL: Duration = Duration::from_secs(2);
+    let data = tempfile::tempdir().unwrap();
+    // With a data directory, the journal sets a limit of its own.
+    for data_dir in [String::new(), format!("data_dir = {:?}", data.path())] {
+        let config = format!("{FREE_PORTS}name = 'lone'\n{data_dir}");
+        let node = Daemon::start(&config).await;
+        let sent_at = Instant::now();
+        parse_grant(&node.send(acquire_request("job", SHORT_TTL, Duration::ZERO)).await);
+        node.signal(Signal::TERM);
+        assert_eq!(within(LOCK_TIMEOUT, "shutdown", node.exit_code()).await, Some(0));
+        let node = node.kill_and_restart(&config).await;
+        let is_granted = async || node.send(acquire_request("job", TTL, Duration::ZERO)).await.status == 200;
+        poll_until(TTL / 2, "a grant", is_granted).await;
+        assert!(sent_at.elapsed() >= SHORT_TTL, "the lock had two holders");
+    }
 }
 
 #[tokio::test]
