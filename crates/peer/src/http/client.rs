@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     groupcache, headers,
-    liveness::{LivenessMonitor, Pinger},
+    liveness::{LivenessMonitor, PingOutcome, Pinger},
     message, path,
     pool::{BufferedResponse, Connect, ConnectionPool},
 };
@@ -204,7 +204,7 @@ impl<C: Connect> PeerClient for HttpLink<C> {
 }
 
 impl<C: Connect> Pinger for HttpLink<C> {
-    fn ping(&self, deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>> {
+    fn ping(&self, deadline: Instant) -> BoxFuture<'_, Result<PingOutcome, PeerError>> {
         Box::pin(async move {
             // Go and Larder nodes both reject this path without looking up a key.
             let head = self.request_parts(Method::GET, &self.uri(groupcache::PREFIX, "", "", b""), deadline);

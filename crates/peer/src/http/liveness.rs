@@ -20,7 +20,16 @@ const PROBE_TIMEOUT: Duration = SILENCE_MAX.saturating_sub(PROBE_AFTER);
 
 /// Sends a liveness probe to a peer, with a deadline.
 pub(super) trait Pinger: Send + Sync {
-    fn ping(&self, until: Instant) -> BoxFuture<'_, Result<(), PeerError>>;
+    fn ping(&self, until: Instant) -> BoxFuture<'_, Result<PingOutcome, PeerError>>;
+}
+
+/// How a peer's host reacted to a probe.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum PingOutcome {
+    Answered,
+    /// Nothing listens on the port. A node that is shutting down still answers its pending requests, and one that has
+    /// died has reset their connections.
+    Refused,
 }
 
 /// Probes a peer during slow requests and caches the result.
@@ -58,7 +67,10 @@ impl LivenessMonitor {
             Some((at, false)) if Instant::now() < at + PROBE_AFTER => {
                 Err(PeerError::unresponsive("the node did not respond to the last probe"))
             }
-            _ => link.ping(deadline).await,
+            _ => match link.ping(deadline).await? {
+                PingOutcome::Answered => Ok(()),
+                PingOutcome::Refused => Err(PeerError::not_sent("the node refused the connection")),
+            },
         }
     }
 

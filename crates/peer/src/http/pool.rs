@@ -26,7 +26,7 @@ use tokio::{
 };
 use tower_service::Service;
 
-use super::headers::VALUE_TYPE_LEN_MAX;
+use super::{headers::VALUE_TYPE_LEN_MAX, liveness::PingOutcome};
 
 /// Maximum requests in flight to one peer, each on its own connection. More would only queue at the peer, and 200 peers
 /// still fit within a typical limit of 65,536 open files.
@@ -155,10 +155,15 @@ impl<C: Connect> ConnectionPool<C> {
     }
 
     /// Sends a liveness probe on a new connection, bypassing the queue. Any response counts as success.
-    pub(super) async fn ping(&self, request: Request<Full<Bytes>>) -> Result<(), PeerError> {
-        let mut sender = self.connect().await?;
-        let response = sender.send_request(request).await;
-        response.map(drop).map_err(|error| PeerError::interrupted(self.describe_error("the connection broke", &error)))
+    pub(super) async fn ping(&self, request: Request<Full<Bytes>>) -> Result<PingOutcome, PeerError> {
+        let mut sender = match self.dial().await {
+            Err(error) if is_refusal(&*error) => return Ok(PingOutcome::Refused),
+            dialled => dialled.map_err(|error| self.connect_error(&*error))?,
+        };
+        match sender.send_request(request).await {
+            Ok(_) => Ok(PingOutcome::Answered),
+            Err(error) => Err(PeerError::interrupted(self.describe_error("the connection broke", &error))),
+        }
     }
 
     async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, PeerError> {
@@ -228,17 +233,16 @@ impl<C: Connect> ConnectionPool<C> {
     }
 
     async fn connect(&self) -> Result<Http1Sender, PeerError> {
-        let failed =
-            |cause: &dyn std::error::Error| PeerError::not_sent(self.describe_error("could not connect", cause));
-        let stream = timeout(CONNECT_TIMEOUT, self.connector.connect(self.node.clone()))
-            .await
-            .map_err(|elapsed| failed(&elapsed))?
-            .map_err(|error| failed(&*error))?;
-        let (sender, connection) = http1::Builder::new()
-            .max_header_size(HEADERS_LEN_MAX)
-            .handshake(stream)
-            .await
-            .map_err(|error| failed(&error))?;
+        self.dial().await.map_err(|error| self.connect_error(&*error))
+    }
+
+    fn connect_error(&self, cause: &dyn std::error::Error) -> PeerError {
+        PeerError::not_sent(self.describe_error("could not connect", cause))
+    }
+
+    async fn dial(&self) -> Result<Http1Sender, BoxError> {
+        let stream = timeout(CONNECT_TIMEOUT, self.connector.connect(self.node.clone())).await??;
+        let (sender, connection) = http1::Builder::new().max_header_size(HEADERS_LEN_MAX).handshake(stream).await?;
         // Ends when the sender is dropped or the other side closes.
         tokio::spawn(async move {
             if let Err(error) = connection.await {
@@ -256,6 +260,13 @@ impl<C: Connect> ConnectionPool<C> {
     fn describe_error(&self, context: &str, error: &dyn std::error::Error) -> Box<str> {
         format!("{}: {context}: {}", self.name(), format_error_chain(error)).into()
     }
+}
+
+fn is_refusal(error: &(dyn std::error::Error + 'static)) -> bool {
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    causes.any(|cause| {
+        cause.downcast_ref::<std::io::Error>().is_some_and(|it| it.kind() == std::io::ErrorKind::ConnectionRefused)
+    })
 }
 
 fn put_idle(idle: &Mutex<Vec<IdleConnection>>, sender: Http1Sender) {
