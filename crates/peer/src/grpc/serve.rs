@@ -43,7 +43,7 @@ pub(super) const EXCHANGE_PATH: &str = "/larder.peer.v1.Peer/Exchange";
 
 /// Serves peer requests on `listener` with `service`, using the given node identity and clock.
 ///
-/// When `shutdown` completes, the server stops accepting connections and reading requests, and returns once the pending
+/// When `shutdown` completes, the server stops accepting connections and requests, and returns once the pending
 /// requests are answered. Dropping the future aborts all connections.
 ///
 /// # Examples

@@ -2,6 +2,7 @@
 
 use std::{net::TcpStream, process::Output, time::Duration};
 
+use larder_core::peer::SILENCE_MAX;
 use larder_testkit::{
     http::{
         client::{Connection, get, get_key, origin_value, put_key, within},
@@ -12,7 +13,10 @@ use larder_testkit::{
     servers::{EtcdServer, Server},
 };
 use rustix::process::Signal;
-use tokio::{io::AsyncWriteExt, time::Instant};
+use tokio::{
+    io::AsyncWriteExt,
+    time::{Instant, timeout},
+};
 
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
@@ -195,7 +199,11 @@ async fn origin_flag_works_without_a_configuration_file() {
     assert_eq!(origin.loads("a/b"), 1);
 }
 
-over_each_transport!(sigterm_fails_readiness_and_finishes_in_flight_requests, drain_endpoint_behaves_like_sigterm,);
+over_each_transport!(
+    sigterm_fails_readiness_and_finishes_in_flight_requests,
+    drain_endpoint_behaves_like_sigterm,
+    stopping_owner_finishes_a_peers_slow_load
+);
 
 async fn sigterm_fails_readiness_and_finishes_in_flight_requests(transport: TransportKind) {
     check_graceful_shutdown(transport, async |node: &Daemon| {
@@ -216,6 +224,45 @@ async fn drain_endpoint_behaves_like_sigterm(transport: TransportKind) {
         assert_eq!(node.readiness_status().await, 503, "readiness should fail immediately");
     })
     .await;
+}
+
+async fn stopping_owner_finishes_a_peers_slow_load(transport: TransportKind) {
+    let origin = Origin::start().await;
+    let cluster = Cluster::start(transport, 2, &origin.group("")).await;
+    check_slow_load_survives_the_drain(&cluster, &origin).await;
+}
+
+#[tokio::test]
+async fn draining_owner_finishes_a_peers_slow_load_after_the_handoff() {
+    let (origin, data) = (Origin::start().await, tempfile::tempdir().unwrap());
+    let cluster = Cluster::with_gossip(2, &origin.group(""), data.path()).await;
+    check_slow_load_survives_the_drain(&cluster, &origin).await;
+}
+
+async fn check_slow_load_survives_the_drain(cluster: &Cluster, origin: &Origin) {
+    let keys = cluster.keys_owned_by(0, "key", 2).await;
+    origin.hold();
+    let mut connection = Connection::open(cluster[1].client_address).await.unwrap();
+    let slow = connection.send(get_key(&keys[0]));
+    let stopped = async {
+        origin.wait_for_requests(1).await;
+        cluster[0].signal(Signal::TERM);
+        let is_closed = async || TcpStream::connect(cluster[0].client_address).is_err();
+        poll_until(SHUTDOWN_TIMEOUT, "closing the listener", is_closed).await;
+        // A new request must not wait for the stopping node.
+        let outlast = async {
+            origin.wait_for_requests(2).await;
+            let repeated = timeout(SILENCE_MAX + SILENCE_MAX / 2, origin.wait_for_requests(3)).await;
+            assert!(repeated.is_err(), "{:?}", origin.request_paths());
+            origin.release();
+        };
+        tokio::join!(cluster[1].send(get_key(&keys[1])), outlast).0
+    };
+    let (slow, late) = tokio::join!(slow, stopped);
+    assert_eq!(slow.unwrap().text(), origin_value(&keys[0]));
+    assert_eq!(late.text(), origin_value(&keys[1]));
+    assert_eq!((origin.loads(&keys[0]), origin.loads(&keys[1])), (1, 1));
+    assert_eq!(within(SHUTDOWN_TIMEOUT, "shutdown", cluster[0].exit_code()).await, Some(0));
 }
 
 async fn check_graceful_shutdown(transport: TransportKind, trigger: impl AsyncFnOnce(&Daemon)) {

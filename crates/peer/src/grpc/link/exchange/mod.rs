@@ -4,6 +4,7 @@
 //! backpressure: if a peer stops reading responses, the node stops reading its requests. Requests that can be served
 //! immediately are answered in the same poll. Requests that must wait run in separate tasks.
 
+mod closing;
 mod get_batch;
 mod partial_writes;
 mod response_budget;
@@ -33,6 +34,7 @@ use tokio::{
 };
 use tonic::{Code, Status, Streaming};
 
+pub(super) use self::closing::is_refusal;
 use self::{
     get_batch::{GetBatch, IncomingGet},
     partial_writes::PartialWrites,
@@ -84,7 +86,7 @@ pub(crate) struct Exchange {
     /// Gets whose responses did not fit in the buffer, with the size of each value. The values are dropped to bound
     /// memory, because one frame can request a thousand of them. The gets run again when there is space.
     postponed: VecDeque<(IncomingGet, usize)>,
-    /// Completes when the node shuts down. The exchange then stops reading and finishes the pending requests.
+    /// Completes when the node shuts down. The exchange then refuses new requests and finishes the pending ones.
     shutdown: BoxFuture<'static, ()>,
     is_shutting_down: bool,
     is_finished: bool,
@@ -140,7 +142,9 @@ impl Exchange {
     /// Handles an incoming frame. If the sender's view is unknown, the frame waits for a membership refresh (W1), but
     /// its control messages other than lock operations run immediately.
     fn receive_frame(&mut self, frame: RawFrame) -> Result<(), Status> {
-        if let Some(incoming) = self.decode_gets(&frame.message)? {
+        if !self.is_shutting_down
+            && let Some(incoming) = self.decode_gets(&frame.message)?
+        {
             self.handle_gets(incoming);
             return Ok(());
         }
@@ -242,6 +246,10 @@ impl Exchange {
                 return Ok(());
             }
         };
+        if self.is_shutting_down {
+            self.respond(id, closing::refusal(&op));
+            return Ok(());
+        }
         let Some(deadline) = arrival.deadline(left_ms) else {
             self.reject_expired(id);
             return Ok(());
@@ -465,7 +473,7 @@ impl Exchange {
     /// Reads one incoming frame, and further frames while the response buffer has space.
     fn read_frames(&mut self, cx: &mut Context<'_>) -> Result<ReadProgress, Status> {
         for number in 0..limits::FRAMES_PER_POLL_MAX {
-            if self.is_shutting_down || number > 0 && self.is_backlogged() {
+            if self.has_closed() || number > 0 && self.is_backlogged() {
                 return Ok(ReadProgress::Paused);
             }
             if let Some((_, _, view_refresh)) = &mut self.blocked_frame {
@@ -484,6 +492,11 @@ impl Exchange {
         }
         cx.waker().wake_by_ref();
         Ok(ReadProgress::Paused)
+    }
+
+    /// Returns whether the node is shutting down and has no request of this peer left to finish.
+    fn has_closed(&self) -> bool {
+        self.is_shutting_down && self.tasks.is_empty() && self.postponed.is_empty()
     }
 
     /// Returns whether so many responses are queued that reading should pause.
@@ -532,8 +545,7 @@ impl Exchange {
             self.tail = tail;
             return Poll::Ready(Some(Ok(frame)));
         }
-        let is_done = self.tasks.is_empty() && self.postponed.is_empty();
-        if self.is_shutting_down && is_done { Poll::Ready(None) } else { Poll::Pending }
+        if self.has_closed() { Poll::Ready(None) } else { Poll::Pending }
     }
 }
 

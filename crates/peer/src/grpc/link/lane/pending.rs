@@ -12,7 +12,7 @@ use tokio::{sync::oneshot, time::Instant};
 use super::{frame_builder::FrameBuilder, request_table::RequestTable};
 use crate::grpc::{
     limits,
-    link::traced_write::TracedWrite,
+    link::{exchange::is_refusal, traced_write::TracedWrite},
     proto::{self, answer::Outcome},
     wire::{
         chunks::{self, ChunkAssembler, ChunkSender},
@@ -98,6 +98,10 @@ impl RequestKind {
     }
 
     fn into_completion(self, outcome: Result<Outcome, PeerError>) -> Completion {
+        let outcome = match outcome {
+            Ok(outcome) if is_refusal(&outcome) => Err(PeerError::not_sent("the peer is shutting down")),
+            outcome => outcome,
+        };
         match self {
             Self::Get(requester) => Completion::Get(requester, outcome.and_then(parse_get_response)),
             Self::Write(_, sender) => Completion::Write(sender, outcome.and_then(parse_write_response)),
