@@ -100,7 +100,7 @@ impl<'a> StoppingNode<'a> {
         self.0.0.write_behind.get().map_or(0, |replication| replication.pending_writes())
     }
 
-    /// Waits until this node has the write-behind records of all its slots.
+    /// Waits until this node has the write-behind records of all slots that it holds or is about to receive.
     pub async fn wait_until_recovered(&self) {
         if let Some(replication) = self.0.0.write_behind.get() {
             replication.wait_until_recovered().await;

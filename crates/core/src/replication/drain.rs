@@ -22,7 +22,7 @@ use crate::{
 /// How long the draining node waits for a member's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause before a member is asked again.
+/// The pause before a member is asked again, or this node's own recovery is checked again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Replication {
@@ -46,10 +46,12 @@ impl Replication {
         self.groups.writing_behind().iter().map(|group| self.tracker.records.stats(group.name()).pending).sum()
     }
 
-    /// Waits until this node has the records of all slots that its view assigns to it.
+    /// Waits until this node has the records of all slots that it holds or is about to receive.
     pub(crate) async fn wait_until_recovered(&self) {
-        let is_done = || self.groups.writing_behind().is_empty() || self.tracker.has_all_records(&self.cluster.view());
-        self.tracker.wait_for_records(is_done).await;
+        let is_recovering = || self.ownership.has_claims_in_flight() || !self.ownership.unrecovered().is_empty();
+        while !self.groups.writing_behind().is_empty() && is_recovering() {
+            sleep(RETRY_DELAY).await;
+        }
     }
 
     /// Waits until each serving member has the records of all its slots, and replicas on members that stay.

@@ -63,7 +63,8 @@ impl Drain<'_> {
         let serving = async {
             let handoff = async {
                 join(self.hand_over_slots(budget, &guard, &stopping, &keeps_slots), self.hand_over_feeds(budget)).await;
-                guard.wait_until_spared().await;
+                // The others may lose their quorum, but this node still has to leave in good order.
+                let _in_time = timeout_at(budget.flush_by, guard.wait_until_spared()).await;
             };
             guard.while_useful(budget.hand_over_by, handoff).await;
             // A handoff that was cut short has not stopped the claims.
@@ -102,7 +103,8 @@ impl Drain<'_> {
             let flushed = async {
                 if !is_fixed {
                     // Members that began to drain a moment ago are handing their writes to this node. It can recover
-                    // and flush them only until it announces its own drain.
+                    // and flush them only until it announces its own drain, so it takes no more.
+                    self.node.stop_claiming();
                     stopping.wait_until_recovered().await;
                 }
                 records.drain(budget.end).await
@@ -196,7 +198,7 @@ impl Drain<'_> {
             return false;
         }
         flush(records, (Instant::now() + budget.flush).min(budget.flush_by), guard).await;
-        records.release(Arc::new(Slot::all().collect()), budget.hand_over_by).await;
+        records.release(Arc::new(Slot::all().collect()), budget.flush_by).await;
         true
     }
 
@@ -246,7 +248,8 @@ pub struct DrainBudget {
     pub end: Instant,
     /// When the node stops waiting for a missing member, so that the handoff still has time.
     announce_by: Instant,
-    /// When the handoff stops waiting for flushes, so that their records can still move.
+    /// When the node stops waiting for flushes, so that their records can still move. It then also stops staying for
+    /// the quorum.
     flush_by: Instant,
     /// When the handoff ends at the latest. The steps after it normally take milliseconds.
     hand_over_by: Instant,
@@ -273,10 +276,10 @@ impl DrainBudget {
             end: now + drain.timeout,
             announce_by: now + percent * 50,
             flush_by: now + percent * 85,
-            hand_over_by: now + percent * 90,
+            hand_over_by: now + percent * 93,
             flush: part(writes_behind, 8),
             feeds: percent * 65,
-            requests: percent * 3,
+            requests: percent * 2,
             leave: part(is_registered, 10),
             close_journal: part(writes_behind && drain.closes_journal, 16),
         }

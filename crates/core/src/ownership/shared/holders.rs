@@ -14,6 +14,11 @@ use crate::{
 };
 
 impl SlotOwnership {
+    /// Returns whether a claim has been sent whose response may still bring slots.
+    pub(crate) fn has_claims_in_flight(&self) -> bool {
+        self.claims.lock().has_claims_in_flight()
+    }
+
     pub(crate) fn held_and_in_transit(&self, now: Moment) -> (SlotSet, SlotSet) {
         self.claims.lock().held_and_in_transit(now)
     }

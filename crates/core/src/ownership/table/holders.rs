@@ -11,6 +11,10 @@ use crate::{
 };
 
 impl ClaimTable {
+    pub(crate) fn has_claims_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
     /// Returns the slots that this node holds, and the slots that may still be on their way from it to a new owner. The
     /// second set covers unconfirmed releases. It also covers very recent ones, because the new owner may have answered
     /// the same question just before it got the slots.

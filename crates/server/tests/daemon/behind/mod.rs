@@ -1,6 +1,7 @@
 //! Write-behind groups, while nodes, disks and origins fail.
 
 mod dead_letters;
+mod draining;
 mod failing_disk;
 mod full_disk;
 mod outage;
