@@ -252,8 +252,13 @@ pub enum SlotReply {
     Journals(JournalIds),
     /// The reply to [`SlotCall::LockSlots`]. It has all slots unless the responder knows that the cluster is new.
     LockSlots(SlotSet),
-    /// The reply to [`SlotCall::Stopping`]: whether the responder has been told to stop.
-    Stopping(bool),
+    /// The reply to [`SlotCall::Stopping`].
+    Stopping {
+        /// Whether the responder has been told to stop.
+        is_stopping: bool,
+        /// Whether the responder has just started and is still receiving its first entries.
+        is_warming_up: bool,
+    },
     /// The result of an operation on write-behind records.
     Records(RecordsReply),
     /// The reply to [`SlotCall::Copies`].

@@ -217,7 +217,7 @@ impl PeerService for NodePeerService {
                     SlotReply::Journals(node.replication(ErrorKind::UnknownGroup)?.report_journal_ids().await?)
                 }
                 SlotCall::LockSlots => SlotReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation)),
-                SlotCall::Stopping => SlotReply::Stopping(node.handle_stop_notice(from)),
+                SlotCall::Stopping => node.handle_stop_notice(from),
                 SlotCall::Report(question) => SlotReply::Report(node.handle_report_call(question).await?),
                 SlotCall::Records(call) => SlotReply::Records(
                     node.replication(ErrorKind::Invalid)?.server().handle_records_call(&from, call).await?,

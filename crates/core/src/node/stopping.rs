@@ -34,9 +34,10 @@ pub(super) struct StopNotices {
 
 impl Node {
     /// Answers [`SlotCall::Stopping`].
-    pub(super) fn handle_stop_notice(&self, from: Arc<str>) -> bool {
+    pub(super) fn handle_stop_notice(&self, from: Arc<str>) -> SlotReply {
         self.note_stopping(from, true);
-        self.0.stops.is_stopping.load(Ordering::SeqCst)
+        let is_stopping = self.0.stops.is_stopping.load(Ordering::SeqCst);
+        SlotReply::Stopping { is_stopping, is_warming_up: self.0.receiver.is_receiving_first_entries() }
     }
 
     fn note_stopping(&self, peer: Arc<str>, is_stopping: bool) {
@@ -46,6 +47,17 @@ impl Node {
             peers.insert(peer, Instant::now());
         }
     }
+}
+
+/// What a peer says to a stopping node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PeerPlan {
+    /// It has not been told to stop.
+    Stays,
+    /// It stays, but has just started and is still receiving its first entries.
+    WarmsUp,
+    /// It has been told to stop too.
+    Stops,
 }
 
 /// A node that has been told to stop.
@@ -59,17 +71,19 @@ impl<'a> StoppingNode<'a> {
         Self(node)
     }
 
-    /// Tells `peer` that this node is stopping. Returns whether the peer is too, or `None` if it does not answer.
-    pub async fn is_peer_stopping(&self, peer: &Arc<str>) -> Option<bool> {
+    /// Tells `peer` that this node is stopping. Returns the peer's own plan, or `None` if it does not answer.
+    pub async fn ask(&self, peer: &Arc<str>) -> Option<PeerPlan> {
         let reply = self.0.0.cluster.call_peer(peer, SlotCall::Stopping, Instant::now() + REPLY_TIMEOUT).await;
-        let is_stopping = match reply {
-            Ok(SlotReply::Stopping(is_stopping)) => is_stopping,
+        let plan = match reply {
+            Ok(SlotReply::Stopping { is_stopping: true, .. }) => PeerPlan::Stops,
+            Ok(SlotReply::Stopping { is_warming_up: true, .. }) => PeerPlan::WarmsUp,
+            Ok(SlotReply::Stopping { .. }) => PeerPlan::Stays,
             // An older build does not know the question, and announces its drain at once.
-            Err(PeerError::Remote(error)) if error.is_invalid() => false,
+            Err(PeerError::Remote(error)) if error.is_invalid() => PeerPlan::Stays,
             Ok(_) | Err(_) => return None,
         };
-        self.0.note_stopping(peer.clone(), is_stopping);
-        Some(is_stopping)
+        self.0.note_stopping(peer.clone(), plan == PeerPlan::Stops);
+        Some(plan)
     }
 
     /// Returns the peers that said in the last seconds that they were stopping. They may have left since.

@@ -9,7 +9,10 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use larder_core::{Member, MemberState, Membership, Node, internal::StoppingNode};
+use larder_core::{
+    Member, MemberState, Membership, Node,
+    internal::{PeerPlan, StoppingNode},
+};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long a step waits for a lost quorum if no value depends on it. This is two rounds of asking the peers, which
@@ -111,21 +114,22 @@ impl<'a> QuorumGuard<'a> {
         let my_rank = (view.members().iter().any(|member| member.name == *me && is_draining(member)), me);
         let peers = view.members().iter().filter(|member| member.name != *me);
         let mut replies: FuturesUnordered<_> =
-            peers.map(|peer| async move { (peer, self.stopping.is_peer_stopping(&peer.name).await) }).collect();
+            peers.map(|peer| async move { (peer, self.stopping.ask(&peer.name).await) }).collect();
         let (mut remaining, mut stopping, mut has_staying_peer, mut silent) = (0, 1, false, Vec::new());
-        while let Some((peer, is_stopping)) = replies.next().await {
-            match is_stopping {
+        while let Some((peer, plan)) = replies.next().await {
+            match plan {
                 None if is_draining(peer) => {}
                 None => silent.push(&peer.name),
-                Some(false) if !is_draining(peer) => {
+                Some(PeerPlan::Stays | PeerPlan::WarmsUp) if !is_draining(peer) => {
                     has_staying_peer = true;
                     self.is_cluster_stopping.store(false, Ordering::Relaxed);
-                    remaining += usize::from(peer.state == MemberState::Serving);
+                    // Until a new member has its entries, the others have no room for this node's.
+                    remaining += usize::from(peer.state == MemberState::Serving && plan == Some(PeerPlan::Stays));
                 }
-                Some(is_stopping) => {
+                Some(plan) => {
                     stopping += 1;
                     // A draining node of an older build waits for nobody.
-                    remaining += usize::from(is_stopping && (is_draining(peer), &peer.name) < my_rank);
+                    remaining += usize::from(plan == PeerPlan::Stops && (is_draining(peer), &peer.name) < my_rank);
                 }
             }
             if has_staying_peer && remaining >= min_members {

@@ -12,6 +12,7 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, Group, GroupConfig, Member, MemberState, Members, Membership, Node, NodeConfig,
+    internal::is_receiving_first_entries,
     peer::Condition,
     stats::Protocol,
     testing::{fake_peer::FakeNetwork, node::node_config},
@@ -146,7 +147,15 @@ async fn drain_that_would_break_the_quorum_serves_until_the_missing_member_is_ba
         sleep(10 * SECOND).await;
         b.assert_reads_all().await;
         assert_eq!(b.node.view().members().iter().filter(|member| member.takes_keys()).count(), 2);
-        cluster.start("a")
+        // Its first entries are delayed, and so is the drain.
+        let a = cluster.start("a");
+        cluster.network.hold("a");
+        sleep(SECOND / 2).await;
+        cluster.network.release("a");
+        let mut list = cluster.list.subscribe();
+        list.wait_for(|list| list.iter().any(|member| member.state == MemberState::Draining)).await.unwrap();
+        assert!(!is_receiving_first_entries(&a.node));
+        a
     };
     let (took, a) = tokio::join!(cluster.stop(c), returning);
     assert!((10..14).contains(&took.as_secs()), "{took:?}");

@@ -1332,6 +1332,9 @@ pub struct Stopping {
     /// False while the responder intends to stay.
     #[prost(bool, tag = "1")]
     pub is_stopping: bool,
+    /// Whether the responder has just started and is still receiving its first entries.
+    #[prost(bool, tag = "2")]
+    pub is_warming_up: bool,
 }
 /// Asks a member of a new cluster in which slots it may have granted locks (C4).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -58,7 +58,9 @@ pub(super) fn encode(reply: SlotReply) -> Outcome {
         }
         SlotReply::Journals(ids) => Outcome::Journals(members::encode_journals(&ids)),
         SlotReply::LockSlots(slots) => Outcome::LockSlots(proto::LockSlots { slots: encode_optional_slots(&slots) }),
-        SlotReply::Stopping(is_stopping) => Outcome::Stopping(proto::Stopping { is_stopping }),
+        SlotReply::Stopping { is_stopping, is_warming_up } => {
+            Outcome::Stopping(proto::Stopping { is_stopping, is_warming_up })
+        }
         SlotReply::Report(json) => Outcome::Report(proto::Report { json }),
         SlotReply::Records(RecordsReply::Done) => Outcome::RecordsDone(proto::RecordsDone {}),
         SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon }) => {
@@ -122,7 +124,9 @@ pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Erro
         }
         (SlotCall::Journals, Outcome::Journals(reply)) => SlotReply::Journals(members::parse_journals(reply)?),
         (SlotCall::LockSlots, Outcome::LockSlots(reply)) => SlotReply::LockSlots(parse_optional_slots(&reply.slots)?),
-        (SlotCall::Stopping, Outcome::Stopping(reply)) => SlotReply::Stopping(reply.is_stopping),
+        (SlotCall::Stopping, Outcome::Stopping(proto::Stopping { is_stopping, is_warming_up })) => {
+            SlotReply::Stopping { is_stopping, is_warming_up }
+        }
         (SlotCall::Report(_), Outcome::Report(reply)) => SlotReply::Report(reply.json),
         (SlotCall::Records(_), Outcome::RecordsDone(_)) => SlotReply::Records(RecordsReply::Done),
         (SlotCall::Records(_), Outcome::RecordsTold(reply)) => {
