@@ -3,6 +3,10 @@
 pub use crate::{
     cluster::CONSENT_LOG_LEN_MAX,
     message::{Coverage, LogPosition, PushedPiece, Testimony},
-    node::{log_consents, slots::is_receiving_first_entries, stopping::{PeerPlan, StoppingNode}},
+    node::{
+        log_consents,
+        slots::is_receiving_first_entries,
+        stopping::{PeerPlan, StoppingNode},
+    },
     store::handoff::EvictionRank,
 };

@@ -17,6 +17,7 @@ pub mod node;
 pub mod origin;
 pub mod peer;
 pub mod registry;
+mod slot_samples;
 pub mod slots;
 pub mod store;
 pub mod table;

@@ -1,0 +1,169 @@
+//! Sample messages for the contract tests in [`slots`](super::slots).
+
+use std::time::Duration;
+
+use super::peer::sample_version;
+use crate::{
+    Change, Key, MemberState, Value, Version,
+    message::{
+        FetchCursor, LockCall, LogPosition, Mark as RecordMark, PIECE_LEN, PUSH_LEN, PeerMeta, PushedEntry,
+        PushedPiece, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RollEntry, SentRecord, SlotCall,
+        SlotsClaim, TicketCall, TicketOp,
+    },
+    placement::{Slot, SlotSet},
+    store::{EvictionRank, Mark, Tag},
+    types::{HybridTime, LockName, LockToken},
+};
+
+pub(super) fn sample_slot_sets() -> [SlotSet; 3] {
+    let some = [0, 63, 64, 9_999, 16_383].into_iter().filter_map(Slot::new);
+    [SlotSet::default(), some.collect(), Slot::all().collect()]
+}
+
+pub(super) fn sample_slots() -> SlotSet {
+    let [_, some, _] = sample_slot_sets();
+    some
+}
+
+pub(super) fn claim(slots: SlotSet) -> SlotsClaim {
+    SlotsClaim { term: sample_version(), last_active_term: Version::ZERO, redirected_by: None, is_polite: false, slots }
+}
+
+pub(super) fn sample_marks() -> Vec<(Mark, HybridTime)> {
+    let tags = [0, 7, 4_095].into_iter().filter_map(Tag::new).map(Mark::Tag);
+    std::iter::once(Mark::All).chain(tags).map(|mark| (mark, sample_version().reading())).collect()
+}
+
+pub(super) fn make_key(key: &[u8]) -> Key {
+    Key::copy_from(key).expect("1 to 1024 bytes")
+}
+
+pub(super) fn sample_lock_name() -> LockName {
+    LockName::new(&b"nightly/\xff"[..]).expect("1 to 1024 bytes")
+}
+
+pub(super) fn sample_token() -> LockToken {
+    LockToken::new("0f3a-._").expect("valid token")
+}
+
+/// Returns one slot call of each kind.
+pub(super) fn sample_calls() -> [SlotCall; 28] {
+    let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
+    [
+        SlotCall::Claim(claim(sample_slots())),
+        SlotCall::Confirm { term: sample_version(), slots: sample_slots() },
+        SlotCall::Reconcile { served_your_slots: true, is_starting: true },
+        SlotCall::Held,
+        SlotCall::TookOver { view: u64::MAX, slots: sample_slots() },
+        SlotCall::HandedOver { term: sample_version(), slots: sample_slots(), is_complete: true },
+        SlotCall::PushPiece {
+            term: sample_version(),
+            group: "users".into(),
+            piece: Box::new(PushedPiece {
+                entry: entry("k", Some(Value::new(vec![b'v'; PUSH_LEN])), Some(Duration::ZERO)),
+                offset: PUSH_LEN,
+                value_len: 3 * PUSH_LEN,
+            }),
+        },
+        SlotCall::GiveBack {
+            address: "10.0.0.1:5274".into(),
+            last_active_term: sample_version(),
+            slots: sample_slots(),
+        },
+        SlotCall::Push {
+            term: sample_version(),
+            group: "users".into(),
+            entries: vec![entry("k", Some("v".into()), None)],
+        },
+        SlotCall::Revoke { group: "users".into(), key: make_key(b"k\xff/") },
+        SlotCall::Clock,
+        SlotCall::Raise { group: "users".into(), marks: vec![Mark::All], to: sample_version().reading() },
+        SlotCall::Marks { group: "users".into(), marks: sample_marks(), page: Some(0) },
+        records_call(RecordsOp::Forget { slots: sample_slots() }),
+        SlotCall::Copies { view: u64::MAX, dropped: sample_slots() },
+        SlotCall::Lock(LockCall::Acquire { name: sample_lock_name(), token: sample_token(), ttl, wait }),
+        SlotCall::Lock(LockCall::Renew { name: sample_lock_name(), token: sample_token() }),
+        SlotCall::Lock(LockCall::Release { name: sample_lock_name(), token: sample_token() }),
+        ticket_call(TicketOp::Acquire { fill_time: ttl, wait }),
+        ticket_call(TicketOp::Abandon(sample_version())),
+        SlotCall::Report("{}".into()),
+        SlotCall::Roll(
+            [None, Some(MemberState::Serving)].map(|state| RollEntry { name: "a".into(), number: 7, state }).into(),
+        ),
+        SlotCall::Feed { group: "g".into() },
+        SlotCall::Journals,
+        SlotCall::LockSlots,
+        SlotCall::Stopping,
+        SlotCall::Vouch { within: Duration::from_secs(7), after: Some(LogPosition { id: 5, number: 6 }) },
+        SlotCall::TakeOver { slots: sample_slots(), within: Duration::from_secs(3) },
+    ]
+}
+
+fn ticket_call(op: TicketOp) -> SlotCall {
+    SlotCall::Ticket(TicketCall { group: "users".into(), key: make_key(b"k\xff/"), op })
+}
+
+fn records_call(op: RecordsOp) -> SlotCall {
+    SlotCall::Records(RecordsCall { group: "users".into(), op })
+}
+
+fn sample_record_key() -> RecordKey {
+    RecordKey::new("users", make_key(b"k\xff"))
+}
+
+pub(super) fn sample_records() -> Vec<SentRecord> {
+    let id = || sample_record_key().at(sample_version());
+    let tags = ["de", "shoes"].map(|tag| Tag::of(tag.as_bytes())).into_iter().collect();
+    let rich = Value::from("{}").with_content_type("application/json").with_tags(tags);
+    let put = |value: Value| Record { written_ms: 7, ..Record::new(id(), Change::Put(value)) };
+    let records = [
+        Record::new(id(), Change::Delete).with_idempotency_key("0f3a"),
+        put("".into()),
+        put(rich).with_ttl(Some(Duration::from_millis(90_001))),
+    ];
+    let long = SentRecord { record: put(Value::from("").with_content_type("text/plain")), large_value_len: 1 << 40 };
+    records.into_iter().map(|record| SentRecord { record, large_value_len: 0 }).chain([long]).collect()
+}
+
+pub(super) fn sample_flush_marks() -> Vec<RecordMark> {
+    vec![RecordMark { written_ms: 9, ..RecordMark::new(sample_record_key(), sample_version()) }]
+}
+
+/// Returns write-behind calls of every kind.
+pub(super) fn sample_records_calls() -> Vec<SlotCall> {
+    let (id, many) = (sample_record_key().at(sample_version()), vec![sample_flush_marks()[0].clone(); RECORDS_MAX]);
+    let piece = vec![b'x'; PIECE_LEN];
+    let tells = [FetchCursor::Start, FetchCursor::Record(id.clone()), FetchCursor::Mark(sample_record_key())]
+        .map(|after| RecordsOp::Fetch { slots: sample_slots(), after });
+    let all = [
+        RecordsOp::Replicate { records: sample_records(), marks: sample_flush_marks(), horizon: Version::ZERO },
+        RecordsOp::Replicate { records: Vec::new(), marks: many, horizon: Version::ZERO },
+        RecordsOp::Replicate { records: Vec::new(), marks: Vec::new(), horizon: sample_version() },
+        RecordsOp::Piece { id: id.clone(), offset: 1 << 33, bytes: piece.into() },
+        RecordsOp::FetchPiece { id: id.clone(), offset: 7 },
+        RecordsOp::Forget { slots: sample_slots() },
+        RecordsOp::RollBack { id },
+        RecordsOp::AwaitRecovery { successors: None },
+        RecordsOp::AwaitRecovery { successors: Some(u64::MAX) },
+    ];
+    tells.into_iter().chain(all).map(records_call).collect()
+}
+
+pub(super) fn entry(key: &str, value: Option<Value>, ttl_left: Option<Duration>) -> PushedEntry {
+    let key = Key::copy_from(key.as_bytes()).expect("1 to 1024 bytes");
+    PushedEntry {
+        key,
+        value,
+        meta: PeerMeta {
+            version: sample_version(),
+            age: Duration::from_millis(1_234),
+            ttl_left,
+            load_start: HybridTime::from_bits(5),
+        },
+        stale_for: Duration::from_millis(if ttl_left == Some(Duration::ZERO) { 90_500 } else { 0 }),
+        rank: Some(match ttl_left {
+            Some(_) => EvictionRank::Lru { idle: Duration::from_secs(7) },
+            None => EvictionRank::S3Fifo { is_in_main: true, heat: 2 },
+        }),
+    }
+}
