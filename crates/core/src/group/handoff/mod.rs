@@ -15,7 +15,12 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use self::{pieces::IncomingValues, pushes::HandoffLosses, sender::EntrySender, tombstones::Tombstones};
+use self::{
+    pieces::IncomingValues,
+    pushes::HandoffLosses,
+    sender::EntrySender,
+    tombstones::{Tombstone, Tombstones},
+};
 pub(crate) use self::{
     pushes::PushSource,
     sender::{OutgoingEntry, PushFailure},
@@ -209,7 +214,11 @@ impl GroupHandoff {
     /// Returns whether the previous owner's entry is obsolete, because the key was written here or the handoff window
     /// has closed. The tombstone must be checked first, since closing the window clears it.
     fn is_superseded(&self, key: &Key, slot: Slot, term: Version) -> bool {
-        self.tombstones.contains(key, term) || self.ownership.open_term(slot, self.cache.now()) != Some(term)
+        self.is_version_superseded(key, slot, term, None)
+    }
+
+    fn is_version_superseded(&self, key: &Key, slot: Slot, term: Version, version: Option<Version>) -> bool {
+        self.tombstones.rejects(key, term, version) || self.ownership.open_term(slot, self.cache.now()) != Some(term)
     }
 
     /// Fetches `key` from the previous owner if needed, so that a conditional write sees the same value as a get (P7).
@@ -311,9 +320,15 @@ impl GroupHandoff {
     /// lock in the flight table.
     #[inline]
     pub(super) fn add_tombstone(&self, key: &Key, slot: Slot) {
+        self.add_tombstone_except(key, slot, None);
+    }
+
+    /// Like [`add_tombstone`](Self::add_tombstone), but still accepts a pushed entry with the `spared` version.
+    #[inline]
+    pub(super) fn add_tombstone_except(&self, key: &Key, slot: Slot, spared: Option<Version>) {
         // Needed even if this node has just released the slot, because it relays late entries to the new owner.
         if let Some(term) = self.ownership.open_term(slot, self.cache.now())
-            && !self.tombstones.add(key, term, || self.ownership.open_terms())
+            && !self.tombstones.add(key, Tombstone { term, spared }, || self.ownership.open_terms())
         {
             self.ownership.close_window(slot);
         }
@@ -323,7 +338,7 @@ impl GroupHandoff {
     pub(super) fn has_tombstone(&self, key: &Key, slot: Slot) -> bool {
         self.ownership
             .handoff_source(slot, self.cache.now())
-            .is_some_and(|(_, term)| self.tombstones.contains(key, term))
+            .is_some_and(|(_, term)| self.tombstones.rejects(key, term, None))
     }
 
     /// Frees what the handoffs to this node have left. Called once all their windows have closed.

@@ -74,7 +74,7 @@ impl GroupHandoff {
         let transferred = TransferredEntry { value, meta, as_of: arrived_at, stale_for, term };
         // Check again under the key's lock: the slot may have moved, or the key may have been written.
         let store = || {
-            let is_superseded = self.is_superseded(&key, slot, term);
+            let is_superseded = self.is_version_superseded(&key, slot, term, Some(meta.version));
             let is_stored = accepts().then(|| !is_superseded && self.install(&key, slot, &transferred));
             if let (Some(true), Some(rank)) = (is_stored, rank) {
                 self.cache.store().restore_rank(key.as_bytes(), rank, arrived_at);

@@ -1,6 +1,9 @@
 //! A write is on two disks before it is acknowledged, and so is its flush mark (B1, B5).
 
+use larder_core::claim::SlotCall;
+
 use super::*;
+use crate::message_filter::MessageFilter;
 
 /// Both the owner and the stand-in persist a record before the write is acknowledged (B1).
 #[tokio::test(start_paused = true)]
@@ -90,6 +93,20 @@ async fn handoff_does_not_hide_a_record_that_the_new_owner_flushed() {
     sleep(behind.cluster.groups[0].config().hard_timeout + Duration::from_secs(2)).await;
     assert_eq!(behind.get(stand_in, "k").await, some("new"));
     put.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn entry_that_arrives_after_its_record_stays_cached() {
+    let behind = three_nodes().await;
+    let (owner, stand_in) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"));
+    behind.put(owner, "k", "v").await.unwrap();
+    let pushes = MessageFilter::install(&behind.cluster, stand_in, |call| matches!(call, SlotCall::Push { .. }));
+    behind.cluster.settle_with_states(&[(owner, MemberState::Draining)]).await;
+    sleep(Duration::from_secs(1)).await;
+    behind.flush_all(&[stand_in]).await;
+    assert_eq!(behind.table.row("k"), some("v"));
+    pushes.deliver().await;
+    assert!(behind.cluster.groups[stand_in].get_now(b"k").is_some());
 }
 
 /// If the stand-in is unreachable, the next member stores the replica. If no member can, the write fails (B1).
