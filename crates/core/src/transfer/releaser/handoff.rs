@@ -51,7 +51,7 @@ struct Leftover {
     group: Group,
     count: usize,
     may_retry: bool,
-    /// Whether the claimer would take them if it answered.
+    /// Whether the claimer is likely to take them soon.
     is_awaited: bool,
 }
 
@@ -243,7 +243,11 @@ impl<'a> GroupPush<'a> {
             // A claimer has good reasons to reject entries that it can reload (H2).
             _ if leftover.group.has_origin() => *is_refused = true,
             PushFailure::Refused => (*is_refused, leftover.may_retry) = (true, true),
-            PushFailure::Declined => leftover.may_retry = true,
+            PushFailure::Declined => {
+                leftover.may_retry = true;
+                // At first, the likely reason is that the claimer has not seen the release yet.
+                leftover.is_awaited |= progress.started_at.elapsed() < PUSH_TIMEOUT;
+            }
         }
     }
 }
