@@ -12,7 +12,8 @@ replicaCount: 3
 # cluster.min_members. With auto, a new release needs a majority of three or more replicas. A release that runs without
 # the setting stays so, and so does the output of `helm template`: give those a number.
 minMembers: auto
-# Lets one upgrade lower replicaCount to the running pods' minMembers or below. Requests fail during that rollout.
+# Lets an upgrade lower replicaCount to the running pods' minMembers or below. Requests fail during that rollout. Turn
+# it off again afterwards, because --reuse-values keeps it.
 allowQuorumLoss: false
 
 # The nodes' configuration file. The chart sets names, addresses, discovery and certificates by variables, which beat

@@ -88,7 +88,12 @@ impl Drain<'_> {
         leave(self.membership, budget.last_step_until(journal_time)).await;
         on_left();
         if let Some(records) = self.records.filter(|_| !has_ended_flushing) {
-            flush(records, budget.end - budget.close_journal, &guard).await;
+            let mut until = budget.end - budget.close_journal;
+            if self.closes_journal && !self.membership.is_fixed() {
+                // This node hears no more claims, so a long flush could overwrite the writes of its replacement.
+                until = until.min(Instant::now() + budget.flush / 2);
+            }
+            flush(records, until, &guard).await;
         }
         report_unflushed(stopping.pending_writes());
         budget
@@ -110,7 +115,8 @@ impl Drain<'_> {
                 records.drain(budget.end).await
             };
             // Flushing continues without the write delay after this wait.
-            let _in_time = timeout_at(Instant::now() + budget.flush, flushed).await;
+            let soon = Instant::now() + budget.flush;
+            let _in_time = timeout_at(if is_fixed { soon } else { soon.max(budget.announce_by) }, flushed).await;
         }
     }
 

@@ -93,7 +93,12 @@ impl Daemon {
         }
         if let Some(expiry_file) = self.expiry_file {
             let held_for = node.core().kept_locks().iter().map(|lock| lock.ttl_left).max();
-            expiry_file.shorten(held_for.unwrap_or_default()).await;
+            let shortened = expiry_file.shorten(held_for.unwrap_or_default());
+            if timeout_at(budget.last_step_until(Duration::ZERO), shortened).await.is_err() {
+                tracing::warn!(
+                    "the disk is too slow to record the locks, so the next start may delay them for a minute"
+                );
+            }
         }
         drop((groups, node));
         if let Some(journal) = journal {
