@@ -363,7 +363,12 @@ impl GroupAdmission {
         }
         match result {
             FlightResult::Fetched(_) if conditions.role == LoadRole::Owner && !self.is_proven(slot) => {
-                self.cache.fail_flight(no_authority_error())
+                // If the slot has moved during the load, its new owner can serve the waiters.
+                if self.ownership.holds(slot) {
+                    self.cache.fail_flight(no_authority_error())
+                } else {
+                    FlightResult::Reroute
+                }
             }
             FlightResult::Fetched(_) if coverage.is_some_and(|coverage| self.journal.has_lost_coverage(coverage)) => {
                 self.cache.fail_flight(incomplete_replica_error())

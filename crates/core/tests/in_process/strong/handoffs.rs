@@ -341,3 +341,23 @@ async fn value_survives_a_release_that_arrives_after_its_slot_has_moved_on() {
     strong.prove_for(LEASE_TTL * 2, &[0, 1, 2]).await;
     assert_eq!(text(&strong.cluster.get(2, &key).await.unwrap()), "v");
 }
+
+/// The previous owner has lost its authority with the slot, so it may not return what it has loaded.
+#[tokio::test(start_paused = true)]
+async fn get_whose_slot_moves_during_the_load_is_served_by_the_new_owner() {
+    let origin = FakeOrigin::new(1);
+    let loader: Arc<dyn Loader> = Arc::new(origin.clone());
+    let cluster = Cluster::on_network(&FakeNetwork::with_claims(), 3, &config(), origin, Some(&loader));
+    let mut strong = StrongCluster::from_cluster(cluster).await;
+    let key = moving_key(&strong.cluster);
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+    strong.cluster.origin.close_gate();
+    let gets = [0, 1].map(|index| strong.cluster.spawn_get(index, &key));
+    strong.cluster.origin.wait_for_requests(1).await;
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    strong.cluster.origin.let_through(2);
+    for get in gets {
+        assert_eq!(text(&get.await.unwrap().unwrap()), format!("{key}=0"));
+    }
+}
