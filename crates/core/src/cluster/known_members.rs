@@ -160,6 +160,8 @@ impl KnownMembers {
         for member in members.iter() {
             let (incarnation, takes_keys) = (member.incarnation, member.takes_keys());
             let record = records.entry(member.name.clone()).or_default();
+            // Invalidations reach it as a member now, and must not wait for it once it has left.
+            record.marks_fetched_at = None;
             let was_removed =
                 record.presence.as_ref().is_some_and(|seen| seen.incarnation == incarnation && seen.since.is_none());
             let has_restarted = record.presence.as_ref().is_some_and(|seen| seen.incarnation != incarnation);

@@ -1,11 +1,14 @@
 //! Brings the groups' invalidation marks up to date with those of other members (T2).
 
-use std::{future::ready, sync::Arc};
+use std::{
+    future::ready,
+    sync::{Arc, atomic::Ordering},
+};
 
 use futures_util::{StreamExt, stream};
 
 use super::ClaimDriver;
-use crate::{Group, group::FAN_OUT_MAX};
+use crate::{Group, MemberState, group::FAN_OUT_MAX};
 
 /// The maximum number of attempts to exchange marks with a member.
 const EXCHANGE_TRIES_MAX: usize = 5;
@@ -13,8 +16,14 @@ const EXCHANGE_TRIES_MAX: usize = 5;
 impl ClaimDriver {
     /// Exchanges the invalidation timestamps of all groups with new members. A member that does not reply catches up
     /// the next time it reconciles with its peers.
+    ///
+    /// A draining node leaves the exchange to the new members. One that does not list it would take it for a joiner, and
+    /// its invalidations would wait for a node that never comes.
     pub(crate) async fn sync_marks_with(&self, members: Vec<Arc<str>>) {
-        self.exchange_group_marks(&self.groups.all(), members).await;
+        let is_draining = self.cluster.view().me().is_some_and(|me| me.state == MemberState::Draining);
+        if !is_draining && !self.has_stopped_claiming.load(Ordering::Relaxed) {
+            self.exchange_group_marks(&self.groups.all(), members).await;
+        }
     }
 
     /// Fetches all members' marks for newly opened groups. A member that stays unreachable is skipped, and reconciled

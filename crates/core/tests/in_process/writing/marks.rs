@@ -483,6 +483,27 @@ async fn invalidation_waits_for_a_joining_node() {
     invalidation.await.unwrap().unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn invalidation_does_not_wait_for_a_leaving_node_that_greeted_a_joiner() {
+    let cluster = cluster_with_joiner(2, true, &GroupConfig::default()).await;
+    cluster.set_views(&[1, 2], &[1, 2]);
+    cluster.nodes[0].change_view(members_with_states(&cluster, &[(0, MemberState::Draining)])).unwrap();
+    sleep(LEASE).await;
+    cluster.groups[2].invalidate_all(LEASE).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalidation_does_not_wait_for_a_node_that_has_joined_and_left() {
+    let cluster = cluster_with_joiner(2, true, &GroupConfig::default()).await;
+    cluster.set_views(&[0], &[0, 1]);
+    let call = SlotCall::Marks { group: "g".into(), marks: Vec::new(), page: Some(0) };
+    let request = SlotRequest { from: "n2".into(), incarnation: 3, call };
+    cluster.nodes[0].service(Protocol::Grpc).slots(request).await.unwrap();
+    cluster.nodes[0].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
+    cluster.set_views(&[0], &[0, 1]);
+    cluster.groups[0].invalidate_all(LEASE).await.unwrap();
+}
+
 /// The new owner has raised its mark before it asks the previous owner, which has not.
 #[tokio::test(start_paused = true)]
 async fn entry_in_transit_from_the_previous_owner_is_not_served_after_its_invalidation() {
