@@ -203,7 +203,8 @@ impl Group {
         loop {
             self.0.cluster.check_not_isolated()?;
             // Until every static member list includes a new owner, the next member in line keeps the key (C4). So try
-            // that member after a refusal. This is safe: it rejects the write unless it really serves the key.
+            // that member after a refusal. This is safe: it rejects the write unless it really serves the key. The
+            // last attempt is the owner's, whose view has had the most time to catch up by then.
             let target = if is_refused {
                 self.0.cluster.view().route_to_stand_in(slot, key).await
             } else {
@@ -216,7 +217,9 @@ impl Group {
                 }
                 result => result,
             };
-            is_refused = !is_refused && matches!(&result, Err(PeerError::Remote(error)) if is_routing_error(error));
+            is_refused = !is_refused
+                && tries + 1 < WRITE_TRIES_MAX
+                && matches!(&result, Err(PeerError::Remote(error)) if is_routing_error(error));
             let error = match result.map_err(into_write_error) {
                 // Nothing was written, and another node may have the slot.
                 Err(error) if is_routing_error(&error) => error,

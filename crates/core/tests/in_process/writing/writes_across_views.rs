@@ -725,3 +725,16 @@ async fn guard_is_found_on_a_node_that_gave_up_regaining_its_slot() {
     first.await.unwrap().unwrap();
     assert_eq!(second.unwrap_err().kind(), ErrorKind::VersionMismatch);
 }
+
+#[tokio::test(start_paused = true)]
+async fn last_attempt_of_a_write_goes_to_the_owner() {
+    let cluster = Cluster::without_origin(3);
+    let owner = cluster.owner("k");
+    let others: Vec<usize> = (0..3).filter(|index| *index != owner).collect();
+    cluster.set_views(&[owner], &others);
+    let agree_after_five_attempts = async {
+        tokio::time::sleep(Duration::from_millis(450)).await;
+        cluster.set_views(&[owner], &[0, 1, 2]);
+    };
+    tokio::join!(cluster.put(others[0], "k", "v"), agree_after_five_attempts).0.unwrap();
+}
