@@ -8,7 +8,7 @@ use crate::{Error, Key, group::unreachable_error, placement::Slot};
 impl GroupAdmission {
     /// Waits until this node could accept a write of `key`, so that the holder's time is not spent waiting for that.
     pub(in crate::group) async fn admit_ticket(&self, key: &Key, slot: Slot, deadline: Instant) -> Result<(), Error> {
-        self.gate.check_issues_tickets()?;
+        self.check_issues_tickets(slot)?;
         if timeout_at(deadline, self.gate.wait_until_active(slot, key.as_bytes())).await != Ok(true) {
             return Err(not_ticket_owner_error());
         }
@@ -21,11 +21,19 @@ impl GroupAdmission {
 
     /// The final check of a ticket. Its holder learns that the key is missing, so this counts as a read.
     pub(in crate::group) fn confirm_ticket(&self, key: &Key, slot: Slot) -> Result<(), Error> {
-        self.gate.check_issues_tickets()?;
+        self.check_issues_tickets(slot)?;
         if !self.gate.is_active_now(slot, key.as_bytes()) {
             return Err(not_ticket_owner_error());
         }
         if self.is_proven(slot) { Ok(()) } else { Err(no_authority_error()) }
+    }
+
+    /// A draining node that has handed the slot over says so, because the caller can then ask the new owner.
+    fn check_issues_tickets(&self, slot: Slot) -> Result<(), Error> {
+        self.gate.check_issues_tickets().map_err(|error| {
+            let has_moved = !self.ownership.holds(slot) && self.cluster.check_running().is_ok();
+            if has_moved { not_ticket_owner_error() } else { error }
+        })
     }
 }
 

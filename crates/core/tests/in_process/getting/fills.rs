@@ -6,7 +6,7 @@ use std::{
 };
 
 use larder_core::{
-    ErrorKind, LoadError, Value,
+    ErrorKind, LoadError, MemberState, Value,
     group::{Fill, FillTicket, WriteOptions},
     peer::{Condition, WriteOp},
     store::Tag,
@@ -390,4 +390,15 @@ async fn tickets_are_refused_where_they_cannot_work() {
     for fill_time in [Duration::ZERO, Duration::from_secs(61)] {
         assert!(refusal(Cluster::without_origin(1), fill_time).await.contains("1 to 60000 ms"));
     }
+}
+
+/// A new owner issues its first ticket only after a lease, which is long enough for it to drain.
+#[tokio::test(start_paused = true)]
+async fn caller_gets_its_ticket_from_the_next_owner_if_the_owner_drains_meanwhile() {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    let [owner, other, _] = roles(&cluster, "k");
+    let waiter = spawn_waiter(&cluster, other, "k").await;
+    cluster.settle_with_states(&[(owner, MemberState::Draining), (3, MemberState::Joining)]).await;
+    cluster.nodes[owner].stop_issuing_tickets();
+    expect_ticket(waiter.await.unwrap());
 }
