@@ -30,7 +30,7 @@ pub(crate) enum Mode {
     MinMembers,
     /// Overlapping faults, with only strong groups.
     Strong,
-    /// Only bursts of joins and drains.
+    /// Only joins and drains.
     Rollout,
 }
 
@@ -114,7 +114,7 @@ pub(crate) enum Fault {
 
 impl Fault {
     /// Returns the node that this fault starts or stops.
-    fn restarted_node(self) -> Option<usize> {
+    pub(crate) fn restarted_node(self) -> Option<usize> {
         match self {
             Self::Crash { node, .. } | Self::Join { node } | Self::Drain { node, .. } => Some(node),
             _ => None,
@@ -208,10 +208,11 @@ impl Plan {
         }
     }
 
-    /// A rollout is a burst of joins and drains. Those are no failures, so it counts as one fault.
+    /// A rollout is a series of joins and drains, in a burst or mostly in turn. Those are no failures, so it counts as one fault.
     fn add_faults(&mut self, rng: &mut Rng, mut start: Duration, is_rollout: bool) {
         let is_single = self.mode == Mode::Single && !is_rollout;
         let count = if is_single { pick(rng, [1, 1, 2]) } else { rng.usize(2..=6) };
+        let rollout_gap = pick(rng, [0..150, 150..1_200]);
         let mut members: Vec<usize> = (0..self.nodes).collect();
         for _ in 0..DRAWS_MAX {
             rng.shuffle(&mut members);
@@ -231,7 +232,7 @@ impl Plan {
             if self.faults.len() == count {
                 return;
             }
-            let gap = if is_rollout { 0..150 } else { pick(rng, [0..200, 200..2_000, 2_000..5_000]) };
+            let gap = if is_rollout { rollout_gap.clone() } else { pick(rng, [0..200, 200..2_000, 2_000..5_000]) };
             start = if is_single { end + CALM } else { start + millis(rng, gap) };
         }
     }

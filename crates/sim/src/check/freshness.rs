@@ -4,14 +4,9 @@
 //! met counts as a read. In addition, a read must return a value that was written and not rejected, each version must
 //! have one value, and at most one compare-and-set may succeed per version.
 
-use std::{
-    collections::{HashMap, HashSet},
-    time::Duration,
-};
+use std::collections::{HashMap, HashSet};
 
-use super::operation::{
-    Allowances, OpKind, Operation, Outcome, Period, Version, Violation, WriteId, ids_by_version, overlap,
-};
+use super::operation::{Allowances, OpKind, Operation, Outcome, Period, Version, Violation, WriteId, ids_by_version};
 
 /// Checks the operations on one key, which must be sorted by start time. Returns the first violation.
 pub fn check(operations: &[Operation], allowances: &Allowances) -> Result<(), Violation> {
@@ -72,29 +67,26 @@ impl<'a> WriteIndex<'a> {
         }
     }
 
-    /// A key is missing from the start, after a delete, or after an allowed loss.
+    /// A key is missing from the start, after a delete, after an allowed loss, or once its value has expired.
     fn check_missing(&self, read: &Operation) -> Result<(), String> {
         let deletes = &self.deletes[..self.deletes.partition_point(|delete| delete.began <= read.ended)];
         let losses = self.allowances.losses.iter().filter(|loss| loss.start <= read.ended).cloned();
+        let has_expired =
+            |put: &&Operation| put.may_have_applied() && self.allowances.may_expire(&(put.began..read.ended));
+        let removals = deletes.iter().rev().copied().chain(self.puts.values().copied().filter(has_expired));
         let is_explained = (losses.chain([Period::default()]).map(|loss| (loss, None)))
-            .chain(deletes.iter().rev().map(|delete| (delete.period(), delete.version())))
+            .chain(removals.map(|write| (write.period(), write.version())))
             .any(|(period, version)| self.missed_write(read, &period, version).is_none());
-        if is_explained { Ok(()) } else { Err("a value was lost without a delete".into()) }
+        if is_explained { Ok(()) } else { Err("a value was lost without a delete, or expired early".into()) }
     }
 
     /// Returns a write that `read` must reflect and that is newer than the one with this `period` and `version`.
     fn missed_write(&self, read: &Operation, period: &Period, version: Option<Version>) -> Option<&'a Operation> {
-        let cutoff = read.began.saturating_sub(self.allowed_age(read));
+        let cutoff = read.began.saturating_sub(self.allowances.allowed_age(read));
         let later = &self.binding[self.binding.partition_point(|write| write.ended < period.start)..];
         let is_newer =
             |write: &&Operation| write.began > period.end || (version.is_some() && write.version() > version);
         later.iter().copied().take_while(|write| write.ended < cutoff).find(is_newer)
-    }
-
-    fn allowed_age(&self, read: &Operation) -> Duration {
-        let applies = |period: &Period| read.op == OpKind::Get && overlap(period, &read.period());
-        let ages = self.allowances.staleness.iter().filter(|(period, _)| applies(period)).map(|(_, age)| *age);
-        ages.max().unwrap_or_default()
     }
 }
 

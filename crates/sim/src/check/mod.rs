@@ -4,8 +4,10 @@
 
 pub mod counters;
 pub mod exclusion;
+pub mod expiry;
 pub mod freshness;
 pub mod linearizability;
+pub mod loads;
 mod operation;
 
 pub use self::operation::{Allowances, OpKind, Operation, Outcome, Period, Version, Violation, WriteId, overlap};

@@ -33,6 +33,8 @@ pub enum OpKind {
     Increment(u64),
     /// The tenure of a lock or a fill ticket: from its grant until the holder gave it up.
     Hold,
+    /// A node's request to the origin for the key.
+    Load,
 }
 
 impl OpKind {
@@ -41,7 +43,7 @@ impl OpKind {
         match self {
             Self::Put(id) | Self::PutIf(_, id) | Self::PutIfAbsent(id) => Some(Some(id)),
             Self::Delete => Some(None),
-            Self::Get | Self::Invalidate | Self::Increment(_) | Self::Hold => None,
+            Self::Get | Self::Invalidate | Self::Increment(_) | Self::Hold | Self::Load => None,
         }
     }
 }
@@ -55,7 +57,7 @@ pub enum Outcome {
     NotFound,
     /// A write was acknowledged, with its version if the response had one.
     Acknowledged(Option<Version>),
-    /// An increment's result.
+    /// A counter's value, which is 0 if it is missing.
     Sum(u64),
     /// A lock was granted with this fence, or a ticket without one.
     Granted(Option<u64>),
@@ -132,11 +134,27 @@ pub struct Allowances {
     pub splits: Vec<Period>,
     /// Whether an origin has the value. A reload may give it a new version, and a merge cannot undo a write.
     pub has_origin: bool,
+    /// The least and the most time for which a put's value lasts, if it expires and no origin has it.
+    pub ttl: Option<Range<Duration>>,
+    /// When the value may move to another node, each with the time in transit that this may add to its ttl.
+    pub transits: Vec<(Period, Duration)>,
 }
 
 impl Allowances {
+    /// Returns whether a value that was written at the start of `period` may be gone at its end.
     pub(super) fn may_lose(&self, period: &Period) -> bool {
-        self.losses.iter().any(|loss| overlap(loss, period))
+        self.losses.iter().any(|loss| overlap(loss, period)) || self.may_expire(period)
+    }
+
+    pub(super) fn may_expire(&self, period: &Period) -> bool {
+        self.ttl.as_ref().is_some_and(|ttl| period.start + ttl.start <= period.end)
+    }
+
+    /// Returns the age up to which `read` may miss a write.
+    pub(super) fn allowed_age(&self, read: &Operation) -> Duration {
+        let applies = |period: &Period| read.op == OpKind::Get && overlap(period, &read.period());
+        let ages = self.staleness.iter().filter(|(period, _)| applies(period)).map(|(_, age)| *age);
+        ages.max().unwrap_or_default()
     }
 
     pub(super) fn is_split(&self, period: &Period) -> bool {

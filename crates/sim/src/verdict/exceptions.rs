@@ -11,8 +11,8 @@ use larder_core::{MemberState, health::BACK_OFF_MAX, lock::LOCK_TTL_MAX, placeme
 
 use crate::{
     check::{Allowances, OpKind, Operation, Outcome, Period, overlap},
-    plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE, LEASE_TTL, Mode},
-    workload::{KeyHistory, Usage},
+    plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE, LEASE_TTL, NODES_MAX},
+    workload::{History, KeyHistory, Mark, Usage},
     world::{Event, TICK, World},
 };
 
@@ -28,8 +28,28 @@ const RETRY_TIME: Duration = Duration::from_millis(1_500);
 /// How long a node with `min_members` serves without its peers.
 const QUORUM_TTL: Duration = Duration::from_secs(2);
 
+/// How long a node waits for the reply to a push. The receiver rejects one that took longer (P8).
+const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a miss waits for the previous owner before it goes to the origin (H1).
+const PEEK_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// How long a new owner waits for a write that its predecessor has not reported (C2).
+const GUARD_TIME: Duration = HARD_TIMEOUT.saturating_add(Duration::from_secs(1));
+
+/// How long the nodes distrust each other's entries after a partition has healed (H2).
+const DISTRUST_TIME: Duration = Duration::from_secs(30);
+
+/// "Once the peer is back, it gets requests again within two seconds."
+const RECONNECT_TIME: Duration = Duration::from_secs(2);
+
+/// The reserved group whose name places a lock in its slot.
+const LOCK_GROUP: &str = "!locks";
+
 pub(super) struct Exceptions<'a> {
     world: &'a World,
+    history: &'a History,
+    timeline: Vec<(Duration, Event)>,
     faults: Vec<(Fault, Period)>,
     /// When the running nodes did not share a view.
     disagreements: Vec<Period>,
@@ -38,7 +58,7 @@ pub(super) struct Exceptions<'a> {
 }
 
 impl<'a> Exceptions<'a> {
-    pub(super) fn new(world: &'a World) -> Self {
+    pub(super) fn new(world: &'a World, history: &'a History) -> Self {
         let faults = world.plan.faults.iter().map(|it| (it.fault, it.start..it.felt_until() + 2 * TICK)).collect();
         let (mut disagreements, mut removals) = (Vec::new(), Vec::new());
         let (mut views, mut differ_since, mut removed_at) = (BTreeMap::new(), None, None);
@@ -64,7 +84,7 @@ impl<'a> Exceptions<'a> {
                 differ_since.get_or_insert(at);
             }
         }
-        Self { world, faults, disagreements, removals }
+        Self { world, history, timeline: world.timeline(), faults, disagreements, removals }
     }
 
     pub(super) fn allowances(&self, key: &KeyHistory) -> Allowances {
@@ -77,7 +97,256 @@ impl<'a> Exceptions<'a> {
             losses: if has_origin { Vec::new() } else { self.lost_values(key) },
             splits: if key.group.is_strong { Vec::new() } else { self.two_sides() },
             has_origin,
+            // Times are accurate to a tick.
+            ttl: key.ttl.filter(|_| !has_origin).map(|ttl| ttl - TICK..ttl + TICK),
+            transits: self.moves(key).into_iter().map(|period| (period.clone(), self.transit_time(&period))).collect(),
         }
+    }
+
+    /// Returns the periods in which a key may move: from when a node gains or loses it in its own view, until the nodes
+    /// agree and have handed it off.
+    fn moves(&self, key: &KeyHistory) -> Vec<Period> {
+        let until_settled = |at| {
+            let agreed_at = self.disagreements.iter().find(|it| it.contains(&at)).map_or(at, |it| it.end);
+            let delays = self.periods_of(breaks_links).filter(|it| overlap(it, &(at..agreed_at + HANDOFF_TIME)));
+            at..delays.map(|it| it.end + RETRY_TIME).fold(agreed_at, Duration::max) + HANDOFF_TIME
+        };
+        self.owner_changes(key).into_iter().map(|(at, ..)| until_settled(at)).collect()
+    }
+
+    /// Returns when which node gained the key in its own view, or lost it there.
+    fn owner_changes(&self, key: &KeyHistory) -> Vec<(Duration, usize, bool)> {
+        let group = if key.usage == Usage::Lock { LOCK_GROUP } else { key.group.name };
+        let (slot, mut owners) = (Slot::of(group, key.key.as_bytes()), BTreeSet::new());
+        let changes = self.timeline.iter().filter_map(|(at, event)| match event {
+            Event::View { node, slots, .. } if slots.contains(slot) => {
+                owners.insert(node).then_some((*at, *node, true))
+            }
+            Event::View { node, .. } | Event::Stopped { node } => owners.remove(node).then_some((*at, *node, false)),
+            _ => None,
+        });
+        changes.collect()
+    }
+
+    /// "A ttl counts from the arrival of its message, so it grows by the time in transit and never shrinks" (H1).
+    fn transit_time(&self, during: &Period) -> Duration {
+        let is_delayed = self.periods_of(breaks_links).any(|outage| overlap(&outage, during));
+        if is_delayed { PUSH_TIMEOUT } else { self.healthy_latency() }
+    }
+
+    fn healthy_latency(&self) -> Duration {
+        self.world.plan.jitter + 2 * TICK
+    }
+
+    /// Returns when a request may fail: during the failures that "Behaviour under failures" lists for its kind.
+    /// Joins, drains and jumps of a clock are none.
+    pub(super) fn outages(&self, key: &KeyHistory, request: &Operation) -> Vec<Period> {
+        let has_origin = key.group.backing != Backing::None && key.usage != Usage::Lock;
+        // If "the owner is killed" or out of reach, a get that can go to a stand-in still succeeds (S1).
+        let has_stand_in = request.op == OpKind::Get
+            && key.group.backing == Backing::Through
+            && !key.group.is_strong
+            && self.world.plan.min_members == 1;
+        let is_slow = |fault| matches!(fault, Fault::Delay { .. } | Fault::Loss { .. } | Fault::Pause { .. });
+        let mut outages = self.cluster_failures(key, |fault| !has_stand_in || is_slow(fault));
+        if has_origin {
+            let is_at_origin = key.usage == Usage::Register && key.group.backing == Backing::Through;
+            let fails = |fault| fault == Fault::OriginDown || (fault == Fault::OriginLate && is_at_origin);
+            outages.extend(self.periods_of(fails).map(|it| it.start..it.end + HARD_TIMEOUT));
+        }
+        let delay = GUARD_TIME + if self.needs_proof(key) { LEASE_TTL } else { Duration::ZERO };
+        outages.extend(self.moves_during_several_changes(key).into_iter().map(|it| it.start..it.end + delay));
+        outages.extend(self.inherited_guards(key, request));
+        // "A transfer of the slot that may have copied its record" makes a write `indeterminate` (B1).
+        if key.group.backing == Backing::Behind && matches!(request.op, OpKind::PutIf(..) | OpKind::PutIfAbsent(_)) {
+            outages.extend(self.moves(key).into_iter().filter(|_| matches!(request.outcome, Outcome::Unknown(_))));
+        }
+        if key.usage == Usage::Lock {
+            // "The new owner then grants no locks in those slots for 60 s."
+            outages.iter_mut().for_each(|outage| outage.end += LOCK_TTL_MAX);
+        }
+        outages.push(self.formation());
+        // A new cluster's "first lock still waits for `lease_ttl`", and a slot that moves before then waits again (C6).
+        if self.needs_proof(key) {
+            let early_moves = self.moves(key).into_iter().filter(|it| it.start < LEASE_TTL + RETRY_TIME);
+            outages.extend(early_moves.map(|it| it.start..it.end + LEASE_TTL));
+        }
+        outages.extend(self.takeover_wait(key).map(|since| since..Duration::MAX));
+        outages
+    }
+
+    /// "An inherited guard lasts until its write is reported as finished, or for `hard_timeout` plus 1 s", and starts
+    /// again "if the slot moves again meanwhile" (C2). Only a write of unknown outcome goes unreported.
+    fn inherited_guards(&self, key: &KeyHistory, request: &Operation) -> Vec<Period> {
+        let others = key.operations.iter().filter(|it| it.began != request.began);
+        let writes = others.filter(|it| matches!(it.outcome, Outcome::Unknown(_)));
+        let moves = self.moves(key);
+        let guard = |write: &Operation| {
+            let mut guard = None::<Period>;
+            for step in &moves {
+                if overlap(step, guard.as_ref().unwrap_or(&(write.began..write.ended))) {
+                    guard = Some(guard.map_or(step.start, |it| it.start)..step.end + GUARD_TIME);
+                }
+            }
+            guard
+        };
+        writes
+            .filter(|_| key.usage == Usage::Register && key.group.backing == Backing::Through)
+            .filter_map(guard)
+            .collect()
+    }
+
+    /// Returns the time in which a new cluster may not serve yet. With `min_members` it waits as for a takeover (Q2).
+    fn formation(&self) -> Period {
+        let takeover =
+            if self.world.plan.min_members > 1 { QUORUM_TTL + HOT_LEASE + RETRY_TIME } else { Duration::ZERO };
+        Duration::ZERO..self.world.plan.faults[0].start.max(takeover)
+    }
+
+    /// "If no side has N nodes, none serves." Returns when too few nodes were running and not draining.
+    fn lacks_quorum(&self) -> Vec<Period> {
+        let (mut members, mut since, mut periods) = (BTreeSet::new(), Some(Duration::ZERO), Vec::new());
+        for (at, event) in &self.timeline {
+            match event {
+                Event::View { node, slots, .. } if !slots.is_empty() => drop(members.insert(node)),
+                Event::View { node, .. } | Event::Stopped { node } => drop(members.remove(node)),
+                _ => continue,
+            }
+            if members.len() < self.world.plan.min_members {
+                // A view is recorded after the tick in which it has begun to fail requests.
+                since.get_or_insert(at.saturating_sub(2 * TICK));
+            } else {
+                periods.extend(since.take().map(|since| since..*at));
+            }
+        }
+        periods.extend(since.map(|since| since..Duration::MAX / 2));
+        // The first period is the cluster's start.
+        periods.split_off(1)
+    }
+
+    /// Returns each drain, from its start until its node has stopped.
+    fn drains(&self) -> impl Iterator<Item = (Fault, Period)> {
+        self.faults.iter().filter_map(|(fault, period)| {
+            let Fault::Drain { node, .. } = *fault else { return None };
+            let is_stop = |event: &Event| matches!(event, Event::Stopped { node: stopped } if *stopped == node);
+            let (stopped_at, _) = self.timeline.iter().find(|(at, event)| *at >= period.start && is_stop(event))?;
+            Some((*fault, period.start..*stopped_at))
+        })
+    }
+
+    fn needs_proof(&self, key: &KeyHistory) -> bool {
+        self.world.plan.discovery == Discovery::Registry && (key.group.is_strong || key.usage == Usage::Lock)
+    }
+
+    /// "Several changes at once can still cost a few slots." Returns the key's moves that began while two nodes were
+    /// joining or stopping. A node has joined once all list it as serving, and stopped once none lists it.
+    fn moves_during_several_changes(&self, key: &KeyHistory) -> Vec<Period> {
+        let first = |from: Duration, is_wanted: &dyn Fn(&Event) -> bool| {
+            let at = self.timeline.iter().find(|(at, event)| *at >= from && is_wanted(event)).map_or(from, |it| it.0);
+            self.disagreements.iter().find(|it| it.contains(&at)).map_or(at, |it| it.end)
+        };
+        let changes = self.timeline.iter().filter_map(|(at, event)| match *event {
+            Event::Began(Fault::Drain { node, .. }) => {
+                Some((node, *at..first(*at, &|it| matches!(it, Event::Stopped { node: other } if *other == node))))
+            }
+            Event::Started { node } => {
+                let serves = |it: &Event| match it {
+                    Event::View { node: other, slots, .. } => *other == node && !slots.is_empty(),
+                    Event::Stopped { node: other } => *other == node,
+                    _ => false,
+                };
+                Some((node, *at..first(*at, &serves)))
+            }
+            _ => None,
+        });
+        let changes: Vec<_> = changes.collect();
+        // A node's restart follows its drain, but a drain can interrupt its join.
+        let interrupts = |join: &Period, node| {
+            self.drains().any(|(fault, drain)| {
+                fault.restarted_node() == Some(node) && join.start < drain.start && drain.start <= join.end
+            })
+        };
+        let is_concurrent = |(node, period): &&(usize, Period)| {
+            interrupts(period, *node) || changes.iter().any(|(other, during)| other != node && overlap(period, during))
+        };
+        let mut moves = self.moves(key);
+        moves.retain(|it| {
+            let mut concurrent = changes.iter().filter(is_concurrent);
+            it.start >= self.world.plan.faults[0].start
+                && concurrent.any(|(_, period)| (period.start..=period.end).contains(&it.start))
+        });
+        moves
+    }
+
+    /// Returns the failures of nodes, links and the registry, each until the cluster has got over it.
+    fn cluster_failures(&self, key: &KeyHistory, matters: impl Fn(Fault) -> bool) -> Vec<Period> {
+        let plan = &self.world.plan;
+        let failures = self.faults.iter().filter(|(fault, period)| match *fault {
+            _ if !matters(*fault) => false,
+            Fault::Crash { .. } => true,
+            // A node without a quorum stops without a handoff.
+            Fault::Drain { .. } => {
+                plan.discovery == Discovery::Static || period.start < self.formation().end && plan.min_members > 1
+            }
+            // Eventual groups "keep their last view while etcd or Consul is down", until the members change.
+            fault if cuts_registry(fault) && !breaks_links(fault) && !self.needs_proof(key) => {
+                let drains = self.periods_of(|fault| matches!(fault, Fault::Drain { .. }));
+                let period = period.start..period.end + LEASE_TTL;
+                drains.chain(self.disagreements.iter().cloned()).any(|change| overlap(&change, &period))
+            }
+            fault => breaks_links(fault) || cuts_registry(fault),
+        });
+        // A strong group waits for a proof to expire (C6), and a takeover for a quorum to lapse (Q2).
+        let proof = if self.needs_proof(key) { LEASE_TTL } else { Duration::ZERO };
+        let lapse = if plan.min_members > 1 { QUORUM_TTL } else { Duration::ZERO };
+        let until_merged = |mut end: Duration| {
+            for disagreement in &self.disagreements {
+                end = if disagreement.start <= end { end.max(disagreement.end + MERGE_TIME) } else { end };
+            }
+            end
+        };
+        let until_over = |failure: Period| {
+            let over_at = |end| until_merged(end + RECONNECT_TIME) + proof + lapse + HOT_LEASE;
+            // A drain that meets a failure may run out of time, and "can cost as much as a crash".
+            self.drains().fold(failure.start..over_at(failure.end), |outage, (_, drain)| {
+                if overlap(&drain, &outage) { outage.start..outage.end.max(over_at(drain.end)) } else { outage }
+            })
+        };
+        let failures = failures.map(|(_, period)| period.clone()).chain(self.lacks_quorum());
+        failures.map(until_over).collect()
+    }
+
+    /// Returns when a row may have to be loaded again: it is invalidated, a failure brings in stand-ins or loses it, or
+    /// it moves.
+    pub(super) fn reasons_to_load(&self, key: &KeyHistory) -> Vec<Period> {
+        let loads = self.world.origin.loads(key.key.as_bytes());
+        let during = |period: Period| loads.iter().filter(move |load| overlap(&period, &load.period()));
+        // A load that an invalidation has detached may reach the origin only afterwards.
+        let effect = |it: &Operation| it.began..it.ended + if it.is_acknowledged() { 2 * TICK } else { HOT_LEASE };
+        let mut reasons: Vec<_> = key.operations.iter().filter(|it| it.op != OpKind::Get).skip(1).map(effect).collect();
+        for other in self.history.iter().filter(|other| other.group.name == key.group.name) {
+            for &(index, mark) in &other.marks {
+                let period = effect(&other.operations[index]);
+                match mark {
+                    Mark::Group => reasons.push(period),
+                    // "Each member seals the group's running loads, because their tags are not known yet" (T1).
+                    Mark::Tag => reasons.extend(during(period).map(Operation::period)),
+                }
+            }
+        }
+        // A load that spans a change of owner is not cached (W3). That explains the next load, and the load itself
+        // is explained only if a peek can miss its timeout (H1).
+        let peek_may_be_late = 2 * self.healthy_latency() >= PEEK_TIMEOUT;
+        let own_start = if peek_may_be_late { Duration::ZERO } else { Duration::from_nanos(1) };
+        reasons.extend(self.moves(key).into_iter().flat_map(during).map(|load| load.began + own_start..load.ended));
+        reasons.extend(self.moves_during_several_changes(key));
+        reasons.extend(self.cluster_failures(key, |_| true));
+        reasons.push(self.formation());
+        // A slot can also move without its entries "within 30 s after a partition has healed".
+        let is_distrusted =
+            |it: &Period| self.removals.iter().any(|split| overlap(it, &(split.start..split.end + DISTRUST_TIME)));
+        reasons.extend(self.moves(key).into_iter().filter(is_distrusted));
+        reasons
     }
 
     /// "A link is down, an owner has just died, or views differ: a get is stale by at most `hot_lease`, plus the time
@@ -176,10 +445,25 @@ impl<'a> Exceptions<'a> {
 
     /// After a double failure, a write-behind group fails "for as long as two members are missing, or one that may not be
     /// skipped. `larder takeover` ends the wait." No operator runs that here, so it lasts if a member is gone for good.
-    pub(super) fn needs_takeover(&self, key: &KeyHistory) -> bool {
-        let mut departures = self.periods_of(|fault| matches!(fault, Fault::Drain { returns: false, .. }));
-        let is_waiting = key.operations.iter().any(|it| it.summary.contains("take over without them"));
-        is_waiting && self.world.plan.mode == Mode::MinMembers && departures.next().is_some()
+    ///
+    /// Returns when that wait began. The key's owner must have had to recover its records, and have missed the member's drain because one of the
+    /// two failed meanwhile, or because another node was missing too.
+    pub(super) fn takeover_wait(&self, key: &KeyHistory) -> Option<Duration> {
+        let mut probes = key.operations.iter().filter(|it| it.began > self.world.plan.faults_end());
+        if key.has_recovered || !probes.any(|it| it.summary.contains("take over without them")) {
+            return None;
+        }
+        let (gained_at, owner, _) = self.owner_changes(key).into_iter().rfind(|(.., has_gained)| *has_gained)?;
+        let departures = self.drains().filter(|(fault, _)| matches!(fault, Fault::Drain { returns: false, .. }));
+        let waits = departures.filter_map(|(_, drain)| {
+            let failures = self.faults.iter().filter(|(second, period)| {
+                let has_to_recover = gained_at >= drain.start.min(period.start) || fails_node(*second, owner);
+                has_to_recover && (0..NODES_MAX).any(|node| fails_node(*second, node))
+            });
+            let mut failures = failures.map(|(_, period)| until_recovered(period)).chain(self.lacks_quorum());
+            failures.any(|failure| overlap(&failure, &drain)).then_some(drain.start)
+        });
+        waits.min()
     }
 
     /// "If a cluster splits into two views, both sides accept writes", unless `min_members` is set.
@@ -227,18 +511,17 @@ impl<'a> Exceptions<'a> {
         delays.chain(self.two_sides()).any(|delay| (delay.start..delay.end + HARD_TIMEOUT).contains(&at)).then_some(at)
     }
 
-    /// Write-behind writes "survive the failure of one node at a time, and `kill -9` of all nodes". Returns when a disk
-    /// was first lost while another node failed too. The key is checked only until then.
+    /// Write-behind writes "survive the failure of one node at a time, and `kill -9` of all nodes". Returns when one copy
+    /// of the key was first lost with its disk while a node with another copy failed too. The key is checked only until
+    /// then.
     fn double_failure(&self, key: &KeyHistory) -> Option<Duration> {
-        if key.usage != Usage::Register || key.group.backing != Backing::Behind {
-            return None;
-        }
-        let until_recovered = |it: Period| it.start..it.end + QUORUM_TTL + HOT_LEASE + RETRY_TIME;
-        let lost_disks = self.periods_of(|fault| matches!(fault, Fault::Crash { keeps_disk: false, .. }));
-        let second_failures = lost_disks.map(until_recovered).filter_map(|loss| {
-            let failures = self.periods_of(|fault| breaks_links(fault) || matches!(fault, Fault::Crash { .. }));
-            let other = failures.map(until_recovered).find(|other| *other != loss && overlap(other, &loss))?;
-            Some(other.start.max(loss.start))
+        let second_failures = self.timeline.iter().filter_map(|(at, event)| {
+            let Event::CopyLost { node, key: lost, holders } = event else { return None };
+            let is_the_crash = |fault| matches!(fault, Fault::Crash { node: crashed, .. } if crashed == *node);
+            let loss = until_recovered(&self.periods_of(is_the_crash).find(|crash| crash.contains(at))?);
+            let failures = self.periods_of(|fault| holders.iter().any(|holder| fails_node(fault, *holder)));
+            let other = failures.map(|it| until_recovered(&it)).find(|other| overlap(other, &loss))?;
+            (lost.as_bytes() == key.key.as_bytes()).then_some(other.start.max(loss.start))
         });
         second_failures.min()
     }
@@ -256,4 +539,21 @@ fn cuts_registry(fault: Fault) -> bool {
 fn breaks_links(fault: Fault) -> bool {
     use Fault::{Cut, Delay, Loss, Pause, Split};
     matches!(fault, Delay { .. } | Loss { .. } | Cut { .. } | Split { .. } | Pause { .. })
+}
+
+/// Returns whether a fault stops `node` or breaks one of its links.
+fn fails_node(fault: Fault, node: usize) -> bool {
+    match fault {
+        Fault::Crash { node: failed, .. } | Fault::Pause { node: failed } | Fault::Loss { node: failed } => {
+            failed == node
+        }
+        Fault::Delay { from, to, .. } | Fault::Cut { from, to } => from == node || to == node,
+        Fault::Split { minority } => (minority >> node) & 1 == 1,
+        _ => false,
+    }
+}
+
+/// Extends a failure until the records that it concerns are on two disks again.
+fn until_recovered(failure: &Period) -> Period {
+    failure.start..failure.end + QUORUM_TTL + HOT_LEASE + RETRY_TIME
 }

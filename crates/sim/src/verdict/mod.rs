@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use self::exceptions::Exceptions;
 use crate::{
-    check::{OpKind, Operation, Outcome, Version, Violation, counters, exclusion, freshness, linearizability},
+    check::{
+        OpKind, Operation, Outcome, Version, Violation, counters, exclusion, expiry, freshness, linearizability, loads,
+        overlap,
+    },
     plan::Backing,
     workload::{History, KeyHistory, Usage, parse_id},
     world::World,
@@ -23,7 +26,7 @@ pub(crate) struct Failure {
 }
 
 pub(crate) fn check(world: &World, history: &History) -> Result<(), Failure> {
-    let exceptions = Exceptions::new(world);
+    let exceptions = Exceptions::new(world, history);
     history.iter().try_for_each(|key| check_key(world, key, &exceptions))
 }
 
@@ -35,24 +38,44 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
     }
     exceptions.allow_late_writes(history, &mut operations);
     let allowances = exceptions.allowances(history);
-    let keeps = |promise, result: Result<(), Violation>| {
+    let keeps_in = |operations: &[Operation], promise, result: Result<(), Violation>| {
         result.map_err(|violation| Failure {
             promise,
             message: format!("{}/{key} ({usage:?}): {}", group.name, violation.message),
-            trace: violation.trace(&operations),
+            trace: violation.trace(operations),
         })
     };
+    let keeps = |promise, result| keeps_in(&operations, promise, result);
     keeps("freshness", freshness::check(&operations, &allowances))?;
+    keeps("expiry", expiry::check(&operations, &allowances))?;
     keeps("counters", counters::check(&operations, &allowances))?;
     keeps("exclusion", exclusion::check(&operations, &allowances))?;
     if group.is_strong && *usage == Usage::Register {
         keeps("linearizability", linearizability::check(&operations, &allowances))?;
     }
-    if history.has_recovered || exceptions.needs_takeover(history) {
+    if matches!(usage, Usage::Row | Usage::Constant) {
+        let mut operations = [history.operations.clone(), world.origin.loads(key.as_bytes())].concat();
+        operations.sort_by_key(|it| it.began);
+        keeps_in(&operations, "loads", loads::check(&operations, &exceptions.reasons_to_load(history)))?;
+    }
+    keeps_in(&history.operations, "availability", check_availability(history, exceptions))?;
+    if history.has_recovered || exceptions.takeover_wait(history).is_some() {
         return Ok(());
     }
-    let failed = operations.iter().rposition(|it| matches!(it.outcome, Outcome::Failed | Outcome::Unknown(_)));
-    keeps("recovery", Err(Violation::new(failed.unwrap_or(0), "requests still fail long after the last fault")))
+    let failed = history.operations.iter().rposition(|it| matches!(it.outcome, Outcome::Failed | Outcome::Unknown(_)));
+    let violation = Violation::new(failed.unwrap_or(0), "requests still fail long after the last fault");
+    keeps_in(&history.operations, "recovery", Err(violation))
+}
+
+/// Returns the first request that failed outside an outage.
+fn check_availability(history: &KeyHistory, exceptions: &Exceptions<'_>) -> Result<(), Violation> {
+    for &index in &history.refusals {
+        let request = &history.operations[index];
+        if !exceptions.outages(history, request).iter().any(|it| overlap(it, &(request.began..request.ended))) {
+            return Err(Violation::new(index, format!("a request failed outside an outage: {request}")));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the origin's final row as one more get, so that a write that never arrived there counts as missed.

@@ -1,18 +1,21 @@
 //! [`KeyClient`]: sends the requests of one key to the nodes, and records them.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
 
 use fastrand::Rng;
 use larder_core::{Value, store::Tags};
 use parking_lot::Mutex;
 
 use super::{
-    KeyHistory, Usage,
+    KeyHistory, Mark, Usage,
     requests::{Call, Request},
 };
 use crate::{
     check::{OpKind, Operation, Outcome, WriteId},
-    plan::GroupPlan,
+    plan::{Backing, GroupPlan},
     world::World,
 };
 
@@ -21,21 +24,40 @@ pub(super) struct KeyClient {
     pub(super) group: GroupPlan,
     pub(super) key: String,
     pub(super) usage: Usage,
+    /// The ttl of every put.
+    pub(super) ttl: Option<Duration>,
+    /// The group's other keys that a `get_many` can read with this one.
+    pub(super) neighbours: OnceLock<Vec<Weak<Self>>>,
     state: Mutex<ClientState>,
 }
 
 struct ClientState {
     operations: Vec<Operation>,
+    refusals: Vec<usize>,
+    marks: Vec<(usize, Mark)>,
     last_id: WriteId,
     rng: Rng,
 }
 
 impl KeyClient {
-    pub(super) fn new(world: &Arc<World>, group: GroupPlan, key: String, usage: Usage) -> Arc<Self> {
-        let state = Mutex::new(ClientState { operations: Vec::new(), last_id: 0, rng: world.rng() });
-        let client = Arc::new(Self { world: world.clone(), group, key, usage, state });
+    pub(super) fn new(
+        world: &Arc<World>,
+        group: GroupPlan,
+        key: String,
+        usage: Usage,
+        ttl: Option<Duration>,
+    ) -> Arc<Self> {
+        let state = Mutex::new(ClientState {
+            operations: Vec::new(),
+            refusals: Vec::new(),
+            marks: Vec::new(),
+            last_id: 0,
+            rng: world.rng(),
+        });
+        let client =
+            Arc::new(Self { world: world.clone(), group, key, usage, ttl, neighbours: OnceLock::new(), state });
         // A row exists from the start, because "not found" has no tag to invalidate.
-        if usage == Usage::Row {
+        if matches!(usage, Usage::Row | Usage::Constant) {
             client.begin("origin", OpKind::Put(client.change_row()), Outcome::Acknowledged(None));
         }
         client
@@ -64,6 +86,19 @@ impl KeyClient {
         (operation.ended, operation.outcome, operation.summary) = (ended, outcome, summary);
     }
 
+    pub(super) fn note_refusal(&self, index: usize) {
+        self.state.lock().refusals.push(index);
+    }
+
+    pub(super) fn note_mark(&self, index: usize, mark: Mark) {
+        self.state.lock().marks.push((index, mark));
+    }
+
+    /// Returns whether a read is a plain get, and neither asks for a fill ticket nor acquires a lock.
+    pub(super) fn has_plain_gets(&self) -> bool {
+        self.usage != Usage::Lock && (self.usage != Usage::Row || self.group.backing != Backing::None)
+    }
+
     pub(super) fn next_id(&self) -> WriteId {
         let mut state = self.state.lock();
         state.last_id += 1;
@@ -87,7 +122,16 @@ impl KeyClient {
     }
 
     pub(super) fn history(&self, has_recovered: bool) -> KeyHistory {
-        let operations = std::mem::take(&mut self.state.lock().operations);
-        KeyHistory { group: self.group, key: self.key.clone(), usage: self.usage, operations, has_recovered }
+        let state = self.state.lock();
+        KeyHistory {
+            group: self.group,
+            key: self.key.clone(),
+            usage: self.usage,
+            ttl: self.ttl,
+            operations: state.operations.clone(),
+            refusals: state.refusals.clone(),
+            marks: state.marks.clone(),
+            has_recovered,
+        }
     }
 }

@@ -6,7 +6,7 @@
 mod client;
 mod requests;
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use fastrand::Rng;
 use futures_util::{
@@ -44,6 +44,12 @@ const PAUSES_MS_MAX: [u64; 3] = [800, 2_500, 8_000];
 /// The gets per node in a race. Enough to make a key hot half-way through.
 const RACE_GETS: usize = 8;
 
+/// The ttls of keys that expire, in milliseconds. Some end during a handoff, and some long after it.
+const TTLS_MS: Range<u64> = 300..4_000;
+
+/// How far from a value's expiry the clients look for it, in milliseconds.
+const EXPIRY_DISTANCE_MS_MAX: u64 = 150;
+
 /// What the clients saw of each key.
 pub(crate) type History = Vec<KeyHistory>;
 
@@ -52,10 +58,24 @@ pub(crate) struct KeyHistory {
     pub(crate) group: GroupPlan,
     pub(crate) key: String,
     pub(crate) usage: Usage,
+    /// The ttl of every put.
+    pub(crate) ttl: Option<Duration>,
     /// Sorted by start time.
     pub(crate) operations: Vec<Operation>,
+    /// The indices of the operations that failed although their clients had allowed enough time.
+    pub(crate) refusals: Vec<usize>,
+    /// The indices of the operations that invalidated a tag or the whole group.
+    pub(crate) marks: Vec<(usize, Mark)>,
     /// Whether all nodes served the key within [`RECOVERY_TIME_MAX`].
     pub(crate) has_recovered: bool,
+}
+
+/// What an invalidation mark covers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Mark {
+    /// The key's own tag.
+    Tag,
+    Group,
 }
 
 /// What the clients use a key for.
@@ -65,6 +85,8 @@ pub(crate) enum Usage {
     Register,
     /// A row that changes outside Larder and is then invalidated. Without an origin, the clients fill the key.
     Row,
+    /// A row that never changes, so that one load is enough.
+    Constant,
     Counter,
     Lock,
 }
@@ -72,25 +94,34 @@ pub(crate) enum Usage {
 pub(crate) async fn run(world: &Arc<World>) -> History {
     let (mut rng, groups) = (world.rng(), &world.plan.groups);
     let locks_len = if rng.u8(..LOCKS_ONE_IN) == 0 { LOCKS_LEN } else { 0 };
-    let keys = (0..KEYS_LEN + locks_len).map(|index| {
+    let clients = (0..KEYS_LEN + locks_len).map(|index| {
         let group = groups[index % groups.len()];
         let usage = match rng.u8(..8) {
             _ if index >= KEYS_LEN => Usage::Lock,
             0 | 1 => Usage::Row,
             2 if group.backing == Backing::None => Usage::Counter,
+            2 => Usage::Constant,
             _ => Usage::Register,
         };
-        use_key(KeyClient::new(world, group, format!("k{index}-{}", rng.u16(..)), usage), rng.fork())
+        let ttl = (usage == Usage::Register && rng.u8(..3) == 0).then(|| Duration::from_millis(rng.u64(TTLS_MS)));
+        KeyClient::new(world, group, format!("k{index}-{}", rng.u16(..)), usage, ttl)
     });
-    let history = FuturesOrdered::from_iter(keys).collect().await;
+    let clients: Vec<_> = clients.collect();
+    for client in &clients {
+        let others = clients.iter().filter(|it| it.group.name == client.group.name && it.key != client.key);
+        client.neighbours.get_or_init(|| others.filter(|it| it.has_plain_gets()).map(Arc::downgrade).collect());
+    }
+    let keys: FuturesOrdered<_> = clients.iter().map(|client| use_key(client, rng.fork())).collect();
+    let recoveries: Vec<_> = keys.collect().await;
     let deadline = world.now() + RECOVERY_TIME_MAX;
     while world.unflushed() > 0 && world.now() < deadline {
         sleep(PROBE_INTERVAL).await;
     }
-    history
+    clients.iter().zip(recoveries).map(|(client, has_recovered)| client.history(has_recovered)).collect()
 }
 
-async fn use_key(client: Arc<KeyClient>, mut rng: Rng) -> KeyHistory {
+/// Returns whether the key [`recovers`] in the end.
+async fn use_key(client: &Arc<KeyClient>, mut rng: Rng) -> bool {
     let plan = &client.world.plan;
     let (end, pause_ms_max) = (plan.faults_end() + 2 * HOT_LEASE, PAUSES_MS_MAX[rng.usize(..PAUSES_MS_MAX.len())]);
     let (mut starts, mut next) = (Vec::new(), HOT_LEASE);
@@ -102,15 +133,14 @@ async fn use_key(client: Arc<KeyClient>, mut rng: Rng) -> KeyHistory {
         let start = (edge + up_to_ms(&mut rng, 300)).saturating_sub(up_to_ms(&mut rng, 400));
         starts.extend(rng.bool().then_some(start));
     }
-    let episodes: FuturesUnordered<_> = starts.into_iter().map(|start| episode(&client, start, rng.fork())).collect();
+    let episodes: FuturesUnordered<_> = starts.into_iter().map(|start| episode(client, start, rng.fork())).collect();
     // These writes are still at the origin when their owner starts to drain.
     let drains = plan.faults.iter().filter(|it| matches!(it.fault, Fault::Drain { .. }));
     let writes = drains
         .filter(|_| client.group.backing == Backing::Through)
-        .map(|drain| after(drain.start - plan.origin_latency.mul_f64(rng.f64()), write_and_read(&client)));
+        .map(|drain| after(drain.start - plan.origin_latency.mul_f64(rng.f64()), write_and_read(client)));
     join!(sleep(end), episodes.count(), join_all(writes));
-    let has_recovered = recovers(&client, rng.bool()).await;
-    client.history(has_recovered)
+    recovers(client, rng.bool()).await
 }
 
 async fn episode(client: &Arc<KeyClient>, start: Duration, mut rng: Rng) {
@@ -121,8 +151,18 @@ async fn episode(client: &Arc<KeyClient>, start: Duration, mut rng: Rng) {
         }
         (_, 0..2) => race(client, rng).await,
         (_, 2..4) => read_everywhere(client).await,
-        _ => write_and_read(client).await,
+        _ => match client.ttl {
+            Some(ttl) => write_and_await_expiry(client, ttl, rng).await,
+            None => write_and_read(client).await,
+        },
     }
+}
+
+/// Reads just before the value expires, and just after.
+async fn write_and_await_expiry(client: &Arc<KeyClient>, ttl: Duration, mut rng: Rng) {
+    let [early, late] = [(); 2].map(|()| up_to_ms(&mut rng, EXPIRY_DISTANCE_MS_MAX));
+    let reads = [ttl - early, ttl + late].map(|delay| after(delay, read_everywhere(client)));
+    join!(write_and_read(client), join_all(reads));
 }
 
 /// Writes while all nodes read, so that the writes meet loads, shared requests and hot copies.
@@ -148,7 +188,6 @@ async fn read_everywhere(client: &Arc<KeyClient>) {
 async fn recovers(client: &Arc<KeyClient>, writes: bool) -> bool {
     let (requests, quiet_period): (&[Request], _) = match client.usage {
         Usage::Lock => (&[Request::Write], LOCK_TTL_MAX),
-        Usage::Counter => (&[], Duration::ZERO),
         _ if writes => (&[Request::Read, Request::Write, Request::Read], Duration::ZERO),
         _ => (&[Request::Read], Duration::ZERO),
     };

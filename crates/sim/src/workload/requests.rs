@@ -1,6 +1,10 @@
 //! [`Call`]: one request of a client, as it runs on a node.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    iter,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use fastrand::Rng;
 use larder_core::{
@@ -12,7 +16,7 @@ use larder_core::{
 };
 use tokio::time::sleep;
 
-use super::{Usage, client::KeyClient, parse_id, up_to_ms};
+use super::{Mark, Usage, client::KeyClient, parse_id, up_to_ms};
 use crate::{
     check::{self, OpKind, Outcome},
     plan::{Backing, HARD_TIMEOUT},
@@ -20,7 +24,13 @@ use crate::{
 };
 
 /// Short timeouts let a message outlive its request, and long ones let a request outlive a takeover.
-const TIMEOUTS: [Duration; 3] = [Duration::from_millis(300), Duration::from_millis(1_500), Duration::from_secs(4)];
+const TIMEOUTS: [Duration; 3] = [Duration::from_millis(300), Duration::from_millis(1_500), AMPLE_TIMEOUT];
+
+/// Longer than any wait in a healthy cluster, so a request with this timeout has to succeed there.
+const AMPLE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The most keys that a `get_many` reads besides the client's own.
+const NEIGHBOURS_MAX: usize = 2;
 
 /// An owner starts no write later than this after the request's timeout.
 const LATENESS_MAX: Duration = Duration::from_millis(100);
@@ -28,7 +38,7 @@ const LATENESS_MAX: Duration = Duration::from_millis(100);
 /// Longer than most faults, so that a ticket is closed by a rule and not by its expiry.
 const FILL_TIME: Duration = Duration::from_secs(5);
 
-/// Each increment takes two bits of the sum.
+/// Each increment takes two bits of the sum. Further ones add nothing.
 const INCREMENTS_MAX: u64 = 30;
 
 #[derive(Clone, Copy)]
@@ -39,6 +49,7 @@ pub(super) enum Request {
     Invalidate,
 }
 
+#[derive(Clone)]
 pub(super) struct Call {
     client: Arc<KeyClient>,
     node: Node,
@@ -50,16 +61,21 @@ impl Call {
     pub(super) async fn run(client: Arc<KeyClient>, node: Node, mut rng: Rng, request: Request) -> Outcome {
         let Ok(group) = node.group(client.group.name) else { return Outcome::Failed };
         let call = Self { client, node, group, timeout: TIMEOUTS[rng.usize(..TIMEOUTS.len())] };
+        // A holder of a lock or a ticket works between its requests, and no drain waits for that.
+        let (world, is_one_request) = (&call.client.world, call.client.has_plain_gets());
+        let _in_flight = is_one_request.then(|| world.requests_in_flight[world.current_node()].try_read());
         match (call.client.usage, request) {
             (Usage::Lock, _) => call.lock(rng).await,
+            (_, Request::Read) if !call.client.has_plain_gets() => call.get_or_fill(rng).await,
+            (_, Request::Read) | (Usage::Constant, _) if rng.u8(..3) == 0 => call.get_many(rng).await,
+            (_, Request::Read) | (Usage::Constant, _) => call.get().await,
             (Usage::Counter, _) => call.increment().await,
-            (Usage::Row, Request::Read) if !call.group.has_origin() => call.get_or_fill(rng).await,
-            (_, Request::Read) => call.get().await,
             (Usage::Row, _) => call.change_row(rng).await,
             (Usage::Register, Request::Write) => call.write(rng).await,
             (Usage::Register, Request::Invalidate) => {
                 let op = if call.group.has_origin() { OpKind::Invalidate } else { OpKind::Delete };
-                call.record_write(op, async { call.invalidate(rng).await.map(|()| Outcome::Acknowledged(None)) }).await
+                let invalidate = async |index| call.invalidate(index, rng).await.map(|()| Outcome::Acknowledged(None));
+                call.record_write(op, invalidate).await
             }
         }
     }
@@ -69,11 +85,28 @@ impl Call {
         self.end_get(index, self.group.get(&self.client.key, self.timeout).await)
     }
 
+    /// Reads the key together with up to [`NEIGHBOURS_MAX`] others, and records a get of each.
+    async fn get_many(&self, mut rng: Rng) -> Outcome {
+        let (neighbours, count) = (self.client.neighbours.get().into_iter().flatten(), rng.usize(..=NEIGHBOURS_MAX));
+        let others = rng.choose_multiple(neighbours.filter_map(Weak::upgrade), count);
+        let others = others.into_iter().map(|client| Self { client, ..self.clone() });
+        let calls = iter::once(self.clone()).chain(others).map(|call| (call.begin(OpKind::Get, Outcome::Failed), call));
+        let calls: Vec<_> = calls.collect();
+        let keys: Vec<_> = calls.iter().map(|(_, call)| &call.client.key).collect();
+        let answers = self.group.get_many(&keys, self.timeout).await;
+        let answers = answers.unwrap_or_else(|error| keys.iter().map(|_| Err(error.clone())).collect());
+        assert_eq!(answers.len(), keys.len());
+        let outcomes = calls.iter().zip(answers).map(|((index, call), answer)| call.end_get(*index, answer));
+        outcomes.collect::<Vec<_>>()[0]
+    }
+
     async fn get_or_fill(&self, rng: Rng) -> Outcome {
         let index = self.begin(OpKind::Get, Outcome::Failed);
         match self.group.get_or_ticket(&self.client.key, FILL_TIME, self.timeout).await {
             Ok(Fill::Ticket(ticket)) => self.fill(ticket, rng).await,
             Ok(Fill::Found(answer)) => self.end_get(index, Ok(answer)),
+            // Another holder's load may take all of the time.
+            Err(error) if error.is_timeout() => self.end(index, Outcome::Failed, error.to_string()),
             Err(error) => self.end_get(index, Err(error)),
         }
     }
@@ -102,12 +135,14 @@ impl Call {
                 Outcome::Found(_, version) => (OpKind::PutIf(version, id), Condition::IfVersion(from_number(version))),
                 _ => (OpKind::PutIfAbsent(id), Condition::IfAbsent),
             },
+            // These leave most values to expire.
+            5.. if self.client.ttl.is_some() => (OpKind::PutIfAbsent(id), Condition::IfAbsent),
             _ => (OpKind::Put(id), Condition::Always),
         };
-        let write = async {
+        let write = async |_| {
             let version = match op {
                 OpKind::Delete => self.group.delete(key, condition, self.timeout).await?,
-                _ => self.group.put(key, self.client.value(id), None, condition, self.timeout).await?,
+                _ => self.group.put(key, self.client.value(id), self.client.ttl, condition, self.timeout).await?,
             };
             Ok(Outcome::Acknowledged(version.map(to_number)))
         };
@@ -119,19 +154,23 @@ impl Call {
         let id = self.client.change_row();
         let unseen = Outcome::Unknown(self.now());
         let index = self.begin(OpKind::Put(id), unseen);
-        match self.invalidate(rng).await {
+        match self.invalidate(index, rng).await {
             Ok(()) => self.end(index, Outcome::Acknowledged(Some(id.into())), String::new()),
-            Err(error) => self.end(index, unseen, error.to_string()),
+            Err(error) => self.fail(index, unseen, &error),
         }
     }
 
     /// Invalidates the key, its tag or its group. The last two are not ordered with writes, so they must not remove the
     /// only copy of a register.
-    async fn invalidate(&self, mut rng: Rng) -> Result<(), Error> {
+    async fn invalidate(&self, index: usize, mut rng: Rng) -> Result<(), Error> {
         let Self { client, group, timeout, .. } = self;
         match rng.u8(..32) {
-            0 if group.has_origin() => group.invalidate_all(*timeout).await,
+            0 if group.has_origin() => {
+                client.note_mark(index, Mark::Group);
+                group.invalidate_all(*timeout).await
+            }
             1..12 if group.has_origin() || client.usage == Usage::Row => {
+                client.note_mark(index, Mark::Tag);
                 group.invalidate_tags(&[&client.key], *timeout).await
             }
             _ => group.invalidate(&client.key, *timeout).await,
@@ -139,9 +178,9 @@ impl Call {
     }
 
     async fn increment(&self) -> Outcome {
-        let id @ ..=INCREMENTS_MAX = self.client.next_id() else { return Outcome::Failed };
-        let by = 1_u64 << (2 * id);
-        let increment = async {
+        let id = self.client.next_id();
+        let by = if id <= INCREMENTS_MAX { 1_u64 << (2 * id) } else { 0 };
+        let increment = async |_| {
             let key = Key::new(self.client.key.clone())?;
             Ok(Outcome::Sum(self.group.increment(&key, by as i64, None, self.timeout).await? as u64))
         };
@@ -150,7 +189,7 @@ impl Call {
 
     async fn lock(&self, rng: Rng) -> Outcome {
         let index = self.begin(OpKind::Hold, Outcome::Failed);
-        self.hold_lock(rng).await.unwrap_or_else(|error| self.end(index, Outcome::Failed, error.to_string()))
+        self.hold_lock(rng).await.unwrap_or_else(|error| self.fail(index, Outcome::Failed, &error))
     }
 
     /// Acquires the lock, and then releases it, or renews it and lets it expire. The holder outlives its node.
@@ -180,16 +219,16 @@ impl Call {
     }
 
     /// Only `indeterminate`, or no response, leaves a write's outcome open, and only for the documented time.
-    async fn record_write(&self, op: OpKind, write: impl Future<Output = Result<Outcome, Error>>) -> Outcome {
+    async fn record_write(&self, op: OpKind, write: impl AsyncFnOnce(usize) -> Result<Outcome, Error>) -> Outcome {
         let at_origin = if self.client.group.backing == Backing::Through { HARD_TIMEOUT } else { Duration::ZERO };
         let unknown = Outcome::Unknown(self.now() + self.timeout + LATENESS_MAX + at_origin + TICK);
         let index = self.begin(op, unknown);
-        match write.await {
+        match write(index).await {
             Ok(outcome) => self.end(index, outcome, String::new()),
             Err(error) => match error.kind() {
                 ErrorKind::VersionMismatch => self.end(index, Outcome::ConditionFailed, String::new()),
-                ErrorKind::Indeterminate => self.end(index, unknown, error.to_string()),
-                _ => self.end(index, Outcome::Failed, error.to_string()),
+                ErrorKind::Indeterminate => self.fail(index, unknown, &error),
+                _ => self.fail(index, Outcome::Failed, &error),
             },
         }
     }
@@ -197,10 +236,11 @@ impl Call {
     fn end_get(&self, index: usize, result: Result<Answer, Error>) -> Outcome {
         let answer = match result {
             Ok(answer) => answer,
-            Err(error) => return self.end(index, Outcome::Failed, error.to_string()),
+            Err(error) => return self.fail(index, Outcome::Failed, &error),
         };
         let outcome = match answer.value.map(|value| parse_id(&value)) {
-            Some(id) if self.client.usage == Usage::Row => Outcome::Found(id, id.into()),
+            sum if self.client.usage == Usage::Counter => Outcome::Sum(sum.unwrap_or(0)),
+            Some(id) if self.client.usage != Usage::Register => Outcome::Found(id, id.into()),
             Some(id) => Outcome::Found(id, answer.version.map_or(0, to_number)),
             None => Outcome::NotFound,
         };
@@ -214,6 +254,15 @@ impl Call {
     fn end(&self, index: usize, outcome: Outcome, summary: String) -> Outcome {
         self.client.end(index, self.now(), outcome, summary);
         outcome
+    }
+
+    fn fail(&self, index: usize, outcome: Outcome, error: &Error) -> Outcome {
+        // A draining node promises nothing once it has closed its ports.
+        let world = &self.client.world;
+        if self.timeout == AMPLE_TIMEOUT && world.running().contains(&world.current_node()) {
+            self.client.note_refusal(index);
+        }
+        self.end(index, outcome, error.to_string())
     }
 
     fn now(&self) -> Duration {

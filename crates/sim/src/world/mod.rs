@@ -12,6 +12,7 @@ mod registry;
 mod scheduler;
 
 use std::{
+    collections::BTreeSet,
     fmt,
     sync::{
         Arc,
@@ -21,9 +22,14 @@ use std::{
 };
 
 use fastrand::Rng;
-use larder_core::{MemberState, Node, behind::Holder, placement::SlotSet, testing::fake_records::FakeRecords};
+use larder_core::{
+    Key, MemberState, Node,
+    behind::{Holder, Records},
+    placement::SlotSet,
+    testing::fake_records::FakeRecords,
+};
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::RwLock};
 
 use self::{gossip::GossipPorts, network::Listeners, registry::FakeRegistry};
 pub(crate) use self::{origin::FakeOrigin, scheduler::Scheduler};
@@ -43,6 +49,8 @@ pub(crate) struct World {
     consent_logs: Mutex<[Option<Vec<u8>>; NODES_MAX]>,
     /// The nodes that accept clients, and their runtimes.
     open_nodes: Mutex<[Option<(Node, Handle)>; NODES_MAX]>,
+    /// Each client's request holds its node's lock for reading, so that a drain can wait for them all.
+    pub(crate) requests_in_flight: [RwLock<()>; NODES_MAX],
     /// The runtime of the clients and of messages in transit, which never pauses.
     outside: Handle,
     now_ns: AtomicU64,
@@ -60,6 +68,13 @@ pub(crate) enum Event {
     },
     Stopped {
         node: usize,
+    },
+    /// The node's disk was lost with a copy of a write-behind key that was still needed.
+    CopyLost {
+        node: usize,
+        key: Key,
+        /// The nodes with the other copies.
+        holders: Vec<usize>,
     },
     /// The node adopted a view. Each member has its number, state and incarnation.
     View {
@@ -82,6 +97,7 @@ impl World {
             disks: Mutex::default(),
             consent_logs: Mutex::default(),
             open_nodes: Mutex::default(),
+            requests_in_flight: Default::default(),
             outside,
             now_ns: AtomicU64::new(0),
             current_node: AtomicUsize::new(0),
@@ -138,6 +154,24 @@ impl World {
         records.filter(|record| record.holder == Holder::Owner).count()
     }
 
+    /// Replaces a node's disk. A copy of a key is its record, or the flush mark that keeps an old record from being
+    /// flushed again.
+    fn lose_disk(&self, node: usize) {
+        self.consent_logs.lock()[node] = None;
+        let mut disks = self.disks.lock();
+        let places: BTreeSet<_> = disks.iter().flat_map(FakeRecords::all_records).map(|it| it.id.place).collect();
+        for place in places {
+            let key = String::from_utf8_lossy(place.key.as_bytes());
+            let has_copy =
+                |disk: &FakeRecords| disk.newest_version(&place).or(disk.flush_mark(&place.group, &key)).is_some();
+            if has_copy(&disks[node]) {
+                let holders = (0..NODES_MAX).filter(|other| *other != node && has_copy(&disks[*other])).collect();
+                self.record(Event::CopyLost { node, key: place.key.clone(), holders });
+            }
+        }
+        disks[node] = FakeRecords::new();
+    }
+
     fn has_fault(&self, fault: Fault) -> bool {
         self.faults().any(|active| active == fault)
     }
@@ -162,6 +196,9 @@ impl fmt::Display for Event {
             Self::Ended(fault) => write!(f, "end {fault:?}"),
             Self::Started { node } => write!(f, "n{node} starts"),
             Self::Stopped { node } => write!(f, "n{node} stops"),
+            Self::CopyLost { node, key, holders } => {
+                write!(f, "n{node} loses its copy of {key:?}, and {holders:?} keep theirs")
+            }
             Self::View { node, members, .. } => {
                 write!(f, "n{node} lists")?;
                 members.iter().try_for_each(|(member, state, incarnation)| match state {

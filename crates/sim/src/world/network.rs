@@ -2,13 +2,18 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use larder_peer::grpc::{
     PeerEndpoint,
     simulation::{ByteStream, serve},
 };
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, sync::mpsc::unbounded_channel, task::JoinSet, time::sleep};
+use tokio::{
+    runtime::Handle,
+    sync::{mpsc::unbounded_channel, watch},
+    task::JoinSet,
+    time::sleep,
+};
 
 use super::{World, number_of};
 use crate::plan::Fault;
@@ -19,21 +24,28 @@ const RETRANSMISSION_MAX: Duration = Duration::from_millis(1_600);
 
 /// The last process that listened at each address.
 #[derive(Default)]
-pub(super) struct Listeners(Mutex<BTreeMap<Arc<str>, (PeerEndpoint, Handle)>>);
+pub(super) struct Listeners(Mutex<BTreeMap<Arc<str>, (watch::Receiver<Option<PeerEndpoint>>, Handle)>>);
 
 impl World {
-    pub(super) fn listen(&self, address: Arc<str>, endpoint: PeerEndpoint) {
+    /// Binds a port. As in the kernel's queue, its connections wait until the returned sender gets an endpoint.
+    pub(super) fn listen(&self, address: Arc<str>) -> watch::Sender<Option<PeerEndpoint>> {
+        let (port, endpoint) = watch::channel(None);
         self.listeners.0.lock().insert(address, (endpoint, Handle::current()));
+        port
     }
 
     /// Connects the current node to `address`, and returns the responses. They end at once if no process listens there.
     pub(crate) fn connect(self: &Arc<Self>, address: &str, requests: ByteStream) -> ByteStream {
         let (client, server) = (self.current_node(), number_of(address));
         let (send_requests, requests) = self.pipe(client, server, requests);
-        let Some((endpoint, runtime)) = self.listeners.0.lock().get(address).cloned() else {
+        let Some((mut port, runtime)) = self.listeners.0.lock().get(address).cloned() else {
             return self.pipe(server, client, stream::empty().boxed()).1;
         };
-        let (send_responses, responses) = self.pipe(server, client, serve(endpoint, requests));
+        let accepted = async move {
+            let endpoint = port.wait_for(Option::is_some).await.ok().and_then(|endpoint| endpoint.clone());
+            endpoint.map_or_else(|| stream::empty().boxed(), |endpoint| serve(endpoint, requests))
+        };
+        let (send_responses, responses) = self.pipe(server, client, accepted.flatten_stream().boxed());
         runtime.spawn(send_responses);
         let mut sending = JoinSet::new();
         sending.spawn(send_requests);

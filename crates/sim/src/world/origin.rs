@@ -1,4 +1,4 @@
-//! [`FakeOrigin`]: one table for all groups, which remembers every write that it applied.
+//! [`FakeOrigin`]: one table for all groups, which remembers every load and every write that it applied.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,12 +11,16 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::{TICK, World};
-use crate::plan::{Fault, HARD_TIMEOUT};
+use crate::{
+    check::{OpKind, Operation, Outcome},
+    plan::{Fault, HARD_TIMEOUT},
+};
 
 #[derive(Default)]
 pub(crate) struct FakeOrigin {
     rows: Mutex<BTreeMap<(&'static str, Vec<u8>), Row>>,
     log: Mutex<Vec<Applied>>,
+    loads: Mutex<Vec<(Key, Operation)>>,
 }
 
 /// A deleted row keeps its version, so that it still fences.
@@ -48,6 +52,11 @@ impl FakeOrigin {
         self.log.lock().clone()
     }
 
+    /// Returns the loads of a key that the origin has answered.
+    pub(crate) fn loads(&self, key: &[u8]) -> Vec<Operation> {
+        self.loads.lock().iter().filter(|(loaded, _)| loaded.as_bytes() == key).map(|(_, load)| load.clone()).collect()
+    }
+
     fn value(&self, group: &'static str, key: &[u8]) -> Option<Value> {
         self.rows.lock().get(&(group, key.into()))?.value.clone()
     }
@@ -60,8 +69,8 @@ pub(super) struct OriginClient {
 }
 
 impl OriginClient {
-    async fn travel(&self) {
-        sleep(self.world.up_to(self.world.plan.origin_latency)).await;
+    fn latency(&self) -> Duration {
+        self.world.up_to(self.world.plan.origin_latency)
     }
 
     async fn apply_within(self, delay_max: Duration, update: Update) -> Result<(), UpdateError> {
@@ -90,7 +99,12 @@ impl Loader for OriginClient {
                 return Err(Error::origin("connection refused").into());
             }
             let value = self.world.origin.value(self.group, request.key.as_bytes());
-            self.travel().await;
+            let (node, now) = (format!("n{}", self.world.current_node()), self.world.now());
+            let (outcome, latency) = (Outcome::Acknowledged(None), self.latency());
+            let load =
+                Operation { node, op: OpKind::Load, began: now, ended: now + latency, outcome, summary: String::new() };
+            self.world.origin.loads.lock().push((request.key.clone(), load));
+            sleep(latency).await;
             Ok(value.map_or(Loaded::nothing(), Loaded::value))
         })
     }
@@ -112,7 +126,7 @@ impl Store for OriginClient {
                 return Err(UpdateError::unknown("connection reset"));
             }
             let applied = send(world.plan.origin_latency).await.map_err(UpdateError::unknown)?;
-            self.travel().await;
+            sleep(self.latency()).await;
             applied
         })
     }

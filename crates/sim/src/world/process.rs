@@ -2,7 +2,7 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
-use futures_util::{FutureExt, TryFutureExt};
+use futures_util::{FutureExt, TryFutureExt, future};
 use larder::{
     NodeBuilder,
     lifecycle::{Drain, Join, announce_serving},
@@ -44,6 +44,7 @@ impl Process {
     pub(super) async fn run(self) -> Result<(), Error> {
         let (world, me) = (&self.world, Member { incarnation: self.incarnation, ..member(self.node, self.moves) });
         let clock = HostClock { world: world.clone(), node: self.node, boot: world.now(), uptime: TokioClock::new() };
+        let port = world.listen(me.address.clone());
         let membership = self.membership(me.clone(), clock.clone())?;
         let journal = world.plan.writes_behind().then(|| FakeJournal::mount(world, self.node));
         let mut builder = larder::Node::builder()
@@ -69,7 +70,7 @@ impl Process {
             self.open_group(node.core(), *group)?;
         }
         let endpoint = node.peer_service();
-        world.listen(me.address, endpoint.clone());
+        port.send_replace(Some(endpoint.clone()));
         world.open_nodes.lock()[self.node] = Some((node.core().clone(), Handle::current()));
         tokio::select! {
             () = announce_serving(&*membership).then(|()| pending()) => {}
@@ -88,7 +89,8 @@ impl Process {
         let close_ports = |until| async move {
             world.open_nodes.lock()[self.node] = None;
             endpoint.close();
-            let _in_time = timeout_at(until, endpoint.wait_until_idle()).await;
+            let idle = future::join(endpoint.wait_until_idle(), world.requests_in_flight[self.node].write());
+            let _in_time = timeout_at(until, idle).await;
         };
         drain.run(close_ports, || ()).await;
         Ok(())

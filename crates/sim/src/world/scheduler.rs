@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use larder_core::{Member, placement::Slot, testing::fake_records::FakeRecords};
+use larder_core::{Member, placement::Slot};
 use tokio::{
     runtime::{Builder, Runtime},
     sync::Notify,
@@ -87,8 +87,7 @@ impl Scheduler {
                 self.hosts[node].moves += u32::from(moves);
                 self.kill(node);
                 if !keeps_disk {
-                    self.world.disks.lock()[node] = FakeRecords::new();
-                    self.world.consent_logs.lock()[node] = None;
+                    self.world.lose_disk(node);
                 }
             }
             // The part of the world that any other fault affects looks it up itself.
