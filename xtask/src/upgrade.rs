@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// The commits whose nodes can share a cluster with current ones.
-const OLD_COMMITS: [&str; 2] = ["9b86166b", "02def45"];
+const OLD_COMMITS: [&str; 3] = ["9b86166b", "02def45", "7f0db8ae"];
 
 /// Names a `larder` binary to upgrade from, instead of building [`OLD_COMMITS`].
 const OLD_BINARY_ENV: &str = "LARDER_OLD_BINARY";
