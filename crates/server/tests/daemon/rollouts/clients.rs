@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::HashMap,
+    rc::Rc,
     time::Duration,
 };
 
@@ -11,13 +11,21 @@ use futures_util::future::join_all;
 use http::{Method, Request};
 use http_body_util::Full;
 use larder_testkit::{
-    http::client::{HttpResponse, get, request, send_request},
+    http::client::{HttpResponse, get, request},
     poll::POLL_INTERVAL,
 };
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-use super::deployment::{ADDED_GROUP, Deployment};
-use crate::locks::services::{acquire_request, parse_grant, release_request, renew_request};
+use super::{
+    deployment::{ADDED_GROUP, Deployment, STALE_GROUP},
+    ledger::{Ledger, value},
+    sessions::Sessions,
+};
+use crate::{
+    locks::services::{acquire_request, parse_grant, release_request, renew_request},
+    process::Daemon,
+    support::sink::SinkMode,
+};
 
 pub(super) const KEYS_PER_GROUP: usize = 200;
 const GROUPS: [&str; 4] = ["read", "through", "behind", "plain"];
@@ -29,49 +37,79 @@ const LOCK_TTL: Duration = Duration::from_secs(60);
 /// The least time between two steps of one client.
 const STEP_INTERVAL: Duration = Duration::from_millis(40);
 
-pub(super) struct Clients<'a> {
+/// The ttl of the values in the plain group, which is longer than any row takes.
+const PLAIN_TTL: Duration = Duration::from_secs(600);
+
+/// Chooses the node for each request, and counts the requests and their failures.
+pub(super) struct Traffic<'a> {
     deployment: &'a Deployment,
-    /// The last acknowledged value of each key, and the token of each lock.
-    expected: RefCell<HashMap<String, String>>,
     pub(super) requests: Cell<usize>,
     pub(super) failed: RefCell<Vec<String>>,
-    pub(super) lost: RefCell<Vec<String>>,
+}
+
+impl Traffic<'_> {
+    /// Returns a ready node that has `group`. Keep it until the request has ended.
+    pub(super) async fn next_node(&self, group: &str) -> Rc<Daemon> {
+        loop {
+            if let Some(node) = self.deployment.next_ready(group).await {
+                self.requests.update(|count| count + 1);
+                return node;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+pub(super) struct Clients<'a> {
+    deployment: &'a Deployment,
+    pub(super) traffic: Traffic<'a>,
+    pub(super) ledger: Ledger,
+    /// The token of each lock that is held throughout.
+    tokens: Vec<String>,
 }
 
 impl<'a> Clients<'a> {
     /// Caches a value for every key, and acquires the locks.
     pub(super) async fn prepare(deployment: &'a Deployment) -> Self {
-        let clients = Self {
-            deployment,
-            expected: RefCell::default(),
-            requests: Cell::new(0),
-            failed: RefCell::default(),
-            lost: RefCell::default(),
-        };
+        let traffic = Traffic { deployment, requests: Cell::new(0), failed: RefCell::default() };
+        let mut clients = Self { deployment, traffic, ledger: Ledger::default(), tokens: Vec::new() };
+        let origins = [
+            ("read", &deployment.origin),
+            (ADDED_GROUP, &deployment.added_origin),
+            (STALE_GROUP, &deployment.failing_origin),
+        ];
         for step in 0..KEYS_PER_GROUP {
-            for (group, origin) in [("read", &deployment.origin), (ADDED_GROUP, &deployment.added_origin)] {
-                origin.set(&key(group, step), "row");
-                clients.expected.borrow_mut().insert(key(group, step), "row".to_owned());
+            for (group, origin) in origins {
+                origin.set(&key(group, step), &value_of(step));
+                clients.ledger.record(&key(group, step), value_of(step), None, Instant::now());
             }
-            join_all(GROUPS.map(|group| clients.put(group, step))).await;
+            tokio::join!(join_all(GROUPS.map(|group| clients.put(group, step))), clients.get(STALE_GROUP, step));
         }
+        deployment.failing_origin.set_mode(SinkMode::Failing);
+        clients.sessions().fill().await;
+        assert!(deployment.all_have_evicted().await, "the evicting group is not full");
         // A new cluster grants no locks during its registry's first lease.
         for number in 0..4 * HELD_LOCKS {
             while clients.acquire(&key("first", number)).await.is_none() {
-                assert!(deployment.has_lease() && clients.failed.borrow_mut().pop().unwrap().contains("no-authority"));
+                assert!(
+                    deployment.has_lease()
+                        && clients.traffic.failed.borrow_mut().pop().unwrap().contains("no-authority")
+                );
                 sleep(POLL_INTERVAL).await;
             }
         }
         for name in (0..HELD_LOCKS).map(|number| key("held", number)) {
             let token = clients.acquire(&name).await.unwrap_or_default();
-            clients.expected.borrow_mut().insert(name, token);
+            clients.tokens.push(token);
         }
         clients.get_all().await;
         clients
     }
 
     pub(super) async fn get_all(&self) {
-        self.get_all_of(&GROUPS).await;
+        tokio::join!(self.get_all_of(&GROUPS), self.get_all_of(&[STALE_GROUP]), async {
+            self.sessions().get_all().await
+        });
     }
 
     pub(super) async fn get_all_of(&self, groups: &[&str]) {
@@ -80,17 +118,21 @@ impl<'a> Clients<'a> {
         }
     }
 
-    /// Runs one client for each group and one for locks, until `event` has completed.
+    /// Runs one client for each group, one for Redis and one for locks, until `event` has completed.
+    ///
+    /// Nobody reads the stale values meanwhile. A miss waits only briefly for the previous owner, and the origin is down.
     pub(super) async fn run_during(&self, event: impl Future<Output = ()>) {
         let is_over = Cell::new(false);
         let added = self.deployment.adds_group.get().then_some(ADDED_GROUP);
-        let clients = GROUPS.into_iter().chain(["locks"]).chain(added).map(async |group| {
+        let clients = GROUPS.into_iter().chain(["locks", "sessions"]).chain(added).map(async |group| {
             let mut pace = interval(STEP_INTERVAL);
             pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
             for step in (KEYS_PER_GROUP..).take_while(|_| !is_over.get()) {
                 pace.tick().await;
                 if group == "locks" {
                     self.use_locks(step).await;
+                } else if group == "sessions" {
+                    self.sessions().step(step).await;
                 } else {
                     // Odd keys are not written again, so that no loss is hidden.
                     self.put(group, 2 * step).await;
@@ -107,43 +149,51 @@ impl<'a> Clients<'a> {
 
     /// Waits until each client has had time for several more steps.
     pub(super) async fn wait_for_requests(&self) {
-        let enough = self.requests.get() + 200;
-        while self.requests.get() < enough {
+        let enough = self.traffic.requests.get() + 250;
+        while self.traffic.requests.get() < enough {
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits until the origin has every acknowledged write.
     pub(super) async fn wait_for_origin(&self) {
-        let mut written = self.expected.borrow().clone();
-        written.retain(|key, _| key.starts_with("through") || key.starts_with("behind"));
+        let written = [self.ledger.values("through"), self.ledger.values("behind")].concat();
         self.deployment
             .origin
             .wait_for_rows("the last writes", |rows| written.iter().all(|(key, value)| rows.get(key) == Some(value)))
             .await;
     }
 
+    fn sessions(&self) -> Sessions<'_> {
+        Sessions { traffic: &self.traffic, ledger: &self.ledger }
+    }
+
     async fn get(&self, group: &str, step: usize) {
-        let key = key(group, step);
+        let sent = Instant::now();
         let Some(response) = self.send(group, get(&path(group, step)), &[200, 404]).await else { return };
-        if self.expected.borrow().get(&key).is_some_and(|value| value != response.text()) {
-            self.lost.borrow_mut().push(format!("{key} is {} {:.20}", response.status, response.text()));
-        }
+        let left = response.headers.get("larder-ttl-ms").map(|ms| ms.to_str().unwrap().parse().unwrap());
+        let found = (response.status == 200).then(|| (response.text(), left.map(Duration::from_millis)));
+        self.ledger.check(&key(group, step), found, sent);
     }
 
     async fn put(&self, group: &str, step: usize) {
         if matches!(group, "read" | ADDED_GROUP) {
             return;
         }
-        self.expected.borrow_mut().remove(&key(group, step));
-        if self.send(group, request(Method::PUT, &path(group, step), &[], step.to_string()), &[204]).await.is_some() {
-            self.expected.borrow_mut().insert(key(group, step), step.to_string());
+        self.ledger.forget(&key(group, step));
+        // With an origin, a reload may give a value a new expiry.
+        let (ttl, sent) = ((group == "plain").then_some(PLAIN_TTL), Instant::now());
+        let ttl_ms = ttl.map(|ttl| ttl.as_millis().to_string());
+        let headers = Vec::from_iter(ttl_ms.as_deref().map(|ms| ("larder-ttl-ms", ms)));
+        if self.send(group, request(Method::PUT, &path(group, step), &headers, value_of(step)), &[204]).await.is_some()
+        {
+            self.ledger.record(&key(group, step), value_of(step), ttl, sent);
         }
     }
 
     async fn use_locks(&self, step: usize) {
         let (held, brief) = (key("held", step % HELD_LOCKS), format!("brief{step}"));
-        let renewal = renew_request(&held, &self.expected.borrow()[&held]);
+        let renewal = renew_request(&held, &self.tokens[step % HELD_LOCKS]);
         self.send("locks", renewal, &[200]).await;
         if let Some(token) = self.acquire(&brief).await {
             self.send("locks", release_request(&brief, &token), &[204]).await;
@@ -156,26 +206,31 @@ impl<'a> Clients<'a> {
 
     /// Sends a request to a ready node, and records a failure unless the response has one of `statuses`.
     async fn send(&self, group: &str, request: Request<Full<Bytes>>, statuses: &[u16]) -> Option<HttpResponse> {
-        let node = loop {
-            match self.deployment.next_ready(group).await {
-                Some(node) => break node,
-                None => sleep(POLL_INTERVAL).await,
-            }
-        };
-        let what = format!("{} {} at {node}", request.method(), request.uri());
-        self.requests.update(|count| count + 1);
-        let failure = match send_request(node, request).await {
+        let node = self.traffic.next_node(group).await;
+        let what = format!("{} {} at {}", request.method(), request.uri(), node.client_address);
+        let failure = match node.try_send(request).await {
             Ok(response) if statuses.contains(&response.status) => return Some(response),
             Ok(response) => format!("{} {}", response.header("date"), response.text()),
             Err(error) => error.to_string(),
         };
-        self.failed.borrow_mut().push(format!("{what}: {failure}"));
+        self.traffic.failed.borrow_mut().push(format!("{what}: {failure}"));
         None
     }
 }
 
 fn key(group: &str, step: usize) -> String {
     format!("{group}{}", step % KEYS_PER_GROUP)
+}
+
+/// Most values are small, to keep the rows short. The large ones are more than the reloads that a row may cost.
+fn value_of(step: usize) -> String {
+    let len = match step % KEYS_PER_GROUP {
+        1 => 1_000_000,
+        2..8 => 100_000,
+        8..20 => 10_000,
+        _ => 100,
+    };
+    value(step, len)
 }
 
 fn path(group: &str, step: usize) -> String {

@@ -2,10 +2,11 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     rc::Rc,
     sync::Arc,
+    time::Duration,
 };
 
 use futures_util::future::join_all;
@@ -19,7 +20,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::{Discovery, dns::NameServer};
+use super::{Discovery, dns::NameServer, sessions};
 use crate::{
     gossip::CONVERGENCE_TIMEOUT,
     operating::{
@@ -36,6 +37,12 @@ pub(super) const ORIGIN_GROUPS: [(&str, &str); 3] = [("read", "none"), ("through
 /// The read-through group that a new release adds.
 pub(super) const ADDED_GROUP: &str = "added";
 
+/// The read-through group whose values have expired, and whose origin is down.
+pub(super) const STALE_GROUP: &str = "stale";
+
+/// The number of nodes before and after most events.
+pub(super) const NODES_LEN: usize = 3;
+
 enum Registry {
     Gossip,
     Dns(NameServer),
@@ -47,12 +54,17 @@ pub(super) struct Deployment {
     pub(super) origin: Arc<Sink>,
     /// The origin of [`ADDED_GROUP`]. Stand-ins cache its values only briefly, so its loads are not counted.
     pub(super) added_origin: Arc<Sink>,
+    /// The origin of [`STALE_GROUP`].
+    pub(super) failing_origin: Arc<Sink>,
+    shutdown_delay: Duration,
     /// Whether the nodes that start from now on have [`ADDED_GROUP`].
     pub(super) adds_group: Cell<bool>,
     token: MountedSecret,
     volumes: TempDir,
     /// The running nodes by their volumes, each with whether it has [`ADDED_GROUP`].
     nodes: RefCell<BTreeMap<usize, (Rc<Daemon>, bool)>>,
+    /// The volumes of the running nodes that get no more requests.
+    withdrawn: RefCell<BTreeSet<usize>>,
     /// Kept for their logs.
     stopped: RefCell<Vec<Rc<Daemon>>>,
     turn: Cell<usize>,
@@ -60,7 +72,7 @@ pub(super) struct Deployment {
 
 impl Deployment {
     /// Starts a new cluster on the volumes 0 to 2.
-    pub(super) async fn new(discovery: Discovery) -> Self {
+    pub(super) async fn new(discovery: Discovery, shutdown_delay: Duration) -> Self {
         let registry = match discovery {
             Discovery::Gossip => Registry::Gossip,
             Discovery::Dns => Registry::Dns(NameServer::start().await),
@@ -70,15 +82,18 @@ impl Deployment {
             registry,
             origin: Sink::start().await,
             added_origin: Sink::start().await,
+            failing_origin: Sink::start().await,
+            shutdown_delay,
             adds_group: Cell::new(false),
             token: MountedSecret::new("monday"),
             volumes: tempfile::tempdir().unwrap(),
             nodes: RefCell::default(),
+            withdrawn: RefCell::default(),
             stopped: RefCell::default(),
             turn: Cell::new(0),
         };
         // In turn, because nodes that served on their own at first distrust each other's entries for half a minute.
-        for volume in 0..3 {
+        for volume in 0..NODES_LEN {
             deployment.start_with_flags(&[volume], &["--first-start"]).await;
             deployment.wait_until_settled().await;
         }
@@ -107,9 +122,10 @@ impl Deployment {
                 Registry::Etcd(etcd) => (name, format!("discovery = 'etcd'\netcd = [{:?}]", etcd.url())),
             };
             let (host, data, groups) = (peer.ip(), self.volumes.path().join(volume.to_string()), self.groups());
+            let (delay_ms, redis) = (self.shutdown_delay.as_millis(), sessions::config(&host.to_string()));
             let config = format!(
                 "[node]\n{name}listen = '{host}:0'\nadmin = '{host}:0'\npeer = '{peer}'\ndata_dir = {data:?}\n\
-                 shutdown_delay = '1s'\n[cluster]\n{cluster}\n{groups}"
+                 shutdown_delay = '{delay_ms}ms'\n[cluster]\n{cluster}\n{groups}{redis}"
             );
             let node = Rc::new(Daemon::start_with_flags(&config, flags).await);
             self.nodes.borrow_mut().insert(*volume, (node, self.adds_group.get()));
@@ -126,7 +142,28 @@ impl Deployment {
             )
         };
         let added = if self.adds_group.get() { group(ADDED_GROUP, "none", &self.added_origin) } else { String::new() };
-        ORIGIN_GROUPS.map(|(name, write)| group(name, write, &self.origin)).concat() + "[groups.plain]\n" + &added
+        let others = format!(
+            "[groups.plain]\n[groups.{STALE_GROUP}]\nttl = '1s'\nstale_if_error = '1h'\n\
+             origin = {{ kind = 'http', url = 'http://{}/{{key}}' }}\n",
+            self.failing_origin.address
+        );
+        ORIGIN_GROUPS.map(|(name, write)| group(name, write, &self.origin)).concat() + &others + &added
+    }
+
+    /// Sends a node no more requests, as a load balancer would, and waits for those in flight. The node can then stop
+    /// without a `shutdown_delay`, which would be a pause between two nodes.
+    pub(super) async fn withdraw(&self, volume: usize) {
+        self.withdrawn.borrow_mut().insert(volume);
+        // Each request holds a reference to its node.
+        while Rc::strong_count(&self.nodes.borrow()[&volume].0) > 1 {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn all_have_evicted(&self) -> bool {
+        let sample = r#"larder_evictions_total{group="evicting",tier="main",reason="capacity"}"#;
+        let evictions = self.running().into_iter().map(async |node| node.get_admin("/metrics").await.sample(sample));
+        !join_all(evictions).await.contains(&0)
     }
 
     /// Stops nodes together, and waits until they have exited.
@@ -136,6 +173,7 @@ impl Deployment {
             node.signal(Signal::TERM);
             assert_eq!(within(CONVERGENCE_TIMEOUT, "the exit", node.exit_code()).await, Some(0));
             self.nodes.borrow_mut().remove(volume);
+            self.withdrawn.borrow_mut().remove(volume);
             if let Registry::Dns(dns) = &self.registry {
                 dns.remove(node.peer_address.unwrap());
             }
@@ -174,11 +212,14 @@ impl Deployment {
     }
 
     /// Returns the next node that has `group`, if its `/readyz` says 200.
-    pub(super) async fn next_ready(&self, group: &str) -> Option<SocketAddr> {
+    pub(super) async fn next_ready(&self, group: &str) -> Option<Rc<Daemon>> {
         let turn = self.turn.replace(self.turn.get() + 1);
-        let (node, has_added_group) = self.nodes.borrow().values().cycle().nth(turn % 60)?.clone();
+        let (node, has_added_group) = {
+            let (nodes, withdrawn) = (self.nodes.borrow(), self.withdrawn.borrow());
+            nodes.iter().filter(|(volume, _)| !withdrawn.contains(volume)).cycle().nth(turn % 60)?.1.clone()
+        };
         let is_ready = (has_added_group || group != ADDED_GROUP)
             && send_request(node.admin_address, get("/readyz")).await.is_ok_and(|response| response.status == 200);
-        is_ready.then_some(node.client_address)
+        is_ready.then_some(node)
     }
 }

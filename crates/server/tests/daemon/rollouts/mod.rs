@@ -1,10 +1,12 @@
-//! Ordinary deploys under load: no request fails, no value is lost, and hardly any is loaded again.
+//! Ordinary deploys under load: no request fails, no value is lost or expires early, and hardly any is loaded again.
 //!
 //! `cargo xtask rollouts` runs all rows, and prints them for `docs/operating/deploys.md`.
 
 mod clients;
 mod deployment;
 pub(super) mod dns;
+mod ledger;
+mod sessions;
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use tokio::time::Instant;
 
 use self::{
     clients::{Clients, KEYS_PER_GROUP},
-    deployment::{Deployment, ORIGIN_GROUPS},
+    deployment::{Deployment, NODES_LEN, ORIGIN_GROUPS},
 };
 
 /// Far longer than any row takes.
@@ -31,7 +33,7 @@ enum Discovery {
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Event {
-    /// Each node stops, and returns with its volume at a new address.
+    /// Each node stops, and returns with its volume at a new address. The next one stops as soon as it is ready.
     Restart,
     /// Each node stops once a new one with an empty volume is ready.
     Surge,
@@ -81,17 +83,20 @@ async fn dns_restart() {
 }
 
 async fn run(discovery: Discovery, event: Event) {
-    let deployment = Deployment::new(discovery).await;
-    let clients = Clients::prepare(&deployment).await;
+    // Nodes that stop together are not withdrawn first, so the clients need time to notice.
+    let shutdown_delay = if event == Event::Scale { Duration::from_secs(1) } else { Duration::ZERO };
+    let deployment = Deployment::new(discovery, shutdown_delay).await;
+    let clients = Box::pin(Clients::prepare(&deployment)).await;
     let first_loads = deployment.origin.loads();
-    clients.requests.set(0);
+    clients.traffic.requests.set(0);
     deployment.adds_group.set(event == Event::AddGroup);
     Box::pin(clients.run_during(deploy(event, &deployment, &clients))).await;
     clients.get_all().await;
 
-    let (requests, reloaded) = (clients.requests.get(), deployment.origin.loads() - first_loads);
-    let (failed, lost) = (clients.failed.take(), clients.lost.take());
-    println!("\n| {discovery:?} | {event:?} | {requests} | {} | {} | {reloaded} |", failed.len(), lost.len());
+    let (requests, reloaded) = (clients.traffic.requests.get(), deployment.origin.loads() - first_loads);
+    let (failed, lost) = (clients.traffic.failed.take(), clients.ledger.lost.take());
+    let (failed_len, lost_len, extension) = (failed.len(), lost.len(), clients.ledger.extension_max.get());
+    println!("\n| {discovery:?} | {event:?} | {requests} | {failed_len} | {lost_len} | {reloaded} | {extension:.0?} |");
     assert!(failed.is_empty() && lost.is_empty(), "failed: {failed:#?}\nlost: {lost:?}");
     assert!(reloaded * 100 < ORIGIN_GROUPS.len() * KEYS_PER_GROUP, "{reloaded} keys were loaded again");
     if event == Event::StopAll {
@@ -103,14 +108,19 @@ async fn run(discovery: Discovery, event: Event) {
 async fn deploy(event: Event, deployment: &Deployment, clients: &Clients<'_>) {
     match event {
         Event::Restart | Event::AddGroup => {
-            for volume in 0..3 {
+            deployment.withdraw(0).await;
+            for volume in 0..NODES_LEN {
                 deployment.stop(&[volume]).await;
+                if volume + 1 < NODES_LEN {
+                    deployment.withdraw(volume + 1).await;
+                }
                 deployment.start(&[volume]).await;
             }
         }
         Event::Surge => {
-            for volume in 0..3 {
-                deployment.start(&[volume + 3]).await;
+            for volume in 0..NODES_LEN {
+                deployment.withdraw(volume).await;
+                deployment.start(&[volume + NODES_LEN]).await;
                 deployment.stop(&[volume]).await;
             }
         }
@@ -134,7 +144,7 @@ async fn restart_all(deployment: &Deployment, clients: &Clients<'_>) {
     deployment.start(&[0, 1, 2]).await;
     loop {
         clients.get_all_of(&ORIGIN_GROUPS.map(|(group, _)| group)).await;
-        let (failed, lost, time) = (clients.failed.take(), clients.lost.take(), began.elapsed());
+        let (failed, lost, time) = (clients.traffic.failed.take(), clients.ledger.lost.take(), began.elapsed());
         assert!(lost.is_empty() && time < RESTART_TIME_MAX, "after {time:?}, failed: {failed:#?}\nlost: {lost:?}");
         if failed.is_empty() {
             return println!("all keys were served after {time:.1?}");
