@@ -82,7 +82,7 @@ impl NameServers {
         };
         // Dropping the resolver closes its connections. A server that takes one at a time can then serve other nodes.
         let resolver = self.resolver(protocol)?;
-        let (mut candidates, mut failure) = (self.candidates(host.as_str().into_name()?), None);
+        let (mut candidates, mut failure) = (self.candidates(&host.as_str().into_name()?), None);
         for &kind in kinds {
             for candidate in std::mem::take(&mut candidates) {
                 let addresses: BTreeSet<String> = match resolver.lookup(candidate.clone(), kind).await {
@@ -106,7 +106,7 @@ impl NameServers {
     }
 
     /// Returns the fully qualified names that `name` may stand for, in the order of the search.
-    fn candidates(&self, name: Name) -> Vec<Name> {
+    fn candidates(&self, name: &Name) -> Vec<Name> {
         let mut absolute = name.clone();
         absolute.set_fqdn(true);
         let is_absolute_first = usize::from(name.num_labels()) > self.options.ndots || name.is_localhost();

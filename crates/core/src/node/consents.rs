@@ -9,7 +9,7 @@ use crate::cluster::ConsentLog;
 /// peers, with the log that its previous run has `stored`.
 ///
 /// `store` must durably replace the stored log with the bytes that it is given, or remove it for `None`.
-pub fn log_consents<S, F>(node: &Node, stored: Option<Vec<u8>>, store: S) -> impl Future<Output = ()> + use<S, F>
+pub fn log_consents<S, F>(node: &Node, stored: Option<&[u8]>, store: S) -> impl Future<Output = ()> + use<S, F>
 where
     S: Fn(Option<Vec<u8>>) -> F,
     F: Future<Output = io::Result<()>>,
@@ -17,6 +17,6 @@ where
     let cluster = &node.0.cluster;
     // The time tells two logs apart even if a program gives each run the same incarnation.
     let new_id = (u64::from(cluster.identity().incarnation()) << 32) ^ cluster.clock().wall_ms();
-    let log = cluster.witness().open_log(|| ConsentLog::new(cluster.name(), stored.as_deref(), new_id));
+    let log = cluster.witness().open_log(|| ConsentLog::new(cluster.name(), stored, new_id));
     async move { log.keep_saved(store).await }
 }

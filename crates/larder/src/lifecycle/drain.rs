@@ -16,7 +16,7 @@ use tokio::{
 
 use super::{
     is_listed_as_serving, leave,
-    quorum_guard::{Outlook, QuorumGuard},
+    quorum_guard::{ClusterOutlook, QuorumGuard},
 };
 
 /// The minimum time allowed for leaving the cluster and for closing the journal, even if the drain timeout has passed.
@@ -104,7 +104,7 @@ impl Drain<'_> {
         guard.wait_for_replacement(budget.announce_by).await;
         let Some(records) = self.records else { return };
         let is_fixed = self.membership.is_fixed();
-        if is_fixed || guard.outlook().await == Outlook::ClusterStops {
+        if is_fixed || guard.outlook().await == ClusterOutlook::Stops {
             let flushed = async {
                 if !is_fixed {
                     // Members that began to drain a moment ago are handing their writes to this node. It can recover
@@ -179,7 +179,7 @@ impl Drain<'_> {
                  drain timeout"
             );
         }
-        pending().await
+        pending::<()>().await;
     }
 
     /// Waits until other nodes follow the change feeds that only this one has followed without a gap (T3).

@@ -24,13 +24,13 @@ const QUORUM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What becomes of the cluster if this node leaves now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Outlook {
+pub(super) enum ClusterOutlook {
     /// Enough members stay.
-    ClusterServes,
+    Serves,
     /// Too few members are known to stay.
-    ClusterLacksQuorum,
+    LacksQuorum,
     /// The members that this node was in touch with are all stopping.
-    ClusterStops,
+    Stops,
 }
 
 pub(super) struct QuorumGuard<'a> {
@@ -50,7 +50,7 @@ impl<'a> QuorumGuard<'a> {
     pub(super) async fn while_useful(&self, until: Instant, step: impl Future<Output = ()>) {
         let useless = async {
             self.quorum_lost().await;
-            while self.has_values_to_save() && self.outlook().await != Outlook::ClusterStops {
+            while self.has_values_to_save() && self.outlook().await != ClusterOutlook::Stops {
                 self.quorum_lost().await;
             }
         };
@@ -86,7 +86,7 @@ impl<'a> QuorumGuard<'a> {
     /// Returns, after a pause, whether this node still has values that a returning member could take.
     pub(super) async fn may_get_successor(&self) -> bool {
         let is_possible =
-            self.node.min_members() > 1 && self.has_values_to_save() && self.outlook().await != Outlook::ClusterStops;
+            self.node.min_members() > 1 && self.has_values_to_save() && self.outlook().await != ClusterOutlook::Stops;
         if is_possible {
             sleep(QUORUM_INTERVAL).await;
         }
@@ -107,7 +107,7 @@ impl<'a> QuorumGuard<'a> {
     }
 
     /// Asks the peers whether they stay.
-    pub(super) async fn outlook(&self) -> Outlook {
+    pub(super) async fn outlook(&self) -> ClusterOutlook {
         let (view, me, min_members) = (self.node.view(), self.node.name(), self.node.min_members());
         // Of the nodes that stop together, the first in this order stay for the quorum and let the others go.
         let is_draining = |member: &Member| member.state == MemberState::Draining;
@@ -133,7 +133,7 @@ impl<'a> QuorumGuard<'a> {
                 }
             }
             if has_staying_peer && remaining >= min_members {
-                return Outlook::ClusterServes;
+                return ClusterOutlook::Serves;
             }
         }
         // A silent member may be running behind a cut, unless it has said that it stops or cannot have a quorum.
@@ -143,8 +143,8 @@ impl<'a> QuorumGuard<'a> {
             self.is_cluster_stopping.store(true, Ordering::Relaxed);
         }
         match self.is_cluster_stopping.load(Ordering::Relaxed) {
-            true => Outlook::ClusterStops,
-            false => Outlook::ClusterLacksQuorum,
+            true => ClusterOutlook::Stops,
+            false => ClusterOutlook::LacksQuorum,
         }
     }
 
@@ -152,7 +152,7 @@ impl<'a> QuorumGuard<'a> {
         let min_members = self.node.min_members();
         // No member can replace this one in a static list that has none to spare.
         let is_replaceable = !self.is_fixed || self.node.view().members().len() > min_members;
-        min_members > 1 && is_replaceable && self.outlook().await == Outlook::ClusterLacksQuorum
+        min_members > 1 && is_replaceable && self.outlook().await == ClusterOutlook::LacksQuorum
     }
 
     /// Unflushed writes do not count, because the journal keeps them. A node in a static list hands nothing over.

@@ -102,7 +102,7 @@ impl Process {
         }
         let (world, index) = (self.world.clone(), self.node);
         let stored = world.consent_logs.lock()[index].clone();
-        tokio::spawn(larder_core::internal::log_consents(node, stored, move |log| {
+        tokio::spawn(larder_core::internal::log_consents(node, stored.as_deref(), move |log| {
             let world = world.clone();
             async move {
                 sleep(world.up_to(CONSENT_WRITE_TIME_MAX)).await;

@@ -161,7 +161,7 @@ impl Logging {
     fn mount(&self, index: usize) {
         let disk = self.disks[index].clone();
         let stored = disk.borrow().clone();
-        tokio::spawn(log_consents(&self.cluster.nodes[index], stored, move |log| {
+        tokio::spawn(log_consents(&self.cluster.nodes[index], stored.as_deref(), move |log| {
             disk.send_replace(log);
             ready(Ok(()))
         }));

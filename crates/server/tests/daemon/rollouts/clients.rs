@@ -108,7 +108,7 @@ impl<'a> Clients<'a> {
 
     pub(super) async fn get_all(&self) {
         tokio::join!(self.get_all_of(&GROUPS), self.get_all_of(&[STALE_GROUP]), async {
-            self.sessions().get_all().await
+            self.sessions().get_all().await;
         });
     }
 
