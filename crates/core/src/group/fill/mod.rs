@@ -244,7 +244,10 @@ impl Group {
         // Until every static member list includes a new owner, the next member in line keeps the key (C4).
         if matches!(&reply, Err(PeerError::Remote(error)) if is_owner_changing(error)) {
             let next = self.0.cluster.view().route_to_stand_in(slot, key).await;
-            reply = self.call_ticket_node(next, key, op, deadline).await;
+            // If there is no such member, the owner's reply stands, so that the caller tries again.
+            if !matches!(next, KeyRoute::NoOwner) {
+                reply = self.call_ticket_node(next, key, op, deadline).await;
+            }
         }
         reply.map_err(|error| match error {
             // The arguments were checked here. So the owner runs an older version, or its group has an origin.

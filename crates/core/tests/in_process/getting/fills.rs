@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    moving::handoff::{cluster_with_joiner, wait_until_settled},
+    moving::handoff::{cluster_with_joiner, members_with_states, wait_until_settled},
     *,
 };
 
@@ -400,5 +400,19 @@ async fn caller_gets_its_ticket_from_the_next_owner_if_the_owner_drains_meanwhil
     let waiter = spawn_waiter(&cluster, other, "k").await;
     cluster.settle_with_states(&[(owner, MemberState::Draining), (3, MemberState::Joining)]).await;
     cluster.nodes[owner].stop_issuing_tickets();
-    expect_ticket(waiter.await.unwrap());
+    drop(expect_ticket(waiter.await.unwrap()));
+}
+
+/// The only serving node releases the slot before its own view lists the claimer as serving, so it knows no stand-in.
+#[tokio::test(start_paused = true)]
+async fn waiter_on_the_only_serving_node_gets_its_ticket_from_a_joiner() {
+    let cluster = cluster_with_joiner(1, false, &GroupConfig::default()).await;
+    sleep(TIMEOUT).await;
+    cluster.change_views(&[0, 1], &members_with_states(&cluster, &[]));
+    let key = cluster.key_owned_by(1);
+    cluster.settle_with_states(&[(1, MemberState::Joining)]).await;
+    let _held = ticket(&cluster, 0, &key).await;
+    let waiter = spawn_waiter(&cluster, 0, &key).await;
+    cluster.change_views(&[1], &members_with_states(&cluster, &[]));
+    drop(expect_ticket(waiter.await.unwrap()));
 }
