@@ -9,7 +9,7 @@ use tokio::{
 
 use super::Releaser;
 use crate::{
-    Excerpt, Group,
+    Excerpt, Group, Member, MemberState,
     group::{OutgoingEntry, PushFailure},
     message::{PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_TIMEOUT, PeerError, SlotCall},
     ownership::{HANDOFF_TIME, Handoff},
@@ -184,10 +184,11 @@ impl Releaser {
 
     /// Waits until this node has no slots or entries left to pass on, or no peer is left to take them.
     pub(crate) async fn handed_over(&self) {
-        let has_others = || {
-            let view = self.cluster.view();
-            view.members().iter().any(|member| member.takes_keys() && member.name != *self.cluster.name())
+        // A joining member is about to serve, and may be the only one that can save the values.
+        let is_successor = |member: &Member| {
+            member.weight > 0 && member.state != MemberState::Draining && member.name != *self.cluster.name()
         };
+        let has_others = || self.cluster.view().members().iter().any(is_successor);
         self.ownership.wait_until(|ownership| !has_others() || !ownership.has_slots_to_hand_over()).await;
     }
 }

@@ -302,3 +302,16 @@ async fn push_that_failed_is_retried_after_a_long_scan() {
     cluster.nodes[0].handed_over().await;
     assert_eq!(cluster.groups[0].store_stats().main.items, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn last_serving_node_waits_for_a_joiner_to_take_its_values() {
+    let cluster = cluster_with_joiner(1, false, &GroupConfig::default()).await;
+    let keys = keys("k", 20);
+    put_all(&cluster, &keys, 1).await;
+    cluster.settle_with_states(&[(0, MemberState::Draining), (1, MemberState::Joining)]).await;
+    assert!(timeout(SECOND, cluster.nodes[0].handed_over()).await.is_err(), "the joiner has nothing yet");
+    drain(&cluster, 0).await;
+    cluster.kill(0);
+    cluster.set_views(&[1], &[1]);
+    assert_eq!(count_missing(&cluster, &keys).await, 0);
+}
