@@ -2,6 +2,8 @@
 //!
 //! Each method is one exception, and quotes it. Nothing else may excuse a failure.
 
+mod losses;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -349,9 +351,9 @@ impl<'a> Exceptions<'a> {
         reasons
     }
 
-    /// "A link is down, an owner has just died, or views differ: a get is stale by at most `hot_lease`, plus the time
-    /// until the nodes share a view again." With `min_members`, only the lease remains, and "2 s" more after a tag or
-    /// group invalidation, which does not wait for a removed node.
+    /// If "a link is down, an owner has just died, or views differ", then "a get is stale by at most `hot_lease`, plus
+    /// the time until the nodes share a view again." With `min_members`, only the lease remains, and "2 s" more after a
+    /// tag or group invalidation, which does not wait for a removed node.
     fn stale_gets(&self, usage: Usage) -> Vec<(Period, Duration)> {
         let until_lapse = if usage == Usage::Row { QUORUM_TTL } else { Duration::ZERO };
         let outages = self.periods_of(|fault| match fault {
@@ -366,81 +368,6 @@ impl<'a> Exceptions<'a> {
         });
         let with_lease = |(period, age): (Period, _)| (period.start..period.end + HOT_LEASE, age + HOT_LEASE + TICK);
         outages.chain(disagreements).map(with_lease).collect()
-    }
-
-    /// "A group without an origin can lose values."
-    fn lost_values(&self, key: &KeyHistory) -> Vec<Period> {
-        let gaps = self.proof_gaps().chain(self.held_back_views()).filter(|_| key.group.is_strong);
-        self.lost_owners(key).chain(self.slow_handoffs()).chain(gaps).chain(self.starts_during_lapses()).collect()
-    }
-
-    /// "The loss of the owner": a crash, a removal, or "any stop of a static node or of the only serving one".
-    fn lost_owners(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
-        let is_static = self.world.plan.discovery == Discovery::Static;
-        let (slot, first_fault) = (Slot::of(key.group.name, key.key.as_bytes()), self.world.plan.faults[0].start);
-        // A node may have the value if it has owned the key in its own view since the cluster formed.
-        let (mut has_successor, mut owners) = (BTreeMap::new(), BTreeSet::new());
-        let stops = self.world.timeline().into_iter().filter_map(move |(at, event)| match event {
-            Event::Began(Fault::Crash { node, .. }) | Event::Stopped { node } if !owners.contains(&node) => None,
-            Event::Began(Fault::Crash { .. }) => Some(at..at),
-            Event::Stopped { node } if is_static || has_successor.get(&node) == Some(&false) => Some(at..at),
-            Event::View { node, members, slots } => {
-                has_successor.insert(node, members.iter().any(|it| it.0 != node && it.1 == MemberState::Serving));
-                if slots.contains(slot) {
-                    owners.insert(node);
-                } else if at < first_fault {
-                    owners.remove(&node);
-                }
-                None
-            }
-            _ => None,
-        });
-        stops.chain(self.removals.iter().cloned())
-    }
-
-    /// A handoff "takes more than two seconds", which needs a broken link while the view changes.
-    fn slow_handoffs(&self) -> impl Iterator<Item = Period> {
-        self.periods_of(breaks_links).filter_map(|outage| {
-            let outage = outage.start.saturating_sub(HANDOFF_TIME)..outage.end + RETRY_TIME;
-            Some(self.disagreements.iter().find(|change| overlap(change, &outage))?.start..outage.end)
-        })
-    }
-
-    /// "The group is strong, and the owner's registration expires", or its proof does while a member leaves.
-    fn proof_gaps(&self) -> impl Iterator<Item = Period> {
-        let outages = self.periods_of(cuts_registry).map(|outage| outage.start..outage.end + RETRY_TIME);
-        outages.filter(|outage| outage.end - outage.start >= LEASE_TTL * 2 / 3)
-    }
-
-    /// A proof also expires if "a member's registration expires within `lease_ttl` after" a shorter outage.
-    fn held_back_views(&self) -> impl Iterator<Item = Period> {
-        let failures = self.periods_of(|fault| cuts_registry(fault) || matches!(fault, Fault::Crash { .. }));
-        failures.filter_map(|failure| {
-            let mut others = self.periods_of(cuts_registry).filter(|other| *other != failure);
-            let expiry = failure.start..failure.start + LEASE_TTL;
-            let is_suspect = others.any(|other| overlap(&expiry, &(other.start..other.end + LEASE_TTL)));
-            is_suspect.then(|| expiry.start..expiry.end + LEASE_TTL)
-        })
-    }
-
-    /// With `min_members`, a node also loses its values "if a peer that confirms it has started during the split."
-    fn starts_during_lapses(&self) -> Vec<Period> {
-        let (mut running, mut losses) = (BTreeMap::new(), Vec::new());
-        for (at, event) in self.world.timeline().into_iter().filter(|_| self.world.plan.min_members > 1) {
-            match event {
-                Event::View { node, .. } if !running.contains_key(&node) => {
-                    let outages = self.periods_of(|fault| breaks_links(fault) || cuts_registry(fault));
-                    let outages =
-                        outages.filter(|it| overlap(&(it.start..it.end + RETRY_TIME), &(at..at + RETRY_TIME)));
-                    let lapse_end = (running.len() < self.world.plan.min_members).then_some(at);
-                    losses.extend(outages.map(|it| it.end.max(at)).max().or(lapse_end).map(|end| at..end + RETRY_TIME));
-                    running.insert(node, at);
-                }
-                Event::Stopped { node } => drop(running.remove(&node)),
-                _ => {}
-            }
-        }
-        losses
     }
 
     /// After a double failure, a write-behind group fails "for as long as two members are missing, or one that may not be

@@ -1,0 +1,138 @@
+//! The periods in which a key of a group without an origin may lose its value.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use larder_core::{MemberState, placement::Slot};
+
+use super::{Exceptions, RETRY_TIME, breaks_links, cuts_registry, fails_node, until_recovered};
+use crate::{
+    check::{Period, overlap},
+    plan::{Discovery, Fault, LEASE_TTL, NODES_MAX},
+    workload::KeyHistory,
+    world::Event,
+};
+
+/// A previous owner "retries failed pushes until none has succeeded for 10 s" (H1).
+const PUSH_RETRY_PERIOD: Duration = Duration::from_secs(10);
+
+/// How long after a consent the peers hear its position in the log, if the disk is slow (Q3).
+const POSITION_DELAY: Duration = Duration::from_millis(2_500);
+
+impl Exceptions<'_> {
+    /// "A group without an origin can lose values."
+    pub(super) fn lost_values(&self, key: &KeyHistory) -> Vec<Period> {
+        let gaps = self.proof_gaps().chain(self.held_back_views()).filter(|_| key.group.is_strong);
+        self.lost_owners(key)
+            .chain(self.broken_handoffs(key))
+            .chain(gaps)
+            .chain(self.starts_during_lapses(key))
+            .collect()
+    }
+
+    /// "The loss of the owner": a crash, a removal, or "any stop of a static node or of the only serving one".
+    fn lost_owners(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
+        let is_static = self.world.plan.discovery == Discovery::Static;
+        let (slot, first_fault) = (Slot::of(key.group.name, key.key.as_bytes()), self.world.plan.faults[0].start);
+        // A node may have the value if it has owned the key in its own view since the cluster formed.
+        let (mut has_successor, mut owners) = (BTreeMap::new(), BTreeSet::new());
+        let stops = self.world.timeline().into_iter().filter_map(move |(at, event)| match event {
+            Event::Began(Fault::Crash { node, .. }) | Event::Stopped { node } if !owners.contains(&node) => None,
+            Event::Began(Fault::Crash { .. }) => Some(at..at),
+            Event::Stopped { node } if is_static || has_successor.get(&node) == Some(&false) => Some(at..at),
+            Event::View { node, members, slots } => {
+                has_successor.insert(node, members.iter().any(|it| it.0 != node && it.1 == MemberState::Serving));
+                if slots.contains(slot) {
+                    owners.insert(node);
+                } else if at < first_fault {
+                    owners.remove(&node);
+                }
+                None
+            }
+            _ => None,
+        });
+        stops.chain(self.removals.iter().cloned())
+    }
+
+    /// A handoff "can't finish, because it exceeds `node.handoff`, `drain_timeout` or 30 seconds, or because the new
+    /// owner is unreachable", or "the key moves more than once while the nodes disagree about the members". Here,
+    /// each needs a broken link while the key moves.
+    fn broken_handoffs(&self, key: &KeyHistory) -> Vec<Period> {
+        let (changes, mut losses) = (self.owner_changes(key), Vec::new());
+        for step in self.moves(key).into_iter().filter(|it| it.start >= self.world.plan.faults[0].start) {
+            let outages = self.periods_of(breaks_links).filter(|outage| overlap(outage, &step));
+            let Some(end) = outages.map(|outage| outage.end + RETRY_TIME).max() else { continue };
+            let during = changes.iter().filter(|(at, ..)| step.contains(at));
+            let gives_up = end >= step.start + PUSH_RETRY_PERIOD;
+            let stops = self.drains().any(|(_, drain)| (step.start..end).contains(&drain.end));
+            if gives_up || stops || during.filter(|(.., has_gained)| *has_gained).count() > 1 {
+                losses.push(step.start..end);
+            }
+        }
+        losses
+    }
+
+    /// A strong group loses values if "the owner's registration expires", or its proof does while a member leaves.
+    fn proof_gaps(&self) -> impl Iterator<Item = Period> {
+        let outages = self.periods_of(cuts_registry).map(|outage| outage.start..outage.end + RETRY_TIME);
+        outages.filter(|outage| outage.end - outage.start >= LEASE_TTL * 2 / 3)
+    }
+
+    /// A proof also expires if "a member's registration expires within `lease_ttl` after" a shorter outage.
+    fn held_back_views(&self) -> impl Iterator<Item = Period> {
+        let failures = self.periods_of(|fault| cuts_registry(fault) || matches!(fault, Fault::Crash { .. }));
+        failures.filter_map(|failure| {
+            let mut others = self.periods_of(cuts_registry).filter(|other| *other != failure);
+            let expiry = failure.start..failure.start + LEASE_TTL;
+            let is_suspect = others.any(|other| overlap(&expiry, &(other.start..other.end + LEASE_TTL)));
+            is_suspect.then(|| expiry.start..expiry.end + LEASE_TTL)
+        })
+    }
+
+    /// With `min_members`, a node also loses its values "if a peer that confirms it has started during the split,
+    /// unless that peer has kept its consent log".
+    fn starts_during_lapses(&self, key: &KeyHistory) -> Vec<Period> {
+        let (mut running, mut with_log, mut losses) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let takeovers = self.unannounced_takeovers(key);
+        for &(at, ref event) in self.timeline.iter().filter(|_| self.world.plan.min_members > 1) {
+            match *event {
+                Event::View { node, .. } if !running.contains(&node) => {
+                    let outages = self.periods_of(|fault| breaks_links(fault) || cuts_registry(fault));
+                    let outages =
+                        outages.filter(|it| overlap(&(it.start..it.end + RETRY_TIME), &(at..at + RETRY_TIME)));
+                    let lapse_end = (running.len() < self.world.plan.min_members).then_some(at);
+                    let end = outages.map(|it| it.end.max(at)).max().or(lapse_end);
+                    let has_no_proof = with_log.insert(node);
+                    losses.extend(end.filter(|_| has_no_proof).map(|end| at..end + RETRY_TIME));
+                    running.insert(node);
+                }
+                Event::Began(Fault::Crash { node, keeps_disk: false, .. }) => drop(with_log.remove(&node)),
+                Event::Stopped { node } => {
+                    running.remove(&node);
+                    if takeovers.iter().any(|takeover| takeover.contains(&at)) {
+                        with_log.remove(&node);
+                    }
+                }
+                _ => {}
+            }
+        }
+        losses
+    }
+
+    /// "A log does not say who took a slot. So a node also forfeits the slots of its own takeover if it has not heard
+    /// the peer's position since" (Q3). Returns when that may be so: from a takeover of the key until the links have
+    /// been healthy for long enough.
+    fn unannounced_takeovers(&self, key: &KeyHistory) -> Vec<Period> {
+        let until_heard = |takeover: Period| {
+            let failures = self.periods_of(|fault| (0..NODES_MAX).any(|node| fails_node(fault, node)));
+            let heard = failures.fold(takeover.end + POSITION_DELAY, |heard, failure| match failure.start < heard {
+                true => heard.max(until_recovered(&failure).end + POSITION_DELAY),
+                false => heard,
+            });
+            takeover.start..heard
+        };
+        self.lost_owners(key).chain([self.formation()]).map(until_heard).collect()
+    }
+}
