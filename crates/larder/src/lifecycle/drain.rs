@@ -223,8 +223,8 @@ impl Drain<'_> {
         if slots > 0 && (self.has_successor() || !self.membership.is_fixed() && self.node.check_quorum().is_err()) {
             tracing::error!(
                 slots,
-                "this node stops with slots that no other node has taken over: their keys will be loaded again and \
-                 their locks delayed"
+                "this node stops with slots that no other node has taken over: their entries are dropped, and \
+                 their locks will be delayed"
             );
         }
         // The values of a standalone node are not expected to outlive it.

@@ -129,7 +129,7 @@ impl GroupHandoff {
                 group = %self.cache.name(),
                 evicted,
                 "values without an origin were evicted during a handoff: to keep them, raise the group's capacity so \
-                 that the other nodes have room for one node's values"
+                 that the remaining nodes have room for the values of all that may be down at once"
             );
         }
     }
