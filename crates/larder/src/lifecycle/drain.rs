@@ -23,6 +23,10 @@ use super::{
 /// Both normally take milliseconds, while skipping them costs peers seconds.
 const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
 
+/// How long a node stays that is stopped before its view lists it as serving. Peers may see that announcement all the
+/// same, and then have to claim their slots back from it. Announcements normally arrive within milliseconds.
+const JOINER_STAY: Duration = Duration::from_millis(500);
+
 /// A node that is about to leave.
 pub struct Drain<'a> {
     /// The node, whose tasks and ports must run during the drain.
@@ -146,6 +150,9 @@ impl Drain<'_> {
             return;
         }
         let handed_over = async {
+            if self.is_joining() && self.has_successor() {
+                sleep_until((Instant::now() + JOINER_STAY).min(budget.announce_by)).await;
+            }
             self.node.handed_over().await;
             // The handoff also ends if the view lists no successor, as during a cut.
             while guard.may_get_successor().await {
@@ -206,6 +213,11 @@ impl Drain<'_> {
         flush(records, (Instant::now() + budget.flush).min(budget.flush_by), guard).await;
         records.release(Arc::new(Slot::all().collect()), budget.flush_by).await;
         true
+    }
+
+    fn is_joining(&self) -> bool {
+        let is_me = |member: &Member| member.name == *self.node.name() && member.state == MemberState::Joining;
+        self.node.view().members().iter().any(is_me)
     }
 
     /// Returns whether another member may take this node's slots.

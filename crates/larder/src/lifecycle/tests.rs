@@ -267,3 +267,34 @@ async fn joiner_that_is_stopped_takes_no_values_with_it_if_it_is_then_listed_as_
         assert!(group.get(key.to_string(), TIMEOUT).await.unwrap().value.is_some(), "{key}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn joiner_that_is_stopped_answers_the_peers_that_see_it_serving() {
+    let view = |state| Members::new([Member::new("a", "a"), Member { state, ..Member::new("b", "b") }]).unwrap();
+    let (network, alone) = (FakeNetwork::with_claims(), Members::new([Member::new("a", "a")]).unwrap());
+    let start = |name: &'static str, view| {
+        let node = Node::new(node_config(name, network.for_new_node()), view).unwrap();
+        network.add(name, node.service(Protocol::Grpc));
+        (node.clone(), node.open_group("g", GroupConfig::default(), None).unwrap())
+    };
+    let (a, group) = start("a", alone);
+    tokio::spawn(a.clone().claim_slots());
+    for key in 0..20 {
+        group.put(key.to_string(), "v".into(), None, Condition::Always, TIMEOUT).await.unwrap();
+    }
+    // Values younger than a lease are served even while a claim is unanswered.
+    sleep(TIMEOUT).await;
+    // The joiner has not reconciled with its peer yet, which therefore can't just resume its slots (W4).
+    let (b, _group) = start("b", view(MemberState::Joining));
+    let announcements = async {
+        for state in [MemberState::Serving, MemberState::Draining] {
+            sleep(SECOND / 20).await;
+            a.change_view(view(state)).unwrap();
+        }
+    };
+    let close_ports = async |_| network.remove("b");
+    tokio::join!(drain(&b, &LaggingMembership).run(close_ports, || ()), announcements);
+    for key in 0..20 {
+        assert!(group.get(key.to_string(), SECOND).await.unwrap().value.is_some(), "{key}");
+    }
+}
