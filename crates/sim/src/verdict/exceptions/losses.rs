@@ -24,7 +24,8 @@ const POSITION_DELAY: Duration = Duration::from_millis(2_500);
 impl Exceptions<'_> {
     /// "A group without an origin can lose values."
     pub(super) fn lost_values(&self, key: &KeyHistory) -> Vec<Period> {
-        let gaps = self.proof_gaps().chain(self.held_back_views()).filter(|_| key.group.is_strong);
+        let gaps = self.proof_gaps().chain(self.held_back_views()).chain(self.unproven_returns(key));
+        let gaps = gaps.filter(|_| key.group.is_strong);
         self.lost_owners(key)
             .chain(self.broken_handoffs(key))
             .chain(gaps)
@@ -65,13 +66,27 @@ impl Exceptions<'_> {
             let outages = self.periods_of(breaks_links).filter(|outage| overlap(outage, &step));
             let Some(end) = outages.map(|outage| outage.end + RETRY_TIME).max() else { continue };
             let during = changes.iter().filter(|(at, ..)| step.contains(at));
-            let gives_up = end >= step.start + PUSH_RETRY_PERIOD;
+            // A strong group loses values if "no new owner reaches the previous one within 0.9 × `lease_ttl`".
+            let gives_up = end >= step.start + if key.group.is_strong { LEASE_TTL * 9 / 10 } else { PUSH_RETRY_PERIOD };
             let stops = self.drains().any(|(_, drain)| (step.start..end).contains(&drain.end));
             if gives_up || stops || during.filter(|(.., has_gained)| *has_gained).count() > 1 {
                 losses.push(step.start..end);
             }
         }
         losses
+    }
+
+    /// "The key moves more than once while the nodes disagree about the members." With healthy links, that costs only a
+    /// strong value, whose owner has lost and regained it, and must pass it on before it has a proof again (C6).
+    fn unproven_returns(&self, key: &KeyHistory) -> Vec<Period> {
+        let changes = self.owner_changes(key);
+        let returns = changes.iter().filter(|(.., has_gained)| *has_gained).filter_map(|&(at, node, _)| {
+            let disagreement = self.disagreements.iter().find(|it| (it.start..=it.end).contains(&at))?;
+            let loses_in = |period: Period| changes.iter().any(|it| it.1 == node && !it.2 && period.contains(&it.0));
+            let unproven = at..at + LEASE_TTL;
+            (loses_in(disagreement.start..at) && loses_in(unproven.clone())).then_some(unproven)
+        });
+        returns.collect()
     }
 
     /// A strong group loses values if "the owner's registration expires", or its proof does while a member leaves.

@@ -30,6 +30,9 @@ const RETRY_TIME: Duration = Duration::from_millis(1_500);
 /// How long a node with `min_members` serves without its peers.
 const QUORUM_TTL: Duration = Duration::from_secs(2);
 
+/// "A takeover waits for a write to each disk" (Q3). A slow one costs it another round of consents.
+const CONSENT_TIME: Duration = Duration::from_millis(500);
+
 /// How long a node waits for the reply to a push. The receiver rejects one that took longer (P8).
 const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -164,6 +167,9 @@ impl<'a> Exceptions<'a> {
             outages.extend(self.moves(key).into_iter().filter(|_| matches!(request.outcome, Outcome::Unknown(_))));
         }
         if key.usage == Usage::Lock {
+            // A new cluster skips the quiet period only "if all members were declared new" (C4), and no joiner is.
+            let joins = self.periods_of(|fault| matches!(fault, Fault::Join { .. }));
+            outages.extend(joins.filter(|it| it.start < self.formation().end).map(|it| it.start..self.formation().end));
             // "The new owner then grants no locks in those slots for 60 s."
             outages.iter_mut().for_each(|outage| outage.end += LOCK_TTL_MAX);
         }
@@ -200,8 +206,8 @@ impl<'a> Exceptions<'a> {
 
     /// Returns the time in which a new cluster may not serve yet. With `min_members` it waits as for a takeover (Q2).
     fn formation(&self) -> Period {
-        let takeover =
-            if self.world.plan.min_members > 1 { QUORUM_TTL + HOT_LEASE + RETRY_TIME } else { Duration::ZERO };
+        let takeover = QUORUM_TTL + HOT_LEASE + RETRY_TIME + CONSENT_TIME;
+        let takeover = if self.world.plan.min_members > 1 { takeover } else { Duration::ZERO };
         Duration::ZERO..self.world.plan.faults[0].start.max(takeover)
     }
 
