@@ -170,6 +170,14 @@ impl<'a> Exceptions<'a> {
             // A new cluster skips the quiet period only "if all members were declared new" (C4), and no joiner is.
             let joins = self.periods_of(|fault| matches!(fault, Fault::Join { .. }));
             outages.extend(joins.filter(|it| it.start < self.formation().end).map(|it| it.start..self.formation().end));
+            // It also needs that "none has left or restarted" before the lock's first request with a proof.
+            let is_granted = |it: &&Operation| matches!(it.outcome, Outcome::Granted(_));
+            let first_grant = key.operations.iter().find(is_granted).map_or(Duration::MAX, |it| it.ended);
+            let drains = self.drains().map(|(_, drain)| drain).filter(|_| self.needs_proof(key));
+            let early_drains = drains.filter(|it| it.start < first_grant.min(LEASE_TTL + RETRY_TIME));
+            // An owner that is still waiting has no locks to hand over, so each later move starts the wait again.
+            let last_move = self.moves(key).last().map_or(Duration::ZERO, |it| it.end);
+            outages.extend(early_drains.map(|it| it.start..it.end.max(last_move) + LEASE_TTL));
             // "The new owner then grants no locks in those slots for 60 s."
             outages.iter_mut().for_each(|outage| outage.end += LOCK_TTL_MAX);
         }
