@@ -461,6 +461,12 @@ impl<'a> Exceptions<'a> {
             let is_the_crash = |fault| matches!(fault, Fault::Crash { node: crashed, .. } if crashed == *node);
             let loss = until_recovered(&self.periods_of(is_the_crash).find(|crash| crash.contains(at))?);
             let failures = self.periods_of(|fault| holders.iter().any(|holder| fails_node(fault, *holder)));
+            // A node that stops without a quorum can neither flush its copy nor hand it over (Q1).
+            let stops = self.drains().filter(|(fault, drain)| {
+                fault.restarted_node().is_some_and(|node| holders.contains(&node))
+                    && self.lacks_quorum().iter().any(|lapse| lapse.contains(&drain.end))
+            });
+            let failures = failures.chain(stops.map(|(_, drain)| drain.end..drain.end));
             let other = failures.map(|it| until_recovered(&it)).find(|other| overlap(other, &loss))?;
             (lost.as_bytes() == key.key.as_bytes()).then_some(other.start.max(loss.start))
         });
