@@ -207,7 +207,7 @@ impl<'a> Exceptions<'a> {
             guard
         };
         writes
-            .filter(|_| key.usage == Usage::Register && key.group.backing == Backing::Through)
+            .filter(|_| key.usage == Usage::Register && key.group.backing != Backing::None)
             .filter_map(guard)
             .collect()
     }
