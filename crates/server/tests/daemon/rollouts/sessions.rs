@@ -44,7 +44,8 @@ type SizedKey = (String, usize);
 pub(super) fn config(host: &str) -> String {
     // From `docs/operating/production.md`.
     let entries = (0..SESSIONS_LEN).map(session).chain((0..BRIEF_KEYS_LEN).map(brief));
-    let capacity = entries.map(|(key, len)| (key.len() + len) * 5 / 4 + 100).sum::<usize>() / (NODES_LEN - 1);
+    let total: usize = entries.map(|(key, len)| (key.len() + len) * 5 / 4 + 100).sum();
+    let capacity = total * 11 / 10 / (NODES_LEN - 1);
     format!(
         "[redis]\nlisten = '{host}:0'\ngroups = ['sessions', 'evicting']\n\
          [groups.sessions]\ncapacity = '{capacity}B'\n[groups.evicting]\ncapacity = '{EVICTING_CAPACITY}B'\n"
