@@ -24,7 +24,10 @@ const RETRANSMISSION_MAX: Duration = Duration::from_millis(1_600);
 
 /// The last process that listened at each address.
 #[derive(Default)]
-pub(super) struct Listeners(Mutex<BTreeMap<Arc<str>, (watch::Receiver<Option<PeerEndpoint>>, Handle)>>);
+pub(super) struct Listeners(Mutex<BTreeMap<Arc<str>, BoundPort>>);
+
+/// A process's endpoint, once it has one, and its runtime.
+type BoundPort = (watch::Receiver<Option<PeerEndpoint>>, Handle);
 
 impl World {
     /// Binds a port. As in the kernel's queue, its connections wait until the returned sender gets an endpoint.
