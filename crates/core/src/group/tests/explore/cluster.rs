@@ -206,6 +206,9 @@ impl WriteSimCluster {
             ..node_config(name(index), port.clone())
         };
         let node = Node::new(config, self.members(self.views[index])).expect("a node");
+        if !self.scenario.hands_off {
+            node.limit_handoffs(0);
+        }
         self.wire.serve(index, node.service(Protocol::Grpc));
         let config =
             GroupConfig { capacity_bytes: 1 << 16, ttl_jitter: 0.0, hot_lease: LEASE, ..GroupConfig::default() };

@@ -73,6 +73,8 @@ struct WriteScenario {
     is_leased: bool,
     /// How many times the key changes owner. The nodes learn of each change independently.
     view_changes: usize,
+    /// Whether the entry is handed off. Otherwise it stays at the previous owner, like one beyond the limit.
+    hands_off: bool,
     /// The nodes that may crash and restart. A sequence has at most one restart.
     restarts: &'static [usize],
     /// How many messages may be dropped.
@@ -106,6 +108,7 @@ const BASELINE: WriteScenario = WriteScenario {
     is_cached: true,
     is_leased: false,
     view_changes: 0,
+    hands_off: true,
     restarts: &[],
     losses: 0,
     duplicates: 0,
@@ -298,6 +301,7 @@ const MOVED_BACK: WriteScenario = WriteScenario {
 const INVALIDATED_AWAY: WriteScenario = WriteScenario {
     name: "a key that goes, is invalidated and comes back",
     ops: &[ClientOp::Change(1, "a")],
+    hands_off: false,
     ..MOVED_BACK
 };
 
