@@ -22,6 +22,7 @@ use tonic::{Status, body::Body, server::NamedService};
 use super::{
     api::client_services::{too_many_connections, unimplemented},
     limits,
+    link::exchange::UnfinishedWork,
     serve::{Callers, EXCHANGE_PATH, ExchangeAcceptor, ListenerContext, serve_listener},
     streams::StreamTracker,
 };
@@ -72,8 +73,16 @@ impl PeerEndpoint {
     #[must_use]
     pub fn with_security(service: Arc<dyn PeerService>, identity: Arc<NodeIdentity>, security: Security) -> Self {
         let ((is_closed, shutting_down), callers) = (watch::channel(false), watch::Sender::default());
-        let context =
-            ListenerContext { service, identity, clients: None, shutting_down, callers: callers.clone(), security };
+        let work = UnfinishedWork::default();
+        let context = ListenerContext {
+            service,
+            identity,
+            clients: None,
+            shutting_down,
+            work,
+            callers: callers.clone(),
+            security,
+        };
         Self(Arc::new(EndpointState {
             context: Mutex::new(Some(context)),
             listeners: Mutex::default(),
@@ -101,7 +110,7 @@ impl PeerEndpoint {
         }
     }
 
-    /// Stops reading requests and refuses new peers. The ports of the listeners are free when this returns. Pending
+    /// Refuses new requests and new peers. The ports of the listeners are free when this returns. Pending
     /// requests are still answered.
     pub fn close(&self) {
         let context = self.0.context.lock().take();
@@ -125,6 +134,12 @@ impl PeerEndpoint {
     #[must_use]
     pub fn was_called_by_peer(&self) -> bool {
         *self.0.callers.borrow() == Callers::Peer
+    }
+
+    /// Returns the work that keeps the exchanges open after [`close`](Self::close), unless that has been called.
+    #[cfg(feature = "simulation")]
+    pub(super) fn work(&self) -> Option<UnfinishedWork> {
+        self.0.context.lock().as_ref().map(|context| context.work.clone())
     }
 
     fn respond<B>(&self, request: Request<B>) -> BoxFuture<'static, Result<Response<Body>, Infallible>>

@@ -25,6 +25,12 @@ pub mod status;
 mod streams;
 mod wire;
 
+/// What only Larder's own crates use. It may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::{link::exchange::UnfinishedWork, serve::serve_node_beside};
+}
+
 pub use endpoint::PeerEndpoint;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]

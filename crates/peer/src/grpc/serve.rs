@@ -25,7 +25,7 @@ use tonic::{Status, Streaming, body::Body};
 use super::{
     api::client_services::{ClientServices, ConnectionPermit, too_many_connections, unimplemented},
     limits,
-    link::exchange::Exchange,
+    link::exchange::{Closing, Exchange, UnfinishedWork},
     status,
     streams::{CloseMode, StreamGuard, StreamTracker},
     wire::{
@@ -66,7 +66,8 @@ pub async fn serve(
 ) {
     let (end, shutting_down) = watch::channel(false);
     let (callers, security) = (watch::Sender::default(), Security::default());
-    let context = ListenerContext { service, identity, clients: None, shutting_down, callers, security };
+    let work = UnfinishedWork::default();
+    let context = ListenerContext { service, identity, clients: None, shutting_down, work, callers, security };
     serve_listener(listener, context, || end.send_modify(|has_ended| *has_ended = true), shutdown).await;
 }
 
@@ -109,11 +110,24 @@ pub async fn serve_node_with_security(
     is_ready: impl Fn() -> bool + Send + Sync + 'static,
     shutdown: impl Future<Output = ()>,
 ) {
+    serve_node_beside(UnfinishedWork::default(), listener, node, locks, security, is_ready, shutdown).await;
+}
+
+/// Like [`serve_node_with_security`], but after `shutdown` it also waits for the `work` of the node's other ports.
+pub async fn serve_node_beside(
+    work: UnfinishedWork,
+    listener: TcpListener,
+    node: Node,
+    locks: Locks,
+    security: Security,
+    is_ready: impl Fn() -> bool + Send + Sync + 'static,
+    shutdown: impl Future<Output = ()>,
+) {
     let (end, shutting_down) = watch::channel(false);
     let (service, identity) = (node.service(Protocol::Grpc), node.identity().clone());
     let clients = ClientServices::new(node, locks, Arc::new(is_ready), shutting_down.clone());
     let (clients, callers) = (Some(Arc::new(clients)), watch::Sender::default());
-    let context = ListenerContext { service, identity, clients, shutting_down, callers, security };
+    let context = ListenerContext { service, identity, clients, shutting_down, work, callers, security };
     serve_listener(listener, context, || end.send_modify(|has_ended| *has_ended = true), shutdown).await;
 }
 
@@ -125,6 +139,7 @@ pub(super) struct ListenerContext {
     pub(super) clients: Option<Arc<ClientServices>>,
     /// Becomes `true` when the node starts to shut down.
     pub(super) shutting_down: watch::Receiver<bool>,
+    pub(super) work: UnfinishedWork,
     pub(super) callers: watch::Sender<Callers>,
     pub(super) security: Security,
 }
@@ -233,6 +248,7 @@ impl ConnectionRouter {
             self.streams.request_close();
             return Ok(too_many_connections());
         };
+        let _unfinished = self.exchanges.work.hold();
         Ok(clients.handle(request, caller, permit, &self.streams).await)
     }
 }
@@ -242,12 +258,15 @@ pub(super) struct ExchangeAcceptor {
     service: Arc<dyn PeerService>,
     identity: Arc<NodeIdentity>,
     shutting_down: watch::Receiver<bool>,
+    work: UnfinishedWork,
     callers: watch::Sender<Callers>,
 }
 
 impl ExchangeAcceptor {
-    pub(super) fn new(ListenerContext { service, identity, shutting_down, callers, .. }: ListenerContext) -> Self {
-        Self { service, identity, shutting_down, callers }
+    pub(super) fn new(
+        ListenerContext { service, identity, shutting_down, work, callers, .. }: ListenerContext,
+    ) -> Self {
+        Self { service, identity, shutting_down, work, callers }
     }
 
     /// Serves the bidirectional stream directly instead of through tonic's server, because the responses are already
@@ -289,6 +308,7 @@ impl ExchangeAcceptor {
             // An error means that the listener was dropped, which also counts as shutdown.
             let _result = shutting_down.wait_for(|shutting_down| *shutting_down).await;
         });
-        Ok(Exchange::new(self.service.clone(), self.identity.clone(), requester, frames, shutting_down, stream))
+        let closing = Closing::new(shutting_down, &self.work);
+        Ok(Exchange::new(self.service.clone(), self.identity.clone(), requester, frames, closing, stream))
     }
 }

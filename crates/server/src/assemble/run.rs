@@ -6,7 +6,10 @@ use futures_util::{FutureExt, future::OptionFuture};
 use larder::{
     core::behind::Records,
     lifecycle::{Drain, announce_serving, warn_of_dead_letters},
-    peer::{grpc, security::Port},
+    peer::{
+        grpc::internal::{UnfinishedWork, serve_node_beside},
+        security::Port,
+    },
 };
 use tokio::{
     sync::{Notify, watch},
@@ -45,17 +48,21 @@ impl Daemon {
         let handler_at = move |remote| api.clients_at(remote);
         let clients =
             http::serve_secured(listeners.clients, port, handler_at, HttpLimits::default(), close_ports.wait());
+        // The node stays a member while it finishes its clients' requests, so it must go on confirming invalidations.
+        let work = UnfinishedWork::default();
+        let unfinished = work.hold();
+        let clients = async { tokio::join!(clients, redis) }.inspect(|_| drop(unfinished));
         let peers = async {
             let Some(listener) = listeners.peers else { return };
             let (core, is_ready) = (node.core().clone(), move || readiness.is_ready());
             let stop = close_ports.wait().map(drop);
             tokio::select! {
-                () = grpc::serve_node_with_security(listener, core, self.locks, security, is_ready, stop) => {}
+                () = serve_node_beside(work, listener, core, self.locks, security, is_ready, stop) => {}
                 // Peers with requests still pending at the deadline fall back to the stand-in.
                 () = close_ports.wait().then(sleep_until) => {}
             }
         };
-        let ports = async { tokio::join!(clients, redis, peers) }.inspect(|_| ports_closed.notify_one());
+        let ports = async { tokio::join!(clients, peers).0 }.inspect(|_| ports_closed.notify_one());
 
         let lifecycle = async {
             tokio::select! {
@@ -84,7 +91,7 @@ impl Daemon {
             (behind, budget)
         };
         // Boxed to keep the enclosing future small.
-        let ((http_cut_off, redis_cut_off, ()), _, (behind, budget)) =
+        let ((http_cut_off, redis_cut_off), _, (behind, budget)) =
             tokio::join!(Box::pin(ports), admin, Box::pin(lifecycle));
 
         if let Some(behind) = behind {

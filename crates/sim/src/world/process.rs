@@ -12,7 +12,10 @@ use larder_core::{
     Clock, Error, Group, GroupConfig, Member, Membership, Moment, Node, behind::Records, group::Consistency,
     testing::clock::TokioClock,
 };
-use larder_peer::{grpc::GrpcTransport, security::Security};
+use larder_peer::{
+    grpc::{GrpcTransport, simulation},
+    security::Security,
+};
 use tokio::{
     runtime::Handle,
     sync::Notify,
@@ -88,8 +91,13 @@ impl Process {
         };
         let close_ports = |until| async move {
             world.open_nodes.lock()[self.node] = None;
+            let unfinished = simulation::keep_open(&endpoint);
             endpoint.close();
-            let idle = future::join(endpoint.wait_until_idle(), world.requests_in_flight[self.node].write());
+            let clients = async {
+                let _idle = world.requests_in_flight[self.node].write().await;
+                drop(unfinished);
+            };
+            let idle = future::join(endpoint.wait_until_idle(), clients);
             let _in_time = timeout_at(until, idle).await;
         };
         drain.run(close_ports, || ()).await;

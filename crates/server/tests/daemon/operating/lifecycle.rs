@@ -2,10 +2,11 @@
 
 use std::{net::TcpStream, process::Output, time::Duration};
 
+use http::Method;
 use larder_core::peer::SILENCE_MAX;
 use larder_testkit::{
     http::{
-        client::{Connection, get, get_key, origin_value, put_key, within},
+        client::{Connection, get, get_key, origin_value, put_key, request, within},
         origin::Origin,
     },
     loopback::ReservedPort,
@@ -237,6 +238,30 @@ async fn draining_owner_finishes_a_peers_slow_load_after_the_handoff() {
     let (origin, data) = (Origin::start().await, tempfile::tempdir().unwrap());
     let cluster = Cluster::with_gossip(2, &origin.group(""), data.path()).await;
     check_slow_load_survives_the_drain(&cluster, &origin).await;
+}
+
+#[tokio::test]
+async fn group_is_invalidated_while_a_draining_node_finishes_slow_requests() {
+    // The stopping node 0 is first the owner that a peer waits for, and then the node that a client waits for.
+    for (owner, asked) in [(0, 1), (1, 0)] {
+        let (origin, data) = (Origin::start().await, tempfile::tempdir().unwrap());
+        let cluster = Cluster::with_gossip(3, &origin.group(""), data.path()).await;
+        let key = cluster.keys_owned_by(owner, "key", 1).await.remove(0);
+        let invalidate_all = || request(Method::POST, "/v1/groups/g/invalidate", &[], r#"{"all":true}"#.to_owned());
+        origin.hold();
+        let invalidation = async {
+            origin.wait_for_requests(1).await;
+            cluster[0].signal(Signal::TERM);
+            let is_closed = async || TcpStream::connect(cluster[0].client_address).is_err();
+            poll_until(SHUTDOWN_TIMEOUT, "closing the listener", is_closed).await;
+            let response = cluster[2].send(invalidate_all()).await;
+            assert_eq!(response.status, 204, "{}", response.text());
+            origin.release();
+        };
+        let (slow, ()) = tokio::join!(cluster[asked].send(get_key(&key)), invalidation);
+        assert_eq!(slow.text(), origin_value(&key));
+        assert_eq!(within(SHUTDOWN_TIMEOUT, "shutdown", cluster[0].exit_code()).await, Some(0));
+    }
 }
 
 async fn check_slow_load_survives_the_drain(cluster: &Cluster, origin: &Origin) {

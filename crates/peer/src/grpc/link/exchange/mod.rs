@@ -34,7 +34,8 @@ use tokio::{
 };
 use tonic::{Code, Status, Streaming};
 
-pub(super) use self::closing::is_refusal;
+pub use self::closing::UnfinishedWork;
+pub(crate) use self::closing::{Closing, is_refusal};
 use self::{
     get_batch::{GetBatch, IncomingGet},
     partial_writes::PartialWrites,
@@ -86,9 +87,7 @@ pub(crate) struct Exchange {
     /// Gets whose responses did not fit in the buffer, with the size of each value. The values are dropped to bound
     /// memory, because one frame can request a thousand of them. The gets run again when there is space.
     postponed: VecDeque<(IncomingGet, usize)>,
-    /// Completes when the node shuts down. The exchange then refuses new requests and finishes the pending ones.
-    shutdown: BoxFuture<'static, ()>,
-    is_shutting_down: bool,
+    closing: Closing,
     is_finished: bool,
     _stream: StreamGuard,
 }
@@ -115,7 +114,7 @@ impl Exchange {
         identity: Arc<NodeIdentity>,
         requester: (Arc<str>, u32),
         frames: Streaming<RawFrame>,
-        shutdown: BoxFuture<'static, ()>,
+        closing: Closing,
         stream: StreamGuard,
     ) -> Self {
         let hello = Frame { responder_time: identity.moment().as_nanos(), ..convert::hello_frame(&identity) };
@@ -132,8 +131,7 @@ impl Exchange {
             partial: PartialWrites::default(),
             responses: ResponseBuffer::default(),
             postponed: VecDeque::new(),
-            shutdown,
-            is_shutting_down: false,
+            closing,
             is_finished: false,
             _stream: stream,
         }
@@ -142,7 +140,7 @@ impl Exchange {
     /// Handles an incoming frame. If the sender's view is unknown, the frame waits for a membership refresh (W1), but
     /// its control messages other than lock operations run immediately.
     fn receive_frame(&mut self, frame: RawFrame) -> Result<(), Status> {
-        if !self.is_shutting_down
+        if !self.closing.has_begun()
             && let Some(incoming) = self.decode_gets(&frame.message)?
         {
             self.handle_gets(incoming);
@@ -246,8 +244,10 @@ impl Exchange {
                 return Ok(());
             }
         };
-        if self.is_shutting_down {
-            self.respond(id, closing::refusal(&op));
+        if self.closing.has_begun()
+            && let Some(refusal) = closing::refusal(&op)
+        {
+            self.respond(id, refusal);
             return Ok(());
         }
         let Some(deadline) = arrival.deadline(left_ms) else {
@@ -494,9 +494,13 @@ impl Exchange {
         Ok(ReadProgress::Paused)
     }
 
-    /// Returns whether the node is shutting down and has no request of this peer left to finish.
+    fn is_idle(&self) -> bool {
+        self.tasks.is_empty() && self.postponed.is_empty()
+    }
+
+    /// Returns whether the node is shutting down and has nothing left to finish.
     fn has_closed(&self) -> bool {
-        self.is_shutting_down && self.tasks.is_empty() && self.postponed.is_empty()
+        matches!(self.closing, Closing::Done) && self.is_idle()
     }
 
     /// Returns whether so many responses are queued that reading should pause.
@@ -521,7 +525,7 @@ impl Exchange {
         if !self.tail.is_empty() {
             return Poll::Ready(Some(Ok(mem::take(&mut self.tail))));
         }
-        self.is_shutting_down = self.is_shutting_down || self.shutdown.as_mut().poll(cx).is_ready();
+        self.closing.advance(cx, self.is_idle());
         let mut read = Ok(ReadProgress::Paused);
         // Give finished tasks, postponed gets and new requests a share of every poll, so that a busy source cannot
         // starve the others.
@@ -544,6 +548,9 @@ impl Exchange {
         if let Some((frame, tail)) = self.responses.next_frame(&self.identity) {
             self.tail = tail;
             return Poll::Ready(Some(Ok(frame)));
+        }
+        if self.closing.has_begun() {
+            self.closing.advance(cx, self.is_idle());
         }
         if self.has_closed() { Poll::Ready(None) } else { Poll::Pending }
     }
