@@ -71,7 +71,7 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
 fn check_availability(history: &KeyHistory, exceptions: &Exceptions<'_>) -> Result<(), Violation> {
     for &index in &history.refusals {
         let request = &history.operations[index];
-        if !exceptions.outages(history, request).iter().any(|it| overlap(it, &(request.began..request.ended))) {
+        if !exceptions.outages(history, index).iter().any(|it| overlap(it, &(request.began..request.ended))) {
             return Err(Violation::new(index, format!("a request failed outside an outage: {request}")));
         }
     }

@@ -24,6 +24,9 @@ const MERGE_TIME: Duration = Duration::from_secs(1);
 /// How long a handoff takes over healthy links.
 const HANDOFF_TIME: Duration = Duration::from_millis(300);
 
+/// How long a handoff lasts if the previous owner does not report its end (H1).
+const HANDOFF_WINDOW: Duration = Duration::from_secs(30);
+
 /// How long a node takes to give up on a claim or a request to the registry, and to repeat it.
 const RETRY_TIME: Duration = Duration::from_millis(1_500);
 
@@ -145,7 +148,8 @@ impl<'a> Exceptions<'a> {
 
     /// Returns when a request may fail: during the failures that "Behaviour under failures" lists for its kind.
     /// Joins, drains and jumps of a clock are none.
-    pub(super) fn outages(&self, key: &KeyHistory, request: &Operation) -> Vec<Period> {
+    pub(super) fn outages(&self, key: &KeyHistory, index: usize) -> Vec<Period> {
+        let request = &key.operations[index];
         let has_origin = key.group.backing != Backing::None && key.usage != Usage::Lock;
         // If "the owner is killed" or out of reach, a get that can go to a stand-in still succeeds (S1).
         let has_stand_in = request.op == OpKind::Get
@@ -153,7 +157,10 @@ impl<'a> Exceptions<'a> {
             && !key.group.is_strong
             && self.world.plan.min_members == 1;
         let is_slow = |fault| matches!(fault, Fault::Delay { .. } | Fault::Loss { .. } | Fault::Pause { .. });
-        let mut outages = self.cluster_failures(key, |fault| !has_stand_in || is_slow(fault));
+        // A tag or group invalidation waits for every member, and any member may hold a write-behind key's replica.
+        let needs_all = key.marks.iter().any(|(at, _)| *at == index) || key.group.backing == Backing::Behind;
+        let is_needed = |_, node| needs_all || request.node == format!("n{node}");
+        let mut outages = self.cluster_failures(key, |fault| !has_stand_in || is_slow(fault), is_needed);
         if has_origin {
             let is_at_origin = key.usage == Usage::Register && key.group.backing == Backing::Through;
             let fails = |fault| fault == Fault::OriginDown || (fault == Fault::OriginLate && is_at_origin);
@@ -295,7 +302,15 @@ impl<'a> Exceptions<'a> {
     }
 
     /// Returns the failures of nodes, links and the registry, each until the cluster has got over it.
-    fn cluster_failures(&self, key: &KeyHistory, matters: impl Fn(Fault) -> bool) -> Vec<Period> {
+    ///
+    /// The failure of one node or its links counts only if the key moves meanwhile, or if that node owns the key or
+    /// `is_needed` for another reason.
+    fn cluster_failures(
+        &self,
+        key: &KeyHistory,
+        matters: impl Fn(Fault) -> bool,
+        is_needed: impl Fn(Fault, usize) -> bool,
+    ) -> Vec<Period> {
         let plan = &self.world.plan;
         let failures = self.faults.iter().filter(|(fault, period)| match *fault {
             _ if !matters(*fault) => false,
@@ -328,8 +343,24 @@ impl<'a> Exceptions<'a> {
                 if overlap(&drain, &outage) { outage.start..outage.end.max(over_at(drain.end)) } else { outage }
             })
         };
-        let failures = failures.map(|(_, period)| period.clone()).chain(self.lacks_quorum());
-        failures.map(until_over).collect()
+        let failures: Vec<_> = failures.map(|(fault, period)| (*fault, until_over(period.clone()))).collect();
+        let (moves, changes) = (self.moves(key), self.owner_changes(key));
+        // A miss also needs the previous owner, for as long as their handoff lasts (H1).
+        let owns_at = |node, time| {
+            let is_recent = |lost_at| lost_at >= plan.faults[0].start && time <= lost_at + HANDOFF_WINDOW;
+            changes.iter().rfind(|it| it.1 == node && it.0 <= time).is_some_and(|it| it.2 || is_recent(it.0))
+        };
+        let concerns_key = |(fault, outage): &&(Fault, Period)| {
+            let others = failures.iter().map(|it| it.1.clone()).chain(self.drains().map(|it| it.1));
+            let mut failed = (0..NODES_MAX).filter(|node| fails_node(*fault, *node)).peekable();
+            failed.peek().is_none()
+                || failed.any(|node| owns_at(node, outage.start) || is_needed(*fault, node))
+                || moves.iter().any(|it| overlap(it, outage))
+                // Two members that are out of reach can cost any node its quorum (Q1).
+                || plan.min_members > 1 && others.filter(|it| overlap(it, outage)).count() > 1
+        };
+        let failures = failures.iter().filter(concerns_key).map(|(_, outage)| outage.clone());
+        failures.chain(self.lacks_quorum().into_iter().map(until_over)).collect()
     }
 
     /// Returns when a row may have to be loaded again: it is invalidated, a failure brings in stand-ins or loses it, or
@@ -356,7 +387,8 @@ impl<'a> Exceptions<'a> {
         let own_start = if peek_may_be_late { Duration::ZERO } else { Duration::from_nanos(1) };
         reasons.extend(self.moves(key).into_iter().flat_map(during).map(|load| load.began + own_start..load.ended));
         reasons.extend(self.moves_during_several_changes(key));
-        reasons.extend(self.cluster_failures(key, |_| true));
+        // A node that is cut off from any owner loads its keys itself.
+        reasons.extend(self.cluster_failures(key, |_| true, |fault, _| breaks_links(fault)));
         reasons.push(self.formation());
         // A slot can also move without its entries "within 30 s after a partition has healed".
         let is_distrusted =
