@@ -6,7 +6,7 @@ use std::{
 };
 
 use larder_core::{Membership, behind::Records};
-use larder_peer::grpc::PeerEndpoint;
+use larder_peer::grpc::{PeerEndpoint, internal::unfinished_work};
 use tokio::{
     runtime::Handle,
     sync::watch,
@@ -123,6 +123,9 @@ impl Supervisor {
             keeps_groups_usable: stop_on_drop.is_none(),
             closes_journal: false,
         };
+        if !source.membership.is_fixed() && !drain.may_keep_slots {
+            unfinished_work(&endpoint).confirm_invalidations_meanwhile();
+        }
         let close_port = |until| async move {
             drop(late_groups);
             endpoint.close();

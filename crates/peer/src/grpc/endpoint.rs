@@ -55,6 +55,7 @@ struct EndpointState {
     listeners: Mutex<Vec<TcpListener>>,
     is_closed: watch::Sender<bool>,
     callers: watch::Sender<Callers>,
+    work: UnfinishedWork,
     /// The exchanges that run in the program's servers.
     mounted_streams: Arc<StreamTracker>,
 }
@@ -84,6 +85,7 @@ impl PeerEndpoint {
             security,
         };
         Self(Arc::new(EndpointState {
+            work: context.work.clone(),
             context: Mutex::new(Some(context)),
             listeners: Mutex::default(),
             is_closed,
@@ -136,12 +138,6 @@ impl PeerEndpoint {
         *self.0.callers.borrow() == Callers::Peer
     }
 
-    /// Returns the work that keeps the exchanges open after [`close`](Self::close), unless that has been called.
-    #[cfg(feature = "simulation")]
-    pub(super) fn work(&self) -> Option<UnfinishedWork> {
-        self.0.context.lock().as_ref().map(|context| context.work.clone())
-    }
-
     fn respond<B>(&self, request: Request<B>) -> BoxFuture<'static, Result<Response<Body>, Infallible>>
     where
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
@@ -158,6 +154,12 @@ impl PeerEndpoint {
             })
         })
     }
+}
+
+/// Returns the requests that `endpoint` finishes after it is closed.
+#[must_use]
+pub fn unfinished_work(endpoint: &PeerEndpoint) -> &UnfinishedWork {
+    &endpoint.0.work
 }
 
 impl std::fmt::Debug for PeerEndpoint {

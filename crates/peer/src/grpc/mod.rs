@@ -28,7 +28,7 @@ mod wire;
 /// What only Larder's own crates use. It may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use super::{link::exchange::UnfinishedWork, serve::serve_node_beside};
+    pub use super::{endpoint::unfinished_work, link::exchange::UnfinishedWork, serve::serve_node_beside};
 }
 
 pub use endpoint::PeerEndpoint;

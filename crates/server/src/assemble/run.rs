@@ -48,8 +48,10 @@ impl Daemon {
         let handler_at = move |remote| api.clients_at(remote);
         let clients =
             http::serve_secured(listeners.clients, port, handler_at, HttpLimits::default(), close_ports.wait());
-        // The node stays a member while it finishes its clients' requests, so it must go on confirming invalidations.
         let work = UnfinishedWork::default();
+        if !membership.is_fixed() && !self.may_keep_slots {
+            work.confirm_invalidations_meanwhile();
+        }
         let unfinished = work.hold();
         let clients = async { tokio::join!(clients, redis) }.inspect(|_| drop(unfinished));
         let peers = async {

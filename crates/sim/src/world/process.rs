@@ -13,7 +13,7 @@ use larder_core::{
     testing::clock::TokioClock,
 };
 use larder_peer::{
-    grpc::{GrpcTransport, simulation},
+    grpc::{GrpcTransport, internal::unfinished_work},
     security::Security,
 };
 use tokio::{
@@ -89,9 +89,12 @@ impl Process {
             keeps_groups_usable: false,
             closes_journal: false,
         };
+        if !membership.is_fixed() {
+            unfinished_work(&endpoint).confirm_invalidations_meanwhile();
+        }
         let close_ports = |until| async move {
             world.open_nodes.lock()[self.node] = None;
-            let unfinished = simulation::keep_open(&endpoint);
+            let unfinished = unfinished_work(&endpoint).hold();
             endpoint.close();
             let clients = async {
                 let _idle = world.requests_in_flight[self.node].write().await;

@@ -46,12 +46,6 @@ pub fn serve(endpoint: PeerEndpoint, requests: ByteStream) -> ByteStream {
     responses.flatten_stream().boxed()
 }
 
-/// Keeps the exchanges of an endpoint open after it closes, until the result is dropped.
-#[must_use]
-pub fn keep_open(endpoint: &PeerEndpoint) -> impl Send + use<> {
-    endpoint.work().map(|work| work.hold())
-}
-
 pub(super) fn dial(
     connect: &SimulatedDial,
     address: &str,

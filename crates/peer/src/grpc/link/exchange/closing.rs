@@ -1,8 +1,8 @@
 //! What a node that is shutting down answers while it finishes slow requests.
 //!
-//! It has to read on and answer pings, or a peer would give up on its requests and load their keys again. It is also
-//! still a member, so every invalidation of a tag or a group waits for it. It takes no other work, because the exchange
-//! would then never end.
+//! It has to read on and answer pings, or a peer would give up on its requests and load their keys again. A draining node is
+//! also still a member, so every invalidation of a tag or a group waits for it. It takes no other work, because the
+//! exchange would then never end.
 
 use std::task::Context;
 
@@ -18,68 +18,88 @@ use crate::grpc::{
 /// The message by which a requester recognizes a refusal, so it must not change.
 const REFUSAL: &str = "the node is shutting down and has not run the request";
 
-/// The work that a node finishes before it leaves. Its exchanges stay open until there is none.
+/// The requests that a node finishes before it leaves.
 #[derive(Clone, Default)]
-pub struct UnfinishedWork(watch::Sender<()>);
+pub struct UnfinishedWork(watch::Sender<bool>);
 
 impl UnfinishedWork {
-    /// Counts as work until the result is dropped.
+    /// Counts as a request until the result is dropped.
     #[must_use]
-    pub fn hold(&self) -> watch::Receiver<()> {
+    pub fn hold(&self) -> watch::Receiver<bool> {
         self.0.subscribe()
+    }
+
+    /// Makes the node confirm invalidations on all open exchanges until its last request has ended.
+    ///
+    /// This is only for a member that is listed with its incarnation. Otherwise it could confirm in the name of its
+    /// replacement, and peers would go on asking it for its keys.
+    pub fn confirm_invalidations_meanwhile(&self) {
+        self.0.send_replace(true);
     }
 }
 
 /// How far an exchange has come with the node's shutdown.
-pub(crate) enum Closing {
-    /// The node is running. The future completes when it shuts down.
-    Open(BoxFuture<'static, ()>, UnfinishedWork, watch::Receiver<()>),
-    /// The exchange finishes its peer's requests, which count as work.
-    Finishing(UnfinishedWork, #[expect(dead_code, reason = "it is held until it is dropped")] watch::Receiver<()>),
-    /// The future completes when the rest of the node has no work left either.
-    Waiting(BoxFuture<'static, ()>),
+pub(crate) struct Closing {
+    work: UnfinishedWork,
+    step: ClosingStep,
+    /// Held until the exchange has finished its peer's requests.
+    unfinished: Option<watch::Receiver<bool>>,
+}
+
+enum ClosingStep {
+    /// The future completes when the node shuts down.
+    Open(BoxFuture<'static, ()>),
+    /// The future completes when the exchange need not stay open for the rest of the node.
+    Finishing(BoxFuture<'static, ()>),
     Done,
 }
 
 impl Closing {
     pub(crate) fn new(shutdown: BoxFuture<'static, ()>, work: &UnfinishedWork) -> Self {
-        Self::Open(shutdown, work.clone(), work.hold())
+        Self { work: work.clone(), step: ClosingStep::Open(shutdown), unfinished: Some(work.hold()) }
     }
 
     /// Moves on as far as possible. `is_idle` says that the exchange has no request left to finish.
     pub(super) fn advance(&mut self, cx: &mut Context<'_>, is_idle: bool) {
-        if let Self::Open(shutdown, work, held) = self
+        if let ClosingStep::Open(shutdown) = &mut self.step
             && shutdown.poll_unpin(cx).is_ready()
         {
-            *self = Self::Finishing(work.clone(), held.clone());
+            let work = self.work.0.clone();
+            let finished = async move { work.closed().await }.boxed();
+            self.step = if self.confirms() { ClosingStep::Finishing(finished) } else { ClosingStep::Done };
         }
-        if let Self::Finishing(UnfinishedWork(work), _) = self
-            && is_idle
-        {
-            let work = work.clone();
-            *self = Self::Waiting(Box::pin(async move { work.closed().await }));
-        }
-        if let Self::Waiting(finished) = self
-            && finished.poll_unpin(cx).is_ready()
-        {
-            *self = Self::Done;
+        if let ClosingStep::Finishing(finished) = &mut self.step {
+            self.unfinished.take_if(|_| is_idle);
+            if finished.poll_unpin(cx).is_ready() {
+                self.step = ClosingStep::Done;
+            }
         }
     }
 
     pub(super) fn has_begun(&self) -> bool {
-        !matches!(self, Self::Open(..))
+        !matches!(self.step, ClosingStep::Open(_))
     }
-}
 
-/// Returns the response to a request that arrives too late, or `None` if it still runs.
-pub(super) fn refusal(op: &Op) -> Option<Outcome> {
-    Some(match op {
-        Op::Clock(_) | Op::Raise(_) | Op::Revoke(_) => return None,
-        // An error would be final for a requester of an older build. This makes it ask another node. A new owner must
-        // not get this response to a peek, because it would conclude that the key has no value.
-        Op::Get(get) if !matches!(convert::parse_role(get), Some(ReceiverRole::Before(_))) => convert::not_held(),
-        _ => convert::encode_error(&Error::new(ErrorKind::Draining, REFUSAL)),
-    })
+    /// Returns whether the exchange ends with its last request.
+    pub(super) fn is_done(&self) -> bool {
+        matches!(self.step, ClosingStep::Done)
+    }
+
+    /// Returns the response to a request that arrives too late, or `None` if it runs.
+    pub(super) fn refusal(&self, op: &Op) -> Option<Outcome> {
+        Some(match op {
+            _ if !self.has_begun() => return None,
+            Op::Clock(_) | Op::Raise(_) | Op::Revoke(_) if self.confirms() => return None,
+            // An error would be final for a requester of an older build. This makes it ask another node. A new owner
+            // must not get this response to a peek, because it would conclude that the key has no value.
+            Op::Get(get) if !matches!(convert::parse_role(get), Some(ReceiverRole::Before(_))) => convert::not_held(),
+            _ => convert::encode_error(&Error::new(ErrorKind::Draining, REFUSAL)),
+        })
+    }
+
+    fn confirms(&self) -> bool {
+        *self.work.0.borrow()
+    }
 }
 
 /// Returns whether `outcome` says that the request was not run, as if the node had been unreachable.

@@ -244,9 +244,7 @@ impl Exchange {
                 return Ok(());
             }
         };
-        if self.closing.has_begun()
-            && let Some(refusal) = closing::refusal(&op)
-        {
+        if let Some(refusal) = self.closing.refusal(&op) {
             self.respond(id, refusal);
             return Ok(());
         }
@@ -500,7 +498,7 @@ impl Exchange {
 
     /// Returns whether the node is shutting down and has nothing left to finish.
     fn has_closed(&self) -> bool {
-        matches!(self.closing, Closing::Done) && self.is_idle()
+        self.closing.is_done() && self.is_idle()
     }
 
     /// Returns whether so many responses are queued that reading should pause.
