@@ -124,7 +124,7 @@ impl Supervisor {
             closes_journal: false,
         };
         if !source.membership.is_fixed() && !drain.may_keep_slots {
-            unfinished_work(&endpoint).confirm_invalidations_meanwhile();
+            unfinished_work(&endpoint).stay_member_meanwhile();
         }
         let close_port = |until| async move {
             drop(late_groups);

@@ -50,7 +50,7 @@ impl Daemon {
             http::serve_secured(listeners.clients, port, handler_at, HttpLimits::default(), close_ports.wait());
         let work = UnfinishedWork::default();
         if !membership.is_fixed() && !self.may_keep_slots {
-            work.confirm_invalidations_meanwhile();
+            work.stay_member_meanwhile();
         }
         let unfinished = work.hold();
         let clients = async { tokio::join!(clients, redis) }.inspect(|_| drop(unfinished));

@@ -90,7 +90,7 @@ impl Process {
             closes_journal: false,
         };
         if !membership.is_fixed() {
-            unfinished_work(&endpoint).confirm_invalidations_meanwhile();
+            unfinished_work(&endpoint).stay_member_meanwhile();
         }
         let close_ports = |until| async move {
             world.open_nodes.lock()[self.node] = None;

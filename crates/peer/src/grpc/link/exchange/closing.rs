@@ -1,8 +1,8 @@
 //! What a node that is shutting down answers while it finishes slow requests.
 //!
 //! It has to read on and answer pings, or a peer would give up on its requests and load their keys again. A draining node is
-//! also still a member, so every invalidation of a tag or a group waits for it. It takes no other work, because the
-//! exchange would then never end.
+//! also still a member, so invalidations and recoveries wait for it, and its own requests may wait for those. It takes
+//! no more requests for keys or locks, because the exchange would then never end.
 
 use std::task::Context;
 
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::grpc::{
     proto::{answer::Outcome, request::Op},
-    wire::convert,
+    wire::{control, convert},
 };
 
 /// The message by which a requester recognizes a refusal, so it must not change.
@@ -29,11 +29,11 @@ impl UnfinishedWork {
         self.0.subscribe()
     }
 
-    /// Makes the node confirm invalidations on all open exchanges until its last request has ended.
+    /// Makes the node answer control calls on all open exchanges until its last request has ended.
     ///
-    /// This is only for a member that is listed with its incarnation. Otherwise it could confirm in the name of its
+    /// This is only for a member that is listed with its incarnation. Otherwise it could answer in the name of its
     /// replacement, and peers would go on asking it for its keys.
-    pub fn confirm_invalidations_meanwhile(&self) {
+    pub fn stay_member_meanwhile(&self) {
         self.0.send_replace(true);
     }
 }
@@ -66,7 +66,7 @@ impl Closing {
         {
             let work = self.work.0.clone();
             let finished = async move { work.closed().await }.boxed();
-            self.step = if self.confirms() { ClosingStep::Finishing(finished) } else { ClosingStep::Done };
+            self.step = if self.is_member() { ClosingStep::Finishing(finished) } else { ClosingStep::Done };
         }
         if let ClosingStep::Finishing(finished) = &mut self.step {
             self.unfinished.take_if(|_| is_idle);
@@ -89,7 +89,7 @@ impl Closing {
     pub(super) fn refusal(&self, op: &Op) -> Option<Outcome> {
         Some(match op {
             _ if !self.has_begun() => return None,
-            Op::Clock(_) | Op::Raise(_) | Op::Revoke(_) if self.confirms() => return None,
+            _ if self.is_member() && control::ignores_view(op) => return None,
             // An error would be final for a requester of an older build. This makes it ask another node. A new owner
             // must not get this response to a peek, because it would conclude that the key has no value.
             Op::Get(get) if !matches!(convert::parse_role(get), Some(ReceiverRole::Before(_))) => convert::not_held(),
@@ -97,7 +97,7 @@ impl Closing {
         })
     }
 
-    fn confirms(&self) -> bool {
+    fn is_member(&self) -> bool {
         *self.work.0.borrow()
     }
 }
