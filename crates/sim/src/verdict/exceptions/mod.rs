@@ -351,13 +351,15 @@ impl<'a> Exceptions<'a> {
             changes.iter().rfind(|it| it.1 == node && it.0 <= time).is_some_and(|it| it.2 || is_recent(it.0))
         };
         let concerns_key = |(fault, outage): &&(Fault, Period)| {
-            let others = failures.iter().map(|it| it.1.clone()).chain(self.drains().map(|it| it.1));
-            let mut failed = (0..NODES_MAX).filter(|node| fails_node(*fault, *node)).peekable();
-            failed.peek().is_none()
-                || failed.any(|node| owns_at(node, outage.start) || is_needed(*fault, node))
+            let failed: Vec<_> = (0..NODES_MAX).filter(|node| fails_node(*fault, *node)).collect();
+            let all = failures.iter().map(|it| it.1.clone()).chain(self.drains().map(|it| it.1));
+            let is_alone = all.filter(|it| overlap(it, outage)).count() == 1 && outage.start >= self.formation().end;
+            let is_wide_split = matches!(fault, Fault::Split { .. }) && failed.len() > 1;
+            failed.is_empty()
+                || failed.iter().any(|&node| owns_at(node, outage.start) || is_needed(*fault, node))
                 || moves.iter().any(|it| overlap(it, outage))
-                // Two members that are out of reach can cost any node its quorum (Q1).
-                || plan.min_members > 1 && others.filter(|it| overlap(it, outage)).count() > 1
+                // Together with a second failure, it can cost any node its quorum (Q1) or its proof (A1).
+                || (plan.min_members > 1 || self.needs_proof(key)) && (!is_alone || is_wide_split)
         };
         let failures = failures.iter().filter(concerns_key).map(|(_, outage)| outage.clone());
         failures.chain(self.lacks_quorum().into_iter().map(until_over)).collect()
