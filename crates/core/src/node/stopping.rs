@@ -93,6 +93,12 @@ impl<'a> StoppingNode<'a> {
         peers.iter().filter(|(_, at)| at.elapsed() < NOTICE_TTL).map(|(name, _)| name.clone()).collect()
     }
 
+    /// Returns whether the node has just started, and is still receiving its first entries.
+    #[must_use]
+    pub fn is_warming_up(&self) -> bool {
+        self.0.0.receiver.is_receiving_first_entries()
+    }
+
     /// Returns the number of slots that no peer has claimed.
     #[must_use]
     pub fn slots_left(&self) -> usize {

@@ -23,8 +23,9 @@ use super::{
 /// Both normally take milliseconds, while skipping them costs peers seconds.
 const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
 
-/// How long a node stays that is stopped before its view lists it as serving. Peers may see that announcement all the
-/// same, and then have to claim their slots back from it. Announcements normally arrive within milliseconds.
+/// How long a node stays that is stopped while it joins. Peers may yet see it as serving, and then have to claim their
+/// slots back from it. Peers that never list it would wait for it with their invalidations (T2). Announcements normally
+/// arrive within milliseconds.
 const JOINER_STAY: Duration = Duration::from_millis(500);
 
 /// A node that is about to leave.
@@ -150,7 +151,7 @@ impl Drain<'_> {
             return;
         }
         let handed_over = async {
-            if self.is_joining() && self.has_successor() {
+            if (self.is_joining() || stopping.is_warming_up()) && self.has_successor() {
                 sleep_until((Instant::now() + JOINER_STAY).min(budget.announce_by)).await;
             }
             self.node.handed_over().await;

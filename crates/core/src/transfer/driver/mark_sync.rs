@@ -42,7 +42,8 @@ impl ClaimDriver {
         let pairs = groups.iter().flat_map(|group| members.iter().map(|member| (group.clone(), member.clone())));
         let exchanges = pairs.map(|(group, member)| async move {
             for _ in 0..EXCHANGE_TRIES_MAX {
-                if group.marks().exchange_with(&member).await {
+                // A starting node claims nothing meanwhile, so it does not wait for a member that has been removed.
+                if !self.cluster.view().lists(&member) || group.marks().exchange_with(&member).await {
                     return;
                 }
                 group.marks().back_off().await;
