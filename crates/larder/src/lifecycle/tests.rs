@@ -247,12 +247,7 @@ impl Membership for LaggingMembership {
 async fn joiner_that_is_stopped_takes_no_values_with_it_if_it_is_then_listed_as_serving() {
     let view = |state| Members::new([Member::new("a", "a"), Member { state, ..Member::new("b", "b") }]).unwrap();
     let network = FakeNetwork::with_claims();
-    let [(a, group), (b, _group)] = ["a", "b"].map(|name| {
-        let node = Node::new(node_config(name, network.for_new_node()), view(MemberState::Joining)).unwrap();
-        network.add(name, node.service(Protocol::Grpc));
-        tokio::spawn(node.clone().claim_slots());
-        (node.clone(), node.open_group("g", GroupConfig::default(), None).unwrap())
-    });
+    let [(a, group), (b, _group)] = ["a", "b"].map(|name| start_on(&network, name, view(MemberState::Joining)));
     for key in 0..20 {
         group.put(key.to_string(), "v".into(), None, Condition::Always, TIMEOUT).await.unwrap();
     }
@@ -297,4 +292,51 @@ async fn joiner_that_is_stopped_answers_the_peers_that_see_it_serving() {
     for key in 0..20 {
         assert!(group.get(key.to_string(), SECOND).await.unwrap().value.is_some(), "{key}");
     }
+}
+
+fn start_on(network: &FakeNetwork, name: &'static str, view: Members) -> (Node, Group) {
+    let node = Node::new(node_config(name, network.for_new_node()), view).unwrap();
+    network.add(name, node.service(Protocol::Grpc));
+    tokio::spawn(node.clone().claim_slots());
+    (node.clone(), node.open_group("g", GroupConfig::default(), None).unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_that_is_stopped_before_its_peers_list_it_holds_up_no_invalidation() {
+    let view = |state| Members::new([Member::new("a", "a"), Member { state, ..Member::new("b", "b") }]).unwrap();
+    let (network, alone) = (FakeNetwork::with_claims(), Members::new([Member::new("a", "a")]).unwrap());
+    let (a, group) = start_on(&network, "a", alone.clone());
+    sleep(TIMEOUT).await;
+    let (b, _group) = start_on(&network, "b", view(MemberState::Joining));
+    sleep(SECOND / 20).await;
+    b.change_view(view(MemberState::Serving)).unwrap();
+    b.change_view(view(MemberState::Draining)).unwrap();
+    // Gossip spreads only a member's latest state, so a peer may never hear of one that has left by then.
+    let announcement = async {
+        sleep(SECOND / 5).await;
+        a.change_view(view(MemberState::Draining)).unwrap();
+        std::future::pending().await
+    };
+    tokio::select! {
+        _ = drain(&b, &LaggingMembership).run(async |_| network.remove("b"), || ()) => {}
+        () = announcement => {}
+    }
+    a.change_view(alone).unwrap();
+    group.invalidate_all(SECOND).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_stops_waiting_for_a_silent_member_once_that_is_removed() {
+    let view = |names: &[&'static str]| Members::new(names.iter().map(|name| Member::new(*name, *name))).unwrap();
+    let network = FakeNetwork::with_claims();
+    let (a, _group) = start_on(&network, "a", view(&["a"]));
+    sleep(TIMEOUT).await;
+    network.hold("c");
+    let (b, _group) = start_on(&network, "b", view(&["a", "b", "c"]));
+    sleep(SECOND / 2).await;
+    for node in [&a, &b] {
+        node.change_view(view(&["a", "b"])).unwrap();
+    }
+    sleep(2 * SECOND).await;
+    assert_eq!(larder_core::internal::StoppingNode::new(&a).slots_left(), a.view().owned_slot_count());
 }
