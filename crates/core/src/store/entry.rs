@@ -31,7 +31,10 @@ use std::{
 
 use super::{
     Meta, Tier,
-    value::{ValueMetadata, tag::Tag},
+    value::{
+        ValueMetadata,
+        tag::{TAGS_MAX, Tag},
+    },
 };
 use crate::{
     KEY_LEN_MAX, Moment, Value, Version,
@@ -79,8 +82,9 @@ pub(super) struct EntryHeader {
     version_time: u64,
     fresh_until: u64,
     incarnation: u32,
-    /// The version's timestamp minus the load start. Unused if `HAS_LOAD_START` is set.
-    load_start_delta: u32,
+    /// The version's timestamp minus the load start. If `HAS_LOAD_START` is set, it holds the
+    /// [tag check](Entry::tag_check) instead.
+    load_start_delta: AtomicU32,
     value_len: u32,
     slot: u16,
     key_len_and_flags: u16,
@@ -166,7 +170,7 @@ impl Deref for EntryRef<'_> {
     }
 }
 
-// SAFETY: The allocation is immutable after `new` except for two atomics, and the `Arc` in it is `Send` and `Sync`.
+// SAFETY: The allocation is immutable after `new` except for its atomics, and the `Arc` in it is `Send` and `Sync`.
 unsafe impl Send for Entry {}
 // SAFETY: Same as for `Send`.
 unsafe impl Sync for Entry {}
@@ -180,8 +184,12 @@ impl Entry {
             return None;
         }
         let version_time = meta.version.reading().to_bits();
-        let load_start_delta =
-            version_time.checked_sub(meta.load_start.to_bits()).and_then(|delta| u32::try_from(delta).ok());
+        let tag_count = value_metadata.map_or(0, |metadata| metadata.tags().len());
+        // An entry with many tags needs the field for its tag check.
+        let load_start_delta = version_time
+            .checked_sub(meta.load_start.to_bits())
+            .and_then(|delta| u32::try_from(delta).ok())
+            .filter(|_| tag_count <= TAGS_MAX);
         let flag = |condition, flag| if condition { flag } else { 0 };
         let header = EntryHeader {
             refs: AtomicU32::new(ONE_REF),
@@ -189,7 +197,7 @@ impl Entry {
             version_time,
             fresh_until: meta.fresh_until.as_nanos(),
             incarnation: meta.version.incarnation(),
-            load_start_delta: load_start_delta.unwrap_or_default(),
+            load_start_delta: AtomicU32::new(load_start_delta.unwrap_or_default()),
             value_len,
             slot: meta.slot.number()
                 | match meta.tier {
@@ -202,7 +210,7 @@ impl Entry {
                 | flag(value_metadata.is_some(), HAS_VALUE_METADATA)
                 | flag(meta.keep_until != meta.fresh_until, HAS_KEEP_UNTIL)
                 | flag(load_start_delta.is_none(), HAS_LOAD_START)
-                | flag(value_metadata.is_some_and(|metadata| !metadata.tags().is_empty()), HAS_TAGS),
+                | flag(tag_count > 0, HAS_TAGS),
         };
         let layout = header.layout()?;
         // SAFETY: The layout includes the header, so its size is nonzero. All writes are in bounds because
@@ -327,6 +335,13 @@ impl Entry {
         if self.header().has(HAS_TAGS) { self.value_metadata().map(|metadata| metadata.tags()) } else { None }
     }
 
+    /// Returns the word in which the store's marks note when they last found the entry's tags valid. It starts as zero.
+    /// Every entry with more than [`TAGS_MAX`] tags has one.
+    #[inline]
+    pub(super) fn tag_check(&self) -> Option<&AtomicU32> {
+        self.header().has(HAS_LOAD_START).then_some(&self.header().load_start_delta)
+    }
+
     pub(super) fn slot(&self) -> Slot {
         // The masked value is always a valid slot number.
         Slot::new(self.header().slot & SLOT_MASK).unwrap_or(const { Slot::new(0).unwrap() })
@@ -357,9 +372,8 @@ impl Entry {
     pub(super) fn load_start(&self) -> HybridTime {
         let header = self.header();
         let explicit = if header.has(HAS_LOAD_START) { self.optional_field(HAS_LOAD_START) } else { None };
-        HybridTime::from_bits(
-            explicit.copied().unwrap_or(header.version_time.wrapping_sub(u64::from(header.load_start_delta))),
-        )
+        let delta = header.load_start_delta.load(Ordering::Relaxed);
+        HybridTime::from_bits(explicit.copied().unwrap_or(header.version_time.wrapping_sub(u64::from(delta))))
     }
 
     pub(super) fn version(&self) -> Version {

@@ -3,10 +3,13 @@
 //! A *mark* is the time of the latest invalidation of a tag or of the whole store. It invalidates the matching entries
 //! whose load started at or before that time. Updating a mark takes constant time, because lookups and sweeps remove
 //! the entries later.
+//!
+//! An entry with few tags is compared with their marks on every hit. An entry with many is compared again only after
+//! the mark of some tag has risen.
 
 use std::sync::{
     OnceLock,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicU32, AtomicU64, Ordering},
 };
 
 use parking_lot::RwLock;
@@ -36,6 +39,8 @@ pub(super) struct StoreMarks {
     all: AtomicU64,
     /// One for each tag number. Allocated when the first tag is invalidated.
     buckets: OnceLock<Box<[MarkBucket]>>,
+    /// How often the mark of a tag has risen. It wraps around.
+    raises: AtomicU32,
 }
 
 /// The marks of the tags that share a number.
@@ -91,13 +96,16 @@ impl MarkBucket {
         if tag.fingerprint().is_some() { self.marks.read().get(tag) } else { self.latest() }
     }
 
-    /// Returns the tag's previous mark.
-    fn raise(&self, tag: Tag, to: HybridTime) -> HybridTime {
+    /// Returns the tag's previous mark, and counts the change in `raises`.
+    fn raise(&self, tag: Tag, to: HybridTime, raises: &AtomicU32) -> HybridTime {
         let mut marks = self.marks.write();
         let before = marks.get(tag);
         if before < to {
             marks.raise(tag, to);
             self.latest.fetch_max(to.to_bits(), Ordering::AcqRel);
+            // Count under the lock. Otherwise another invalidation could find the mark raised, and be acknowledged
+            // while hits still skip it.
+            raises.fetch_add(1, Ordering::Release);
         }
         before
     }
@@ -115,7 +123,7 @@ impl StoreMarks {
             Mark::All => HybridTime::from_bits(self.all.fetch_max(to.to_bits(), Ordering::AcqRel)),
             Mark::Tag(tag) => {
                 let buckets = self.buckets.get_or_init(|| (0..TAG_COUNT).map(|_| MarkBucket::default()).collect());
-                buckets[usize::from(tag.number())].raise(tag, to)
+                buckets[usize::from(tag.number())].raise(tag, to, &self.raises)
             }
         };
         if before < to { Ok(()) } else { Err(before) }
@@ -148,7 +156,7 @@ impl StoreMarks {
     pub(super) fn is_invalidated(&self, entry: &Entry) -> bool {
         let all = self.all.load(Ordering::Acquire);
         (all != 0 && entry.load_start().to_bits() <= all)
-            || entry.tags().is_some_and(|tags| self.is_invalidated_by_tag(tags, entry.load_start()))
+            || entry.tags().is_some_and(|tags| self.has_invalidated_tag(entry, tags))
     }
 
     /// Like [`is_invalidated`](Self::is_invalidated), for a value that is no longer stored.
@@ -159,16 +167,73 @@ impl StoreMarks {
     }
 
     #[inline(never)]
+    fn has_invalidated_tag(&self, entry: &Entry, tags: &[Tag]) -> bool {
+        let Some(last_check) = entry.tag_check() else { return self.is_invalidated_by_tag(tags, entry.load_start()) };
+        // Read the count before the marks, so that a mark that rises during the comparison causes another one. The low
+        // bit tells a stamp from the zero of a new entry. A stamp recurs only after 2^31 raises.
+        let stamp = self.raises.load(Ordering::Acquire) << 1 | 1;
+        if last_check.load(Ordering::Relaxed) == stamp {
+            return false;
+        }
+        let is_invalidated = self.is_invalidated_by_tag(tags, entry.load_start());
+        if !is_invalidated {
+            last_check.store(stamp, Ordering::Relaxed);
+        }
+        is_invalidated
+    }
+
+    #[inline]
     fn is_invalidated_by_tag(&self, tags: &[Tag], load_start: HybridTime) -> bool {
+        let Some(buckets) = self.buckets.get() else { return false };
         let covers = |mark| mark != HybridTime::default() && load_start <= mark;
-        tags.iter()
-            .any(|&tag| self.bucket(tag).is_some_and(|bucket| covers(bucket.latest()) && covers(bucket.get(tag))))
+        tags.iter().any(|&tag| {
+            buckets
+                .get(usize::from(tag.number()))
+                .is_some_and(|bucket| covers(bucket.latest()) && covers(bucket.get(tag)))
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{
+        Value,
+        store::{Meta, TagList, tests::meta_until},
+    };
+
+    fn tag(id: u16) -> Tag {
+        Tag::of(&id.to_be_bytes())
+    }
+
+    fn value_with_many_tags() -> Value {
+        Value::from("v").with_tag_list(TagList::from_tags((0..1_000).map(tag)).unwrap())
+    }
+
+    #[test]
+    fn many_tags_are_compared_again_only_after_a_mark_has_risen() {
+        let (marks, meta) = (StoreMarks::default(), meta_until(9));
+        let entry = Entry::new(b"k", Some(&value_with_many_tags()), &meta).unwrap();
+        marks.raise(Mark::Tag(tag(1_000)), meta.load_start).unwrap();
+        assert!(!marks.is_invalidated(&entry));
+        assert_eq!(entry.meta(), meta);
+        // A mark that rises without being counted shows whether the tags are compared.
+        marks.bucket(tag(999)).unwrap().raise(tag(999), meta.load_start, &AtomicU32::new(0));
+        assert!(!marks.is_invalidated(&entry));
+        marks.raise(Mark::Tag(tag(1_001)), meta.load_start).unwrap();
+        assert!(marks.is_invalidated(&entry) && marks.is_invalidated(&entry));
+    }
+
+    #[test]
+    fn entries_that_share_a_value_are_checked_separately_even_when_the_count_wraps() {
+        let (marks, value, old) = (StoreMarks::default(), value_with_many_tags(), meta_until(9));
+        let new = Meta { load_start: HybridTime::from_bits(old.load_start.to_bits() + 1), ..old };
+        marks.raises.store(u32::MAX, Ordering::Relaxed);
+        marks.raise(Mark::Tag(tag(999)), old.load_start).unwrap();
+        let entries = [new, old].map(|meta| Entry::new(b"k", Some(&value), &meta).unwrap());
+        assert_eq!(entries.each_ref().map(|entry| marks.is_invalidated(entry)), [false, true]);
+        assert!(entries[0].cost() > 1_000 * size_of::<Tag>() as u64);
+    }
 
     #[test]
     fn full_bucket_applies_its_oldest_marks_to_every_name() {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use self::{
     directives::Reuse,
-    tag::{Tag, Tags},
+    tag::{Tag, TagList, Tags},
 };
 use crate::store::Entry;
 
@@ -117,10 +117,22 @@ impl Value {
     /// Sets the tags by which the value can be invalidated together with others.
     #[must_use]
     pub fn with_tags(self, tags: Tags) -> Self {
+        self.with_tag_list(TagList(tags.iter().collect()))
+    }
+
+    /// Like [`with_tags`](Self::with_tags), for up to [`TagList::LEN_MAX`] tags.
+    #[must_use]
+    pub fn with_tag_list(self, TagList(tags): TagList) -> Self {
         if tags.is_empty() && self.tag_list().is_empty() {
             return self;
         }
-        self.with_metadata(|metadata| metadata.tags = tags.iter().collect())
+        self.with_metadata(|metadata| metadata.tags = tags)
+    }
+
+    /// Replaces the value's tags with all those of `other`.
+    #[must_use]
+    pub fn with_tags_of(self, other: &Self) -> Self {
+        self.with_tag_list(TagList(other.tag_list().into()))
     }
 
     /// Sets the HTTP headers to serve with the value, as lines of the form `name: value\n`.
@@ -209,17 +221,22 @@ impl Value {
         self.metadata()?.content_type.as_deref()
     }
 
-    /// Returns the value's tags.
+    /// Returns the value's first [`TAGS_MAX`](crate::store::TAGS_MAX) tags. Use [`tag_list`](Self::tag_list) to read
+    /// all of them, and [`with_tags_of`](Self::with_tags_of) to copy them to another value.
     #[must_use]
     pub fn tags(&self) -> Tags {
         self.tag_list().iter().copied().collect()
     }
 
-    /// Returns the value's tags without copying them.
-    #[doc(hidden)]
+    /// Returns all of the value's tags.
     #[must_use]
     pub fn tag_list(&self) -> &[Tag] {
         self.metadata().map_or(&[], |metadata| metadata.tags())
+    }
+
+    /// Returns the length of the bytes and the tags, by which batches and queues of values are limited.
+    pub(crate) fn len_with_tags(&self) -> usize {
+        self.len() + size_of_val(self.tag_list())
     }
 
     /// Returns the [HTTP headers](Self::with_header_lines) to serve with the value.

@@ -1,4 +1,4 @@
-//! [`Tag`] and [`Tags`]: labels for invalidating related entries together.
+//! [`Tag`], [`Tags`] and [`TagList`]: labels for invalidating related entries together.
 
 use std::{
     cmp::Ordering,
@@ -10,7 +10,7 @@ use crate::support::{CRC_64, crc_32};
 /// Number of distinct [tag numbers](Tag::number).
 pub const TAG_COUNT: u16 = 4_096;
 
-/// Maximum tags per entry. Each one is checked on every hit.
+/// Maximum tags in a [`Tags`]. A [`TagList`] holds more.
 pub const TAGS_MAX: usize = 15;
 
 /// A hashed tag name: one of [`TAG_COUNT`] numbers, and a fingerprint that tells the names of one number apart.
@@ -102,7 +102,7 @@ impl Tag {
     }
 }
 
-/// Up to [`TAGS_MAX`] tags of an entry.
+/// Up to [`TAGS_MAX`] tags of an entry, without an allocation. Use a [`TagList`] if there may be more.
 ///
 /// # Examples
 ///
@@ -117,12 +117,14 @@ impl Tag {
 #[repr(C, align(8))]
 pub struct Tags {
     len: u16,
-    tags: [Tag; TAGS_MAX],
+    /// `None` while there are no tags. [`Tags::NONE`] could not be a pattern if it held a [`Tag`], whose equality is
+    /// not structural.
+    tags: Option<[Tag; TAGS_MAX]>,
 }
 
 impl Tags {
     /// No tags.
-    pub const NONE: Self = Self { len: 0, tags: [Tag { number: 0, fingerprint: TagFingerprint::ANY }; TAGS_MAX] };
+    pub const NONE: Self = Self { len: 0, tags: None };
 
     /// Hashes tag names, skipping repeated ones. Returns `None` if more than [`TAGS_MAX`] remain.
     pub fn from_names(names: impl IntoIterator<Item: AsRef<[u8]>>) -> Option<Self> {
@@ -133,7 +135,7 @@ impl Tags {
 
     /// Adds a tag. Returns false without adding it if there are already [`TAGS_MAX`].
     pub fn push(&mut self, tag: Tag) -> bool {
-        let Some(free) = self.tags.get_mut(usize::from(self.len)) else { return false };
+        let Some(free) = self.tags.get_or_insert_default().get_mut(usize::from(self.len)) else { return false };
         *free = tag;
         self.len += 1;
         true
@@ -147,7 +149,7 @@ impl Tags {
 
     /// Iterates over the tags in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = Tag> + '_ {
-        self.tags[..usize::from(self.len)].iter().copied()
+        self.tags.as_ref().map_or(&[][..], |tags| &tags[..usize::from(self.len)]).iter().copied()
     }
 }
 
@@ -161,5 +163,75 @@ impl FromIterator<Tag> for Tags {
             }
         }
         all
+    }
+}
+
+/// All tags of a value, up to [`LEN_MAX`](Self::LEN_MAX).
+///
+/// No constructor drops a tag, because an invalidation of that tag would then miss the value.
+///
+/// # Examples
+///
+/// ```
+/// use larder_core::{Value, store::TagList};
+///
+/// let tags = TagList::from_names((0..40).map(|id| format!("product:{id}"))).ok_or("too many tags")?;
+/// assert_eq!(Value::from("<html>").with_tag_list(tags).tag_list().len(), 40);
+/// # Ok::<(), &str>(())
+/// ```
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct TagList(pub(super) Box<[Tag]>);
+
+impl TagList {
+    /// Maximum tags per value. That many take 8 KiB of the cache, and about as much of each message with the value.
+    pub const LEN_MAX: usize = 1_024;
+
+    /// Hashes tag names, skipping repeated ones. Returns `None` if more than [`LEN_MAX`](Self::LEN_MAX) remain.
+    pub fn from_names(names: impl IntoIterator<Item: AsRef<[u8]>>) -> Option<Self> {
+        // Only a tag whose number has occurred can be a repetition, which spares most tags the search.
+        let (mut tags, mut numbers_seen) = (Vec::new(), [0_u64; TAG_COUNT as usize / 64]);
+        for name in names {
+            let tag = Tag::of(name.as_ref());
+            let (word, bit) = (&mut numbers_seen[usize::from(tag.number / 64)], 1 << (tag.number % 64));
+            if *word & bit != 0 && tags.contains(&tag) {
+                continue;
+            }
+            if tags.len() == Self::LEN_MAX {
+                return None;
+            }
+            *word |= bit;
+            tags.push(tag);
+        }
+        Some(Self(tags.into()))
+    }
+
+    /// Collects tags that are already hashed. Returns `None` if there are more than [`LEN_MAX`](Self::LEN_MAX).
+    pub fn from_tags(tags: impl IntoIterator<Item = Tag>) -> Option<Self> {
+        let tags: Box<[Tag]> = tags.into_iter().take(Self::LEN_MAX + 1).collect();
+        (tags.len() <= Self::LEN_MAX).then_some(Self(tags))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_tags_match_the_constant_as_a_pattern() {
+        let all = [Tags::default(), Tags::from_iter([]), Tags::from_iter([Tag::default()])];
+        assert_eq!(all.map(|tags| matches!(tags, Tags::NONE)), [true, true, false]);
+    }
+
+    #[test]
+    fn list_skips_only_repeated_names_and_refuses_too_many() {
+        let names = |count: usize| (0..count).map(|id| format!("product:{id}"));
+        let hashed = |count| names(count).map(|name| Tag::of(name.as_bytes()));
+        let list = TagList::from_names(names(TagList::LEN_MAX).chain(names(9))).unwrap();
+        assert_eq!(Some(list), TagList::from_tags(hashed(TagList::LEN_MAX)));
+        assert_eq!(TagList::from_names(names(TagList::LEN_MAX + 1)), None);
+        assert_eq!(TagList::from_tags(hashed(TagList::LEN_MAX + 1)), None);
+        let twins = names(100_000).filter(|name| Tag::of(name.as_bytes()).number() == 7).take(2);
+        assert_eq!(TagList::from_names(twins).unwrap().0.len(), 2, "names that share a number are distinct");
     }
 }
