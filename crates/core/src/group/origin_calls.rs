@@ -133,7 +133,7 @@ impl OriginCalls {
             value = value.with_content_type(content_type);
         }
         if !put.tag_list().is_empty() {
-            value = value.with_tags(put.tags());
+            value = value.with_tags_of(put);
         }
         WriteOp::Put { value, ttl: *ttl }
     }

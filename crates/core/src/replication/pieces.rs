@@ -183,7 +183,7 @@ pub(super) fn with_value(record: Record, bytes: Bytes, large_value_len: u64) -> 
         return Err(invalid("the value's length differs from the announced length"));
     }
     let Change::Put(metadata) = &record.change else { return Err(invalid("a deletion has a value")) };
-    let value = Value::new(bytes).with_tags(metadata.tags());
+    let value = Value::new(bytes).with_tags_of(metadata);
     let value = match metadata.marked_content_type() {
         Some(content_type) => value.with_content_type(content_type),
         None => value,
@@ -195,7 +195,7 @@ pub(super) fn with_value(record: Record, bytes: Bytes, large_value_len: u64) -> 
 pub(super) fn split_for_sending(record: Record) -> (SentRecord, Option<Bytes>) {
     match &record.change {
         Change::Put(value) if value.len() > PIECE_LEN => {
-            let (bytes, metadata) = (value.to_bytes(), Value::new(Bytes::new()).with_tags(value.tags()));
+            let (bytes, metadata) = (value.to_bytes(), Value::new(Bytes::new()).with_tags_of(value));
             let metadata = match value.marked_content_type() {
                 Some(content_type) => metadata.with_content_type(content_type),
                 None => metadata,
@@ -207,10 +207,10 @@ pub(super) fn split_for_sending(record: Record) -> (SentRecord, Option<Bytes>) {
     }
 }
 
-/// Returns the size of a record's key and value, in bytes.
+/// Returns the size of a record's key, value and tags, in bytes.
 pub(super) fn record_len(record: &Record) -> usize {
     let value_len = match &record.change {
-        Change::Put(value) => value.len(),
+        Change::Put(value) => value.len_with_tags(),
         Change::Delete => 0,
     };
     record.id.place.key.as_bytes().len() + value_len
@@ -247,12 +247,12 @@ fn invalid(message: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Key, Version, message::RecordKey, store::Tag};
+    use crate::{Key, Version, message::RecordKey, store::TagList};
 
     fn record(len: usize) -> Record {
         let id = RecordKey::new("g", Key::new(len.to_string()).unwrap()).at(Version::ZERO);
         let value = Value::new(vec![b'v'; len]).with_content_type("text/plain");
-        Record::new(id, Change::Put(value.with_tags([Tag::of(b"t")].into_iter().collect())))
+        Record::new(id, Change::Put(value.with_tag_list(TagList::from_names((0..16).map(|id| [id])).unwrap())))
     }
 
     #[test]
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn message_respects_the_size_limit_but_takes_at_least_one_record() {
-        let all = [RECORDS_LEN, 1, RECORDS_LEN - 100, 50, 50];
+        let all = [RECORDS_LEN, 1, RECORDS_LEN - 500, 50, 50];
         let mut records = all.map(|len| split_for_sending(record(len)).0).into_iter().peekable();
         let lens = std::iter::from_fn(|| Some(take_message(&mut records).len()).filter(|len| *len > 0));
         assert_eq!(lens.collect::<Vec<_>>(), [1, 3, 1]);

@@ -77,7 +77,7 @@ impl Draft {
     /// Changes the value, but keeps the key's expiry and tags. Acts like [`put`](Self::put) if the key is missing.
     pub fn update(&mut self, value: Value) {
         let Some(old) = &self.value else { return self.put(value) };
-        (self.value, self.is_changed) = (Some(value.with_tags(old.tags())), true);
+        (self.value, self.is_changed) = (Some(value.with_tags_of(old)), true);
     }
 
     /// Sets the ttl of an existing key, without jitter. With `None` the key never expires, and zero removes it.

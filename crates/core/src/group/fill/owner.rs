@@ -189,8 +189,8 @@ impl TicketIssuer {
     /// Returns whether the group, or a tag of `value`, was invalidated since the ticket was issued. "Not found" has no
     /// tags, so any invalidation may apply to it.
     fn was_invalidated_since(&self, ticket: OpenTicket, value: Option<&Value>) -> bool {
-        let Some(tags) = value.map(Value::tags) else { return ticket.mark_epoch != self.marks.epoch() };
-        let mut marks = iter::once(Mark::All).chain(tags.iter().map(Mark::Tag));
+        let Some(tags) = value.map(Value::tag_list) else { return ticket.mark_epoch != self.marks.epoch() };
+        let mut marks = iter::once(Mark::All).chain(tags.iter().copied().map(Mark::Tag));
         marks.any(|mark| ticket.version.reading() <= self.cache.store().mark(mark))
     }
 

@@ -28,9 +28,9 @@ pub(crate) struct OutgoingEntry {
 }
 
 impl OutgoingEntry {
-    /// Returns the bytes of the key and the value.
+    /// Returns the bytes of the key, the value and its tags.
     pub(crate) fn len(&self) -> usize {
-        self.hit.key().len() + self.hit.bytes().map_or(0, <[u8]>::len)
+        self.hit.key().len() + self.hit.clone().into_value().as_ref().map_or(0, crate::Value::len_with_tags)
     }
 
     /// Returns whether the entry needs a push of its own.

@@ -81,7 +81,7 @@ impl HotCopies {
             if let Some(PeerResponse::Found { value, meta: Some(meta), lease }) = found
                 && self.demand.is_hot(request_count, peer_count)
             {
-                let value_len = value.as_ref().map_or(0, |value| value.len());
+                let value_len = value.as_ref().map_or(0, crate::Value::len_with_tags);
                 *lease = self.try_grant_lease(requester, &key.clone().detached(), value_len, meta, now);
             }
         }

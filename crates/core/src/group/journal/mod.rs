@@ -140,7 +140,7 @@ impl GroupJournal {
             return Err(failure);
         }
         let len = match change {
-            Change::Put(value) => value.len() as u64,
+            Change::Put(value) => value.len_with_tags() as u64,
             Change::Delete => 0,
         };
         let max = self.cache.config().capacity_bytes / UNFLUSHED_PART;

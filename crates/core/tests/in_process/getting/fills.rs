@@ -9,7 +9,6 @@ use larder_core::{
     ErrorKind, LoadError, MemberState, Value,
     group::{Fill, FillTicket, WriteOptions},
     peer::{Condition, WriteOp},
-    store::Tag,
 };
 use tokio::{
     task::{JoinHandle, JoinSet},
@@ -80,7 +79,7 @@ async fn crowd(
 }
 
 fn tagged(value: &'static str, tag: &str) -> Value {
-    Value::from(value).with_tags([Tag::of(tag.as_bytes())].into_iter().collect())
+    Value::from(value).with_tag_list(crate::writing::marks::many_tags_ending_in(tag))
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,7 +8,6 @@ use larder_core::{
     ErrorKind, Key,
     claim::SlotCall,
     edit::{Draft, Editor},
-    store::Tag,
     testing::slots::SlotCallHandler,
 };
 use tokio::time::{Instant, sleep};
@@ -161,7 +160,7 @@ async fn edit_starts_over_if_the_key_expires_before_the_commit() {
 #[tokio::test(start_paused = true)]
 async fn updated_value_does_not_outlive_an_overlapping_invalidation() {
     let (cluster, key) = start(&GroupConfig::default()).await;
-    let value = Value::from("7").with_tags([Tag::of(b"t")].into_iter().collect());
+    let value = Value::from("7").with_tag_list(super::marks::many_tags_ending_in("t"));
     cluster.groups[0].put(&key, value, None, Condition::Always, TIMEOUT).await.unwrap();
     let filter = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Raise { .. }));
     let group = cluster.groups[1].clone();

@@ -8,7 +8,7 @@ use larder_core::{
     claim::{SlotCall, SlotReply, SlotRequest},
     group::MARKS_AT_ONCE_MAX,
     peer::Condition,
-    store::{Mark, Tag, Tags, Tier},
+    store::{Mark, Tag, TagList, Tier},
 };
 use tokio::{
     sync::Notify,
@@ -25,8 +25,13 @@ use crate::{
 const LEASE: Duration = Duration::from_secs(1);
 
 fn tagged(value: &str, tags: &[&str]) -> Value {
-    let tags: Tags = tags.iter().map(|tag| Tag::of(tag.as_bytes())).collect();
-    Value::from(value.to_owned()).with_tags(tags)
+    Value::from(value.to_owned()).with_tag_list(TagList::from_names(tags).unwrap())
+}
+
+/// Returns as many tags as a value can have, of which `name` is the last.
+pub(crate) fn many_tags_ending_in(name: &str) -> TagList {
+    TagList::from_names((1..TagList::LEN_MAX).map(|number| format!("filler:{number}")).chain([name.to_owned()]))
+        .unwrap()
 }
 
 async fn put(cluster: &Cluster, key: &str, tags: &[&str]) {
@@ -67,6 +72,20 @@ async fn tag_invalidation_drops_hot_copies() {
     let requester = cluster.third_node("k");
     make_hot(&cluster, "k", &[requester]).await;
     cluster.groups[cluster.owner("k")].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
+    assert!(!has_value(&cluster, requester, "k").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_of_many_tags_invalidates_an_entry_and_its_hot_copy() {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    sleep(LEASE).await;
+    let (value, requester) = (Value::from("v").with_tag_list(many_tags_ending_in("t")), cluster.third_node("k"));
+    cluster.groups[requester].put("k", value, None, Condition::Always, TIMEOUT).await.unwrap();
+    make_hot(&cluster, "k", &[requester]).await;
+    cluster.groups[0].invalidate_tags(&["other"], TIMEOUT).await.unwrap();
+    assert_eq!(cluster.get(requester, "k").await.unwrap().outcome, Outcome::Hit(Tier::Hot));
+    assert!(has_value(&cluster, cluster.owner("k"), "k").await);
+    cluster.groups[0].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
     assert!(!has_value(&cluster, requester, "k").await);
 }
 

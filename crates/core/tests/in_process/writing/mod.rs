@@ -3,7 +3,7 @@
 pub(crate) mod behind;
 mod changes;
 mod edits;
-mod marks;
+pub(crate) mod marks;
 mod read_back;
 mod write_through;
 mod writes;

@@ -6,7 +6,6 @@ use futures_util::future::BoxFuture;
 use larder_core::{
     Group, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
     peer::Condition,
-    store::Tags,
     testing::{fake_peer::FakeNetwork, fake_store::FakeStore, origin::FakeOrigin},
 };
 
@@ -51,7 +50,7 @@ fn start() -> (Cluster, Group, Group) {
 async fn put_caches_the_origins_bytes_with_its_own_metadata() {
     let ((_cluster, owner, other), ttl) = (start(), Some(Duration::from_secs(7)));
     let value = |text: &'static str| {
-        Value::from(text).with_content_type("text/plain").with_tags(Tags::from_names(["t"]).unwrap())
+        Value::from(text).with_content_type("text/plain").with_tag_list(super::marks::many_tags_ending_in("t"))
     };
     let version = other.put("k", value("fig"), ttl, Condition::Always, TIMEOUT).await.unwrap();
     let hit = owner.get_now(b"k").unwrap();
