@@ -10,7 +10,7 @@ use larder_core::{
     Change, Key, Value, Version,
     behind::{Holder, Mark, Record, RecordId, RecordKey},
     placement::Slot,
-    store::{Tag, Tags},
+    store::{TAGS_MAX, Tag, TagList},
     version::HybridTime,
 };
 
@@ -26,6 +26,10 @@ const ENCODING: u8 = 1;
 /// The encoding version for records with a ttl or tags. Older releases reject it, instead of misreading those fields as
 /// part of the value.
 const ENCODING_EXTENDED: u8 = 2;
+
+/// The encoding version for records with more than [`TAGS_MAX`] tags. Older releases would keep only some of the tags.
+/// They decode every record when they open a journal, so they refuse it for as long as it holds one of these.
+const ENCODING_MANY_TAGS: u8 = 3;
 
 /// The encoded sizes of a version and a checksum, in bytes.
 const VERSION_LEN: usize = 12;
@@ -139,6 +143,20 @@ const HAS_IDEMPOTENCY_KEY: u8 = 4;
 const IS_COPY: u8 = 8;
 const HAS_TTL: u8 = 16;
 const HAS_TAGS: u8 = 32;
+/// Replaces [`HAS_TAGS`]. Each tag's number is followed by its fingerprint, or by zero if it has none. Without
+/// fingerprints, a value with 1,000 tags would be dropped by every fifth invalidation of an unrelated tag.
+const HAS_MANY_TAGS: u8 = 64;
+
+/// Returns the oldest encoding version that can express a record with these flags.
+const fn encoding_for(flags: u8) -> u8 {
+    if flags & HAS_MANY_TAGS != 0 {
+        ENCODING_MANY_TAGS
+    } else if flags & (HAS_TTL | HAS_TAGS) != 0 {
+        ENCODING_EXTENDED
+    } else {
+        ENCODING
+    }
+}
 
 /// Encodes a record for storage under the given table key.
 pub(super) fn encode(place: &[u8], record: &Record) -> Vec<u8> {
@@ -156,11 +174,15 @@ pub(super) fn encode(place: &[u8], record: &Record) -> Vec<u8> {
     for (flag, text) in texts {
         flags |= text.map_or(0, |_| flag);
     }
-    let tags = value.map_or(Tags::NONE, Value::tags);
-    flags |= record.ttl.map_or(0, |_| HAS_TTL) | if tags.is_empty() { 0 } else { HAS_TAGS };
-    let encoding = if flags & (HAS_TTL | HAS_TAGS) == 0 { ENCODING } else { ENCODING_EXTENDED };
+    let tags = value.map(Value::tag_list).unwrap_or_default();
+    flags |= record.ttl.map_or(0, |_| HAS_TTL);
+    flags |= match tags.len() {
+        0 => 0,
+        1..=TAGS_MAX => HAS_TAGS,
+        _ => HAS_MANY_TAGS,
+    };
     let mut bytes = Vec::with_capacity(64 + value.map_or(0, |value| value.len()));
-    bytes.extend_from_slice(&[encoding, flags]);
+    bytes.extend_from_slice(&[encoding_for(flags), flags]);
     bytes.extend_from_slice(&record.written_ms.to_be_bytes());
     for text in texts.into_iter().filter_map(|(_, text)| text) {
         push_text(text, &mut bytes);
@@ -169,8 +191,7 @@ pub(super) fn encode(place: &[u8], record: &Record) -> Vec<u8> {
         bytes.extend_from_slice(&u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX).to_be_bytes());
     }
     if !tags.is_empty() {
-        let numbers: Vec<u8> = tags.iter().flat_map(|tag| tag.number().to_be_bytes()).collect();
-        push_bytes(&numbers, &mut bytes);
+        push_bytes(&encode_tags(tags, flags), &mut bytes);
     }
     if let Some(value) = value {
         bytes.extend_from_slice(value);
@@ -184,8 +205,7 @@ pub(super) fn decode(place: &[u8], bytes: &[u8]) -> Result<Record, Corruption> {
     let mut fields = FieldReader(verify_checksum(place, bytes)?);
     let record = (|| {
         let [encoding, flags] = fields.array()?;
-        let is_extended = flags & (HAS_TTL | HAS_TAGS) != 0;
-        if encoding != (if is_extended { ENCODING_EXTENDED } else { ENCODING }) {
+        if encoding != encoding_for(flags) {
             return None;
         }
         let written_ms = fields.u64()?;
@@ -193,11 +213,15 @@ pub(super) fn decode(place: &[u8], bytes: &[u8]) -> Result<Record, Corruption> {
         let (content_type, idempotency_key) = (text(HAS_CONTENT_TYPE)?, text(HAS_IDEMPOTENCY_KEY)?);
         let holder = text(IS_COPY)?.map_or(Holder::Owner, |name| Holder::CopyFor(name.into()));
         let ttl = if flags & HAS_TTL == 0 { None } else { Some(Duration::from_nanos(fields.u64()?)) };
-        let tags = if flags & HAS_TAGS == 0 { Tags::NONE } else { read_tags(fields.bytes()?)? };
+        let tags = if flags & (HAS_TAGS | HAS_MANY_TAGS) == 0 {
+            TagList::default()
+        } else {
+            read_tags(fields.bytes()?, flags)?
+        };
         let change = if flags & PUT == 0 {
             Change::Delete
         } else {
-            let value = Value::new(Bytes::copy_from_slice(fields.0)).with_tags(tags);
+            let value = Value::new(Bytes::copy_from_slice(fields.0)).with_tag_list(tags);
             Change::Put(content_type.map_or(value.clone(), |content_type| value.with_content_type(content_type)))
         };
         Some(Record { id, change, ttl, idempotency_key: idempotency_key.map(Arc::from), holder, written_ms })
@@ -205,9 +229,25 @@ pub(super) fn decode(place: &[u8], bytes: &[u8]) -> Result<Record, Corruption> {
     record.ok_or(Corruption::Content)
 }
 
-fn read_tags(numbers: &[u8]) -> Option<Tags> {
-    let (numbers, []) = numbers.as_chunks() else { return None };
-    numbers.iter().map(|number| Tag::new(u16::from_be_bytes(*number))).collect()
+fn encode_tags(tags: &[Tag], flags: u8) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for tag in tags {
+        bytes.extend_from_slice(&tag.number().to_be_bytes());
+        if flags & HAS_MANY_TAGS != 0 {
+            bytes.extend_from_slice(&tag.fingerprint().unwrap_or_default().to_be_bytes());
+        }
+    }
+    bytes
+}
+
+fn read_tags(bytes: &[u8], flags: u8) -> Option<TagList> {
+    let (mut fields, mut tags) = (FieldReader(bytes), Vec::new());
+    while !fields.0.is_empty() {
+        let tag = Tag::new(u16::from_be_bytes(fields.array()?))?;
+        let fingerprint = if flags & HAS_MANY_TAGS == 0 { 0 } else { u32::from_be_bytes(fields.array()?) };
+        tags.push(tag.with_fingerprint(fingerprint));
+    }
+    TagList::from_tags(tags)
 }
 
 /// The fields needed to remove a record from the index, without decoding its value.
@@ -221,7 +261,7 @@ pub(super) fn decode_header(place: &[u8], bytes: &[u8]) -> Result<RecordHeader, 
     let mut fields = FieldReader(verify_checksum(place, bytes)?);
     let header = (|| {
         let [encoding, flags] = fields.array()?;
-        let is_known = matches!(encoding, ENCODING | ENCODING_EXTENDED);
+        let is_known = matches!(encoding, ENCODING | ENCODING_EXTENDED | ENCODING_MANY_TAGS);
         is_known.then_some(RecordHeader { is_owned: flags & IS_COPY == 0, written_ms: fields.u64()? })
     })();
     header.ok_or(Corruption::Content)
@@ -394,10 +434,11 @@ mod tests {
             idempotency_key in proptest::option::of("[a-z]{0,9}"),
             holder in proptest::option::of("[a-z]{1,9}"),
             ttl in proptest::option::of(any::<u64>()),
-            tags in proptest::collection::vec(0..4096_u16, 0..5),
+            tags in proptest::collection::vec(0..4096_u16, 0..20),
         ) -> Record {
             let change = value.map_or(Change::Delete, |value| {
-                let value = Value::new(value).with_tags(tags.into_iter().filter_map(Tag::new).collect());
+                let tags = TagList::from_tags(tags.into_iter().filter_map(Tag::new)).unwrap();
+                let value = Value::new(value).with_tag_list(tags);
                 Change::Put(content_type.map_or(value.clone(), |content_type| value.with_content_type(content_type)))
             });
             Record {
@@ -430,6 +471,20 @@ mod tests {
             };
             prop_assert_eq!(table_keys::record(&left.id).cmp(&table_keys::record(&right.id)), sort(&left).cmp(&sort(&right)));
         }
+    }
+
+    /// Older releases know versions 1 and 2. These bytes must stay readable in every later release.
+    #[test]
+    fn only_a_record_with_many_tags_has_the_third_encoding() {
+        let encoded = |count| {
+            let tag = Tag::new(7).unwrap().with_fingerprint(0x8000_0009);
+            let value = Value::from("v").with_tag_list(TagList::from_tags(vec![tag; count]).unwrap());
+            let record = Record::new(place("users", b"a").at(Version::ZERO), Change::Put(value));
+            let table_key = table_keys::record(&record.id);
+            verify_checksum(&table_key, &encode(&table_key, &record)).unwrap().to_vec()
+        };
+        assert_eq!(encoded(15), [&[2, 33][..], &[0; 8], &[0, 30], &[0, 7].repeat(15), b"v"].concat());
+        assert_eq!(encoded(16), [&[3, 65][..], &[0; 8], &[0, 96], &[0, 7, 0x80, 0, 0, 9].repeat(16), b"v"].concat());
     }
 
     #[test]

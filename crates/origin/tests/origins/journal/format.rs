@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use larder_core::store::{Tag, Tags};
+use larder_core::store::{Tag, TagList, Tags};
 use larder_origin::{
     journal::{Holder, Mark, path_in},
     storage::DiskStorage,
@@ -68,4 +68,24 @@ async fn original_format_1_journal_is_readable_and_writable() {
     let journal = open(DiskStorage::new(path_in(dir.path()))).await.unwrap();
     journal.settle(vec![Mark::new(group_key("put"), version(12))]).await.unwrap();
     assert_eq!(ids(&journal).await.len(), expected.len() - 2);
+}
+
+#[tokio::test]
+async fn record_with_many_tags_joins_an_old_journal_and_keeps_their_fingerprints() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(path_in(dir.path()), FORMAT_1).unwrap();
+    let value =
+        Value::from("x").with_tag_list(TagList::from_names((0..TagList::LEN_MAX).map(usize::to_be_bytes)).unwrap());
+    let journal = open(DiskStorage::new(path_in(dir.path()))).await.unwrap();
+    let old_ids = ids(&journal).await;
+    journal.append(Record::new(id("many", 16), Change::Put(value.clone()))).await.unwrap();
+    journal.close().await;
+
+    let journal = open(DiskStorage::new(path_in(dir.path()))).await.unwrap();
+    let found = all_records(&journal).await.into_iter().find(|record| record.id == id("many", 16)).unwrap();
+    let Change::Put(found) = found.change else { panic!("expected a put") };
+    let bits = |value: &Value| value.tag_list().iter().map(|tag| (tag.number(), tag.fingerprint())).collect::<Vec<_>>();
+    assert_eq!(bits(&found), bits(&value));
+    journal.settle(vec![Mark::new(group_key("many"), version(16))]).await.unwrap();
+    assert_eq!(ids(&journal).await, old_ids);
 }
