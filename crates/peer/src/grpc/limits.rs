@@ -200,8 +200,9 @@ pub const MESSAGE_LEN_MAX: usize = 8 * 1024;
 /// many tags of that length.
 pub const GET_MANY_LEN_MAX: usize = 2 * 1024 * 1024;
 
-/// Maximum size of a put message excluding its value, in bytes.
-pub const PUT_HEAD_LEN_MAX: usize = MESSAGE_LEN_MAX;
+/// Maximum size of a put message excluding its value, in bytes. Fits the most tags that a value can have, at about 60
+/// bytes each.
+pub const PUT_HEAD_LEN_MAX: usize = MESSAGE_LEN_MAX + 64 * 1024;
 
 /// Messages larger than this many bytes count against the memory budget. The stream limit bounds the memory of smaller
 /// ones.

@@ -302,13 +302,12 @@ impl ExchangeAcceptor {
         let is_self = *hello.name == **self.identity.name() && hello.incarnation == self.identity.incarnation();
         let caller = if is_self { Callers::OnlyThisNode } else { Callers::Peer };
         self.callers.send_modify(|callers| *callers = caller.max(*callers));
-        let requester = (hello.name.as_str().into(), hello.incarnation);
         let mut shutting_down = self.shutting_down.clone();
         let shutting_down: BoxFuture<'static, ()> = Box::pin(async move {
             // An error means that the listener was dropped, which also counts as shutdown.
             let _result = shutting_down.wait_for(|shutting_down| *shutting_down).await;
         });
         let closing = Closing::new(shutting_down, &self.work);
-        Ok(Exchange::new(self.service.clone(), self.identity.clone(), requester, frames, closing, stream))
+        Ok(Exchange::new(self.service.clone(), self.identity.clone(), hello, frames, closing, stream))
     }
 }

@@ -10,7 +10,7 @@ use larder_core::{
     group::{GET_MANY_VALUES_LEN_MAX, WriteOptions},
     peer::{Condition, WriteOp},
     stats::GetOutcome,
-    store::{TAGS_MAX, Tags},
+    store::TagList,
 };
 use prost::Message;
 use tokio::time::Instant;
@@ -78,7 +78,7 @@ impl Cache for CacheService {
                 "a ttl of 0 would discard the value: call Delete to remove it, or omit ttl_ms or set it to at least 1",
             ));
         }
-        let value = with_content_type(Value::new(value), content_type)?.with_tags(parse_tags(&tags)?);
+        let value = with_content_type(Value::new(value), content_type)?.with_tag_list(parse_tags(&tags)?);
         let op = WriteOp::Put { value, ttl: ttl_ms.map(Duration::from_millis) };
         let options = write_options(&call, condition, idempotency_key)?;
         let version = group.write(&key, op, options).await.map_err(status::from_error)?;
@@ -223,9 +223,9 @@ fn trim_tag(tag: &str) -> &[u8] {
     tag.as_bytes().trim_ascii()
 }
 
-fn parse_tags(names: &[String]) -> Result<Tags, Status> {
-    Tags::from_names(names.iter().map(|name| trim_tag(name)))
-        .ok_or_else(|| invalid(&format!("a value can have {TAGS_MAX} tags at most: remove some")))
+fn parse_tags(names: &[String]) -> Result<TagList, Status> {
+    TagList::from_names(names.iter().map(|name| trim_tag(name)))
+        .ok_or_else(|| invalid(&format!("a value can have {} tags at most: remove some", TagList::LEN_MAX)))
 }
 
 fn invalid(message: &str) -> Status {

@@ -57,6 +57,10 @@ pub struct Hello {
     /// differ.
     #[prost(string, tag = "5")]
     pub cluster: ::prost::alloc::string::String,
+    /// Whether the sender keeps more than 15 tags of a value. If not, it gets such a value without tags and without a
+    /// lease, and its `ASKED_AS_BEFORE` and `ASKED_AS_ANOTHER` get `NotHeld` (T4).
+    #[prost(bool, tag = "6")]
+    pub keeps_many_tags: bool,
 }
 /// A request to a peer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -84,7 +88,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 56, 45, 46, 47, 48, 49"
+        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 56, 45, 46, 47, 48, 49"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -97,6 +101,9 @@ pub mod request {
         Get(super::Get),
         #[prost(message, tag = "6")]
         Put(super::Put),
+        /// Replaces `put` for a value with more than 15 tags, so that a node that would drop some rejects it (T4).
+        #[prost(message, tag = "57")]
+        PutWithManyTags(super::Put),
         #[prost(message, tag = "7")]
         Delete(super::Delete),
         /// A liveness check. Takes no key and is answered immediately.
@@ -466,7 +473,7 @@ pub struct PushPiece {
     /// The term of the claim. Required.
     #[prost(message, optional, tag = "1")]
     pub term: ::core::option::Option<Version>,
-    /// The entry, with at most 256 KiB of its value. Required.
+    /// The entry, with at most 256 KiB of its value. Required unless `entry_with_many_tags` is set.
     #[prost(message, optional, tag = "2")]
     pub entry: ::core::option::Option<Entry>,
     /// Where those bytes start in the value.
@@ -475,6 +482,9 @@ pub struct PushPiece {
     /// The length of the whole value.
     #[prost(uint32, tag = "4")]
     pub value_len: u32,
+    /// Replaces `entry` if the value has more than 15 tags, so that a node that would drop some rejects it (T4).
+    #[prost(message, optional, tag = "5")]
+    pub entry_with_many_tags: ::core::option::Option<Entry>,
 }
 /// At most 512 entries of one group.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -486,6 +496,9 @@ pub struct Entries {
     /// serve them for too long.
     #[prost(message, repeated, tag = "2")]
     pub stale_entries: ::prost::alloc::vec::Vec<Entry>,
+    /// The entries with more than 15 tags, fresh or not. A node that would drop some tags skips this field (T4).
+    #[prost(message, repeated, tag = "3")]
+    pub entries_with_many_tags: ::prost::alloc::vec::Vec<Entry>,
 }
 /// A cached entry that is handed off to the new owner of its slot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -511,7 +524,7 @@ pub struct Entry {
     /// The remaining TTL in milliseconds. Absent if the entry does not expire.
     #[prost(uint64, optional, tag = "7")]
     pub ttl_left_ms: ::core::option::Option<u64>,
-    /// At most 15 tag numbers. A tag number is the CRC-32 (IEEE) of the tag's name modulo 4,096. Each may be followed
+    /// At most 1,024 tag numbers. A tag number is the CRC-32 (IEEE) of the tag's name modulo 4,096. Each may be followed
     /// by the tag's fingerprint, which nodes that don't know fingerprints skip as an invalid number: 2^31 plus the top 31
     /// bits of the name's CRC-64/XZ times 0x9e3779b97f4a7c15, modulo 2^64.
     #[prost(uint32, repeated, tag = "8")]
@@ -590,6 +603,13 @@ pub struct Record {
     /// If non-zero, the value has this many bytes and is sent separately in pieces. Used for values over 256 KiB.
     #[prost(uint64, tag = "9")]
     pub long_len: u64,
+    /// Replaces `tags` if there are more than 15. `ttl_ms` is then 0, so a node that doesn't know this field keeps and
+    /// flushes the record, but never caches its value (T4).
+    #[prost(uint32, repeated, tag = "10")]
+    pub many_tags: ::prost::alloc::vec::Vec<u32>,
+    /// Replaces `ttl_ms` if `many_tags` is set.
+    #[prost(uint64, optional, tag = "11")]
+    pub many_tags_ttl_ms: ::core::option::Option<u64>,
 }
 /// A flush mark: all writes to a key up to a version have been flushed or no longer need flushing.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

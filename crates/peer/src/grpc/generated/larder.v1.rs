@@ -126,7 +126,7 @@ pub struct PutRequest {
     /// An optional precondition for the write.
     #[prost(message, optional, tag = "6")]
     pub condition: ::core::option::Option<Condition>,
-    /// Up to 15 tags, for invalidating related values together.
+    /// Up to 1,024 tags, for invalidating related values together.
     #[prost(string, repeated, tag = "7")]
     pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Optional, at most 256 bytes. For ten minutes, a retry with the same idempotency key returns the original result.

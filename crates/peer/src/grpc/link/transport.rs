@@ -16,7 +16,7 @@ use http::{
 use larder_core::{
     Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
     claim::{SlotReply, SlotRequest},
-    peer::{PeerError, PeerWrite, Requester},
+    peer::{PeerError, PeerWrite, Requester, WriteOp},
     stats::Sizes,
 };
 use tokio::{
@@ -32,7 +32,7 @@ use crate::{
     grpc::{
         limits::{CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
         link::traced_write::TracedWrite,
-        wire::control,
+        wire::{control, tags},
     },
     security::Security,
 };
@@ -247,8 +247,14 @@ impl PeerClient for GrpcLink {
                 format!("the request exceeds {REQUEST_LEN_MAX} bytes with its metadata: use a shorter content type");
             return Box::pin(ready(Err(PeerError::Remote(Error::new(ErrorKind::TooLarge, message)))));
         }
+        let has_many_tags = matches!(&request.op, WriteOp::Put { value, .. } if tags::has_many(value));
         let write = Box::new(TracedWrite::in_current_trace(request));
-        Box::pin(self.send_request(deadline, |sender| RequestKind::Write(Some(write), sender)))
+        let written = self.send_request(deadline, |sender| RequestKind::Write(Some(write), sender));
+        if has_many_tags {
+            Box::pin(async { written.await.map_err(tags::explain_rejected_put) })
+        } else {
+            Box::pin(written)
+        }
     }
 
     /// The sender's name and incarnation are not transmitted, because the peer knows them from the handshake.

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
-    store::{Tag, Tags},
     trace::{TraceContext, TraceHeaders},
     version::HybridTime,
 };
 
+use super::tags;
 use crate::grpc::{
     limits::ERROR_TEXT_LEN_MAX,
     proto::{self, Frame, answer::Outcome, condition::When},
@@ -29,6 +29,7 @@ pub(crate) fn hello_frame(identity: &NodeIdentity) -> Frame {
         wall_ms: identity.wall_ms(),
         http: identity.http().to_string(),
         cluster: identity.cluster().to_owned(),
+        keeps_many_tags: true,
     };
     Frame { hello: Some(hello), ..empty_frame(identity) }
 }
@@ -154,8 +155,11 @@ pub(crate) fn parse_found(found: proto::Found) -> PeerResponse {
     let lease = found.lease_ms.map(Duration::from_millis);
     let mut value = found.value.map(|bytes| parse_value(bytes, found.content_type));
     if !found.tags.is_empty() || found.reuse.is_some() || !found.header_lines.is_empty() {
-        let (tags, reuse) = (parse_tags(&found.tags), parse_reuse(found.reuse));
-        value = value.map(|value| value.with_tags(tags).with_reuse(reuse).with_header_lines(&found.header_lines));
+        let reuse = parse_reuse(found.reuse);
+        value = value.map(|value| value.with_reuse(reuse).with_header_lines(&found.header_lines));
+        // No node caches a value that comes without its version.
+        let Ok(tags) = tags::parse(&found.tags) else { return PeerResponse::Found { value, meta: None, lease: None } };
+        value = value.map(|value| value.with_tag_list(tags));
     }
     PeerResponse::Found { value, meta, lease }
 }
@@ -185,23 +189,6 @@ pub(crate) fn parse_reuse(reuse: Option<proto::Reuse>) -> Reuse {
         stale_while_revalidate: reuse.stale_while_revalidate_ms.map(Duration::from_millis),
         stale_if_error: reuse.stale_if_error_ms.map(Duration::from_millis),
     }
-}
-
-/// Lists the number of each of the value's tags, followed by its fingerprint.
-pub(crate) fn encode_tags(value: &Value) -> Vec<u32> {
-    let mut numbers = Vec::new();
-    for tag in value.tag_list() {
-        numbers.push(tag.number().into());
-        numbers.extend(tag.fingerprint());
-    }
-    numbers
-}
-
-/// Converts tag numbers to tags. Ignores invalid numbers and tags beyond the limit per value.
-pub(crate) fn parse_tags(numbers: &[u32]) -> Tags {
-    let followers = numbers.iter().skip(1).chain(&[0]);
-    let tag = |(number, next): (&u32, &u32)| Some(Tag::new(u16::try_from(*number).ok()?)?.with_fingerprint(*next));
-    numbers.iter().zip(followers).filter_map(tag).collect()
 }
 
 /// Returns the error for a value that exceeds the requester's size limit.

@@ -5,3 +5,4 @@ pub(super) mod codec;
 pub(super) mod control;
 pub(super) mod convert;
 pub(super) mod fast_path;
+pub(crate) mod tags;

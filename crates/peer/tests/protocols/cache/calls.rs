@@ -233,6 +233,24 @@ async fn a_ttl_of_zero_is_refused_and_the_old_value_stays() {
 }
 
 #[tokio::test]
+async fn largest_value_can_have_the_most_tags() {
+    let server = TestServer::start().await;
+    let mut client = server.client().await;
+    let name = |number: usize| format!("product:{number:036}");
+    let tagged = |count| PutRequest {
+        value: vec![7; VALUE_LEN_MAX].into(),
+        tags: (0..count).map(name).collect(),
+        ..put("k", "")
+    };
+    assert_eq!(unwrap_error(client.put(tagged(1_025)).await), (Code::InvalidArgument, "bad-request".into()));
+    client.put(tagged(1_024)).await.unwrap();
+    client.get(get(PLAIN, "k")).await.unwrap();
+    let tags = vec![name(1_023)];
+    client.invalidate(InvalidateRequest { group: PLAIN.into(), tags, ..Default::default() }).await.unwrap();
+    assert_eq!(unwrap_error(client.get(get(PLAIN, "k")).await), (Code::NotFound, "not-found".into()));
+}
+
+#[tokio::test]
 async fn whitespace_around_tags_is_ignored() {
     let server = TestServer::start().await;
     let mut client = server.client().await;

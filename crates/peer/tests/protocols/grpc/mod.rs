@@ -12,6 +12,7 @@ mod hostile;
 mod large_values;
 mod late;
 mod many_callers;
+mod many_tags;
 mod recorded;
 mod sizes;
 mod slots;

@@ -58,7 +58,7 @@ fn entry() -> proto::Entry {
 fn push(entries: Vec<proto::Entry>) -> Op {
     Op::Push(proto::Push {
         term: term(),
-        entries: proto::Entries { entries, stale_entries: Vec::new() }.encode_to_vec().into(),
+        entries: proto::Entries { entries, ..proto::Entries::default() }.encode_to_vec().into(),
     })
 }
 

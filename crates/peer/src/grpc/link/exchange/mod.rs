@@ -39,20 +39,21 @@ pub(crate) use self::closing::{Closing, is_refusal};
 use self::{
     get_batch::{GetBatch, IncomingGet},
     partial_writes::PartialWrites,
-    response_budget::{ResponseBudget, ResponseReservation},
+    response_budget::{ResponseBudget, ResponseReservation, response_len},
     response_buffer::{BufferFull, ResponseBuffer},
 };
 use super::transit::FrameArrival;
 use crate::grpc::{
     limits,
     link::traced_write::TracedWrite,
-    proto::{Frame, Request, answer::Outcome, request::Op},
+    proto::{Frame, Hello, Request, answer::Outcome, request::Op},
     streams::StreamGuard,
     wire::{
         codec::RawFrame,
         control::{self, ControlRequest},
         convert,
         fast_path::{self, GetFrame},
+        tags,
     },
 };
 
@@ -73,6 +74,7 @@ pub(crate) struct Exchange {
     identity: Arc<NodeIdentity>,
     /// The peer's name and incarnation.
     requester: (Arc<str>, u32),
+    requester_keeps_many_tags: bool,
     frames: Streaming<RawFrame>,
     /// A frame with an unknown view, its arrival time, and the membership refresh that it waits for. Later frames wait
     /// behind it.
@@ -112,7 +114,7 @@ impl Exchange {
     pub(crate) fn new(
         service: Arc<dyn PeerService>,
         identity: Arc<NodeIdentity>,
-        requester: (Arc<str>, u32),
+        requester: &Hello,
         frames: Streaming<RawFrame>,
         closing: Closing,
         stream: StreamGuard,
@@ -122,7 +124,8 @@ impl Exchange {
             tail: fast_path::write_frame(&hello),
             service,
             identity,
-            requester,
+            requester: (requester.name.as_str().into(), requester.incarnation),
+            requester_keeps_many_tags: requester.keeps_many_tags,
             frames,
             blocked_frame: None,
             group_names: Vec::new(),
@@ -288,7 +291,7 @@ impl Exchange {
                     incoming.trace_last(trace);
                 }
             }
-            Op::Put(mut put) => {
+            Op::Put(mut put) | Op::PutWithManyTags(mut put) => {
                 let ttl = put.ttl_ms.map(Duration::from_millis);
                 let Some(condition) = convert::parse_condition(put.condition.take()) else {
                     self.reject(id, ErrorKind::Invalid, "unknown write condition: this node runs an older version");
@@ -438,7 +441,10 @@ impl Exchange {
         }
     }
 
-    fn respond_to_get(&mut self, incoming: IncomingGet, response: Result<PeerResponse, Error>) {
+    fn respond_to_get(&mut self, incoming: IncomingGet, mut response: Result<PeerResponse, Error>) {
+        if !self.requester_keeps_many_tags {
+            response = response.map(|response| tags::for_older_requester(response, incoming.request.asked_as));
+        }
         if let Err(BufferFull(len)) = self.responses.push_get(incoming.id, response, incoming.value_len_max) {
             self.postpone(incoming, len);
         }
@@ -581,16 +587,6 @@ impl HttpBody for Exchange {
         let mut trailers = HeaderMap::new();
         status.add_header(&mut trailers)?;
         Poll::Ready(Some(Ok(Piece::trailers(trailers))))
-    }
-}
-
-/// Returns the variable part of a response's memory use: the value and its media type.
-fn response_len(response: &PeerResponse) -> usize {
-    match response {
-        PeerResponse::Found { value: Some(value), .. } => {
-            value.len() + value.content_type().map_or(0, str::len) + value.header_lines().len()
-        }
-        _ => 0,
     }
 }
 

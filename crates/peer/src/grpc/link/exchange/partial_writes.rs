@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
-use larder_core::{peer::WriteOp, store::Tags};
+use larder_core::{peer::WriteOp, store::TagList};
 use tokio::time::Instant;
 
 use crate::grpc::{
@@ -27,7 +27,7 @@ pub(super) struct PartialWrites {
 struct PartialWrite {
     traced: TracedWrite,
     content_type: String,
-    tags: Tags,
+    tags: TagList,
     value: ChunkAssembler,
 }
 
@@ -38,7 +38,7 @@ impl PartialWrites {
 
     /// Starts a write with a value of `len` bytes, dropping expired writes if necessary. Returns `false` if there is no
     /// space.
-    pub(super) fn begin(&mut self, id: u64, traced: TracedWrite, metadata: (String, Tags), len: usize) -> bool {
+    pub(super) fn begin(&mut self, id: u64, traced: TracedWrite, metadata: (String, TagList), len: usize) -> bool {
         if !self.has_room(len) {
             self.drop_expired(Instant::now());
         }
@@ -97,7 +97,7 @@ impl PartialWrite {
     fn into_write(self, bytes: Bytes) -> TracedWrite {
         let Self { mut traced, content_type, tags, .. } = self;
         if let WriteOp::Put { value, .. } = &mut traced.write.op {
-            *value = convert::parse_value(bytes, content_type).with_tags(tags);
+            *value = convert::parse_value(bytes, content_type).with_tag_list(tags);
         }
         traced
     }

@@ -5,6 +5,8 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
+use larder_core::peer::PeerResponse;
+
 use crate::grpc::limits;
 
 /// A budget of [`limits::READY_LEN_MAX`] bytes per connection. Without it, task results would pile up while the peer is
@@ -35,6 +37,14 @@ impl ResponseReservation {
 impl Drop for ResponseReservation {
     fn drop(&mut self) {
         self.budget.0.fetch_sub(self.len, Ordering::Relaxed);
+    }
+}
+
+/// Returns the variable part of a response's memory use: the value and its metadata.
+pub(super) fn response_len(response: &PeerResponse) -> usize {
+    match response {
+        PeerResponse::Found { value: Some(value), .. } => value.len() + value.overhead(),
+        _ => 0,
     }
 }
 

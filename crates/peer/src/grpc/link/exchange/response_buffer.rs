@@ -18,6 +18,7 @@ use crate::grpc::{
         chunks::{self, ChunkSender},
         convert::{self, millis},
         fast_path::{self, FoundRef},
+        tags,
     },
 };
 
@@ -113,7 +114,7 @@ impl ResponseBuffer {
             found.age_ms = millis(age);
             found.ttl_left_ms = ttl_left.map(convert::millis_ceil);
         }
-        let (tags, mut is_chunked) = (value.as_ref().map(convert::encode_tags), false);
+        let (tags, mut is_chunked) = (value.as_ref().map(tags::encode), false);
         if let Some(value) = &value {
             found.content_type = value.content_type().unwrap_or_default();
             found.tags = tags.as_deref().unwrap_or_default();

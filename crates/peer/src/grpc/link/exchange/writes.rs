@@ -11,15 +11,22 @@ use crate::grpc::{
     limits,
     link::traced_write::TracedWrite,
     proto::{Chunk, Put},
-    wire::convert,
+    wire::{convert, tags},
 };
 
 impl Exchange {
     pub(super) fn handle_put(&mut self, id: u64, mut traced: TracedWrite, put: Put) -> Result<(), Status> {
         let WriteOp::Put { value, .. } = &mut traced.write.op else { return Ok(()) };
+        let tags = match tags::parse(&put.tags) {
+            Ok(tags) => tags,
+            Err(error) => {
+                self.respond(id, convert::encode_error(&error));
+                return Ok(());
+            }
+        };
         if put.chunked_len == 0 {
             let bytes = Bytes::copy_from_slice(&put.value);
-            *value = convert::parse_value(bytes, put.content_type).with_tags(convert::parse_tags(&put.tags));
+            *value = convert::parse_value(bytes, put.content_type).with_tag_list(tags);
             self.start_write(id, traced);
             return Ok(());
         }
@@ -29,8 +36,7 @@ impl Exchange {
         match usize::try_from(put.chunked_len).ok().filter(|len| *len <= limits::PARTIAL_LEN_MAX) {
             None => self.respond(id, convert::encode_error(&value_too_large(limits::PARTIAL_LEN_MAX))),
             Some(len) => {
-                let metadata = (put.content_type, convert::parse_tags(&put.tags));
-                if !self.partial.begin(id, traced, metadata, len) {
+                if !self.partial.begin(id, traced, (put.content_type, tags), len) {
                     self.reject_overloaded(id);
                 }
             }

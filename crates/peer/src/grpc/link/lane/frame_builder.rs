@@ -14,7 +14,7 @@ use crate::grpc::{
     limits,
     link::traced_write::TracedWrite,
     proto::{self, Frame, Request, request::Op},
-    wire::{chunks, control::ControlRequest, convert, fast_path},
+    wire::{chunks, control::ControlRequest, convert, fast_path, tags},
 };
 
 /// A request frame under construction. Large values are set aside to be sent in chunks.
@@ -69,7 +69,7 @@ impl FrameBuilder {
             WriteOp::Delete => Op::Delete(proto::Delete { condition }),
             WriteOp::Invalidate { ends_guard } => Op::Invalidate(proto::Invalidate { ends_guard }),
             WriteOp::Put { value, ttl } => {
-                let tags = convert::encode_tags(&value);
+                let (tags, has_many_tags) = (tags::encode(&value), tags::has_many(&value));
                 let content_type = value.marked_content_type().map(str::to_owned).unwrap_or_default();
                 let (mut value, mut chunked_len) = (value.into_bytes(), 0);
                 if chunks::needs_chunking(value.len()) {
@@ -77,7 +77,8 @@ impl FrameBuilder {
                     self.large_values.push((id, std::mem::take(&mut value)));
                 }
                 let ttl_ms = ttl.map(convert::millis);
-                Op::Put(proto::Put { value, content_type, ttl_ms, condition, chunked_len, tags })
+                let put = proto::Put { value, content_type, ttl_ms, condition, chunked_len, tags };
+                if has_many_tags { Op::PutWithManyTags(put) } else { Op::Put(put) }
             }
         };
         let idempotency_key = write.idempotency_key.map(|key| key.to_string()).unwrap_or_default();
@@ -129,7 +130,7 @@ pub(crate) fn write_len(write: &PeerWrite) -> usize {
     let value_len = match &write.op {
         WriteOp::Put { value, .. } => {
             let inline_len = if chunks::needs_chunking(value.len()) { 0 } else { value.len() };
-            inline_len + value.marked_content_type().map_or(0, str::len)
+            inline_len + value.marked_content_type().map_or(0, str::len) + size_of_val(value.tag_list())
         }
         WriteOp::Delete | WriteOp::Invalidate { .. } => 0,
     };

@@ -15,31 +15,50 @@ use prost::Message;
 use super::fields::{invalid, parse_counted};
 use crate::grpc::{
     proto,
-    wire::convert::{self, encode_version, millis, millis_ceil, parse_version},
+    wire::{
+        convert::{self, encode_version, millis, millis_ceil, parse_version},
+        tags,
+    },
 };
 
 pub(super) fn encode(entries: &[PushedEntry]) -> Bytes {
-    let list = |is_stale| entries.iter().filter(|entry| entry.is_stale() == is_stale).map(encode_entry).collect();
-    proto::Entries { entries: list(false), stale_entries: list(true) }.encode_to_vec().into()
+    let mut lists = proto::Entries::default();
+    for entry in entries {
+        let list = match entry {
+            _ if has_many_tags(entry) => &mut lists.entries_with_many_tags,
+            _ if entry.is_stale() => &mut lists.stale_entries,
+            _ => &mut lists.entries,
+        };
+        list.push(encode_entry(entry));
+    }
+    lists.encode_to_vec().into()
+}
+
+fn has_many_tags(entry: &PushedEntry) -> bool {
+    entry.value.as_ref().is_some_and(tags::has_many)
 }
 
 pub(super) fn parse(entries: Bytes) -> Result<Vec<PushedEntry>, Error> {
-    let proto::Entries { entries, stale_entries } = parse_counted(entries, PUSH_ENTRIES_MAX)?;
-    if entries.len() + stale_entries.len() > PUSH_ENTRIES_MAX {
+    let proto::Entries { entries, stale_entries, entries_with_many_tags } = parse_counted(entries, PUSH_ENTRIES_MAX)?;
+    if entries.len() + stale_entries.len() + entries_with_many_tags.len() > PUSH_ENTRIES_MAX {
         return Err(invalid("a push has too many entries"));
     }
-    entries.into_iter().chain(stale_entries).map(|entry| parse_entry(entry, PUSH_VALUE_LEN_MAX)).collect()
+    let entries = entries.into_iter().chain(stale_entries).chain(entries_with_many_tags);
+    entries.map(|entry| parse_entry(entry, PUSH_VALUE_LEN_MAX)).collect()
 }
 
 pub(super) fn encode_piece(term: Version, PushedPiece { entry, offset, value_len }: &PushedPiece) -> proto::PushPiece {
     // A store holds no value of 4 GiB or more.
     let [offset, value_len] = [offset, value_len].map(|len| u32::try_from(*len).unwrap_or(u32::MAX));
-    proto::PushPiece { term: Some(encode_version(term)), entry: Some(encode_entry(entry)), offset, value_len }
+    let encoded = Some(encode_entry(entry));
+    let (entry, entry_with_many_tags) = if has_many_tags(entry) { (None, encoded) } else { (encoded, None) };
+    proto::PushPiece { term: Some(encode_version(term)), entry, offset, value_len, entry_with_many_tags }
 }
 
 pub(super) fn parse_piece(piece: proto::PushPiece) -> Result<PushedPiece, Error> {
     let (offset, value_len) = (piece.offset as usize, piece.value_len as usize);
-    let entry = piece.entry.filter(|entry| entry.value.is_some()).ok_or_else(|| invalid("a piece has no value"))?;
+    let entry = piece.entry.or(piece.entry_with_many_tags);
+    let entry = entry.filter(|entry| entry.value.is_some()).ok_or_else(|| invalid("a piece has no value"))?;
     Ok(PushedPiece { entry: parse_entry(entry, PUSH_LEN.min(value_len.saturating_sub(offset)))?, offset, value_len })
 }
 
@@ -60,7 +79,7 @@ fn encode_entry(entry: &PushedEntry) -> proto::Entry {
         age_ms: millis(*age),
         ttl_left_ms: ttl_left.map(millis_ceil),
         load_start: load_start.to_bits(),
-        tags: value.as_ref().map(convert::encode_tags).unwrap_or_default(),
+        tags: value.as_ref().map(tags::encode).unwrap_or_default(),
         reuse: value.as_ref().and_then(convert::encode_reuse),
         header_lines: value.as_ref().map(|value| Bytes::copy_from_slice(value.header_lines())).unwrap_or_default(),
         max_age_seconds: value.as_ref().and_then(Value::max_age_seconds),
@@ -84,9 +103,9 @@ fn parse_entry(entry: proto::Entry, value_len_max: usize) -> Result<PushedEntry,
         true => entry.max_age_seconds,
         false => ttl_left_ms.and_then(|left| left.saturating_add(age_ms).div_ceil(1000).try_into().ok()),
     };
+    let tags = tags::parse(&tags)?;
     let value = value.map(|bytes| {
-        let value =
-            convert::parse_value(Bytes::copy_from_slice(&bytes), content_type).with_tags(convert::parse_tags(&tags));
+        let value = convert::parse_value(Bytes::copy_from_slice(&bytes), content_type).with_tag_list(tags);
         let value = value.with_reuse(convert::parse_reuse(reuse));
         let value = value.with_header_lines(&entry.header_lines).with_max_age_seconds(max_age_seconds);
         if validator.is_empty() { value } else { value.with_validator(validator) }

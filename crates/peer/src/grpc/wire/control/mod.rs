@@ -82,7 +82,7 @@ pub(crate) fn serve(
 
 #[inline]
 pub(crate) fn is_control(op: &Op) -> bool {
-    !matches!(op, Op::Get(_) | Op::Put(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_))
+    !matches!(op, Op::Get(_) | Op::Put(_) | Op::PutWithManyTags(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_))
 }
 
 /// Returns whether `op` runs even if the sender's view is unknown. A node must release claimed slots without having

@@ -16,7 +16,10 @@ use super::fields::{encode_slots, invalid, parse_counted, parse_slots};
 use crate::grpc::{
     limits::SLOTS_LEN_MAX,
     proto,
-    wire::convert::{self, encode_version, millis, parse_version},
+    wire::{
+        convert::{self, encode_version, millis, parse_version},
+        tags,
+    },
 };
 
 pub(super) fn encode_record_id(id: &RecordId) -> proto::RecordPlace {
@@ -87,7 +90,7 @@ pub(super) fn encode_records(records: &[SentRecord], marks: &[Mark], unheard: &[
 }
 
 /// Returns the longest prefix of `records` that fits in a response, but at least one record. The requester fetches the
-/// rest as the next page. This is needed because the core sizes pages by keys and values only, ignoring content types.
+/// rest as the next page. This is needed because the core sizes pages by keys, values and tags, not content types.
 fn truncate_to_fit(records: &[SentRecord]) -> &[SentRecord] {
     let mut len = 0;
     let count = records.iter().take_while(|sent| {
@@ -103,17 +106,24 @@ fn encode_record(SentRecord { record, large_value_len }: &SentRecord) -> proto::
         Change::Put(value) => Some(value),
         Change::Delete => None,
     };
-    proto::Record {
+    let mut encoded = proto::Record {
         key: id.place.key.to_bytes(),
         version: Some(encode_version(id.version)),
         value: value.filter(|_| *large_value_len == 0).map(Value::to_bytes),
         content_type: value.and_then(Value::marked_content_type).map(str::to_owned).unwrap_or_default(),
-        tags: value.map(convert::encode_tags).unwrap_or_default(),
+        tags: value.map(tags::encode).unwrap_or_default(),
         ttl_ms: ttl.map(millis),
         idempotency_key: idempotency_key.as_ref().map(|key| key.to_string()).unwrap_or_default(),
         written_ms: *written_ms,
         long_len: *large_value_len,
+        ..proto::Record::default()
+    };
+    // An older node must keep and flush the write, but a ttl of zero stops it from caching the value (T4).
+    if value.is_some_and(tags::has_many) {
+        encoded.many_tags = std::mem::take(&mut encoded.tags);
+        encoded.many_tags_ttl_ms = encoded.ttl_ms.replace(0);
     }
+    encoded
 }
 
 /// Records, flush marks, the members that did not reply, and the horizon.
@@ -136,8 +146,12 @@ pub(super) fn parse_records(records: Bytes, group: &Arc<str>) -> Result<RecordBa
 }
 
 fn parse_record(record: proto::Record, group: &Arc<str>) -> Result<SentRecord, Error> {
-    let proto::Record { key, version, value, content_type, tags, ttl_ms, idempotency_key, written_ms, long_len } =
-        record;
+    let proto::Record { key, version, value, content_type, idempotency_key, written_ms, long_len, .. } = record;
+    let (tags, ttl_ms) = if record.many_tags.is_empty() {
+        (record.tags, record.ttl_ms)
+    } else {
+        (record.many_tags, record.many_tags_ttl_ms)
+    };
     let id = parse_id(&key, version, group)?;
     if value.as_ref().is_some_and(|value| value.len() > PIECE_LEN || long_len > 0) {
         return Err(invalid("a record's value is too long, or comes twice"));
@@ -149,7 +163,7 @@ fn parse_record(record: proto::Record, group: &Arc<str>) -> Result<SentRecord, E
         None if long_len == 0 => Change::Delete,
         value => {
             let bytes = Bytes::copy_from_slice(&value.unwrap_or_default());
-            Change::Put(convert::parse_value(bytes, content_type).with_tags(convert::parse_tags(&tags)))
+            Change::Put(convert::parse_value(bytes, content_type).with_tag_list(tags::parse(&tags)?))
         }
     };
     let idempotency_key = (!idempotency_key.is_empty()).then(|| idempotency_key.into());

@@ -229,7 +229,7 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline:
         Op::TakeBackRecord(op) => records_call(RecordsOp::RollBack { id: id(op.record)? })?,
         Op::AwaitRecovery(asked) => records_call(RecordsOp::AwaitRecovery { successors: asked.successors })?,
         Op::AskCopies(op) => SlotCall::Copies { view: op.view, dropped: parse_optional_slots(&op.dropped)? },
-        Op::Get(_) | Op::Put(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_) => {
+        Op::Get(_) | Op::Put(_) | Op::PutWithManyTags(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_) => {
             return Err(invalid("expected a control message"));
         }
     })

@@ -1,6 +1,6 @@
 //! Splits oversized control messages into several requests.
 //!
-//! The core sizes batches by keys and values only, and those of flush marks by their number. Long content types,
+//! The core sizes batches by keys, values and tags, and those of flush marks by their number. Long content types,
 //! validators and keys can make a batch too large for a frame.
 
 use larder_core::{
