@@ -7,6 +7,7 @@ use http::{Extensions, Request, Response};
 use http_body_util::Full;
 use hyper::body::{Body, Incoming};
 use hyper_util::client::legacy::{self, ResponseFuture, connect::HttpInfo};
+use larder_core::store::TagList;
 use larder_net::{
     client::{HttpClient, HttpClientBuilder},
     tls::{Identity, Roots, client_config},
@@ -35,6 +36,9 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// The maximum size of one read, in bytes. Response headers can be at most twice this size.
 const READ_LEN_MAX: usize = 64 * 1024;
+
+/// The maximum number of a response's header lines: hyper's default, and one for each tag, as some origins send them.
+const HEADER_LINES_MAX: usize = 100 + TagList::LEN_MAX;
 
 /// An HTTP client for request bodies of type `B`. Clones share the connection pool.
 pub(crate) struct PooledClient<B>(Arc<PooledClientState<B>>);
@@ -70,6 +74,7 @@ where
         let tls = client_config(roots, identity).map_err(|error| config_error(&error))?;
         let mut builder = HttpClientBuilder::http1(tls, Some(CONNECT_TIME_MAX));
         builder.options.pool_idle_timeout(IDLE_TIME_MAX).http1_max_buf_size(READ_LEN_MAX).pool_max_idle_per_host(0);
+        builder.options.http1_max_headers(HEADER_LINES_MAX);
         let unpooled = builder.build();
         builder.options.pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
         let pool = Mutex::new(HttpPool::new(&builder));

@@ -12,7 +12,7 @@ use http::{
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
 use hyper_util::client::legacy;
-use larder_core::{Error, Excerpt, Found, LoadError, LoadRequest, Loaded, Loader, Reuse, Value, store::TAGS_MAX};
+use larder_core::{Error, Excerpt, Found, LoadError, LoadRequest, Loaded, Loader, Reuse, Value, store::TagList};
 use larder_net::headers::retry_after;
 
 use super::{HttpOrigin, cache_policy::CachePolicy, default_headers, drain, gzip, redirect, validator, with_body};
@@ -158,14 +158,14 @@ impl HttpOrigin {
         let value = self.metadata.keep(value, headers)?;
         let Some(tags) = self.metadata.tags(&value, headers) else {
             if let Some(skipped) = self.log_limit.admit(()) {
-                tracing::warn!(origin = %self.url, skipped, "a response has more than {TAGS_MAX} tags and is not cached: send fewer tags");
+                tracing::warn!(origin = %self.url, skipped, "a response has more than {} tags and is not cached: send fewer tags", TagList::LEN_MAX);
             }
             return Ok(
                 Loaded::value(value.with_reuse(Reuse { no_store: true, ..Reuse::default() })).with_ttl(Duration::ZERO)
             );
         };
         let max_age = policy.max_age_seconds.filter(|_| value.validator().is_some());
-        let value = value.with_tags(tags).with_reuse(policy.reuse).with_max_age_seconds(max_age);
+        let value = value.with_tag_list(tags).with_reuse(policy.reuse).with_max_age_seconds(max_age);
         Ok(Loaded { found: Found::Value(value), ttl: policy.ttl })
     }
 

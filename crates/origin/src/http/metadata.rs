@@ -1,7 +1,7 @@
 //! Takes a value's tags and kept headers from the origin's response.
 
 use http::{HeaderMap, HeaderName};
-use larder_core::{Error, Value, store::Tags};
+use larder_core::{Error, Value, store::TagList};
 
 use crate::ConfigError;
 
@@ -62,15 +62,15 @@ impl MetadataHeaders {
     }
 
     /// Returns the response's tags, or else those that `value` has. Returns `None` if there are too many.
-    pub(super) fn tags(&self, value: &Value, response: &HeaderMap) -> Option<Tags> {
+    pub(super) fn tags(&self, value: &Value, response: &HeaderMap) -> Option<TagList> {
         if !response.contains_key(&self.tags) {
-            return Some(value.tags());
+            return TagList::from_tags(value.tag_list().iter().copied());
         }
         // As in a PUT, the names in our own header may contain spaces.
         let separators: &[u8] = if self.tags == LARDER_TAGS { b"," } else { b", \t" };
         let lines = response.get_all(&self.tags).iter();
         let names = lines.flat_map(|line| line.as_bytes().split(|byte| separators.contains(byte)));
-        Tags::from_names(names.map(<[u8]>::trim_ascii).filter(|name| !name.is_empty()))
+        TagList::from_names(names.map(<[u8]>::trim_ascii).filter(|name| !name.is_empty()))
     }
 
     /// Gives `value` the response's kept headers. It retains those that the response lacks, as a 304 may.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-use larder_core::store::Tags;
+use larder_core::store::{TagList, Tags};
 use larder_testkit::log::LogCapture;
 
 use super::*;
@@ -57,17 +57,25 @@ async fn status_304_keeps_what_it_does_not_repeat() {
 }
 
 #[tokio::test]
-async fn response_with_too_many_tags_is_served_uncached() {
-    let server = Server::start(|received| {
-        let names: Vec<String> =
-            (0..received.target()[1..].parse().unwrap()).map(|number: u8| format!("t{number}")).collect();
-        MockResponse::new(&format!("200 OK\r\nSurrogate-Key: {}", names.join(" ")), "x")
-    })
-    .await;
-    let (log, origin) = (LogCapture::start(), configured(&server, |config| config.tags_header("Surrogate-Key")));
-    assert_eq!(value(load(&origin, "15").await.unwrap()).tags().iter().count(), 15);
-    assert_eq!(load(&origin, "16").await.unwrap(), Loaded::value("x").with_ttl(Duration::ZERO));
-    assert_eq!(log.count("more than 15 tags"), 1);
+async fn response_keeps_all_its_tags_or_is_served_uncached() {
+    let names = |count: usize| (0..count).map(|number| format!("product:{number:036}"));
+    for separator in [" ", "\r\nxkey: "] {
+        let server = Server::start(move |received| {
+            if !received.header("If-None-Match").is_empty() {
+                return MockResponse::new("304 Not Modified", "");
+            }
+            let names: Vec<String> = names(received.target()[1..].parse().unwrap()).collect();
+            MockResponse::new(&format!("200 OK\r\nETag: \"1\"\r\nxkey: {}", names.join(separator)), "x")
+        })
+        .await;
+        let (log, origin) = (LogCapture::start(), configured(&server, |config| config.tags_header("xkey")));
+        let untagged = Value::from("x").with_validator("\"1\"");
+        let tagged = value(load(&origin, "1024").await.unwrap());
+        assert_eq!(tagged, untagged.clone().with_tag_list(TagList::from_names(names(1_024)).unwrap()));
+        assert_eq!(revalidate(&origin, "1024", tagged).await.unwrap().found, Found::Unchanged);
+        assert_eq!(load(&origin, "1025").await.unwrap(), Loaded::value(untagged).with_ttl(Duration::ZERO));
+        assert_eq!(log.count("more than 1024 tags"), 1);
+    }
 }
 
 #[tokio::test]
