@@ -166,7 +166,7 @@ pub use larder_core::{
     LockService, Locks, Member, Members, Membership, Outcome, Ring, Store, Transport, Update, UpdateError, Value,
     Version,
     group::Event,
-    store::{Policy, Tag, Tags},
+    store::{Policy, Tag, TagList, Tags},
     trace,
 };
 #[cfg(any(

@@ -345,7 +345,7 @@ impl NodeApi {
         let version = self
             .uploads
             .read(body, len_max, deadline, async |body| {
-                let value = Value::new(body).with_tags(tags);
+                let value = Value::new(body).with_tag_list(tags);
                 let value = match content_type {
                     Some(content_type) => value.with_content_type(content_type),
                     None => value,

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use larder_core::{
     ErrorKind, Version,
     peer::{Condition, IDEMPOTENCY_KEY_LEN_MAX},
-    store::{TAGS_MAX, Tags},
+    store::TagList,
 };
 use larder_net::headers::directives;
 use larder_peer::http::headers;
@@ -193,11 +193,12 @@ pub(super) fn ttl(headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
 }
 
 /// Parses the comma-separated `Larder-Tags` header.
-pub(super) fn tags(headers: &HeaderMap) -> Result<Tags, Problem> {
+pub(super) fn tags(headers: &HeaderMap) -> Result<TagList, Problem> {
     let values = headers.get_all(headers::TAGS).iter();
     let names = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
-    Tags::from_names(names.filter(|name| !name.is_empty()))
-        .ok_or_else(|| Problem::bad_request(format!("Larder-Tags has too many tags: the limit is {TAGS_MAX}.")))
+    TagList::from_names(names.filter(|name| !name.is_empty())).ok_or_else(|| {
+        Problem::bad_request(format!("Larder-Tags has too many tags: the limit is {}.", TagList::LEN_MAX))
+    })
 }
 
 /// Parses `Idempotency-Key`, which identifies retries of the same write.

@@ -4,7 +4,7 @@ use std::{collections::HashMap, marker::PhantomData, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
 use futures_util::FutureExt;
-use larder_core::{Error, ErrorKind, GroupConfig, LoadError, flight::Flights, store::Tags};
+use larder_core::{Error, ErrorKind, GroupConfig, LoadError, flight::Flights, store::TagList};
 
 use super::{
     Encoding, GroupKey, GroupOf, Json, Shared,
@@ -125,12 +125,12 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
         self
     }
 
-    /// Derives up to 15 tags from each value that is loaded or put, for [`GroupOf::invalidate_tags`].
+    /// Derives up to 1,024 tags from each value that is loaded or put, for [`GroupOf::invalidate_tags`].
     pub fn tags<I>(mut self, tags_of: impl Fn(&V) -> I + Send + Sync + 'static) -> Self
     where
         I: IntoIterator<Item: AsRef<[u8]>>,
     {
-        self.hooks.tags_of = Some(Box::new(move |value| Tags::from_names(tags_of(value))));
+        self.hooks.tags_of = Some(Box::new(move |value| TagList::from_names(tags_of(value))));
         self
     }
 

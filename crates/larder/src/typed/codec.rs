@@ -3,10 +3,7 @@
 
 use std::time::Duration;
 
-use larder_core::{
-    Error, ErrorKind, Excerpt, UpdateError, Value,
-    store::{TAGS_MAX, Tags},
-};
+use larder_core::{Error, ErrorKind, Excerpt, UpdateError, Value, store::TagList};
 
 use super::{Encoding, json_loss::adds_field};
 
@@ -17,7 +14,7 @@ const SCHEMA_PARAMETER: &str = "larder-schema=";
 const OTHER_RELEASE_RETRY: Duration = Duration::from_secs(1);
 
 /// Computes a value's tags, or returns `None` if it has too many.
-pub(super) type TagsOf<V> = Box<dyn Fn(&V) -> Option<Tags> + Send + Sync>;
+pub(super) type TagsOf<V> = Box<dyn Fn(&V) -> Option<TagList> + Send + Sync>;
 
 /// Computes a value's ttl from it and its key's bytes.
 pub(super) type TtlOf<V> = Box<dyn Fn(&[u8], &V) -> Option<Duration> + Send + Sync>;
@@ -65,8 +62,9 @@ impl<V: 'static> ValueCodec<V> {
             encoded = encoded.with_content_type(versioned);
         }
         if let Some(tags_of) = &self.tags_of {
-            let tags = tags_of(value).ok_or_else(|| invalid(format!("the value has more than {TAGS_MAX} tags")))?;
-            encoded = encoded.with_tags(tags);
+            let tags =
+                tags_of(value).ok_or_else(|| invalid(format!("the value has more than {} tags", TagList::LEN_MAX)))?;
+            encoded = encoded.with_tag_list(tags);
         }
         Ok((encoded, decoded))
     }

@@ -84,9 +84,12 @@ async fn tags_come_from_loaded_put_and_filled_values() {
 #[tokio::test]
 async fn value_with_too_many_tags_is_rejected_instead_of_losing_some() {
     let node = start().await;
-    let counts = node.typed_group::<u8, u8>("counts").tags(|count| (0..*count).map(|n| n.to_string())).open().unwrap();
-    counts.put(1, &15).await.unwrap();
-    assert_eq!(counts.put(1, &16).await.unwrap_err().message(), "the value has more than 15 tags");
+    let counts = node.typed_group::<u8, u16>("counts").tags(|count| (0..*count).map(|n| n.to_string())).open().unwrap();
+    counts.put(1, &1_024).await.unwrap();
+    assert_eq!(counts.put(1, &1_025).await.unwrap_err().message(), "the value has more than 1024 tags");
+    assert_eq!(counts.get(1).await.unwrap(), Some(1_024));
+    counts.invalidate_tags(["1023"]).await.unwrap();
+    assert_eq!(counts.get(1).await.unwrap(), None);
 }
 
 #[tokio::test]

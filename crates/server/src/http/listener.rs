@@ -54,7 +54,8 @@ pub struct HttpLimits {
     /// The maximum number of concurrent connections. Each uses a file descriptor and a few KiB of memory when idle.
     pub connections_max: usize,
     /// The maximum size of the request line and headers, in bytes, up to 64 KiB. Larger requests get 431. A 1,024-byte
-    /// key takes up to 3,072 bytes when encoded. hyper also limits the number of headers to 100.
+    /// key takes up to 3,072 bytes when encoded, and a put may list 1,024 tags. hyper also limits the number of
+    /// headers to 100.
     pub head_len_max: usize,
     /// How long a client may take to send a request's headers. Counted from connecting for the first request, and from
     /// the first byte for later ones.
@@ -75,7 +76,7 @@ impl Default for HttpLimits {
     fn default() -> Self {
         Self {
             connections_max: 10_000,
-            head_len_max: 32 * 1024,
+            head_len_max: 64 * 1024,
             head_time_max: Duration::from_secs(10),
             idle_time_max: Duration::from_secs(60),
             drain_time_max: Duration::from_secs(10),

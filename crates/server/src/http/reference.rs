@@ -53,7 +53,7 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
         "Rejected with a 415, because values are stored as received. Send them unencoded, or with a type such as `application/gzip`.",
     ),
     ("`Content-Range`", "PUT", "Rejected with a 400: a PUT replaces the whole value."),
-    ("`Larder-Tags: <tag>, <tag>`", "PUT", "Up to 15 tags, for invalidating related values together."),
+    ("`Larder-Tags: <tag>, <tag>`", "PUT", "Up to 1,024 tags, for invalidating related values together."),
     (
         "`Larder-Fill: <milliseconds>`",
         "GET",

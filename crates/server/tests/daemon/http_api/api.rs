@@ -261,8 +261,13 @@ async fn tags_and_groups_are_invalidated_as_a_whole() {
     for body in ["", "{}", r#"{"keys":"a"}"#, r#"{"keys_b64":["_"]}"#, r#"{"keys":[""]}"#] {
         assert_eq!(invalidate(body).await.problem(), "bad-request", "{body}");
     }
-    let many = format!("Larder-Tags: {}\r\n", (0..16).map(|n| format!("t{n}")).collect::<Vec<_>>().join(","));
-    assert_eq!(daemon.request("PUT", &path("a"), &many, "a").await.problem(), "bad-request");
+    let name = |number: usize| format!("product:{number:036}");
+    let many = |count| format!("Larder-Tags: {}\r\n", (0..count).map(name).collect::<Vec<_>>().join(","));
+    assert_eq!(daemon.request("PUT", &path("a"), &many(1_025), "a").await.problem(), "bad-request");
+    assert_eq!(daemon.request("PUT", &path("a"), &many(1_024), "a").await.status, 204);
+    assert_eq!(found().await, "a");
+    assert_eq!(invalidate(&format!(r#"{{"tags":["{}"]}}"#, name(1_023))).await.status, 204);
+    assert_eq!(found().await, "");
 }
 
 #[tokio::test(start_paused = true)]
