@@ -18,7 +18,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
 };
 
@@ -28,8 +28,12 @@ use redb::{Builder, ReadableDatabase, StorageBackend};
 use super::{JournalError, reserve, tables};
 use crate::storage::StorageFile;
 
-/// The file format version. Increase it whenever an older release would misread the file.
+/// The file format that every release reads.
 pub(super) const FORMAT: u32 = 1;
+
+/// The format of a file that may hold records with many tags. An older release would take those for damage, and advise
+/// removing the file.
+pub(super) const FORMAT_MANY_TAGS: u32 = 2;
 
 /// The size of the header. Equal to redb's page size, so that its pages stay aligned.
 const HEADER_LEN: u64 = 4096;
@@ -46,6 +50,7 @@ const CACHE_BYTES: usize = 16 << 20;
 pub(super) struct JournalDatabase {
     redb: redb::Database,
     backend: RedbBackend,
+    format: AtomicU32,
 }
 
 /// Tracks I/O failures on the file, since redb's errors don't always reveal the cause.
@@ -190,10 +195,8 @@ impl StorageBackend for RedbBackend {
 impl JournalDatabase {
     /// Initializes a new file with the header and empty tables.
     pub(super) fn create(file: &Arc<dyn StorageFile>) -> io::Result<()> {
-        let mut header = [MAGIC.as_slice(), &FORMAT.to_be_bytes()].concat();
-        header.extend_from_slice(&crc32fast::hash(&header).to_be_bytes());
         file.set_len(HEADER_LEN)?;
-        file.write(0, &header)?;
+        file.write(0, &encode_header(FORMAT))?;
         for offset in SEAL_OFFSETS {
             file.write(offset, &encode_seal(0))?;
         }
@@ -211,7 +214,7 @@ impl JournalDatabase {
     /// full.
     pub(super) fn open(file: Arc<dyn StorageFile>, name: &Arc<str>) -> Result<(Self, u64), JournalError> {
         let damaged = |what: String| JournalError::Damaged { file: Arc::clone(name), what: what.into() };
-        let sealed = read_header(&*file, name)?;
+        let (format, sealed) = read_header(&*file, name)?;
         let faults = Arc::new(FileFaults::default());
         faults.allow_reserve(true);
         let backend = RedbBackend { file, faults: Arc::clone(&faults) };
@@ -230,7 +233,7 @@ impl JournalDatabase {
             Err(_) => return Err(damaged("its pages are inconsistent".to_owned())),
         };
         match number {
-            Some(number) if number >= sealed => Ok((Self { redb, backend }, number)),
+            Some(number) if number >= sealed => Ok((Self { redb, backend, format: format.into() }, number)),
             Some(number) => Err(damaged(format!("it ends with commit {number}, and commit {sealed} was acknowledged"))),
             None => Err(damaged("the number of its last commit is missing".to_owned())),
         }
@@ -259,6 +262,21 @@ impl JournalDatabase {
         &self.backend.file
     }
 
+    pub(super) fn format(&self) -> u32 {
+        self.format.load(Ordering::Relaxed)
+    }
+
+    /// Changes the header's format, durably. That rewrites 16 bytes of one sector.
+    pub(super) fn set_format(&self, format: u32) -> io::Result<()> {
+        if self.format() != format {
+            self.backend.check_writable()?;
+            self.backend.track_write_result("writing", self.file().write(0, &encode_header(format)))?;
+            self.backend.sync_data()?;
+            self.format.store(format, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
     /// Records in the header that commit `number` is about to be acknowledged.
     ///
     /// On a full copy-on-write file system this fails once the reserve is exhausted. That failure does not harm the
@@ -284,6 +302,12 @@ fn builder() -> Builder {
     builder
 }
 
+fn encode_header(format: u32) -> Vec<u8> {
+    let mut header = [MAGIC.as_slice(), &format.to_be_bytes()].concat();
+    header.extend_from_slice(&crc32fast::hash(&header).to_be_bytes());
+    header
+}
+
 fn encode_seal(number: u64) -> [u8; 12] {
     let mut bytes = [0; 12];
     bytes[..8].copy_from_slice(&number.to_be_bytes());
@@ -292,8 +316,8 @@ fn encode_seal(number: u64) -> [u8; 12] {
     bytes
 }
 
-/// Validates the header and returns the highest commit number that it records as acknowledged.
-fn read_header(file: &dyn StorageFile, name: &Arc<str>) -> Result<u64, JournalError> {
+/// Validates the header and returns its format, and the highest commit number that it records as acknowledged.
+fn read_header(file: &dyn StorageFile, name: &Arc<str>) -> Result<(u32, u64), JournalError> {
     let damaged = |what: &str| JournalError::Damaged { file: Arc::clone(name), what: what.into() };
     let unreadable = |error: io::Error| JournalError::Open { file: Arc::clone(name), cause: error.to_string().into() };
     if file.len().map_err(unreadable)? <= HEADER_LEN {
@@ -310,8 +334,8 @@ fn read_header(file: &dyn StorageFile, name: &Arc<str>) -> Result<u64, JournalEr
     }
     let [.., a, b, c, d] = magic;
     let found = u32::from_be_bytes([a, b, c, d]);
-    if found != FORMAT {
-        return Err(JournalError::Format { file: Arc::clone(name), found, known: FORMAT });
+    if !matches!(found, FORMAT | FORMAT_MANY_TAGS) {
+        return Err(JournalError::Format { file: Arc::clone(name), found, known: FORMAT_MANY_TAGS });
     }
     let mut sealed = None;
     for offset in SEAL_OFFSETS {
@@ -323,7 +347,7 @@ fn read_header(file: &dyn StorageFile, name: &Arc<str>) -> Result<u64, JournalEr
             sealed = sealed.max(Some(number));
         }
     }
-    sealed.ok_or_else(|| damaged("both commit numbers in its header are corrupt"))
+    Ok((found, sealed.ok_or_else(|| damaged("both commit numbers in its header are corrupt"))?))
 }
 
 /// Converts redb's failure to open the database into a journal error.

@@ -88,7 +88,7 @@ pub enum JournalError {
         file: Arc<str>,
         /// The file's format version.
         found: u32,
-        /// The format version that this release supports.
+        /// The newest format version that this release supports.
         known: u32,
     },
     /// The file can't be opened.

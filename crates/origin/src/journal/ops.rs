@@ -29,6 +29,7 @@ pub(super) struct EncodedRecord {
     pub(super) id: RecordId,
     pub(super) holder: Holder,
     pub(super) written_ms: u64,
+    has_many_tags: bool,
     pub(super) table_key: Vec<u8>,
     pub(super) bytes: Vec<u8>,
 }
@@ -37,7 +38,8 @@ impl EncodedRecord {
     pub(super) fn new(record: &Record) -> Self {
         let table_key = table_keys::record(&record.id);
         let bytes = record::encode(&table_key, record);
-        Self { id: record.id.clone(), holder: record.holder.clone(), written_ms: record.written_ms, table_key, bytes }
+        let (id, holder, has_many_tags) = (record.id.clone(), record.holder.clone(), record::has_many_tags(record));
+        Self { id, holder, written_ms: record.written_ms, has_many_tags, table_key, bytes }
     }
 
     /// Returns the bytes counted against the journal's size limit.
@@ -74,6 +76,10 @@ pub(super) enum JournalOp {
 impl JournalOp {
     fn records(&self) -> &[EncodedRecord] {
         if let Self::Append(records, _) = self { records } else { &[] }
+    }
+
+    pub(super) fn has_many_tags(&self) -> bool {
+        self.records().iter().any(|record| record.has_many_tags)
     }
 
     /// Returns the size of the operation's records, in bytes.

@@ -28,7 +28,6 @@ const ENCODING: u8 = 1;
 const ENCODING_EXTENDED: u8 = 2;
 
 /// The encoding version for records with more than [`TAGS_MAX`] tags. Older releases would keep only some of the tags.
-/// They decode every record when they open a journal, so they refuse it for as long as it holds one of these.
 const ENCODING_MANY_TAGS: u8 = 3;
 
 /// The encoded sizes of a version and a checksum, in bytes.
@@ -227,6 +226,11 @@ pub(super) fn decode(place: &[u8], bytes: &[u8]) -> Result<Record, Corruption> {
         Some(Record { id, change, ttl, idempotency_key: idempotency_key.map(Arc::from), holder, written_ms })
     })();
     record.ok_or(Corruption::Content)
+}
+
+/// Returns whether a file that holds `record` needs the [newer format](super::database::FORMAT_MANY_TAGS).
+pub(super) fn has_many_tags(record: &Record) -> bool {
+    matches!(&record.change, Change::Put(value) if value.tag_list().len() > TAGS_MAX)
 }
 
 fn encode_tags(tags: &[Tag], flags: u8) -> Vec<u8> {

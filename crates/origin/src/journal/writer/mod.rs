@@ -37,10 +37,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     JournalError,
-    database::{JournalDatabase, is_full},
+    database::{FORMAT_MANY_TAGS, JournalDatabase, is_full},
     index::{IndexDelta, JournalIndex},
     ops::{EncodedRecord, JournalOp, OpOutcome},
     reserve::DiskReserve,
+    scan,
     tables::{ApplyContext, ApplyError, Tables, UncheckedGroups},
 };
 use crate::storage::StorageFile;
@@ -228,7 +229,10 @@ impl JournalWriter {
             }
         }
         // The file closes when its last reference is dropped.
-        drop(self.shared.database.write().take());
+        let database = self.shared.database.write().take();
+        if let Some(Err(error)) = database.map(|database| scan::lower_format(&database, &self.shared.name)) {
+            tracing::warn!(%error, "the journal keeps format 2, which older releases can't open");
+        }
         drop((self.file, self.reserve));
         close.map(|done| done.send(()));
     }
@@ -365,6 +369,9 @@ impl JournalWriter {
         let mark_age_ms = u64::try_from(shared.mark_age_max.as_millis()).unwrap_or(u64::MAX);
         let horizons = Some(&shared.index.lock().horizons).filter(|horizons| horizons.is_legacy).cloned();
         let mut attempt = || -> Result<(), redb::Error> {
+            if ops.iter().any(|op| op.has_many_tags()) {
+                database.set_format(FORMAT_MANY_TAGS)?;
+            }
             let txn = database.redb().begin_write()?;
             let mut tables = Tables::open(&txn)?;
             tables.begin(self.last_commit + 1, horizons.as_ref())?;

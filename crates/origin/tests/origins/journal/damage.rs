@@ -104,11 +104,11 @@ async fn file_with_a_zeroed_or_stale_sector_is_rejected_or_intact() {
 async fn unknown_format_is_rejected_with_a_clear_error() {
     let (images, _) = images().await;
     let mut newer = images[0].clone();
-    newer[11] = 2;
+    newer[11] = 3;
     let checksum = crc32fast::hash(&newer[..12]).to_be_bytes();
     newer[12..16].copy_from_slice(&checksum);
     let error = open(FakeDisk::from_image(1, newer)).await.unwrap_err();
-    assert!(error.to_string().starts_with("the fake disk's file has format 2, and this version"), "{error}");
+    assert!(error.to_string().starts_with("the fake disk's file has format 3, and this version"), "{error}");
     let error = open(FakeDisk::from_image(1, vec![b'{'; 9000])).await.unwrap_err();
     assert!(error.to_string().contains("has no journal header"), "{error}");
     let error = open(FakeDisk::from_image(1, Vec::new())).await.unwrap_err();
