@@ -4,9 +4,10 @@ pub use crate::{
     cluster::CONSENT_LOG_LEN_MAX,
     message::{Coverage, LogPosition, PushedPiece, Testimony},
     node::{
-        log_consents,
+        log_consents, runtime_of,
         slots::is_receiving_first_entries,
         stopping::{PeerPlan, StoppingNode},
     },
     store::handoff::EvictionRank,
+    support::NodeRuntime,
 };

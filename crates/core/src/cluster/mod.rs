@@ -45,7 +45,7 @@ use crate::{
     Clock, Error, ErrorKind, Member, Members, Moment, NodeIdentity, Transport, Version,
     message::{PeerError, RecordsCall, RecordsOp, RecordsReply, SlotCall, SlotReply, SlotRequest},
     stats::Counter,
-    support::{Rule, is_enabled},
+    support::{NodeRuntime, Rule, is_enabled},
     types::HybridTime,
 };
 
@@ -117,6 +117,7 @@ pub(crate) struct Cluster {
     /// When the last round of greetings ended. Locked for the duration of a round.
     last_greeting: tokio::sync::Mutex<Option<Instant>>,
     rng: Mutex<fastrand::Rng>,
+    runtime: NodeRuntime,
 }
 
 impl Cluster {
@@ -153,7 +154,13 @@ impl Cluster {
             started_at: if has_peers { now } else { Moment::NEVER },
             last_greeting: tokio::sync::Mutex::default(),
             rng: Mutex::new(rng),
+            runtime: NodeRuntime::current(),
         })
+    }
+
+    #[inline]
+    pub(crate) fn runtime(&self) -> &NodeRuntime {
+        &self.runtime
     }
 
     #[inline]

@@ -80,7 +80,8 @@ impl Group {
             let message = format!("{} tags in one request: the limit is {MARKS_AT_ONCE_MAX}", tags.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        self.0.marks.invalidate(&marks_for_tags(tags), timeout).await
+        let marks = marks_for_tags(tags);
+        self.0.cluster.runtime().run(|| self.0.marks.invalidate(&marks, timeout)).await
     }
 
     /// Invalidates every cached value of the group, on all nodes. The origin is not modified.
@@ -89,7 +90,7 @@ impl Group {
     ///
     /// As for [`invalidate_tags`](Self::invalidate_tags).
     pub async fn invalidate_all(&self, timeout: Duration) -> Result<(), Error> {
-        self.0.marks.invalidate(&[Mark::All], timeout).await
+        self.0.cluster.runtime().run(|| self.0.marks.invalidate(&[Mark::All], timeout)).await
     }
 }
 

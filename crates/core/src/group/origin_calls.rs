@@ -3,6 +3,7 @@
 use std::{pin::pin, sync::Arc};
 
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use super::{GroupHost, cache::LocalCache, unreachable_error, wait_error};
 use crate::{
@@ -106,7 +107,8 @@ impl OriginCalls {
         let permit = self.acquire_load_permit(self.check_breaker(key)?, deadline).await?;
         let (this, key) = (self.clone(), key.clone());
         let span = SpanHandle::current();
-        let request = tokio::spawn(async move { within(span.as_ref(), pin!(this.load(permit, &key))).await });
+        let load = async move { within(span.as_ref(), pin!(this.load(permit, &key))).await };
+        let request = tokio::spawn(load.in_current_span());
         request.await.map_err(|_| wait_error(WaitError::LeaderLost))?.map_err(Error::without_origin_backoff)
     }
 

@@ -66,6 +66,16 @@ impl Group {
     /// - [`ErrorKind::OwnerUnreachable`] or [`ErrorKind::TimedOut`] if an owner does not answer. `cursor` stays valid.
     /// - [`ErrorKind::Invalid`] if an owner runs an older version, or the peer transport is HTTP.
     pub async fn scan(&self, cursor: u64, prefix: &[u8], count: usize, timeout: Duration) -> Result<ScanPage, Error> {
+        self.0.cluster.runtime().run(|| self.scan_owners(cursor, prefix, count, timeout)).await
+    }
+
+    async fn scan_owners(
+        &self,
+        cursor: u64,
+        prefix: &[u8],
+        count: usize,
+        timeout: Duration,
+    ) -> Result<ScanPage, Error> {
         if prefix.len() > KEY_LEN_MAX {
             return Ok(ScanPage { keys: Vec::new(), cursor: 0 });
         }
@@ -102,6 +112,10 @@ impl Group {
     ///
     /// As for [`scan`](Self::scan). It also times out if a handoff does not end in time.
     pub async fn count_keys(&self, timeout: Duration) -> Result<u64, Error> {
+        self.0.cluster.runtime().run(|| self.count_keys_at_owners(timeout)).await
+    }
+
+    async fn count_keys_at_owners(&self, timeout: Duration) -> Result<u64, Error> {
         let (retry_until, deadline) = deadlines(timeout);
         loop {
             let KeyOwners { names, digest } = KeyOwners::of(&self.0.cluster.view())?;

@@ -33,6 +33,7 @@ use crate::{
     placement::Slot,
     replication::WriteBehind,
     stats::Protocol,
+    support::NodeRuntime,
     trace::Tracer,
     transfer::{
         ClaimDriver, Claimer, HandoffReceiver, NodeState, ProofFollower, Quorum, Reconciler, Releaser, ViewChanger,
@@ -199,6 +200,12 @@ impl Node {
     pub fn clock(&self) -> &dyn Clock {
         &**self.0.cluster.clock()
     }
+}
+
+/// Returns the runtime on which `node` runs the tasks and timers of requests.
+#[must_use]
+pub fn runtime_of(node: &Node) -> &NodeRuntime {
+    node.0.cluster.runtime()
 }
 
 /// Former names, which keep existing programs compiling.

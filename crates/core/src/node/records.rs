@@ -61,6 +61,7 @@ impl Node {
         if self.0.cluster.ring() != Ring::Slots || !(is_alone || self.0.cluster.uses_claims()) {
             return invalid("a group that writes behind needs slot handoff: use the slot ring and gRPC between nodes");
         }
+        let _context = self.0.cluster.runtime().enter();
         replication.open_group(name, || {
             let group =
                 self.open_group_with(name, config, Some(loader), GroupWriteMode::Behind(replication.clone()))?;

@@ -6,6 +6,7 @@ mod entropy;
 mod excerpt;
 mod log_limit;
 mod rules;
+mod runtime;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 
@@ -17,4 +18,4 @@ pub(crate) use self::{
     entropy::{FastRandomState, RandomState, spawn_blocking},
     rules::{Rule, is_enabled},
 };
-pub use self::{excerpt::Excerpt, log_limit::LogLimit};
+pub use self::{excerpt::Excerpt, log_limit::LogLimit, runtime::NodeRuntime};

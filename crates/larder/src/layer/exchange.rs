@@ -233,11 +233,10 @@ impl PendingInvalidation {
 
 impl Drop for PendingInvalidation {
     fn drop(&mut self) {
-        if !self.keys.is_empty()
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
+        if !self.keys.is_empty() {
             let (cache, keys) = (self.cache.clone(), std::mem::take(&mut self.keys));
-            runtime.spawn(async move { invalidate(&cache, &keys).await });
+            larder_core::internal::runtime_of(self.cache.group.node())
+                .spawn(async move { invalidate(&cache, &keys).await });
         }
     }
 }

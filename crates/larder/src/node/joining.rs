@@ -9,7 +9,8 @@ use std::{
 };
 
 use larder_core::{
-    Error, ErrorKind, GroupsExpected, MemberState, Members, NodeIdentity, internal::is_receiving_first_entries,
+    Error, ErrorKind, GroupsExpected, MemberState, Members, NodeIdentity,
+    internal::{is_receiving_first_entries, runtime_of},
 };
 use larder_peer::grpc::PeerEndpoint;
 use tokio::{
@@ -166,6 +167,10 @@ impl Node {
     /// - [`ErrorKind::TimedOut`] after the [join timeout](NodeBuilder::join_timeout). The message says what is missing.
     ///   The node keeps trying, so the call may be repeated.
     pub async fn ready(&self) -> Result<(), Error> {
+        runtime_of(&self.core).run(|| self.wait_until_ready()).await
+    }
+
+    async fn wait_until_ready(&self) -> Result<(), Error> {
         self.has_opened_groups.store(true, Ordering::Relaxed);
         let began = Instant::now();
         loop {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use larder_core::{Error, ErrorKind, Key, group::TIMEOUT_MAX, peer::Condition};
+use larder_core::{Error, ErrorKind, Key, group::TIMEOUT_MAX, internal::runtime_of, peer::Condition};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{AsKey, GroupKey, GroupOf};
@@ -34,7 +34,8 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     ///
     /// As for [`get`](Self::get) and [`put`](Self::put). Only [`ErrorKind::Indeterminate`] may have changed the value.
     ///
-    /// - [`ErrorKind::OwnerUnreachable`] if the old value is from a release with other fields.
+    /// - [`ErrorKind::OwnerUnreachable`] if the old value is from a release with other fields. In a group without a
+    ///   loader, that lasts until the key is put or deleted, or expires.
     /// - [`ErrorKind::Overloaded`] if 1,024 updates of the key are waiting on this node.
     /// - [`ErrorKind::TimedOut`] after a minute of conflicts. The owner can only compare values that it caches.
     pub async fn update(
@@ -47,7 +48,8 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         let mut turn = self.shared.updates.write(&Key::copy_from(&key)?).ok_or_else(|| {
             Error::new(ErrorKind::Overloaded, "too many updates of the key are waiting: nothing was written, try again")
         })?;
-        timeout_at(deadline, turn.turn()).await.map_err(|_| contended_error())?;
+        let runtime = runtime_of(group.node());
+        runtime.run(|| timeout_at(deadline, turn.turn())).await.map_err(|_| contended_error())?;
         let mut backoff = Duration::ZERO;
         while Instant::now() < deadline {
             let (old, condition) = self.read_for_update(&key).await?;
@@ -62,7 +64,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
                 written => return written.map(|()| new),
             }
             if !backoff.is_zero() {
-                sleep(backoff).await;
+                runtime.run(|| sleep(backoff)).await;
             }
             backoff = (backoff + CONFLICT_BACKOFF_STEP).min(CONFLICT_BACKOFF_MAX);
         }

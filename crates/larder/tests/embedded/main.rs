@@ -6,6 +6,7 @@ mod behind;
 mod closed;
 mod ending;
 mod examples;
+mod executors;
 mod forming;
 mod late_groups;
 mod mistakes;
@@ -58,6 +59,14 @@ async fn bind() -> (TcpListener, SocketAddr) {
 fn gossiping(name: &str, seed: Option<&Node>) -> NodeBuilder {
     let address = own_address();
     Node::builder().name(name).listen(address).gossip(address, seed.and_then(Node::gossip_address))
+}
+
+/// Starts two nodes with a static member list.
+async fn listed_pair() -> [Node; 2] {
+    let ((a, at_a), (b, at_b)) = (bind().await, bind().await);
+    let members = [format!("a={at_a}"), format!("b={at_b}")];
+    let start = |name: &str, listener| Node::builder().name(name).listen_on(listener).members(&members).first_start();
+    tokio::try_join!(start("a", a).start(), start("b", b).start()).unwrap().into()
 }
 
 async fn in_time<T>(future: impl Future<Output = T>) -> T {

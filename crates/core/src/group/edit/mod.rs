@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, timeout_at};
+use tracing::Instrument;
 
 pub(crate) use self::editors::Editors;
 pub use self::{draft::Draft, editors::Editor};
@@ -51,9 +52,13 @@ impl Group {
             edit = run_in(span, edit, |_, _| {});
         }
         // An edit that waits gets a task. Otherwise a caller that stops polling would block the key for everyone.
-        let results = match edit.as_mut().now_or_never() {
-            Some(results) => results,
-            None => tokio::spawn(edit).await.unwrap_or_else(|_| {
+        let started = {
+            let _context = self.0.cluster.runtime().enter();
+            edit.as_mut().now_or_never().ok_or_else(|| tokio::spawn(edit.in_current_span()))
+        };
+        let results = match started {
+            Ok(results) => results,
+            Err(task) => task.await.unwrap_or_else(|_| {
                 let message = "the edit was interrupted: read the key to see whether it was applied";
                 Err(Error::new(ErrorKind::Indeterminate, message))
             }),

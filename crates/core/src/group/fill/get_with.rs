@@ -14,6 +14,7 @@ use crate::{
     flight::{Flights, JoinOutcome, WaitError},
     group::{Answer, Group, IsReadable, TIMEOUT_DEFAULT, TIMEOUT_MAX, cache::LocalCache, too_many_flights},
     origin::{CallPermit, OriginCall},
+    support::NodeRuntime,
 };
 
 /// How many other callers on its node a [`Group::get_with`] lets load in vain before it stops waiting for a ticket.
@@ -107,7 +108,8 @@ impl Group {
                     self.0.cache.count_failure(&error);
                     closures.warn_of_uncached_loads(&error);
                 }
-                let value = Box::pin(closures.load_without_ticket(Key::copy_from(key)?, request, load)).await?;
+                let (key, runtime) = (Key::copy_from(key)?, self.0.cluster.runtime());
+                let value = Box::pin(closures.load_without_ticket(key, request, runtime, load)).await?;
                 return Ok(Answer { value, ..self.0.cache.not_found_answer() });
             }
         };
@@ -151,6 +153,7 @@ impl ClosureLoads {
         &self,
         key: Key,
         FillRequest { fill_time, timeout, .. }: FillRequest<'_>,
+        runtime: &NodeRuntime,
         load: impl FnOnce() -> F,
     ) -> Result<Option<Value>, Error>
     where
@@ -162,11 +165,11 @@ impl ClosureLoads {
             match self.flights.join(&key, deadline) {
                 JoinOutcome::Full => return Err(too_many_flights()),
                 JoinOutcome::Leads(leader, waiter) => break (leader, waiter),
-                JoinOutcome::Joined(waiter) => match waiter.wait().await {
+                JoinOutcome::Joined(waiter) => match runtime.run(|| waiter.wait()).await {
                     Ok(Some(value)) => return Ok(value),
                     // No caller sees another's error, so each has to run its own closure.
                     Ok(None) => {
-                        let permit = timeout_at(deadline, self.retries.acquire()).await;
+                        let permit = runtime.run(|| timeout_at(deadline, self.retries.acquire())).await;
                         let _permit = permit.map_err(|_| slow_holder_error())?;
                         return loading.await;
                     }
@@ -176,9 +179,14 @@ impl ClosureLoads {
                 },
             }
         };
-        timeout_at(deadline, leader.cleared()).await.map_err(|_| slow_holder_error())?;
+        runtime.run(|| timeout_at(deadline, leader.cleared())).await.map_err(|_| slow_holder_error())?;
         leader.seal();
-        let Ok(loaded) = tokio::time::timeout(fill_time, &mut loading).await else {
+        // Only the timer is the node's. The closure stays in its caller's context.
+        let limited = {
+            let _context = runtime.enter();
+            tokio::time::timeout(fill_time, &mut loading)
+        };
+        let Ok(loaded) = limited.await else {
             // Let the next caller load, as an expired ticket would.
             drop(leader);
             return loading.await;

@@ -110,7 +110,7 @@ impl Group {
     pub async fn abandon_ticket(&self, key: impl AsRef<[u8]>, id: Version, timeout: Duration) -> Result<(), Error> {
         self.fills()?;
         let (key, deadline) = (Key::copy_from(key.as_ref())?, Instant::now() + timeout.min(TIMEOUT_MAX));
-        self.call_ticket_owner(&key, TicketOp::Abandon(id), deadline).await.map(drop)
+        self.0.cluster.runtime().run(|| self.call_ticket_owner(&key, TicketOp::Abandon(id), deadline)).await.map(drop)
     }
 
     /// Like [`get_or_ticket`](Self::get_or_ticket), but returns `None` once more than `passes_max` tickets have gone to
@@ -128,8 +128,8 @@ impl Group {
                 // Fails if this task holds the ticket of `key`.
                 OriginCall::check_not_loading(&fills.closures, key)?;
                 let key = Key::copy_from(key)?;
-                let waiting = Box::pin(self.wait_for_fill(fills, &key, request));
-                let fill = Box::pin(as_request(waiting));
+                let wait = || as_request(Box::pin(self.wait_for_fill(fills, &key, request)));
+                let fill = Box::pin(self.0.cluster.runtime().run(wait));
                 match self.0.spans.start("larder.get", Some(key.as_bytes())) {
                     None => fill.await,
                     Some(span) => run_in(span, fill, describe_fill).await,

@@ -2,8 +2,6 @@
 
 use std::{fmt, time::Duration};
 
-use tokio::runtime::Handle;
-
 use crate::{
     Error, ErrorKind, Key, Value, Version,
     group::{Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, WriteOptions},
@@ -91,10 +89,12 @@ impl FillTicket {
 
 impl Drop for FillTicket {
     fn drop(&mut self) {
-        // Without a runtime, or if the owner is unreachable, the ticket expires by itself.
-        let (true, Ok(runtime)) = (self.is_held, Handle::try_current()) else { return };
+        if !self.is_held {
+            return;
+        }
         let (group, key, id) = (self.group.clone(), self.key.clone(), self.id);
-        runtime.spawn(async move {
+        // If the owner is unreachable, the ticket expires by itself.
+        self.group.0.cluster.runtime().spawn(async move {
             if let Err(error) = group.abandon_ticket(key.as_bytes(), id, TIMEOUT_DEFAULT).await {
                 tracing::debug!(group = %group.name(), %error, "failed to give back a fill ticket");
             }

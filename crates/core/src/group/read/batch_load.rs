@@ -4,6 +4,7 @@ use std::pin::pin;
 
 use futures_util::future::{join, join_all};
 use tokio::sync::mpsc;
+use tracing::Instrument;
 
 use super::load::{LoadOutcome, LoadRole};
 use crate::{
@@ -30,9 +31,9 @@ impl Group {
             let rest = batch.split_off(batch.len().min(len_max));
             let mut part = std::mem::replace(&mut batch, rest);
             if part.len() > 1 {
-                tokio::spawn(self.clone().run_batch_load(part));
+                tokio::spawn(self.clone().run_batch_load(part).in_current_span());
             } else if let Some(pending) = part.pop() {
-                tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+                self.spawn_load(pending, LoadRole::Owner);
             }
         }
     }
@@ -108,7 +109,7 @@ impl Group {
             match self.0.admission.admit_to_batch(pending, conditions) {
                 BatchAdmission::Completed => {}
                 BatchAdmission::LoadSeparately(pending) => {
-                    tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+                    self.spawn_load(pending, LoadRole::Owner);
                 }
                 BatchAdmission::Admitted(admitted, pending) if self.0.handoff.is_open(pending.slot) => {
                     moved.push((admitted, pending));
@@ -121,7 +122,7 @@ impl Group {
             let PeekResult::Found(entry) = self.0.handoff.peek_previous_owner(&pending.key, pending.slot).await else {
                 // A push may have overtaken the peek. A load of its own starts with another look at the store.
                 if self.0.cache.fresh_entry(&pending.key).is_some() {
-                    tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+                    self.spawn_load(pending, LoadRole::Owner);
                     return None;
                 }
                 return Some((admitted, pending));

@@ -8,6 +8,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
+use tracing::{Instrument, Span};
 
 use crate::{
     Change, Error, Key, Moment, Version,
@@ -84,9 +85,14 @@ impl Group {
                 self.0.curve.count_owner_miss(key);
             }
             let pending = PendingLoad::new(leader, key.clone(), slot);
-            tokio::spawn(self.clone().load(pending, role, None));
+            self.spawn_load(pending, role);
         }
         Ok(joined)
+    }
+
+    /// Runs a load in its own task, and in the `tracing` span of the caller that starts it.
+    pub(super) fn spawn_load(&self, pending: PendingLoad, role: LoadRole) {
+        tokio::spawn(self.clone().load(pending, role, None).in_current_span());
     }
 
     /// Reloads `key` in the background while `hit` is served, unless a load is already in flight.
@@ -102,10 +108,11 @@ impl Group {
         {
             let pending = PendingLoad::new(leader, key, hit.meta().slot);
             let load = self.clone().load(pending, LoadRole::Owner, Some(hit.meta().load_start));
-            tokio::spawn(async move {
+            let refresh = async move {
                 // A flight without waiters is abandoned, so the refresh acts as its own waiter.
                 let _served_from_the_store = tokio::join!(load, waiter.wait());
-            });
+            };
+            self.0.cluster.runtime().spawn(refresh.instrument(refresh_span(self.name())));
         }
     }
 
@@ -423,6 +430,14 @@ impl Group {
         let source = source(role);
         FlightResult::Fetched(FetchedValue { value, version: Some(version), load_start, fresh_until, source, stored })
     }
+}
+
+/// A refresh outlives its request, and must not keep the request's span open. So its own span only follows from it.
+fn refresh_span(group: &str) -> Span {
+    let Some(request) = Span::current().id() else { return Span::none() };
+    let span = tracing::info_span!(parent: None, "larder.refresh", group);
+    span.follows_from(request);
+    span
 }
 
 pub(in crate::group) fn source(role: LoadRole) -> Source {

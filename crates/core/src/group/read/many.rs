@@ -53,19 +53,36 @@ impl Group {
     }
 
     async fn get_all<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Vec<Result<Answer, Error>> {
+        let mut has_misses = false;
+        let look_up = |key: &K| {
+            let Some(answer) = self.lookup_local(key.as_ref()) else {
+                has_misses = true;
+                return None;
+            };
+            Some(self.count_get_result(key.as_ref(), Ok(answer)))
+        };
+        let mut answers: Vec<_> = keys.iter().map(look_up).collect();
+        if has_misses {
+            self.0.cluster.runtime().run(|| self.fetch_missing(keys, &mut answers, timeout)).await;
+        }
+        answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(wait_error(WaitError::LeaderLost)))).collect()
+    }
+
+    /// Fetches the keys that have no answer yet.
+    async fn fetch_missing<K: AsRef<[u8]>>(
+        &self,
+        keys: &[K],
+        answers: &mut [Option<Result<Answer, Error>>],
+        timeout: Duration,
+    ) {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let (mut loads, mut remote) = (Vec::new(), RemoteBatch::new(self, deadline));
         let mut started = Vec::new();
-        let start = |(index, key): (usize, &K)| {
-            if let Some(answer) = self.lookup_local(key.as_ref()) {
-                return Some(self.count_get_result(key.as_ref(), Ok(answer)));
-            }
+        for (index, key) in keys.iter().enumerate().filter(|(index, _)| answers[*index].is_none()) {
             let progress = self.start_miss(index, key.as_ref(), deadline, &mut loads, &mut remote);
             let progress = progress.unwrap_or_else(|error| Some(GetProgress::Done(Err(error))));
             started.extend(progress.map(|progress| (index, progress)));
-            None
-        };
-        let mut answers: Vec<_> = keys.iter().enumerate().map(start).collect();
+        }
         self.spawn_loads(loads);
         // A key that is rerouted or served stale must not wait for a slow one.
         let mut flights = FuturesUnordered::new();
@@ -86,7 +103,6 @@ impl Group {
                 else => break,
             }
         }
-        answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(wait_error(WaitError::LeaderLost)))).collect()
     }
 
     /// Starts fetching one key of a `get_many`. New loads are added to `loads` for the caller to run. Returns `None` if

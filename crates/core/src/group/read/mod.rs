@@ -78,6 +78,10 @@ impl Group {
     ///
     /// As for [`get`](Self::get).
     pub async fn fetch(&self, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
+        self.0.cluster.runtime().run(|| self.fetch_on_runtime(key, timeout)).await
+    }
+
+    async fn fetch_on_runtime(&self, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
         Key::check(key)?;
         if let Some(permit) = CallPermit::current() {
             return self.fetch_nested(permit, key, timeout).await;

@@ -44,7 +44,8 @@ impl Group {
                 return Ok(self.cached_answer(key.as_bytes()));
             }
         };
-        match owner.get(self.0.cache.peer_request(&key, ReceiverRole::Another, deadline)).await {
+        let ask = || owner.get(self.0.cache.peer_request(&key, ReceiverRole::Another, deadline));
+        match self.0.cluster.runtime().run(ask).await {
             Ok(response) => {
                 Ok(self.value_from_response(response).map(|fetched| Answer::from_flight(fetched, false, || self.now())))
             }

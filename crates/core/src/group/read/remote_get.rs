@@ -3,6 +3,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout_at};
+use tracing::Instrument;
 
 use super::load::LoadRole;
 use crate::{
@@ -75,13 +76,15 @@ impl Group {
         first: Option<(Arc<Peer>, PeerGetResult)>,
     ) {
         let group = self.clone();
-        tokio::spawn(async move {
+        let fetch = async move {
             let fetched =
                 within(leader.span(), pin!(leader.unless_abandoned(group.get_from_owner(&leader, slot, first)))).await;
             if let Some(flight_result) = fetched {
                 leader.deliver(flight_result);
             }
-        });
+        };
+        // It may end in a load on this node.
+        tokio::spawn(fetch.in_current_span());
     }
 
     /// Fetches the key from its owner, or from the stand-in if the owner is unreachable.

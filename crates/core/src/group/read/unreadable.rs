@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use crate::{
     Error, ErrorKind, Key, Value, Version,
@@ -57,7 +58,7 @@ impl Group {
     ) -> BoxFuture<'a, Result<Answer, Error>> {
         // A substitute could show a write before the owner does.
         let may_substitute = may_substitute && !self.is_strong();
-        let replace = async move {
+        let replace = move || async move {
             let (key, deadline) = (Key::copy_from(key)?, Instant::now() + self.default_timeout());
             for reloads in 0..=RELOADS_MAX {
                 let Some(version) = answer.version else { break };
@@ -82,7 +83,7 @@ impl Group {
             }
             self.load_substitute(key, &answer, deadline).await
         };
-        Box::pin(as_request(replace))
+        Box::pin(self.0.cluster.runtime().run(|| as_request(replace())))
     }
 
     /// Handles a report that a caller can't decode the value with this `version`. Returns the version if this node
@@ -139,7 +140,8 @@ impl Group {
                     == Inserted::Stored;
             Ok(FetchedValue { value, version: Some(version), load_start, fresh_until, source: Source::StandIn, stored })
         };
-        let fetched = self.0.cache.substitutes().run(&name, deadline, || load).await.map_err(wait_error)??;
+        let fetched =
+            self.0.cache.substitutes().run(&name, deadline, || load.in_current_span()).await.map_err(wait_error)??;
         Ok(Answer::from_flight(fetched, false, || self.now()))
     }
 }

@@ -161,14 +161,16 @@ impl Group {
         let (group, key) = (self.name().clone(), Key::copy_from(key.as_ref())?);
         let write = PeerWrite { group, key, op, condition, idempotency_key, deadline, trace: None };
         self.check_write(&write)?;
-        let written = if let Some(permit) = CallPermit::current() {
-            self.write_nested(permit, write).await
-        } else if let Some(span) = self.0.spans.start_write(&write) {
-            self.route_write_traced(span, write).await
-        } else {
-            self.route_write(write).await
+        let route = move || async move {
+            if let Some(permit) = CallPermit::current() {
+                self.write_nested(permit, write).await
+            } else if let Some(span) = self.0.spans.start_write(&write) {
+                self.route_write_traced(span, write).await
+            } else {
+                self.route_write(write).await
+            }
         };
-        written.inspect_err(|error| self.0.failed.writes.add_request(error))
+        self.0.cluster.runtime().run(route).await.inspect_err(|error| self.0.failed.writes.add_request(error))
     }
 
     /// Writes for a loader or a writer.

@@ -11,6 +11,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
+use tracing::Instrument;
 
 use crate::{
     Change, Error, ErrorKind, Moment, Update, UpdateError, Version,
@@ -136,9 +137,8 @@ impl Group {
         let (group, deadline) = (self.clone(), write.deadline);
         Box::pin(async move {
             let span = SpanHandle::current();
-            let queued =
-                tokio::spawn(async move { within(span.as_ref(), pin!(group.write_queued(&write, admitted))).await });
-            match timeout_at(deadline + DEADLINE_GRACE, queued).await {
+            let queued = async move { within(span.as_ref(), pin!(group.write_queued(&write, admitted))).await };
+            match timeout_at(deadline + DEADLINE_GRACE, tokio::spawn(queued.in_current_span())).await {
                 Ok(Ok(done)) => done,
                 Ok(Err(_)) | Err(_) => Err(Error::new(
                     ErrorKind::Indeterminate,

@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     Clock, Error, ErrorKind, Moment,
+    support::NodeRuntime,
     types::{LockName, LockToken},
 };
 
@@ -63,10 +64,12 @@ pub struct Locks {
     /// The metered service as a trait object.
     service: Arc<dyn LockService>,
     clock: Arc<dyn Clock>,
+    runtime: NodeRuntime,
 }
 
 impl Locks {
-    /// Creates a handle for `service`. `clock` must be the clock that the service uses.
+    /// Creates a handle for `service`. `clock` must be the clock that the service uses. Its guards can be used under any
+    /// executor, and are renewed on the runtime on which this is called.
     pub fn new(service: impl LockService, clock: impl Clock) -> Self {
         Self::at("", service, clock)
     }
@@ -75,7 +78,7 @@ impl Locks {
     pub fn at(node: impl Into<Arc<str>>, service: impl LockService, clock: impl Clock) -> Self {
         let clock: Arc<dyn Clock> = Arc::new(clock);
         let metered = Arc::new(MeteredLockService::new(Arc::new(service), clock.clone(), node.into()));
-        Self { service: metered.clone(), metered, clock }
+        Self { service: metered.clone(), metered, clock, runtime: NodeRuntime::current() }
     }
 
     /// Starts a request for the named lock. Call [`Acquire::acquire`] to send it.
@@ -174,7 +177,7 @@ impl Acquire<'_> {
     /// Otherwise fails like [`acquire`](Self::acquire).
     pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
         let request = LockRequest::new(LockName::new(self.name)?, self.ttl, self.wait)?.with_note(self.note);
-        self.locks.acquire_guard(request).await
+        self.locks.runtime.run(|| self.locks.acquire_guard(request)).await
     }
 }
 
@@ -217,7 +220,7 @@ impl LockGuard {
     fn new(locks: &Locks, name: LockName, grant: Grant) -> Self {
         let Grant { token, fence, hold, note_before } = grant;
         let until = watch::Sender::new(Some(hold.until()));
-        let expiry = Arc::new(LockExpiry { until, clock: locks.clock.clone() });
+        let expiry = Arc::new(LockExpiry { until, clock: locks.clock.clone(), runtime: locks.runtime.clone() });
         let shared = Arc::new(LockGuardState { name, token, service: locks.service.clone(), expiry });
         let (release_tx, release_rx) = oneshot::channel();
         let renewal_task = tokio::spawn(shared.clone().renew_then_release(hold.sent, hold.ttl, release_rx));
@@ -261,7 +264,7 @@ impl LockGuard {
     /// process is notified when it resumes.
     pub fn lost(&self) -> impl Future<Output = ()> + Send + use<> {
         let expiry = self.shared.expiry.clone();
-        async move { expiry.wait_until_lost().await }
+        async move { expiry.runtime.run(|| expiry.wait_until_lost()).await }
     }
 
     /// Releases the lock and waits for confirmation. Returns false if the lock was already lost.
@@ -295,6 +298,7 @@ struct LockExpiry {
     /// `None` once the lock is permanently lost.
     until: watch::Sender<Option<Moment>>,
     clock: Arc<dyn Clock>,
+    runtime: NodeRuntime,
 }
 
 impl LockExpiry {

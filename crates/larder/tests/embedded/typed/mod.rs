@@ -5,6 +5,7 @@ mod edits;
 mod encodings;
 mod failures;
 mod releases;
+mod spans;
 
 use std::sync::Mutex;
 
