@@ -10,4 +10,5 @@ pub use crate::{
     },
     store::handoff::EvictionRank,
     support::NodeRuntime,
+    types::{causes_of, with_remote_causes},
 };

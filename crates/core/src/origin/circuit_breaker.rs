@@ -308,7 +308,7 @@ impl BreakerState {
         if keys.len() == OUTAGE_KEYS_MIN && now - *since >= OUTAGE_AFTER {
             let next = now + backoff(0, PROBE_BACKOFF_MAX, &mut self.random);
             tracing::warn!(
-                %error,
+                error = error.message(),
                 "the origin is unavailable: probing until it responds. If the error is about one key, a loader should \
                  wrap it with Error::for_one_key"
             );

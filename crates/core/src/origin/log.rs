@@ -33,7 +33,7 @@ impl OriginLog {
 
     /// Logs that a `request`, such as "load", failed. `reason` is the origin's own.
     pub(super) fn failed(&self, request: &str, error: &dyn Display, reason: Option<&str>) {
-        let (origin, error) = (self.address.as_deref(), Excerpt(error).to_string());
+        let (origin, error) = (self.address.as_deref(), Excerpt(format_args!("{error:#}")).to_string());
         if let Some(skipped) = self.limit.admit((request, &error)) {
             tracing::warn!(group = %self.group, origin, %error, reason, skipped, "a {request} failed");
         }

@@ -5,7 +5,10 @@ use std::{fmt, sync::Arc};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::{Change, Error, Key, LoadError, Version};
+use crate::{
+    Change, Error, Key, LoadError, Version,
+    types::{sources_of, write_with_causes},
+};
 
 /// A request to apply one change at an origin.
 #[derive(Clone, Debug)]
@@ -25,6 +28,7 @@ pub struct Update {
 }
 
 /// The error of a failed origin write. Its text is shown to the writer, so it must not contain secrets.
+/// `{error:#}` adds its causes.
 #[derive(Debug)]
 pub enum UpdateError {
     /// The origin rejected the change, for example because of a constraint. Nothing changed. Write-behind retries only
@@ -84,13 +88,25 @@ impl UpdateError {
 impl fmt::Display for UpdateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error)
+                if f.alternate() && !error.is::<Error>() =>
+            {
+                write_with_causes(f, &error.to_string(), sources_of(self))
+            }
             Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error) => error.fmt(f),
             Self::Conflict => f.write_str("the origin has a newer version of the key"),
         }
     }
 }
 
-impl std::error::Error for UpdateError {}
+impl std::error::Error for UpdateError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error) => error.source(),
+            Self::Conflict => None,
+        }
+    }
+}
 
 /// Writes changes to an origin. Write-through and write-behind groups need one in addition to their
 /// [`Loader`](crate::Loader).

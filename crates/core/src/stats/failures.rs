@@ -19,7 +19,7 @@ impl Failures {
     pub(crate) fn add(&self, error: &dyn Display, reason: Option<&str>) {
         // Of failures that happen at once, any will do.
         if let Some(mut latest) = self.latest.try_lock() {
-            *latest = reason.map_or_else(|| error.to_string(), |reason| format!("{error} ({reason})"));
+            *latest = reason.map_or_else(|| format!("{error:#}"), |reason| format!("{error:#} ({reason})"));
         }
         self.count.add(1);
     }

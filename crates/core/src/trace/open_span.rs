@@ -179,7 +179,7 @@ impl SpanHandle {
         self.end_with(|span| {
             self.0.log_span.in_scope(|| tracing::debug!(operation = span.name, kind, "a traced operation failed"));
             span.attributes.push(("error.type", kind.into()));
-            span.error = Some(if self.0.tracer.records_keys() { message.to_string() } else { kind.to_owned() });
+            span.error = Some(if self.0.tracer.records_keys() { format!("{message:#}") } else { kind.to_owned() });
         });
     }
 

@@ -8,13 +8,19 @@ use crate::Excerpt;
 /// How many causes of a loader's error are examined. A chain can be circular.
 const CAUSES_MAX: usize = 16;
 
+/// What an error displays in place of its message, if its source displays that.
+const ORIGIN_FAILED: &str = "the origin returned an error";
+
 /// The wire form of [`Error::not_owner`]. Nodes of other releases send and expect exactly this text.
 const NOT_OWNER: &str = "the node that received the write does not own the key: nothing was written";
 
 /// The error of a failed request. Cheap to clone, because all waiters of a flight share it.
 ///
-/// A missing key is not an error; it is returned as `None`. On the node that ran a failed loader or writer,
-/// [`source`](std::error::Error::source) returns that function's own error.
+/// A missing key is not an error; it is returned as `None`.
+///
+/// The error and its chain of [sources](std::error::Error::source) name each cause once, and `{error:#}` prints all of
+/// them on one line. On the node that ran a failed loader or writer, the first source is that function's own error, so
+/// `{error}` does not repeat its text, and [`message`](Self::message) has it. On other nodes the sources are only text.
 ///
 /// ```
 /// use larder_core::{Error, ErrorKind};
@@ -39,6 +45,15 @@ struct ErrorInner {
     reason: Option<Box<str>>,
     /// Only ever read, so a panic cannot leave it half changed.
     source: Option<Arc<AssertUnwindSafe<LoadError>>>,
+    /// Set if the message ends with the text of the source. It is displayed instead, so that no cause appears twice.
+    headline: Option<Box<str>>,
+}
+
+/// A cause of an error on another node.
+#[derive(Debug)]
+struct RemoteCause {
+    text: String,
+    source: Option<LoadError>,
 }
 
 /// The category of an [`Error`]. Each kind means the same over HTTP and gRPC.
@@ -147,6 +162,7 @@ impl Error {
             withdraws_key: false,
             reason: None,
             source: None,
+            headline: None,
             is_for_all_keys: false,
         }))
     }
@@ -272,16 +288,23 @@ impl Error {
             Err(source) => source,
         };
         // The program's own error type may wrap a marked error.
-        let is_about_one_key = iter::successors(source.source(), |cause| (*cause).source())
-            .take(CAUSES_MAX)
+        let is_about_one_key = sources_of(&*source)
             .any(|cause| cause.downcast_ref::<Self>().is_some_and(|cause| cause.0.is_about_one_key));
         let plain = Self::origin(&source);
-        let source = Some(Arc::new(AssertUnwindSafe(source)));
-        Self(Arc::new(ErrorInner { is_about_one_key, source, ..ErrorInner::clone(&plain.0) }))
+        // An error that was made from a string has a private type, which only its `Debug` gives away. No caller can
+        // downcast it, so the message takes its place.
+        if source.source().is_none() && format!("{source:?}") == format!("{:?}", plain.message()) {
+            return plain;
+        }
+        let (source, headline) = (Some(Arc::new(AssertUnwindSafe(source))), Some(ORIGIN_FAILED.into()));
+        Self(Arc::new(ErrorInner { is_about_one_key, source, headline, ..ErrorInner::clone(&plain.0) }))
     }
 
+    /// Takes over the source of `other`, whose message this error's message ends with.
     pub(crate) fn with_source_of(self, other: &Self) -> Self {
-        Self(Arc::new(ErrorInner { source: other.0.source.clone(), ..ErrorInner::clone(&self.0) }))
+        let context = self.message().strip_suffix(other.message()).filter(|_| other.0.headline.is_some());
+        let headline = context.map(|context| format!("{context}{other}").into());
+        Self(Arc::new(ErrorInner { source: other.0.source.clone(), headline, ..ErrorInner::clone(&self.0) }))
     }
 
     /// Returns a copy that has another message and no source.
@@ -289,6 +312,7 @@ impl Error {
         Self(Arc::new(ErrorInner {
             message: message.into(),
             source: None,
+            headline: None,
             is_not_owner: false,
             ..ErrorInner::clone(&self.0)
         }))
@@ -311,7 +335,8 @@ impl Error {
         self.0.kind
     }
 
-    /// Returns the message, without the kind.
+    /// Returns the message, without the kind. If a loader or a writer failed, it has the text of that function's error
+    /// on every node, but not the causes under it.
     #[must_use]
     pub fn message(&self) -> &str {
         &self.0.message
@@ -363,13 +388,16 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0.message)
+        if f.alternate() {
+            return write_with_causes(f, self.message(), causes_of(self));
+        }
+        f.write_str(self.0.headline.as_ref().unwrap_or(&self.0.message))
     }
 }
 
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Error({:?}: {})", self.0.kind, self.0.message)
+        write!(f, "Error({:?}: {self:#})", self.0.kind)
     }
 }
 
@@ -377,6 +405,47 @@ impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         Some(&*self.0.source.as_ref()?.0)
     }
+}
+
+impl fmt::Display for RemoteCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl StdError for RemoteCause {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        Some(self.source.as_deref()?)
+    }
+}
+
+/// Returns the causes that the [message](Error::message) of `error` leaves out, outermost first. They are for peers and
+/// logs, and never for clients.
+pub fn causes_of(error: &Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    sources_of(error).skip(error.0.headline.is_some().into())
+}
+
+/// Returns a peer's `error` with the texts of its [causes](causes_of) as its sources.
+#[must_use]
+pub fn with_remote_causes(mut error: Error, causes: Vec<String>) -> Error {
+    let link = |source, text| Some(Box::new(RemoteCause { text, source }) as LoadError);
+    let source = causes.into_iter().take(CAUSES_MAX).rev().fold(None, link);
+    Arc::make_mut(&mut error.0).source = source.map(|source| Arc::new(AssertUnwindSafe(source)));
+    error
+}
+
+pub(crate) fn sources_of(error: &dyn StdError) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    iter::successors(error.source(), |cause| (*cause).source()).take(CAUSES_MAX)
+}
+
+/// Writes `message` and its causes on one line. Some errors quote their source, which is then not repeated.
+pub(crate) fn write_with_causes<'a>(
+    f: &mut fmt::Formatter<'_>,
+    message: &str,
+    causes: impl Iterator<Item = &'a (dyn StdError + 'static)>,
+) -> fmt::Result {
+    let add = |line: String, cause: String| if line.ends_with(&cause) { line } else { format!("{line}: {cause}") };
+    f.write_str(&causes.map(ToString::to_string).fold(message.to_owned(), add))
 }
 
 /// The error of a failed load. Its text is shown to clients, so it must not contain secrets. A boxed
@@ -394,6 +463,24 @@ mod tests {
         assert_eq!(Error::not_owner().message(), text);
         assert!(Error::not_owner().is_not_owner() && received(text).is_not_owner());
         assert!(!received("the previous owner has not released the key").is_not_owner());
+    }
+
+    #[test]
+    fn circular_chain_of_causes_is_cut_off() {
+        #[derive(Debug)]
+        struct Circular;
+        impl fmt::Display for Circular {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("again")
+            }
+        }
+        impl StdError for Circular {
+            fn source(&self) -> Option<&(dyn StdError + 'static)> {
+                Some(self)
+            }
+        }
+        let error = Error::from_origin(Box::new(Circular));
+        assert_eq!((format!("{error:#}"), causes_of(&error).count()), ("again".into(), CAUSES_MAX - 1));
     }
 
     #[test]

@@ -10,10 +10,16 @@ mod lock;
 mod member;
 mod version;
 
-pub(crate) use self::{clock::Now, expiring_set::ExpiringSet, lock::QUIET_PERIOD, member::CONCURRENT_CALLS_MAX};
+pub(crate) use self::{
+    clock::Now,
+    error::{sources_of, write_with_causes},
+    expiring_set::ExpiringSet,
+    lock::QUIET_PERIOD,
+    member::CONCURRENT_CALLS_MAX,
+};
 pub use self::{
     clock::{Clock, Moment},
-    error::{Error, ErrorKind, LoadError},
+    error::{Error, ErrorKind, LoadError, causes_of, with_remote_causes},
     key::{KEY_LEN_MAX, Key},
     lock::{LOCK_NAME_LEN_MAX, LOCK_TOKEN_LEN_MAX, LOCK_TTL_MAX, LockName, LockToken},
     member::{LOOK_TIME_MAX, MEMBERS_MAX, Member, MemberState, Members},

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 mod behind;
+mod causes;
 mod closed;
 mod ending;
 mod examples;

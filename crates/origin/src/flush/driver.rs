@@ -455,15 +455,15 @@ impl FlushDriver {
         }
         let has_time = || self.scheduler.lock().premature_for(Instant::now(), key, *version) < PREMATURE_TIME_MAX;
         if matches!(error, UpdateError::Refused(_))
-            && let Some(skipped) = self.log_limit.admit(error.to_string())
+            && let Some(skipped) = self.log_limit.admit(format!("{error:#}"))
         {
             let (group, reason, may_pass) = (&self.group, error.reason(), error.is_premature());
-            tracing::warn!(%group, %error, reason, may_pass, skipped, "the origin refused a flush");
+            tracing::warn!(%group, error = %format_args!("{error:#}"), reason, may_pass, skipped, "the origin refused a flush");
         }
         match &error {
             UpdateError::Conflict => Outcome::Conflict,
             UpdateError::Refused(_) if error.is_premature() && has_time() => Outcome::Unreached,
-            UpdateError::Refused(reason) => Outcome::Refused(reason.to_string().into()),
+            UpdateError::Refused(_) => Outcome::Refused(format!("{error:#}").into()),
             UpdateError::Unreached(_) => Outcome::Unreached,
             UpdateError::Unknown(_) => Outcome::Unknown,
         }
@@ -496,7 +496,7 @@ impl FlushDriver {
             (false, true) => {
                 let error = results.iter().find_map(|result| result.as_ref().err());
                 let reason = error.and_then(UpdateError::reason);
-                let error = error.map_or_else(|| "no response".to_owned(), ToString::to_string);
+                let error = error.map_or_else(|| "no response".to_owned(), |error| format!("{error:#}"));
                 tracing::warn!(group = %self.group, %error, reason, "can't flush to the origin: writes stay in the journal and are retried");
             }
             (true, false) => tracing::info!(group = %self.group, "flushes reach the origin again"),

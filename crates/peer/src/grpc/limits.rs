@@ -68,6 +68,9 @@ pub const ANSWER_LEN_MAX: usize = RESPONSE_FRAME_LEN_MAX - FRAME_LEN - CHUNK_LEN
 /// Maximum size of an error message sent to a peer, in bytes. Longer messages are truncated.
 pub const ERROR_TEXT_LEN_MAX: usize = 8 * 1024;
 
+/// Maximum size of each of an error's causes, in bytes. The 16 that are sent at most take twice as much as a message.
+pub(crate) const ERROR_CAUSE_LEN_MAX: usize = 1024;
+
 const _: () = assert!(
     PUSH_LEN + PUSH_VALUE_LEN_MAX + KEY_LEN_MAX + 256 * PUSH_ENTRIES_MAX <= SLOTS_LEN_MAX
         && FRAME_LEN + REQUEST_LEN_MAX + KEY_LEN_MAX + CHUNK_LEN + FRAME_OVERHEAD_MAX < REQUEST_FRAME_LEN_MAX

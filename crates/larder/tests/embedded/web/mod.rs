@@ -4,4 +4,4 @@ mod edits;
 mod layer_cluster;
 mod layer_rules;
 mod router;
-mod server;
+pub(crate) mod server;

@@ -1254,6 +1254,9 @@ pub struct Failed {
     /// The suggested delay before a retry, in milliseconds.
     #[prost(uint64, optional, tag = "3")]
     pub retry_after_ms: ::core::option::Option<u64>,
+    /// The causes under a loader's or writer's error, outermost first. They are never passed on to clients.
+    #[prost(string, repeated, tag = "4")]
+    pub causes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Acknowledges a write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

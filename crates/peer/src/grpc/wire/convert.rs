@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
+    internal::{causes_of, with_remote_causes},
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
     trace::{TraceContext, TraceHeaders},
     version::HybridTime,
@@ -12,7 +13,7 @@ use larder_core::{
 
 use super::tags;
 use crate::grpc::{
-    limits::ERROR_TEXT_LEN_MAX,
+    limits::{ERROR_CAUSE_LEN_MAX, ERROR_TEXT_LEN_MAX},
     proto::{self, Frame, answer::Outcome, condition::When},
 };
 
@@ -200,24 +201,25 @@ pub(crate) fn too_large(value_len_max: usize) -> Error {
 pub(crate) fn encode_error(error: &Error) -> Outcome {
     Outcome::Failed(proto::Failed {
         slug: error.kind().slug().to_owned(),
-        message: truncate_message(error.message()),
+        message: truncate_message(error.message(), ERROR_TEXT_LEN_MAX),
         retry_after_ms: error.retry_after().map(millis),
+        causes: causes_of(error).map(|cause| truncate_message(&cause.to_string(), ERROR_CAUSE_LEN_MAX)).collect(),
     })
 }
 
-/// Truncates an error message, which may come from an origin, to [`ERROR_TEXT_LEN_MAX`] bytes.
-fn truncate_message(text: &str) -> String {
-    if text.len() <= ERROR_TEXT_LEN_MAX {
+/// Truncates an error message, which may come from an origin, to `len_max` bytes.
+fn truncate_message(text: &str, len_max: usize) -> String {
+    if text.len() <= len_max {
         return text.to_owned();
     }
-    let end = (0..=ERROR_TEXT_LEN_MAX - '…'.len_utf8()).rfind(|&end| text.is_char_boundary(end)).unwrap_or(0);
+    let end = (0..=len_max - '…'.len_utf8()).rfind(|&end| text.is_char_boundary(end)).unwrap_or(0);
     format!("{}…", &text[..end])
 }
 
 /// Converts an error response. Unknown error kinds are treated as origin errors.
 pub(crate) fn parse_error(failed: proto::Failed) -> Error {
     let kind = ErrorKind::from_slug(&failed.slug).unwrap_or(ErrorKind::Origin);
-    let error = Error::new(kind, failed.message);
+    let error = with_remote_causes(Error::new(kind, failed.message), failed.causes);
     match failed.retry_after_ms {
         Some(after) => error.with_retry_after(Duration::from_millis(after)),
         None => error,

@@ -602,7 +602,12 @@ mod tests {
     }
 
     fn any_answer() -> impl Strategy<Value = Answer> {
-        let failed = Failed { slug: "overloaded".into(), message: "later".into(), retry_after_ms: Some(1) };
+        let failed = Failed {
+            slug: "overloaded".into(),
+            message: "later".into(),
+            retry_after_ms: Some(1),
+            causes: vec!["why".into()],
+        };
         let outcome = prop_oneof![
             8 => any_found().prop_map(|found| Some(Outcome::Found(found))),
             1 => any_found().prop_map(|found| {

@@ -1,0 +1,78 @@
+//! The causes under the error of a loader or a writer, at the key's owner and across gRPC.
+
+use std::{error::Error as StdError, fmt, io, iter};
+
+use larder::Error;
+use larder_testkit::log::LogCapture;
+
+use super::*;
+use crate::web::server::Server;
+
+const CHAIN: &str = "using the table: no such column";
+
+#[derive(Debug)]
+struct TableError(io::Error);
+
+impl fmt::Display for TableError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("using the table")
+    }
+}
+
+impl StdError for TableError {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        Some(&self.0)
+    }
+}
+
+async fn fail<T>() -> Result<T, TableError> {
+    Err(TableError(io::Error::other("no such column")))
+}
+
+/// Checks that `error` names each cause once, and returns whether its source is the function's own error.
+fn check_chain(error: &Error) -> bool {
+    let chain = iter::successors(Some(error as &dyn StdError), |&error| error.source());
+    let chain = chain.map(ToString::to_string).collect::<Vec<_>>().join(": ");
+    for text in [chain, format!("{error:#}"), format!("{error:?}")] {
+        let counts = CHAIN.split(": ").map(|cause| text.matches(cause).count());
+        assert!(text.contains(CHAIN) && counts.eq([1, 1]), "{text}");
+    }
+    assert!(error.message().ends_with("using the table"), "{}", error.message());
+    error.source().unwrap().is::<TableError>()
+}
+
+#[tokio::test]
+async fn each_cause_appears_once_on_every_node_and_in_the_owners_log_but_not_for_http_clients() {
+    let (nodes, log) = (listed_pair().await, LogCapture::start());
+    let open = |node: &Node| {
+        let loaded = node.typed_group::<u32, u32>("loaded").load(|_| fail()).write_through(|_, _| fail());
+        (loaded.open().unwrap(), node.typed_group::<u32, u32>("filled").open().unwrap())
+    };
+    let groups = nodes.each_ref().map(open);
+    wait_until_formed(&nodes.each_ref()).await;
+    for (node, (loaded, filled)) in nodes.iter().zip(&groups) {
+        let is_owner = node.core().place("loaded", b"1").owner.as_ref() == Some(node.core().name());
+        // The later gets are rejected during the key's backoff, with the same causes.
+        for _ in 0..3 {
+            let error = loaded.get(1).await.unwrap_err();
+            assert_eq!(check_chain(&error), is_owner);
+            assert!(is_owner || error.to_string() == error.message(), "{error}");
+        }
+        let body = Server::start(node.router()).await.send("GET /v1/groups/loaded/keys/1").await.body;
+        assert!(body.contains("using the table") && !body.contains("column"), "{body}");
+        assert!(check_chain(&filled.get_with(1, fail).await.unwrap_err()));
+    }
+    for (node, (loaded, _)) in nodes.iter().zip(&groups) {
+        let is_owner = node.core().place("loaded", b"2").owner.as_ref() == Some(node.core().name());
+        assert_eq!(check_chain(&loaded.put(2, &2).await.unwrap_err()), is_owner);
+    }
+    assert!(log.count("a load failed") > 0 && log.count("a write failed") > 0);
+    assert_eq!(log.count("using the table"), log.count(CHAIN));
+    assert!(log.count(CHAIN) >= log.count("a load failed") + log.count("a write failed"));
+}
+
+#[test]
+fn error_from_a_string_displays_it() {
+    let error = Error::for_one_key("the user is \"suspended\"");
+    assert!(error.to_string() == "the user is \"suspended\"" && error.source().is_none());
+}
