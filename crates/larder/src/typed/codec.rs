@@ -94,8 +94,8 @@ impl<V: 'static> ValueCodec<V> {
         self.decode(value).is_ok()
     }
 
-    /// Decodes a value that will be written again, and so must lose nothing. A later attempt may succeed.
-    pub(super) fn decode_whole(&self, value: &Value) -> Result<V, Error> {
+    /// Decodes a value that will be written again, and so must lose nothing. `advice` ends the error's message.
+    pub(super) fn decode_whole(&self, value: &Value, advice: &str) -> Result<V, Error> {
         let problem = match self.decode(value) {
             Ok(decoded) => match self.encoding.lost_in_decoding(value, &decoded) {
                 None => return Ok(decoded),
@@ -104,21 +104,21 @@ impl<V: 'static> ValueCodec<V> {
             Err(_) if !self.has_own_version(value) => format!("misread schema version {}", schema_version_of(value)),
             Err(_) => "fail to decode the value".to_owned(),
         };
-        let message = format!("a node's release would {problem}: nothing was written, try again after the deploy");
+        let message = format!("a node's release would {problem}: nothing was written, {advice}");
         Err(Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(OTHER_RELEASE_RETRY))
     }
 
     /// Returns whether this release could have loaded `value` itself. If decoding adds a field, another release has
     /// left it out, and the origin may have more than its default.
     pub(super) fn is_own(&self, value: &Value) -> bool {
-        let again = self.decode_whole(value).ok().and_then(|decoded| self.encoding.encode(&decoded).ok());
+        let again = self.decode_whole(value, "").ok().and_then(|decoded| self.encoding.encode(&decoded).ok());
         again.is_some_and(|again| again[..] == value[..] || !adds_field(value, &again))
     }
 
     /// Decodes a value for the writer. What another release's typed caller wrote waits for a node that understands it.
     pub(super) fn decode_written(&self, value: &Value) -> Result<V, UpdateError> {
         if value.is_typed() {
-            self.decode_whole(value).map_err(UpdateError::premature)
+            self.decode_whole(value, "try again after the deploy").map_err(UpdateError::premature)
         } else {
             self.decode(value).map_err(|error| UpdateError::Refused(error.into()))
         }

@@ -13,6 +13,10 @@ const CONFLICT_BACKOFF_STEP: Duration = Duration::from_millis(1);
 /// The longest pause between attempts. Each node has only one contender per key, so this can be short.
 const CONFLICT_BACKOFF_MAX: Duration = Duration::from_millis(50);
 
+/// Without a loader, nothing replaces a value of another release, so the end of a deploy does not help.
+const UNREADABLE_ADVICE: &str = "and a retry fails too until the value is replaced: put or delete the key, or raise the \
+    schema version, so that old values count as missing";
+
 impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     /// Replaces the value of `key` with what `change` makes of it, atomically, and returns the new value. `None` stands
     /// for a missing value, so returning it deletes the key. The write goes wherever a [`put`](Self::put) would, and
@@ -84,7 +88,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         let version = answer.version.ok_or_else(|| {
             Error::new(ErrorKind::Invalid, "the key's owner reports no versions, which an update needs: use gRPC")
         })?;
-        let old = codec.has_own_version(value).then(|| codec.decode_whole(value)).transpose()?;
+        let old = codec.has_own_version(value).then(|| codec.decode_whole(value, UNREADABLE_ADVICE)).transpose()?;
         Ok((old, Condition::IfVersion(version)))
     }
 }

@@ -155,6 +155,20 @@ async fn get_with_replaces_what_it_cannot_decode() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn update_of_a_value_that_an_ended_release_left_names_remedies_that_work() {
+    let [a, b] = start().await;
+    let olds = a.typed_group::<u32, Old>("users").open().unwrap();
+    let news = b.typed_group::<u32, New>("users").open().unwrap();
+    join_all([1, 2].map(async |key| olds.put(key, &old()).await.unwrap())).await;
+    a.shutdown().await;
+    let error = news.update(1, |old| old).await.unwrap_err();
+    assert!(error.message().contains("put or delete the key") && !error.message().contains("deploy"), "{error}");
+    news.put(1, &new()).await.unwrap();
+    news.delete(2).await.unwrap();
+    assert_eq!(join_all([1, 2].map(async |key| news.update(key, |old| old).await.unwrap())).await, [Some(new()), None]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn value_of_another_schema_version_is_missing_without_a_loader() {
     let [a, b] = start().await;
     let open = |node: &Node, version| node.typed_group::<u32, u32>("g").schema_version(version).open().unwrap();
