@@ -95,6 +95,7 @@
 //! | cache bytes, and see versions and ages | [`Node::group`], [`Group::lookup`] | |
 //! | use a ready-made loader | `larder::origin` | `origin-http`, `origin-postgres` and others |
 //! | watch the cache | [`Node::metrics_text`], [`GroupOf::events`] | |
+//! | report through the `metrics` crate | `Node::record_metrics` | `metrics` |
 //! | serve metrics, health checks and the HTTP API | `Node::router` | `axum` |
 //! | cache a handler's responses | `CacheLayer` | `tower` |
 //! | load many keys with one query, with a pool | [`load_many_with`](GroupOfBuilder::load_many_with) | |

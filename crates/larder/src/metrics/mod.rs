@@ -6,6 +6,8 @@
 mod behind;
 mod families;
 mod process;
+#[cfg(feature = "metrics")]
+mod recorder;
 pub(crate) mod redis;
 mod security;
 mod traces;
@@ -16,7 +18,7 @@ use std::fmt;
 use larder_core::{Group, Locks};
 use larder_peer::security::SecurityStats;
 pub(crate) use writer::MetricsFormat;
-use writer::{MetricType, SampleWriter};
+use writer::{MetricType, SampleSink, SampleWriter};
 
 use crate::{Node, readiness};
 
@@ -39,7 +41,18 @@ impl Node {
     /// ```
     #[must_use]
     pub fn metrics_text(&self) -> String {
-        let sources = MetricSources {
+        self.metric_sources().text(MetricsFormat::Text)
+    }
+
+    /// Like [`metrics_text`](Self::metrics_text), without the metrics named `process_*`. Use it to add the node's
+    /// metrics to a text that has those already, since Prometheus does not accept a series twice.
+    #[must_use]
+    pub fn metrics_text_without_process(&self) -> String {
+        Scrape { sources: &self.metric_sources(), format: MetricsFormat::Text, process: &[] }.to_string()
+    }
+
+    fn metric_sources(&self) -> MetricSources {
+        MetricSources {
             node: self.core().clone(),
             groups: self.core().groups(),
             locks: self.locks().clone(),
@@ -48,8 +61,7 @@ impl Node {
             commit: COMMIT,
             problems: Vec::new(),
             redis: None,
-        };
-        sources.text(MetricsFormat::Text)
+        }
     }
 }
 
@@ -60,18 +72,22 @@ pub(crate) struct MetricFamily {
     pub(crate) kind: MetricType,
     pub(crate) labels: &'static [&'static str],
     pub(crate) help: &'static str,
-    read: fn(&MetricSources, &mut SampleWriter<'_>) -> fmt::Result,
+    read: fn(&MetricSources, &mut dyn SampleSink) -> fmt::Result,
 }
 
 /// Returns all node and process metrics.
+#[cfg(feature = "http-api")]
 pub(crate) fn families() -> impl Iterator<Item = &'static MetricFamily> {
+    node_families().chain(process::FAMILIES)
+}
+
+fn node_families() -> impl Iterator<Item = &'static MetricFamily> {
     families::FAMILIES
         .iter()
         .chain(behind::FAMILIES)
         .chain(redis::FAMILIES)
         .chain(security::FAMILIES)
         .chain(traces::FAMILIES)
-        .chain(process::FAMILIES)
 }
 
 /// The node components that metrics are read from.
@@ -91,17 +107,21 @@ pub(crate) struct MetricSources {
 impl MetricSources {
     /// Returns the current values of all metrics.
     pub(crate) fn text(&self, format: MetricsFormat) -> String {
-        Scrape(self, format).to_string()
+        Scrape { sources: self, format, process: process::FAMILIES }.to_string()
     }
 }
 
 /// Reads the metrics while it is displayed.
-struct Scrape<'a>(&'a MetricSources, MetricsFormat);
+struct Scrape<'a> {
+    sources: &'a MetricSources,
+    format: MetricsFormat,
+    process: &'static [MetricFamily],
+}
 
 impl fmt::Display for Scrape<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self(sources, format) = *self;
-        for family in families() {
+        let Self { sources, format, process } = *self;
+        for family in node_families().chain(process) {
             (family.read)(sources, &mut SampleWriter::begin(out, family, format)?)?;
         }
         out.write_str(format.end_marker())

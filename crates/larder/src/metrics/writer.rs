@@ -59,7 +59,67 @@ impl MetricType {
     }
 }
 
-/// Writes the samples of one metric. Label values must be passed in the order of the metric's label names.
+/// The value of a sample.
+#[derive(Clone, Copy)]
+pub(super) enum SampleValue {
+    Unsigned(u64),
+    Signed(i64),
+    Float(f64),
+}
+
+/// Takes the samples of one metric. Label values must be passed in the order of the metric's label names.
+pub(super) trait SampleSink {
+    /// Selects the series of the next samples.
+    fn set_labels(&mut self, values: &[&str]) -> fmt::Result;
+
+    /// Takes one sample. `le` is empty except in a histogram's bucket.
+    fn sample(&mut self, suffix: &str, le: &str, value: SampleValue) -> fmt::Result;
+
+    fn count(&mut self, values: &[&str], count: u64) -> fmt::Result {
+        self.set_labels(values)?;
+        self.sample("_total", "", SampleValue::Unsigned(count))
+    }
+
+    fn gauge(&mut self, values: &[&str], value: u64) -> fmt::Result {
+        self.set_labels(values)?;
+        self.sample("", "", SampleValue::Unsigned(value))
+    }
+
+    /// Takes a gauge that may be negative.
+    fn signed(&mut self, value: i64) -> fmt::Result {
+        self.sample("", "", SampleValue::Signed(value))
+    }
+
+    /// Takes a counter measured in seconds.
+    fn seconds(&mut self, seconds: f64) -> fmt::Result {
+        self.sample("_total", "", SampleValue::Float(seconds))
+    }
+
+    /// Takes a gauge that holds a Unix timestamp.
+    fn timestamp(&mut self, seconds: f64) -> fmt::Result {
+        self.sample("", "", SampleValue::Float(seconds))
+    }
+
+    fn histogram(&mut self, values: &[&str], snapshot: &HistogramSnapshot) -> fmt::Result {
+        let HistogramSnapshot { cumulative, count, sum_seconds } = snapshot;
+        self.buckets(values, &DURATION_BOUND_LABELS, cumulative, *count, *sum_seconds)
+    }
+
+    fn sizes(&mut self, values: &[&str], snapshot: &SizesSnapshot) -> fmt::Result {
+        let SizesSnapshot { cumulative, count, sum } = snapshot;
+        self.buckets(values, &SIZE_BOUND_LABELS, cumulative, *count, *sum as f64)
+    }
+
+    fn buckets(&mut self, values: &[&str], bounds: &[String], cumulative: &[u64], count: u64, sum: f64) -> fmt::Result {
+        self.set_labels(values)?;
+        self.sample("_sum", "", SampleValue::Float(sum))?;
+        self.sample("_count", "", SampleValue::Unsigned(count))?;
+        let mut buckets = bounds.iter().zip(cumulative.iter().chain([&count]));
+        buckets.try_for_each(|(le, count)| self.sample("_bucket", le, SampleValue::Unsigned(*count)))
+    }
+}
+
+/// Writes the samples of one metric as text.
 pub(super) struct SampleWriter<'a> {
     out: &'a mut dyn Write,
     family: &'a MetricFamily,
@@ -79,52 +139,9 @@ impl<'a> SampleWriter<'a> {
         writeln!(out, "# HELP {name}{suffix} {help}\n# TYPE {name}{suffix} {}", kind.as_str())?;
         Ok(Self { out, family, labels: String::new() })
     }
+}
 
-    pub(super) fn count(&mut self, values: &[&str], count: u64) -> fmt::Result {
-        self.sample("_total", values, count)
-    }
-
-    pub(super) fn gauge(&mut self, values: &[&str], value: u64) -> fmt::Result {
-        self.sample("", values, value)
-    }
-
-    /// Writes a gauge that may be negative.
-    pub(super) fn signed(&mut self, value: i64) -> fmt::Result {
-        self.sample("", &[], value)
-    }
-
-    /// Writes a counter measured in seconds.
-    pub(super) fn seconds(&mut self, seconds: f64) -> fmt::Result {
-        self.sample("_total", &[], Float(seconds))
-    }
-
-    /// Writes a gauge that holds a Unix timestamp.
-    pub(super) fn timestamp(&mut self, seconds: f64) -> fmt::Result {
-        self.sample("", &[], Float(seconds))
-    }
-
-    pub(super) fn histogram(&mut self, values: &[&str], snapshot: &HistogramSnapshot) -> fmt::Result {
-        let HistogramSnapshot { cumulative, count, sum_seconds } = snapshot;
-        self.buckets(values, &DURATION_BOUND_LABELS, cumulative, *count, *sum_seconds)
-    }
-
-    pub(super) fn sizes(&mut self, values: &[&str], snapshot: &SizesSnapshot) -> fmt::Result {
-        let SizesSnapshot { cumulative, count, sum } = snapshot;
-        self.buckets(values, &SIZE_BOUND_LABELS, cumulative, *count, *sum as f64)
-    }
-
-    fn buckets(&mut self, values: &[&str], bounds: &[String], cumulative: &[u64], count: u64, sum: f64) -> fmt::Result {
-        self.set_labels(values)?;
-        self.line("_sum", "", Float(sum))?;
-        self.line("_count", "", count)?;
-        bounds.iter().zip(cumulative.iter().chain([&count])).try_for_each(|(le, count)| self.line("_bucket", le, count))
-    }
-
-    fn sample(&mut self, suffix: &str, values: &[&str], sample: impl Display) -> fmt::Result {
-        self.set_labels(values)?;
-        self.line(suffix, "", sample)
-    }
-
+impl SampleSink for SampleWriter<'_> {
     fn set_labels(&mut self, values: &[&str]) -> fmt::Result {
         debug_assert_eq!(values.len(), self.family.labels.len());
         self.labels.clear();
@@ -134,20 +151,30 @@ impl<'a> SampleWriter<'a> {
         })
     }
 
-    /// Writes one line of the current series. `le` is empty except in a histogram's bucket.
-    fn line(&mut self, suffix: &str, le: &str, sample: impl Display) -> fmt::Result {
+    fn sample(&mut self, suffix: &str, le: &str, sample: SampleValue) -> fmt::Result {
         let Self { out, family: MetricFamily { name, .. }, labels } = self;
         match (le, labels.as_str()) {
             ("", "") => writeln!(out, "{name}{suffix} {sample}"),
-            ("", labels) | (labels, "") => writeln!(out, "{name}{suffix}{{{labels}}} {sample}"),
-            (le, labels) => writeln!(out, "{name}{suffix}{{{le},{labels}}} {sample}"),
+            ("", labels) => writeln!(out, "{name}{suffix}{{{labels}}} {sample}"),
+            (le, "") => writeln!(out, "{name}{suffix}{{le=\"{le}\"}} {sample}"),
+            (le, labels) => writeln!(out, "{name}{suffix}{{le=\"{le}\",{labels}}} {sample}"),
         }
     }
 }
 
 /// Returns the `le` label of each bound and of the last, unbounded bucket.
 fn bound_labels(bounds: impl IntoIterator<Item = f64>) -> Vec<String> {
-    bounds.into_iter().chain([f64::INFINITY]).map(|bound| format!("le=\"{}\"", Float(bound))).collect()
+    bounds.into_iter().chain([f64::INFINITY]).map(|bound| Float(bound).to_string()).collect()
+}
+
+impl Display for SampleValue {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Unsigned(number) => number.fmt(out),
+            Self::Signed(number) => number.fmt(out),
+            Self::Float(number) => Float(number).fmt(out),
+        }
+    }
 }
 
 /// Displays a non-negative number. Dashboards select buckets by this text, so `1.0` must not become `1`.

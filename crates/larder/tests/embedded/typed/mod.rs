@@ -6,6 +6,7 @@ mod encodings;
 mod failures;
 mod releases;
 mod spans;
+mod statistics;
 
 use std::sync::Mutex;
 
