@@ -10,5 +10,5 @@ pub use crate::{
     },
     store::handoff::EvictionRank,
     support::NodeRuntime,
-    types::{causes_of, with_remote_causes},
+    types::{causes_of, http_status_and_title, with_remote_causes},
 };

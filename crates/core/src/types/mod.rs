@@ -5,6 +5,7 @@
 pub mod clock;
 mod error;
 mod expiring_set;
+mod http_status;
 mod key;
 mod lock;
 mod member;
@@ -20,6 +21,7 @@ pub(crate) use self::{
 pub use self::{
     clock::{Clock, Moment},
     error::{Error, ErrorKind, LoadError, causes_of, with_remote_causes},
+    http_status::http_status_and_title,
     key::{KEY_LEN_MAX, Key},
     lock::{LOCK_NAME_LEN_MAX, LOCK_TOKEN_LEN_MAX, LOCK_TTL_MAX, LockName, LockToken},
     member::{LOOK_TIME_MAX, MEMBERS_MAX, Member, MemberState, Members},

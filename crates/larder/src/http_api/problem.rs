@@ -1,9 +1,9 @@
-//! [`Problem`]: an HTTP error response (RFC 9457). This is the only module that maps errors to HTTP statuses.
+//! [`Problem`]: an HTTP error response (RFC 9457). The statuses of the cache's own errors come from the core.
 
 use std::{borrow::Cow, time::Duration};
 
 use http::{HeaderValue, StatusCode, header};
-use larder_core::{Error, ErrorKind};
+use larder_core::{Error, ErrorKind, internal::http_status_and_title};
 use larder_peer::http::headers::{ERROR, LOCK_HELD, LOCK_LOST};
 use serde::{Serialize, Serializer};
 
@@ -81,7 +81,6 @@ impl ProblemKind {
     /// Returns the HTTP status and the title for this kind.
     #[must_use]
     pub const fn status_and_title(self) -> (StatusCode, &'static str) {
-        use ErrorKind as E;
         match self {
             Self::NotFound => (StatusCode::NOT_FOUND, "There is no such key."),
             Self::LockHeld => (StatusCode::CONFLICT, "Another client holds the lock."),
@@ -96,33 +95,11 @@ impl ProblemKind {
             Self::ContentEncoding => {
                 (StatusCode::UNSUPPORTED_MEDIA_TYPE, "Request bodies with a Content-Encoding are not supported.")
             }
-            Self::Error(kind) => match kind {
-                E::Invalid => (StatusCode::BAD_REQUEST, "The key, the group, a header or the body is malformed."),
-                E::Unauthenticated => (StatusCode::UNAUTHORIZED, "The request has no token, or an unknown one."),
-                E::Forbidden => (StatusCode::FORBIDDEN, "The token may not do this, or not in this group."),
-                E::UnknownGroup => (StatusCode::NOT_FOUND, "There is no such group."),
-                E::ReadOnly => (StatusCode::METHOD_NOT_ALLOWED, "The group has an origin and is read-only."),
-                E::VersionMismatch => {
-                    (StatusCode::PRECONDITION_FAILED, "The condition of If-Match or If-None-Match does not hold.")
-                }
-                E::IdempotencyKeyReused => (
-                    StatusCode::UNPROCESSABLE_ENTITY,
-                    "The Idempotency-Key was already used for a different write to the key.",
-                ),
-                E::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "The key or the value is over its limit."),
-                E::Overloaded => (StatusCode::SERVICE_UNAVAILABLE, "Too many requests are pending."),
-                E::OwnerUnreachable => {
-                    (StatusCode::SERVICE_UNAVAILABLE, "No node that may serve the key is reachable.")
-                }
-                E::NoAuthority => {
-                    (StatusCode::SERVICE_UNAVAILABLE, "The node has no proof of its authority to serve the key.")
-                }
-                E::Draining => (StatusCode::SERVICE_UNAVAILABLE, "The node is leaving."),
-                E::TimedOut => (StatusCode::GATEWAY_TIMEOUT, "The deadline passed."),
-                E::Indeterminate => (StatusCode::GATEWAY_TIMEOUT, "A write was sent and its outcome is unknown."),
-                // A kind that this version doesn't know came from upstream, so treat it like an origin error.
-                E::Origin | _ => (StatusCode::BAD_GATEWAY, "The origin failed, or can't be reached."),
-            },
+            Self::Error(kind) => {
+                let (status, title) = http_status_and_title(kind);
+                // The core has only valid statuses.
+                (if let Ok(status) = StatusCode::from_u16(status) { status } else { StatusCode::BAD_GATEWAY }, title)
+            }
         }
     }
 }

@@ -1,7 +1,9 @@
 //! `Node::router` and `Node::metrics_text`.
 
-use axum::{Router, routing::get};
-use larder::Node;
+use std::time::Duration;
+
+use axum::{Router, response::IntoResponse, routing::get};
+use larder::{Error, ErrorKind, Node, http_api::ProblemKind};
 
 use crate::web::server::{Server, two_nodes};
 
@@ -100,5 +102,20 @@ async fn tokens_guard_everything_but_the_health_checks() {
     ] {
         let authorized = server.send(&format!("{head}\nauthorization: Bearer secret")).await;
         assert_eq!((server.send(head).await.status, authorized.status), (without, with), "{head}");
+    }
+}
+
+#[tokio::test]
+async fn handler_that_returns_an_error_shows_its_kind_and_not_its_message() {
+    for kind in ErrorKind::ALL.into_iter().chain(ErrorKind::OF_ACCESS) {
+        let error = Error::new(kind, "the password is hunter2").with_retry_after(Duration::from_millis(1_001));
+        assert_eq!(error.clone().into_response().extensions().get::<Error>().unwrap().kind(), kind);
+        let reply =
+            Server::start(Router::new().route("/", get(async || Err::<(), _>(error)))).await.send("GET /").await;
+        let (status, title) = ProblemKind::from(kind).status_and_title();
+        let expected = serde_json::json!({ "type": kind.slug(), "title": title, "status": status.as_u16() });
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&reply.body).unwrap(), expected);
+        let headers = ["content-type", "cache-control", "retry-after"].map(|name| reply.header(name));
+        assert_eq!((reply.status, headers), (status.as_u16(), ["application/problem+json", "no-store", "2"]));
     }
 }

@@ -1,0 +1,53 @@
+//! The HTTP status of each [`ErrorKind`], for the HTTP API and for a program's own axum handlers.
+//!
+//! This is in the core because only the crate that defines [`Error`](super::Error) may implement axum's trait for it.
+
+use super::ErrorKind;
+
+/// Returns the status of `kind`, and its title as an RFC 9457 problem.
+#[must_use]
+pub const fn http_status_and_title(kind: ErrorKind) -> (u16, &'static str) {
+    match kind {
+        ErrorKind::Invalid => (400, "The key, the group, a header or the body is malformed."),
+        ErrorKind::Unauthenticated => (401, "The request has no token, or an unknown one."),
+        ErrorKind::Forbidden => (403, "The token may not do this, or not in this group."),
+        ErrorKind::UnknownGroup => (404, "There is no such group."),
+        ErrorKind::ReadOnly => (405, "The group has an origin and is read-only."),
+        ErrorKind::VersionMismatch => (412, "The condition of If-Match or If-None-Match does not hold."),
+        ErrorKind::IdempotencyKeyReused => {
+            (422, "The Idempotency-Key was already used for a different write to the key.")
+        }
+        ErrorKind::TooLarge => (413, "The key or the value is over its limit."),
+        ErrorKind::Overloaded => (503, "Too many requests are pending."),
+        ErrorKind::OwnerUnreachable => (503, "No node that may serve the key is reachable."),
+        ErrorKind::NoAuthority => (503, "The node has no proof of its authority to serve the key."),
+        ErrorKind::Draining => (503, "The node is leaving."),
+        ErrorKind::TimedOut => (504, "The deadline passed."),
+        ErrorKind::Indeterminate => (504, "A write was sent and its outcome is unknown."),
+        ErrorKind::Origin => (502, "The origin failed, or can't be reached."),
+    }
+}
+
+/// Answers with the status that the HTTP API has for the error's kind, and an RFC 9457 problem that names only that
+/// kind. The message is left out, because it may quote a loader. A middleware that logs it finds the error in the
+/// response's extensions.
+#[cfg(feature = "axum")]
+impl axum_core::response::IntoResponse for super::Error {
+    fn into_response(self) -> axum_core::response::Response {
+        use http::{StatusCode, header};
+
+        let (slug, (status, title)) = (self.kind().slug(), http_status_and_title(self.kind()));
+        // Slugs and titles have no characters that JSON escapes.
+        let body = format!(r#"{{"type":"{slug}","title":"{title}","status":{status}}}"#);
+        let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+        let headers = [(header::CONTENT_TYPE, "application/problem+json"), (header::CACHE_CONTROL, "no-store")];
+        let mut response = (status, headers, body).into_response();
+        if let Some(after) = self.retry_after() {
+            // Round up to whole seconds, so that the client never retries too early.
+            let seconds = after.as_secs().saturating_add((after.subsec_nanos() > 0).into());
+            response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
+        }
+        response.extensions_mut().insert(self);
+        response
+    }
+}
