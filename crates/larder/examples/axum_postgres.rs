@@ -12,6 +12,7 @@ use axum::{
     routing::get,
 };
 use larder::{GroupOf, Node};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio_postgres::{Client, NoTls};
 
 #[derive(serde::Serialize, serde::Deserialize)]
@@ -61,12 +62,15 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     node.ready().await?;
     // Adds /metrics, /healthz, /readyz and the cache's own API, which must not be reachable by the public.
     let app = app.merge(node.router());
+    let mut terminate = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     println!("http://{}/users/1", listener.local_addr()?);
     println!("SEED={}", node.gossip_address().ok_or("the node does not gossip")?);
+    // systemd and Kubernetes stop a service with SIGTERM. Without a shutdown, its entries are not handed over.
     tokio::select! {
         served = axum::serve(listener, app) => served?,
         interrupted = tokio::signal::ctrl_c() => interrupted?,
+        _ = terminate.recv() => {}
     }
     node.shutdown().await;
     Ok(())

@@ -1,6 +1,6 @@
 //! [`Group`], the handle for reading and writing values, and its builder.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
 use larder_core::{
@@ -196,6 +196,12 @@ impl Group {
     }
 }
 
+impl fmt::Debug for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
 /// Configures and opens a [`Group`]. Defaults come from [`GroupConfig::default`].
 #[must_use = "a group does nothing until it is opened"]
 pub struct GroupBuilder<'a> {
@@ -237,6 +243,9 @@ impl<'a> GroupBuilder<'a> {
 
     /// Sets how long a value stays fresh, counted from the start of its load. By default, a value stays fresh until it
     /// is evicted or invalidated.
+    ///
+    /// Each value's ttl is shortened at random by up to 10%, so that values loaded together do not expire together. For
+    /// exact ttls, [configure](Self::configure) a [`ttl_jitter`](GroupConfig::ttl_jitter) of 0.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.config.ttl = Some(ttl);
         self

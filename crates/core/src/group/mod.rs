@@ -93,6 +93,7 @@ mod write_state;
 
 use std::{
     any::Any,
+    fmt,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -165,6 +166,12 @@ const ROUTE_TRIES_MAX: u32 = 9;
 /// A named set of keys that share one origin and one configuration. Cheap to clone.
 #[derive(Clone)]
 pub struct Group(Arc<GroupInner>);
+
+impl fmt::Debug for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Group").field(self.name()).finish()
+    }
+}
 
 /// What a group needs from its node.
 pub(crate) struct GroupHost {

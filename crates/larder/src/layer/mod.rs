@@ -72,7 +72,7 @@ const WARNING_PERIOD_MS: u64 = 10_000;
 /// let app: Router = Router::new().route("/report", get(async || "expensive")).layer(cache);
 /// # Ok(()) }
 /// ```
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "a layer does nothing until it wraps a service"]
 pub struct CacheLayer {
     group: larder_core::Group,
@@ -204,7 +204,7 @@ impl<S> Layer<S> for CacheLayer {
 }
 
 /// A service whose responses a [`CacheLayer`] caches.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct CacheService<S> {
     cache: Arc<CacheLayer>,
     inner: S,

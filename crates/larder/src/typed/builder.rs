@@ -45,14 +45,19 @@ impl Node {
     }
 }
 
+// The compiler quotes a parameter's line when a closure does not meet its bound, so those lines end with advice.
 impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     /// Loads missing keys with `load`, which runs on the key's owner. `Ok(None)` means "not found". It may get other
-    /// keys from the cache, but not its own.
+    /// keys from the cache, but not its own. Its future can't borrow what the closure has captured, so pass it a pool or
+    /// other state with [`load_with`](Self::load_with).
     ///
     /// An error's message is passed on to the callers that requested the key. Errors for several keys in a row count as
     /// an outage, and all loads back off. So wrap an error that says nothing about the origin's health, such as "the
     /// user is suspended", with [`Error::for_one_key`].
-    pub fn load<F, E>(mut self, load: impl Fn(K) -> F + Send + Sync + 'static) -> Self
+    pub fn load<F, E>(
+        mut self,
+        load: impl Fn(K) -> F + Send + Sync + 'static, // To pass it a pool or other state, use `load_with`.
+    ) -> Self
     where
         F: Future<Output = Result<Option<V>, E>> + Send + 'static,
         E: Into<LoadError>,
@@ -74,7 +79,10 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
 
     /// Like [`load`](Self::load), in its place, for up to 500 keys at once: those of a [`GroupOf::get_many`] that one
     /// node owns. A key that the map lacks is "not found". A batch that fails is tried again in halves.
-    pub fn load_many<F, E>(mut self, load: impl Fn(Vec<K>) -> F + Send + Sync + 'static) -> Self
+    pub fn load_many<F, E>(
+        mut self,
+        load: impl Fn(Vec<K>) -> F + Send + Sync + 'static, // To pass it a pool or other state, use `load_many_with`.
+    ) -> Self
     where
         F: Future<Output = Result<HashMap<K, V>, E>> + Send + 'static,
         E: Into<LoadError>,
@@ -120,6 +128,7 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     }
 
     /// Derives a ttl from each value that is loaded, filled or put. `None` leaves the group's [`ttl`](Self::ttl).
+    /// The ttl of a loaded value is shortened at random, as the group's is.
     pub fn ttl_of(mut self, ttl_of: impl Fn(&K, &V) -> Option<Duration> + Send + Sync + 'static) -> Self {
         self.hooks.ttl_of = Some(Box::new(move |key, value| ttl_of(&K::parse_key(key)?, value)));
         self
@@ -141,7 +150,10 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     /// is unchanged.
     ///
     /// If the owner runs a release that would lose a part of the value, the put fails and may be retried.
-    pub fn write_through<F, E>(self, write: impl Fn(K, Option<V>) -> F + Send + Sync + 'static) -> Self
+    pub fn write_through<F, E>(
+        self,
+        write: impl Fn(K, Option<V>) -> F + Send + Sync + 'static, // To pass it a pool, use `write_through_with`.
+    ) -> Self
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<LoadError>,
@@ -166,7 +178,11 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     /// Like [`write_through`](Self::write_through), but acknowledges from the journal and calls `write` after `delay`,
     /// as [`GroupBuilder::write_behind`] describes. A value that the owner's release would not keep whole waits five
     /// minutes for another owner, and then becomes a dead letter.
-    pub fn write_behind<F, E>(self, write: impl Fn(K, Option<V>) -> F + Send + Sync + 'static, delay: Duration) -> Self
+    pub fn write_behind<F, E>(
+        self,
+        write: impl Fn(K, Option<V>) -> F + Send + Sync + 'static, // To pass it a pool, use `write_behind_with`.
+        delay: Duration,
+    ) -> Self
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<LoadError>,
@@ -213,6 +229,9 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
 
     /// Sets how long a value stays fresh, counted from the start of its load. By default, a value stays fresh until it
     /// is evicted or invalidated.
+    ///
+    /// Each value's ttl is shortened at random by up to 10%, so that values loaded together do not expire together. For
+    /// exact ttls, [configure](Self::configure) a [`ttl_jitter`](GroupConfig::ttl_jitter) of 0.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.with(|group| group.ttl(ttl))
     }

@@ -36,6 +36,12 @@ impl<T> Clone for TypedGroup<T> {
     }
 }
 
+impl<T> std::fmt::Debug for TypedGroup<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("TypedGroup").field(self.group.core().name()).finish()
+    }
+}
+
 impl<T: Serialize + DeserializeOwned> TypedGroup<T> {
     pub(crate) fn new(group: Group) -> Self {
         Self { group, value: PhantomData }

@@ -3,6 +3,7 @@
 use std::{env, fs, path::Path, process::Stdio};
 
 use larder_testkit::servers::postgres::PostgresServer;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
@@ -127,4 +128,20 @@ async fn sqlite_example_counts_the_raises_of_all_instances() {
     join_all([&a, &b].repeat(10).into_iter().map(|address| send(address, "POST /7/42/raise/5", ""))).await;
     assert!(send(&b, "GET /7/42", "").await.contains(r#""cents":100,"#));
     assert_eq!(database.query_one("SELECT cents FROM prices WHERE item = 42", [], |row| row.get(0)), Ok(100));
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn sqlite_example_hands_its_entries_over_on_sigterm() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("prices.db").to_str().unwrap().to_owned();
+    let (mut first, a, seed) = start_service(example("axum_sqlite"), &path, "a", None).await;
+    let (_second, b, _) = start_service(example("axum_sqlite"), &path, "b", Some(&seed)).await;
+    join_all((0..KEYS).map(async |item| send(&a, &format!("POST /7/{item}/raise/5"), "").await)).await;
+
+    kill_process(Pid::from_raw(first.id().unwrap().try_into().unwrap()).unwrap(), Signal::TERM).unwrap();
+    assert!(in_time(first.wait()).await.unwrap().success());
+    for item in 0..KEYS {
+        assert!(send(&b, &format!("GET /7/{item}/cached"), "").await.contains(r#""cents":5,"#));
+    }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::{Router, response::IntoResponse, routing::get};
-use larder::{Error, ErrorKind, Node, http_api::ProblemKind};
+use larder::{CacheLayer, Error, ErrorKind, Node, http_api::ProblemKind};
 
 use crate::web::server::{Server, two_nodes};
 
@@ -118,4 +118,12 @@ async fn handler_that_returns_an_error_shows_its_kind_and_not_its_message() {
         let headers = ["content-type", "cache-control", "retry-after"].map(|name| reply.header(name));
         assert_eq!((reply.status, headers), (status.as_u16(), ["application/problem+json", "no-store", "2"]));
     }
+}
+
+#[tokio::test]
+async fn debug_output_of_a_group_and_a_layer_names_the_group() {
+    let node = Node::builder().start().await.unwrap();
+    let pages = node.plain_group("pages").open().unwrap();
+    assert_eq!(format!("{pages:?}"), r#"Group("pages")"#);
+    assert!(format!("{:?}", CacheLayer::new(&pages).unwrap()).contains(r#"Group("pages")"#));
 }
