@@ -8,9 +8,6 @@ use crate::Excerpt;
 /// How many causes of a loader's error are examined. A chain can be circular.
 const CAUSES_MAX: usize = 16;
 
-/// What an error displays in place of its message, if its source displays that.
-const ORIGIN_FAILED: &str = "the origin returned an error";
-
 /// The wire form of [`Error::not_owner`]. Nodes of other releases send and expect exactly this text.
 const NOT_OWNER: &str = "the node that received the write does not own the key: nothing was written";
 
@@ -18,9 +15,9 @@ const NOT_OWNER: &str = "the node that received the write does not own the key: 
 ///
 /// A missing key is not an error; it is returned as `None`.
 ///
-/// The error and its chain of [sources](std::error::Error::source) name each cause once, and `{error:#}` prints all of
-/// them on one line. On the node that ran a failed loader or writer, the first source is that function's own error, so
-/// `{error}` does not repeat its text, and [`message`](Self::message) has it. On other nodes the sources are only text.
+/// `{error:#}` prints the message and each of its causes once, on every node. On the node that ran a failed loader or
+/// writer, [`source`](std::error::Error::source) returns that function's own error, whose text the message quotes. On
+/// other nodes the sources are the texts of the causes under it.
 ///
 /// ```
 /// use larder_core::{Error, ErrorKind};
@@ -45,8 +42,6 @@ struct ErrorInner {
     reason: Option<Box<str>>,
     /// Only ever read, so a panic cannot leave it half changed.
     source: Option<Arc<AssertUnwindSafe<LoadError>>>,
-    /// Set if the message ends with the text of the source. It is displayed instead, so that no cause appears twice.
-    headline: Option<Box<str>>,
 }
 
 /// A cause of an error on another node.
@@ -162,7 +157,6 @@ impl Error {
             withdraws_key: false,
             reason: None,
             source: None,
-            headline: None,
             is_for_all_keys: false,
         }))
     }
@@ -291,20 +285,12 @@ impl Error {
         let is_about_one_key = sources_of(&*source)
             .any(|cause| cause.downcast_ref::<Self>().is_some_and(|cause| cause.0.is_about_one_key));
         let plain = Self::origin(&source);
-        // An error that was made from a string has a private type, which only its `Debug` gives away. No caller can
-        // downcast it, so the message takes its place.
-        if source.source().is_none() && format!("{source:?}") == format!("{:?}", plain.message()) {
-            return plain;
-        }
-        let (source, headline) = (Some(Arc::new(AssertUnwindSafe(source))), Some(ORIGIN_FAILED.into()));
-        Self(Arc::new(ErrorInner { is_about_one_key, source, headline, ..ErrorInner::clone(&plain.0) }))
+        let source = Some(Arc::new(AssertUnwindSafe(source)));
+        Self(Arc::new(ErrorInner { is_about_one_key, source, ..ErrorInner::clone(&plain.0) }))
     }
 
-    /// Takes over the source of `other`, whose message this error's message ends with.
     pub(crate) fn with_source_of(self, other: &Self) -> Self {
-        let context = self.message().strip_suffix(other.message()).filter(|_| other.0.headline.is_some());
-        let headline = context.map(|context| format!("{context}{other}").into());
-        Self(Arc::new(ErrorInner { source: other.0.source.clone(), headline, ..ErrorInner::clone(&self.0) }))
+        Self(Arc::new(ErrorInner { source: other.0.source.clone(), ..ErrorInner::clone(&self.0) }))
     }
 
     /// Returns a copy that has another message and no source.
@@ -312,7 +298,6 @@ impl Error {
         Self(Arc::new(ErrorInner {
             message: message.into(),
             source: None,
-            headline: None,
             is_not_owner: false,
             ..ErrorInner::clone(&self.0)
         }))
@@ -391,7 +376,7 @@ impl fmt::Display for Error {
         if f.alternate() {
             return write_with_causes(f, self.message(), causes_of(self));
         }
-        f.write_str(self.0.headline.as_ref().unwrap_or(&self.0.message))
+        f.write_str(&self.0.message)
     }
 }
 
@@ -422,7 +407,8 @@ impl StdError for RemoteCause {
 /// Returns the causes that the [message](Error::message) of `error` leaves out, outermost first. They are for peers and
 /// logs, and never for clients.
 pub fn causes_of(error: &Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
-    sources_of(error).skip(error.0.headline.is_some().into())
+    let is_quoted = error.source().is_some_and(|source| !source.is::<RemoteCause>());
+    sources_of(error).skip(is_quoted.into())
 }
 
 /// Returns a peer's `error` with the texts of its [causes](causes_of) as its sources.

@@ -31,14 +31,16 @@ async fn fail<T>() -> Result<T, TableError> {
 
 /// Checks that `error` names each cause once, and returns whether its source is the function's own error.
 fn check_chain(error: &Error) -> bool {
-    let chain = iter::successors(Some(error as &dyn StdError), |&error| error.source());
+    let is_own = error.source().unwrap().is::<TableError>();
+    // The message quotes the function's own error.
+    let chain = iter::successors(Some(error as &dyn StdError), |&error| error.source()).skip(is_own.into());
     let chain = chain.map(ToString::to_string).collect::<Vec<_>>().join(": ");
     for text in [chain, format!("{error:#}"), format!("{error:?}")] {
         let counts = CHAIN.split(": ").map(|cause| text.matches(cause).count());
         assert!(text.contains(CHAIN) && counts.eq([1, 1]), "{text}");
     }
-    assert!(error.message().ends_with("using the table"), "{}", error.message());
-    error.source().unwrap().is::<TableError>()
+    assert!(error.to_string().ends_with("using the table"), "{error}");
+    is_own
 }
 
 #[tokio::test]
@@ -56,7 +58,6 @@ async fn each_cause_appears_once_on_every_node_and_in_the_owners_log_but_not_for
         for _ in 0..3 {
             let error = loaded.get(1).await.unwrap_err();
             assert_eq!(check_chain(&error), is_owner);
-            assert!(is_owner || error.to_string() == error.message(), "{error}");
         }
         let body = Server::start(node.router()).await.send("GET /v1/groups/loaded/keys/1").await.body;
         assert!(body.contains("using the table") && !body.contains("column"), "{body}");
@@ -69,10 +70,4 @@ async fn each_cause_appears_once_on_every_node_and_in_the_owners_log_but_not_for
     assert!(log.count("a load failed") > 0 && log.count("a write failed") > 0);
     assert_eq!(log.count("using the table"), log.count(CHAIN));
     assert!(log.count(CHAIN) >= log.count("a load failed") + log.count("a write failed"));
-}
-
-#[test]
-fn error_from_a_string_displays_it() {
-    let error = Error::for_one_key("the user is \"suspended\"");
-    assert!(error.to_string() == "the user is \"suspended\"" && error.source().is_none());
 }
