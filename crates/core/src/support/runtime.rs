@@ -5,7 +5,8 @@
 //! runtime is polled in that runtime's context, which then gets all that the request spawns.
 //!
 //! A current-thread runtime runs only while the program blocks on it, and the program may drop any runtime and keep the
-//! node. In both cases, requests from outside use a *spare* runtime, whose thread starts with the first of them.
+//! node. In both cases, a request from a multi-thread runtime stays there. Other requests from outside use a *spare*
+//! runtime, whose thread starts with the first of them.
 
 use std::{
     future::{pending, poll_fn},
@@ -82,6 +83,10 @@ impl NodeRuntime {
             && !sentinel.is_finished()
         {
             return Some(runtime);
+        }
+        // A loader may block such a runtime, which would stall all keys on the spare one.
+        if Handle::try_current().is_ok_and(|current| current.runtime_flavor() != RuntimeFlavor::CurrentThread) {
+            return None;
         }
         let warn = |error: &_| tracing::error!(%error, "can't start a thread, so loads run on their callers' runtimes");
         spare.get_or_init(|| start_spare().inspect_err(warn).ok()).as_ref().map(|(runtime, _)| runtime)

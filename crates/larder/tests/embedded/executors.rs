@@ -103,6 +103,14 @@ fn lone_node_works_while_its_runtime_is_idle_or_gone() {
 }
 
 #[test]
+fn loader_may_block_a_threaded_caller_if_the_nodes_runtime_is_gone() {
+    let node = current_thread().block_on(Node::builder().start()).unwrap();
+    let load = async |key: u32| io::Result::Ok(Some(tokio::task::block_in_place(|| key)));
+    let group = node.typed_group::<u32, u32>("g").load(load).open().unwrap();
+    assert_eq!(threaded().block_on(group.get(7)).unwrap(), Some(7));
+}
+
+#[test]
 fn dropped_node_leaves_no_task_on_its_runtime() {
     let runtime = threaded();
     drop(runtime.block_on(Node::builder().start()).unwrap());

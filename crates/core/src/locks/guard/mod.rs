@@ -264,7 +264,13 @@ impl LockGuard {
     /// process is notified when it resumes.
     pub fn lost(&self) -> impl Future<Output = ()> + Send + use<> {
         let expiry = self.shared.expiry.clone();
-        async move { expiry.runtime.run(|| expiry.wait_until_lost()).await }
+        async move {
+            // The caller's own timers also work after the node's runtime has shut down.
+            match tokio::runtime::Handle::try_current() {
+                Ok(_) => expiry.wait_until_lost().await,
+                Err(_) => expiry.runtime.run(|| expiry.wait_until_lost()).await,
+            }
+        }
     }
 
     /// Releases the lock and waits for confirmation. Returns false if the lock was already lost.
