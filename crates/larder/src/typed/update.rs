@@ -13,9 +13,9 @@ const CONFLICT_BACKOFF_STEP: Duration = Duration::from_millis(1);
 /// The longest pause between attempts. Each node has only one contender per key, so this can be short.
 const CONFLICT_BACKOFF_MAX: Duration = Duration::from_millis(50);
 
-/// Without a loader, nothing replaces a value of another release, so the end of a deploy does not help.
-const UNREADABLE_ADVICE: &str = "and a retry fails too until the value is replaced: put or delete the key, or raise the \
-    schema version, so that old values count as missing";
+/// A newer release may be able to read the value. If none can, only a write replaces it, because there is no loader.
+const UNREADABLE_ADVICE: &str = "so use the newer release if a deploy is running. Otherwise a retry fails too: put or \
+    delete the key, or raise the schema version, so that old values count as missing";
 
 impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     /// Replaces the value of `key` with what `change` makes of it, atomically, and returns the new value. `None` stands
