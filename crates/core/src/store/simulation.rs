@@ -282,7 +282,9 @@ impl SimulationState {
 
     /// Records the real store's latest entry for a key, and returns the key's number.
     fn track(&mut self, hash: KeyHash, entry: &Entry) -> u32 {
-        let (slot, load_start, tags) = (entry.slot(), entry.load_start(), entry.tags().map(Box::from));
+        // The curve is an estimate, so a key's further tags are not worth their memory.
+        let tags = entry.tags().map(|tags| tags.iter().copied().take(super::TAGS_MAX).collect());
+        let (slot, load_start) = (entry.slot(), entry.load_start());
         if let Some(&number) = self.numbers.get(&hash) {
             let key = &mut self.keys[number as usize];
             (key.load_start, key.tags) = (load_start, tags);
