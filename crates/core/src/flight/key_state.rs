@@ -2,7 +2,8 @@
 //!
 //! A flight is *open* while callers may join it, and *attached* until a write, an invalidation or a change of owner
 //! supersedes it. At most [`UNDER_WAY_MAX`] flights run concurrently, so that repeated detaching cannot pile up loads.
-//! One more may be *queued* behind them, and stays open.
+//! One more may be *queued* behind them, and stays open. A *solo* flight is never open, and does not count towards that
+//! limit.
 //!
 //! Writers run in arrival order. While there is any writer the key is *guarded*: running flights are detached and no
 //! flight starts (P2).
@@ -18,6 +19,9 @@ use crate::support::{Rule, is_enabled};
 /// (G2, I1). If the later flight completes first, the earlier one's result is not cached.
 pub const UNDER_WAY_MAX: usize = 2;
 
+/// The maximum number of solo flights per key. It leaves a fifth of the key's shard to other keys.
+const SOLO_FLIGHTS_MAX: usize = 1_024;
+
 /// The maximum number of queued writers per key. Each belongs to an open request.
 pub const WRITERS_MAX: usize = 1_024;
 
@@ -30,6 +34,7 @@ pub(super) struct FlightId(pub(super) u64);
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct SealEpoch(pub(super) u64);
 
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct FlightEntry<F> {
     id: FlightId,
     /// The epoch in which the flight started running. Ignored while it is queued.
@@ -38,6 +43,7 @@ struct FlightEntry<F> {
     open_until: Option<Instant>,
     attached: bool,
     running: bool,
+    solo: bool,
     waiters: usize,
     deadline: Instant,
     flight: F,
@@ -149,10 +155,23 @@ impl<F: Clone, W> KeyState<F, W> {
             open_until: None,
             attached: true,
             running,
+            solo: false,
             waiters: 1,
             deadline,
             flight,
         });
+    }
+
+    /// Makes the flight that was just added a solo flight, which only writers can hold back.
+    pub(super) fn make_last_solo(&mut self) {
+        let running = !self.is_blocked();
+        if let Some(entry) = self.entries.last_mut() {
+            (entry.solo, entry.open, entry.running) = (true, false, running);
+        }
+    }
+
+    pub(super) fn has_room_for_solo(&self) -> bool {
+        self.entries.len() < SOLO_FLIGHTS_MAX
     }
 
     /// Returns whether another flight may start running.
@@ -218,10 +237,11 @@ impl<F: Clone, W> KeyState<F, W> {
     }
 
     fn start_queued(&mut self, epoch: SealEpoch) -> Option<F> {
-        if !self.has_room() {
+        if self.is_blocked() {
             return None;
         }
-        let next = self.entries.iter_mut().find(|entry| !entry.running)?;
+        let has_room = self.has_room();
+        let next = self.entries.iter_mut().find(|entry| !entry.running && (has_room || entry.solo))?;
         (next.running, next.epoch) = (true, epoch);
         Some(next.flight.clone())
     }
@@ -255,7 +275,7 @@ impl<F: Clone, W> KeyState<F, W> {
     }
 
     fn running_count(&self) -> usize {
-        self.entries.iter().filter(|entry| entry.running).count()
+        self.entries.iter().filter(|entry| entry.running && !entry.solo).count()
     }
 
     fn entry(&mut self, id: FlightId) -> Option<&mut FlightEntry<F>> {

@@ -35,6 +35,10 @@ impl<T: Clone> Leader<T> {
         &self.flight.key
     }
 
+    pub(crate) fn is_solo(&self) -> bool {
+        self.flight.is_solo
+    }
+
     /// Returns the flight's span, if it is traced.
     #[inline]
     pub(crate) fn span(&self) -> Option<&SpanHandle> {

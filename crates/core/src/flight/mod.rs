@@ -12,6 +12,8 @@
 //! - It is *detached* when its key is written, invalidated or moved to another node. Its waiters still get the result,
 //!   but the result must not be cached. [`Leader::complete`] reports this atomically with the completion.
 //!
+//! A *solo* flight serves a caller that must not share its result. Nobody joins it, and it waits for no other flight.
+//!
 //! Writes to a key queue up as [`Writer`]s. While any exists, the key is *guarded*: running flights are detached and
 //! new ones wait.
 //!
@@ -105,6 +107,7 @@ struct Flight<T> {
     hash: u64,
     row: RowIndex,
     id: FlightId,
+    is_solo: bool,
     completion: Mutex<FlightCompletion<T>>,
     is_cleared: AtomicBool,
     is_abandoned: AtomicBool,
@@ -220,19 +223,29 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
     /// out at `deadline`.
     #[inline]
     pub fn join(&self, key: &Key, deadline: Instant) -> JoinOutcome<T> {
+        self.enter(key, deadline, false)
+    }
+
+    /// Like [`join`](Self::join), but if `is_solo` is set, starts a solo flight.
+    #[inline]
+    pub(crate) fn enter(&self, key: &Key, deadline: Instant, is_solo: bool) -> JoinOutcome<T> {
         let hash = self.0.hash(key);
         let mut locked = self.0.lock_shard(hash);
         let FlightShardState { rows, next_id, flight_count, .. } = &mut *locked;
         let (row, state) = match rows.find(hash, key) {
+            Some(_) if is_solo && *flight_count >= SHARD_FLIGHTS_MAX => return JoinOutcome::Full,
             Some(found) => found,
             None if *flight_count >= SHARD_FLIGHTS_MAX => return JoinOutcome::Full,
             None => rows.add(hash, key, |key| self.0.hash(key)),
         };
         let epoch = self.0.seal_epoch();
-        if let Some(flight) = state.join(deadline, epoch) {
+        if is_solo && !state.has_room_for_solo() {
+            return JoinOutcome::Full;
+        }
+        if !is_solo && let Some(flight) = state.join(deadline, epoch) {
             return JoinOutcome::Joined(Waiter::new(flight, deadline));
         }
-        let is_cleared = state.has_room();
+        let is_cleared = if is_solo { !state.is_blocked() } else { state.has_room() };
         let id = FlightId(*next_id);
         *next_id += 1;
         *flight_count += 1;
@@ -242,6 +255,7 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
             hash,
             row,
             id,
+            is_solo,
             completion: Mutex::new(FlightCompletion { result: None, wakers: WakerList::default() }),
             is_cleared: AtomicBool::new(is_cleared),
             is_abandoned: AtomicBool::new(false),
@@ -249,6 +263,9 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
             span: OnceLock::new(),
         });
         state.lead(id, deadline, flight.clone(), epoch);
+        if is_solo {
+            state.make_last_solo();
+        }
         drop(locked);
         JoinOutcome::Leads(Leader::new(flight.clone()), Waiter::new(flight, deadline))
     }

@@ -311,3 +311,19 @@ async fn a_key_whose_installation_panics_stays_usable() {
     assert_eq!(waiter.wait().await, Err(WaitError::LeaderLost));
     assert_eq!(flights.run(&key(), in_secs(10), || async { 1 }).await, Ok(1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn solo_flights_wait_only_for_writers_and_are_limited() {
+    let (flights, key) = (Flights::<u32>::new(), Key::new("k").unwrap());
+    let enter = |is_solo| match flights.enter(&key, Instant::now(), is_solo) {
+        JoinOutcome::Leads(leader, waiter) => Some((leader, waiter)),
+        JoinOutcome::Joined(_) | JoinOutcome::Full => None,
+    };
+    let writer = flights.write(&key).unwrap();
+    let mut entered: Vec<_> = (0..2_000).map_while(|_| enter(true)).collect();
+    assert_eq!(entered.len(), 1_024);
+    entered.push(enter(false).unwrap());
+    assert!(entered.iter().all(|(leader, _)| !leader.is_cleared()));
+    drop(writer);
+    assert!(entered.iter().all(|(leader, _)| leader.is_cleared()));
+}

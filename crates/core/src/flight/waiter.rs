@@ -25,6 +25,11 @@ impl<T: Clone> Waiter<T> {
         Self { flight, deadline, waker_index: None, has_result: false }
     }
 
+    #[inline]
+    pub(crate) fn is_solo(&self) -> bool {
+        self.flight.is_solo
+    }
+
     /// Returns a function that reads the flight's span. Call it after waiting, because the leader may set the span
     /// after this waiter joined.
     pub(crate) fn flight_span(&self) -> impl FnOnce() -> Option<TraceContext> + use<T> {

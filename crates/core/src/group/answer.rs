@@ -74,7 +74,7 @@ impl Answer {
 
     #[inline]
     pub(super) fn from_flight(fetched: FetchedValue, collapsed: bool, now: impl FnOnce() -> Moment) -> Self {
-        let FetchedValue { value, version, load_start, fresh_until, source, stored } = fetched;
+        let FetchedValue { value, version, load_start, fresh_until, source, stored, .. } = fetched;
         let outcome = if fresh_until == FetchedValue::STALE {
             Outcome::Stale { by: Duration::ZERO }
         } else {
@@ -169,6 +169,19 @@ pub(super) const fn mark_owner_hit(load_start: HybridTime) -> HybridTime {
 /// The smallest remaining ttl reported to a peer for a fresh value.
 const TTL_LEFT_MIN: Duration = Duration::from_nanos(1);
 
+/// Returns whether a value that was just fetched is meant for one caller (G8). Links round its ttl of zero up to a
+/// millisecond. A shared value in its last millisecond may be mistaken for one, which only costs another request.
+#[inline]
+pub(super) fn looks_private(value: Option<&Value>, ttl_left: Option<Duration>) -> bool {
+    ttl_left.is_some_and(|left| left <= Duration::from_millis(1)) && value.is_some_and(|value| value.reuse().no_store)
+}
+
+/// Returns whether `answer` must not serve any other request than the one that got it.
+#[must_use]
+pub fn is_private(answer: &Answer) -> bool {
+    matches!(answer.outcome, Outcome::Miss { .. }) && looks_private(answer.value.as_ref(), answer.ttl_left)
+}
+
 /// The value and metadata that a successful flight delivers to its waiters.
 #[derive(Clone, Debug)]
 pub(super) struct FetchedValue {
@@ -178,6 +191,8 @@ pub(super) struct FetchedValue {
     pub(super) fresh_until: Moment,
     pub(super) source: Source,
     pub(super) stored: bool,
+    /// Whether only the caller that started the flight may have the value (G8).
+    pub(super) is_private: bool,
 }
 
 impl FetchedValue {

@@ -71,7 +71,7 @@
 //! | `HotKeyTracker`, `CurveCounters`, `GroupSpans` | `insight/` | reports for operators |
 
 mod admission;
-mod answer;
+pub(crate) mod answer;
 mod cache;
 mod config;
 pub(crate) mod edit;

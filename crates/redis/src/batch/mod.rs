@@ -196,11 +196,24 @@ fn by_key<'s, 'a>(steps: &'s mut [Step<'a>]) -> Vec<KeySteps<'s, 'a>> {
 
 /// Gets the keys that no step changes, and runs their steps on this node.
 async fn read_all(groups: &[Group], budget: &Budget, mut reads: Vec<KeySteps<'_, '_>>, wall_ms: i64) {
+    while !reads.is_empty() {
+        reads = read_once(groups, budget, reads, wall_ms).await;
+    }
+}
+
+/// Gets each key once. A private value serves only one step, so this returns each further step as a read of its own.
+async fn read_once<'s, 'a>(
+    groups: &[Group],
+    budget: &Budget,
+    mut reads: Vec<KeySteps<'s, 'a>>,
+    wall_ms: i64,
+) -> Vec<KeySteps<'s, 'a>> {
     reads.sort_unstable_by_key(|steps| steps[0].group);
-    let mut rest = &mut reads[..];
+    let (mut rest, mut turned_away) = (&mut reads[..], Vec::new());
     while let Some(index) = rest.first().map(|steps| steps[0].group) {
         if let Err(error) = budget.check() {
-            return rest.iter_mut().for_each(|steps| fail(steps, &error));
+            rest.iter_mut().for_each(|steps| fail(steps, &error));
+            break;
         }
         let chunk;
         let len = rest.partition_point(|steps| steps[0].group == index).min(GET_MANY_MAX);
@@ -210,6 +223,9 @@ async fn read_all(groups: &[Group], budget: &Budget, mut reads: Vec<KeySteps<'_,
         for (steps, answer) in chunk.iter_mut().zip(answers.unwrap_or_else(|error| vec![Err(error); len])) {
             match answer {
                 Ok(answer) => {
+                    if steps.len() > 1 && larder_core::internal::is_private(&answer) {
+                        turned_away.extend(steps.drain(1..).map(|step| KeySteps::from_iter([step])));
+                    }
                     let mut draft = Draft::new(answer.value, answer.ttl_left);
                     let mut target = Target::new(&mut draft, wall_ms);
                     target.cost = budget.cost();
@@ -223,6 +239,7 @@ async fn read_all(groups: &[Group], budget: &Budget, mut reads: Vec<KeySteps<'_,
             yield_now().await;
         }
     }
+    turned_away
 }
 
 async fn write_all(writer: &Writer<'_>, writes: Vec<KeySteps<'_, '_>>) {

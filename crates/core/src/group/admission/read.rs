@@ -258,6 +258,7 @@ impl GroupAdmission {
                 value: hit.into_value(),
                 source: source(role),
                 stored: true,
+                is_private: false,
             })
         })
     }

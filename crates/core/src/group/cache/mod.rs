@@ -4,6 +4,7 @@
 
 mod batched_gets;
 mod jitter;
+mod private_keys;
 mod retention;
 mod settings;
 mod tickets;
@@ -13,7 +14,9 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::Guard;
 use tokio::time::Instant;
 
-use self::{batched_gets::BatchedGets, jitter::Jitter, settings::LiveConfig, tickets::TicketTable};
+use self::{
+    batched_gets::BatchedGets, jitter::Jitter, private_keys::PrivateKeys, settings::LiveConfig, tickets::TicketTable,
+};
 pub(super) use self::{
     batched_gets::KeyReservation,
     retention::must_revalidate,
@@ -46,6 +49,7 @@ pub(crate) struct LocalCache {
     /// Flights to peers. Callers can join only until the request is sent (G2).
     remote_gets: Flights<FlightResult>,
     batched_gets: BatchedGets,
+    private_keys: PrivateKeys,
     /// Loads in place of values that this node can't decode, by their versions (G7).
     substitutes: Flights<Result<FetchedValue, Error>>,
     /// The open fill tickets of the keys that this node owns. A group with an origin has none.
@@ -80,6 +84,7 @@ impl LocalCache {
             loads: Flights::superseding_if(FlightResult::supersedes),
             remote_gets: Flights::new(),
             batched_gets: BatchedGets::default(),
+            private_keys: PrivateKeys::default(),
             substitutes: Flights::new(),
             tickets: TicketTable::default(),
             stats: GroupStats::default(),
@@ -139,6 +144,16 @@ impl LocalCache {
         &self.batched_gets
     }
 
+    pub(super) fn private_keys(&self) -> &PrivateKeys {
+        &self.private_keys
+    }
+
+    /// Returns whether a caller of `key` should start a solo flight, because its last value was private (G8).
+    #[inline]
+    pub(super) fn expects_private(&self, key: &Key) -> bool {
+        self.private_keys.contains(key, || self.now())
+    }
+
     #[inline]
     pub(super) fn substitutes(&self) -> &Flights<Result<FetchedValue, Error>> {
         &self.substitutes
@@ -187,7 +202,15 @@ impl LocalCache {
     pub(super) fn not_found_value(&self) -> FetchedValue {
         let load_start = self.cluster.next_version().reading();
         let (value, version, fresh_until) = (None, None, Moment::NEVER);
-        FetchedValue { value, version, load_start, fresh_until, source: Source::Origin, stored: false }
+        FetchedValue {
+            value,
+            version,
+            load_start,
+            fresh_until,
+            source: Source::Origin,
+            stored: false,
+            is_private: false,
+        }
     }
 
     /// Returns the "not found" answer of a group without an origin.

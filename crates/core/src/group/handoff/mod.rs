@@ -284,6 +284,7 @@ impl GroupHandoff {
             fresh_until: meta.ttl_left.map_or(Moment::NEVER, |left| as_of + left),
             source: Source::Handoff,
             stored,
+            is_private: false,
         })
     }
 

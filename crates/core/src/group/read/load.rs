@@ -71,15 +71,17 @@ pub(in crate::group) struct LoadStart {
 }
 
 impl Group {
-    /// Joins the load of `key` that is in flight, or starts a new one.
+    /// Joins the load of `key` that is in flight, or starts a new one. A caller that was turned away gets a solo flight.
     pub(super) fn join_load(
         &self,
         key: &Key,
         slot: Slot,
         role: LoadRole,
         deadline: Instant,
+        was_turned_away: bool,
     ) -> Result<JoinedFlight, Error> {
-        let (leader, joined) = split_join_outcome(self.0.cache.loads().join(key, deadline))?;
+        let is_solo = was_turned_away || self.0.cache.expects_private(key);
+        let (leader, joined) = split_join_outcome(self.0.cache.loads().enter(key, deadline, is_solo))?;
         if let Some(leader) = leader {
             if role == LoadRole::Owner {
                 self.0.curve.count_owner_miss(key);
@@ -203,7 +205,8 @@ impl Group {
                         Ok(verdict) => verdict,
                         Err(error) => return Break(self.failed_outcome(error)),
                     };
-                    match self.0.load_locks.acquire(key).await {
+                    // The lock would make solo loads take turns, and none of them can use another's value.
+                    match if pending.leader().is_solo() { Ok(None) } else { self.0.load_locks.acquire(key).await } {
                         Ok(None) => {}
                         Ok(Some(locked)) => {
                             let locked = lock.insert(locked);
@@ -382,6 +385,7 @@ impl Group {
             self.0.cache.store().remove(key.as_bytes());
         }
         FlightResult::Fetched(FetchedValue {
+            is_private: ttl == Some(Duration::ZERO) && value.as_ref().is_some_and(|value| value.reuse().no_store),
             value,
             version: Some(version),
             load_start: start.timestamp,
@@ -428,7 +432,15 @@ impl Group {
             self.0.cache.store().remove(key.as_bytes());
         }
         let source = source(role);
-        FlightResult::Fetched(FetchedValue { value, version: Some(version), load_start, fresh_until, source, stored })
+        FlightResult::Fetched(FetchedValue {
+            value,
+            version: Some(version),
+            load_start,
+            fresh_until,
+            source,
+            stored,
+            is_private: false,
+        })
     }
 }
 

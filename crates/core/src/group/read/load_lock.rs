@@ -105,6 +105,7 @@ impl Group {
             fresh_until: meta.ttl_left.map_or(Moment::NEVER, |left| as_of + left),
             source: Source::Peer,
             stored,
+            is_private: false,
         })
     }
 }

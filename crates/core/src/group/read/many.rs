@@ -125,7 +125,8 @@ impl Group {
                 if let Some(answer) = self.authoritative_answer(&key, slot) {
                     return Ok(Some(GetProgress::Done(Ok(answer))));
                 }
-                let (leader, joined) = split_join_outcome(self.0.cache.loads().join(&key, deadline))?;
+                let is_solo = self.0.cache.expects_private(&key);
+                let (leader, joined) = split_join_outcome(self.0.cache.loads().enter(&key, deadline, is_solo))?;
                 loads.extend(leader.map(|leader| self.defer_load(leader, &key, slot)));
                 joined
             }
@@ -133,7 +134,7 @@ impl Group {
                 if remote.try_send(index, owner, &key, slot) {
                     return Ok(None);
                 }
-                self.join_remote_get(&key, slot, deadline)?
+                self.join_remote_get(&key, slot, deadline, false)?
             }
             KeyRoute::NoOwner => return Err(no_owner_error()),
         };

@@ -16,7 +16,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use self::wait::Recipient;
+use self::wait::{Recipient, Waited};
 pub(super) use self::{
     load::{LoadOutcome, LoadRole, LoadStart, source},
     load_lock::LoadLocks,
@@ -90,7 +90,7 @@ impl Group {
             return self.fetch_traced(span, key, timeout).await;
         }
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        let mut joined = match self.join_flight(key, deadline) {
+        let mut joined = match self.join_flight(key, deadline, false) {
             Ok(GetProgress::InFlight(joined)) => joined,
             Ok(GetProgress::Done(answer)) => return self.count_get_result(key, answer),
             Err(error) => return self.count_get_result(key, Err(error)),
@@ -134,7 +134,7 @@ impl Group {
 
     /// Joins or starts the key's flight to the origin or the owner. Returns the answer directly if there is nothing to
     /// fetch.
-    fn join_flight(&self, key: &[u8], deadline: Instant) -> Result<GetProgress, Error> {
+    fn join_flight(&self, key: &[u8], deadline: Instant, was_turned_away: bool) -> Result<GetProgress, Error> {
         self.0.cluster.check_not_isolated()?;
         let key = Key::copy_from(key)?;
         let slot = Slot::of(self.name(), key.as_bytes());
@@ -143,10 +143,14 @@ impl Group {
                 self.0.curve.count_gets_as_owner(1);
                 match self.authoritative_answer(&key, slot) {
                     Some(answer) => Ok(GetProgress::Done(Ok(answer))),
-                    None => self.join_load(&key, slot, LoadRole::Owner, deadline).map(GetProgress::InFlight),
+                    None => self
+                        .join_load(&key, slot, LoadRole::Owner, deadline, was_turned_away)
+                        .map(GetProgress::InFlight),
                 }
             }
-            KeyRoute::Remote(_) => self.join_remote_get(&key, slot, deadline).map(GetProgress::InFlight),
+            KeyRoute::Remote(_) => {
+                self.join_remote_get(&key, slot, deadline, was_turned_away).map(GetProgress::InFlight)
+            }
             KeyRoute::NoOwner => Err(no_owner_error()),
         }
     }
@@ -159,19 +163,20 @@ impl Group {
         mut first: Option<JoinedFlight>,
         deadline: Instant,
     ) -> Result<Answer, Error> {
+        let mut was_turned_away = false;
         for attempt in 0..ROUTE_TRIES_MAX {
             let joined = match first.take() {
                 Some(joined) => joined,
-                None => match self.join_flight(key, deadline)? {
+                None => match self.join_flight(key, deadline, was_turned_away)? {
                     GetProgress::InFlight(joined) => joined,
                     GetProgress::Done(answer) => return answer,
                 },
             };
-            if let Some(answer) = self.wait_for_flight(key, joined, deadline, Recipient::Caller).await? {
-                return Ok(answer);
+            match self.wait_for_flight(key, joined, deadline, Recipient::Caller).await? {
+                Waited::Answered(answer) => return Ok(answer),
+                Waited::TurnedAway => was_turned_away = true,
+                Waited::Rerouted => self.back_off_before_reroute(attempt, deadline).await?,
             }
-            // The flight had no answer, because the owner may have changed.
-            self.back_off_before_reroute(attempt, deadline).await?;
         }
         Err(owner_unstable_error())
     }

@@ -12,7 +12,7 @@ use crate::{
     flight::{Leader, Sealed},
     group::{
         FlightResult, Group, JoinedFlight, ROUTE_TRIES_MAX,
-        answer::{FetchedValue, mark_owner_hit},
+        answer::{FetchedValue, looks_private, mark_owner_hit},
         owner_unstable_error, split_join_outcome, unreachable_error, wait_error,
     },
     message::{PeerError, PeerGet, PeerMeta, PeerResponse, ReceiverRole},
@@ -32,10 +32,18 @@ const OWNER_TRIES_MAX: u32 = 4;
 const REROUTE_BACKOFF: Duration = Duration::from_millis(5);
 
 impl Group {
-    /// Joins a request for `key` that has not been sent yet, or starts a new one.
+    /// Joins a request for `key` that has not been sent yet, or starts a new one. A caller that was turned away gets a
+    /// solo flight.
     #[inline]
-    pub(super) fn join_remote_get(&self, key: &Key, slot: Slot, deadline: Instant) -> Result<JoinedFlight, Error> {
-        let (leader, joined) = split_join_outcome(self.0.cache.remote_gets().join(key, deadline))?;
+    pub(super) fn join_remote_get(
+        &self,
+        key: &Key,
+        slot: Slot,
+        deadline: Instant,
+        was_turned_away: bool,
+    ) -> Result<JoinedFlight, Error> {
+        let is_solo = was_turned_away || self.0.cache.expects_private(key);
+        let (leader, joined) = split_join_outcome(self.0.cache.remote_gets().enter(key, deadline, is_solo))?;
         if let Some(leader) = leader {
             match self.0.spans.trace_flight(&leader, "peer").cloned() {
                 None => self.lead_remote_get(leader, slot, deadline),
@@ -196,12 +204,20 @@ impl Group {
 
     /// Loads a key from the origin on behalf of its owner.
     async fn load_as_stand_in(&self, key: &Key, slot: Slot, deadline: Instant) -> FlightResult {
-        match self.join_load(key, slot, LoadRole::StandIn, deadline) {
-            Err(error) => FlightResult::Failed(error),
-            Ok(JoinedFlight { waiter, .. }) => match waiter.wait().await {
-                Ok(flight_result) => flight_result,
-                Err(error) => FlightResult::Failed(wait_error(error)),
-            },
+        // Nobody is turned away from a solo flight, so there are at most two rounds.
+        let mut was_turned_away = false;
+        loop {
+            let JoinedFlight { waiter, collapsed } =
+                match self.join_load(key, slot, LoadRole::StandIn, deadline, was_turned_away) {
+                    Ok(joined) => joined,
+                    Err(error) => return FlightResult::Failed(error),
+                };
+            let is_solo = waiter.is_solo();
+            let result = waiter.wait().await.unwrap_or_else(|error| FlightResult::Failed(wait_error(error)));
+            was_turned_away = self.is_turned_away(key.as_bytes(), &result, collapsed, is_solo);
+            if !was_turned_away {
+                return result;
+            }
         }
     }
 
@@ -253,7 +269,9 @@ impl Group {
         now: Now,
     ) -> FetchedValue {
         self.0.cache.stats().loads.of(Source::Peer).add(1);
-        let fresh_until = match meta.and_then(|meta| meta.ttl_left) {
+        let ttl_left = meta.and_then(|meta| meta.ttl_left);
+        let is_private = ttl_left != Some(Duration::ZERO) && looks_private(value.as_ref(), ttl_left);
+        let fresh_until = match ttl_left {
             Some(left) if left.is_zero() => FetchedValue::STALE,
             Some(left) => now.moment + left,
             None => Moment::NEVER,
@@ -263,7 +281,7 @@ impl Group {
         let was_cached = lease.is_some() || meta.is_some_and(|meta| meta.load_start == HybridTime::default());
         let load_start = if was_cached { mark_owner_hit(load_start) } else { load_start };
         let version = meta.map(|meta| meta.version);
-        FetchedValue { value, version, load_start, fresh_until, source: Source::Peer, stored: false }
+        FetchedValue { value, version, load_start, fresh_until, source: Source::Peer, stored: false, is_private }
     }
 
     /// Backs off before the owner is looked up again. The first retry is immediate.

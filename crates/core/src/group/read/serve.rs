@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::{load::LoadRole, wait::Recipient};
+use super::{
+    load::LoadRole,
+    wait::{Recipient, Waited},
+};
 use crate::{
     Error, Key, Members, Peer,
     cluster::KeyRoute,
@@ -110,7 +113,8 @@ impl Group {
                 if let Some(answer) = self.authoritative_peer_response(key, slot) {
                     return ServeResult::Now(Ok(answer));
                 }
-                match split_join_outcome(self.0.cache.loads().join(key, *deadline)) {
+                let is_solo = self.0.cache.expects_private(key);
+                match split_join_outcome(self.0.cache.loads().enter(key, *deadline, is_solo)) {
                     Err(error) => return ServeResult::Now(Err(error)),
                     Ok((leader, joined)) => {
                         batch.extend(leader.map(|leader| self.defer_load(leader, key, slot)));
@@ -131,6 +135,7 @@ impl Group {
         mut first: Option<JoinedFlight>,
     ) -> Result<PeerResponse, Error> {
         let ReceivedGet { key, deadline, .. } = &request;
+        let mut was_turned_away = false;
         for attempt in 0..ROUTE_TRIES_MAX {
             let joined = match first.take() {
                 Some(joined) => joined,
@@ -149,13 +154,14 @@ impl Group {
                     if role != LoadRole::Owner && !self.has_origin() {
                         return Ok(self.not_found_peer_response());
                     }
-                    self.join_load(key, slot, role, *deadline)?
+                    self.join_load(key, slot, role, *deadline, was_turned_away)?
                 }
             };
-            if let Some(answer) = self.wait_for_flight(key.as_bytes(), joined, *deadline, Recipient::Peer).await? {
-                return Ok(answer.into_peer_response(self.0.cluster.clock().wall_ms()));
+            match self.wait_for_flight(key.as_bytes(), joined, *deadline, Recipient::Peer).await? {
+                Waited::Answered(answer) => return Ok(answer.into_peer_response(self.0.cluster.clock().wall_ms())),
+                Waited::TurnedAway => was_turned_away = true,
+                Waited::Rerouted => self.back_off_before_reroute(attempt, *deadline).await?,
             }
-            self.back_off_before_reroute(attempt, *deadline).await?;
         }
         Err(owner_unstable_error())
     }

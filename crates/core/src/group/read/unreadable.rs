@@ -138,7 +138,15 @@ impl Group {
             let stored = value.is_some()
                 && group.0.cache.store().insert(substitute_key(version).as_bytes(), value.clone(), meta)
                     == Inserted::Stored;
-            Ok(FetchedValue { value, version: Some(version), load_start, fresh_until, source: Source::StandIn, stored })
+            Ok(FetchedValue {
+                value,
+                version: Some(version),
+                load_start,
+                fresh_until,
+                source: Source::StandIn,
+                stored,
+                is_private: false,
+            })
         };
         let fetched =
             self.0.cache.substitutes().run(&name, deadline, || load.in_current_span()).await.map_err(wait_error)??;

@@ -28,14 +28,26 @@ pub(super) enum Recipient {
     Peer,
 }
 
+/// How a wait ended, unless it failed.
+pub(super) enum Waited {
+    Answered(Answer),
+    /// The owner may have changed, and must be looked up again.
+    Rerouted,
+    /// The value is another caller's, so this one needs a solo flight (G8).
+    TurnedAway,
+}
+
 impl Group {
     /// The fast path: waits for a flight and, if it succeeds, returns the answer. Otherwise returns `None`, and
     /// [`wait_for_flight`](Self::wait_for_flight) then gets the same result without waiting.
     #[inline]
     pub(super) fn wait_for_success(&self, joined: &mut JoinedFlight) -> impl Future<Output = Option<Answer>> {
-        let collapsed = joined.collapsed;
+        let (collapsed, is_solo) = (joined.collapsed, joined.waiter.is_solo());
         joined.waiter.wait_with(move |result| {
             let Ok(FlightResult::Fetched(fetched)) = result else { return None };
+            if fetched.is_private || is_solo {
+                return None;
+            }
             if collapsed {
                 self.0.cache.stats().loads_deduped.add(1);
             }
@@ -43,25 +55,28 @@ impl Group {
         })
     }
 
-    /// Waits for a flight, falling back to a stale value if the group allows it. Returns `None` if the caller must look
-    /// up the owner again.
+    /// Waits for a flight, falling back to a stale value if the group allows it.
     pub(super) async fn wait_for_flight(
         &self,
         key: &[u8],
         joined: JoinedFlight,
         deadline: Instant,
         recipient: Recipient,
-    ) -> Result<Option<Answer>, Error> {
+    ) -> Result<Waited, Error> {
         let JoinedFlight { mut waiter, collapsed } = joined;
+        let is_solo = waiter.is_solo();
         let flight_span = (collapsed && self.0.spans.is_tracing()).then(|| waiter.flight_span());
         let result = match self.patience(key, deadline, recipient) {
             None => waiter.wait_until(deadline).await,
             // Boxed so that this rare path does not enlarge every get's future.
             Some(patience) => match Box::pin(self.wait_or_serve_stale(key, waiter, patience, deadline)).await {
                 Ok(result) => result,
-                Err(stale) => return Ok(Some(stale)),
+                Err(stale) => return Ok(Waited::Answered(stale)),
             },
         };
+        if result.as_ref().is_ok_and(|result| self.is_turned_away(key, result, collapsed, is_solo)) {
+            return Ok(Waited::TurnedAway);
+        }
         if collapsed {
             self.0.cache.stats().loads_deduped.add(1);
         }
@@ -72,9 +87,9 @@ impl Group {
         }
         let error = match result {
             Ok(FlightResult::Fetched(fetched)) => {
-                return Ok(Some(Answer::from_flight(fetched, collapsed, || self.now())));
+                return Ok(Waited::Answered(Answer::from_flight(fetched, collapsed, || self.now())));
             }
-            Ok(FlightResult::Reroute) => return Ok(None),
+            Ok(FlightResult::Reroute) => return Ok(Waited::Rerouted),
             Ok(FlightResult::Failed(error)) => error,
             Err(error) => wait_error(error),
         };
@@ -83,7 +98,17 @@ impl Group {
         if stale.is_none() && error.is_timeout() && recipient == Recipient::Caller {
             stale = Box::pin(self.ask_owner_for_stale(key, deadline)).await;
         }
-        stale.map(Some).ok_or(error)
+        stale.map(Waited::Answered).ok_or(error)
+    }
+
+    /// Returns whether a waiter must not have its flight's result, and notes for later callers whether to expect that.
+    pub(super) fn is_turned_away(&self, key: &[u8], result: &FlightResult, collapsed: bool, is_solo: bool) -> bool {
+        let FlightResult::Fetched(fetched) = result else { return false };
+        let is_turned_away = collapsed && fetched.is_private;
+        if is_turned_away || is_solo {
+            self.0.cache.private_keys().note(key, fetched.is_private, self.now());
+        }
+        is_turned_away
     }
 
     /// Returns how long to wait before a stale value will do, if that is sooner than `deadline`.

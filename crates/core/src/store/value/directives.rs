@@ -20,7 +20,8 @@ use std::time::Duration;
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Reuse {
-    /// Clients, and caches between them and Larder, must not store the value at all.
+    /// Clients, and caches between them and Larder, must not store the value at all. If it is loaded with a TTL of
+    /// zero, it is private: one caller gets it, and each concurrent caller runs a load of its own.
     pub no_store: bool,
     /// How long clients may cache the value, counted from the start of its load. `None` uses the group's setting.
     pub clients_keep: Option<Duration>,

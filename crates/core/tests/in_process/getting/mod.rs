@@ -9,5 +9,6 @@ mod one_load;
 mod overload;
 mod overtaken_loads;
 mod poison;
+mod private_values;
 mod reads;
 mod stand_ins;
