@@ -104,6 +104,12 @@ pub trait Loader: Send + Sync + 'static {
         false
     }
 
+    /// Counts the values that this loader has let the group cache although the origin meant them for one client.
+    #[doc(hidden)]
+    fn shared_private_responses(&self) -> u64 {
+        0
+    }
+
     /// Returns whether this node's program can decode all of a cached value. If a caller can't either, the value is
     /// loaded again.
     #[doc(hidden)]

@@ -4,11 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use http::{
     HeaderMap,
-    header::{CACHE_CONTROL, DATE, EXPIRES},
+    header::{CACHE_CONTROL, DATE, EXPIRES, SET_COOKIE, VARY},
 };
 use httpdate::parse_http_date;
 use larder_core::{Reuse, Value};
-use larder_net::headers::{CacheControl, SECONDS_MAX, age};
+use larder_net::headers::{CacheControl, SECONDS_MAX, age, list};
 
 /// The caching rules set by a response's `Cache-Control`, `Expires` and `Age` headers.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -26,6 +26,27 @@ pub(super) struct CachePolicy {
 }
 
 impl CachePolicy {
+    /// The rules for a response that is meant for one client.
+    pub(super) const PRIVATE: Self = {
+        let zero = Some(Duration::ZERO);
+        let reuse = Reuse { no_store: true, clients_keep: zero, stale_while_revalidate: zero, stale_if_error: zero };
+        Self { ttl: zero, reuse, max_age_seconds: Some(0) }
+    };
+
+    /// Returns whether the response with these rules and `headers` is meant for one client.
+    ///
+    /// `Vary: *` matches no other request (section 4.1). A cookie is a sign of a session, but load balancers add theirs
+    /// to any response, so it does not count if the origin allows caching and Larder follows that (section 7.3).
+    pub(super) fn is_private(&self, headers: &HeaderMap, respects_cache_control: bool) -> bool {
+        let is_shared = || {
+            respects_cache_control
+                && (self.ttl.is_some_and(|ttl| !ttl.is_zero()) || CacheControl::parse(headers).public)
+        };
+        self.reuse.no_store
+            || list(headers, &VARY).any(|name| name == b"*")
+            || headers.contains_key(SET_COOKIE) && !is_shared()
+    }
+
     /// Parses the headers. Returns `None` if both `Cache-Control` and `Expires` are missing.
     pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         if !headers.contains_key(CACHE_CONTROL) && !headers.contains_key(EXPIRES) {

@@ -1,6 +1,6 @@
 //! Loads a key from an HTTP origin with GET.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -33,6 +33,10 @@ impl Loader for HttpOrigin {
 
     fn has_queries_in_keys(&self) -> bool {
         self.url.is_reserved
+    }
+
+    fn shared_private_responses(&self) -> u64 {
+        self.shared_private_responses.load(Ordering::Relaxed)
     }
 }
 
@@ -87,6 +91,7 @@ impl HttpOrigin {
     /// Follows the redirect in `response`, and further ones. The result lives no longer than any of them.
     async fn follow(&self, first: &Uri, mut response: Response<Incoming>, len_max: usize) -> Result<Loaded, Error> {
         let (mut url, mut count, mut ttls) = (first.clone(), 0, Vec::new());
+        let mut redirected = Redirected::default();
         // Another host's failure says nothing about the origin.
         let blame = |url: &Uri, error: Error| match url.authority() {
             Some(host) if !error.is_about_one_key() && !redirect::is_same_host(first, url) => {
@@ -98,7 +103,10 @@ impl HttpOrigin {
             let (head, body) = response.into_parts();
             drain(body).await;
             count += 1;
-            let (ttl, is_permanent) = (self.policy(&head.headers).ttl, matches!(head.status.as_u16(), 301 | 308));
+            let policy = self.policy(&head.headers);
+            redirected.is_private |= policy.is_private(&head.headers, self.respect_cache_control);
+            redirected.no_store |= policy.reuse.no_store;
+            let (ttl, is_permanent) = (policy.ttl, matches!(head.status.as_u16(), 301 | 308));
             if ttl.is_some() || !is_permanent {
                 ttls.push(ttl);
             }
@@ -107,7 +115,7 @@ impl HttpOrigin {
                 .map_err(|hint| self.origin_error(format_args!("answered {}; {hint}", head.status)).about_one_key())?;
             response = self.send_get(first, &url, None).await.map_err(|error| blame(&url, error))?;
         }
-        response.extensions_mut().insert(Redirected);
+        response.extensions_mut().insert(redirected);
         let Loaded { found, ttl } = self.interpret(response, len_max).await.map_err(|error| blame(&url, error))?;
         let redirects_last = ttls.iter().flatten().min().copied();
         ttls.push(ttl);
@@ -128,7 +136,9 @@ impl HttpOrigin {
         let (head, body) = response.into_parts();
         let (status, policy) = (head.status, self.policy(&head.headers));
         if matches!(status.as_u16(), 200 | 203 | 204) && !self.is_not_found(status) {
-            return self.describe(self.read_value(&head, body, len_max).await?, &head.headers, policy);
+            let value = self.read_value(&head, body, len_max).await?;
+            let redirected = head.extensions.get().copied().unwrap_or_default();
+            return self.describe(value, &head.headers, self.apply_privacy(policy, &head.headers, redirected));
         }
         let text = drain(body).await;
         if self.is_not_found(status) {
@@ -147,6 +157,7 @@ impl HttpOrigin {
     /// Updates a cached value from the headers of a 304.
     fn renew(&self, cached: &Value, headers: &HeaderMap) -> Result<Loaded, Error> {
         let policy = self.filter_directives(CachePolicy::after_revalidation(cached, headers));
+        let policy = self.apply_privacy(policy, headers, Redirected::default());
         let Loaded { found, ttl } = self.describe(cached.clone(), headers, policy)?;
         let rules = |value: &Value| (value.reuse(), value.max_age_seconds());
         let is_same = matches!(&found, Found::Value(value) if rules(value) == rules(cached) && value == cached);
@@ -171,6 +182,28 @@ impl HttpOrigin {
 
     fn policy(&self, headers: &HeaderMap) -> CachePolicy {
         self.filter_directives(CachePolicy::from_headers(headers).unwrap_or_default())
+    }
+
+    /// Keeps a value from being shared if its response, or a redirect to it, is meant for one client. Without
+    /// `respect_cache_control` it is shared all the same, and reported.
+    fn apply_privacy(&self, policy: CachePolicy, headers: &HeaderMap, redirected: Redirected) -> CachePolicy {
+        if !redirected.is_private && !policy.is_private(headers, self.respect_cache_control) {
+            return policy;
+        }
+        if self.respect_cache_control {
+            return CachePolicy::PRIVATE;
+        }
+        if self.shared_private_responses.fetch_add(1, Ordering::Relaxed) == 0 {
+            tracing::warn!(
+                origin = %self.url,
+                "a response that is private, no-store, has Vary: * or sets a cookie is cached for all clients: \
+                 set respect_cache_control = true"
+            );
+        }
+        CachePolicy {
+            reuse: Reuse { no_store: policy.reuse.no_store || redirected.no_store, ..policy.reuse },
+            ..policy
+        }
     }
 
     /// Reduces the response's caching directives to those that the configuration honours.
@@ -265,5 +298,10 @@ impl HttpOrigin {
 }
 
 /// Marks the response at the end of redirects. Its validator means nothing at the key's own URL.
-#[derive(Clone)]
-struct Redirected;
+#[derive(Clone, Copy, Default)]
+struct Redirected {
+    /// Whether any of the redirects was meant for one client.
+    is_private: bool,
+    /// Whether any of them forbade clients to store it.
+    no_store: bool,
+}

@@ -13,6 +13,7 @@ mod validator;
 
 use std::{
     path::{Path, PathBuf},
+    sync::atomic::AtomicU64,
     time::Duration,
 };
 
@@ -90,7 +91,9 @@ impl HttpConfig {
     /// Sets whether the origin's `Cache-Control`, `Expires` and `Age` headers determine how long a value is
     /// cached and served stale (RFC 9111 for shared caches, and RFC 5861). Defaults to `false`.
     ///
-    /// The origin's restrictions on caching by clients always apply.
+    /// With it, a response goes to only one caller if it is `private` or `no-store`, has `Vary: *`, or sets a cookie
+    /// without a lifetime or `public`. Without it, the first such response causes a warning in the log. The origin's
+    /// restrictions on caching by clients always apply.
     #[must_use]
     pub const fn respect_cache_control(mut self, respect: bool) -> Self {
         self.respect_cache_control = respect;
@@ -249,6 +252,7 @@ pub struct HttpOrigin {
     /// For redirects to other hosts. It has no client certificate.
     anonymous_client: Option<Client>,
     metadata: MetadataHeaders,
+    shared_private_responses: AtomicU64,
     log_limit: LogLimit,
 }
 
@@ -280,6 +284,7 @@ impl HttpOrigin {
             respect_cache_control: config.respect_cache_control,
             not_found_statuses: config.not_found_statuses,
             redirects,
+            shared_private_responses: AtomicU64::new(0),
             metadata: MetadataHeaders::new(&config.keep_headers, config.tags_header.as_deref())?,
             log_limit: LogLimit::default(),
         })

@@ -84,6 +84,10 @@ impl Loader for Replaceable<dyn Loader> {
         self.get().yields_to_zero_negative_ttl()
     }
 
+    fn shared_private_responses(&self) -> u64 {
+        self.get().shared_private_responses()
+    }
+
     fn batch_len_max(&self) -> usize {
         self.get().batch_len_max()
     }

@@ -137,3 +137,18 @@ async fn metrics_count_connections_commands_and_errors() {
     assert_eq!(names.map(|name| metrics.sample(&format!("larder_redis_{name}"))), [1, 0, 2, 2]);
     assert!(!metrics.text().contains("invented"), "a client's text must not become a label");
 }
+
+#[tokio::test]
+async fn each_pipelined_get_of_a_private_response_asks_the_origin() {
+    let (origin, key) = (Origin::start().await, "says/private/");
+    let config = format!("{REDIS_PORT}prefixes = ['g']\n{}respect_cache_control = true", origin.group(""));
+    let cluster = Cluster::start(TransportKind::Grpc, 3, &config).await;
+    let mut clients = clients_of(&cluster, 9).await;
+    // One write makes the commands a single batch.
+    let pipeline = format!("GET g:{key}\r\n").repeat(3);
+    join_all(clients.iter_mut().map(|client| client.send_raw(&pipeline))).await;
+    for index in (0..clients.len()).cycle().take(27) {
+        assert_eq!(clients[index].reply().await, Some(origin_value(key)));
+    }
+    assert_eq!(origin.loads(key), 27);
+}

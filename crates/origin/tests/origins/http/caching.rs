@@ -116,6 +116,41 @@ async fn status_304_can_update_the_cache_policy() {
     assert_eq!((&again[..], again.validator(), again.reuse().no_store), (&b"x"[..], Some("\"1\""), true));
 }
 
+#[tokio::test]
+async fn response_for_one_client_is_private_or_else_reported() {
+    let log = larder_testkit::log::LogCapture::start();
+    for (header, is_private, is_reported) in [
+        ("Cache-Control: private, max-age=60", true, true),
+        ("Cache-Control: no-store", true, true),
+        ("Cache-Control: max-age=60\r\nVary: Accept, *", true, true),
+        ("Set-Cookie: session=1", true, true),
+        ("Set-Cookie: session=1\r\nCache-Control: no-cache", true, true),
+        ("Set-Cookie: balancer=1\r\nCache-Control: max-age=60", false, true),
+        ("Set-Cookie: balancer=1\r\nCache-Control: public", false, true),
+        ("Cache-Control: no-cache\r\nVary: Accept", false, false),
+    ] {
+        let server = Server::start(move |received| match received.target() {
+            "/page" => MockResponse::new(&format!("200 OK\r\n{header}"), "x"),
+            "/moved" => MockResponse::new(&format!("302 Found\r\nLocation: /public\r\n{header}"), ""),
+            _ => MockResponse::new("200 OK\r\nCache-Control: max-age=60", "x"),
+        })
+        .await;
+        let config = HttpConfig::new(format!("http://{}/{{key}}", server.addr())).follow_redirects(1);
+        let [respecting, ignoring] =
+            [true, false].map(|respects| HttpOrigin::new(config.clone().respect_cache_control(respects)).unwrap());
+        for name in ["page", "moved"] {
+            let loaded = load(&respecting, name).await.unwrap();
+            let (ttl, value) = (loaded.ttl, value(loaded));
+            let is_uncached = ttl.or(value.expiry()) == Some(Duration::ZERO);
+            assert_eq!(is_uncached && value.reuse().no_store, is_private, "{name}: {header}");
+            assert_eq!(load(&ignoring, name).await.unwrap().ttl, None, "{name}: {header}");
+        }
+        let reports = [respecting, ignoring].map(|origin| origin.shared_private_responses());
+        assert_eq!(reports, [0, 2 * u64::from(is_reported)], "{header}");
+    }
+    assert_eq!(log.count("set respect_cache_control"), 7);
+}
+
 const MODIFIED: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
 
 #[tokio::test]

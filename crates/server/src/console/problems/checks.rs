@@ -62,6 +62,7 @@ impl NodeChecks {
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.requests(&group);
+            check.private_responses(&group, daemon);
             other_letters = other_letters.saturating_sub(check.records(&group, daemon));
         }
         if other_letters > 0 {
@@ -153,6 +154,19 @@ impl NodeCheck<'_> {
         self.next.runs.insert(topic, run);
     }
 
+    /// Lists the private responses that a group has cached, for as long as it may serve one.
+    fn private_responses(&mut self, group: &Group, daemon: &DaemonParts) {
+        let topic = FindingKind::PrivateResponses.of_group(group);
+        let mut run = self.last.runs.remove(&topic).unwrap_or_default();
+        let count = daemon.groups.upgrade().map_or(0, |groups| groups.shared_private_responses(group.name()));
+        let quiet_time = group.config().ttl.map_or(Duration::MAX, |ttl| ttl.max(UNASKED_TIME_MAX));
+        run.add_new(count);
+        if let len @ 1.. = run.end_after(quiet_time) {
+            self.found(topic.clone(), len, None);
+        }
+        self.next.runs.insert(topic, run);
+    }
+
     /// Checks a write-behind group, and returns the number of its dead letters.
     fn records(&mut self, group: &Group, daemon: &DaemonParts) -> u64 {
         let Some(stats) = group.record_stats() else { return 0 };
@@ -185,13 +199,21 @@ struct FailureRun {
 impl FailureRun {
     /// Returns the length of the run, or 0 if it is over. If `successes` are counted, it takes one to end a run early.
     fn update(&mut self, failures: u64, successes: Option<u64>) -> u64 {
+        self.add_new(failures);
+        let before = mem::replace(&mut self.successes, successes).unwrap_or(0);
+        self.has_succeeded |= successes.is_none_or(|successes| successes > before);
+        self.end_after(if self.has_succeeded { QUIET_TIME } else { UNASKED_TIME_MAX })
+    }
+
+    fn add_new(&mut self, failures: u64) {
         let new = failures.saturating_sub(mem::replace(&mut self.failures, failures));
         if new > 0 {
             (self.len, self.failed_at, self.has_succeeded) = (self.len + new, Some(Instant::now()), false);
         }
-        let before = mem::replace(&mut self.successes, successes).unwrap_or(0);
-        self.has_succeeded |= successes.is_none_or(|successes| successes > before);
-        let quiet_time = if self.has_succeeded { QUIET_TIME } else { UNASKED_TIME_MAX };
+    }
+
+    /// Ends the run if its last failure is `quiet_time` ago, and returns its length.
+    fn end_after(&mut self, quiet_time: Duration) -> u64 {
         if self.failed_at.is_some_and(|at| at.elapsed() >= quiet_time) {
             self.len = 0;
         }

@@ -15,7 +15,7 @@ pub(super) use self::checks::NodeChecks;
 /// The most findings in a report, and the most problems in a list. The gravest are kept.
 pub(super) const PROBLEMS_MAX: usize = 100;
 
-const RUNBOOK: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/docs/operating/runbook.md");
+const MANUAL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/docs");
 
 /// In the order of the list: causes come before their effects, and what can wait comes last.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -32,14 +32,15 @@ pub(super) enum FindingKind {
     DeadLetters,
     Reload,
     Certificate,
+    PrivateResponses,
     /// Only a later version knows this kind.
     #[serde(other)]
     Other,
 }
 
 impl FindingKind {
-    /// Each kind with its label in the metrics and its alert.
-    const KNOWN: [(Self, &str, &str); 11] = [
+    /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert.
+    const KNOWN: [(Self, &str, &str); 12] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Member, "member", "LarderNodeUnreachable"),
         (Self::NotReady, "not_ready", "LarderNodeNotReady"),
@@ -51,7 +52,17 @@ impl FindingKind {
         (Self::DeadLetters, "dead_letters", "LarderDeadLetters"),
         (Self::Reload, "reload", "LarderReloadFailed"),
         (Self::Certificate, "certificate", "LarderCertificateExpiring"),
+        (Self::PrivateResponses, "private_responses", ""),
     ];
+
+    /// Returns the address of the advice on this kind.
+    fn runbook(self) -> String {
+        if self == Self::PrivateResponses {
+            return format!("{MANUAL}/concepts/origins.md#private-responses");
+        }
+        let alert = Self::KNOWN.iter().find(|(kind, ..)| *kind == self).map_or("", |(.., alert)| alert);
+        format!("{MANUAL}/operating/runbook.md#{}", alert.to_lowercase())
+    }
 
     const fn action(self) -> &'static str {
         match self {
@@ -75,6 +86,9 @@ impl FindingKind {
             }
             Self::Reload => "Mend the cause and run `larder reload`. Until then, a restart may fail too.",
             Self::Certificate => "Renew it. The node picks up the new files without a restart.",
+            Self::PrivateResponses => {
+                "Set `respect_cache_control = true` for the group's origin and restart the nodes. Then invalidate the group."
+            }
             Self::Other => "Ask that node.",
         }
     }
@@ -124,6 +138,10 @@ impl Finding {
             FindingKind::DeadLetters => format!("The group {name} has {}", counted("dead letter")),
             FindingKind::Reload => "The last reload of the configuration failed".to_owned(),
             FindingKind::Certificate => format!("The certificate of {name} needs renewal"),
+            FindingKind::PrivateResponses => format!(
+                "The group {name} has cached {} meant for one client (private, no-store, Vary: * or a cookie)",
+                counted("response")
+            ),
             FindingKind::Other => "A node of a later version reports a problem".to_owned(),
         }
     }
@@ -139,7 +157,6 @@ pub(super) fn list<'a>(findings: impl Iterator<Item = (&'a str, Finding)>) -> Va
         nodes.push(node);
     }
     let problems = merged.into_iter().take(PROBLEMS_MAX).map(|(topic, (finding, nodes))| {
-        let alert = FindingKind::KNOWN.iter().find(|(kind, ..)| *kind == topic.kind).map_or("", |(.., alert)| alert);
         json!({
             "kind": topic.kind,
             "group": topic.group,
@@ -149,7 +166,7 @@ pub(super) fn list<'a>(findings: impl Iterator<Item = (&'a str, Finding)>) -> Va
             "summary": finding.summary(),
             "detail": finding.detail,
             "action": topic.kind.action(),
-            "runbook": format!("{RUNBOOK}#{}", alert.to_lowercase()),
+            "runbook": topic.kind.runbook(),
         })
     });
     problems.collect()
@@ -175,7 +192,8 @@ mod tests {
     fn each_kind_has_one_name_and_an_alert() {
         let rules = include_str!("../../../../../dashboards/alerts.yaml");
         for (kind, label, alert) in FindingKind::KNOWN {
-            assert!(json!(kind) == label && rules.contains(&format!("- alert: {alert}\n")), "{kind:?}");
+            let has_alert = rules.contains(&format!("- alert: {alert}\n"));
+            assert!(json!(kind) == label && has_alert == (kind != FindingKind::PrivateResponses), "{kind:?}");
         }
     }
 }

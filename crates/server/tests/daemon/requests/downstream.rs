@@ -5,11 +5,15 @@ use larder_testkit::http::{
     origin::Origin,
 };
 
-use crate::cluster::{Cluster, TransportKind, over_each_transport};
+use crate::{
+    cluster::{Cluster, TransportKind, over_each_transport},
+    support::concurrent_gets::ConcurrentGets,
+};
 
 over_each_transport!(
     downstream_caching_never_exceeds_the_origins_limit,
-    max_age_and_age_both_count_from_the_load_start
+    max_age_and_age_both_count_from_the_load_start,
+    each_get_of_a_private_response_asks_the_origin
 );
 
 /// Returns the remaining freshness lifetime of a response, in seconds (RFC 9111, section 4.2).
@@ -60,4 +64,14 @@ async fn max_age_and_age_both_count_from_the_load_start(transport: TransportKind
         let response = node.send(get_key(&key)).await;
         assert!(response.header("age") != "0" && remaining_freshness_secs(&response) == 1, "{response:?}");
     }
+}
+
+async fn each_get_of_a_private_response_asks_the_origin(transport: TransportKind) {
+    let (origin, key) = (Origin::start().await, "says/private/");
+    let cluster = Cluster::start(transport, 2, &format!("{}respect_cache_control = true", origin.group(""))).await;
+    origin.hold();
+    let gets = ConcurrentGets::start(&cluster, &[0, 1], vec![key.to_owned(); 30]).await;
+    origin.release();
+    assert!(gets.responses().await.iter().all(|(_, response)| response.status == 200));
+    assert_eq!(origin.loads(key), 30);
 }

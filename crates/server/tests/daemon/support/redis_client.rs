@@ -39,7 +39,11 @@ impl<Io: AsyncRead + AsyncWrite + Unpin> RedisClient<Io> {
 
     pub(crate) async fn send(&mut self, words: &[&str]) {
         let strings = Vec::from_iter(words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())));
-        self.0.write_all(format!("*{}\r\n{}", words.len(), strings.concat()).as_bytes()).await.unwrap();
+        self.send_raw(&format!("*{}\r\n{}", words.len(), strings.concat())).await;
+    }
+
+    pub(crate) async fn send_raw(&mut self, text: &str) {
+        self.0.write_all(text.as_bytes()).await.unwrap();
         self.0.flush().await.unwrap();
     }
 
