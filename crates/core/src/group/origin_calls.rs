@@ -1,6 +1,6 @@
 //! [`OriginCalls`]: calls a group's [`Origin`], if it has one, with the group's current settings and metrics.
 
-use std::{pin::pin, sync::Arc};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -13,6 +13,7 @@ use crate::{
     message::{PeerWrite, WriteOp},
     origin::{BreakerVerdict, CallPermit, LoadContext, LoadPermit, Origin, OriginCall, OriginLimits, OriginValue},
     stats::OriginStats,
+    store::TagList,
     trace::{SpanHandle, within},
 };
 
@@ -128,16 +129,22 @@ impl OriginCalls {
         let deadline = now + deadline.min(write.deadline).saturating_duration_since(now) / 2;
         let limits = self.cache.config().origin_limits();
         let context = self.context(&limits, &self.cache.stats().origin_load);
-        let Some(mut value) = Box::pin(origin.read_back(&write.key, permit, deadline, context)).await else {
-            return WriteOp::Invalidate { ends_guard: false };
-        };
-        if let Some(content_type) = put.content_type() {
+        let loaded = Box::pin(origin.read_back(&write.key, permit, deadline, context)).await;
+        loaded.and_then(|loaded| self.merge_put(put, *ttl, loaded)).unwrap_or(WriteOp::Invalidate { ends_guard: false })
+    }
+
+    /// Adds the metadata of a put to the value that was read back. Returns `None` if the result can't be cached.
+    fn merge_put(&self, put: &Value, put_ttl: Option<Duration>, loaded: OriginValue) -> Option<WriteOp> {
+        // A put can shorten the lifetime that the origin gives the value, but not extend it.
+        let ttl = loaded.ttl.map(|ttl| self.cache.jittered(ttl)).into_iter().chain(put_ttl).min();
+        let (value, ttl) = self.cache.config().apply_expiry(loaded.value, self.cache.effective_ttl(true, ttl));
+        let mut value = value.filter(|_| ttl != Some(Duration::ZERO))?;
+        if let (None, Some(content_type)) = (value.content_type(), put.content_type()) {
             value = value.with_content_type(content_type);
         }
-        if !put.tag_list().is_empty() {
-            value = value.with_tags_of(put);
-        }
-        WriteOp::Put { value, ttl: *ttl }
+        let added = put.tag_list().iter().filter(|tag| !value.tag_list().contains(tag));
+        let tags = TagList::from_tags(value.tag_list().iter().chain(added).copied())?;
+        Some(WriteOp::Put { value: value.with_tag_list(tags), ttl })
     }
 
     /// Returns the cached value of `key` if it has a validator, so that the origin can reply "unchanged".

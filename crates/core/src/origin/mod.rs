@@ -211,7 +211,7 @@ impl Origin {
         self.store.as_ref().is_some_and(|store| store.reads_back())
     }
 
-    /// Loads a key that has just been written, under the write's permit. Returns `None` if that finds no value by
+    /// Loads a key that has just been written, under the write's permit. Returns `None` if that fails or misses
     /// `deadline`.
     pub(crate) async fn read_back(
         &self,
@@ -219,11 +219,11 @@ impl Origin {
         permit: &Arc<CallPermit>,
         deadline: Instant,
         context: LoadContext<'_>,
-    ) -> Option<Value> {
+    ) -> Option<OriginValue> {
         let call = |deadline| self.loader.load(request(key.clone(), None, context.limits, deadline));
         let loaded = self.call(permit, slice::from_ref(key), deadline, call, context).await;
         let found = loaded.and_then(|loaded| validate_loaded(loaded, None, context.limits));
-        found.inspect_err(|error| self.log.failed("read after a write", error, error.reason())).ok()?.value
+        found.inspect_err(|error| self.log.failed("read after a write", error, error.reason())).ok()
     }
 
     pub(crate) fn has_queries_in_keys(&self) -> bool {

@@ -62,6 +62,7 @@ pub struct HttpConfig {
     redirect_hosts: Vec<String>,
     keep_headers: Vec<String>,
     tags_header: Option<String>,
+    reads_back: bool,
 }
 
 impl HttpConfig {
@@ -85,6 +86,7 @@ impl HttpConfig {
             redirect_hosts: Vec::new(),
             keep_headers: Vec::new(),
             tags_header: None,
+            reads_back: false,
         }
     }
 
@@ -161,6 +163,14 @@ impl HttpConfig {
     #[must_use]
     pub fn tags_header(mut self, name: impl Into<String>) -> Self {
         self.tags_header = Some(name.into());
+        self
+    }
+
+    /// Sets whether a write-through put is followed by a GET, whose response is cached instead of the bytes that were
+    /// put. Defaults to `false`, because an API may lag behind its writes.
+    #[must_use]
+    pub const fn read_back(mut self, is_on: bool) -> Self {
+        self.reads_back = is_on;
         self
     }
 
@@ -247,6 +257,7 @@ pub struct HttpOrigin {
     url: UrlTemplate,
     headers: HeaderMap,
     respect_cache_control: bool,
+    reads_back: bool,
     not_found_statuses: Vec<u16>,
     redirects: RedirectRules,
     /// For redirects to other hosts. It has no client certificate.
@@ -282,6 +293,7 @@ impl HttpOrigin {
             url,
             headers,
             respect_cache_control: config.respect_cache_control,
+            reads_back: config.reads_back,
             not_found_statuses: config.not_found_statuses,
             redirects,
             shared_private_responses: AtomicU64::new(0),

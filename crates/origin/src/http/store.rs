@@ -25,6 +25,10 @@ impl Store for HttpOrigin {
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
         Box::pin(self.write(update))
     }
+
+    fn reads_back(&self) -> bool {
+        self.reads_back
+    }
 }
 
 impl HttpOrigin {

@@ -12,7 +12,9 @@ use crate::{
     advertised_host,
     assemble::missing_resource,
     cli::CheckArgs,
-    config::{Config, DaemonConfig, Discovery, LockBackend, Override, Transport},
+    config::{
+        Config, DaemonConfig, Discovery, LockBackend, OriginConfig, OriginOptions, Override, Transport, WriteMode,
+    },
     memory,
 };
 
@@ -60,6 +62,7 @@ pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
         }
     }
     warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
+    hints(&whole).for_each(|hint| print_error(&format!("hint: {hint}")));
     if fails { Err(Failure::failed("--strict allows no warnings")) } else { Ok(()) }
 }
 
@@ -69,6 +72,20 @@ fn warnings(whole: &DaemonConfig) -> Vec<String> {
     let warnings = startup_warnings(config).into_iter().chain(certificates).chain(memory::capacity_warning(config));
     let warnings = warnings.chain(whole.security_warnings()).map(|warning| format!("on this machine, {warning}"));
     warnings.chain(unforwardable_values(config)).chain(whole.warnings()).collect()
+}
+
+/// Returns advice on settings that may well be intended, and so never fail a strict check.
+fn hints(whole: &DaemonConfig) -> impl Iterator<Item = String> {
+    whole.config.groups.iter().filter_map(|(name, group)| {
+        let is_api = matches!(&group.origin, OriginConfig::Http(origin) if origin.url.reveal().contains("{+key}"));
+        let reads_back = matches!(whole.origin_options.get(name), Some(OriginOptions::Http(http)) if http.read_back);
+        (is_api && group.write == WriteMode::Through && !reads_back).then(|| {
+            format!(
+                "groups.{name}.origin: gets return the body of the last put, with any write-only fields: \
+                 set read_back = true, unless the API lags behind its writes"
+            )
+        })
+    })
 }
 
 /// Returns a warning for each group that allows larger values than the link between nodes carries.

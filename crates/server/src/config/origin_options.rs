@@ -39,6 +39,8 @@ section! {
         keep_headers: Vec<String> = List { element: HEADER_NAME, len_max: HEADERS_MAX }, Default("[]");
         /// The response header that lists a value's tags, separated by commas or spaces, such as `Surrogate-Key`.
         tags_header: Option<String> = HEADER_NAME, Optional("`Larder-Tags`, separated by commas");
+        /// Whether a write-through put caches what a GET returns afterwards, instead of the bytes that were put.
+        read_back: bool = Boolean, Default("false");
     }
 }
 

@@ -44,7 +44,8 @@ impl HttpOriginConfig {
                 .not_found_statuses(options.not_found_statuses.iter().copied())
                 .follow_redirects(options.follow_redirects)
                 .redirect_hosts(&options.redirect_hosts)
-                .keep_headers(&options.keep_headers);
+                .keep_headers(&options.keep_headers)
+                .read_back(options.read_back);
         }
         http = with_file(http, &self.ca_file, HttpConfig::ca_file);
         http = with_file(http, &self.cert_file, HttpConfig::cert_file);

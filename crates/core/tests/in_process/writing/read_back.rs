@@ -11,7 +11,13 @@ use larder_core::{
 
 use crate::{Cluster, TIMEOUT};
 
-/// Returns what it was given in capitals. It can't return `fail` and `hang`.
+const ORIGINS_TTL: Duration = Duration::from_secs(60);
+
+fn described(text: &'static str, content_type: &str, tags: &[&str]) -> Value {
+    Value::from(text).with_content_type(content_type).with_tags(Tags::from_names(tags).unwrap())
+}
+
+/// Returns what it was given in capitals. It can't return `fail` and `hang`, and describes `own` and `secret`.
 struct ShoutingOrigin(FakeStore);
 
 impl Store for ShoutingOrigin {
@@ -30,6 +36,8 @@ impl Loader for ShoutingOrigin {
             match &self.0.value(&request.key).unwrap()[..] {
                 b"fail" => Err("down".into()),
                 b"hang" => pending().await,
+                b"own" => Ok(Loaded::value(described("OWN", "text/html", &["origin"])).with_ttl(ORIGINS_TTL)),
+                b"secret" => Ok(Loaded::value("SECRET").with_ttl(Duration::ZERO)),
                 bytes => Ok(Loaded::value(bytes.to_ascii_uppercase())),
             }
         })
@@ -40,7 +48,12 @@ impl Loader for ShoutingOrigin {
 fn start() -> (Cluster, Group, Group) {
     let origin = Arc::new(ShoutingOrigin(FakeStore::new(1)));
     let cluster = Cluster::with_groups(&FakeNetwork::default(), 2, FakeOrigin::new(1), |node| {
-        node.open_group_through("g", GroupConfig::default(), origin.clone(), origin.clone())
+        node.open_group_through(
+            "g",
+            GroupConfig { ttl_jitter: 0.0, ..GroupConfig::default() },
+            origin.clone(),
+            origin.clone(),
+        )
     });
     let [owner, other] = [cluster.owner("k"), cluster.stand_in("k")].map(|index| cluster.groups[index].clone());
     (cluster, owner, other)
@@ -60,8 +73,21 @@ async fn put_caches_the_origins_bytes_with_its_own_metadata() {
 #[tokio::test(start_paused = true)]
 async fn put_that_cannot_be_read_back_is_acknowledged_and_leaves_nothing_cached() {
     let (_cluster, owner, other) = start();
-    for text in ["fig", "fail", "fig", "hang"] {
+    for text in ["fig", "fail", "fig", "hang", "fig", "secret"] {
         other.put("k", text.into(), None, Condition::Always, TIMEOUT).await.unwrap();
         assert_eq!(owner.get_now(b"k").is_some(), text == "fig");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn origins_content_type_tags_and_ttl_survive_the_puts() {
+    let (_cluster, owner, other) = start();
+    for (ttl, expected) in [(None, ORIGINS_TTL), (Some(2 * ORIGINS_TTL), ORIGINS_TTL), (Some(TIMEOUT), TIMEOUT)] {
+        other.put("k", described("own", "text/plain", &["put"]), ttl, Condition::Always, TIMEOUT).await.unwrap();
+        let hit = owner.get_now(b"k").unwrap();
+        assert_eq!(
+            (hit.value, hit.ttl_left),
+            (Some(described("OWN", "text/html", &["origin", "put"])), Some(expected))
+        );
     }
 }

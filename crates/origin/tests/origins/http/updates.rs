@@ -140,3 +140,10 @@ async fn invalid_idempotency_key_is_refused_without_sending() {
     assert!(matches!(response, Err(UpdateError::Refused(_))), "{response:?}");
     assert!(server.requests().is_empty());
 }
+
+#[test]
+fn put_is_read_back_only_if_that_is_configured() {
+    let config = HttpConfig::new("http://127.0.0.1/{key}");
+    let configs = [config.clone(), config.read_back(true)];
+    assert_eq!(configs.map(|config| HttpOrigin::new(config).unwrap().reads_back()), [false, true]);
+}

@@ -101,3 +101,13 @@ fn completions_and_man_pages_cover_the_whole_command_line() {
         assert!(text.contains(word) && !text.contains(TOKEN), "{text}");
     }
 }
+
+#[test]
+fn check_recommends_read_back_for_an_api_without_failing() {
+    for (key, more, is_hinted) in [("{+key}", "", true), ("{+key}", "read_back = true", false), ("{key}", "", false)] {
+        let origin = format!("[groups.g.origin]\nkind = 'http'\nurl = 'http://127.0.0.1/{key}'\n{more}");
+        let (_dir, path) = write_config(&format!("[groups.g]\nwrite = 'through'\n{origin}"));
+        let (_, hints) = texts(larder().args(["check", "--strict", "--config", &path]).output().unwrap(), 0);
+        assert_eq!(hints.contains("set read_back = true"), is_hinted, "{origin}");
+    }
+}
