@@ -20,7 +20,9 @@ use std::{
 use bytes::Bytes;
 use http::{
     HeaderMap, HeaderName, HeaderValue,
-    header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE, USER_AGENT},
+    header::{
+        ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE, USER_AGENT,
+    },
 };
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -103,6 +105,8 @@ impl HttpConfig {
     }
 
     /// Adds a header to every request. Repeating a name sends multiple values.
+    ///
+    /// `Host` selects a virtual host. The connection and the name in a TLS certificate still follow the URL.
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.headers.push((name.into(), value.into()));
@@ -280,7 +284,8 @@ impl HttpOrigin {
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
         add_headers(&mut headers, config.headers)?;
         let identity = client_identity(config.cert_file.as_deref(), config.key_file.as_deref())?;
-        let redirects = RedirectRules::new(config.follow_redirects, &config.redirect_hosts)?;
+        let mut redirects = RedirectRules::new(config.follow_redirects, &config.redirect_hosts)?;
+        redirects.virtual_host = headers.get(HOST).and_then(|host| host.as_bytes().try_into().ok());
         let tls = match (url.is_https(), redirects.count_max) {
             (true, _) => TlsUsage::Always,
             (false, 0) => TlsUsage::Never,

@@ -17,6 +17,8 @@ pub(super) struct RedirectRules {
     pub(super) count_max: usize,
     /// The other hosts that may be asked. One without a port may be asked on any.
     pub(super) hosts: Vec<Authority>,
+    /// The configured `Host` header, by which the origin knows itself.
+    pub(super) virtual_host: Option<Authority>,
 }
 
 impl RedirectRules {
@@ -29,7 +31,7 @@ impl RedirectRules {
         }
         let hosts: Option<_> = hosts.iter().map(|host| host.parse().ok().filter(is_plain)).collect();
         let invalid = || ConfigError::new("redirect_hosts", "must list hosts such as cdn.example.com or 10.0.0.7:8080");
-        Ok(Self { count_max, hosts: hosts.ok_or_else(invalid)? })
+        Ok(Self { count_max, hosts: hosts.ok_or_else(invalid)?, virtual_host: None })
     }
 
     /// Returns the target of a redirect from `current`, the last of `count` since `first`, or why it is not followed.
@@ -52,9 +54,23 @@ impl RedirectRules {
             listed.host().eq_ignore_ascii_case(&host) && listed.port_u16().is_none_or(|listed| listed == port)
         };
         if !is_same_host(first, &target) && !self.hosts.iter().any(is_listed) {
-            return Err(format!("it leads to another host: add {host:.255}:{port} to redirect_hosts"));
+            let unlisted = || format!("it leads to another host: add {host:.255}:{port} to redirect_hosts");
+            return self.resolve_virtual_host(first, &target).ok_or_else(unlisted);
         }
         Ok(target)
+    }
+
+    /// If `target` names the origin by its `Host` header, returns the same URL at the origin's own address. A server
+    /// puts either that header's port in a redirect, or the one that it listens on.
+    fn resolve_virtual_host(&self, first: &Uri, target: &Uri) -> Option<Uri> {
+        let (name, (host, port)) = (self.virtual_host.as_ref()?, address(target));
+        let is_its_port = target.port_u16() == name.port_u16() || port == address(first).1;
+        if !name.host().eq_ignore_ascii_case(&host) || !is_its_port || target.scheme() != first.scheme() {
+            return None;
+        }
+        let mut parts = target.clone().into_parts();
+        parts.authority = first.authority().cloned();
+        Uri::from_parts(parts).ok()
     }
 }
 

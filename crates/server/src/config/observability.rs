@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 use super::{
     difference::Differences,
     keys::PEM_FILE,
-    origin::{HEADERS_MAX, HeaderValue, Secret, is_header_name},
+    origin::{HEADERS_MAX, HeaderValue, Secret, TRACING_HEADER_NAME},
     section::{Default, Key, Optional, Presence, Reader, Section, section},
     values::{
         formats,
@@ -49,7 +49,7 @@ section! {
         /// Headers to send to the receiver, such as `headers = { authorization = "env:OTLP_TOKEN" }`.
         headers: BTreeMap<String, Secret> = NameMap {
             suffix: "",
-            names: Text { expected: "the name of a header", is_valid: is_header_name },
+            names: TRACING_HEADER_NAME,
             values: HeaderValue,
             len_max: HEADERS_MAX,
         }, Default("{}");

@@ -89,10 +89,11 @@ section! {
         /// windows (`stale-while-revalidate`, `stale-if-error`). `must-revalidate` and `proxy-revalidate` forbid stale
         /// values, as does `s-maxage` unless a stale window is given.
         respect_cache_control: bool = Boolean, Default("false");
-        /// Headers to send with each request, such as `headers = { authorization = "env:ORIGIN_TOKEN" }`.
+        /// Headers to send with each request, such as `headers = { authorization = "env:ORIGIN_TOKEN" }`. `host`
+        /// selects a virtual host.
         headers: BTreeMap<String, Secret> = NameMap {
             suffix: "",
-            names: Text { expected: "the name of a header", is_valid: is_header_name },
+            names: ORIGIN_HEADER_NAME,
             values: HeaderValue,
             len_max: HEADERS_MAX,
         }, Default("{}");
@@ -547,8 +548,18 @@ impl Scalar for HeaderValue {
     }
 }
 
+const ORIGIN_HEADER_NAME: Text = Text {
+    expected: "the name of a header other than connection, content-length, te, trailer, transfer-encoding and upgrade",
+    is_valid: is_header_name,
+};
+
+pub(super) const TRACING_HEADER_NAME: Text = Text {
+    expected: "the name of a header other than connection, content-length, host, te, trailer, transfer-encoding and upgrade",
+    is_valid: |name| is_header_name(name) && !name.eq_ignore_ascii_case("host"),
+};
+
 /// Accepts valid header names, except those that control the connection or message framing.
-pub(super) fn is_header_name(name: &str) -> bool {
-    let reserved = ["connection", "content-length", "host", "te", "trailer", "transfer-encoding", "upgrade"];
+fn is_header_name(name: &str) -> bool {
+    let reserved = ["connection", "content-length", "te", "trailer", "transfer-encoding", "upgrade"];
     http::HeaderName::from_bytes(name.as_bytes()).is_ok_and(|name| !reserved.contains(&name.as_str()))
 }

@@ -104,6 +104,25 @@ async fn redirects_are_counted_and_take_credentials_to_no_other_host() {
 }
 
 #[tokio::test]
+async fn host_header_goes_with_loads_and_writes_but_to_no_other_host() {
+    let other = Server::start(|_| MockResponse::new("200 OK", "x")).await;
+    let elsewhere = other.addr();
+    let server = Server::start(move |received| match received.target() {
+        "/old" => MockResponse::new("302 Found\r\nLocation: http://shop.test/new", ""),
+        "/new" => MockResponse::new(&format!("302 Found\r\nLocation: //{elsewhere}/"), ""),
+        _ => MockResponse::new("204 No Content", ""),
+    })
+    .await;
+    let origin = configured(&server, |config| {
+        config.header("Host", "shop.test").follow_redirects(2).redirect_hosts([elsewhere.to_string()])
+    });
+    assert_eq!(load(&origin, "old").await.unwrap(), Loaded::value("x"));
+    origin.update(put(&key("k"), "v", 1)).await.unwrap();
+    assert_eq!(server.requests().iter().filter(|received| received.header("Host") == ["shop.test"]).count(), 3);
+    assert_eq!(other.requests()[0].header("Host"), [elsewhere.to_string()]);
+}
+
+#[tokio::test]
 async fn get_is_repeated_only_if_a_reused_connection_closes() {
     let count = AtomicUsize::new(0);
     let server = Server::start(move |_| {

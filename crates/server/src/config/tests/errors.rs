@@ -229,8 +229,8 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 3: groups.a.origin.url: expected an http:// or https:// URL with {key} in its path or query, such as \"http://127.0.0.1:9000/users/{key}\", but found \"http://{key}/x\"",
         ),
         (
-            "[groups.a.origin]\nkind = 'http'\nurl = 'http://x/{key}'\nheaders = { Host = 'x', accept = 5, 'x y' = '' }",
-            "line 4: groups.a.origin.headers.Host: expected the name of a header, but found \"Host\"\nline 4: groups.a.origin.headers.accept: expected text that can be the value of a header, but found 5\nline 4: groups.a.origin.headers.x y: expected the name of a header, but found \"x y\"",
+            "[groups.a.origin]\nkind = 'http'\nurl = 'http://x/{key}'\nheaders = { Host = 'x', TE = 'x', accept = 5, 'x y' = '' }",
+            "line 4: groups.a.origin.headers.TE: expected the name of a header other than connection, content-length, te, trailer, transfer-encoding and upgrade, but found \"TE\"\nline 4: groups.a.origin.headers.accept: expected text that can be the value of a header, but found 5\nline 4: groups.a.origin.headers.x y: expected the name of a header other than connection, content-length, te, trailer, transfer-encoding and upgrade, but found \"x y\"",
         ),
         // Conflicting keys.
         (
