@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::LoadLock;
+use super::{Group, LoadLock};
 use crate::{Error, ErrorKind, origin::OriginLimits, store::Policy};
 
 /// The maximum `hot_lease`. It bounds how stale a hot copy can be while the owner is unreachable.
@@ -49,7 +49,8 @@ pub struct GroupConfig {
     /// The largest fraction (0.0 to 1.0) by which the group's or origin's ttl is randomly shortened, so that values
     /// loaded together do not expire together. A ttl passed to a put is not jittered.
     pub ttl_jitter: f64,
-    /// How long "not found" is cached. Zero disables negative caching.
+    /// How long "not found" is cached. Zero disables negative caching. Any value but the default also limits the
+    /// lifetime that an HTTP origin gives a missing key.
     pub negative_ttl: Duration,
     /// How long past its ttl a value is served while it is refreshed in the background (RFC 5861).
     pub stale_while_revalidate: Duration,
@@ -148,13 +149,13 @@ impl GroupConfig {
 
     #[inline]
     pub(super) fn origin_limits(&self) -> OriginLimits {
-        let Self { hard_timeout, negative_ttl, value_len_max, origin_concurrency, origin_budget, .. } = *self;
-        OriginLimits {
-            hard_timeout,
-            negative_ttl,
-            value_len_max,
-            concurrency: origin_concurrency,
-            budget: origin_budget,
-        }
+        let Self { hard_timeout, value_len_max, origin_concurrency, origin_budget, .. } = *self;
+        OriginLimits { hard_timeout, value_len_max, concurrency: origin_concurrency, budget: origin_budget }
     }
+}
+
+/// Tells a group whether its user has set `negative_ttl`. If so, it limits an origin's lifetime for "not found" even
+/// when it equals the default.
+pub fn mark_negative_ttl(group: &Group, is_set: bool) {
+    group.0.cache.settings().mark_negative_ttl(is_set);
 }

@@ -73,7 +73,7 @@
 mod admission;
 pub(crate) mod answer;
 mod cache;
-mod config;
+pub(crate) mod config;
 pub(crate) mod edit;
 mod feed;
 mod fill;

@@ -147,6 +147,12 @@ impl OriginCalls {
         Some(WriteOp::Put { value: value.with_tag_list(tags), ttl })
     }
 
+    /// Returns the origin's ttl for "not found", or `None` if the group's `negative_ttl` applies instead.
+    pub(super) fn limit_negative_ttl(&self, ttl: Option<Duration>) -> Option<Duration> {
+        let exceeds_limit = |ttl| self.cache.settings().explicit_negative_ttl().is_some_and(|limit| ttl > limit);
+        ttl.filter(|ttl| !exceeds_limit(*ttl) || !self.get().is_some_and(Origin::yields_to_negative_ttl))
+    }
+
     /// Returns the cached value of `key` if it has a validator, so that the origin can reply "unchanged".
     fn value_to_revalidate(&self, key: &Key) -> Option<Value> {
         let hit = self.cache.store().peek(key.as_bytes(), self.cache.now())?;

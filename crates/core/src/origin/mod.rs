@@ -89,7 +89,6 @@ impl RunningLoad {
 /// The settings of a group that apply to its origin. `GroupConfig` explains them.
 pub(crate) struct OriginLimits {
     pub(crate) hard_timeout: Duration,
-    pub(crate) negative_ttl: Duration,
     pub(crate) value_len_max: usize,
     pub(crate) concurrency: usize,
     pub(crate) budget: usize,
@@ -228,6 +227,10 @@ impl Origin {
 
     pub(crate) fn has_queries_in_keys(&self) -> bool {
         self.loader.has_queries_in_keys()
+    }
+
+    pub(crate) fn yields_to_negative_ttl(&self) -> bool {
+        self.loader.yields_to_zero_negative_ttl()
     }
 
     pub(crate) fn can_read(&self, value: &Value) -> bool {
@@ -382,13 +385,7 @@ impl Origin {
         let call = |deadline| self.loader.load(request(key.clone(), previous.clone(), context.limits, deadline));
         let loaded =
             self.call(&permit.permit, slice::from_ref(key), permit.deadline(context.limits), call, context).await;
-        let mut result = loaded.and_then(|loaded| validate_loaded(loaded, previous, context.limits));
-        if let Ok(OriginValue { value: None, ttl }) = &mut result
-            && context.limits.negative_ttl.is_zero()
-            && self.loader.yields_to_zero_negative_ttl()
-        {
-            *ttl = None;
-        }
+        let result = loaded.and_then(|loaded| validate_loaded(loaded, previous, context.limits));
         self.record_result(permit, key, &result);
         result
     }

@@ -98,8 +98,8 @@ pub trait Loader: Send + Sync + 'static {
         false
     }
 
-    /// Returns whether a `negative_ttl` of zero outranks the TTL of a [`Found::Nothing`] from [`load`](Self::load).
-    /// That suits a TTL which is only the origin's advice, such as HTTP's `max-age`.
+    /// Returns whether a `negative_ttl` that was set, to zero or any other time, limits the TTL of a
+    /// [`Found::Nothing`]. That suits a TTL which is only the origin's advice, such as HTTP's `max-age`.
     fn yields_to_zero_negative_ttl(&self) -> bool {
         false
     }

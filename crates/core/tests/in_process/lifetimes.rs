@@ -81,6 +81,19 @@ async fn zero_negative_ttl_outranks_the_origins_lifetime() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_an_explicit_negative_ttl_limits_the_origins_lifetime() {
+    let default = GroupConfig::default().negative_ttl;
+    for (negative_ttl, is_marked, expected) in
+        [(default, false, HOUR), (default, true, default), (SECOND, false, SECOND), (2 * HOUR, true, HOUR)]
+    {
+        let config = GroupConfig { negative_ttl, ..with_ttl(SECOND) };
+        let (cluster, _) = node_before(Ok(Loaded::nothing().with_ttl(HOUR)), &config);
+        larder_core::internal::mark_negative_ttl(&cluster.groups[0], is_marked);
+        assert_eq!(cluster.get(0, "k").await.unwrap().ttl_left, Some(expected));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn origins_stale_window_covers_its_failures_but_not_a_withdrawn_key() {
     let value = Value::from("v").with_reuse(Reuse { stale_if_error: Some(HOUR), ..Reuse::default() });
     let (cluster, origin) = node_before(Ok(Loaded::value(value)), &with_ttl(SECOND));

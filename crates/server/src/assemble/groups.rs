@@ -119,6 +119,12 @@ impl GroupHost {
         Ok(())
     }
 
+    pub(crate) fn mark_negative_ttls(&self, whole: &DaemonConfig) {
+        for group in self.node.groups() {
+            larder_core::internal::mark_negative_ttl(&group, whole.restated_negative_ttls.contains(&**group.name()));
+        }
+    }
+
     fn start_flushing(&self) -> Result<(), Error> {
         let mut flushing = self.flushing.lock();
         if flushing.is_stopping {

@@ -311,6 +311,7 @@ async fn assemble_parts(
         for ((name, group), origin) in config.groups.iter().zip(origins) {
             groups.open(name, group, origin, &wrap_loader)?;
         }
+        groups.mark_negative_ttls(whole);
         Ok((node, groups, redis, exporter, peers))
     };
     let mut running = Box::new(whole.clone());

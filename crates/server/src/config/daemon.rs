@@ -1,7 +1,7 @@
 //! [`DaemonConfig`]: everything that a configuration file says.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     net::SocketAddr,
     os::unix::fs::PermissionsExt,
@@ -64,6 +64,8 @@ pub struct DaemonConfig {
     pub(crate) redis: RedisPortConfig,
     /// By the name of the group.
     pub(crate) origin_options: BTreeMap<String, OriginOptions>,
+    /// The groups whose `negative_ttl` is written out with its default, which makes it a limit like any other value.
+    pub(crate) restated_negative_ttls: BTreeSet<String>,
     node_options: NodeOptions,
     cluster_options: ClusterOptions,
     pub(super) written: WrittenConfig,
@@ -82,6 +84,7 @@ impl From<Config> for DaemonConfig {
             observability: ObservabilityConfig::default(),
             redis: RedisPortConfig::OFF,
             origin_options: BTreeMap::new(),
+            restated_negative_ttls: BTreeSet::new(),
             node_options: NodeOptions::default(),
             cluster_options: ClusterOptions::default(),
             written: WrittenConfig::default(),
@@ -204,7 +207,13 @@ impl DaemonConfig {
             if self.origin_options.get(name) != new.origin_options.get(name) && !differences.contains(&difference) {
                 differences.push(difference);
             }
+            let difference = Difference { key: format!("groups.{name}.negative_ttl"), live: true };
+            let restates = |whole: &Self| whole.restated_negative_ttls.contains(name);
+            if restates(self) != restates(new) && !differences.contains(&difference) {
+                differences.push(difference);
+            }
         }
+        self.restated_negative_ttls.clone_from(&new.restated_negative_ttls);
         let mut found = Differences::new(&mut differences);
         self.node_options.take_live(&new.node_options, &mut found.at("node", false));
         self.cluster_options.take_live(&new.cluster_options, &mut found.at("cluster", false));
@@ -285,6 +294,11 @@ fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConf
         Some((name.clone(), OriginOptions::read(&group.origin, &format!("groups.{name}.origin"), entry, errors)?))
     });
     let origin_options = origin_options.collect();
+    let restated_negative_ttls = config.groups.iter().filter_map(|(name, group)| {
+        child(child(table.get("groups")?, name)?, "negative_ttl")?;
+        (group.negative_ttl == larder_core::GroupConfig::default().negative_ttl).then(|| name.clone())
+    });
+    let restated_negative_ttls = restated_negative_ttls.collect();
     let table_of = |name: &str| table.get(name)?.value.as_table();
     let node_options = table_of("node").and_then(|table| Reader::unless_default("node", table, errors));
     let cluster_options = table_of("cluster").and_then(|table| Reader::unless_default("cluster", table, errors));
@@ -294,6 +308,7 @@ fn read(document: &Document, errors: &mut ValidationErrors) -> Option<DaemonConf
         observability,
         redis,
         origin_options,
+        restated_negative_ttls,
         node_options: node_options.unwrap_or_default(),
         cluster_options: cluster_options.unwrap_or_default(),
         written: WrittenConfig::new(document),

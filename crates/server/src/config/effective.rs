@@ -25,6 +25,8 @@ impl DaemonConfig {
 pub(super) fn show_table(keys: &[Key], table: &Value) -> toml::Table {
     let show = |key: &Key| match (table.as_table()?.get(key.name), key.shown) {
         (Some(entry), _) => Some((key.show)(&entry.value)),
+        // Writing out this default would make it a limit.
+        (None, _) if key.name == "negative_ttl" => None,
         (None, DefaultColumn::Default(text)) => Some((key.show)(&Value::untyped(text))),
         (None, _) => None,
     };

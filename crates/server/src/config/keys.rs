@@ -278,7 +278,8 @@ section! {
         /// The maximum fraction by which each value's TTL (`ttl` or the origin's) is randomly shortened, so that values
         /// loaded together don't expire together. TTLs set by clients are exact.
         ttl_jitter: f64 = Fraction { max: 1.0 }, Default("0.1"), live;
-        /// How long "not found" is cached; `"0s"` disables this.
+        /// How long "not found" is cached; `"0s"` disables this. If it is set, it also limits the lifetime that an
+        /// HTTP origin gives a missing key.
         negative_ttl: Duration = up_to(YEAR), Default("5s"), live;
         /// How long an expired value may be served while it is reloaded (RFC 5861).
         stale_while_revalidate: Duration = up_to(YEAR), Default("0s"), live;

@@ -204,6 +204,9 @@ impl ReloadTarget {
             let result = self.api.set_group(name, group.settings(), group.downstream_max_age);
             result.map_err(|error| Failure::failed(format!("groups.{name}: {error}")))?;
         }
+        if let Some(groups) = self.parts.as_ref().and_then(|parts| parts.groups.upgrade()) {
+            groups.mark_negative_ttls(&daemon);
+        }
         if daemon.access != self.config.access {
             new.security_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         }

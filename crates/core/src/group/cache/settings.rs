@@ -1,8 +1,11 @@
 //! [`LiveConfig`]: a group's configuration, which can be replaced at runtime.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicUsize, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
 use arc_swap::{ArcSwap, Guard};
@@ -13,6 +16,8 @@ use crate::{Error, group::GroupConfig, store::MemoryStore};
 pub(in crate::group) struct LiveConfig {
     current: ArcSwap<GroupConfig>,
     hot_path: HotPathSettings,
+    /// Tells a `negative_ttl` that was set to its default from one that was left out. [`GroupConfig`] can't gain a field.
+    is_negative_ttl_set: AtomicBool,
     update_lock: Mutex<()>,
 }
 
@@ -38,7 +43,12 @@ impl LiveConfig {
     pub(super) fn new(config: GroupConfig) -> Self {
         let hot_path = HotPathSettings::default();
         hot_path.set(&config);
-        Self { current: ArcSwap::from_pointee(config), hot_path, update_lock: Mutex::new(()) }
+        Self {
+            current: ArcSwap::from_pointee(config),
+            hot_path,
+            is_negative_ttl_set: AtomicBool::new(false),
+            update_lock: Mutex::new(()),
+        }
     }
 
     /// Returns the current configuration. Do not hold the guard across an `await`.
@@ -62,6 +72,16 @@ impl LiveConfig {
 
     pub(in crate::group) fn value_len_max(&self) -> usize {
         self.hot_path.value_len_max.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::group) fn mark_negative_ttl(&self, is_set: bool) {
+        self.is_negative_ttl_set.store(is_set, Ordering::Relaxed);
+    }
+
+    /// Returns `negative_ttl`, unless it was left at its default.
+    pub(in crate::group) fn explicit_negative_ttl(&self) -> Option<Duration> {
+        let ttl = self.get().negative_ttl;
+        (ttl != GroupConfig::default().negative_ttl || self.is_negative_ttl_set.load(Ordering::Relaxed)).then_some(ttl)
     }
 
     /// Validates `config` and makes it the current configuration, of the group and of its `store`.

@@ -350,6 +350,7 @@ impl Group {
             // Use the load's start time, so that a write that superseded the load has the greater version.
             None => Version::new(start.timestamp, self.0.cluster.identity().incarnation()),
         };
+        let ttl = if value.is_some() { ttl } else { self.0.origin.limit_negative_ttl(ttl) };
         let ttl = self.0.cache.effective_ttl(value.is_some(), ttl.map(|ttl| self.0.cache.jittered(ttl)));
         let outlasted_ttl = ttl.filter(|ttl| !ttl.is_zero() && start.moment + *ttl <= now);
         if let (Some(ttl), Some(origin)) = (outlasted_ttl, self.0.origin.get()) {

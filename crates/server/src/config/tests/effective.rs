@@ -44,3 +44,12 @@ fn printed_configuration_has_no_secret() {
         assert_eq!(table["security"]["tokens"][1]["name"].as_str(), Some("b"));
     }
 }
+
+#[test]
+fn negative_ttl_that_restates_its_default_is_a_live_change() {
+    let [mut running, new] =
+        ["", "negative_ttl = '5s'"].map(|line| DaemonConfig::parse(&format!("[groups.g]\n{line}"), &[]).unwrap());
+    assert!(running.take_live(&new).iter().map(|it| (&*it.key, it.live)).eq([("groups.g.negative_ttl", true)]));
+    assert!(running.restated_negative_ttls.contains("g"));
+    assert_eq!(DaemonConfig::parse(&new.effective_toml(), &[]), Ok(running));
+}
