@@ -208,6 +208,7 @@ pub struct GroupBuilder<'a> {
     node: &'a larder_core::Node,
     name: String,
     config: GroupConfig,
+    is_negative_ttl_set: bool,
     loader: Option<Arc<dyn Loader>>,
     writes: Option<WriteMode>,
 }
@@ -221,7 +222,7 @@ enum WriteMode {
 
 impl<'a> GroupBuilder<'a> {
     pub(crate) fn new(node: &'a larder_core::Node, name: String, loader: Option<Arc<dyn Loader>>) -> Self {
-        Self { node, name, config: GroupConfig::default(), loader, writes: None }
+        Self { node, name, config: GroupConfig::default(), is_negative_ttl_set: false, loader, writes: None }
     }
 
     pub(crate) fn loader(mut self, loader: impl Loader) -> Self {
@@ -251,9 +252,11 @@ impl<'a> GroupBuilder<'a> {
         self
     }
 
-    /// Sets how long a "not found" result is cached. Zero disables negative caching.
+    /// Sets how long a "not found" result is cached. Zero disables negative caching. This also limits the lifetime
+    /// that an HTTP origin gives a missing key.
     pub fn negative_ttl(mut self, ttl: Duration) -> Self {
         self.config.negative_ttl = ttl;
+        self.is_negative_ttl_set = true;
         self
     }
 
@@ -343,6 +346,7 @@ impl<'a> GroupBuilder<'a> {
     /// Replaces the whole configuration.
     pub fn config(mut self, config: GroupConfig) -> Self {
         self.config = config;
+        self.is_negative_ttl_set = false;
         self
     }
 
@@ -359,7 +363,7 @@ impl<'a> GroupBuilder<'a> {
     /// [`ErrorKind::Invalid`] if the name is invalid or already in use, or a setting is
     /// invalid.
     pub fn open(self) -> Result<Group, Error> {
-        let Self { node, name, config, loader, writes } = self;
+        let Self { node, name, config, is_negative_ttl_set, loader, writes } = self;
         let opened = match (loader, writes) {
             (Some(loader), Some(WriteMode::Through(store))) => node.open_group_through(&name, config, loader, store),
             (Some(loader), Some(WriteMode::Behind(store, delay))) => {
@@ -372,6 +376,6 @@ impl<'a> GroupBuilder<'a> {
             }
             (loader, None | Some(WriteMode::Aside)) => node.open_group(&name, config, loader),
         };
-        opened.map(Group)
+        opened.inspect(|group| larder_core::internal::mark_negative_ttl(group, is_negative_ttl_set)).map(Group)
     }
 }
