@@ -72,7 +72,7 @@ pub use sqlite::{SqliteConfig, SqliteOrigin};
 /// Builds the error for a value that exceeds the request's size limit.
 #[cfg(any(feature = "directory", feature = "http", feature = "postgres", feature = "redis", feature = "sqlite"))]
 fn too_large(value_len_max: usize) -> larder_core::Error {
-    let message = format!("the value at the origin has more than {value_len_max} bytes, the group's limit");
+    let message = format!("the value at the origin has more than {value_len_max} bytes, the group's max_value");
     larder_core::Error::new(larder_core::ErrorKind::TooLarge, message)
 }
 

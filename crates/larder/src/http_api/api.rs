@@ -21,7 +21,7 @@ use tokio::{sync::watch, task::spawn_blocking, time::Instant};
 
 use super::{
     Response, access,
-    body::{Body, RequestBody, UploadLimiter},
+    body::{Body, BodyLimit, RequestBody, UploadLimiter},
     content,
     downloads::DownloadBudget,
     endpoints::{
@@ -300,7 +300,7 @@ impl NodeApi {
         let (group, _) = self.group(group)?;
         let deadline = Instant::now() + headers::timeout(request)?;
         self.uploads
-            .read(body, get_many::REQUEST_LEN_MAX, deadline, async |body| {
+            .read(body, BodyLimit::Fixed(get_many::REQUEST_LEN_MAX), deadline, async |body| {
                 let batch = GetManyRequest::parse(&body)?;
                 let mut room = None;
                 loop {
@@ -344,7 +344,7 @@ impl NodeApi {
         let len_max = group.config().value_len_max;
         let version = self
             .uploads
-            .read(body, len_max, deadline, async |body| {
+            .read(body, BodyLimit::MaxValue(len_max), deadline, async |body| {
                 let value = Value::new(body).with_tag_list(tags);
                 let value = match content_type {
                     Some(content_type) => value.with_content_type(content_type),
@@ -379,7 +379,7 @@ impl NodeApi {
         let (group, _) = self.group(group)?;
         let deadline = Instant::now() + headers::timeout(request)?;
         self.uploads
-            .read(body, get_many::REQUEST_LEN_MAX, deadline, async |body| {
+            .read(body, BodyLimit::Fixed(get_many::REQUEST_LEN_MAX), deadline, async |body| {
                 invalidate::execute(&group, &body, || time_remaining(deadline)).await
             })
             .await?;

@@ -105,6 +105,14 @@ impl HttpBody for Body {
     }
 }
 
+/// The most bytes that a request's body may have.
+#[derive(Clone, Copy)]
+pub(super) enum BodyLimit {
+    Fixed(usize),
+    /// The group's setting, which an operator can raise.
+    MaxValue(usize),
+}
+
 /// Reads request bodies while limiting the total memory of large ones.
 #[derive(Debug)]
 pub(super) struct UploadLimiter {
@@ -123,7 +131,7 @@ impl UploadLimiter {
     ///
     /// # Errors
     ///
-    /// - `too-large` if the body exceeds `len_max`. A declared length is checked before reading.
+    /// - `too-large` if the body exceeds `limit`. A declared length is checked before reading.
     /// - `overloaded` if the budget is still exhausted at `deadline`, or too many uploads wait for it.
     /// - `timed-out` if the body has not arrived by `deadline`.
     /// - `bad-request` if the body is truncated.
@@ -131,15 +139,16 @@ impl UploadLimiter {
     pub(super) async fn read<R>(
         &self,
         body: &mut impl RequestBody,
-        len_max: usize,
+        limit: BodyLimit,
         deadline: Instant,
         then: impl AsyncFnOnce(Bytes) -> Result<R, Problem>,
     ) -> Result<R, Problem> {
+        let (BodyLimit::Fixed(len_max) | BodyLimit::MaxValue(len_max)) = limit;
         let declared_len = body.size_hint().exact().map(|len| usize::try_from(len).unwrap_or(usize::MAX));
         if declared_len.is_some_and(|len| len > len_max) {
-            return Err(too_large(len_max));
+            return Err(too_large(limit));
         }
-        let mut upload = Upload { body, bytes: Vec::new(), len_max, deadline };
+        let mut upload = Upload { body, bytes: Vec::new(), limit, deadline };
         let _permit = match declared_len {
             Some(len) if len <= SHORT_LEN_MAX => None,
             Some(len) => Some(self.reserve(len, deadline).await?),
@@ -169,22 +178,23 @@ struct Upload<'a, B> {
     /// A copy of the bytes received so far. hyper returns slices of its buffers, so caching a small value without
     /// copying would pin a whole buffer.
     bytes: Vec<u8>,
-    len_max: usize,
+    limit: BodyLimit,
     deadline: Instant,
 }
 
 impl<B: RequestBody> Upload<'_, B> {
     /// Reads until the body ends or more than `len` bytes have arrived. Returns `true` in the second case.
     async fn read_beyond(&mut self, len: usize) -> Result<bool, Problem> {
-        let Self { body, bytes, len_max, deadline } = self;
+        let Self { body, bytes, limit, deadline } = self;
+        let (BodyLimit::Fixed(len_max) | BodyLimit::MaxValue(len_max)) = *limit;
         let read = async {
             while bytes.len() <= len {
                 let Some(frame) = body.frame().await else { return Ok(false) };
                 let frame =
                     frame.map_err(|_| Problem::bad_request("The body is truncated, or its chunks are malformed."))?;
                 let Ok(data) = frame.into_data() else { continue };
-                if data.len() > *len_max - bytes.len() {
-                    return Err(too_large(*len_max));
+                if data.len() > len_max - bytes.len() {
+                    return Err(too_large(*limit));
                 }
                 bytes.extend_from_slice(&data);
             }
@@ -199,8 +209,12 @@ impl<B: RequestBody> Upload<'_, B> {
     }
 }
 
-fn too_large(len_max: usize) -> Problem {
-    Problem::new(ErrorKind::TooLarge, format!("The body is longer than the {len_max} bytes that are allowed here."))
+fn too_large(limit: BodyLimit) -> Problem {
+    let (len_max, reason) = match limit {
+        BodyLimit::Fixed(len_max) => (len_max, "are allowed here"),
+        BodyLimit::MaxValue(len_max) => (len_max, "the group's max_value allows"),
+    };
+    Problem::new(ErrorKind::TooLarge, format!("The body is longer than the {len_max} bytes that {reason}."))
 }
 
 #[cfg(test)]

@@ -302,7 +302,8 @@ fn parse_get_response(
         let value = value
             .map_err(|error| PeerError::interrupted(format!("the response is not a groupcache message: {error}")))?;
         let Some(value) = value.filter(|value| value.len() <= value_len_max) else {
-            let message = format!("the value is longer than the {value_len_max} bytes that the group allows");
+            let message =
+                format!("the value is longer than the {value_len_max} bytes that the group's max_value allows");
             return Err(PeerError::Remote(Error::new(ErrorKind::TooLarge, message)));
         };
         let media_type = header_str(&head.headers, &headers::VALUE_TYPE);

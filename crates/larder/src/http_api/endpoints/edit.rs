@@ -13,7 +13,7 @@ use super::fill;
 use crate::http_api::{
     Response,
     api::{no_content, time_remaining},
-    body::{RequestBody, UploadLimiter},
+    body::{BodyLimit, RequestBody, UploadLimiter},
     json::{Millis, json, parse},
     problem::{Problem, ProblemKind},
     request_headers,
@@ -91,7 +91,7 @@ impl HttpEdit {
         body: &mut impl RequestBody,
         example: &str,
     ) -> Result<T, Problem> {
-        let body = uploads.read(body, REQUEST_LEN_MAX, self.deadline, async |body| Ok(body)).await?;
+        let body = uploads.read(body, BodyLimit::Fixed(REQUEST_LEN_MAX), self.deadline, async |body| Ok(body)).await?;
         parse(if body.is_empty() { b"{}" } else { &body }, example)
     }
 }

@@ -23,7 +23,7 @@ use tokio::{
 use crate::http_api::{
     Response,
     api::no_content,
-    body::{Body, RequestBody, UploadLimiter},
+    body::{Body, BodyLimit, RequestBody, UploadLimiter},
     client_eof::ClientEof,
     json::{Millis, json, json_response, parse},
     problem::{Problem, ProblemKind},
@@ -184,7 +184,7 @@ async fn read_json<T: DeserializeOwned>(
     deadline: Instant,
     example: &str,
 ) -> Result<T, Problem> {
-    let body = uploads.read(body, REQUEST_LEN_MAX, deadline, async |body| Ok(body)).await?;
+    let body = uploads.read(body, BodyLimit::Fixed(REQUEST_LEN_MAX), deadline, async |body| Ok(body)).await?;
     parse(&body, example)
 }
 

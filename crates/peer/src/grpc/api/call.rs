@@ -311,7 +311,7 @@ impl LimitedRequestBody {
                         MessageLimit::Put(put_limit) => put_limit.len_max(len),
                     };
                     if len > len_max {
-                        return Poll::Ready(Some(Err(status::from_error(too_large(len_max)))));
+                        return Poll::Ready(Some(Err(status::from_error(too_large(&self.len_max, len_max)))));
                     }
                     let buffered = mem::take(buffered).freeze();
                     let budget = self.call.budget.clone().reserve_request(len, self.call.deadline);
@@ -341,8 +341,12 @@ fn interrupted(error: &hyper::Error) -> Status {
     Status::cancelled(format!("the request was interrupted: {error}"))
 }
 
-fn too_large(len_max: usize) -> Error {
-    Error::new(ErrorKind::TooLarge, format!("the request is longer than the {len_max} bytes that are allowed here"))
+fn too_large(limit: &MessageLimit, len_max: usize) -> Error {
+    let reason = match limit {
+        MessageLimit::Fixed(_) => "are allowed here",
+        MessageLimit::Put(_) => "the largest max_value of any group allows",
+    };
+    Error::new(ErrorKind::TooLarge, format!("the request is longer than the {len_max} bytes that {reason}"))
 }
 
 /// A response body that yields bounded chunks and keeps the call alive until HTTP/2 has taken the last one.

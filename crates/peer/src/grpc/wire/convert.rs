@@ -194,7 +194,7 @@ pub(crate) fn parse_reuse(reuse: Option<proto::Reuse>) -> Reuse {
 
 /// Returns the error for a value that exceeds the requester's size limit.
 pub(crate) fn too_large(value_len_max: usize) -> Error {
-    let message = format!("the value is longer than the {value_len_max} bytes that the group allows");
+    let message = format!("the value is longer than the {value_len_max} bytes that the group's max_value allows");
     Error::new(ErrorKind::TooLarge, message)
 }
 

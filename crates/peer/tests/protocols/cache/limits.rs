@@ -77,6 +77,8 @@ async fn oversized_message_is_rejected_from_its_length_prefix() {
         let unsent = stream::iter([prefix(len_max + 1)]).chain(stream::pending());
         let response =
             timeout(TEST_TIMEOUT, channel.send(raw_call(&server, method, "30S", unsent))).await.unwrap().unwrap();
+        let message = response.headers()["grpc-message"].to_str().unwrap();
+        assert_eq!(message.contains("max_value"), method.ends_with("Put"), "{message}");
         assert_eq!(read_status(response).await, (Code::ResourceExhausted, "too-large".into()), "{method}");
     }
     let fits = put("k", vec![7; VALUE_LEN_MAX]);

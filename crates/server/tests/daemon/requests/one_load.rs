@@ -154,7 +154,9 @@ async fn oversized_origin_value_is_rejected_without_being_read(transport: Transp
     let fits = format!("sized/{}/", 64 << 10);
     for key in [format!("sized/{}/", (64 << 10) + 1), format!("sized/{}/", 64 << 20)] {
         for node in &cluster.nodes {
-            assert_eq!(node.send(get_key(&key)).await.problem(), (413, "too-large".to_owned()));
+            let response = node.send(get_key(&key)).await;
+            assert_eq!(response.problem(), (413, "too-large".to_owned()));
+            assert!(response.text().contains("max_value"), "{response:?}");
             assert_eq!(node.send(get_key(&fits)).await.body.len(), 64 << 10);
         }
         assert_eq!(origin.loads(&fits), 1);

@@ -175,6 +175,7 @@ async fn a_value_over_the_limit_is_refused_before_it_is_sent(transport: Transpor
         let mut connection = Connection::open(cluster[0].client_address).await.unwrap();
         let response = connection.send(put_key(&key, vec![0; (1 << 20) + 1])).await.unwrap();
         assert_eq!(response.problem(), (413, "too-large".to_owned()));
+        assert!(response.text().contains("max_value"), "{response:?}");
         assert_eq!(cluster[1].send(get_key(&key)).await.body.len(), 1 << 20, "the old value should remain");
     }
 }
