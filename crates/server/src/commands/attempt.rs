@@ -6,7 +6,7 @@
 use larder_core::Key;
 use serde_json::Value;
 
-use super::{Failure, NodeUrl, client::get_json};
+use super::{Failure, NodeUrl, client::get_json, print_error};
 
 /// The maximum number of groups listed in an error, about one line's worth.
 const GROUPS_SHOWN_MAX: usize = 10;
@@ -67,6 +67,24 @@ pub(super) fn key_name(group: &str, key: &Key) -> String {
         Ok(text) => format!("{group}/{}", text.escape_debug()),
         Err(_) => format!("{group}/{}", key.as_bytes().escape_ascii()),
     }
+}
+
+/// Prints a hint for the first key that looks like a path or a pattern. Any bytes make a valid key, and nodes don't
+/// report whether a key existed, so such a mistake would otherwise pass for a success.
+pub(super) fn hint_at_mistaken_key(group: &str, keys: &[Key]) {
+    let hint = keys.iter().find_map(|key| {
+        let advice = match key.as_bytes() {
+            bytes if bytes.contains(&b'*') => {
+                "a * is no wildcard; for many keys, use `larder invalidate` with --tag or --all"
+            }
+            bytes if [&b"/"[..], b"http://", b"https://"].iter().any(|start| bytes.starts_with(start)) => {
+                "a key is only the part that replaces {key} or {+key} in an origin's url, usually without a leading /"
+            }
+            _ => return None,
+        };
+        Some(format!("hint: the key in {} was taken literally: {advice}", key_name(group, key)))
+    });
+    hint.iter().for_each(|hint| print_error(hint));
 }
 
 /// Fetches one setting of a group, or returns `None` if it is unavailable.

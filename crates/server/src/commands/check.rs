@@ -1,10 +1,18 @@
 //! `larder check`: validates a configuration.
 
-use std::{fs::File, path::PathBuf};
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+    process,
+};
 
-use larder::peer::{
-    grpc::limits::{PARTIAL_LEN_MAX, READY_LEN_MAX},
-    security::Security,
+use larder::{
+    origin::journal,
+    peer::{
+        grpc::limits::{PARTIAL_LEN_MAX, READY_LEN_MAX},
+        security::Security,
+    },
 };
 
 use super::{Failure, print, print_error};
@@ -111,7 +119,7 @@ fn check_certificates(whole: &DaemonConfig) -> Result<(), larder::Error> {
     loaded.check_own_certificate(&listed.map_or_else(|| node.advertised(node.peer), |me| me.address.clone()))
 }
 
-/// Returns a warning for each missing file or directory that would prevent startup.
+/// Returns a warning for each file or directory that the node needs and can't use.
 fn startup_warnings(config: &Config) -> Vec<String> {
     let Config { node, cluster, groups, .. } = config;
     let to_warning = |warning: String| format!("serve would not start: {warning}");
@@ -133,10 +141,28 @@ fn startup_warnings(config: &Config) -> Vec<String> {
         let error = File::open(path).err()?;
         Some(format!("cluster.{key}: {} can't be read: {error}", path.display()))
     });
-    let dir = config.data_dir().or_else(|| node.data_dir.clone());
-    let dir = dir.filter(|path| path.exists() && !path.is_dir());
-    let dir = dir.map(|path| format!("node.data_dir: {} is not a directory", path.display()));
-    origins.chain(files).chain(dir).map(to_warning).collect()
+    let dir = config.data_dir().or_else(|| node.data_dir.clone()).and_then(|path| {
+        if path.exists() && !path.is_dir() {
+            return Some(to_warning(format!("node.data_dir: {} is not a directory", path.display())));
+        }
+        let warning = format!("node.data_dir: {} can't be written: {}", path.display(), try_writing(&path).err()?);
+        // Only the journal is opened at the start.
+        Some(if config.data_dir().is_some() { to_warning(warning) } else { warning })
+    });
+    origins.chain(files).map(to_warning).chain(dir).collect()
+}
+
+/// Tries whether this user can create `dir` or files in it, and change its journal. Permissions alone don't tell, as on
+/// a read-only mount. It leaves nothing behind, because the node may run as another user.
+fn try_writing(dir: &Path) -> io::Result<()> {
+    let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let probe = existing.join(format!(".larder-check-{}", process::id()));
+    File::create_new(&probe)?;
+    fs::remove_file(probe)?;
+    match File::options().write(true).open(journal::path_in(dir)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]

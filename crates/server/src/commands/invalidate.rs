@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{
     Failure,
-    attempt::{Attempt, key_name},
+    attempt::{Attempt, hint_at_mistaken_key, key_name},
     client::send_request,
     run_single_threaded,
 };
@@ -29,5 +29,7 @@ pub fn run(args: &InvalidateArgs) -> Result<(), Failure> {
     let body = json!({ "keys_b64": keys, "tags": tags, "all": all }).to_string();
     let path = format!("/v1/groups/{group}/invalidate");
     let request = send_request(&node.url, Method::POST, &path, body.into());
-    run_single_threaded(Attempt::change(subject, "invalidated").run_in_group(&node.url, group, request)).map(drop)
+    run_single_threaded(Attempt::change(subject, "invalidated").run_in_group(&node.url, group, request))?;
+    hint_at_mistaken_key(group, &args.keys);
+    Ok(())
 }

@@ -5,7 +5,7 @@ use http::Method;
 
 use super::{
     Failure,
-    attempt::{Attempt, key_name},
+    attempt::{Attempt, hint_at_mistaken_key, key_name},
     client::{key_path, send_request},
     run_single_threaded,
 };
@@ -20,5 +20,7 @@ pub fn run(args: &KeyArgs) -> Result<(), Failure> {
     let path = key_path(&args.group, &args.key);
     let request = send_request(&args.node.url, Method::DELETE, &path, Bytes::new());
     let attempt = Attempt::change(key_name(&args.group, &args.key), "removed");
-    run_single_threaded(attempt.run_in_group(&args.node.url, &args.group, request)).map(drop)
+    run_single_threaded(attempt.run_in_group(&args.node.url, &args.group, request))?;
+    hint_at_mistaken_key(&args.group, std::slice::from_ref(&args.key));
+    Ok(())
 }

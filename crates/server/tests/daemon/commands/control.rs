@@ -111,3 +111,27 @@ fn check_recommends_read_back_for_an_api_without_failing() {
         assert_eq!(hints.contains("set read_back = true"), is_hinted, "{origin}");
     }
 }
+
+#[test]
+fn check_notices_a_data_dir_that_cannot_be_written_and_leaves_nothing_behind() {
+    let (dir, path) = write_config("[groups.g]");
+    // Not even root can create a directory below a file.
+    for (data_dir, code) in [(format!("{path}/data"), 1), (format!("{path}.d/data"), 0)] {
+        let setting = format!("node.data_dir={data_dir}");
+        let output = larder().args(["check", "--strict", "--config", &path, "--set", &setting]).output().unwrap();
+        assert_eq!(texts(output, code).1.contains(&format!("node.data_dir: {data_dir} can't be written")), code == 1);
+        assert_eq!(dir.path().read_dir().unwrap().count(), 1);
+    }
+}
+
+#[tokio::test]
+async fn key_that_looks_like_a_path_or_a_pattern_gets_a_hint() {
+    let node = Daemon::start(&format!("{FREE_PORTS}[groups.g]")).await;
+    let address = node.client_address.to_string();
+    for command in ["invalidate", "rm"] {
+        for (key, hint) in [("/items/5", "leading /"), ("items/*", "no wildcard"), ("items/5", "")] {
+            let (printed, hints) = texts(run_larder(&[command, "g", key, "--node", &address]).await, 0);
+            assert!(printed.is_empty() && hints.contains(hint) && hints.is_empty() == hint.is_empty(), "{hints}");
+        }
+    }
+}
