@@ -24,7 +24,7 @@ const REQUEST_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// - `missing` returns 404, and `broken` returns 500.
 /// - `late` responds after [`LATE_KEY_DELAY`].
 /// - `sized/N/` returns N bytes.
-/// - `says/X/` adds `Cache-Control: X`.
+/// - `says/X/` adds `Cache-Control: X`, and `says/X/missing` does so to a 404.
 pub struct Origin {
     address: SocketAddr,
     state: Arc<OriginState>,
@@ -119,6 +119,9 @@ async fn respond(target: String, state: Arc<OriginState>) -> Response<Full<Bytes
     } else if let Some(rest) = key.strip_prefix(b"says/") {
         let directive = str::from_utf8(rest).unwrap().split('/').next().unwrap();
         response.headers_mut().insert("cache-control", directive.parse().unwrap());
+        if rest.ends_with(b"/missing") {
+            *response.status_mut() = http::StatusCode::NOT_FOUND;
+        }
     }
     response
 }

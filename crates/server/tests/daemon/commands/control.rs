@@ -2,6 +2,8 @@
 
 use std::process::{Command, Output};
 
+use larder_testkit::http::{client::get_key, origin::Origin};
+
 use crate::process::{Daemon, FREE_PORTS, larder, run_larder, write_config};
 
 const TOKEN: &str = "a-long-enough-secret";
@@ -134,4 +136,20 @@ async fn key_that_looks_like_a_path_or_a_pattern_gets_a_hint() {
             assert!(printed.is_empty() && hints.contains(hint) && hints.is_empty() == hint.is_empty(), "{hints}");
         }
     }
+}
+
+#[tokio::test]
+async fn negative_ttl_that_restates_its_default_is_a_limit_until_a_reload_removes_it() {
+    let origin = Origin::start().await;
+    let config = |line| format!("{FREE_PORTS}{}respect_cache_control = true", origin.group(line));
+    let node = Daemon::start(&config("negative_ttl = '5s'")).await;
+    let ttl_ms = async |key: &str| {
+        assert_eq!(node.send(get_key(key)).await.status, 404);
+        let inspected = node.get_admin(&format!("/v1/inspect?group=g&key={}", key.replace('=', "%3D"))).await.json();
+        inspected["copies"][0]["ttl_ms"].as_u64().unwrap()
+    };
+    assert!(ttl_ms("says/max-age=3600/a/missing").await <= 5_000);
+    node.rewrite_config(&config(""));
+    assert_eq!(texts(ask(&node, &["reload"]).await, 0).0, "changed: groups.g.negative_ttl\n");
+    assert!(ttl_ms("says/max-age=3600/b/missing").await > 5_000);
 }
