@@ -16,7 +16,8 @@ use crate::{Error, group::GroupConfig, store::MemoryStore};
 pub(in crate::group) struct LiveConfig {
     current: ArcSwap<GroupConfig>,
     hot_path: HotPathSettings,
-    /// Tells a `negative_ttl` that was set to its default from one that was left out. [`GroupConfig`] can't gain a field.
+    /// Tells a `negative_ttl` that was set to its default from one that was left out. [`GroupConfig`] can't gain a
+    /// field.
     is_negative_ttl_set: AtomicBool,
     update_lock: Mutex<()>,
 }

@@ -71,7 +71,8 @@ pub(in crate::group) struct LoadStart {
 }
 
 impl Group {
-    /// Joins the load of `key` that is in flight, or starts a new one. A caller that was turned away gets a solo flight.
+    /// Joins the load of `key` that is in flight, or starts a new one. A caller that was turned away gets a solo
+    /// flight.
     pub(super) fn join_load(
         &self,
         key: &Key,
