@@ -9,6 +9,7 @@ pub use crate::{
         slots::is_receiving_first_entries,
         stopping::{PeerPlan, StoppingNode},
     },
+    ports::{loader::KeySpelling, origin_store::Applied},
     store::handoff::EvictionRank,
     support::NodeRuntime,
     types::{causes_of, http_status_and_title, with_remote_causes},

@@ -1,6 +1,6 @@
 //! The [`Loader`] trait, which reads values from an origin.
 
-use std::time::Duration;
+use std::{future::ready, slice, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -61,6 +61,33 @@ impl Loaded {
     }
 }
 
+/// Whether an origin takes a key for another spelling of a *canonical* one, as PostgreSQL does a UUID in capitals.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum KeySpelling {
+    /// The key is cached as it is.
+    Canonical,
+    /// The key stands for another.
+    Alias {
+        /// The key under which the value is cached. It must be no alias itself.
+        canonical: Key,
+        /// Whether the origin stores a new key as it is spelled, so that it must get the writer's spelling.
+        is_stored: bool,
+    },
+    /// The origin has not been reached yet, and the key may stand for one of these.
+    Unknown(Vec<Key>),
+}
+
+impl KeySpelling {
+    /// Returns the other keys that this one may stand for.
+    pub(crate) fn candidates(&self) -> &[Key] {
+        match self {
+            Self::Canonical => &[],
+            Self::Alias { canonical, .. } => slice::from_ref(canonical),
+            Self::Unknown(candidates) => candidates,
+        }
+    }
+}
+
 /// Loads values from an origin on a cache miss.
 ///
 /// Among nodes that share a view, at most one load per key is in flight. A panic counts as a failed load. The future
@@ -115,6 +142,18 @@ pub trait Loader: Send + Sync + 'static {
     #[doc(hidden)]
     fn can_read(&self, _value: &Value) -> bool {
         true
+    }
+
+    /// Returns whether `key` is another spelling of a canonical key. Every miss and every write calls this.
+    #[doc(hidden)]
+    fn key_spelling(&self, _key: &Key) -> KeySpelling {
+        KeySpelling::Canonical
+    }
+
+    /// Asks the origin how it compares keys, after a spelling was unknown. It gives up soon if the origin is down.
+    #[doc(hidden)]
+    fn learn_key_spellings(&self) -> BoxFuture<'_, ()> {
+        Box::pin(ready(()))
     }
 
     /// Returns the maximum batch size for [`load_many`](Self::load_many). The default, 1, disables batching.

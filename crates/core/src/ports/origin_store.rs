@@ -108,6 +108,15 @@ impl std::error::Error for UpdateError {
     }
 }
 
+/// What is known of a change that an origin has accepted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Applied {
+    /// The origin has taken the change.
+    Confirmed,
+    /// The origin may have skipped the change on purpose. It is acknowledged, but its value must leave the cache.
+    Unconfirmed,
+}
+
 /// Writes changes to an origin. Write-through and write-behind groups need one in addition to their
 /// [`Loader`](crate::Loader).
 ///
@@ -157,6 +166,26 @@ pub trait Store: Send + Sync + 'static {
                 results.push(self.update(update).await);
             }
             results
+        })
+    }
+
+    /// Like [`update`](Self::update), for a write-through.
+    #[doc(hidden)]
+    fn update_and_confirm(&self, update: Update) -> BoxFuture<'_, Result<Applied, UpdateError>> {
+        Box::pin(async move { self.update(update).await.map(|()| Applied::Confirmed) })
+    }
+
+    /// Applies a write-behind flush of one or more updates. Failures are retried, so it need not wait out an obstacle.
+    #[doc(hidden)]
+    fn flush_and_confirm(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<Applied, UpdateError>>> {
+        Box::pin(async move {
+            match <[Update; 1]>::try_from(updates) {
+                Ok([update]) => vec![self.update_and_confirm(update).await],
+                Err(updates) => {
+                    let results = self.update_many(updates).await;
+                    results.into_iter().map(|result| result.map(|()| Applied::Confirmed)).collect()
+                }
+            }
         })
     }
 

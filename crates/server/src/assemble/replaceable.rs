@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use larder::core::{
-    LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
+    Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
     changes::{ChangeFeed, Changes},
+    internal::{Applied, KeySpelling},
 };
 use parking_lot::RwLock;
 
@@ -92,6 +93,14 @@ impl Loader for Replaceable<dyn Loader> {
         self.get().batch_len_max()
     }
 
+    fn key_spelling(&self, key: &Key) -> KeySpelling {
+        self.get().key_spelling(key)
+    }
+
+    fn learn_key_spellings(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { self.get().learn_key_spellings().await })
+    }
+
     fn can_read(&self, value: &Value) -> bool {
         self.get().can_read(value)
     }
@@ -105,6 +114,14 @@ impl Store for Replaceable<dyn Store> {
 
     fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
         Box::pin(async { self.get().update_many(updates).await })
+    }
+
+    fn update_and_confirm(&self, update: Update) -> BoxFuture<'_, Result<Applied, UpdateError>> {
+        Box::pin(async { self.get().update_and_confirm(update).await })
+    }
+
+    fn flush_and_confirm(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<Applied, UpdateError>>> {
+        Box::pin(async { self.get().flush_and_confirm(updates).await })
     }
 
     fn update_batch_len_max(&self) -> usize {
