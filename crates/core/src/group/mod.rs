@@ -71,6 +71,7 @@
 //! | `HotKeyTracker`, `CurveCounters`, `GroupSpans` | `insight/` | reports for operators |
 
 mod admission;
+mod alias;
 pub(crate) mod answer;
 mod cache;
 pub(crate) mod config;

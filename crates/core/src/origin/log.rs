@@ -24,7 +24,7 @@ impl OriginLog {
     }
 
     /// Counts a request with these results against the origin, unless that has at most turned down single changes.
-    pub(crate) fn count_failed_write(&self, results: &[Result<(), UpdateError>]) {
+    pub(crate) fn count_failed_write<T>(&self, results: &[Result<T, UpdateError>]) {
         let mut errors = results.iter().filter_map(|result| result.as_ref().err());
         if let Some(error) = errors.find(|it| matches!(it, UpdateError::Unreached(_) | UpdateError::Unknown(_))) {
             self.failures.add(error, error.reason());

@@ -36,6 +36,7 @@ use crate::{
     Clock, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Members, Store, Update, UpdateError,
     Value,
     cluster::Cluster,
+    ports::origin_store::Applied,
     stats::{OriginStats, RequestResult},
     support::Halves,
     trace::{OpenSpan, SpanKind, within},
@@ -175,15 +176,15 @@ impl Origin {
         permit: &Arc<CallPermit>,
         clock: &dyn Clock,
         stats: &OriginStats,
-    ) -> Result<(), UpdateError> {
+    ) -> Result<Applied, UpdateError> {
         let Some(store) = &self.store else { return Err(UpdateError::refused("the origin takes no writes")) };
         let (start, deadline, running) = (clock.now(), update.deadline, OriginCall::write(self, &update.key, permit));
-        let updating = pin!(AssertUnwindSafe(async { store.update(update).await }).catch_unwind());
+        let updating = pin!(AssertUnwindSafe(async { store.update_and_confirm(update).await }).catch_unwind());
         let updating = running.run(updating);
         let span = OpenSpan::child_of_current("larder.origin.write", SpanKind::Client);
         let updated = within(span.as_deref(), pin!(tokio::time::timeout_at(deadline, updating))).await;
         let (result, label) = match updated {
-            Ok(Ok(Ok(()))) => (Ok(()), RequestResult::Ok),
+            Ok(Ok(Ok(applied))) => (Ok(applied), RequestResult::Ok),
             Ok(Ok(Err(error))) => (Err(error), RequestResult::Error),
             Ok(Err(_panic)) => {
                 (Err(UpdateError::unknown("the store panicked: see the node's standard error")), RequestResult::Error)
@@ -200,7 +201,7 @@ impl Origin {
         }
         match (span, &result) {
             (None, _) => {}
-            (Some(span), Ok(())) => span.end(),
+            (Some(span), Ok(_)) => span.end(),
             (Some(span), Err(error)) => span.fail(update_error_kind(error), error),
         }
         result
@@ -223,6 +224,10 @@ impl Origin {
         let loaded = self.call(permit, slice::from_ref(key), deadline, call, context).await;
         let found = loaded.and_then(|loaded| validate_loaded(loaded, None, context.limits));
         found.inspect_err(|error| self.log.failed("read after a write", error, error.reason())).ok()
+    }
+
+    pub(crate) fn loader(&self) -> &dyn Loader {
+        &*self.loader
     }
 
     pub(crate) fn has_queries_in_keys(&self) -> bool {

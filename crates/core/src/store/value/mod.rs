@@ -97,6 +97,10 @@ impl Value {
         self.with_metadata(|metadata| metadata.content_type = Some(content_type.into()))
     }
 
+    pub(crate) fn with_optional_content_type(self, content_type: Option<Box<str>>) -> Self {
+        self.with_metadata(|metadata| metadata.content_type = content_type)
+    }
+
     /// Sets the origin's validator, such as an HTTP `ETag`. A later load passes it back, so that the origin can report
     /// the value as unchanged.
     #[must_use]
