@@ -196,6 +196,19 @@ pub(super) struct FetchedValue {
 }
 
 impl FetchedValue {
+    /// Turns the answer for one key into the result of another key's flight, which caches nothing.
+    pub(super) fn from_answer(answer: Answer, now: Moment) -> Self {
+        let (source, load_start) = match answer.outcome {
+            Outcome::Miss { source, .. } => (source, answer.load_start),
+            Outcome::Hit(_) | Outcome::Stale { .. } => (Source::Peer, mark_owner_hit(answer.load_start)),
+        };
+        let fresh_until = match answer.outcome {
+            Outcome::Stale { .. } => Self::STALE,
+            Outcome::Hit(_) | Outcome::Miss { .. } => answer.ttl_left.map_or(Moment::NEVER, |left| now + left),
+        };
+        Self { value: answer.value, version: answer.version, load_start, fresh_until, source, stored: false }
+    }
+
     /// The `fresh_until` of a value that a peer served stale. Only that peer knows the real expiry.
     pub(super) const STALE: Moment = Moment::from_nanos(0);
 }

@@ -5,13 +5,14 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::{GroupHost, cache::LocalCache, unreachable_error, wait_error};
+use super::{GroupHost, alias, cache::LocalCache, unreachable_error, wait_error};
 use crate::{
     Error, ErrorKind, Key, Value, View,
     cluster::Cluster,
     flight::WaitError,
     message::{PeerWrite, WriteOp},
     origin::{BreakerVerdict, CallPermit, LoadContext, LoadPermit, Origin, OriginCall, OriginLimits, OriginValue},
+    ports::{loader::KeySpelling, origin_store::Applied},
     stats::OriginStats,
     store::TagList,
     trace::{SpanHandle, within},
@@ -44,6 +45,28 @@ impl OriginCalls {
     #[inline]
     pub(super) fn check_not_loading(&self, key: &[u8]) -> Result<(), Error> {
         self.get().map_or(Ok(()), |origin| OriginCall::check_not_loading(origin, key))
+    }
+
+    /// Returns what is known of the spelling of `key`.
+    #[inline]
+    pub(super) fn spelling(&self, key: &Key) -> KeySpelling {
+        self.get().map_or(KeySpelling::Canonical, |origin| origin.loader().key_spelling(key))
+    }
+
+    #[inline]
+    pub(super) fn may_be_alias(&self, key: &Key) -> bool {
+        self.get().is_some_and(|origin| !matches!(origin.loader().key_spelling(key), KeySpelling::Canonical))
+    }
+
+    /// Returns the spelling of `key`, and asks the origin if it is unknown.
+    pub(super) async fn learn_spelling(&self, key: &Key) -> KeySpelling {
+        match (self.spelling(key), self.get()) {
+            (KeySpelling::Unknown(_), Some(origin)) => {
+                origin.loader().learn_key_spellings().await;
+                self.spelling(key)
+            }
+            (spelling, _) => spelling,
+        }
     }
 
     /// Rejects the load if the key or the origin is backing off after failures.
@@ -118,11 +141,13 @@ impl OriginCalls {
         &self,
         origin: &Origin,
         write: &PeerWrite,
+        applied: Applied,
         permit: &Arc<CallPermit>,
         deadline: Instant,
     ) -> WriteOp {
-        let (WriteOp::Put { value: put, ttl }, true) = (&write.op, origin.reads_back()) else {
-            return write.op.clone();
+        let op = alias::without_spelling(&write.op);
+        let (WriteOp::Put { value: put, ttl }, true) = (&op, origin.reads_back()) else {
+            return if applied == Applied::Confirmed { op } else { WriteOp::Invalidate { ends_guard: false } };
         };
         // The write is committed, so leave time to acknowledge it.
         let now = Instant::now();

@@ -2,8 +2,9 @@
 
 mod records;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::records::{CoverageLease, RecordDurability, Replicas, unconfirmed_replica_error};
@@ -28,11 +29,14 @@ pub(super) struct GroupJournal {
     gate: Arc<SlotGate>,
     cache: Arc<LocalCache>,
     replicas: Option<Arc<dyn Replicas>>,
+    /// Keys whose flush has succeeded, but whose cached value the origin may not have. It holds no more than the
+    /// flushes that wait to be settled.
+    doubtful: Mutex<HashSet<Key>>,
 }
 
 impl GroupJournal {
     pub(super) fn new(host: &GroupHost, cache: &Arc<LocalCache>, replicas: Option<Arc<dyn Replicas>>) -> Self {
-        Self { gate: host.gate.clone(), cache: cache.clone(), replicas }
+        Self { gate: host.gate.clone(), cache: cache.clone(), replicas, doubtful: Mutex::default() }
     }
 
     /// Returns `None` unless the group uses write-behind.
@@ -164,12 +168,17 @@ impl GroupJournal {
         Ok(())
     }
 
-    /// Persists the outcomes of flushed writes, and returns the keys whose writes the origin rejected.
+    /// Makes [`settle`](Self::settle) return `key` even though its flush has succeeded.
+    pub(super) fn invalidate_once_settled(&self, key: Key) {
+        self.doubtful.lock().insert(key);
+    }
+
+    /// Persists the outcomes of flushed writes, and returns the keys whose writes the origin may not have taken.
     pub(super) async fn settle(&self, settlements: Vec<Settlement>) -> Result<Vec<Key>, Error> {
         let Some(replicas) = self.replicas() else { return Ok(Vec::new()) };
         let (mut marks, mut dead_letters, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
         for Settlement { key, version, how } in settlements {
-            if how != Settled::Flushed {
+            if how != Settled::Flushed || self.doubtful.lock().contains(&key) {
                 rejected.push(key.clone());
             }
             let location = RecordKey::new(self.cache.name().clone(), key);
@@ -196,6 +205,10 @@ impl GroupJournal {
             }
         }
         self.cache.stats().dead_letters.add(letter_count);
+        let mut doubtful = self.doubtful.lock();
+        for key in &rejected {
+            doubtful.remove(key);
+        }
         Ok(rejected)
     }
 

@@ -106,6 +106,10 @@ impl Group {
     ) -> Vec<(AdmittedLoad, PendingLoad)> {
         let (mut ready, mut moved) = (Vec::with_capacity(batch.len()), Vec::new());
         for pending in batch {
+            if self.0.origin.may_be_alias(&pending.key) {
+                tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+                continue;
+            }
             match self.0.admission.admit_to_batch(pending, conditions) {
                 BatchAdmission::Completed => {}
                 BatchAdmission::LoadSeparately(pending) => {

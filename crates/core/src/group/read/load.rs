@@ -15,6 +15,7 @@ use crate::{
     group::{
         FlightResult, Group, JoinedFlight,
         admission::{AdmittedLoad, LoadCompletion, LoadConditions, PendingLoad},
+        alias,
         answer::FetchedValue,
         cache::must_revalidate,
         handoff::{PeekResult, TransferredEntry},
@@ -174,6 +175,13 @@ impl Group {
                         Ok(Some(record)) => return Break(LoadOutcome::FromRecord(admitted, start, record)),
                         Ok(None) => {}
                         Err(error) => return Break(self.failed_outcome(error)),
+                    }
+
+                    // Without a record, another spelling of a key is served from that key's entry (G8).
+                    if self.0.origin.may_be_alias(key)
+                        && let Some(result) = alias::load(&self, &pending).await
+                    {
+                        return Break(LoadOutcome::Finished(result));
                     }
 
                     // 3. If the slot moved here recently, its previous owner may have the value (H1).
@@ -374,6 +382,7 @@ impl Group {
             && (ttl != Some(Duration::ZERO) || role == LoadRole::Owner && must_revalidate(value.as_ref()))
             && self.0.journal.newest_version(key).is_none()
             && start.is_cacheable
+            && !self.0.origin.may_be_alias(key)
             && self.0.write_state.is_cacheable(key);
         let stored = keep && {
             let meta = Meta { slot, tier, version, load_start: start.timestamp, fresh_until, keep_until };
@@ -417,7 +426,7 @@ impl Group {
         let attached = completion.is_attached();
         let Record { id, change, ttl, .. } = record;
         let value = match change {
-            Change::Put(value) => Some(value),
+            Change::Put(value) => Some(alias::take_spelling(value).0),
             Change::Delete => None,
         };
         // Count the ttl and age from this lookup, not from the write. An invalidation since the write does not apply,

@@ -10,6 +10,7 @@ use crate::{
     group::{Answer, Group, Outcome, TIMEOUT_MAX, unreachable_error},
     message::{PeerError, ReceiverRole},
     placement::Slot,
+    ports::loader::KeySpelling,
     store::{Hit, Tier},
 };
 
@@ -25,7 +26,12 @@ impl Group {
         if !self.has_origin() {
             return self.get(key, timeout).await.map(Some);
         }
-        let answer = self.ask_for_cached(key, Instant::now() + timeout.min(TIMEOUT_MAX)).await?;
+        let key = Key::copy_from(key)?;
+        let key = match self.0.origin.spelling(&key) {
+            KeySpelling::Alias { canonical, .. } => canonical,
+            KeySpelling::Canonical | KeySpelling::Unknown(_) => key,
+        };
+        let answer = self.ask_for_cached(key.as_bytes(), Instant::now() + timeout.min(TIMEOUT_MAX)).await?;
         Ok(answer.filter(|answer| !matches!(answer.outcome, Outcome::Stale { .. })))
     }
 

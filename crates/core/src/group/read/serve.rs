@@ -158,7 +158,17 @@ impl Group {
                 }
             };
             match self.wait_for_flight(key.as_bytes(), joined, *deadline, Recipient::Peer).await? {
-                Waited::Answered(answer) => return Ok(answer.into_peer_response(self.0.cluster.clock().wall_ms())),
+                Waited::Answered(answer) => {
+                    // Only an alias is answered from memory here. A hit is reported by omitting the load start.
+                    let is_hit = answer.is_cluster_hit() && self.0.origin.may_be_alias(key);
+                    let mut response = answer.into_peer_response(self.0.cluster.clock().wall_ms());
+                    if let (true, ReceiverRole::Owner, PeerResponse::Found { meta: Some(meta), .. }) =
+                        (is_hit, request.asked_as, &mut response)
+                    {
+                        meta.load_start = HybridTime::default();
+                    }
+                    return Ok(response);
+                }
                 Waited::TurnedAway => was_turned_away = true,
                 Waited::Rerouted => self.back_off_before_reroute(attempt, *deadline).await?,
             }

@@ -14,11 +14,13 @@ use crate::{
     group::{
         Group, RecordDurability,
         admission::{Acknowledgement, LockedWrite, MovedWrite, StorePermit},
+        alias,
         journal::RecordStats,
         unconfirmed_replica_error,
     },
     message::{Condition, PeerWrite, Record, RecordId, RecordKey, Settlement, WriteOp},
     origin::Origin,
+    ports::origin_store::Applied,
     stats::RequestResult,
 };
 
@@ -120,7 +122,8 @@ impl Group {
         self.0.hot_copies.end_leases(key, slot, None).await?;
         let apply = |permit: &StorePermit| {
             // The condition was checked under the write lock, which is still held.
-            let write = PeerWrite { condition: Condition::Always, ..write.clone() };
+            let op = alias::without_spelling(&write.op);
+            let write = PeerWrite { op, condition: Condition::Always, ..write.clone() };
             if self.apply_to_store(&write, KeptMeta::default(), slot, version, permit).is_err() {
                 // The value is too large for the store. Gets will read it from the record.
                 self.0.handoff.drop_replaced_entry(key, slot);
@@ -167,7 +170,8 @@ impl Group {
     }
 }
 
-/// A [`Store`] wrapper that records each request in the group's origin metrics.
+/// A [`Store`] wrapper that records each flush in the group's origin metrics, and notes the keys that have to be
+/// invalidated after it.
 struct MeteredStore {
     store: Arc<dyn Store>,
     group: Group,
@@ -198,7 +202,7 @@ impl Drop for OriginWriteTimer<'_> {
 }
 
 impl OriginWriteTimer<'_> {
-    fn finish(mut self, results: &[Result<(), UpdateError>]) {
+    fn finish(mut self, results: &[Result<Applied, UpdateError>]) {
         self.result = if results.iter().all(Result::is_ok) { RequestResult::Ok } else { RequestResult::Error };
         if let Some(origin) = self.group.0.origin.get() {
             origin.log.count_failed_write(results);
@@ -209,10 +213,8 @@ impl OriginWriteTimer<'_> {
 impl Store for MeteredStore {
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
         Box::pin(async move {
-            let timer = self.start_timer();
-            let result = self.store.update(update).await;
-            timer.finish(std::slice::from_ref(&result));
-            result
+            let result = self.update_many(vec![update]).await.pop();
+            result.unwrap_or_else(|| Err(UpdateError::unknown("no response")))
         })
     }
 
@@ -223,9 +225,17 @@ impl Store for MeteredStore {
     fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
         Box::pin(async move {
             let timer = self.start_timer();
-            let results = self.store.update_many(updates).await;
+            let keys: Vec<Key> = updates.iter().map(|update| update.key.clone()).collect();
+            let updates = updates.into_iter().map(|update| alias::as_spelled(&self.group, update)).collect();
+            let results = self.store.flush_and_confirm(updates).await;
             timer.finish(&results);
-            results
+            let note = |(key, result): (Key, Result<Applied, UpdateError>)| {
+                if result? == Applied::Unconfirmed || self.group.0.origin.may_be_alias(&key) {
+                    self.group.0.journal.invalidate_once_settled(key);
+                }
+                Ok(())
+            };
+            keys.into_iter().zip(results).map(note).collect()
         })
     }
 

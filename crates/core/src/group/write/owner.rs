@@ -18,6 +18,7 @@ use crate::{
     group::{
         Group,
         admission::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, StorePermit, unproven_write_error},
+        alias,
         write_state::{CompletedWrite, UNPROVEN, WriteFingerprint, WrittenVersion},
     },
     message::{Condition, PeerWrite, WriteOp},
@@ -109,6 +110,9 @@ impl Group {
                 Err(error) => return self.count_write(Err(error)),
             }
         };
+        if self.0.origin.may_be_alias(&write.key) {
+            return alias::write(self.clone(), write, admitted).await;
+        }
         if let Some(result) = self.try_write_immediately(&write, admitted) {
             return self.count_write(result);
         }
@@ -129,7 +133,7 @@ impl Group {
     }
 
     /// Runs a queued write in its own task, so that it finishes even if the caller cancels.
-    fn spawn_queued_write(
+    pub(in crate::group) fn spawn_queued_write(
         &self,
         write: PeerWrite,
         admitted: AdmittedWrite,
@@ -332,12 +336,12 @@ impl Group {
         let (key, idempotency_key) = (write.key.clone(), write.idempotency_key.clone());
         let config = self.config();
         let deadline = Instant::now() + config.hard_timeout;
-        let update = Update { key, change, version, idempotency_key, deadline };
+        let update = alias::as_spelled(self, Update { key, change, version, idempotency_key, deadline });
         let permit = CallPermit::new(permit);
         let outcome = origin.update(update, &permit, self.0.cluster.clock(), &self.0.cache.stats().origin_write).await;
         let origin_outcome = match outcome {
-            Ok(()) => {
-                let op = self.0.origin.read_back(origin, write, &permit, deadline).await;
+            Ok(applied) => {
+                let op = self.0.origin.read_back(origin, write, applied, &permit, deadline).await;
                 if self.0.admission.may_have_been_overtaken(locked, &commit) {
                     OriginOutcome::Unproven
                 } else {
