@@ -44,14 +44,6 @@ impl ColumnType {
         })
     }
 
-    /// Classifies the element type of an array type.
-    pub(super) fn from_array_type(sql_type: &Type) -> Option<Self> {
-        match sql_type.kind() {
-            Kind::Array(sql_type) => Self::from_type(sql_type),
-            _ => None,
-        }
-    }
-
     /// Returns true if `bytes` is a valid value of this type. Integers must be in canonical form, so that different
     /// keys never share a row. Uppercase UUIDs are accepted because many programs produce them.
     pub(super) fn can_hold(self, bytes: &[u8]) -> bool {

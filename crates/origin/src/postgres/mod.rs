@@ -4,6 +4,8 @@ mod cancel;
 mod changes;
 mod channel_binding;
 mod column_type;
+mod key_type;
+mod lock_wait;
 mod notification;
 mod pool;
 mod pooler;
@@ -19,20 +21,25 @@ use std::{collections::HashMap, path::PathBuf};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
-use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader};
-use tokio_postgres::{Row, error::DbError};
+use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader, internal::KeySpelling};
+use tokio_postgres::{Row, error::DbError, types::Type};
 
 pub use changes::PostgresChanges;
 
 use self::{
-    column_type::ColumnValue,
+    column_type::{ColumnType, ColumnValue},
+    key_type::KeyType,
+    lock_wait::WriteTurns,
     pool::{ConnectError, PooledConnection, PostgresPool},
     servers::PostgresServers,
     statement::{PreparedSelect, SqlStatements, is_stale_statement},
     tls::PostgresTls,
     url::PostgresUrl,
 };
-use crate::{ConfigError, SqlFormat, sql::no_upsert_error};
+use crate::{
+    ConfigError, SqlFormat,
+    sql::{KeyUse, find_key_column, no_upsert_error, warn_of_unknown_spellings},
+};
 
 /// The default pool size. Databases perform better with few connections, and ten nodes with ten each fit PostgreSQL's
 /// default limit.
@@ -82,8 +89,9 @@ impl PostgresConfig {
     /// Transaction poolers such as PgBouncer are detected, and no prepared statements are left on them.
     ///
     /// `select` takes the key as `$1` and returns the value as its only column. Only the first row is used. Keys and
-    /// values may be text, `bytea`, JSON, integers in canonical form, or hyphenated UUIDs in either case. A key that is
-    /// invalid for the type of `$1` is not found: for example `x` or `042` for an integer, or invalid UTF-8 for text.
+    /// values may be text, `bytea`, JSON, integers in canonical form, or hyphenated UUIDs in either case. Keys may also
+    /// be dates and timestamps in ISO 8601, decimal numbers, IP addresses or an enum's labels. A key that is invalid
+    /// for the type of `$1` is not found: for example `x` or `042` for an integer, or invalid UTF-8 for text.
     pub fn new(url: impl Into<String>, select: impl Into<Box<str>>) -> Self {
         Self {
             url: url.into(),
@@ -181,6 +189,7 @@ impl PostgresConfig {
     }
 
     /// Sets the maximum number of connections. Defaults to 10; must be at least 1. Requests wait when all are in use.
+    /// Writes leave a quarter of them to loads.
     #[must_use]
     pub const fn connections_max(mut self, connections: usize) -> Self {
         self.connections_max = connections;
@@ -256,6 +265,7 @@ impl std::fmt::Debug for PostgresConfig {
 /// ```
 pub struct PostgresOrigin {
     pool: PostgresPool,
+    write_turns: WriteTurns,
     sql: SqlStatements,
     batch_len_max: usize,
     reads_back: bool,
@@ -276,21 +286,31 @@ impl PostgresOrigin {
             reads_back,
             address: servers::describe(&target),
             pool: PostgresPool::new(PostgresServers::new(target, tls), sql.clone(), connections_max),
+            write_turns: WriteTurns::new(connections_max),
             sql,
             batch_len_max,
         })
     }
 
     /// Connects and validates the statements against the schema. Returns `false` if the database is unreachable.
-    /// Validation then happens on the first connection, and invalid statements make loads fail.
+    /// Validation then happens on the first connection, and invalid statements make loads fail. Logs a warning if
+    /// `select` matches a key in spellings that Larder can't tell from other keys.
     ///
     /// # Errors
     ///
     /// Fails if the server rejects the login in `url`, or if `select`, `select_many`, `upsert`, `delete` or
     /// `upsert_many` is invalid.
     pub async fn check(&self) -> Result<bool, ConfigError> {
+        if KeyUse::of(&self.sql.select) == KeyUse::Converted {
+            warn_of_unknown_spellings(&self.sql.select, "the statement converts the key or its column");
+        }
         match self.pool.acquire_verified().await {
-            Ok(connection) => connection.release(),
+            Ok(connection) => {
+                if let Some(reason) = find_unknown_spellings(&connection, &self.sql.select).await {
+                    warn_of_unknown_spellings(&self.sql.select, reason);
+                }
+                connection.release();
+            }
             Err(ConnectError::Unavailable(_) | ConnectError::NotReady(_)) => return Ok(false),
             Err(ConnectError::Misconfigured(error)) => return Err(error),
         }
@@ -332,6 +352,14 @@ impl Loader for PostgresOrigin {
         Some(&self.address)
     }
 
+    fn key_spelling(&self, key: &Key) -> KeySpelling {
+        self.pool.key_type().map_or_else(|| KeyType::guess_spelling(key), |key_type| key_type.spelling(key))
+    }
+
+    fn learn_key_spellings(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.pool.learn_key_type())
+    }
+
     fn batch_len_max(&self) -> usize {
         if self.sql.select_many.is_some() { self.batch_len_max } else { 1 }
     }
@@ -360,6 +388,31 @@ impl Loader for PostgresOrigin {
 
 type QueryResult<T> = Result<T, tokio_postgres::Error>;
 
+/// Returns why the key column has spellings that are not mapped to a canonical one, if it has.
+async fn find_unknown_spellings(connection: &PooledConnection, select: &str) -> Option<&'static str> {
+    const LOOSE_COLUMNS: &str = "SELECT FROM pg_attribute JOIN pg_collation ON pg_collation.oid = attcollation
+        JOIN pg_class ON pg_class.oid = attrelid
+        WHERE NOT collisdeterministic AND lower(attname) = lower($1) AND strpos(lower($2), lower(relname)) > 0";
+    let prepared = connection.prepared();
+    match prepared.select.key_type {
+        key_type if key_type != prepared.spelled_as => Some("the rule of the key's type may not hold here"),
+        KeyType::Citext => Some("citext also ignores the case of letters outside ASCII"),
+        KeyType::Column(ColumnType::Jsonb) => Some("jsonb ignores spaces and the order of members"),
+        _ => {
+            let column = find_key_column(select)?;
+            // This fails before PostgreSQL 12, which has no such collations.
+            let found =
+                connection.client().query_typed(LOOSE_COLUMNS, &[(&column, Type::TEXT), (&select, Type::TEXT)]).await;
+            found.is_ok_and(|rows| !rows.is_empty()).then_some("the column has a nondeterministic collation")
+        }
+    }
+}
+
+/// Returns whether the server has rejected a key as no label of its enum.
+fn is_unknown_label(error: &tokio_postgres::Error) -> bool {
+    error.as_db_error().is_some_and(|error| error.routine() == Some("enum_recv"))
+}
+
 /// Prepares the statements again if a key doesn't fit its column. This is the only way to notice that an `int` was
 /// widened to `bigint`.
 async fn refresh_types_for_keys(connection: &mut PooledConnection, keys: &[&Key]) -> Result<(), Error> {
@@ -379,7 +432,10 @@ async fn select_one(connection: &PooledConnection, key: &Key) -> QueryResult<Opt
     if !select.key_type.can_hold(key.as_bytes()) {
         return Ok(None);
     }
-    let rows = select.run(connection.client(), key.as_bytes()).await?;
+    let rows = match select.run(connection.client(), key.as_bytes()).await {
+        Err(error) if is_unknown_label(&error) => return Ok(None),
+        rows => rows?,
+    };
     if rows.len() > 1 {
         connection.warn_of_several_rows();
     }
@@ -394,7 +450,10 @@ fn copy_column(row: &Row, index: usize) -> QueryResult<Option<Bytes>> {
 /// Returns the values of `keys`, in order.
 async fn select_all(connection: &PooledConnection, keys: &[&Key]) -> QueryResult<Vec<Option<Bytes>>> {
     let mut found = match &connection.prepared().select_many {
-        Some(select_many) => select_batch(connection, select_many, keys).await?,
+        Some(select_many) => match select_batch(connection, select_many, keys).await {
+            Err(error) if is_unknown_label(&error) => vec![None; keys.len()],
+            found => found?,
+        },
         None => vec![None; keys.len()],
     };
     // Look up the keys that the batch missed, pipelining the queries.
@@ -414,13 +473,12 @@ async fn select_batch(
     keys: &[&Key],
 ) -> QueryResult<Vec<Option<Option<Bytes>>>> {
     let key_type = select_many.key_type;
-    let valid_keys = keys.iter().map(|key| key.as_bytes()).filter(|key| key_type.can_hold(key));
+    let parsed: Vec<_> = keys.iter().map(|key| key_type.parse(key.as_bytes())).collect();
     // Maps each requested key to its first row. A row with any other key is the database's spelling of a requested key,
     // and is ignored.
-    let mut found: HashMap<_, Option<Option<Bytes>>> =
-        valid_keys.map(|key| (key_type.canonicalize(key), None)).collect();
+    let mut found: HashMap<&[u8], Option<Option<Bytes>>> = parsed.iter().flatten().map(|key| (&**key, None)).collect();
     if !found.is_empty() {
-        let requested: Vec<&[u8]> = found.keys().map(|key| &**key).collect();
+        let requested: Vec<&[u8]> = found.keys().copied().collect();
         for row in select_many.run_many(connection.client(), &requested).await? {
             let first = copy_column(&row, 0)?.unwrap_or_default();
             let keyed = match select_many.row_key {
@@ -428,14 +486,14 @@ async fn select_batch(
                 Some(row_key) => row_key.split(&first).map(|(key, value)| (key, Some(value))),
             };
             let Some((key, value)) = keyed else { continue };
-            match found.get_mut(&*key) {
+            match key_type.parse(&key).and_then(|key| found.get_mut(&*key)) {
                 Some(first @ None) => *first = Some(value),
                 Some(Some(_)) => connection.warn_of_several_rows(),
                 None => {}
             }
         }
     }
-    Ok(keys.iter().map(|key| found.get(&key_type.canonicalize(key.as_bytes())).cloned().flatten()).collect())
+    Ok(parsed.iter().map(|key| found.get(key.as_deref()?).cloned().flatten()).collect())
 }
 
 /// Returns an error's SQLSTATE as five ASCII characters. A server or a proxy can send any text in its place.
@@ -454,7 +512,9 @@ fn load_error(error: &tokio_postgres::Error) -> Error {
             ));
             let error = error.with_reason(db_error.message());
             // Too many rows in a subquery, bad data, a constraint, an oversized result or a function's own exception.
-            if ["21", "22", "23", "54", "P0"].contains(&&code[..2]) { error.about_one_key() } else { error }
+            let is_about_key =
+                ["21", "22", "23", "54", "P0"].contains(&&code[..2]) || rejection::is_raised_by_function(code);
+            if is_about_key { error.about_one_key() } else { error }
         }
         None => Error::origin(format_args!(
             "the PostgreSQL origin sent an incomplete response ({}): see its log",

@@ -21,6 +21,7 @@ use tokio_postgres::{Client, Config, Error as PostgresError, error::Severity};
 
 use super::{
     cancel::cancel,
+    key_type::KeyType,
     pooler::is_direct_connection,
     servers::{CONNECT_TIME_MAX, PostgresServers, is_still_wanted, wants_primary},
     sqlstate,
@@ -42,6 +43,13 @@ const PING_AFTER_IDLE: Duration = Duration::from_millis(500);
 /// How often a busy connection checks that its server is still the primary, if the URL asks for that.
 const PRIMARY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a request waits for the first connection, only to learn the type of the keys.
+const LEARN_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// After such a wait has failed, requests skip it for this many times as long, so that a server that does not answer
+/// barely slows write-behind. One that refuses connections is soon asked again.
+const LEARN_PAUSE_FACTOR: u32 = 10;
+
 /// A pool of connections to one database, opened on demand. Clones share the pool.
 #[derive(Clone)]
 pub(super) struct PostgresPool(Arc<PostgresPoolState>);
@@ -53,6 +61,10 @@ struct PostgresPoolState {
     are_names_unreliable: AtomicBool,
     idle: Mutex<Vec<(PreparedConnection, Instant)>>,
     permits: Arc<Semaphore>,
+    /// The type that decides the spellings of keys, as of the latest prepared statements.
+    key_type: Mutex<Option<KeyType>>,
+    /// Held while a request connects to learn that type. It has the earliest time of the next attempt.
+    learning: tokio::sync::Mutex<Option<Instant>>,
     log_limit: LogLimit,
 }
 
@@ -93,8 +105,29 @@ impl PostgresPool {
             are_names_unreliable: AtomicBool::new(false),
             idle: Mutex::default(),
             log_limit: LogLimit::default(),
+            key_type: Mutex::default(),
+            learning: tokio::sync::Mutex::default(),
             permits,
         }))
+    }
+
+    /// Returns the type that decides the spellings of keys, unless the server has never been reached.
+    pub(super) fn key_type(&self) -> Option<KeyType> {
+        *self.0.key_type.lock()
+    }
+
+    /// Connects if the [type of the keys](Self::key_type) is unknown.
+    pub(super) async fn learn_key_type(&self) {
+        let mut next_attempt = self.0.learning.lock().await;
+        let started = Instant::now();
+        if self.key_type().is_some() || next_attempt.is_some_and(|next| started < next) {
+            return;
+        }
+        match timeout(LEARN_TIME_MAX, self.acquire()).await {
+            Ok(Ok(connection)) => connection.release(),
+            // The load or the flush that follows reports the error.
+            Ok(Err(_)) | Err(_) => *next_attempt = Some(Instant::now() + started.elapsed() * LEARN_PAUSE_FACTOR),
+        }
     }
 
     /// Waits for a connection and returns it for exclusive use.
@@ -193,11 +226,16 @@ impl PostgresPoolState {
         if is_session && !self.are_names_unreliable.load(Ordering::Relaxed) {
             match PreparedStatements::in_session(&raw.client, &self.sql).await {
                 Err(PrepareError::NameConflict) => self.are_names_unreliable.store(true, Ordering::Relaxed),
-                prepared => return Ok(PreparedConnection { raw, prepared: Arc::new(prepared?), uses_names: true }),
+                prepared => return Ok(self.adopt(raw, prepared?, true)),
             }
         }
-        let prepared = Arc::new(PreparedStatements::in_transaction(&raw.client, &self.sql).await?);
-        Ok(PreparedConnection { raw, prepared, uses_names: false })
+        let prepared = PreparedStatements::in_transaction(&raw.client, &self.sql).await?;
+        Ok(self.adopt(raw, prepared, false))
+    }
+
+    fn adopt(&self, raw: Arc<RawConnection>, prepared: PreparedStatements, uses_names: bool) -> PreparedConnection {
+        *self.key_type.lock() = Some(prepared.spelled_as);
+        PreparedConnection { raw, prepared: Arc::new(prepared), uses_names }
     }
 }
 
@@ -287,6 +325,11 @@ impl PooledConnection {
 
     pub(super) fn prepared(&self) -> &PreparedStatements {
         &self.connection.prepared
+    }
+
+    /// Returns false behind a pooler, which may run each transaction in another session.
+    pub(super) const fn has_own_session(&self) -> bool {
+        self.connection.uses_names
     }
 
     pub(super) fn warn_of_several_rows(&self) {

@@ -55,9 +55,22 @@ fn classify_sqlstate(code: &str) -> Option<RejectionCause> {
         ("23502" | "23514" | "P0001" | "P0004", _) | (_, "22" | "44" | "54") => RejectionCause::InvalidWrite,
         // Foreign keys, uniqueness and subqueries, also within a function.
         (_, "20" | "21" | "23" | "27" | "P0") => RejectionCause::OtherRows,
-        // 08 (connection errors), 58 and XX (system and internal errors), and all other classes.
+        // An outdated snapshot; the server's configuration.
+        (_, "72" | "F0") => RejectionCause::Transient,
+        // A function's verdict under a code of its own.
+        _ if is_raised_by_function(code) => RejectionCause::InvalidWrite,
         _ => return None,
     })
+}
+
+/// Returns whether an SQLSTATE is outside the classes in which PostgreSQL itself reports anything but a function's
+/// failure. Triggers raise such codes, as in `45000` or `U0001`.
+pub(super) fn is_raised_by_function(code: &str) -> bool {
+    const SERVER_CLASSES: [&str; 36] = [
+        "03", "08", "0A", "0B", "0F", "0L", "0P", "0Z", "20", "21", "22", "23", "24", "25", "26", "27", "28", "2B",
+        "2D", "34", "3B", "3D", "3F", "40", "42", "44", "53", "54", "55", "57", "58", "72", "F0", "HV", "P0", "XX",
+    ];
+    code.len() == 5 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()) && !SERVER_CLASSES.contains(&&code[..2])
 }
 
 /// Returns whether a column that `upsert` does not name needs a value, as midway through a migration.
@@ -115,6 +128,9 @@ mod tests {
             ("42501", Some(RejectionCause::Transient)),
             ("26000", Some(RejectionCause::Server)),
             ("42P05", Some(RejectionCause::Server)),
+            ("45000", Some(RejectionCause::InvalidWrite)),
+            ("U0001", Some(RejectionCause::InvalidWrite)),
+            ("08006", None),
             ("40003", None),
             ("57P01", None),
             ("58030", None),

@@ -6,10 +6,16 @@ use serde_json::{Deserializer, Value as Json};
 /// Wraps a query so that it returns each row as one JSON column.
 pub(super) fn as_json(sql: &str) -> String {
     // The line break ends a trailing comment.
-    format!(
-        "WITH larder_row AS ({}\n) SELECT row_to_json(larder_row.*) FROM larder_row",
-        sql.trim_end().trim_end_matches(';')
-    )
+    format!("WITH larder_row AS ({}\n) SELECT row_to_json(larder_row.*) FROM larder_row", unterminated(sql))
+}
+
+/// Wraps a query for keys and values so that the server converts the keys to text.
+pub(super) fn with_key_as_text(sql: &str) -> String {
+    format!("WITH larder_row (key, value) AS ({}\n) SELECT key::text, value FROM larder_row", unterminated(sql))
+}
+
+pub(super) fn unterminated(sql: &str) -> &str {
+    sql.trim_end().trim_end_matches(';')
 }
 
 /// Describes the first member of a row from `select_many`, which is the key.
@@ -24,13 +30,15 @@ impl RowKey {
     /// Returns a row's key and its value. Returns `None` if the first member can't be a key.
     pub(super) fn split(self, row: &Bytes) -> Option<(Bytes, Bytes)> {
         let (_name, rest) = take_json(row.strip_prefix(b"{")?)?;
-        let (key, rest) = take_json(rest.strip_prefix(b":")?)?;
+        let member = rest.strip_prefix(b":")?;
+        let (key, rest) = take_json(member)?;
         let key = match key {
             Json::String(hex) if self.is_bytea => {
                 data_encoding::HEXLOWER.decode(hex.strip_prefix("\\x")?.as_bytes()).ok()?.into()
             }
             Json::String(text) => text.into(),
-            Json::Number(number) => number.to_string().into(),
+            // The parsed number may have lost digits.
+            Json::Number(_) => row.slice_ref(&member[..member.len() - rest.len()]),
             _ => return None,
         };
         Some((key, if self.is_extra { [b"{", rest.strip_prefix(b",")?].concat().into() } else { row.clone() }))

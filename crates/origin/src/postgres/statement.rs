@@ -1,6 +1,6 @@
 //! Prepares and validates the configured statements on a connection.
 
-use std::future::pending;
+use std::{future::pending, time::Duration};
 
 use futures_util::future::{join_all, try_join3};
 use larder_core::{Excerpt, Version};
@@ -12,9 +12,15 @@ use tokio_postgres::{
 
 use super::{
     column_type::{BindParameter, ColumnType},
+    key_type::KeyType,
+    lock_wait,
+    pooler::query_text,
     row::{self, RowKey},
 };
-use crate::{ConfigError, SqlFormat, sql::has_extra_key_column};
+use crate::{
+    ConfigError, SqlFormat,
+    sql::{KeyUse, WriteShape, has_extra_key_column},
+};
 
 /// The SQL text of the configured statements.
 #[derive(Clone, Debug)]
@@ -44,12 +50,16 @@ pub(super) struct PreparedStatements {
     pub(super) upsert: Option<PreparedWrite>,
     pub(super) delete: Option<PreparedWrite>,
     pub(super) upsert_many: Option<PreparedWrite>,
+    /// The type that decides the spellings of keys. It is plain text if the rule of their real type may not hold.
+    pub(super) spelled_as: KeyType,
+    /// How long the session lets a write wait for a lock.
+    pub(super) lock_timeout: Duration,
 }
 
 /// A prepared statement that loads values.
 pub(super) struct PreparedSelect {
     statement: StatementHandle,
-    pub(super) key_type: ColumnType,
+    pub(super) key_type: KeyType,
     /// Set for `select_many` in the row format.
     pub(super) row_key: Option<RowKey>,
 }
@@ -57,13 +67,14 @@ pub(super) struct PreparedSelect {
 /// A prepared statement that writes or deletes values.
 pub(super) struct PreparedWrite {
     statement: StatementHandle,
-    pub(super) key_type: ColumnType,
+    pub(super) key_type: KeyType,
     /// The type of `$2`. For a delete, this is an unused placeholder.
     pub(super) value_type: ColumnType,
     /// The type of `$3`, if the statement uses the version and therefore fences.
     pub(super) version_type: Option<ColumnType>,
     /// Whether the statement calls a procedure, which does not report how many rows it changes.
     pub(super) is_call: bool,
+    pub(super) shape: WriteShape,
 }
 
 /// How a statement is sent to the server. Both forms take one round trip.
@@ -195,7 +206,12 @@ impl PreparedStatements {
         };
         let delete = PreparedWrite::new(client, sql, WriteSignature::Key, use_names);
         let ((select, select_many), (upsert, upsert_many), delete) = try_join3(selects, upserts, delete).await?;
-        Ok(Self { select, select_many, upsert, delete, upsert_many })
+        let spelled_as = spelled_as(client, &sql.select, select.key_type).await.map_err(PrepareError::Failed)?;
+        let lock_timeout = match (&upsert, &delete) {
+            (None, None) => Duration::MAX,
+            _ => lock_wait::configured_timeout(client).await.map_err(PrepareError::Failed)?,
+        };
+        Ok(Self { select, select_many, upsert, delete, upsert_many, spelled_as, lock_timeout })
     }
 
     /// Prepares named statements on a direct connection.
@@ -252,12 +268,50 @@ fn invalid_statement<T>(setting: &'static str, message: String) -> Result<T, Pre
 
 /// Classifies the type of a parameter or column, and fails if it is unsupported.
 fn check_type(setting: &'static str, label: &str, sql_type: &Type, is_array: bool) -> Result<ColumnType, PrepareError> {
-    let column_type = if is_array { ColumnType::from_array_type(sql_type) } else { ColumnType::from_type(sql_type) };
+    let column_type = element_type(sql_type, is_array).and_then(ColumnType::from_type);
     if let Some(column_type) = column_type {
         return Ok(column_type);
     }
     let expected = format!("{}{}", if is_array { "an array of " } else { "" }, ColumnType::EXPECTED);
     invalid_statement(setting, format!("{label} has unsupported type {}: cast it to {expected}", sql_type.name()))
+}
+
+/// Like [`check_type`], for the key.
+fn check_key_type(setting: &'static str, sql_type: &Type, is_array: bool) -> Result<KeyType, PrepareError> {
+    let name = sql_type.name();
+    match element_type(sql_type, is_array) {
+        None => invalid_statement(setting, format!("its $1 has unsupported type {name}: cast it to an array of text")),
+        Some(element) => KeyType::from_type(element).map_or_else(
+            || {
+                let (array, element) = (if is_array { "[]" } else { "" }, element.name());
+                let message =
+                    format!("its $1 has unsupported type {name}: write it as $1::text{array}::{element}{array}");
+                invalid_statement(setting, message)
+            },
+            Ok,
+        ),
+    }
+}
+
+/// Returns the type of a parameter's elements if it has to be an array, and otherwise its own.
+fn element_type(sql_type: &Type, is_array: bool) -> Option<&Type> {
+    match sql_type.kind() {
+        _ if !is_array => Some(sql_type),
+        Kind::Array(element) => Some(element),
+        _ => None,
+    }
+}
+
+/// Returns the type that decides the spellings of keys. A `citext` or `char(n)` reaches `select` as it is spelled, so
+/// a second use of it could tell spellings apart. In a Turkish database, `I` and `i` are different letters.
+async fn spelled_as(client: &Client, select: &str, key_type: KeyType) -> Result<KeyType, Error> {
+    let is_used_once = matches!(KeyUse::of(select), KeyUse::Compared { .. } | KeyUse::Once);
+    let holds = match key_type {
+        KeyType::Citext => is_used_once && query_text(client, "SELECT lower('I')").await?.as_deref() == Some("i"),
+        KeyType::Padded => is_used_once,
+        _ => true,
+    };
+    Ok(if holds { key_type } else { KeyType::Column(ColumnType::Text) })
 }
 
 /// In the row format, compares the columns of `select_many` with those of `select`.
@@ -284,12 +338,19 @@ impl PreparedSelect {
         use_names: bool,
     ) -> Result<Self, PrepareError> {
         let (is_many, is_row) = (setting == "select_many", format == SqlFormat::Row);
-        let sql = &if is_row { row::as_json(sql) } else { sql.to_owned() };
-        let statement = prepare(client, setting, sql, &[]).await?;
+        let mut sql = if is_row { row::as_json(sql) } else { sql.to_owned() };
+        let mut statement = prepare(client, setting, &sql, &[]).await?;
+        if is_many
+            && let [key, _] = statement.columns()
+            && ColumnType::from_type(key.type_()).is_none()
+        {
+            sql = row::with_key_as_text(&sql);
+            statement = prepare(client, setting, &sql, &[]).await?;
+        }
         let [key_type] = statement.params() else {
             return invalid_statement(setting, format!("must take one parameter, $1: {sql:?}"));
         };
-        let key_type = check_type(setting, "its $1", key_type, is_many)?;
+        let key_type = check_key_type(setting, key_type, is_many)?;
         let expected = if is_many { "the key and the value" } else { "the value" };
         if !is_row && statement.columns().len() != if is_many { 2 } else { 1 } {
             let message =
@@ -299,17 +360,25 @@ impl PreparedSelect {
         for column in statement.columns() {
             check_type(setting, &format!("its column {}", column.name()), column.type_(), false)?;
         }
-        Ok(Self { statement: StatementHandle::new(sql, statement, use_names), key_type, row_key: None })
+        Ok(Self { statement: StatementHandle::new(&sql, statement, use_names), key_type, row_key: None })
     }
 
     /// Runs the statement for one key.
     pub(super) async fn run(&self, client: &Client, key: &[u8]) -> Result<Vec<Row>, Error> {
-        self.statement.query(client, &BindParameter { column_type: self.key_type, bytes: key }).await
+        self.statement.query(client, &*self.key_type.bind(key)).await
+    }
+
+    /// Returns whether row security hides the key's row from updates. A query that locks its rows is subject to the
+    /// policies for `UPDATE`, and this lock is the weakest. `sql` is the statement's text.
+    pub(super) async fn is_hidden_from_updates(&self, client: &Client, sql: &str, key: &[u8]) -> Result<bool, Error> {
+        let sql = format!("SELECT FROM ({}\n) AS larder_row FOR KEY SHARE NOWAIT", row::unterminated(sql));
+        let key = self.key_type.bind(key);
+        Ok(client.query_typed(&sql, &zip_with_types(&[&*key], self.statement.types())).await?.is_empty())
     }
 
     /// Runs the statement with an array of keys.
     pub(super) async fn run_many(&self, client: &Client, keys: &[&[u8]]) -> Result<Vec<Row>, Error> {
-        self.statement.query(client, &BindParameter::array(self.key_type, keys)).await
+        self.statement.query(client, &*self.key_type.bind_array(keys)).await
     }
 }
 
@@ -350,7 +419,7 @@ impl PreparedWrite {
             return invalid_statement(setting, format!("returns columns, and should return none: {sql:?}"));
         }
         let are_arrays = signature == WriteSignature::Arrays;
-        let key_type = check_type(setting, "its $1", key_type, are_arrays)?;
+        let key_type = check_key_type(setting, key_type, are_arrays)?;
         let value_type = check_type(setting, "its $2", value_type, are_arrays)?;
         let version = version.map(|version| check_type(setting, "its $3", version, are_arrays)).transpose()?;
         if version.is_some_and(|version| version != ColumnType::Text) {
@@ -361,16 +430,23 @@ impl PreparedWrite {
             if signature == WriteSignature::KeyAndValue { StatementHandle::for_upsert } else { StatementHandle::new };
         let is_call = sql.split_whitespace().next().is_some_and(|word| word.eq_ignore_ascii_case("call"));
         let statement = new_handle(sql, statement, use_names);
-        Ok(Some(Self { statement, key_type, value_type, version_type: version, is_call }))
+        let shape = WriteShape::new(&statements.select, sql);
+        let shape = if statements.format == SqlFormat::Row && uses_value { shape.for_rows() } else { shape };
+        Ok(Some(Self { statement, key_type, value_type, version_type: version, is_call, shape }))
+    }
+
+    /// Returns whether changing no row means that the row has a newer version.
+    pub(super) const fn reports_conflicts(&self) -> bool {
+        self.version_type.is_some() && !self.is_call
     }
 
     /// Runs the statement and returns the number of rows changed.
     pub(super) async fn run(&self, client: &Client, key: &[u8], value: &[u8], version: Version) -> Result<u64, Error> {
         let version = version.to_string();
-        let key = BindParameter { column_type: self.key_type, bytes: key };
+        let key = self.key_type.bind(key);
         let value = BindParameter { column_type: self.value_type, bytes: value };
         let version = BindParameter { column_type: ColumnType::Text, bytes: version.as_bytes() };
-        self.run_with(client, [&key, &value, &version]).await
+        self.run_with(client, [&*key, &value, &version]).await
     }
 
     /// Runs a batch statement with parallel arrays and returns the number of rows changed.
@@ -381,9 +457,9 @@ impl PreparedWrite {
         values: &[&[u8]],
         versions: &[String],
     ) -> Result<u64, Error> {
-        let (keys, values) = (BindParameter::array(self.key_type, keys), BindParameter::array(self.value_type, values));
+        let (keys, values) = (self.key_type.bind_array(keys), BindParameter::array(self.value_type, values));
         let versions: Vec<&[u8]> = versions.iter().map(String::as_bytes).collect();
-        self.run_with(client, [&keys, &values, &BindParameter::array(ColumnType::Text, &versions)]).await
+        self.run_with(client, [&*keys, &values, &BindParameter::array(ColumnType::Text, &versions)]).await
     }
 
     /// Binds the key, the value and, if the statement takes it, the version.

@@ -1,11 +1,15 @@
 //! Single and batched writes to PostgreSQL.
 
+use std::{slice, time::Duration};
+
 use futures_util::future::{BoxFuture, join_all};
-use larder_core::{Change, Key, Store, Update, UpdateError, halves::Halves};
-use tokio_postgres::{Client, Error};
+use larder_core::{Change, Key, Store, Update, UpdateError, halves::Halves, internal::Applied};
+use tokio::time::{Instant, sleep};
+use tokio_postgres::Error;
 
 use super::{
-    PostgresOrigin,
+    PostgresOrigin, is_unknown_label,
+    lock_wait::{WriteSession, is_lock_timeout},
     pool::PooledConnection,
     rejection::{RejectionCause, rejection_cause, to_update_error},
     select_one,
@@ -13,56 +17,79 @@ use super::{
         PreparedStatements, PreparedWrite, SqlStatements, is_read_only, is_stale_statement, is_statement_name_error,
     },
 };
-use crate::sql::no_row_error;
+use crate::sql::{Unchanged, no_row_error, skipped_error};
+
+/// The pause before a write-through tries a locked row again. Its connection serves others meanwhile.
+const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// A write stops waiting for a lock this long before its deadline, so that it can still report that nothing changed.
+const LOCK_REPORT_TIME: Duration = Duration::from_millis(250);
+
+type WriteResult = Result<Applied, UpdateError>;
 
 /// The outcome of a write that caused no database error.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum PostgresWriteOutcome {
     Done,
+    /// No changed row was reported, which the statement may intend.
+    Unconfirmed,
     Conflict,
     /// A put changed no row and left none.
     NoRow,
+    /// The server passed over the row.
+    Skipped,
     /// A put reported no changed row, and looking for its row failed.
     Unverified,
     /// Refused locally, without being sent to the server.
     Refused(&'static str),
 }
 
-fn unreachable_error() -> UpdateError {
-    UpdateError::unreached("the PostgreSQL origin can't be reached, or its schema has changed: see its log")
+/// The results of one attempt to apply some updates.
+struct WriteAttempt {
+    results: Vec<WriteResult>,
+    /// If an update gave up on a lock, how long its session would have let it wait.
+    lock_timeout: Option<Duration>,
+}
+
+impl WriteAttempt {
+    fn unreached(len: usize, error: &larder_core::Error) -> Self {
+        let results = (0..len).map(|_| Err(UpdateError::Unreached(error.clone().into()))).collect();
+        Self { results, lock_timeout: None }
+    }
 }
 
 impl PostgresOrigin {
-    async fn write(&self, update: Update) -> Result<(), UpdateError> {
-        let mut connection = self.pool.acquire().await?;
-        if !refresh_types_for_updates(&mut connection, std::slice::from_ref(&update)).await {
-            // The column types could not be refreshed, so the write can't be validated.
-            return Err(unreachable_error());
+    /// Applies one update. While its row is locked, it is tried again for as long as one statement would have waited.
+    async fn write(&self, update: Update) -> WriteResult {
+        let started = Instant::now();
+        loop {
+            let WriteAttempt { mut results, lock_timeout } = self.attempt(slice::from_ref(&update)).await;
+            let has_time = Instant::now() + LOCK_RETRY_PAUSE + LOCK_REPORT_TIME < update.deadline;
+            if !has_time || lock_timeout.is_none_or(|limit| started.elapsed() >= limit) {
+                return results.pop().unwrap_or_else(|| Err(UpdateError::unknown("no response")));
+            }
+            sleep(LOCK_RETRY_PAUSE).await;
         }
-        let mut outcome = apply_update(&connection, &update).await;
-        if let Err(error) = &outcome
-            && is_stale_statement(error)
-            && connection.reprepare(Some(error)).await
-        {
-            outcome = apply_update(&connection, &update).await;
-        }
-        connection.release_after(outcome.as_ref().err());
-        to_update_result(&outcome, &self.sql)
     }
 
-    async fn write_many(&self, updates: Vec<Update>) -> Vec<Result<(), UpdateError>> {
+    async fn attempt(&self, updates: &[Update]) -> WriteAttempt {
+        let turn = self.write_turns.acquire(updates.len()).await;
         let mut connection = match self.pool.acquire().await {
             Ok(connection) => connection,
-            Err(connect_error) => {
-                let error = larder_core::Error::from(connect_error);
-                return updates.iter().map(|_| Err(UpdateError::Unreached(error.clone().into()))).collect();
-            }
+            Err(error) => return WriteAttempt::unreached(updates.len(), &error.into()),
         };
-        if !refresh_types_for_updates(&mut connection, &updates).await {
-            return updates.iter().map(|_| Err(unreachable_error())).collect();
+        if !refresh_types_for_updates(&mut connection, updates).await {
+            // The column types could not be refreshed, so the writes can't be validated.
+            let message = "the PostgreSQL origin can't be reached, or its schema has changed: see its log";
+            return WriteAttempt::unreached(updates.len(), &larder_core::Error::origin(message));
         }
-        let mut results: Vec<Option<Result<(), UpdateError>>> = updates.iter().map(|_| None).collect();
-        if let Err(error) = apply_in_batches(&connection, &self.sql, &updates, &mut results).await {
+        let lock_timeout = connection.prepared().lock_timeout;
+        let time_left = |update: &Update| update.deadline.saturating_duration_since(Instant::now() + LOCK_REPORT_TIME);
+        let lock_wait = updates.iter().map(time_left).fold(turn.lock_wait.min(lock_timeout), Duration::min);
+        let session = WriteSession { connection: &connection, lock_wait };
+
+        let mut results: Vec<Option<WriteResult>> = updates.iter().map(|_| None).collect();
+        if let Err(error) = apply_in_batches(session, &self.sql, updates, &mut results).await {
             // The transaction may still be open, which would make the next write on this connection fail.
             connection.close_after_error(&error);
             let not_sent = || {
@@ -70,38 +97,46 @@ impl PostgresOrigin {
                     "the write was not sent, because the PostgreSQL origin failed earlier in the batch",
                 ))
             };
-            return results.into_iter().map(|result| result.unwrap_or_else(not_sent)).collect();
+            let results = results.into_iter().map(|result| result.unwrap_or_else(not_sent)).collect();
+            return WriteAttempt { results, lock_timeout: None };
         }
         // Pipeline the remaining writes, each in its own transaction.
         let others = updates.iter().zip(&results).filter(|(_, result)| result.is_none());
         let others: Vec<&Update> = others.map(|(update, _)| update).collect();
-        let mut outcome = join_all(others.iter().map(|update| apply_update(&connection, update))).await;
+        let mut outcome = join_all(others.iter().map(|update| apply_update(session, &self.sql, update))).await;
         let outdated =
             outcome.iter().filter_map(|outcome| outcome.as_ref().err()).find(|error| is_stale_statement(error));
         if let Some(error) = outdated
             && connection.reprepare(Some(error)).await
         {
+            let session = WriteSession { connection: &connection, lock_wait };
             let retries =
                 others.iter().zip(&mut outcome).filter(|(_, outcome)| outcome.as_ref().is_err_and(is_stale_statement));
-            join_all(retries.map(async |(update, outcome)| *outcome = apply_update(&connection, update).await)).await;
+            join_all(retries.map(async |(update, outcome)| *outcome = apply_update(session, &self.sql, update).await))
+                .await;
         }
+        let errors = || outcome.iter().filter_map(|outcome| outcome.as_ref().err());
+        let lock_timeout = errors().any(is_lock_timeout).then_some(lock_timeout);
         // Prefer a connection error, since any one of those makes the connection unusable.
-        let errors = outcome.iter().filter_map(|outcome| outcome.as_ref().err());
-        connection.release_after(errors.max_by_key(|error| error.as_db_error().is_none()));
+        connection.release_after(errors().max_by_key(|error| error.as_db_error().is_none()));
         let mut outcome = outcome.iter().map(|outcome| to_update_result(outcome, &self.sql));
-        results.into_iter().filter_map(|result| result.or_else(|| outcome.next())).collect()
+        let results = results.into_iter().filter_map(|result| result.or_else(|| outcome.next())).collect();
+        WriteAttempt { results, lock_timeout }
     }
 }
 
 /// Applies updates in batches and fills in their results. The caller must apply the rest individually, unless this
 /// returns an error, which leaves the connection in an unknown state.
 async fn apply_in_batches(
-    connection: &PooledConnection,
+    session: WriteSession<'_>,
     sql: &SqlStatements,
     updates: &[Update],
-    results: &mut [Option<Result<(), UpdateError>>],
+    results: &mut [Option<WriteResult>],
 ) -> Result<(), Error> {
-    let Some(write) = &connection.prepared().upsert_many else { return Ok(()) };
+    let PreparedStatements { upsert: Some(upsert), upsert_many: Some(write), .. } = session.connection.prepared()
+    else {
+        return Ok(());
+    };
     // Only puts that fit the column types can be batched.
     let fits = |update: &Update| {
         matches!(update.change, Change::Put(_)) && type_mismatch(write, &update.key, &update.change).is_none()
@@ -111,18 +146,23 @@ async fn apply_in_batches(
     while let Some(part) = halves.next() {
         let indices = &indices[part.clone()];
         let batch = UpsertBatch::from_updates(indices.iter().map(|&index| &updates[index]));
-        match batch.apply(connection.client(), write).await {
-            Ok(Some(changed)) if write.is_call || changed >= indices.len() as u64 => {
-                indices.iter().for_each(|&index| results[index] = Some(Ok(())));
+        match batch.apply(session, write).await {
+            Ok(Some(changed)) if changed >= indices.len() as u64 => {
+                indices.iter().for_each(|&index| results[index] = Some(Ok(Applied::Confirmed)));
             }
             Ok(Some(_)) => {
-                let outcomes = join_all(indices.iter().map(|&index| verify_put(connection, &updates[index].key))).await;
-                for (&index, outcome) in indices.iter().zip(outcomes) {
-                    results[index] = Some(to_update_result(&Ok(outcome), sql));
+                let judge = |&index: &usize| judge_unchanged(session.connection, sql, upsert, &updates[index]);
+                for (&index, outcome) in indices.iter().zip(join_all(indices.iter().map(judge)).await) {
+                    // A put that has missed its row gets another chance on its own.
+                    if outcome != PostgresWriteOutcome::Skipped {
+                        results[index] = Some(to_update_result(&Ok(outcome), sql));
+                    }
                 }
             }
             // One update failed and the batch was rolled back. Split it and retry.
             Ok(None) => halves.failed(part),
+            // Each half with a locked row would wait for it again.
+            Err(error) if is_lock_timeout(&error) => {}
             Err(error) => {
                 indices.iter().for_each(|&index| results[index] = Some(Err(to_update_error(&error, sql))));
                 // Any other cause is unknown, or has made `BEGIN` or `ROLLBACK` itself fail.
@@ -139,7 +179,12 @@ async fn apply_in_batches(
 }
 
 /// Applies one update in its own transaction.
-async fn apply_update(connection: &PooledConnection, update: &Update) -> Result<PostgresWriteOutcome, Error> {
+async fn apply_update(
+    session: WriteSession<'_>,
+    sql: &SqlStatements,
+    update: &Update,
+) -> Result<PostgresWriteOutcome, Error> {
+    let connection = session.connection;
     let Some(write) = statement_for(connection.prepared(), &update.change) else {
         return Ok(PostgresWriteOutcome::Refused(match update.change {
             Change::Put(_) => "has no statement for puts: set its upsert",
@@ -153,17 +198,59 @@ async fn apply_update(connection: &PooledConnection, update: &Update) -> Result<
         Some(reason) => return Ok(PostgresWriteOutcome::Refused(reason)),
         None => {}
     }
-    let changed = write.run(connection.client(), update.key.as_bytes(), value, update.version).await?;
-    if changed == 0 && !write.is_call && write.version_type.is_none() && update.change != Change::Delete {
-        return Ok(verify_put(connection, &update.key).await);
+    let run = || write.run(connection.client(), update.key.as_bytes(), value, update.version);
+    match if write.is_call { session.call(run()).await } else { session.commit(run()).await } {
+        Err(error) if update.change == Change::Delete && is_unknown_label(&error) => {
+            return Ok(PostgresWriteOutcome::Done);
+        }
+        Err(error) => return Err(error),
+        Ok(1..) => return Ok(PostgresWriteOutcome::Done),
+        Ok(0) => {}
     }
-    if changed > 0 || write.version_type.is_none() {
-        return Ok(PostgresWriteOutcome::Done);
+    let outcome = judge_unchanged(connection, sql, write, update).await;
+    if !write.shape.needs_row || matches!(outcome, PostgresWriteOutcome::Done | PostgresWriteOutcome::NoRow) {
+        return Ok(outcome);
     }
-    // Deleting a missing row is not a conflict. A race between the two statements is harmless: if the key is absent
-    // now, the delete's goal is met.
-    let is_absent = update.change == Change::Delete && select_one(connection, &update.key).await?.is_none();
-    Ok(if is_absent { PostgresWriteOutcome::Done } else { PostgresWriteOutcome::Conflict })
+    // Another writer may have inserted the row after the statement had looked for it. Rehearse the statement before
+    // repeating it, because a trigger that reports no row may still have effects.
+    match session.rehearse(run()).await {
+        Ok(0) => Ok(outcome),
+        Ok(_) if session.commit(run()).await? > 0 => Ok(PostgresWriteOutcome::Done),
+        Ok(_) => Ok(judge_unchanged(connection, sql, write, update).await),
+        // Such a trigger may reject the repetition of what it has just done.
+        Err(error) if rejection_cause(&error) == Some(RejectionCause::OtherRows) => Ok(outcome),
+        Err(error) => Err(error),
+    }
+}
+
+/// Judges a write that has reported no changed row, by what `select` finds afterwards.
+async fn judge_unchanged(
+    connection: &PooledConnection,
+    sql: &SqlStatements,
+    write: &PreparedWrite,
+    update: &Update,
+) -> PostgresWriteOutcome {
+    let is_put = update.change != Change::Delete;
+    let stored = match select_one(connection, &update.key).await {
+        // The delete's goal is met, even if another writer has met it.
+        Ok(None) if !is_put => return PostgresWriteOutcome::Done,
+        Ok(Some(stored)) => stored,
+        _ if write.reports_conflicts() => return PostgresWriteOutcome::Conflict,
+        _ if write.is_call || !is_put => return PostgresWriteOutcome::Unconfirmed,
+        Ok(None) => return PostgresWriteOutcome::NoRow,
+        Err(_) => return PostgresWriteOutcome::Unverified,
+    };
+    let outcome = match write.shape.judge(&update.change, &stored) {
+        _ if write.reports_conflicts() => PostgresWriteOutcome::Conflict,
+        Unchanged::AsWritten => return PostgresWriteOutcome::Done,
+        Unchanged::Skipped => return PostgresWriteOutcome::Skipped,
+        Unchanged::Unexplained => PostgresWriteOutcome::Unconfirmed,
+    };
+    let (select, key) = (&connection.prepared().select, update.key.as_bytes());
+    // A failed query proves nothing, and the row may merely be locked.
+    let is_hidden = write.shape.updates_selected_table
+        && select.is_hidden_from_updates(connection.client(), &sql.select, key).await.unwrap_or(false);
+    if is_hidden { PostgresWriteOutcome::Skipped } else { outcome }
 }
 
 const fn statement_for<'prepared>(
@@ -223,14 +310,18 @@ impl<'updates> UpsertBatch<'updates> {
     /// Applies the batch atomically and returns the number of changed rows, or `None` if it was rolled back and a
     /// single update may be the cause. After an error, the outcome is unknown unless [`rejection_cause`] classifies the
     /// error.
-    async fn apply(&self, client: &Client, write: &PreparedWrite) -> Result<Option<u64>, Error> {
+    async fn apply(&self, session: WriteSession<'_>, write: &PreparedWrite) -> Result<Option<u64>, Error> {
+        let client = session.connection.client();
         let run = || write.run_many(client, &self.keys, &self.values, &self.versions);
-        if write.version_type.is_none() {
-            return none_if_rejected(run().await);
+        if write.is_call {
+            return none_if_rejected(session.call(run()).await);
+        }
+        if !write.reports_conflicts() {
+            return none_if_rejected(session.commit(run()).await);
         }
         // Only the row count reveals a conflict. Use a transaction so that the other rows can be rolled back and aren't
         // written twice.
-        client.batch_execute("BEGIN").await?;
+        client.batch_execute(&session.begin()).await?;
         let changed = match none_if_rejected(run().await) {
             Err(error) if rejection_cause(&error).is_some() => {
                 client.batch_execute("ROLLBACK").await?;
@@ -246,18 +337,23 @@ impl<'updates> UpsertBatch<'updates> {
     }
 }
 
-/// Maps an error to `Ok(None)` if it proves that nothing changed and a single update may have caused it.
+/// Maps an error to `Ok(None)` if it proves that nothing changed and splitting the batch may isolate its cause.
 fn none_if_rejected<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
         Ok(result) => Ok(Some(result)),
+        Err(error) if is_lock_timeout(&error) => Err(error),
         Err(error) if rejection_cause(&error).is_some_and(|cause| cause != RejectionCause::Server) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-fn to_update_result(outcome: &Result<PostgresWriteOutcome, Error>, sql: &SqlStatements) -> Result<(), UpdateError> {
+fn to_update_result(outcome: &Result<PostgresWriteOutcome, Error>, sql: &SqlStatements) -> WriteResult {
     Err(match outcome {
-        Ok(PostgresWriteOutcome::Done) => return Ok(()),
+        Ok(PostgresWriteOutcome::Done) => return Ok(Applied::Confirmed),
+        Ok(PostgresWriteOutcome::Unconfirmed) => return Ok(Applied::Unconfirmed),
+        Ok(PostgresWriteOutcome::Skipped) => {
+            skipped_error("PostgreSQL", "the table's row security, triggers and rules")
+        }
         Ok(PostgresWriteOutcome::Conflict) => UpdateError::Conflict,
         Ok(PostgresWriteOutcome::NoRow) => no_row_error("PostgreSQL"),
         Ok(PostgresWriteOutcome::Unverified) => {
@@ -270,18 +366,12 @@ fn to_update_result(outcome: &Result<PostgresWriteOutcome, Error>, sql: &SqlStat
     })
 }
 
-/// Judges a put that may have changed no row by whether its key has one. An upsert that skips equal values
-/// reports no change either.
-async fn verify_put(connection: &PooledConnection, key: &Key) -> PostgresWriteOutcome {
-    match select_one(connection, key).await {
-        Ok(Some(_)) => PostgresWriteOutcome::Done,
-        Ok(None) => PostgresWriteOutcome::NoRow,
-        Err(_) => PostgresWriteOutcome::Unverified,
-    }
-}
-
 impl Store for PostgresOrigin {
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
+        Box::pin(async { self.write(update).await.map(drop) })
+    }
+
+    fn update_and_confirm(&self, update: Update) -> BoxFuture<'_, WriteResult> {
         Box::pin(self.write(update))
     }
 
@@ -290,7 +380,11 @@ impl Store for PostgresOrigin {
     }
 
     fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
-        Box::pin(self.write_many(updates))
+        Box::pin(async { self.flush_and_confirm(updates).await.into_iter().map(|result| result.map(drop)).collect() })
+    }
+
+    fn flush_and_confirm(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<WriteResult>> {
+        Box::pin(async move { self.attempt(&updates).await.results })
     }
 
     fn reads_back(&self) -> bool {

@@ -1,8 +1,8 @@
-//! Decides whether to bind keys as text or blobs. SQLite never considers the two equal.
+//! Decides whether to bind keys as text or blobs, which SQLite never considers equal, and which keys it does.
 
 use std::sync::Arc;
 
-use larder_core::Key;
+use larder_core::{Key, internal::KeySpelling};
 use parking_lot::Mutex;
 use rusqlite::{
     Connection, OptionalExtension,
@@ -10,7 +10,10 @@ use rusqlite::{
     types::ValueRef,
 };
 
-use crate::sql::find_key_column;
+use crate::sql::{KeyUse, find_key_column, spelling_of, warn_of_unknown_spellings};
+
+/// Below this, every whole number is exact as a float, and so has only one canonical spelling.
+const EXACT_FLOAT_MAX: f64 = 1e15;
 
 /// The type of the column that keys are compared with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,6 +47,99 @@ impl KeyColumn {
         let blob = (self == Self::Blob || !is_text).then_some(ValueRef::Blob(bytes));
         blob.into_iter().chain(is_text.then_some(ValueRef::Text(bytes)))
     }
+}
+
+/// How SQLite compares a key with its column.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) struct KeyComparison {
+    /// Whether the column's affinity turns text such as `007` into a number.
+    is_numeric: bool,
+    collation: KeyCollation,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+enum KeyCollation {
+    #[default]
+    Binary,
+    NoCase,
+    Rtrim,
+}
+
+impl KeyComparison {
+    /// Detects how `select` compares the key. If it may match several spellings by an unknown rule, this logs a warning
+    /// and takes keys as they are.
+    pub(super) fn detect(connection: &mut Connection, select: &str) -> rusqlite::Result<Self> {
+        let (mut affinities, mut collations) = (Vec::new(), Vec::new());
+        if let Some(column) = find_key_column(select) {
+            for table in tables_with_column(connection, select, column)? {
+                let sql = "SELECT type FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE";
+                let declared: Option<String> =
+                    connection.query_row(sql, [&*table, column], |row| row.get(0)).optional()?;
+                // Only the rowid is not listed.
+                affinities.push(declared.is_none_or(|declared| has_numeric_affinity(&declared)));
+                // This fails for a view, whose tables are listed too.
+                if let Ok((_, Some(name), ..)) = connection.column_metadata(None, &*table, column) {
+                    collations.push(KeyCollation::named(&name.to_string_lossy()));
+                }
+            }
+        }
+        let key_use = KeyUse::of(select);
+        if let KeyUse::Compared { collation: Some(name) } = &key_use {
+            collations = vec![KeyCollation::named(name)];
+        }
+        let is_exact = !affinities.contains(&true) && collations.iter().all(|it| *it == KeyCollation::Binary);
+        affinities.dedup();
+        collations.dedup();
+        match key_use {
+            KeyUse::Compared { .. } if affinities.len() <= 1 && collations.len() <= 1 => {
+                return Ok(Self { is_numeric: affinities == [true], collation: collations.pop().unwrap_or_default() });
+            }
+            KeyUse::Converted => warn_of_unknown_spellings(select, "the statement converts the key or its column"),
+            _ if is_exact => {}
+            _ => warn_of_unknown_spellings(select, "the statement does more than compare the key with one column"),
+        }
+        Ok(Self::default())
+    }
+
+    pub(super) fn spelling(self, key: &Key) -> KeySpelling {
+        // Other keys are bound as blobs, and text ends at a NUL.
+        let text = str::from_utf8(key.as_bytes()).ok().filter(|text| !text.contains('\0'));
+        let Some(text) = text else { return KeySpelling::Canonical };
+        if let Some(number) = self.is_numeric.then(|| canonical_number(text)).flatten() {
+            return spelling_of(key, Some(number.as_bytes()), false);
+        }
+        match self.collation {
+            KeyCollation::Binary => KeySpelling::Canonical,
+            KeyCollation::NoCase => spelling_of(key, Some(text.to_ascii_lowercase().as_bytes()), true),
+            KeyCollation::Rtrim => spelling_of(key, Some(text.trim_end_matches(' ').as_bytes()), true),
+        }
+    }
+}
+
+impl KeyCollation {
+    fn named(name: &str) -> Self {
+        match &*name.to_ascii_lowercase() {
+            "nocase" => Self::NoCase,
+            "rtrim" => Self::Rtrim,
+            _ => Self::Binary,
+        }
+    }
+}
+
+/// Applies the rules in section 3.1 of "Datatypes In SQLite". A strict table's `ANY` has no affinity.
+fn has_numeric_affinity(declared: &str) -> bool {
+    let declared = declared.to_ascii_uppercase();
+    let is_other = ["CHAR", "CLOB", "TEXT", "BLOB"].iter().any(|part| declared.contains(part));
+    declared.contains("INT") || !(is_other || declared.is_empty() || declared == "ANY")
+}
+
+fn canonical_number(text: &str) -> Option<String> {
+    let text = text.trim_ascii();
+    if let Ok(integer) = text.parse::<i64>() {
+        return Some(integer.to_string());
+    }
+    // Adding zero turns -0 into 0.
+    text.parse::<f64>().ok().filter(|real| real.abs() < EXACT_FLOAT_MAX).map(|real| (real + 0.0).to_string())
 }
 
 /// Returns the tables from which `select` reads `column`, as reported by SQLite's authorizer.

@@ -14,11 +14,11 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader, LogLimit};
+use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader, LogLimit, internal::KeySpelling};
 use rusqlite::{Connection, types::ToSqlOutput};
 
 use self::{
-    key::KeyColumn,
+    key::{KeyColumn, KeyComparison},
     read_pool::{QueryError, SqliteReadPool, error_message},
     row::{column_bytes, read_value},
     statement::check_reads,
@@ -218,6 +218,7 @@ impl SqliteConfig {
 pub struct SqliteOrigin {
     connections: SqliteReadPool,
     select: Arc<SelectStatement>,
+    key_comparison: KeyComparison,
     select_many: Option<Box<str>>,
     batch_len_max: usize,
     writes: Option<SqliteWriteContext>,
@@ -254,6 +255,8 @@ impl SqliteOrigin {
             connections.run_blocking(|connection| check_reads(connection, &config)).map_err(open_error)??;
         let key_column = connections.run_blocking(|connection| KeyColumn::detect(connection, &config.select));
         let key_column = key_column.and_then(|key_column| key_column).map_err(open_error)?;
+        let key_comparison = connections.run_blocking(|connection| KeyComparison::detect(connection, &config.select));
+        let key_comparison = key_comparison.and_then(|detected| detected).map_err(open_error)?;
         let select = Arc::new(SelectStatement {
             key_column,
             sql: config.select.as_str().into(),
@@ -268,6 +271,8 @@ impl SqliteOrigin {
             path: config.database().split('?').next().unwrap_or_default().into(),
             writes,
             select,
+            // The collation of a column does not apply to its blobs.
+            key_comparison: if key_column == KeyColumn::Blob { KeyComparison::default() } else { key_comparison },
             select_many: config.select_many.map(Into::into),
             batch_len_max: config.batch_len_max,
         })
@@ -301,6 +306,10 @@ impl Loader for SqliteOrigin {
 
     fn address(&self) -> Option<&str> {
         Some(&self.path)
+    }
+
+    fn key_spelling(&self, key: &Key) -> KeySpelling {
+        self.key_comparison.spelling(key)
     }
 
     fn batch_len_max(&self) -> usize {

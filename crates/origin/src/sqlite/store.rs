@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use larder_core::{Change, Found, Key, Store, Update, UpdateError, halves::Halves};
+use larder_core::{Change, Found, Key, Store, Update, UpdateError, Value, halves::Halves, internal::Applied};
 use rusqlite::{
     Connection, ErrorCode, ffi,
     types::{ToSqlOutput, ValueRef},
@@ -18,8 +18,8 @@ use super::{
     writer::{SqliteWriter, TransactionError},
 };
 use crate::{
-    ConfigError,
-    sql::{no_row_error, no_upsert_error},
+    ConfigError, SqlFormat,
+    sql::{Unchanged, WriteShape, no_row_error, no_upsert_error, skipped_error},
 };
 
 /// The write connection and its statements.
@@ -34,21 +34,29 @@ struct SqliteStatements {
     upsert: Option<WriteStatement>,
     delete: Option<WriteStatement>,
     upsert_many: Option<WriteStatement>,
+    upsert_shape: WriteShape,
+    delete_shape: WriteShape,
 }
 
 /// The outcome of a write that caused no database error.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum SqliteWriteOutcome {
     Done,
+    /// No changed row was reported, which the statement may intend.
+    Unconfirmed,
+    /// A trigger has made SQLite pass over the row.
+    Skipped,
     Conflict,
     NoRow,
     NoStatement(&'static str),
 }
 
-impl From<SqliteWriteOutcome> for Result<(), UpdateError> {
+impl From<SqliteWriteOutcome> for Result<Applied, UpdateError> {
     fn from(outcome: SqliteWriteOutcome) -> Self {
         match outcome {
-            SqliteWriteOutcome::Done => Ok(()),
+            SqliteWriteOutcome::Done => Ok(Applied::Confirmed),
+            SqliteWriteOutcome::Unconfirmed => Ok(Applied::Unconfirmed),
+            SqliteWriteOutcome::Skipped => Err(skipped_error("SQLite", "the table's triggers")),
             SqliteWriteOutcome::Conflict => Err(UpdateError::Conflict),
             SqliteWriteOutcome::NoRow => Err(no_row_error("SQLite")),
             SqliteWriteOutcome::NoStatement(setting) => Err(UpdateError::refused(format_args!(
@@ -81,7 +89,14 @@ impl SqliteWriteContext {
                 let check = |setting, sql: &Option<String>, takes_value| {
                     sql.as_deref().map(|sql| WriteStatement::check(connection, setting, sql, takes_value)).transpose()
                 };
+                let shape = |sql: &Option<String>| WriteShape::new(&config.select, sql.as_deref().unwrap_or_default());
                 Ok::<_, ConfigError>(SqliteStatements {
+                    upsert_shape: if config.format == SqlFormat::Row {
+                        shape(upsert).for_rows()
+                    } else {
+                        shape(upsert)
+                    },
+                    delete_shape: shape(delete),
                     select: Arc::clone(select),
                     upsert: check("upsert", upsert, true)?,
                     delete: check("delete", delete, false)?,
@@ -119,18 +134,31 @@ impl SqliteStatements {
         // Unlike `changed`, this counts what the triggers of a view do.
         let total_before = connection.total_changes();
         let changed = forms.into_iter().take(len).try_fold(0, |changed, key| run(key).map(|more| changed + more))?;
-        if connection.total_changes() == total_before
-            && !write.fences
-            && update.change != Change::Delete
-            && self.is_absent(connection, &update.key)?
-        {
-            return Ok(SqliteWriteOutcome::NoRow);
+        if changed > 0 {
+            return Ok(SqliteWriteOutcome::Done);
         }
-        let is_done = changed > 0
-            || !write.fences
+        let has_other_effects = connection.total_changes() != total_before;
+        Ok(match self.judge_unchanged(connection, update)? {
             // Deleting a missing row is not a conflict.
-            || update.change == Change::Delete && self.is_absent(connection, &update.key)?;
-        Ok(if is_done { SqliteWriteOutcome::Done } else { SqliteWriteOutcome::Conflict })
+            SqliteWriteOutcome::Done if update.change == Change::Delete => SqliteWriteOutcome::Done,
+            _ if write.fences => SqliteWriteOutcome::Conflict,
+            SqliteWriteOutcome::NoRow | SqliteWriteOutcome::Skipped if has_other_effects => {
+                SqliteWriteOutcome::Unconfirmed
+            }
+            outcome => outcome,
+        })
+    }
+
+    /// Judges a write that has reported no changed row, by what `select` finds afterwards.
+    fn judge_unchanged(&self, connection: &Connection, update: &Update) -> rusqlite::Result<SqliteWriteOutcome> {
+        let is_put = update.change != Change::Delete;
+        let shape = if is_put { self.upsert_shape } else { self.delete_shape };
+        Ok(match self.stored_value(connection, &update.key)?.map(|stored| shape.judge(&update.change, &stored)) {
+            None if is_put => SqliteWriteOutcome::NoRow,
+            None | Some(Unchanged::AsWritten) => SqliteWriteOutcome::Done,
+            Some(Unchanged::Skipped) => SqliteWriteOutcome::Skipped,
+            Some(Unchanged::Unexplained) => SqliteWriteOutcome::Unconfirmed,
+        })
     }
 
     /// Returns the representations of `key` that have rows, or the default if none do. A blob column may hold text
@@ -158,10 +186,10 @@ impl SqliteStatements {
         Ok(forms)
     }
 
-    fn is_absent(&self, connection: &Connection, key: &Key) -> rusqlite::Result<bool> {
-        // A size limit of 0 avoids copying the value. Only its existence matters.
-        let found = load(connection, &self.select, key, 0).map_err(|failed| failed.error)?;
-        Ok(found.is_ok_and(|loaded| loaded.found == Found::Nothing))
+    fn stored_value(&self, connection: &Connection, key: &Key) -> rusqlite::Result<Option<Value>> {
+        // Without a limit on its size, no value is an error.
+        let loaded = load(connection, &self.select, key, usize::MAX).map_err(|failed| failed.error)?;
+        Ok(if let Ok(Found::Value(value)) = loaded.map(|loaded| loaded.found) { Some(value) } else { None })
     }
 
     /// Applies a batch. Returns `None` if the updates must be applied separately, for example to find a conflict.
@@ -172,10 +200,11 @@ impl SqliteStatements {
     ) -> rusqlite::Result<Option<Vec<SqliteWriteOutcome>>> {
         let Some(upsert_many) = &self.upsert_many else { return Ok(None) };
         let mut outcome = vec![SqliteWriteOutcome::Done; updates.len()];
-        let (mut keys, mut values, mut versions) = (Vec::new(), Vec::new(), Vec::new());
-        for (outcome, update) in outcome.iter_mut().zip(updates) {
+        let (mut keys, mut values, mut versions, mut batched) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for (index, (outcome, update)) in outcome.iter_mut().zip(updates).enumerate() {
             match as_json_strings(update).filter(|_| self.select.key_column == KeyColumn::Text) {
                 Some((key, value)) => {
+                    batched.push(index);
                     keys.push(key);
                     values.push(value);
                     versions.push(update.version.to_string());
@@ -186,17 +215,20 @@ impl SqliteStatements {
         if keys.is_empty() {
             return Ok(Some(outcome));
         }
-        let len = keys.len();
         let array = |texts: Vec<&str>| serde_json::Value::from(texts).to_string();
         let (keys, values, versions) = (array(keys), array(values), serde_json::Value::from(versions).to_string());
         let (key, value) = (ValueRef::Text(keys.as_bytes()), ValueRef::Text(values.as_bytes()));
         let changed = upsert_many.run(connection, &WriteParameters { key, value, version: &versions })?;
-        Ok((changed == len || !upsert_many.fences && self.has_every_put(connection, updates)?).then_some(outcome))
-    }
-
-    fn has_every_put(&self, connection: &Connection, updates: &[Update]) -> rusqlite::Result<bool> {
-        let mut puts = updates.iter().filter(|update| update.change != Change::Delete);
-        puts.try_fold(true, |has_all, put| Ok(has_all && !self.is_absent(connection, &put.key)?))
+        if changed == batched.len() || upsert_many.fences {
+            return Ok((changed == batched.len()).then_some(outcome));
+        }
+        for index in batched {
+            outcome[index] = self.judge_unchanged(connection, &updates[index])?;
+            if matches!(outcome[index], SqliteWriteOutcome::NoRow | SqliteWriteOutcome::Skipped) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(outcome))
     }
 
     /// Gives `error` the code of a schema change if a statement no longer compiles. SQLite reports a missing column
@@ -232,18 +264,18 @@ impl SqliteOrigin {
         self.writes.as_ref().ok_or_else(|| UpdateError::refused("the SQLite origin is read-only: set its upsert"))
     }
 
-    async fn write(&self, update: Update) -> Result<(), UpdateError> {
+    async fn write(&self, update: Update) -> Result<Applied, UpdateError> {
         let SqliteWriteContext { writer, statements } = self.writes()?;
         let statements = Arc::clone(statements);
         let apply = move |connection: &Connection| {
             // A conflict changes nothing, so committing it is harmless.
             statements.apply(connection, &update).map(Some).map_err(|error| statements.blame_schema(connection, error))
         };
-        writer.transact(apply).await?.map_or(Ok(()), Result::from)
+        writer.transact(apply).await?.map_or(Ok(Applied::Confirmed), Result::from)
     }
 
-    async fn write_many(&self, updates: Vec<Update>) -> Vec<Result<(), UpdateError>> {
-        let mut results: Vec<Option<Result<(), UpdateError>>> = updates.iter().map(|_| None).collect();
+    async fn write_many(&self, updates: Vec<Update>) -> Vec<Result<Applied, UpdateError>> {
+        let mut results: Vec<Option<Result<Applied, UpdateError>>> = updates.iter().map(|_| None).collect();
         let mut halves = Halves::of(updates.len());
         while let Ok(SqliteWriteContext { writer, statements }) = self.writes()
             && let Some(part) = halves.next()
@@ -276,6 +308,10 @@ impl SqliteOrigin {
 
 impl Store for SqliteOrigin {
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
+        Box::pin(async { self.write(update).await.map(drop) })
+    }
+
+    fn update_and_confirm(&self, update: Update) -> BoxFuture<'_, Result<Applied, UpdateError>> {
         Box::pin(self.write(update))
     }
 
@@ -285,6 +321,10 @@ impl Store for SqliteOrigin {
     }
 
     fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
+        Box::pin(async { self.write_many(updates).await.into_iter().map(|result| result.map(drop)).collect() })
+    }
+
+    fn flush_and_confirm(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<Applied, UpdateError>>> {
         Box::pin(self.write_many(updates))
     }
 

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use larder_core::{
-    Change, ErrorKind, Group, GroupConfig, Member, Members, Node, NodeConfig, Ring, Value, Version,
+    Change, Error, ErrorKind, Group, GroupConfig, Member, Members, Node, NodeConfig, Ring, Value, Version,
     behind::{Record, RecordKey, Records},
     peer::Condition,
     stats::Protocol,
@@ -24,15 +24,15 @@ use tokio::task::JoinSet;
 
 use crate::loads::key;
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The write delay. Short, because these tests run in real time.
 const DELAY: Duration = Duration::from_millis(5);
 
-struct TestNode {
-    behind: Behind,
+pub(crate) struct TestNode {
+    pub(crate) behind: Behind,
     node: Node,
-    group: Group,
+    pub(crate) group: Group,
     _tasks: JoinSet<()>,
 }
 
@@ -50,6 +50,30 @@ async fn start_member(
     network: &FakeNetwork,
     origin: &FakeStore,
 ) -> TestNode {
+    let origin = Arc::new(origin.clone());
+    let open = |node: &Node| node.open_group_behind("g", GroupConfig::default(), origin.clone(), origin.clone(), DELAY);
+    start_with_group(names, index, run, disk, journal, network, open).await
+}
+
+/// Starts three members, each with the group that `open` gives it.
+pub(crate) async fn start_cluster(open: impl Fn(&Node) -> Result<Group, Error>) -> Vec<TestNode> {
+    let (network, mut nodes) = (FakeNetwork::with_claims(), Vec::new());
+    for index in 0..3 {
+        let (disk, journal) = (FakeDisk::new(1), JournalConfig::default());
+        nodes.push(start_with_group(&["a", "b", "c"], index, 1, &disk, journal, &network, &open).await);
+    }
+    nodes
+}
+
+async fn start_with_group(
+    names: &[&'static str],
+    index: usize,
+    run: u32,
+    disk: &FakeDisk,
+    journal: JournalConfig,
+    network: &FakeNetwork,
+    open: impl Fn(&Node) -> Result<Group, Error>,
+) -> TestNode {
     let journal = Journal::open(disk.clone(), journal, TokioClock::new()).await.unwrap();
     let behind = Behind::from_journal(journal);
     let (clock, transport) = (Arc::new(TokioClock::new()), Arc::new(network.for_new_node()));
@@ -63,14 +87,18 @@ async fn start_member(
     let mut tasks = JoinSet::new();
     tasks.spawn(node.clone().claim_slots());
     tasks.spawn(node.clone().keep_records());
-    let origin = Arc::new(origin.clone());
-    let group = node.open_group_behind("g", GroupConfig::default(), origin.clone(), origin, DELAY).unwrap();
+    let group = open(&node).unwrap();
     TestNode { behind, node, group, _tasks: tasks }
 }
 
 impl TestNode {
-    async fn put(&self, key: &str, value: &'static str) {
+    pub(crate) async fn put(&self, key: &str, value: &'static str) {
         self.group.put(key, Value::from(value), None, Condition::Always, TIMEOUT).await.unwrap();
+    }
+
+    pub(crate) async fn get(&self, key: &str) -> Option<String> {
+        let value = self.group.get(key, TIMEOUT).await.unwrap().value;
+        value.map(|value| String::from_utf8(value.to_vec()).unwrap())
     }
 
     async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {

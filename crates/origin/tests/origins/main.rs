@@ -15,6 +15,7 @@ mod mock_server;
 mod object;
 mod postgres;
 mod redis;
+mod spellings;
 mod sql;
 mod sqlite;
 mod webdav;

@@ -2,10 +2,15 @@
 
 use larder_core::{
     Key, Loaded, Loader, Store, UpdateError, Value,
-    testing::{loader::request, store::put},
+    testing::{
+        loader::request,
+        store::{delete, put},
+    },
 };
 use larder_origin::{PostgresConfig, PostgresOrigin, SqlFormat, SqliteConfig, SqliteOrigin};
 use larder_testkit::{log::LogCapture, servers::postgres::PostgresServer};
+
+use crate::spellings::{NEVER, flush, start};
 
 const SCHEMA: &str = "CREATE TABLE shelves (name text PRIMARY KEY);
     CREATE TABLE jars (id int, shelf text REFERENCES shelves CHECK (shelf <> 'floor'), litres real);
@@ -59,6 +64,51 @@ async fn postgres_serves_rows_and_judges_writes() {
     }
 }
 
+#[tokio::test]
+async fn sqlite_write_that_a_trigger_ignores_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("jars.db");
+    let triggers = "CREATE TRIGGER keep BEFORE UPDATE ON jars WHEN OLD.id = 1 BEGIN SELECT RAISE(IGNORE); END;
+        CREATE TRIGGER stay BEFORE DELETE ON jars WHEN OLD.id = 1 BEGIN SELECT RAISE(IGNORE); END;
+        INSERT INTO shelves VALUES ('low')";
+    rusqlite::Connection::open(&path).unwrap().execute_batch(&format!("{SCHEMA}; {triggers}")).unwrap();
+    let config = SqliteConfig::new(path.to_str().unwrap(), "SELECT shelf FROM jars WHERE id = $1")
+        .upsert("UPDATE jars SET shelf = $2 WHERE id = $1")
+        .upsert_many("UPDATE jars SET shelf = $2 ->> put.key FROM json_each($1) AS put WHERE jars.id = put.value")
+        .delete("DELETE FROM jars WHERE id = $1");
+    let origin = SqliteOrigin::open(config).unwrap();
+    for (update, expected) in [
+        (put(&key(1), "low", 1), "condemned"),
+        (put(&key(1), "top", 1), "done"),
+        (delete(&key(1), 1), "condemned"),
+        (delete(&key(9), 1), "done"),
+    ] {
+        assert_eq!(verdict(&origin.update(update.clone()).await), expected, "{update:?}");
+        let batch = origin.update_many(vec![update, put(&key(2), "low", 1)]).await;
+        assert_eq!([verdict(&batch[0]), verdict(&batch[1])], [expected, "done"]);
+    }
+}
+
+/// The group can't know whether such a statement has skipped its row on purpose.
+#[tokio::test]
+async fn put_that_the_statement_ignores_is_acknowledged_and_not_served() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("names.db");
+    let tables = "CREATE TABLE t (k text PRIMARY KEY, v text); INSERT INTO t VALUES ('taken', 'first')";
+    rusqlite::Connection::open(&path).unwrap().execute_batch(tables).unwrap();
+    let config = SqliteConfig::new(path.to_str().unwrap(), "SELECT v FROM t WHERE k = $1");
+    let config = config.upsert("INSERT INTO t VALUES ($1, $2) ON CONFLICT DO NOTHING").read_back(false);
+    for delay in [None, Some(NEVER)] {
+        let nodes = start(delay, || SqliteOrigin::open(config.clone()).unwrap()).await;
+        let free = format!("free {delay:?}");
+        nodes[0].put("taken", "second").await;
+        nodes[0].put(&free, "second").await;
+        flush(&nodes).await;
+        assert_eq!(nodes[1].get("taken").await.as_deref(), Some("first"));
+        assert!(nodes.iter().any(|node| node.group.get_now(free.as_bytes()).is_some()), "an applied put stays cached");
+    }
+}
+
 async fn assert_rows_are_objects(origin: &impl Loader, run: impl Fn(&str)) {
     let assert_row = async |json: &'static str| {
         let row = Loaded::value(Value::from(json).with_content_type("application/json"));
@@ -71,7 +121,7 @@ async fn assert_rows_are_objects(origin: &impl Loader, run: impl Fn(&str)) {
     assert_row(r#"{"id":1,"shelf":"top","litres":0.5,"lid":null}"#).await;
 }
 
-fn verdict(result: &Result<(), UpdateError>) -> &'static str {
+pub(crate) fn verdict(result: &Result<(), UpdateError>) -> &'static str {
     match result {
         Ok(()) => "done",
         Err(error) if error.is_premature() => "premature",

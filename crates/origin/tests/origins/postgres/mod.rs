@@ -2,8 +2,10 @@
 
 mod changes;
 mod connections;
+mod locks;
 mod pooled;
 mod round_trips;
+mod skipped;
 mod types;
 mod urls;
 
@@ -468,7 +470,10 @@ async fn invalid_statement_is_reported_with_its_setting() {
         ("SELECT body FROM user_s WHERE id = $1", "relation \"user_s\" does not exist"),
         ("SELECT id, body FROM users WHERE id = $1", "returns 2 columns, but should return only the value"),
         ("SELECT now() FROM users WHERE id = $1", "its column now has unsupported type timestamptz: cast it to text"),
-        ("SELECT body FROM users WHERE id = $1::numeric", "its $1 has unsupported type numeric: cast it to text"),
+        (
+            "SELECT body FROM users WHERE id = $1::float8",
+            "its $1 has unsupported type float8: write it as $1::text::float8",
+        ),
         ("SELECT body FROM users WHERE id = $1; DROP TABLE users", "multiple commands"),
     ];
     for (select, message) in selects {

@@ -1,9 +1,13 @@
 //! Tests keys with several spellings, and column types that change while the origin is running.
 
 use futures_util::future::join_all;
-use larder_core::{Found, Loaded, Store, testing::store::put};
-use larder_origin::{PostgresConfig, PostgresOrigin};
-use larder_testkit::servers::postgres::Admin;
+use larder_core::{
+    Found, Loaded, Loader, Store, UpdateError,
+    internal::KeySpelling,
+    testing::store::{delete, put},
+};
+use larder_origin::{PostgresConfig, PostgresOrigin, SqlFormat};
+use larder_testkit::{log::LogCapture, servers::postgres::Admin};
 
 use crate::postgres::{PostgresFixture, key, load, load_many, pooled::PooledServer, value};
 
@@ -23,6 +27,92 @@ async fn a_uuid_is_found_in_upper_case_too() {
     assert_eq!(load_many(&postgres.origin, &[upper, other, lower]).await, [value("Ada"), Found::Nothing, value("Ada")]);
     postgres.origin.update(put(&key(upper), "Bo", 1)).await.unwrap();
     assert_eq!(load(&postgres.origin, lower).await.unwrap(), Loaded::value("Bo"));
+}
+
+#[tokio::test]
+#[ignore = "needs pgbouncer"]
+async fn keys_may_be_dates_timestamps_decimals_addresses_and_labels() {
+    let pooler = PooledServer::start("CREATE TYPE tide AS ENUM ('ebb', 'flood')").await;
+    let admin = pooler.server.admin();
+    admin.run("ALTER DATABASE postgres SET TimeZone = 'Asia/Kolkata'");
+    // The first spelling is canonical, and the last two are a missing key and an invalid one.
+    let types: [(&str, &[&str]); 7] = [
+        ("date", &["2024-02-29", "2024-2-29", "2024-03-01", "2023-02-29"]),
+        ("timestamp", &["2024-02-29T23:30:00", "2024-02-29 23:30", "infinity", "now"]),
+        (
+            "timestamptz",
+            &[
+                "2024-02-29T23:30:00.5Z",
+                "2024-03-01 05:00:00.50+05:30",
+                "2024-02-29T15:30:00.5-08",
+                "0001-01-01T00:00Z",
+                "1",
+            ],
+        ),
+        (
+            "timestamptz",
+            &["2025-01-01T00:00:00Z", "2024-12-31T22:30-0130", "2025-01-01T00:00:01Z", "2025-01-01T25:00Z"],
+        ),
+        ("numeric", &["0.10000000000000000001", "+.100000000000000000010", "0.1", "1.2.3"]),
+        ("inet", &["2001:db8::1", "2001:DB8:0::1/128", "2001:db8::1/64", "10.0.0.1/33"]),
+        ("tide", &["ebb", "flood", "neap"]),
+    ];
+    for ((of, keys), url) in types.into_iter().flat_map(|it| [(it, pooler.server.url()), (it, pooler.url())]) {
+        let [spellings @ .., missing, invalid] = keys else { unreachable!() };
+        admin.run(&format!("DROP TABLE IF EXISTS t; CREATE TABLE t (k {of} PRIMARY KEY, v text)"));
+        let many = format!("INSERT INTO t SELECT * FROM unnest($1::{of}[], $2::text[])");
+        let origin =
+            PostgresOrigin::new(config(url.clone()).upsert_many(many).delete("DELETE FROM t WHERE k = $1")).unwrap();
+        let results = origin.update_many(vec![put(&key(keys[0]), "v", 1), put(&key(missing), "w", 1)]).await;
+        assert!(results.iter().all(Result::is_ok), "{of}: {results:?}");
+        origin.update(delete(&key(missing), 2)).await.unwrap();
+        origin.update(delete(&key(invalid), 2)).await.unwrap();
+        assert!(matches!(origin.update(put(&key(invalid), "v", 1)).await, Err(UpdateError::Refused(_))), "{of}");
+        let expected: Vec<_> = spellings.iter().map(|_| value("v")).chain([Found::Nothing, Found::Nothing]).collect();
+        assert_eq!(load_many(&origin, keys).await, expected, "{of}");
+        for (name, expected) in keys.iter().zip(expected) {
+            assert_eq!(load(&origin, name).await.unwrap().found, expected, "{name}");
+        }
+        for name in spellings {
+            // The server must read each spelling as the origin does.
+            admin.run(&format!("SELECT 1 / count(*) FROM t WHERE k = '{name}'"));
+            let alias = KeySpelling::Alias { canonical: key(keys[0]), is_stored: false };
+            assert_eq!(origin.key_spelling(&key(name)), if *name == keys[0] { KeySpelling::Canonical } else { alias });
+        }
+        // Only the batch can find anything here.
+        for (format, expected) in [(SqlFormat::Value, "v"), (SqlFormat::Row, r#"{"v":"v"}"#)] {
+            let config = PostgresConfig::new(&url, "SELECT v FROM t WHERE k = $1 AND false").format(format);
+            let origin = PostgresOrigin::new(config.select_many("SELECT k, v FROM t WHERE k = ANY($1)")).unwrap();
+            let found = load_many(&origin, &[spellings[spellings.len() - 1], missing]).await;
+            assert!(
+                matches!(&found[..], [Found::Value(it), Found::Nothing] if **it == *expected.as_bytes()),
+                "{of}: {found:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn spellings_without_a_known_rule_are_reported() {
+    let tables = "CREATE EXTENSION citext;
+        CREATE COLLATION loose (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+        CREATE TABLE t (id uuid, name text, mail citext, city text COLLATE loose, at time)";
+    let postgres = PostgresFixture::new(tables, "SELECT ''");
+    for (condition, warnings) in [
+        ("id = $1", 0),
+        ("name = $1", 0),
+        ("lower(name) = lower($1)", 1),
+        ("mail = $1", 1),
+        ("city = $1", 1),
+        ("at = $1::text::time", 1),
+    ] {
+        let (log, select) = (LogCapture::start(), format!("SELECT name FROM t WHERE {condition}"));
+        assert!(
+            PostgresOrigin::new(PostgresConfig::new(postgres.server.url(), select)).unwrap().check().await.unwrap()
+        );
+        assert_eq!(log.count("several spellings"), warnings, "{condition}");
+    }
 }
 
 const TABLES: &str = "CREATE TABLE t (k int PRIMARY KEY, v text); INSERT INTO t VALUES (42, 'Ada')";

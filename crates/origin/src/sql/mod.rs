@@ -1,8 +1,11 @@
 //! What the SQLite and PostgreSQL origins share.
 
-use bytes::Bytes;
-use larder_core::{Error, Loaded, LogLimit, UpdateError, Value};
+mod shape;
 
+use bytes::Bytes;
+use larder_core::{Error, Key, Loaded, LogLimit, UpdateError, Value, internal::KeySpelling};
+
+pub(crate) use self::shape::{KeyUse, Unchanged, WriteShape};
 use crate::{ConfigError, too_large};
 
 /// How an SQL origin turns the row that `select` returns into a value.
@@ -70,6 +73,28 @@ pub(crate) fn no_upsert_error() -> ConfigError {
 pub(crate) fn no_row_error(database: &str) -> UpdateError {
     let message = format!("the {database} origin's upsert changed no row, and the key has none: insert the row first");
     UpdateError::premature(Error::origin(message).withdrawing_key())
+}
+
+/// The error of a write that the database has passed over without an error of its own.
+pub(crate) fn skipped_error(database: &str, causes: &str) -> UpdateError {
+    let message = format!("the {database} origin skipped the change, although the key has a row: check {causes}");
+    UpdateError::Refused(Error::origin(message).withdrawing_key().into())
+}
+
+/// Describes `key`, given its canonical spelling, if it has one.
+pub(crate) fn spelling_of(key: &Key, canonical: Option<&[u8]>, is_stored: bool) -> KeySpelling {
+    match canonical.filter(|canonical| *canonical != key.as_bytes()).map(Key::copy_from) {
+        Some(Ok(canonical)) => KeySpelling::Alias { canonical, is_stored },
+        Some(Err(_)) | None => KeySpelling::Canonical,
+    }
+}
+
+pub(crate) fn warn_of_unknown_spellings(statement: &str, reason: &str) {
+    tracing::warn!(
+        statement,
+        reason,
+        "several spellings of a key may match one row, and a write invalidates only its own: use one spelling"
+    );
 }
 
 /// Returns the column name in a simple `column = $1` or `$1 = column` comparison, if there is one.

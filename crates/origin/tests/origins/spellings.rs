@@ -1,0 +1,161 @@
+//! Keys that a database matches in several spellings, in a cluster of three nodes.
+
+use std::{sync::Arc, time::Duration};
+
+use larder_core::{GroupConfig, Loader, Store, Value, peer::Condition};
+use larder_origin::{PostgresConfig, PostgresOrigin, SqliteConfig, SqliteOrigin};
+use larder_testkit::{log::LogCapture, servers::postgres::PostgresServer};
+
+use crate::behind::{TIMEOUT, TestNode, start_cluster};
+
+/// A write delay after which no test is still running.
+pub(crate) const NEVER: Duration = Duration::from_secs(3_600);
+
+const SELECT: &str = "SELECT v FROM t WHERE k = $1";
+const UPSERT: &str = "INSERT INTO t VALUES ($1, $2) ON CONFLICT (k) DO UPDATE SET v = excluded.v";
+const DELETE: &str = "DELETE FROM t WHERE k = $1";
+const UUIDS: [&str; 3] = [
+    "5be0c1d2-aaaa-4bbb-8ccc-0123456789ef",
+    "5BE0C1D2-AAAA-4BBB-8CCC-0123456789EF",
+    "5be0c1d2-AAAA-4bbb-8ccc-0123456789ef",
+];
+
+/// Starts a cluster that writes behind with `delay`, or else through. Each node has an origin of its own.
+pub(crate) async fn start<O: Loader + Store>(delay: Option<Duration>, origin: impl Fn() -> O) -> Vec<TestNode> {
+    start_cluster(|node| {
+        let (origin, config) = (Arc::new(origin()), GroupConfig { negative_ttl: NEVER, ..GroupConfig::default() });
+        match delay {
+            Some(delay) => node.open_group_behind("g", config, origin.clone(), origin, delay),
+            None => node.open_group_through("g", config, origin.clone(), origin),
+        }
+    })
+    .await
+}
+
+pub(crate) async fn flush(nodes: &[TestNode]) {
+    for node in nodes {
+        assert_eq!(node.behind.flush_all(TIMEOUT).await, 0);
+    }
+}
+
+async fn assert_all_read(nodes: &[TestNode], spellings: &[&str], expected: Option<&str>) {
+    for node in nodes {
+        for name in spellings {
+            assert_eq!(node.get(name).await.as_deref(), expected, "{name:?}");
+        }
+        for answer in node.group.get_many(spellings, TIMEOUT).await.unwrap() {
+            assert_eq!(answer.unwrap().value.as_deref(), expected.map(str::as_bytes));
+        }
+    }
+}
+
+/// `run` executes SQL, and the first spelling is the canonical one. The last is stored as `stored`.
+async fn assert_spellings_agree(nodes: &[TestNode], spellings: &[&str], stored: &str, run: impl Fn(&str)) {
+    for (index, name) in spellings.iter().rev().enumerate() {
+        let (writer, text) = (&nodes[index % nodes.len()].group, format!("put as {name}"));
+        let value = Value::from(text.clone()).with_content_type("text/plain");
+        let version = writer.put(name, value, None, Condition::IfAbsent, TIMEOUT).await.unwrap().unwrap();
+        assert_all_read(nodes, spellings, Some(&text)).await;
+        for node in nodes {
+            let answer = node.group.get(name, TIMEOUT).await.unwrap();
+            assert!(answer.is_cluster_hit(), "{name:?} is not served from memory");
+            assert_eq!((answer.version, answer.value.unwrap().content_type()), (Some(version), Some("text/plain")));
+        }
+        flush(nodes).await;
+        if index == 0 {
+            run("UPDATE t SET v = CAST(k AS text)");
+            writer.invalidate(name, TIMEOUT).await.unwrap();
+            assert_all_read(nodes, spellings, Some(stored)).await;
+        }
+        writer.delete(name, Condition::Always, TIMEOUT).await.unwrap();
+        assert_all_read(nodes, spellings, None).await;
+        flush(nodes).await;
+    }
+}
+
+#[tokio::test]
+async fn sqlite_spellings_share_one_entry() {
+    let columns: [(&str, &[&str], &str); 4] = [
+        ("INTEGER", &["7", "7.0", " +7", "007"], "7"),
+        ("REAL", &["1.5", "15e-1", "1.50"], "1.5"),
+        ("TEXT COLLATE NOCASE", &["ada", "ADA", "Ada"], "Ada"),
+        ("TEXT COLLATE RTRIM", &["ada", "ada  ", "ada "], "ada "),
+    ];
+    for ((column, spellings, stored), delay) in columns.into_iter().flat_map(|it| [(it, None), (it, Some(NEVER))]) {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("t.db");
+        let admin = rusqlite::Connection::open(&path).unwrap();
+        admin.execute_batch(&format!("CREATE TABLE t (k {column} PRIMARY KEY, v TEXT)")).unwrap();
+        let config = SqliteConfig::new(path.to_str().unwrap(), SELECT).upsert(UPSERT).delete(DELETE);
+        let nodes = start(delay, || SqliteOrigin::open(config.clone()).unwrap()).await;
+        assert_spellings_agree(&nodes, spellings, stored, |sql| admin.execute_batch(sql).unwrap()).await;
+    }
+}
+
+#[tokio::test]
+async fn sqlite_keys_stay_apart_unless_the_statement_must_take_them_for_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("t.db");
+    let tables =
+        "CREATE TABLE t (k TEXT PRIMARY KEY, v TEXT, n INT); INSERT INTO t VALUES ('007', 'Bond', 1), ('a', 'a', 2)";
+    rusqlite::Connection::open(&path).unwrap().execute_batch(tables).unwrap();
+    for (select, warnings) in [(SELECT, 0), ("SELECT v FROM t WHERE n = $1 OR k = $1", 3)] {
+        let (log, config) = (LogCapture::start(), SqliteConfig::new(path.to_str().unwrap(), select));
+        let nodes =
+            start(None, || SqliteOrigin::open(config.clone().upsert("REPLACE INTO t (k, v) VALUES ($1, $2)")).unwrap())
+                .await;
+        assert_eq!(log.count("several spellings"), warnings);
+        assert_all_read(&nodes, &["007"], Some("Bond")).await;
+        // The media type that carries a writer's spelling, here `a`, must not lead a client's put to another row.
+        let value = Value::from("b").with_content_type("text/plain;larder-key=61");
+        nodes[0].group.put("b", value, None, Condition::Always, TIMEOUT).await.unwrap();
+        assert_all_read(&nodes, &["a"], Some("a")).await;
+    }
+}
+
+fn postgres(server: &PostgresServer) -> PostgresOrigin {
+    PostgresOrigin::new(PostgresConfig::new(server.url(), SELECT).upsert(UPSERT).delete(DELETE)).unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_spellings_share_one_entry() {
+    let server = PostgresServer::start();
+    let admin = server.admin();
+    admin.run("CREATE EXTENSION citext");
+    let columns: [(&str, &[&str], &str); 4] = [
+        ("uuid", &UUIDS, UUIDS[0]),
+        ("citext", &["ada", "ADA", "Ada"], "Ada"),
+        ("char(5)", &["ada", "ada  ", "ada "], "ada"),
+        ("inet", &["::a", "::A", "0::a/128"], "::a/128"),
+    ];
+    for ((column, spellings, stored), delay) in columns.into_iter().flat_map(|it| [(it, None), (it, Some(NEVER))]) {
+        admin.run(&format!("DROP TABLE IF EXISTS t; CREATE TABLE t (k {column} PRIMARY KEY, v text)"));
+        let nodes = start(delay, || postgres(&server)).await;
+        assert_spellings_agree(&nodes, spellings, stored, |sql| admin.run(sql)).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn writes_behind_from_before_the_first_connection_keep_their_order_and_reach_all_spellings() {
+    let mut server = PostgresServer::start();
+    server
+        .admin()
+        .run(&format!("CREATE TABLE t (k uuid PRIMARY KEY, v text); INSERT INTO t VALUES ('{}', 'old')", UUIDS[0]));
+    server.stop();
+    let nodes = start(Some(NEVER), || postgres(&server)).await;
+    nodes[0].put(UUIDS[1], "first").await;
+    server.restart();
+    // Every node learns the type, and the canonical key's owner caches the row.
+    for number in 0..30 {
+        assert_eq!(nodes[0].get(&format!("missing {number}")).await, None);
+    }
+    nodes[0].get(UUIDS[0]).await;
+    nodes[0].put(UUIDS[1], "second").await;
+    assert_all_read(&nodes, &UUIDS[1..2], Some("second")).await;
+    assert!(nodes.iter().all(|node| node.group.get_now(UUIDS[0].as_bytes()).is_none()));
+    nodes[0].get(UUIDS[0]).await;
+    flush(&nodes).await;
+    assert_all_read(&nodes, &UUIDS, Some("second")).await;
+}
