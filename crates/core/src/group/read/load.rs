@@ -177,7 +177,7 @@ impl Group {
                         Err(error) => return Break(self.failed_outcome(error)),
                     }
 
-                    // Without a record, another spelling of a key is served from that key's entry (G8).
+                    // Without a record, another spelling of a key is served from that key's entry (G9).
                     if self.0.origin.may_be_alias(key)
                         && let Some(result) = alias::load(&self, &pending).await
                     {
