@@ -53,9 +53,11 @@ impl RedirectRules {
         let is_listed = |listed: &Authority| {
             listed.host().eq_ignore_ascii_case(&host) && listed.port_u16().is_none_or(|listed| listed == port)
         };
+        if let Some(own) = self.resolve_virtual_host(first, &target) {
+            return Ok(own);
+        }
         if !is_same_host(first, &target) && !self.hosts.iter().any(is_listed) {
-            let unlisted = || format!("it leads to another host: add {host:.255}:{port} to redirect_hosts");
-            return self.resolve_virtual_host(first, &target).ok_or_else(unlisted);
+            return Err(format!("it leads to another host: add {host:.255}:{port} to redirect_hosts"));
         }
         Ok(target)
     }
@@ -64,7 +66,7 @@ impl RedirectRules {
     /// puts either that header's port in a redirect, or the one that it listens on.
     fn resolve_virtual_host(&self, first: &Uri, target: &Uri) -> Option<Uri> {
         let (name, (host, port)) = (self.virtual_host.as_ref()?, address(target));
-        let is_its_port = target.port_u16() == name.port_u16() || port == address(first).1;
+        let is_its_port = port == name.port_u16().unwrap_or(default_port(target)) || port == address(first).1;
         if !name.host().eq_ignore_ascii_case(&host) || !is_its_port || target.scheme() != first.scheme() {
             return None;
         }
@@ -88,9 +90,12 @@ fn is_https(url: &Uri) -> bool {
     url.scheme() == Some(&Scheme::HTTPS)
 }
 
+fn default_port(url: &Uri) -> u16 {
+    if is_https(url) { 443 } else { 80 }
+}
+
 fn address(url: &Uri) -> (String, u16) {
-    let default_port = if is_https(url) { 443 } else { 80 };
-    (url.host().unwrap_or_default().to_ascii_lowercase(), url.port_u16().unwrap_or(default_port))
+    (url.host().unwrap_or_default().to_ascii_lowercase(), url.port_u16().unwrap_or(default_port(url)))
 }
 
 /// Returns whether `authority` is one host with an optional valid port.

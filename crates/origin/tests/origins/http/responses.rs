@@ -108,13 +108,16 @@ async fn host_header_goes_with_loads_and_writes_but_to_no_other_host() {
     let other = Server::start(|_| MockResponse::new("200 OK", "x")).await;
     let elsewhere = other.addr();
     let server = Server::start(move |received| match received.target() {
-        "/old" => MockResponse::new("302 Found\r\nLocation: http://shop.test/new", ""),
+        "/old" => MockResponse::new("302 Found\r\nLocation: http://shop.test:80/new", ""),
         "/new" => MockResponse::new(&format!("302 Found\r\nLocation: //{elsewhere}/"), ""),
         _ => MockResponse::new("204 No Content", ""),
     })
     .await;
     let origin = configured(&server, |config| {
-        config.header("Host", "shop.test").follow_redirects(2).redirect_hosts([elsewhere.to_string()])
+        config
+            .header("Host", "shop.test")
+            .follow_redirects(2)
+            .redirect_hosts([elsewhere.to_string(), "shop.test".into()])
     });
     assert_eq!(load(&origin, "old").await.unwrap(), Loaded::value("x"));
     origin.update(put(&key("k"), "v", 1)).await.unwrap();
