@@ -70,7 +70,7 @@ pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
         }
     }
     warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
-    hints(&whole).for_each(|hint| print_error(&format!("hint: {hint}")));
+    hints(&whole).chain(unwritable_data_dir(config)).for_each(|hint| print_error(&format!("hint: {hint}")));
     if fails { Err(Failure::failed("--strict allows no warnings")) } else { Ok(()) }
 }
 
@@ -122,7 +122,6 @@ fn check_certificates(whole: &DaemonConfig) -> Result<(), larder::Error> {
 /// Returns a warning for each file or directory that the node needs and can't use.
 fn startup_warnings(config: &Config) -> Vec<String> {
     let Config { node, cluster, groups, .. } = config;
-    let to_warning = |warning: String| format!("serve would not start: {warning}");
     let origins = groups
         .iter()
         .filter_map(|(name, group)| Some(format!("groups.{name}.origin.{}", missing_resource(&group.origin)?)));
@@ -141,15 +140,19 @@ fn startup_warnings(config: &Config) -> Vec<String> {
         let error = File::open(path).err()?;
         Some(format!("cluster.{key}: {} can't be read: {error}", path.display()))
     });
-    let dir = config.data_dir().or_else(|| node.data_dir.clone()).and_then(|path| {
-        if path.exists() && !path.is_dir() {
-            return Some(to_warning(format!("node.data_dir: {} is not a directory", path.display())));
-        }
-        let warning = format!("node.data_dir: {} can't be written: {}", path.display(), try_writing(&path).err()?);
-        // Only the journal is opened at the start.
-        Some(if config.data_dir().is_some() { to_warning(warning) } else { warning })
-    });
-    origins.chain(files).map(to_warning).chain(dir).collect()
+    let dir = config.data_dir().or_else(|| node.data_dir.clone()).filter(|path| path.exists() && !path.is_dir());
+    let dir = dir.map(|path| format!("node.data_dir: {} is not a directory", path.display()));
+    origins.chain(files).chain(dir).map(|warning| format!("serve would not start: {warning}")).collect()
+}
+
+/// The node often runs as another user than the check, so this is only a hint.
+fn unwritable_data_dir(config: &Config) -> Option<String> {
+    let path = config.data_dir().or_else(|| config.node.data_dir.clone()).filter(|path| !path.is_file())?;
+    let error = try_writing(&path).err()?;
+    Some(format!(
+        "node.data_dir: {} can't be written by this user: {error}: the node's user must be able to",
+        path.display()
+    ))
 }
 
 /// Tries whether this user can create `dir` or files in it, and change its journal. Permissions alone don't tell, as on

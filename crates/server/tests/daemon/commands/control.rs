@@ -118,10 +118,10 @@ fn check_recommends_read_back_for_an_api_without_failing() {
 fn check_notices_a_data_dir_that_cannot_be_written_and_leaves_nothing_behind() {
     let (dir, path) = write_config("[groups.g]");
     // Not even root can create a directory below a file.
-    for (data_dir, code) in [(format!("{path}/data"), 1), (format!("{path}.d/data"), 0)] {
+    for (data_dir, is_hinted) in [(format!("{path}/data"), true), (format!("{path}.d/data"), false)] {
         let setting = format!("node.data_dir={data_dir}");
         let output = larder().args(["check", "--strict", "--config", &path, "--set", &setting]).output().unwrap();
-        assert_eq!(texts(output, code).1.contains(&format!("node.data_dir: {data_dir} can't be written")), code == 1);
+        assert_eq!(texts(output, 0).1.contains(&format!("node.data_dir: {data_dir} can't be written")), is_hinted);
         assert_eq!(dir.path().read_dir().unwrap().count(), 1);
     }
 }
