@@ -10,6 +10,7 @@ use std::{fmt::Write, pin::pin};
 
 use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use super::{
     FlightResult, Group,
@@ -56,8 +57,8 @@ pub(super) fn write(
 ) -> BoxFuture<'static, Result<Version, Error>> {
     Box::pin(async move {
         let span = SpanHandle::current();
-        let task = tokio::spawn(async move { within(span.as_ref(), pin!(run_write(&group, write, admitted))).await });
-        task.await.unwrap_or_else(|_| {
+        let steps = async move { within(span.as_ref(), pin!(run_write(&group, write, admitted))).await };
+        tokio::spawn(steps.in_current_span()).await.unwrap_or_else(|_| {
             let message = "the write was interrupted: read the key to see whether it was applied";
             Err(Error::new(ErrorKind::Indeterminate, message))
         })
