@@ -90,9 +90,9 @@ impl KeySpelling {
 
 /// Loads values from an origin on a cache miss.
 ///
-/// Among nodes that share a view, at most one load per key is in flight. A panic counts as a failed load. The future
-/// runs until its deadline even if all callers have left, because the origin would keep working on it and could exceed
-/// its concurrency limit.
+/// Among nodes that share a view, at most one load per key is in flight, unless the loader returns a private value:
+/// one with `no_store` and a ttl of zero. A panic counts as a failed load. The future runs until its deadline even if
+/// all callers have left, because the origin would keep working on it and could exceed its concurrency limit.
 ///
 /// Errors count against the origin's health and may suspend loads for a while, unless they are an
 /// [`Error`](crate::Error) marked as [specific to one key](crate::Error::for_one_key).

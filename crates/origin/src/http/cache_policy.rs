@@ -33,18 +33,18 @@ impl CachePolicy {
         Self { ttl: zero, reuse, max_age_seconds: Some(0) }
     };
 
-    /// Returns whether the response with these rules and `headers` is meant for one client.
+    /// Returns whether the response with these rules and `headers` is meant for one client. `Vary: *` matches no other
+    /// request (section 4.1).
+    pub(super) fn is_private(&self, headers: &HeaderMap) -> bool {
+        self.reuse.no_store || list(headers, &VARY).any(|name| name == b"*")
+    }
+
+    /// Returns whether the response sets a cookie, and is cached without the origin's consent.
     ///
-    /// `Vary: *` matches no other request (section 4.1). A cookie is a sign of a session, but load balancers add theirs
-    /// to any response, so it does not count if the origin allows caching and Larder follows that (section 7.3).
-    pub(super) fn is_private(&self, headers: &HeaderMap, respects_cache_control: bool) -> bool {
-        let is_shared = || {
-            respects_cache_control
-                && (self.ttl.is_some_and(|ttl| !ttl.is_zero()) || CacheControl::parse(headers).public)
-        };
-        self.reuse.no_store
-            || list(headers, &VARY).any(|name| name == b"*")
-            || headers.contains_key(SET_COOKIE) && !is_shared()
+    /// That may be a session. It is only reported, because load balancers add their cookies to any response.
+    pub(super) fn has_doubtful_cookie(&self, headers: &HeaderMap, respects_cache_control: bool) -> bool {
+        headers.contains_key(SET_COOKIE)
+            && !(respects_cache_control && (self.ttl.is_some() || CacheControl::parse(headers).public))
     }
 
     /// Parses the headers. Returns `None` if both `Cache-Control` and `Expires` are missing.

@@ -104,7 +104,8 @@ impl HttpOrigin {
             drain(body).await;
             count += 1;
             let policy = self.policy(&head.headers);
-            redirected.is_private |= policy.is_private(&head.headers, self.respect_cache_control);
+            redirected.is_private |= policy.is_private(&head.headers);
+            redirected.has_doubtful_cookie |= policy.has_doubtful_cookie(&head.headers, self.respect_cache_control);
             redirected.no_store |= policy.reuse.no_store;
             let (ttl, is_permanent) = (policy.ttl, matches!(head.status.as_u16(), 301 | 308));
             if ttl.is_some() || !is_permanent {
@@ -171,9 +172,13 @@ impl HttpOrigin {
             if let Some(skipped) = self.log_limit.admit(()) {
                 tracing::warn!(origin = %self.url, skipped, "a response has more than {} tags and is not cached: send fewer tags", TagList::LEN_MAX);
             }
-            return Ok(
-                Loaded::value(value.with_reuse(Reuse { no_store: true, ..Reuse::default() })).with_ttl(Duration::ZERO)
-            );
+            // With a validator it would be kept for revalidation, and a 304 need not repeat the tags.
+            let mut bare = Value::new(Bytes::copy_from_slice(&value)).with_header_lines(value.header_lines());
+            if let Some(content_type) = value.content_type() {
+                bare = bare.with_content_type(content_type);
+            }
+            let reuse = Reuse { no_store: policy.reuse.no_store, ..CachePolicy::PRIVATE.reuse };
+            return Ok(Loaded::value(bare.with_reuse(reuse)).with_ttl(Duration::ZERO));
         };
         let max_age = policy.max_age_seconds.filter(|_| value.validator().is_some());
         let value = value.with_tag_list(tags).with_reuse(policy.reuse).with_max_age_seconds(max_age);
@@ -187,17 +192,17 @@ impl HttpOrigin {
     /// Keeps a value from being shared if its response, or a redirect to it, is meant for one client. Without
     /// `respect_cache_control` it is shared all the same, and reported.
     fn apply_privacy(&self, policy: CachePolicy, headers: &HeaderMap, redirected: Redirected) -> CachePolicy {
-        if !redirected.is_private && !policy.is_private(headers, self.respect_cache_control) {
-            return policy;
-        }
-        if self.respect_cache_control {
+        let is_private = redirected.is_private || policy.is_private(headers);
+        if is_private && self.respect_cache_control {
             return CachePolicy::PRIVATE;
         }
-        if self.shared_private_responses.fetch_add(1, Ordering::Relaxed) == 0 {
+        let has_cookie =
+            redirected.has_doubtful_cookie || policy.has_doubtful_cookie(headers, self.respect_cache_control);
+        if (is_private || has_cookie) && self.shared_private_responses.fetch_add(1, Ordering::Relaxed) == 0 {
             tracing::warn!(
                 origin = %self.url,
                 "a response that is private, no-store, has Vary: * or sets a cookie is cached for all clients: \
-                 set respect_cache_control = true"
+                 set respect_cache_control = true, and have the origin send Cache-Control with each cookie"
             );
         }
         CachePolicy {
@@ -302,6 +307,7 @@ impl HttpOrigin {
 struct Redirected {
     /// Whether any of the redirects was meant for one client.
     is_private: bool,
+    has_doubtful_cookie: bool,
     /// Whether any of them forbade clients to store it.
     no_store: bool,
 }

@@ -95,9 +95,8 @@ impl HttpConfig {
     /// Sets whether the origin's `Cache-Control`, `Expires` and `Age` headers determine how long a value is
     /// cached and served stale (RFC 9111 for shared caches, and RFC 5861). Defaults to `false`.
     ///
-    /// With it, a response goes to only one caller if it is `private` or `no-store`, has `Vary: *`, or sets a cookie
-    /// without a lifetime or `public`. Without it, the first such response causes a warning in the log. The origin's
-    /// restrictions on caching by clients always apply.
+    /// With it, a response goes to only one caller if it is `private` or `no-store`, or has `Vary: *`. Without it, the
+    /// first such response causes a warning in the log. The origin's restrictions on caching by clients always apply.
     #[must_use]
     pub const fn respect_cache_control(mut self, respect: bool) -> Self {
         self.respect_cache_control = respect;

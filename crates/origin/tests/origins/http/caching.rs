@@ -119,15 +119,15 @@ async fn status_304_can_update_the_cache_policy() {
 #[tokio::test]
 async fn response_for_one_client_is_private_or_else_reported() {
     let log = larder_testkit::log::LogCapture::start();
-    for (header, is_private, is_reported) in [
-        ("Cache-Control: private, max-age=60", true, true),
-        ("Cache-Control: no-store", true, true),
-        ("Cache-Control: max-age=60\r\nVary: Accept, *", true, true),
-        ("Set-Cookie: session=1", true, true),
-        ("Set-Cookie: session=1\r\nCache-Control: no-cache", true, true),
-        ("Set-Cookie: balancer=1\r\nCache-Control: max-age=60", false, true),
-        ("Set-Cookie: balancer=1\r\nCache-Control: public", false, true),
-        ("Cache-Control: no-cache\r\nVary: Accept", false, false),
+    for (header, is_private, reported) in [
+        ("Cache-Control: private, max-age=60", true, [0, 2]),
+        ("Cache-Control: no-store", true, [0, 2]),
+        ("Cache-Control: max-age=60\r\nVary: Accept, *", true, [0, 2]),
+        ("Set-Cookie: session=1", false, [2, 2]),
+        ("Set-Cookie: session=1\r\nCache-Control: no-cache", false, [0, 2]),
+        ("Set-Cookie: balancer=1\r\nCache-Control: max-age=60", false, [0, 2]),
+        ("Set-Cookie: balancer=1\r\nCache-Control: public", false, [0, 2]),
+        ("Cache-Control: no-cache\r\nVary: Accept", false, [0, 0]),
     ] {
         let server = Server::start(move |received| match received.target() {
             "/page" => MockResponse::new(&format!("200 OK\r\n{header}"), "x"),
@@ -146,9 +146,9 @@ async fn response_for_one_client_is_private_or_else_reported() {
             assert_eq!(load(&ignoring, name).await.unwrap().ttl, None, "{name}: {header}");
         }
         let reports = [respecting, ignoring].map(|origin| origin.shared_private_responses());
-        assert_eq!(reports, [0, 2 * u64::from(is_reported)], "{header}");
+        assert_eq!(reports, reported, "{header}");
     }
-    assert_eq!(log.count("set respect_cache_control"), 7);
+    assert_eq!(log.count("set respect_cache_control"), 8);
 }
 
 const MODIFIED: &str = "Sun, 06 Nov 1994 08:49:37 GMT";

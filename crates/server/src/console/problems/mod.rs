@@ -87,7 +87,7 @@ impl FindingKind {
             Self::Reload => "Mend the cause and run `larder reload`. Until then, a restart may fail too.",
             Self::Certificate => "Renew it. The node picks up the new files without a restart.",
             Self::PrivateResponses => {
-                "Set `respect_cache_control = true` for the group's origin and restart the nodes. Then invalidate the group."
+                "Set `respect_cache_control = true` for the group's origin, and have the origin send `Cache-Control` with each cookie. Restart the nodes, then invalidate the group."
             }
             Self::Other => "Ask that node.",
         }
