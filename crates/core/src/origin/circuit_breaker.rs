@@ -1,8 +1,8 @@
 //! [`CircuitBreaker`]: backs off from failing keys and origins, so that failures reduce the load on the origin.
 //!
 //! - A key that fails repeatedly gets an exponential backoff.
-//! - If several keys fail and nothing succeeds for [`OUTAGE_AFTER`], the origin is considered unavailable. Only
-//!   occasional probes are let through until one succeeds.
+//! - If nothing succeeds for long enough, the origin is considered unavailable for the keys that the [`FailureStreak`]
+//!   covers. Of those, only occasional probes are let through until a load succeeds.
 //! - If the origin sends a [retry hint](Error::retry_after), no load is sent until then.
 //!
 //! A response about a single key, such as "not found" or an oversized value, shows that the origin is up.
@@ -20,6 +20,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::streak::FailureStreak;
 use crate::{Error, ErrorKind, Key, support::RandomState};
 
 /// Failures of a key within this time of the first count as one, so that a transient error does not trigger a backoff
@@ -35,13 +36,6 @@ const KEY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// How many of the most recently failed keys are remembered at least, and half of how many at most. A forgotten key is
 /// retried early.
 const KEYS_MAX: usize = 8_192;
-
-/// How long every load must fail before the origin is considered unavailable. A quick restart stays below this.
-const OUTAGE_AFTER: Duration = Duration::from_secs(1);
-
-/// How many distinct keys must fail to indicate an outage. With fewer, the keys themselves may be at fault, and
-/// retrying them is cheap.
-const OUTAGE_KEYS_MIN: usize = 3;
 
 /// The maximum interval between probes, which bounds how late recovery is noticed. At this interval the origin gets at
 /// most two requests per second.
@@ -74,8 +68,8 @@ pub(crate) enum BreakerVerdict {
 
 struct BreakerState {
     keys: FailedKeys,
-    /// The start of the current run of failures, and the hashes of its first keys.
-    streak: Option<(Instant, Vec<u64>)>,
+    /// The current run of failures. It lasts as long as any outage that it has started.
+    streak: Option<FailureStreak>,
     outage: Option<OriginOutage>,
     /// When the origin's retry hint expires, and the error that carried the hint.
     cooldown: Option<(Instant, Error)>,
@@ -148,7 +142,8 @@ impl CircuitBreaker {
         if let Some(error) = state.cooldown_error(now) {
             return Err(error);
         }
-        if state.outage.is_some() {
+        state.expire_outage(now);
+        if state.outage_of(key).is_some() {
             // A key that has failed is told its own error.
             return state.try_probe(hash, now).map_err(|error| match (state.keys.get(hash), error.retry_after()) {
                 (Some(own), Some(after)) => backoff_error("the origin is unavailable", &own.error, after),
@@ -160,7 +155,7 @@ impl CircuitBreaker {
         {
             return Err(backoff_error("the key could not be loaded", &failed.error, failed.until - now));
         }
-        if state.healthy_at <= now {
+        if state.healthy_at <= now && state.outage.is_none() {
             state.reset();
             self.is_healthy.store(true, Ordering::Release);
         }
@@ -177,19 +172,28 @@ impl CircuitBreaker {
             return true;
         }
         let failed = state.keys.get(hash).map(|failed| failed.until);
-        match &mut state.outage {
+        match state.outage_of(key) {
             Some(outage) => now < outage.probes(failed.is_some()).next,
             None => failed.is_some_and(|until| now < until),
         }
     }
 
-    /// Returns an error if the origin is unavailable or its retry hint has not expired.
-    pub(super) fn outage_error(&self) -> Option<Error> {
+    /// Returns an error if the origin is unavailable for `key` or its retry hint has not expired.
+    pub(super) fn outage_error(&self, key: &Key) -> Option<Error> {
         if self.is_healthy.load(Ordering::Acquire) {
             return None;
         }
-        let (now, state) = (Instant::now(), self.state.lock());
-        state.cooldown_error(now).or_else(|| Some(state.outage.as_ref()?.to_error(true, now)))
+        let (now, mut state) = (Instant::now(), self.state.lock());
+        state.cooldown_error(now).or_else(|| Some(state.outage_of(key)?.to_error(true, now)))
+    }
+
+    /// Returns whether any key has an [`outage_error`](Self::outage_error).
+    pub(super) fn has_outage(&self) -> bool {
+        if self.is_healthy.load(Ordering::Acquire) {
+            return false;
+        }
+        let state = self.state.lock();
+        state.outage.is_some() || state.cooldown_error(Instant::now()).is_some()
     }
 
     /// Records a successful load, which ends any outage and clears the key's backoff.
@@ -209,7 +213,7 @@ impl CircuitBreaker {
         self.record_batch_failure(&[key], error, since, response_count);
     }
 
-    /// Records a failed batch load. Every key backs off, but the batch counts as a single failure of the origin.
+    /// Records a failed batch load. Every key backs off, but one batch alone never starts an outage.
     pub(super) fn record_batch_failure(&self, keys: &[&Key], error: &Error, since: Instant, response_count: u64) {
         let Some(first) = keys.first() else { return };
         let (now, hash) = (Instant::now(), self.hash(first));
@@ -222,7 +226,8 @@ impl CircuitBreaker {
         } else {
             // If no other request was answered meanwhile, the origin has been failing since this one started.
             let began = if response_count == self.response_count() { since } else { now };
-            state.record_origin_failure(hash, had_failed, error, began, now);
+            state.streak.get_or_insert_with(|| FailureStreak::new(began)).add(keys, error, since, now);
+            state.record_origin_failure(had_failed, error, now);
             state.start_cooldown(error, now);
         }
         self.is_healthy.store(false, Ordering::Release);
@@ -256,16 +261,24 @@ impl BreakerState {
         self.keys.get(hash).is_some()
     }
 
-    /// Admits a load during an outage if a probe is due.
-    fn try_probe(&mut self, hash: u64, now: Instant) -> Result<BreakerVerdict, Error> {
-        let has_failed = self.has_failed(hash);
-        let Some(outage) = &mut self.outage else { return Ok(BreakerVerdict::Load) };
+    /// Returns the current outage if it applies to `key`.
+    fn outage_of(&mut self, key: &Key) -> Option<&mut OriginOutage> {
+        self.outage.as_mut().filter(|_| self.streak.as_ref().is_some_and(|streak| streak.covers(key)))
+    }
+
+    fn expire_outage(&mut self, now: Instant) {
+        let Some(outage) = &self.outage else { return };
         // No probe was due during a cooldown.
         let due = outage.fresh_keys.next.max(outage.failed_keys.next);
         if now >= self.cooldown.as_ref().map_or(due, |(until, _)| due.max(*until)) + OUTAGE_EXPIRY {
             (self.outage, self.streak) = (None, None);
-            return Ok(BreakerVerdict::Load);
         }
+    }
+
+    /// Admits a load during an outage if a probe is due.
+    fn try_probe(&mut self, hash: u64, now: Instant) -> Result<BreakerVerdict, Error> {
+        let has_failed = self.has_failed(hash);
+        let Some(outage) = &mut self.outage else { return Ok(BreakerVerdict::Load) };
         let probes = outage.probes(has_failed);
         if now < probes.next {
             return Err(outage.to_error(has_failed, now));
@@ -292,7 +305,7 @@ impl BreakerState {
         self.healthy_at = self.healthy_at.max(until + KEY_BACKOFF_MAX);
     }
 
-    fn record_origin_failure(&mut self, hash: u64, had_failed: bool, error: &Error, began: Instant, now: Instant) {
+    fn record_origin_failure(&mut self, had_failed: bool, error: &Error, now: Instant) {
         if let Some(outage) = &mut self.outage {
             outage.error = error.clone();
             if !had_failed && outage.fresh_keys.count == 0 {
@@ -301,16 +314,12 @@ impl BreakerState {
             }
             return;
         }
-        let (since, keys) = self.streak.get_or_insert_with(|| (began, Vec::new()));
-        if keys.len() < OUTAGE_KEYS_MIN && !keys.contains(&hash) {
-            keys.push(hash);
-        }
-        if keys.len() == OUTAGE_KEYS_MIN && now - *since >= OUTAGE_AFTER {
+        if self.streak.as_ref().is_some_and(|streak| streak.is_outage(now)) {
             let next = now + backoff(0, PROBE_BACKOFF_MAX, &mut self.random);
             tracing::warn!(
-                error = error.message(),
-                "the origin is unavailable: probing until it responds. If the error is about one key, a loader should \
-                 wrap it with Error::for_one_key"
+                %error,
+                "the origin is unavailable for some or all keys: probing until it responds. If the error is about one \
+                 key, a loader should wrap it with Error::for_one_key"
             );
             let (fresh_keys, failed_keys) = (ProbeSchedule { count: 0, next: now }, ProbeSchedule { count: 1, next });
             self.outage = Some(OriginOutage { fresh_keys, failed_keys, error: error.clone() });
@@ -388,6 +397,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
+    use crate::origin::streak::{OUTAGE_AFTER, OUTAGE_KEYS_MIN, PROMPT_FAILURES_MIN};
 
     const MS: Duration = Duration::from_millis(1);
 
@@ -402,13 +412,13 @@ mod tests {
     /// Fails several keys until the origin is considered unavailable.
     async fn tripped_breaker() -> CircuitBreaker {
         let breaker = CircuitBreaker::new(1);
-        for name in 0..OUTAGE_KEYS_MIN {
+        for name in 0..PROMPT_FAILURES_MIN {
             fail(&breaker, name);
         }
-        assert!(breaker.outage_error().is_none(), "brief failures are not an outage");
+        assert!(!breaker.has_outage(), "brief failures are not an outage");
         advance(OUTAGE_AFTER).await;
         fail(&breaker, 0);
-        assert!(breaker.outage_error().is_some());
+        assert!(breaker.has_outage());
         breaker
     }
 
@@ -458,9 +468,9 @@ mod tests {
     async fn long_retry_hint_during_an_outage_is_followed_by_one_probe() {
         let (breaker, after) = (tripped_breaker().await, OUTAGE_EXPIRY * 4);
         let error = Error::origin("it restarts").leave_origin_alone(after);
-        breaker.record_failure(&key(9), &error, Instant::now(), breaker.response_count());
+        breaker.record_failure(&key(99), &error, Instant::now(), breaker.response_count());
         advance(after).await;
-        assert_eq!((10..100).filter(|name| breaker.admit(&key(*name)).is_ok()).count(), 1);
+        assert_eq!((100..200).filter(|name| breaker.admit(&key(*name)).is_ok()).count(), 1);
     }
 
     #[tokio::test(start_paused = true)]
@@ -478,10 +488,10 @@ mod tests {
             assert!(error.reason() == Some("it restarts") && error.is_origin(), "{error}");
             assert_eq!(error.retry_after(), Some(Duration::from_secs(cooldown)), "a success does not end the cooldown");
             advance(Duration::from_secs(cooldown) - MS).await;
-            assert!(breaker.would_reject(&key(2)) && breaker.outage_error().is_some(), "queued loads are rejected too");
+            assert!(breaker.would_reject(&key(2)) && breaker.has_outage(), "queued loads are rejected too");
             advance(MS).await;
             assert_eq!(breaker.admit(&key(2)).unwrap(), BreakerVerdict::Load);
-            assert!(!breaker.would_reject(&key(2)) && breaker.outage_error().is_none());
+            assert!(!breaker.would_reject(&key(2)) && !breaker.has_outage());
         }
         let key_error = Error::origin("403").leave_origin_alone(Duration::from_secs(9)).about_one_key();
         breaker.record_failure(&key(1), &key_error, Instant::now(), breaker.response_count());
@@ -512,11 +522,11 @@ mod tests {
     async fn key_specific_errors_do_not_cause_an_outage() {
         let breaker = CircuitBreaker::new(1);
         for turn in 0..20 {
-            for name in 0..10 {
+            for name in 0..PROMPT_FAILURES_MIN {
                 let refused = Error::origin("not this one").about_one_key();
                 breaker.record_failure(&key(name), &refused, Instant::now(), breaker.response_count());
             }
-            assert!(breaker.outage_error().is_none(), "turn {turn}");
+            assert!(!breaker.has_outage(), "turn {turn}");
             advance(OUTAGE_AFTER).await;
         }
     }
@@ -525,11 +535,11 @@ mod tests {
     async fn success_between_failures_prevents_an_outage() {
         let breaker = CircuitBreaker::new(1);
         for _ in 0..20 {
-            (0..10).for_each(|name| fail(&breaker, name));
+            (0..PROMPT_FAILURES_MIN).for_each(|name| fail(&breaker, name));
             breaker.record_success(&key(99));
             advance(OUTAGE_AFTER).await;
         }
-        assert!(breaker.outage_error().is_none());
+        assert!(!breaker.has_outage());
     }
 
     /// After one round of loads has hung until its timeout, later loads should fail fast.
@@ -541,7 +551,7 @@ mod tests {
         for name in 0..OUTAGE_KEYS_MIN {
             breaker.record_failure(&key(name), &Error::timed_out("the origin was asked"), since, response_count);
         }
-        assert_eq!(breaker.outage_error().unwrap().kind(), ErrorKind::Origin);
+        assert_eq!(breaker.outage_error(&key(99)).unwrap().kind(), ErrorKind::Origin);
     }
 
     /// A few broken keys get most of the requests, and healthy keys get very few.
@@ -569,7 +579,7 @@ mod tests {
         advance(Duration::from_secs(10)).await;
         let error = Error::timed_out("the origin was asked");
         breaker.record_batch_failure(&keys.iter().collect::<Vec<_>>(), &error, since, breaker.response_count());
-        assert!(breaker.outage_error().is_none());
+        assert!(!breaker.has_outage());
     }
 
     #[tokio::test(start_paused = true)]

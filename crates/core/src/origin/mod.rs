@@ -6,6 +6,7 @@ mod limiter;
 mod log;
 mod nested;
 mod queue;
+mod streak;
 
 use std::{
     future::Future,
@@ -161,11 +162,7 @@ impl Origin {
         deadline: Instant,
     ) -> Result<LoadPermit, Error> {
         let permit = self.limiter.acquire(PermitKind::Load(deadline)).await?;
-        // An outage may have started during the wait.
-        match self.breaker.outage_error() {
-            Some(error) if admitted == BreakerVerdict::Load => Err(error),
-            _ => Ok(LoadPermit { permit, response_count: self.breaker.response_count(), verdict: admitted }),
-        }
+        Ok(LoadPermit { permit, response_count: self.breaker.response_count(), verdict: admitted })
     }
 
     /// Writes a change to the origin within its deadline. Any failure is indeterminate, unless the origin reports that
@@ -263,6 +260,12 @@ impl Origin {
         previous: Option<Value>,
         context: LoadContext<'_>,
     ) -> Result<OriginValue, Error> {
+        // An outage may have started during the wait for the permit.
+        if permit.verdict == BreakerVerdict::Load
+            && let Some(error) = self.breaker.outage_error(key)
+        {
+            return Err(error);
+        }
         self.load_one(&RunningLoad::begin(permit), key, previous, context).await
     }
 
@@ -276,19 +279,32 @@ impl Origin {
         context: LoadContext<'_>,
         mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
     ) {
-        let (verdict, permit) = (permit.verdict, RunningLoad::begin(permit));
-        if verdict == BreakerVerdict::Load || keys.is_empty() {
+        let verdict = permit.verdict;
+        if verdict == BreakerVerdict::Load {
+            // An outage may have started during the wait for the permit. An unused permit must not count as a response.
+            let refusals: Option<Vec<Error>> = keys.iter().map(|key| self.breaker.outage_error(key)).collect();
+            if let Some(refusals) = refusals {
+                return refusals.into_iter().enumerate().for_each(|(place, error)| deliver(place, Err(error)));
+            }
+        }
+        let permit = RunningLoad::begin(permit);
+        if verdict == BreakerVerdict::Load && !self.breaker.has_outage() || keys.is_empty() {
             return self.load_by_halves(&permit, keys, context, deliver).await;
         }
-        // Probe with one key, because a failed batch would be followed by many more requests. The keys take turns, so
-        // that a key that always fails cannot hide the origin's recovery.
-        let (probe, mut others) = (self.batch_probes.fetch_add(1, Ordering::Relaxed) % keys.len(), keys.to_vec());
-        deliver(probe, self.load_one(&permit, &others.remove(probe), None, context).await);
-        let mut deliver_other = |place, result| deliver(place + usize::from(place >= probe), result);
-        match self.breaker.outage_error() {
-            Some(error) => (0..others.len()).for_each(|place| deliver_other(place, Err(error.clone()))),
-            None => self.load_by_halves(&permit, &others, context, deliver_other).await,
+        let mut places: Vec<usize> = (0..keys.len()).collect();
+        if verdict == BreakerVerdict::Probe {
+            // Probe with one key, because a failed batch would be followed by many more requests. The keys take turns,
+            // so that a key that always fails cannot hide the origin's recovery.
+            let probe = places.remove(self.batch_probes.fetch_add(1, Ordering::Relaxed) % keys.len());
+            deliver(probe, self.load_one(&permit, &keys[probe], None, context).await);
         }
+        places.retain(|&place| {
+            let Some(error) = self.breaker.outage_error(&keys[place]) else { return true };
+            deliver(place, Err(error));
+            false
+        });
+        let others: Vec<Key> = places.iter().map(|&place| keys[place].clone()).collect();
+        self.load_by_halves(&permit, &others, context, |other, result| deliver(places[other], result)).await;
     }
 
     /// Loads `keys` as a batch. If that fails, a single key may be at fault, so it tries halves and then single keys.
@@ -376,7 +392,7 @@ impl Origin {
 
     /// Returns whether a batch should send no further requests after `error`, the last of `failure_streak` in a row.
     fn is_unavailable(&self, error: &Error, failure_streak: u32) -> bool {
-        let is_down = || failure_streak >= OUTAGE_FAILURES_MAX && self.breaker.outage_error().is_some();
+        let is_down = || failure_streak >= OUTAGE_FAILURES_MAX && self.breaker.has_outage();
         error.is_timeout() || !error.is_about_one_key() && (error.origin_backoff().is_some() || is_down())
     }
 

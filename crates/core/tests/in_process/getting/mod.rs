@@ -1,6 +1,7 @@
 //! Gets: one load per key, hot copies, and origins and owners that fail.
 
 mod batches;
+mod broken_keys;
 mod failures;
 mod fills;
 pub(crate) mod leases;

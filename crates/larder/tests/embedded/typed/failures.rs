@@ -85,10 +85,10 @@ async fn get_waits_as_long_as_a_load_may_take() {
     assert_eq!(groups[0].get_many([2]).await.remove(0).1.unwrap(), Some(2));
 }
 
-/// Fails for the keys below 15.
+/// Fails for the keys below 80.
 async fn find_user(id: u32) -> io::Result<Option<u32>> {
     sleep(Duration::from_millis(100)).await;
-    if id < 15 {
+    if id < 80 {
         Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("user {id} is suspended")))
     } else {
         Ok(Some(id))
@@ -101,7 +101,7 @@ async fn error_has_the_loaders_own_as_its_source_and_never_quotes_another_keys()
     let users = node.typed_group::<u32, u32>("users").load(find_user).open().unwrap();
     let first = users.get(0).await.unwrap_err();
     assert_eq!(first.source().unwrap().downcast_ref::<io::Error>().unwrap().kind(), io::ErrorKind::PermissionDenied);
-    for id in 1..15 {
+    for id in 1..80 {
         users.get(id).await.unwrap_err();
     }
     let healthy = join_all((100..110).map(|id| users.get(id))).await;
@@ -115,7 +115,7 @@ async fn errors_for_one_key_leave_the_others_alone() {
     let [node] = start().await;
     let load = async |id| find_user(id).await.map_err(Error::for_one_key);
     let users = node.typed_group::<u32, u32>("users").load(load).open().unwrap();
-    for id in 0..15 {
+    for id in 0..80 {
         assert!(users.get(id).await.unwrap_err().source().unwrap().is::<io::Error>());
     }
     assert!(join_all((100..110).map(|id| users.get(id))).await.iter().all(Result::is_ok));
