@@ -556,6 +556,10 @@ pub struct Entry {
     /// Under S3-FIFO, whether the entry is in the main queue.
     #[prost(bool, tag = "17")]
     pub is_in_main: bool,
+    /// Under S3-FIFO, present if a client put the value into a group without an origin: whether it is in the more recently
+    /// used half of such values. `is_in_main` is then set for nodes that don't know this field.
+    #[prost(bool, optional, tag = "18")]
+    pub is_active_put: ::core::option::Option<bool>,
 }
 /// The origin's caching directives for a value, other than the TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
