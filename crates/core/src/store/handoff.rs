@@ -21,6 +21,13 @@ pub enum EvictionRank {
         /// The number of recent reads.
         heat: u32,
     },
+    /// The rank under [`Policy::S3Fifo`](super::Policy::S3Fifo) of a value that was put into a group without an origin.
+    Put {
+        /// Whether the entry is in the more recently used half of such values.
+        is_active: bool,
+        /// The number of recent reads.
+        heat: u32,
+    },
 }
 
 /// A cursor for [`MemoryStore::hottest`].

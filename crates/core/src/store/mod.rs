@@ -114,7 +114,8 @@ pub enum Policy {
     /// Evicts the shard's least recently used entry.
     Lru,
     /// Adaptive S3-FIFO, which quickly evicts entries read only once. It usually has a better hit rate than LRU, and
-    /// reads take no lock.
+    /// reads take no lock. Values that are put into a group without an origin can't be loaded again, so they are
+    /// evicted in about the order of their last use.
     #[default]
     S3Fifo,
 }
@@ -160,6 +161,15 @@ pub struct MemoryStore {
 enum OnTooLarge {
     RemoveOld,
     KeepOld,
+}
+
+/// Whether a value can be loaded again, which decides how the default policy evicts it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Provenance {
+    /// An origin has the value, or a caller has filled it in.
+    Loaded,
+    /// A client put the value into a group without an origin.
+    Put,
 }
 
 impl MemoryStore {
@@ -347,7 +357,14 @@ impl MemoryStore {
     /// capacity.
     #[expect(clippy::needless_pass_by_value, reason = "the API takes ownership; copying is an internal detail")]
     pub fn insert(&self, key: &[u8], value: Option<Value>, meta: Meta) -> Inserted {
-        match self.insert_checked(key, value.as_ref(), &meta, None, |_| true, OnTooLarge::RemoveOld) {
+        match self.insert_checked(
+            key,
+            (value.as_ref(), Provenance::Loaded),
+            &meta,
+            None,
+            |_| true,
+            OnTooLarge::RemoveOld,
+        ) {
             ConditionalInsert::TooLarge => Inserted::TooLarge,
             ConditionalInsert::Stored | ConditionalInsert::Refused(_) => Inserted::Stored,
         }
@@ -365,28 +382,55 @@ impl MemoryStore {
         now: Moment,
         predicate: impl FnOnce(Option<&Hit>) -> bool,
     ) -> ConditionalInsert {
-        self.insert_checked(key, value.as_ref(), &meta, Some(now), predicate, OnTooLarge::KeepOld)
+        self.insert_checked(key, (value.as_ref(), Provenance::Loaded), &meta, Some(now), predicate, OnTooLarge::KeepOld)
+    }
+
+    /// Stores a client's write. If it is too large, the key keeps its entry.
+    pub(crate) fn write(
+        &self,
+        key: &[u8],
+        value: &Value,
+        provenance: Provenance,
+        meta: &Meta,
+        now: Moment,
+    ) -> Inserted {
+        match self.insert_checked(key, (Some(value), provenance), meta, Some(now), |_| true, OnTooLarge::KeepOld) {
+            ConditionalInsert::TooLarge => Inserted::TooLarge,
+            ConditionalInsert::Stored | ConditionalInsert::Refused(_) => Inserted::Stored,
+        }
     }
 
     /// Stores a value unless the key has a live entry with the same or a newer version. An older entry is removed even
     /// if the new value is too large.
     #[expect(clippy::needless_pass_by_value, reason = "the API takes ownership; copying is an internal detail")]
     pub fn insert_newer(&self, key: &[u8], value: Option<Value>, meta: Meta, now: Moment) -> ConditionalInsert {
+        self.insert_newer_as(key, value.as_ref(), Provenance::Loaded, &meta, now)
+    }
+
+    /// Like [`insert_newer`](Self::insert_newer), for a value of any provenance.
+    pub(crate) fn insert_newer_as(
+        &self,
+        key: &[u8],
+        value: Option<&Value>,
+        provenance: Provenance,
+        meta: &Meta,
+        now: Moment,
+    ) -> ConditionalInsert {
         let is_newer = |current: Option<&Hit>| current.is_none_or(|hit| hit.meta().version < meta.version);
         // Check early, to avoid evicting entries for a large value that is then rejected.
-        if value.as_ref().is_some_and(|value| value.len() as u64 >= BULKY_ENTRY_BYTES / 2) {
+        if value.is_some_and(|value| value.len() as u64 >= BULKY_ENTRY_BYTES / 2) {
             let current = self.peek(key, now);
             if !is_newer(current.as_ref()) {
                 return ConditionalInsert::Refused(current);
             }
         }
-        self.insert_checked(key, value.as_ref(), &meta, Some(now), is_newer, OnTooLarge::RemoveOld)
+        self.insert_checked(key, (value, provenance), meta, Some(now), is_newer, OnTooLarge::RemoveOld)
     }
 
     fn insert_checked(
         &self,
         key: &[u8],
-        value: Option<&Value>,
+        (value, provenance): (Option<&Value>, Provenance),
         meta: &Meta,
         now: Option<Moment>,
         predicate: impl FnOnce(Option<&Hit>) -> bool,
@@ -401,10 +445,13 @@ impl MemoryStore {
         let entry = Entry::new(key, value, meta).map(|entry| (entry.cost(), entry));
         let entry = entry.filter(|&(cost, _)| cost <= self.budget.capacity());
         let cost = entry.as_ref().map_or(0, |&(cost, _)| cost);
-        if self.simulation.samples(hash)
-            && let Some((_, entry)) = &entry
-        {
-            self.simulation.record_insert(hash, entry);
+        if let Some((_, entry)) = &entry {
+            if provenance == Provenance::Put {
+                policy::mark_as_put(entry);
+            }
+            if self.simulation.samples(hash) {
+                self.simulation.record_insert(hash, entry);
+            }
         }
         let mut shard = self.lock_for(hash);
         let too_large = |mut shard: LockedShard<'_>| {

@@ -4,7 +4,11 @@
 //! it can be removed from the middle of a queue, leaving a hole. Adjacent chunks with many holes are merged, preserving
 //! order.
 
-use super::{entry::Entry, hash::Locator, index::PinnedIndex};
+use super::{
+    entry::{Entry, EntryRef},
+    hash::Locator,
+    index::PinnedIndex,
+};
 
 /// Locators per chunk, chosen so that a chunk is 512 bytes.
 const CHUNK_LEN: usize = 124;
@@ -84,7 +88,7 @@ impl QueueChunk {
 pub(super) struct ChunkPool {
     #[expect(clippy::vec_box, reason = "with inline chunks, growing the Vec would double memory use")]
     chunks: Vec<Box<QueueChunk>>,
-    /// A number for each position of each chunk, which moves with the entry. Empty unless the policy sets them.
+    /// A number for each position of each chunk, which moves with the entry. Allocated as the policy sets them.
     #[expect(clippy::vec_box, reason = "as for the chunks")]
     stamps: Vec<Box<[u32; CHUNK_LEN]>>,
     free: Vec<u32>,
@@ -119,10 +123,10 @@ impl ChunkPool {
         QueuePosition::new(queue.newest, offset).write_to(entry);
     }
 
-    /// Records a number for the entry at `position`. A policy does that either for every entry or for none.
+    /// Records a number for the entry at `position`. A policy does that for every entry of a queue or for none.
     #[inline]
     pub(super) fn set_stamp(&mut self, position: QueuePosition, stamp: u32) {
-        if self.stamps.len() < self.chunks.len() {
+        while self.stamps.len() <= position.chunk() as usize {
             self.stamps.push(Box::new([0; CHUNK_LEN]));
         }
         self.stamps[position.chunk() as usize][position.offset()] = stamp;
@@ -175,6 +179,17 @@ impl ChunkPool {
             chunk.first += 1;
         }
         None
+    }
+
+    /// Like [`oldest`](Self::oldest), but looks the entry up.
+    #[inline]
+    pub(super) fn oldest_entry<'a>(
+        &mut self,
+        queue: &EvictionQueue,
+        index: PinnedIndex<'a>,
+    ) -> Option<(Locator, EntryRef<'a>)> {
+        let (locator, position) = self.oldest(queue)?;
+        Some((locator, index.find_by(locator, |entry| QueuePosition::from_entry(entry) == position)?))
     }
 
     /// Estimates the entry's age. Returns how many chunks were started after its chunk, and how many are in use.
@@ -240,7 +255,7 @@ impl ChunkPool {
                 to -= 1;
                 self.chunk(newer).locators[to] = locator;
                 let (old_position, new_position) = (QueuePosition::new(from, offset), QueuePosition::new(newer, to));
-                if !self.stamps.is_empty() {
+                if (from as usize) < self.stamps.len() {
                     self.set_stamp(new_position, self.stamp(old_position));
                 }
                 if let Some(entry) =

@@ -19,7 +19,13 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 use slab::Slab;
 
-use super::{Entry, Policy, Tier, hash::KeyHash, marks::StoreMarks, policy::Miniature, value::tag::Tag};
+use super::{
+    Entry, Policy, Tier,
+    hash::KeyHash,
+    marks::StoreMarks,
+    policy::{Miniature, is_put},
+    value::tag::Tag,
+};
 use crate::{Moment, placement::Slot, types::HybridTime};
 
 /// The simulated capacities, in halves of the real one.
@@ -38,7 +44,7 @@ const SHIFT_MIN: u32 = 6;
 /// for 16 billion keys.
 const SHIFT_MAX: u32 = 20;
 
-/// The most keys that are tracked, in about 3 MiB. The miniature of the real capacity then has over a thousand.
+/// The most keys that are tracked, in about 4 MiB. The miniature of the real capacity then has over a thousand.
 const TRACKED_KEYS_MAX: usize = 15_000;
 
 /// How many tracked keys one sweep checks for expiry. That matches the store's pace at the initial share of keys.
@@ -310,7 +316,8 @@ impl SimulationState {
     fn insert(&mut self, index: usize, number: u32, entry: &Entry, fresh_until: Moment) {
         let cost = u32::try_from(entry.cost()).unwrap_or(u32::MAX);
         let locator = self.keys[number as usize].hash.locator();
-        self.miniatures[index].insert(number, locator, (cost, fresh_until), |evicted| self.evicted.push(evicted));
+        self.miniatures[index]
+            .insert(number, locator, (cost, fresh_until, is_put(entry)), |evicted| self.evicted.push(evicted));
     }
 
     fn forget(&mut self, number: u32) {
@@ -348,7 +355,7 @@ mod tests {
     use super::*;
     use crate::{
         Value,
-        store::{MemoryStore, StoreConfig, tests::meta_until},
+        store::{MemoryStore, Provenance, StoreConfig, tests::meta_until},
     };
 
     fn store(policy: Policy, capacity_bytes: u64) -> MemoryStore {
@@ -357,11 +364,16 @@ mod tests {
 
     /// Reads `key` as a group would, and returns whether it was a miss.
     fn read_through(store: &MemoryStore, key: u64) -> bool {
+        read_or_write(store, key, Provenance::Loaded)
+    }
+
+    fn read_or_write(store: &MemoryStore, key: u64, provenance: Provenance) -> bool {
         let (now, bytes) = (Moment::default(), key.to_le_bytes());
         let is_miss = store.get(&bytes, now).is_none();
         if is_miss {
             store.simulate_miss(&bytes, || (now, Duration::ZERO));
-            let _stored = store.insert(&bytes, Some(Value::from(vec![0; key as usize % 300])), meta_until(u64::MAX));
+            let _stored =
+                store.write(&bytes, &Value::from(vec![0; key as usize % 300]), provenance, &meta_until(u64::MAX), now);
         }
         is_miss
     }
@@ -376,7 +388,7 @@ mod tests {
     #[cfg_attr(miri, ignore = "too slow")]
     fn miniatures_miss_as_often_as_real_stores_of_their_size() {
         const CAPACITY: u64 = 100_000;
-        for policy in [Policy::S3Fifo, Policy::Lru] {
+        for (policy, put_thirds) in [(Policy::S3Fifo, 0), (Policy::S3Fifo, 1), (Policy::S3Fifo, 3), (Policy::Lru, 1)] {
             let simulating = store(policy, CAPACITY << SHIFT_MIN).simulating();
             let stores = CAPACITY_HALVES.map(|halves| store(policy, CAPACITY * halves / 2));
             let keys = sampled_keys(&simulating, 4_000);
@@ -384,12 +396,16 @@ mod tests {
             let mut misses = [0; MINIATURE_COUNT];
             for _ in 0..15_000 {
                 let key = keys[zipf.rank(&mut rng) as usize % keys.len()];
-                read_through(&simulating, key);
-                misses.iter_mut().zip(&stores).for_each(|(sum, store)| *sum += u64::from(read_through(store, key)));
+                let provenance = if key % 3 < put_thirds { Provenance::Put } else { Provenance::Loaded };
+                read_or_write(&simulating, key, provenance);
+                misses
+                    .iter_mut()
+                    .zip(&stores)
+                    .for_each(|(sum, store)| *sum += u64::from(read_or_write(store, key, provenance)));
             }
             let simulated = simulating.take_simulated_misses().simulated.map(|misses| misses >> SHIFT_MIN);
             let agree = simulated.iter().zip(misses).all(|(simulated, real)| simulated.abs_diff(real) * 100 <= real);
-            assert!(agree, "{policy:?}: {simulated:?} against {misses:?}");
+            assert!(agree, "{policy:?}, {put_thirds}: {simulated:?} against {misses:?}");
         }
     }
 

@@ -162,6 +162,7 @@ pub(super) fn entry(key: &str, value: Option<Value>, ttl_left: Option<Duration>)
         },
         stale_for: Duration::from_millis(if ttl_left == Some(Duration::ZERO) { 90_500 } else { 0 }),
         rank: Some(match ttl_left {
+            Some(Duration::ZERO) => EvictionRank::Put { is_active: false, heat: 1 },
             Some(_) => EvictionRank::Lru { idle: Duration::from_secs(7) },
             None => EvictionRank::S3Fifo { is_in_main: true, heat: 2 },
         }),

@@ -37,7 +37,7 @@ use crate::{
     placement::Slot,
     ports::transport::ServeResult,
     stats::{Direction, Source},
-    store::{ConditionalInsert, Hit, Meta, Tier},
+    store::{ConditionalInsert, EvictionRank, Hit, Meta, Provenance, Tier},
     types::HybridTime,
 };
 
@@ -237,7 +237,7 @@ impl GroupHandoff {
                 self.cache.loads().with_key_locked(key, || {
                     self.accepts_handoff(slot)
                         && !self.is_superseded(key, slot, transferred.term)
-                        && self.install(key, slot, &transferred)
+                        && self.install(key, slot, &transferred, None)
                 });
                 Ok(())
             }
@@ -272,7 +272,7 @@ impl GroupHandoff {
         }
         stats.loads.of(Source::Handoff).add(1);
         let stored =
-            attached && !self.is_superseded(key, slot, transferred.term) && self.install(key, slot, &transferred);
+            attached && !self.is_superseded(key, slot, transferred.term) && self.install(key, slot, &transferred, None);
         if stored {
             stats.handoffs.of(Direction::In).add(1);
         }
@@ -296,7 +296,13 @@ impl GroupHandoff {
     }
 
     /// Stores a transferred entry unless a newer version exists. Called under the key's lock in the flight table.
-    pub(super) fn install(&self, key: &Key, slot: Slot, transferred: &TransferredEntry) -> bool {
+    pub(super) fn install(
+        &self,
+        key: &Key,
+        slot: Slot,
+        transferred: &TransferredEntry,
+        rank: Option<EvictionRank>,
+    ) -> bool {
         let TransferredEntry { value, meta: PeerMeta { version, ttl_left, .. }, as_of, stale_for, .. } = transferred;
         // An unflushed record is authoritative for its key (B3).
         if self.journal.newest_version(key).is_some_and(|newest| newest > *version) {
@@ -313,7 +319,11 @@ impl GroupHandoff {
         }
         let load_start = self.estimate_load_start(&transferred.meta, *as_of);
         let meta = Meta { slot, tier: Tier::Main, version: *version, load_start, fresh_until, keep_until };
-        let stored = self.cache.store().insert_newer(key.as_bytes(), value.clone(), meta, self.cache.now());
+        // A peeked value has no rank to say whether it was filled in, so it is kept like one that was put.
+        let is_loaded = self.cache.has_origin() || value.is_none() || matches!(rank, Some(EvictionRank::S3Fifo { .. }));
+        let provenance = if is_loaded { Provenance::Loaded } else { Provenance::Put };
+        let stored =
+            self.cache.store().insert_newer_as(key.as_bytes(), value.as_ref(), provenance, &meta, self.cache.now());
         matches!(stored, ConditionalInsert::Stored)
     }
 

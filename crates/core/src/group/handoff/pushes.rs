@@ -75,7 +75,7 @@ impl GroupHandoff {
         // Check again under the key's lock: the slot may have moved, or the key may have been written.
         let store = || {
             let is_superseded = self.is_version_superseded(&key, slot, term, Some(meta.version));
-            let is_stored = accepts().then(|| !is_superseded && self.install(&key, slot, &transferred));
+            let is_stored = accepts().then(|| !is_superseded && self.install(&key, slot, &transferred, rank));
             if let (Some(true), Some(rank)) = (is_stored, rank) {
                 self.cache.store().restore_rank(key.as_bytes(), rank, arrived_at);
             }

@@ -96,7 +96,7 @@ impl Group {
         let attached = completion.is_attached();
         self.0.cache.stats().loads.of(Source::Peer).add(1);
         let can_cache = attached && role == LoadRole::Owner && self.0.write_state.is_cacheable(key);
-        let stored = can_cache && self.0.handoff.install(key, slot, &found);
+        let stored = can_cache && self.0.handoff.install(key, slot, &found, None);
         let TransferredEntry { value, meta, as_of, .. } = found;
         FlightResult::Fetched(FetchedValue {
             value,

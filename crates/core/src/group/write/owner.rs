@@ -25,7 +25,7 @@ use crate::{
     origin::CallPermit,
     placement::Slot,
     stats::WriteResult,
-    store::{ConditionalInsert, Hit, Meta, Tier},
+    store::{Hit, Inserted, Meta, Provenance, Tier},
     trace::{SpanHandle, within},
     types::HybridTime,
 };
@@ -446,10 +446,9 @@ impl Group {
                 let keep_until = self.0.cache.retained_until(fresh_until);
                 let load_start = kept.load_start.unwrap_or(version.reading());
                 let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
-                // Unlike `insert`, `insert_if` keeps the old entry if the new value is too large.
-                match self.0.cache.store().insert_if(key.as_bytes(), Some(value.clone()), meta, now, |_| true) {
-                    ConditionalInsert::Stored | ConditionalInsert::Refused(_) => {}
-                    ConditionalInsert::TooLarge => return Err(capacity_error()),
+                let provenance = if self.has_origin() { Provenance::Loaded } else { Provenance::Put };
+                if self.0.cache.store().write(key.as_bytes(), value, provenance, &meta, now) == Inserted::TooLarge {
+                    return Err(capacity_error());
                 }
             }
             WriteOp::Delete | WriteOp::Invalidate { .. } => {

@@ -5,10 +5,12 @@
 
 use std::collections::VecDeque;
 
+use self::MiniatureQueueId::{Active, Inactive, Main, Small};
 use super::{
     CANDIDATES_MAX,
     ghosts::{EvictedFrom, Ghost},
     history::EvictionHistory,
+    puts::{DEACTIVATIONS_MAX, Turnover},
     s3_fifo::{READMISSIONS_MAX, READS_TO_PROMOTE},
 };
 use crate::{
@@ -26,16 +28,27 @@ pub(in crate::store) struct Miniature {
     /// Indexed by the key's number.
     residents: Vec<Option<Resident>>,
     items: usize,
-    /// The small and the main queue, indexed by [`EvictedFrom`]. LRU uses only the main queue.
-    queues: [MiniatureQueue; 2],
+    /// Indexed by [`MiniatureQueueId`]. LRU uses only the main queue.
+    queues: [MiniatureQueue; 4],
     next_ticket: u32,
     history: EvictionHistory,
+    turnover: Turnover,
+}
+
+/// The two queues of S3-FIFO, and the two [for put values](super::puts).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MiniatureQueueId {
+    Small,
+    Main,
+    Inactive,
+    Active,
 }
 
 #[derive(Default)]
 struct MiniatureQueue {
     /// Key numbers with their tickets, oldest first. An item is outdated unless its key's resident has that ticket.
     items: VecDeque<(u32, u32)>,
+    residents: usize,
     bytes: u64,
 }
 
@@ -45,9 +58,11 @@ struct Resident {
     locator: Locator,
     cost: u32,
     ticket: u32,
+    /// The [`Turnover`] at the last use of a put value.
+    stamp: u32,
     heat: u8,
     readmissions: u8,
-    queue: EvictedFrom,
+    queue: MiniatureQueueId,
 }
 
 impl Miniature {
@@ -60,6 +75,7 @@ impl Miniature {
             queues: Default::default(),
             next_ticket: 0,
             history: EvictionHistory::default(),
+            turnover: Turnover::default(),
         }
     }
 
@@ -95,9 +111,14 @@ impl Miniature {
         &mut self,
         number: u32,
         locator: Locator,
-        (cost, fresh_until): (u32, Moment),
+        (cost, fresh_until, is_put): (u32, Moment, bool),
         mut evicted: impl FnMut(u32),
     ) {
+        let is_put = is_put && self.policy != Policy::Lru;
+        let old = self.residents.get(number as usize).copied().flatten();
+        if is_put || old.is_some_and(|old| matches!(old.queue, Inactive | Active)) {
+            self.remove_resident(number);
+        }
         if let Some(Some(resident)) = self.residents.get_mut(number as usize) {
             let bytes = &mut self.queues[resident.queue as usize].bytes;
             *bytes = *bytes + u64::from(cost) - u64::from(resident.cost);
@@ -110,55 +131,77 @@ impl Miniature {
             return;
         }
         let fits = !self.make_room(cost.into(), &mut evicted);
+        let stamp = self.turnover.now;
         let mut resident =
-            Resident { fresh_until, locator, cost, ticket: 0, heat: 0, readmissions: 0, queue: EvictedFrom::Main };
+            Resident { fresh_until, locator, cost, ticket: 0, stamp, heat: 0, readmissions: 0, queue: Main };
         if self.policy == Policy::Lru {
             return self.push(number, resident);
         }
-        let items = self.items + 1;
+        if is_put {
+            self.activate(number, resident);
+            return;
+        }
+        self.turnover.count_admission();
+        let items = self.loaded_items() + 1;
         match self.history.recognize(locator, items).filter(|_| fits || self.find_room_in_main()) {
             Some(returned) => {
                 let readmissions = self.history.readmit(returned, items);
                 resident.readmissions = (readmissions + 1).min(READMISSIONS_MAX) as u8;
                 resident.heat = readmissions.min(HEAT_MAX) as u8;
             }
-            None => resident.queue = EvictedFrom::Small,
+            None => resident.queue = Small,
         }
         self.push(number, resident);
         if fits
             && self.is_small_queue_over_target()
-            && let Some((number, oldest)) = self.pop(EvictedFrom::Small)
+            && let Some((number, oldest)) = self.pop(Small)
         {
             let heat = oldest.heat.saturating_sub(READS_TO_PROMOTE as u8);
-            self.push(number, Resident { heat, queue: EvictedFrom::Main, ..oldest });
+            self.push(number, Resident { heat, queue: Main, ..oldest });
         }
     }
 
     pub(in crate::store) fn remove(&mut self, number: u32) {
-        self.remove_resident(number);
+        if self.remove_resident(number).is_some_and(|resident| matches!(resident.queue, Small | Main)) {
+            self.turnover.count_vacancy();
+        }
     }
 
     /// Evicts until `bytes` more bytes fit, and returns whether that was necessary.
     fn make_room(&mut self, bytes: u64, evicted: &mut impl FnMut(u32)) -> bool {
         let mut touched = 0;
-        while self.queues[0].bytes + self.queues[1].bytes + bytes > self.limit {
-            let first = if self.is_small_queue_over_target() { EvictedFrom::Small } else { EvictedFrom::Main };
-            let Some((number, oldest)) = self.pop(first).or_else(|| self.pop(EvictedFrom::Small)) else { break };
+        while self.queues[0].bytes + self.queues[1].bytes + self.put_bytes() + bytes > self.limit {
+            if let Some((number, oldest)) = self.oldest(Inactive).or_else(|| self.oldest(Active))
+                && self.turnover.has_passed(oldest.stamp, self.loaded_items())
+            {
+                self.remove_resident(number);
+                touched += 1;
+                if oldest.heat > 0 && touched < CANDIDATES_MAX {
+                    touched += self.activate(number, oldest);
+                } else {
+                    evicted(number);
+                }
+                continue;
+            }
+            let first = if self.is_small_queue_over_target() { Small } else { Main };
+            let Some((number, oldest)) = self.pop(first).or_else(|| self.pop(Small)) else { break };
             touched += 1;
-            if oldest.queue == EvictedFrom::Main {
+            if oldest.queue == Main {
                 self.history.note_oldest(oldest.heat > 0);
             }
             let may_stay = touched < CANDIDATES_MAX && self.policy != Policy::Lru;
             match oldest.queue {
-                EvictedFrom::Small if may_stay && u32::from(oldest.heat) >= READS_TO_PROMOTE => {
-                    self.push(number, Resident { heat: 0, queue: EvictedFrom::Main, ..oldest });
+                Small if may_stay && u32::from(oldest.heat) >= READS_TO_PROMOTE => {
+                    self.push(number, Resident { heat: 0, queue: Main, ..oldest });
                 }
-                EvictedFrom::Main if may_stay && oldest.heat > 0 => {
+                Main if may_stay && oldest.heat > 0 => {
                     self.push(number, Resident { heat: oldest.heat - 1, ..oldest });
+                    self.turnover.count_reinsertion(self.put_bytes(), self.limit);
                 }
-                evicted_from => {
+                queue => {
+                    let evicted_from = if queue == Small { EvictedFrom::Small } else { EvictedFrom::Main };
                     let ghost = Ghost { evicted_from, readmissions: oldest.readmissions.into() };
-                    self.history.remember(oldest.locator, ghost, self.items + 1);
+                    self.history.remember(oldest.locator, ghost, self.loaded_items() + 1);
                     evicted(number);
                 }
             }
@@ -166,13 +209,36 @@ impl Miniature {
         touched > 0
     }
 
+    /// Appends a put value to the active queue, and returns how many others that made inactive.
+    fn activate(&mut self, number: u32, resident: Resident) -> usize {
+        self.push(number, Resident { heat: 0, stamp: self.turnover.now, queue: Active, ..resident });
+        let mut moved = 0;
+        while moved < DEACTIVATIONS_MAX
+            && self.queues[Inactive as usize].bytes < self.queues[Active as usize].bytes
+            && let Some((number, oldest)) = self.pop(Active)
+        {
+            let stamp = if oldest.heat > 0 { self.turnover.now } else { oldest.stamp };
+            self.push(number, Resident { heat: 0, stamp, queue: Inactive, ..oldest });
+            moved += 1;
+        }
+        moved
+    }
+
+    const fn put_bytes(&self) -> u64 {
+        self.queues[Inactive as usize].bytes + self.queues[Active as usize].bytes
+    }
+
+    const fn loaded_items(&self) -> usize {
+        self.queues[Small as usize].residents + self.queues[Main as usize].residents
+    }
+
     fn find_room_in_main(&mut self) -> bool {
-        while let Some((number, oldest)) = self.oldest(EvictedFrom::Main) {
+        while let Some((number, oldest)) = self.oldest(Main) {
             self.history.note_oldest(oldest.heat > 0);
             if oldest.heat == 0 {
                 break;
             }
-            self.remove(number);
+            self.remove_resident(number);
             self.push(number, Resident { heat: oldest.heat - 1, ..oldest });
             if self.history.is_main_in_use() {
                 return false;
@@ -182,7 +248,7 @@ impl Miniature {
     }
 
     fn is_small_queue_over_target(&self) -> bool {
-        self.queues[EvictedFrom::Small as usize].bytes > self.history.small_target_bytes(self.limit)
+        self.queues[Small as usize].bytes > self.history.small_target_bytes(self.limit.saturating_sub(self.put_bytes()))
     }
 
     fn push(&mut self, number: u32, resident: Resident) {
@@ -194,6 +260,7 @@ impl Miniature {
         self.residents[number as usize] = Some(Resident { ticket, ..resident });
         self.items += 1;
         let queue = &mut self.queues[resident.queue as usize];
+        queue.residents += 1;
         queue.bytes += u64::from(resident.cost);
         queue.items.push_back((number, ticket));
         if queue.items.len() > 2 * self.items + OUTDATED_SLACK {
@@ -201,7 +268,7 @@ impl Miniature {
         }
     }
 
-    fn oldest(&mut self, queue: EvictedFrom) -> Option<(u32, Resident)> {
+    fn oldest(&mut self, queue: MiniatureQueueId) -> Option<(u32, Resident)> {
         let items = &mut self.queues[queue as usize].items;
         while !is_current(&self.residents, *items.front()?) {
             items.pop_front();
@@ -211,13 +278,14 @@ impl Miniature {
     }
 
     /// Removes and returns the oldest resident of `queue`.
-    fn pop(&mut self, queue: EvictedFrom) -> Option<(u32, Resident)> {
-        self.oldest(queue).inspect(|(number, _)| self.remove(*number))
+    fn pop(&mut self, queue: MiniatureQueueId) -> Option<(u32, Resident)> {
+        self.oldest(queue).inspect(|(number, _)| _ = self.remove_resident(*number))
     }
 
     fn remove_resident(&mut self, number: u32) -> Option<Resident> {
         let resident = self.residents.get_mut(number as usize)?.take()?;
         self.items -= 1;
+        self.queues[resident.queue as usize].residents -= 1;
         self.queues[resident.queue as usize].bytes -= u64::from(resident.cost);
         Some(resident)
     }

@@ -4,9 +4,11 @@ mod ghosts;
 mod history;
 mod lru;
 mod miniature;
+mod puts;
 mod s3_fifo;
 
 pub(super) use miniature::Miniature;
+pub(super) use puts::{is_put, mark_as_put};
 
 use super::{
     EvictionRank, Policy,

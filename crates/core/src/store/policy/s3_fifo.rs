@@ -16,11 +16,14 @@
 //! - A key that comes back displaces only an entry that is not being read. Otherwise, in a loop a little longer than the
 //!   cache, each key would evict one that is needed sooner.
 //! - Queue sizes are measured in bytes, so large values count in proportion to their size.
+//!
+//! Values that can't be loaded again are kept apart, in [`PutQueues`]. S3-FIFO manages the room that they leave.
 
 use super::{
     CANDIDATES_MAX, EvictionPolicy,
     ghosts::{EvictedFrom, Ghost},
     history::EvictionHistory,
+    puts::{PutQueues, is_put},
 };
 use crate::store::{
     EvictionRank,
@@ -43,8 +46,10 @@ pub(in crate::store) struct S3Fifo {
     main: EvictionQueue,
     small_bytes: u64,
     main_bytes: u64,
+    /// The number of entries in the small and the main queue.
     items: usize,
     history: EvictionHistory,
+    puts: PutQueues,
 }
 
 fn readmissions(entry: &Entry) -> u32 {
@@ -65,6 +70,7 @@ impl S3Fifo {
             main_bytes: 0,
             items: 0,
             history: EvictionHistory::default(),
+            puts: PutQueues::new(),
         }
     }
 
@@ -90,9 +96,30 @@ impl S3Fifo {
     }
 
     fn oldest<'a>(&mut self, main: bool, index: PinnedIndex<'a>) -> Option<(Locator, EntryRef<'a>)> {
-        let queue = if main { &self.main } else { &self.small };
-        let (locator, position) = self.chunks.oldest(queue)?;
-        Some((locator, index.find_by(locator, |entry| QueuePosition::from_entry(entry) == position)?))
+        self.chunks.oldest_entry(if main { &self.main } else { &self.small }, index)
+    }
+
+    fn is_small_queue_over_target(&self, limit: u64) -> bool {
+        self.small_bytes > self.history.small_target_bytes(limit.saturating_sub(self.puts.bytes()))
+    }
+
+    fn admit_put(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>) -> usize {
+        self.puts.admit(&mut self.chunks, locator, entry);
+        self.puts.balance(&mut self.chunks, index)
+    }
+
+    /// Takes an entry out of its queue, and returns how many others moved.
+    fn unlink(&mut self, entry: &Entry, index: PinnedIndex<'_>) -> usize {
+        if is_put(entry) {
+            return self.puts.forget(&mut self.chunks, entry, index);
+        }
+        let (queue, bytes) = match is_in_main(entry) {
+            true => (&mut self.main, &mut self.main_bytes),
+            false => (&mut self.small, &mut self.small_bytes),
+        };
+        *bytes -= entry.cost();
+        self.items -= 1;
+        self.chunks.remove(queue, entry, index)
     }
 
     fn add_ghost(&mut self, locator: Locator, entry: &Entry) {
@@ -127,7 +154,11 @@ impl S3Fifo {
 
 impl EvictionPolicy for S3Fifo {
     fn admit(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, limit: u64, fits: bool) -> usize {
+        if is_put(entry) {
+            return self.admit_put(locator, entry, index);
+        }
         self.items += 1;
+        self.puts.turnover.count_admission();
         // The entry is in the index already, and must not pass for the one at a queue's first position.
         QueuePosition::NONE.write_to(entry);
         let (returned, mut moved) = (self.history.recognize(locator, self.items), 0);
@@ -140,7 +171,7 @@ impl EvictionPolicy for S3Fifo {
             None => self.push_small(locator, entry),
         }
         if fits
-            && self.small_bytes > self.history.small_target_bytes(limit)
+            && self.is_small_queue_over_target(limit)
             && let Some((locator, entry)) = self.oldest(false, index)
         {
             self.promote(locator, &entry, index, entry.heat().saturating_sub(READS_TO_PROMOTE));
@@ -148,7 +179,17 @@ impl EvictionPolicy for S3Fifo {
         moved
     }
 
-    fn replace(&mut self, _: Locator, old: &Entry, new: &Entry, _: PinnedIndex<'_>) -> usize {
+    fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>) -> usize {
+        if is_put(new) {
+            return self.unlink(old, index) + self.admit_put(locator, new, index);
+        }
+        if is_put(old) {
+            let moved = self.unlink(old, index);
+            self.items += 1;
+            self.puts.turnover.count_admission();
+            self.push_small(locator, new);
+            return moved;
+        }
         new.set_policy_bits(old.policy_bits());
         new.init_heat((old.heat() + 1).min(HEAT_MAX));
         let bytes = if is_in_main(old) { &mut self.main_bytes } else { &mut self.small_bytes };
@@ -162,13 +203,10 @@ impl EvictionPolicy for S3Fifo {
     }
 
     fn forget(&mut self, entry: &Entry, index: PinnedIndex<'_>) -> usize {
-        let (queue, bytes) = match is_in_main(entry) {
-            true => (&mut self.main, &mut self.main_bytes),
-            false => (&mut self.small, &mut self.small_bytes),
-        };
-        *bytes -= entry.cost();
-        self.items -= 1;
-        self.chunks.remove(queue, entry, index)
+        if !is_put(entry) {
+            self.puts.turnover.count_vacancy();
+        }
+        self.unlink(entry, index)
     }
 
     fn evict<'a>(
@@ -178,7 +216,15 @@ impl EvictionPolicy for S3Fifo {
         touched: &mut usize,
     ) -> Option<(Locator, EntryRef<'a>)> {
         loop {
-            let main = self.small_bytes <= self.history.small_target_bytes(limit);
+            if self.puts.bytes() > 0
+                && let Some(oldest) = self.puts.candidate(&mut self.chunks, index, self.items)
+            {
+                match self.puts.evict_or_reactivate(&mut self.chunks, oldest, index, touched) {
+                    None => continue,
+                    victim => return victim,
+                }
+            }
+            let main = !self.is_small_queue_over_target(limit);
             let (locator, entry) = self.oldest(main, index).or_else(|| self.oldest(!main, index))?;
             *touched += 1;
             let heat = entry.heat();
@@ -190,25 +236,35 @@ impl EvictionPolicy for S3Fifo {
                 self.promote(locator, &entry, index, 0);
             } else if may_stay && is_in_main(&entry) && heat > 0 {
                 self.reinsert(locator, &entry, index, heat);
+                self.puts.turnover.count_reinsertion(self.puts.bytes(), limit);
             } else {
                 self.add_ghost(locator, &entry);
-                self.forget(&entry, index);
+                self.unlink(&entry, index);
                 return Some((locator, entry));
             }
         }
     }
 
     fn heat(&self, entry: &Entry) -> u32 {
-        entry.heat()
+        if is_put(entry) { PutQueues::heat(entry) } else { entry.heat() }
     }
 
     fn rank(&self, entry: &Entry) -> EvictionRank {
+        if is_put(entry) {
+            return PutQueues::rank(entry);
+        }
         EvictionRank::S3Fifo { is_in_main: is_in_main(entry), heat: entry.heat() }
     }
 
     fn restore(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, rank: EvictionRank) -> usize {
+        if let EvictionRank::Put { is_active, heat } = rank {
+            let moved = self.unlink(entry, index);
+            entry.set_heat(heat.min(HEAT_MAX));
+            self.puts.restore(&mut self.chunks, locator, entry, is_active);
+            return moved;
+        }
         let EvictionRank::S3Fifo { is_in_main, heat } = rank else { return 0 };
-        let (moved, heat) = (self.forget(entry, index), heat.min(HEAT_MAX));
+        let (moved, heat) = (self.unlink(entry, index), heat.min(HEAT_MAX));
         self.items += 1;
         if is_in_main {
             self.push_main(locator, entry, heat);

@@ -2,6 +2,7 @@
 
 mod capacity;
 mod index;
+mod puts;
 mod reference;
 
 use std::{collections::HashMap, sync::atomic::AtomicU64, sync::atomic::Ordering};

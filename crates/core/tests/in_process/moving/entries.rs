@@ -215,6 +215,38 @@ async fn full_nodes_keep_the_values_in_use_through_a_rolling_restart() {
     }
 }
 
+/// The old values were read and the new ones were not, which is what makes a loaded value go first.
+#[tokio::test(start_paused = true)]
+async fn full_nodes_keep_new_puts_and_edits_also_after_a_handoff() {
+    for moves in [false, true] {
+        let config = GroupConfig { capacity_bytes: 1 << 20, ..GroupConfig::default() };
+        let cluster = cluster_with_joiner(2, false, &config).await;
+        cluster.settle_with_states(&[]).await;
+        let fill_all = async |keys: &[String]| {
+            for key in keys {
+                cluster.groups[1].get_with(key, async || Ok(Some("v".repeat(1_900).into()))).await.unwrap();
+            }
+        };
+        let (old, new, counters) = (keys("old", 1_600), keys("new", 150), keys("counter", 20));
+        for old in old.chunks(1) {
+            put_all(&cluster, old, 1_900).await;
+            assert_eq!(count_missing(&cluster, old).await + count_missing(&cluster, old).await, 0);
+        }
+        put_all(&cluster, &new, 1_900).await;
+        for key in &counters {
+            cluster.groups[1].increment(&larder_core::Key::new(key.clone()).unwrap(), 1, None, TIMEOUT).await.unwrap();
+        }
+        if moves {
+            drain(&cluster, 0).await;
+        }
+        put_all(&cluster, &keys("next", 150), 1_900).await;
+        let filled = keys("filled", 200);
+        fill_all(&filled).await;
+        assert_eq!(count_missing(&cluster, &new).await + count_missing(&cluster, &counters).await, 0, "{moves}");
+        assert!(count_missing(&cluster, &old).await >= 500);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn handoff_goes_on_after_the_new_owner_has_stalled() {
     let origin = FakeOrigin::new(1);

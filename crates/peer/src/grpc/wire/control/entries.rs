@@ -64,10 +64,11 @@ pub(super) fn parse_piece(piece: proto::PushPiece) -> Result<PushedPiece, Error>
 
 fn encode_entry(entry: &PushedEntry) -> proto::Entry {
     let PushedEntry { key, value, meta: PeerMeta { version, age, ttl_left, load_start }, stale_for, rank } = entry;
-    let (idle_ms, heat, is_in_main) = match *rank {
-        Some(EvictionRank::Lru { idle }) => (Some(millis_ceil(idle)), None, false),
-        Some(EvictionRank::S3Fifo { is_in_main, heat }) => (None, Some(heat), is_in_main),
-        None => (None, None, false),
+    let (idle_ms, heat, is_in_main, is_active_put) = match *rank {
+        Some(EvictionRank::Lru { idle }) => (Some(millis_ceil(idle)), None, false, None),
+        Some(EvictionRank::S3Fifo { is_in_main, heat }) => (None, Some(heat), is_in_main, None),
+        Some(EvictionRank::Put { is_active, heat }) => (None, Some(heat), true, Some(is_active)),
+        None => (None, None, false, None),
     };
     let text = |text: Option<&str>| text.map(str::to_owned).unwrap_or_default();
     proto::Entry {
@@ -88,6 +89,7 @@ fn encode_entry(entry: &PushedEntry) -> proto::Entry {
         idle_ms,
         heat,
         is_in_main,
+        is_active_put,
     }
 }
 
@@ -118,7 +120,10 @@ fn parse_entry(entry: proto::Entry, value_len_max: usize) -> Result<PushedEntry,
         load_start: HybridTime::from_bits(load_start),
     };
     let lru = entry.idle_ms.map(|idle| EvictionRank::Lru { idle: Duration::from_millis(idle) });
-    let rank = lru.or(entry.heat.map(|heat| EvictionRank::S3Fifo { is_in_main: entry.is_in_main, heat }));
+    let rank = lru.or(entry.heat.map(|heat| match entry.is_active_put {
+        Some(is_active) => EvictionRank::Put { is_active, heat },
+        None => EvictionRank::S3Fifo { is_in_main: entry.is_in_main, heat },
+    }));
     Ok(PushedEntry { key, value, meta, stale_for: Duration::from_millis(entry.stale_ms), rank })
 }
 

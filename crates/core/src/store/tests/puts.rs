@@ -1,0 +1,113 @@
+//! How the default policy evicts values that can't be loaded again.
+
+use std::ops::Range;
+
+use super::*;
+
+/// How many entries the store holds.
+const HELD: u64 = 1_000 / SCALE;
+
+fn full_store(provenance: Provenance, reads: usize) -> MemoryStore {
+    let store = store(HELD * cost(100), Policy::S3Fifo);
+    write(&store, 0..HELD, provenance);
+    (0..reads).for_each(|_| assert_eq!(read(&store, 0..HELD), HELD));
+    store
+}
+
+fn write(store: &MemoryStore, numbers: Range<u64>, provenance: Provenance) {
+    for number in numbers {
+        assert_eq!(store.write(&key(number), &value(100).unwrap(), provenance, &meta(), at(0)), Inserted::Stored);
+    }
+}
+
+/// Returns the number of hits.
+fn read(store: &MemoryStore, numbers: Range<u64>) -> u64 {
+    numbers.filter(|number| store.get(&key(*number), at(0)).is_some()).count() as u64
+}
+
+fn count_held(store: &MemoryStore, numbers: Range<u64>) -> u64 {
+    numbers.filter(|number| store.peek(&key(*number), at(0)).is_some()).count() as u64
+}
+
+#[test]
+fn unread_puts_outlast_older_values_however_often_those_were_read() {
+    let new = HELD..HELD + HELD * 45 / 100;
+    for (old, reads) in [(Provenance::Put, 0), (Provenance::Put, 3), (Provenance::Loaded, 0), (Provenance::Loaded, 3)] {
+        let store = full_store(old, reads);
+        write(&store, new.clone(), Provenance::Put);
+        assert_eq!(count_held(&store, new.clone()), new.end - new.start, "{old:?}, {reads} reads");
+        write(&store, 2 * HELD..7 * HELD, Provenance::Put);
+        assert_eq!(count_held(&store, 6 * HELD..7 * HELD), HELD, "in the end only the newest are left");
+        assert!(store.stats().touched_max <= TOUCHED_BOUND as u64);
+    }
+}
+
+#[test]
+fn overwriting_a_key_makes_it_a_new_put() {
+    for old in [Provenance::Put, Provenance::Loaded] {
+        let store = full_store(old, 0);
+        write(&store, 0..HELD / 10, Provenance::Put);
+        write(&store, HELD..HELD + HELD * 8 / 10, Provenance::Put);
+        assert_eq!(count_held(&store, 0..HELD / 10), HELD / 10, "{old:?}");
+    }
+}
+
+#[test]
+fn values_in_use_outlast_any_number_of_puts() {
+    for used in [Provenance::Put, Provenance::Loaded] {
+        let store = full_store(used, 0);
+        for step in 10..100 {
+            (0..2).for_each(|_| assert_eq!(read(&store, 0..HELD / 20), HELD / 20, "{used:?}, step {step}"));
+            write(&store, step * HELD / 10..(step + 1) * HELD / 10, Provenance::Put);
+        }
+    }
+}
+
+#[test]
+fn puts_outlast_as_many_loads_as_under_lru_and_then_make_room() {
+    let (store, puts) = (full_store(Provenance::Loaded, 0), HELD..HELD + HELD / 2);
+    write(&store, puts.clone(), Provenance::Put);
+    write(&store, 2 * HELD..2 * HELD + HELD * 4 / 10, Provenance::Loaded);
+    assert_eq!(count_held(&store, puts.clone()), HELD / 2);
+    write(&store, 3 * HELD..4 * HELD, Provenance::Loaded);
+    assert_eq!(count_held(&store, puts), 0);
+}
+
+#[test]
+fn loaded_values_that_come_and_go_do_not_age_a_put() {
+    let store = full_store(Provenance::Loaded, 0);
+    write(&store, HELD..HELD + 1, Provenance::Put);
+    for number in 2 * HELD..4 * HELD {
+        write(&store, number..number + 1, Provenance::Loaded);
+        assert!(store.remove(&key(number)).is_some());
+    }
+    write(&store, HELD + 1..HELD + HELD / 2, Provenance::Put);
+    assert_eq!(count_held(&store, HELD..HELD + HELD / 2), HELD / 2);
+}
+
+#[test]
+fn put_that_is_replaced_by_a_loaded_value_loses_its_standing() {
+    let store = full_store(Provenance::Loaded, 0);
+    write(&store, HELD..HELD + 1, Provenance::Put);
+    write(&store, HELD..HELD + 1, Provenance::Loaded);
+    write(&store, 2 * HELD..2 * HELD + HELD / 2, Provenance::Loaded);
+    assert_eq!(count_held(&store, HELD..HELD + 1), 0);
+}
+
+/// Overwrites and removals leave holes in all four queues, whose chunks then merge.
+#[test]
+fn mixed_store_finds_a_victim_for_every_insert() {
+    let (store, mut random) = (full_store(Provenance::Loaded, 0), fastrand::Rng::with_seed(1));
+    for _ in 0..40 * HELD {
+        let number = random.u64(..HELD * 3 / 2);
+        match random.u8(..8) {
+            0 => drop(store.remove(&key(number))),
+            1..=3 => _ = read(&store, number..number + 1),
+            4..=5 => write(&store, number..number + 1, Provenance::Loaded),
+            _ => write(&store, number..number + 1, Provenance::Put),
+        }
+        assert!(store.stats().items() <= HELD);
+    }
+    store.set_capacity(0);
+    assert_eq!(store.stats().items(), 0);
+}
