@@ -19,8 +19,8 @@ use super::{
 /// The groups that need no table of their own to be databases.
 const IMPLIED_GROUPS: [&str; 3] = [DEFAULT_GROUP, "db0", "db1"];
 
-/// The defaults of a group that is a database. S3-FIFO evicts unread entries early, which would end fresh sessions and
-/// locks first. Redis takes values of 512 MB, and 64 MiB is the most that nodes forward.
+/// The defaults of a group that is a database. The port reports `allkeys-lru`, which the default policy only
+/// approximates, and only without an origin. Redis takes values of 512 MB, and 64 MiB is the most that nodes forward.
 const DATABASE_DEFAULTS: [(&str, &str); 2] = [("policy", "lru"), ("max_value", "64MiB")];
 
 const GROUP_NAMES: List<Text> = List { element: formats::GROUP_NAME, len_max: GROUPS_MAX };
