@@ -65,7 +65,7 @@ pub(crate) mod value;
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -151,6 +151,8 @@ pub struct MemoryStore {
     /// True if the policy reorders entries on every read, so that readers must lock the shard.
     reads_need_lock: bool,
     sweep_position: Mutex<SweepPosition>,
+    /// Whether a mark was raised since the last sweep began.
+    has_new_marks: AtomicBool,
     /// The most entries that one step of a shard scan has visited. Reported in the statistics.
     walked_max: AtomicUsize,
     purges: AtomicUsize,
@@ -190,6 +192,7 @@ impl MemoryStore {
             simulation: CapacitySimulation::new(policy, capacity_bytes),
             reads_need_lock: policy == Policy::Lru,
             sweep_position: Mutex::default(),
+            has_new_marks: AtomicBool::new(false),
             walked_max: AtomicUsize::new(0),
         }
     }
@@ -485,7 +488,12 @@ impl MemoryStore {
             }
         }
         shard.forget_expired(hash);
-        let stored = entry.is_some_and(|(cost, entry)| shard.insert(locator, entry, cost, has_evicted));
+        let stored = entry.is_some_and(|(cost, entry)| {
+            // The mark may have been raised, and the shard swept, while the value was loaded.
+            let removable_at = if self.marks.is_invalidated(&entry) { Moment::default() } else { meta.keep_until };
+            self.shard(hash).sweep_alarm.set(removable_at);
+            shard.insert(locator, entry, cost, has_evicted)
+        });
         self.budget.rebalance(&mut shard, self.shards.len(), had_room);
         if stored { ConditionalInsert::Stored } else { too_large(shard) }
     }
@@ -526,7 +534,7 @@ impl MemoryStore {
     ///
     /// Returns the mark's current timestamp if it is already at or above `to`.
     pub fn raise_mark(&self, mark: Mark, to: HybridTime) -> Result<(), HybridTime> {
-        self.marks.raise(mark, to)
+        self.marks.raise(mark, to).inspect(|()| self.has_new_marks.store(true, Ordering::Release))
     }
 
     /// Returns whether a mark invalidates a value that is not stored here, and whose load started at `load_start`.

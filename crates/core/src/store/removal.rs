@@ -1,6 +1,9 @@
 //! Removes many entries in bounded steps: purges of slots, and the sweep for expired and invalidated entries.
 
-use std::sync::atomic::Ordering;
+use std::{
+    cell::Cell,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use super::{Entry, EvictionReason, MemoryStore, Tier, index::IndexCursor, shard::TOUCHED_MAX};
 use crate::{Moment, placement::Slot};
@@ -15,6 +18,35 @@ pub(crate) struct PurgeCount(usize);
 pub(super) struct SweepPosition {
     shard: usize,
     cursor: IndexCursor,
+}
+
+/// The earliest time at which a sweep may find something in a shard. Until then sweeps skip it, so an idle store costs
+/// next to nothing.
+///
+/// A sweep clears the alarm under the shard's lock, walks the shard, and sets it for the entries that stay. An insert
+/// sets it under the same lock. So either the walk sees the new entry, or the insert sees the cleared alarm.
+pub(super) struct SweepAlarm(AtomicU64);
+
+impl SweepAlarm {
+    pub(super) const fn new() -> Self {
+        Self(AtomicU64::new(Moment::NEVER.as_nanos()))
+    }
+
+    /// Makes the shard due at `at`, unless it is due earlier.
+    #[inline]
+    pub(super) fn set(&self, at: Moment) {
+        if at.as_nanos() < self.0.load(Ordering::Relaxed) {
+            self.0.fetch_min(at.as_nanos(), Ordering::Relaxed);
+        }
+    }
+
+    fn is_due(&self, now: Moment) -> bool {
+        self.0.load(Ordering::Relaxed) <= now.as_nanos()
+    }
+
+    fn clear(&self) {
+        self.0.store(Moment::NEVER.as_nanos(), Ordering::Relaxed);
+    }
 }
 
 /// The result of one bounded step through a shard.
@@ -108,11 +140,19 @@ impl MemoryStore {
 
     /// Removes expired and invalidated entries, resuming where the last call stopped. Returns how many it removed.
     ///
-    /// Examines about `entries_max` entries, rounded up to a table of a few hundred. Other operations can run during a
-    /// sweep, but concurrent sweeps are serialized.
+    /// Examines about `entries_max` entries, rounded up to a table of a few hundred, and skips the shards in which
+    /// nothing can have expired. Other operations can run during a sweep, but concurrent sweeps are serialized.
     pub fn sweep(&self, now: Moment, entries_max: usize) -> usize {
         let mut position = self.sweep_position.lock();
-        self.simulation.sweep(now, &self.marks);
+        let has_new_marks = self.has_new_marks.swap(false, Ordering::Acquire);
+        if has_new_marks {
+            self.shards.iter().for_each(|shard| shard.sweep_alarm.set(Moment::default()));
+        }
+        self.simulation.sweep(now, &self.marks, has_new_marks);
+        if position.cursor == IndexCursor::default() && !self.shards.iter().any(|shard| shard.sweep_alarm.is_due(now)) {
+            self.readers.reclaim();
+            return 0;
+        }
         let mut total_removed = 0;
         let mut remaining = entries_max;
         // A sweep that starts mid-shard must visit that shard again to cover its first part.
@@ -120,9 +160,9 @@ impl MemoryStore {
         let mut shards_done = 0;
         while remaining > 0 && shards_done < shards_max {
             let SweepPosition { shard, cursor } = *position;
-            let step = self.remove_matching_step(shard, cursor, remaining, |entry| self.removal_reason(entry, now));
+            let step = self.sweep_step(shard, cursor, remaining, now);
             total_removed += step.removed;
-            remaining = remaining.saturating_sub(step.touched.max(1));
+            remaining = remaining.saturating_sub(step.touched);
             *position = match step.next {
                 Some(cursor) => SweepPosition { shard, cursor },
                 None => {
@@ -132,5 +172,26 @@ impl MemoryStore {
             };
         }
         total_removed
+    }
+
+    fn sweep_step(&self, shard_index: usize, from: IndexCursor, touched_max: usize, now: Moment) -> RemovalStep {
+        let alarm = &self.shards[shard_index].sweep_alarm;
+        if from == IndexCursor::default() {
+            if !alarm.is_due(now) {
+                return RemovalStep { touched: 0, removed: 0, next: None };
+            }
+            let _locked = self.lock(shard_index);
+            alarm.clear();
+        }
+        let next_expiry = Cell::new(Moment::NEVER);
+        let step = self.remove_matching_step(shard_index, from, touched_max, |entry| {
+            let reason = self.removal_reason(entry, now);
+            if reason.is_none() {
+                next_expiry.set(next_expiry.get().min(entry.keep_until()));
+            }
+            reason
+        });
+        alarm.set(next_expiry.get());
+        step
     }
 }

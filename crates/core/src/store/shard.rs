@@ -14,6 +14,7 @@ use super::{
     policy::{CANDIDATES_MAX, ShardPolicy},
     queue,
     readers::{Readers, ShardReadGuard},
+    removal::SweepAlarm,
     stats::EvictionReason,
     table::{self, TablePosition},
 };
@@ -61,6 +62,8 @@ pub(super) struct StoreShard {
     /// Kept off the mutex's cache line, which is written far more often.
     index: CachePadded<ShardIndex>,
     state: CachePadded<Mutex<StoreShardState>>,
+    /// Every insert reads this, and few change it.
+    pub(super) sweep_alarm: SweepAlarm,
 }
 
 /// The part of a shard that its mutex protects.
@@ -104,7 +107,7 @@ impl StoreShard {
             listener: None,
             expired: None,
         };
-        Self { index: CachePadded(index), state: CachePadded(Mutex::new(state)) }
+        Self { index: CachePadded(index), state: CachePadded(Mutex::new(state)), sweep_alarm: SweepAlarm::new() }
     }
 
     /// Prefetches the first bucket that a lookup of `locator` will read.

@@ -86,6 +86,8 @@ struct SimulationState {
     /// How long an expired value still counts as a hit.
     stale_window: Duration,
     sweep_position: usize,
+    /// No key that the sweep has passed, or that was inserted since, expires before this time.
+    next_expiry: Moment,
     /// Scratch space for the keys that one insert evicts.
     evicted: Vec<u32>,
 }
@@ -114,6 +116,7 @@ impl CapacitySimulation {
             misses: SimulatedMisses::default(),
             stale_window: Duration::ZERO,
             sweep_position: 0,
+            next_expiry: Moment::NEVER,
             evicted: Vec::new(),
         };
         Self { threshold: AtomicU32::new(0), saturated: Box::default(), state: Box::new(Mutex::new(state)) }
@@ -226,17 +229,29 @@ impl CapacitySimulation {
     }
 
     /// Frees the room of some expired and invalidated keys, as the store's sweep does.
-    pub(super) fn sweep(&self, now: Moment, marks: &StoreMarks) {
+    pub(super) fn sweep(&self, now: Moment, marks: &StoreMarks, has_new_marks: bool) {
         let state = &mut *self.state.lock();
         let start = state.sweep_position;
+        if has_new_marks {
+            state.next_expiry = Moment::default();
+        }
+        if start == 0 {
+            if now < state.next_expiry {
+                return;
+            }
+            state.next_expiry = Moment::NEVER;
+        }
         let end = (start + SWEPT_KEYS_MAX).min(state.keys.capacity());
         state.sweep_position = if end == state.keys.capacity() { 0 } else { end };
         for number in start as u32..end as u32 {
             let Some(key) = state.keys.get(number as usize) else { continue };
             let is_invalidated = marks.covers(key.tags.as_deref(), key.load_start);
             for miniature in &mut state.miniatures {
-                if is_invalidated || miniature.fresh_until(number).is_some_and(|at| at + state.stale_window <= now) {
+                let Some(expiry) = miniature.fresh_until(number).map(|at| at + state.stale_window) else { continue };
+                if is_invalidated || expiry <= now {
                     miniature.remove(number);
+                } else {
+                    state.next_expiry = state.next_expiry.min(expiry);
                 }
             }
             state.forget_if_evicted(number);
@@ -316,6 +331,7 @@ impl SimulationState {
     fn insert(&mut self, index: usize, number: u32, entry: &Entry, fresh_until: Moment) {
         let cost = u32::try_from(entry.cost()).unwrap_or(u32::MAX);
         let locator = self.keys[number as usize].hash.locator();
+        self.next_expiry = self.next_expiry.min(fresh_until);
         self.miniatures[index]
             .insert(number, locator, (cost, fresh_until, is_put(entry)), |evicted| self.evicted.push(evicted));
     }
@@ -407,6 +423,21 @@ mod tests {
             let agree = simulated.iter().zip(misses).all(|(simulated, real)| simulated.abs_diff(real) * 100 <= real);
             assert!(agree, "{policy:?}, {put_thirds}: {simulated:?} against {misses:?}");
         }
+    }
+
+    #[test]
+    fn sweep_frees_the_sampled_keys_that_expire_or_are_invalidated() {
+        let (store, at) = (store(Policy::S3Fifo, 1 << 30).simulating(), Moment::from_nanos);
+        for (key, until) in sampled_keys(&store, 3).into_iter().zip([10, 20, u64::MAX]) {
+            let _stored = store.insert(&key.to_le_bytes(), Some(Value::from("v")), meta_until(until));
+        }
+        let left_at = |now| {
+            store.sweep(at(now), usize::MAX);
+            store.take_simulated_misses().sampled_keys
+        };
+        assert_eq!([9, 10, 19, 20].map(left_at), [3, 2, 2, 1]);
+        store.raise_mark(crate::store::Mark::All, meta_until(0).load_start).unwrap();
+        assert_eq!(left_at(20), 0);
     }
 
     #[test]

@@ -141,6 +141,25 @@ fn sweep_resumes_and_reclaims_expired_entries() {
 }
 
 #[test]
+fn sweep_examines_nothing_until_an_entry_can_be_removed() {
+    let store = MemoryStore::new(StoreConfig { shards: Some(4), ..StoreConfig::default() });
+    // Returns how many entries a sweep removed, or `None` if it examined none.
+    let sweep = |now| {
+        let removed = store.sweep(at(now), usize::MAX);
+        (store.walked_max.swap(0, Ordering::Relaxed) > 0).then_some(removed)
+    };
+    assert_eq!(sweep(0), None);
+    for (number, until) in (0..300).zip([10, 20, u64::MAX].into_iter().cycle()) {
+        let _ = store.insert(&key(number), value(10), meta_until(until));
+    }
+    assert_eq!([9, 10, 19, 20, 1_000].map(sweep), [None, Some(100), None, Some(100), None]);
+    store.raise_mark(Mark::All, meta().load_start).unwrap();
+    assert_eq!([1_000; 2].map(sweep), [Some(100), None]);
+    let _ = store.insert(b"loaded before the mark", value(10), meta());
+    assert_eq!([1_000; 2].map(sweep), [Some(1), None]);
+}
+
+#[test]
 fn evictions_are_counted_by_reason_and_tier() {
     let store = store(1 << 20, Policy::S3Fifo);
     let hot = Meta { tier: Tier::Hot, slot: slot(9), ..meta_until(10) };
