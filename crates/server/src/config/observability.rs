@@ -27,8 +27,8 @@ section! {
 section! {
     /// What the console, `larder top` and the admin API show.
     pub(crate) struct ConsoleConfig {
-        /// Whether the lists of hot keys hide the keys' text. Set it on every node if keys hold personal data or
-        /// secrets.
+        /// Whether the lists of hot keys hide the keys' text, and failed loads are reported without their keys. Set it
+        /// on every node if keys hold personal data or secrets.
         mask_keys: bool = Boolean, Default("false");
     }
 }
