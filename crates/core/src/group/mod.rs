@@ -80,7 +80,7 @@ mod feed;
 mod fill;
 mod handoff;
 mod hot;
-mod insight;
+pub(crate) mod insight;
 pub(crate) mod journal;
 mod marks;
 mod origin_calls;

@@ -1,25 +1,46 @@
 //! [`OriginLog`]: tells operators what is wrong with a group's origin.
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::{
+    fmt::Display,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
-use crate::{Error, Excerpt, LogLimit, UpdateError, stats::Failures};
+use crate::{Error, Excerpt, Key, LogLimit, UpdateError, stats::Failures, support::QuotedKey};
 
 pub(crate) struct OriginLog {
     group: Arc<str>,
     address: Option<Box<str>>,
     limit: LogLimit,
     pub(crate) failures: Failures,
+    /// Off at first, because keys may be secret.
+    pub(crate) names_keys: AtomicBool,
 }
 
 impl OriginLog {
     pub(super) fn new(group: Arc<str>, address: Option<&str>) -> Self {
-        Self { group, address: address.map(Box::from), limit: LogLimit::default(), failures: Failures::default() }
+        Self {
+            group,
+            address: address.map(Box::from),
+            limit: LogLimit::default(),
+            failures: Failures::default(),
+            names_keys: AtomicBool::new(false),
+        }
     }
 
-    pub(super) fn load_failed(&self, error: &Error) {
-        self.failed("load", error, error.reason());
+    /// Returns `key` as operators may see it, if they may.
+    pub(crate) fn quote<'a>(&self, key: &'a [u8]) -> Option<QuotedKey<'a>> {
+        self.names_keys.load(Ordering::Relaxed).then_some(QuotedKey(key))
+    }
+
+    /// A batch is named by its first key.
+    pub(super) fn load_failed(&self, key: &Key, error: &Error) {
+        self.failed("load", key, error, error.reason());
         if !error.is_about_one_key() {
-            self.failures.add(error, error.reason());
+            self.failures.add(self.quote(key.as_bytes()), error, error.reason());
         }
     }
 
@@ -27,15 +48,16 @@ impl OriginLog {
     pub(crate) fn count_failed_write<T>(&self, results: &[Result<T, UpdateError>]) {
         let mut errors = results.iter().filter_map(|result| result.as_ref().err());
         if let Some(error) = errors.find(|it| matches!(it, UpdateError::Unreached(_) | UpdateError::Unknown(_))) {
-            self.failures.add(error, error.reason());
+            self.failures.add(None, error, error.reason());
         }
     }
 
     /// Logs that a `request`, such as "load", failed. `reason` is the origin's own.
-    pub(super) fn failed(&self, request: &str, error: &dyn Display, reason: Option<&str>) {
+    pub(super) fn failed(&self, request: &str, key: &Key, error: &dyn Display, reason: Option<&str>) {
         let (origin, error) = (self.address.as_deref(), Excerpt(format_args!("{error:#}")).to_string());
         if let Some(skipped) = self.limit.admit((request, &error)) {
-            tracing::warn!(group = %self.group, origin, %error, reason, skipped, "a {request} failed");
+            let key = self.quote(key.as_bytes()).map(tracing::field::display);
+            tracing::warn!(group = %self.group, origin, key, %error, reason, skipped, "a {request} failed");
         }
     }
 

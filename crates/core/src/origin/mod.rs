@@ -176,6 +176,7 @@ impl Origin {
     ) -> Result<Applied, UpdateError> {
         let Some(store) = &self.store else { return Err(UpdateError::refused("the origin takes no writes")) };
         let (start, deadline, running) = (clock.now(), update.deadline, OriginCall::write(self, &update.key, permit));
+        let key = update.key.clone();
         let updating = pin!(AssertUnwindSafe(async { store.update_and_confirm(update).await }).catch_unwind());
         let updating = running.run(updating);
         let span = OpenSpan::child_of_current("larder.origin.write", SpanKind::Client);
@@ -193,7 +194,7 @@ impl Origin {
         stats.duration.observe(clock.now().since(start));
         stats.results.of(label).add(1);
         if let Err(error) = &result {
-            self.log.failed("write", error, error.reason());
+            self.log.failed("write", &key, error, error.reason());
             self.log.count_failed_write(slice::from_ref(&result));
         }
         match (span, &result) {
@@ -220,7 +221,7 @@ impl Origin {
         let call = |deadline| self.loader.load(request(key.clone(), None, context.limits, deadline));
         let loaded = self.call(permit, slice::from_ref(key), deadline, call, context).await;
         let found = loaded.and_then(|loaded| validate_loaded(loaded, None, context.limits));
-        found.inspect_err(|error| self.log.failed("read after a write", error, error.reason())).ok()
+        found.inspect_err(|error| self.log.failed("read after a write", key, error, error.reason())).ok()
     }
 
     pub(crate) fn loader(&self) -> &dyn Loader {
@@ -328,7 +329,7 @@ impl Origin {
         let mut unanswered: Vec<usize> = (0..keys.len()).filter(|&place| !is_answered[place]).collect();
         if let Some(error) = &mut fatal_error {
             let failed: Vec<&Key> = unanswered.iter().map(|&place| &keys[place]).collect();
-            self.log.load_failed(error);
+            self.log.load_failed(failed.first().copied().unwrap_or(&keys[0]), error);
             // The error may be about any key of the batch.
             *error = error_of_others(error);
             self.breaker.record_batch_failure(&failed, error, permit.acquired_at, permit.response_count);
@@ -443,7 +444,7 @@ impl Origin {
             // A key that the loader rejects is the client's mistake, and says nothing about the origin.
             Err(error) if error.is_invalid() => {}
             Err(error) => {
-                self.log.load_failed(error);
+                self.log.load_failed(key, error);
                 self.breaker.record_failure(key, error, permit.acquired_at, permit.response_count);
             }
         }

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use parking_lot::Mutex;
 
 use super::Counter;
-use crate::{Error, ErrorKind, Excerpt};
+use crate::{Error, ErrorKind, Excerpt, support::QuotedKey};
 
 /// The failures of one kind of request.
 #[derive(Default, Debug)]
@@ -16,10 +16,11 @@ pub struct Failures {
 
 impl Failures {
     /// Counts a failure. `reason` is the origin's own.
-    pub(crate) fn add(&self, error: &dyn Display, reason: Option<&str>) {
+    pub(crate) fn add(&self, key: Option<QuotedKey<'_>>, error: &dyn Display, reason: Option<&str>) {
         // Of failures that happen at once, any will do.
         if let Some(mut latest) = self.latest.try_lock() {
-            *latest = reason.map_or_else(|| format!("{error:#}"), |reason| format!("{error:#} ({reason})"));
+            let key = key.map(|key| format!("key {key}: ")).unwrap_or_default();
+            *latest = reason.map_or_else(|| format!("{key}{error:#}"), |reason| format!("{key}{error:#} ({reason})"));
         }
         self.count.add(1);
     }
@@ -27,8 +28,14 @@ impl Failures {
     /// Counts a caller's failed request, unless it was malformed or its condition was not met.
     #[cold]
     pub(crate) fn add_request(&self, error: &Error) {
+        self.add_request_for(None, error);
+    }
+
+    /// Like [`add_request`](Self::add_request), and names the key.
+    #[cold]
+    pub(crate) fn add_request_for(&self, key: Option<QuotedKey<'_>>, error: &Error) {
         if error.is_retryable() || matches!(error.kind(), ErrorKind::Origin | ErrorKind::Indeterminate) {
-            self.add(error, None);
+            self.add(key, error, None);
         }
     }
 

@@ -29,3 +29,21 @@ impl<T: fmt::Display> fmt::Display for Excerpt<T> {
         if chars.next().is_some() { f.write_char('…') } else { Ok(()) }
     }
 }
+
+/// The most bytes that a [`QuotedKey`] shows. Even if all are escaped, an excerpt has room for the error after it.
+const KEY_BYTES_MAX: usize = 128;
+
+/// Displays the start of a key in quotes. Quotes, invisible characters and invalid UTF-8 are escaped.
+#[derive(Clone, Copy)]
+pub(crate) struct QuotedKey<'a>(pub(crate) &'a [u8]);
+
+impl fmt::Display for QuotedKey<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (shown, rest) = self.0.split_at(self.0.len().min(KEY_BYTES_MAX));
+        f.write_char('"')?;
+        for chunk in shown.utf8_chunks() {
+            write!(f, "{}{}", chunk.valid().escape_debug(), chunk.invalid().escape_ascii())?;
+        }
+        f.write_str(if rest.is_empty() { "\"" } else { "\"…" })
+    }
+}

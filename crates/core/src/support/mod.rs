@@ -16,6 +16,7 @@ pub(crate) use self::{
     bisection::Halves,
     checksum::{CRC_16, CRC_64, crc_32},
     entropy::{FastRandomState, RandomState, spawn_blocking},
+    excerpt::QuotedKey,
     rules::{Rule, is_enabled},
 };
 pub use self::{excerpt::Excerpt, log_limit::LogLimit, runtime::NodeRuntime};

@@ -55,3 +55,20 @@ async fn failed_loads_are_logged_now_and_then_with_a_reason_that_clients_do_not_
     }
     assert_eq!(["a load failed", "jars", "pantry:5432", "no such shelf"].map(|part| log.count(part)), [2; 4]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn failed_load_names_its_key_escaped_and_shortened_but_only_on_request() {
+    let key = [&b"a\"\n\x1b\xff"[..], "é\u{202e}".as_bytes(), &[b'k'; 1_000]].concat();
+    let quoted = format!(r#""a\"\n\u{{1b}}\xffé\u{{202e}}{}"…"#, "k".repeat(118));
+    for names_keys in [false, true] {
+        let (log, (_node, group)) = (LogCapture::start(), group_before(SlowOrigin(Err(Error::origin("refused")))));
+        if names_keys {
+            larder_core::internal::name_failed_keys(&group);
+        }
+        assert_eq!(group.get(&key, 5 * SECOND).await.unwrap_err().to_string(), "refused");
+        assert_eq!(["a load failed", &quoted].map(|part| log.count(part)), [1, usize::from(names_keys)]);
+        let latest = if names_keys { format!("key {quoted}: refused") } else { "refused".to_owned() };
+        assert_eq!(group.origin_failures().unwrap().latest(), latest);
+        assert_eq!(group.failed_requests().gets.latest(), latest);
+    }
+}

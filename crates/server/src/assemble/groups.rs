@@ -53,6 +53,7 @@ pub(crate) struct GroupHost {
     node: Node,
     journal: Option<Journal>,
     has_fixed_members: bool,
+    masks_keys: bool,
     origins: Mutex<BTreeMap<String, HostedOrigin>>,
     flushing: Mutex<Flushing>,
 }
@@ -69,12 +70,13 @@ struct Flushing {
 }
 
 impl GroupHost {
-    pub(super) fn new(node: Node, discovery: Discovery, journal: Option<Journal>, behind: Option<Behind>) -> Self {
-        let has_fixed_members = matches!(discovery, Discovery::None | Discovery::Static);
+    pub(super) fn new(node: Node, whole: &DaemonConfig, journal: Option<Journal>, behind: Option<Behind>) -> Self {
+        let has_fixed_members = matches!(whole.config().cluster.discovery, Discovery::None | Discovery::Static);
         Self {
             node,
             journal,
             has_fixed_members,
+            masks_keys: whole.observability.console.mask_keys,
             origins: Mutex::default(),
             flushing: Mutex::new(Flushing { behind, ..Flushing::default() }),
         }
@@ -112,6 +114,9 @@ impl GroupHost {
             }
             (_, loader, _) => self.node.open_group(name, settings, loader)?,
         };
+        if !self.masks_keys {
+            larder_core::internal::name_failed_keys(&group);
+        }
         if let Some(changes) = changes {
             hosted.feed_task.spawn(async move { match group.follow_feed(changes).await {} }.boxed());
         }

@@ -307,7 +307,7 @@ async fn assemble_parts(
         let redis = redis::server(node.core().clone(), &whole.redis);
         let start_exporter = |client| Exporter::new(client, node.core(), whole);
         let exporter = otlp.clone().map(start_exporter).transpose()?.map(Box::new);
-        let groups = Arc::new(GroupHost::new(node.core().clone(), config.cluster.discovery, journal.clone(), behind));
+        let groups = Arc::new(GroupHost::new(node.core().clone(), whole, journal.clone(), behind));
         for ((name, group), origin) in config.groups.iter().zip(origins) {
             groups.open(name, group, origin, &wrap_loader)?;
         }

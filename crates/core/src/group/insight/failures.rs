@@ -1,5 +1,7 @@
 //! What has gone wrong in a group, for the metrics and the daemon's list of problems.
 
+use std::sync::atomic::Ordering;
+
 use crate::{Group, stats::Failures};
 
 /// The requests of this node's callers that the cluster or the origin failed or refused.
@@ -10,6 +12,13 @@ pub struct FailedRequests {
     pub gets: Failures,
     /// Puts, deletes and invalidations of keys.
     pub writes: Failures,
+}
+
+/// Makes the group name the key of a failed load in its log and its [`Failures`].
+pub fn name_failed_keys(group: &Group) {
+    if let Some(origin) = group.0.origin.get() {
+        origin.log.names_keys.store(true, Ordering::Relaxed);
+    }
 }
 
 #[doc(hidden)]

@@ -2,7 +2,7 @@
 
 mod curve;
 mod events;
-mod failures;
+pub(crate) mod failures;
 mod hot_keys;
 mod spans;
 

@@ -240,7 +240,7 @@ impl Group {
     /// Counts a get that ended without an answer.
     pub(super) fn count_miss(&self, key: &[u8], error: Option<&Error>) {
         if let Some(error) = error {
-            self.0.failed.gets.add_request(error);
+            self.0.failed.gets.add_request_for(self.0.origin.get().and_then(|origin| origin.log.quote(key)), error);
         }
         self.0.hot_keys.sample_get(key, self.0.cache.stats().misses.increment());
     }

@@ -196,7 +196,7 @@ impl Drop for OriginWriteTimer<'_> {
         stats.duration.observe(self.group.now().since(self.start));
         stats.results.of(self.result).add(1);
         if let Some(origin) = self.group.0.origin.get().filter(|_| self.result == RequestResult::Timeout) {
-            origin.log.failures.add(&"the origin did not answer a write in time", None);
+            origin.log.failures.add(None, &"the origin did not answer a write in time", None);
         }
     }
 }

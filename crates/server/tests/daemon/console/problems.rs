@@ -157,6 +157,21 @@ async fn failed_reload_and_old_certificate() {
 }
 
 #[tokio::test]
+async fn failed_load_is_reported_with_its_key_unless_keys_are_masked() {
+    let origin = larder_testkit::http::origin::Origin::start().await;
+    for is_masked in [false, true] {
+        let group = format!("[groups.{GROUP}.origin]\nkind = 'http'\nurl = '{}{{key}}'\n", origin.url());
+        let node = Daemon::start(&format!("{FREE_PORTS}[console]\nmask_keys = {is_masked}\n{group}")).await;
+        assert_eq!(node.send(get_key("broken")).await.status, 502);
+        let problem = named(&node, "origin").await;
+        wait_until("the log line", async || node.stderr().contains("a load failed")).await;
+        for report in [problem.to_string(), node.stderr()] {
+            assert_eq!(report.contains("broken"), !is_masked, "{report}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn token_sees_the_problems_of_its_groups_and_only_an_admin_their_errors() {
     let origin = larder_testkit::http::origin::Origin::start().await;
     let origins =
