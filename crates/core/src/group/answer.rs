@@ -206,7 +206,16 @@ impl FetchedValue {
             Outcome::Stale { .. } => Self::STALE,
             Outcome::Hit(_) | Outcome::Miss { .. } => answer.ttl_left.map_or(Moment::NEVER, |left| now + left),
         };
-        Self { value: answer.value, version: answer.version, load_start, fresh_until, source, stored: false }
+        let is_private = is_private(&answer);
+        Self {
+            value: answer.value,
+            version: answer.version,
+            load_start,
+            fresh_until,
+            source,
+            stored: false,
+            is_private,
+        }
     }
 
     /// The `fresh_until` of a value that a peer served stale. Only that peer knows the real expiry.

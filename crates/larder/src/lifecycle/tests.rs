@@ -315,7 +315,7 @@ async fn joiner_that_is_stopped_before_its_peers_list_it_holds_up_no_invalidatio
     let announcement = async {
         sleep(SECOND / 5).await;
         a.change_view(view(MemberState::Draining)).unwrap();
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
     tokio::select! {
         _ = drain(&b, &LaggingMembership).run(async |_| network.remove("b"), || ()) => {}

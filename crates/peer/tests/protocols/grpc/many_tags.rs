@@ -66,7 +66,7 @@ async fn answer(peer: &mut Raw, outcome: Outcome) -> Op {
 
 fn unknown_operation() -> Outcome {
     let message = "unknown operation: this node runs an older version".into();
-    Outcome::Failed(proto::Failed { slug: "bad-request".into(), message, retry_after_ms: None })
+    Outcome::Failed(proto::Failed { slug: "bad-request".into(), message, ..Default::default() })
 }
 
 /// Sends a request from a node whose hello says nothing of tags, and returns the response.
