@@ -138,6 +138,9 @@ impl Miniature {
             return self.push(number, resident);
         }
         if is_put {
+            if old.is_none() {
+                self.turnover.count_put();
+            }
             self.activate(number, resident);
             return;
         }

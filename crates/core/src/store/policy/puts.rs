@@ -59,6 +59,12 @@ impl Turnover {
         }
     }
 
+    /// Counts a put of a new key, which takes the room of a vacancy too.
+    #[inline]
+    pub(super) const fn count_put(&mut self) {
+        self.vacancies = self.vacancies.saturating_sub(1);
+    }
+
     #[inline]
     pub(super) const fn count_vacancy(&mut self) {
         self.vacancies += 1;
@@ -85,11 +91,13 @@ pub(super) struct PutQueues {
     queues: [EvictionQueue; 2],
     bytes: [u64; 2],
     pub(super) turnover: Turnover,
+    /// Whether the latest entry came from another store.
+    is_receiving: bool,
 }
 
 impl PutQueues {
     pub(super) fn new() -> Self {
-        Self { queues: [EvictionQueue::EMPTY; 2], bytes: [0; 2], turnover: Turnover::default() }
+        Self { queues: [EvictionQueue::EMPTY; 2], bytes: [0; 2], turnover: Turnover::default(), is_receiving: false }
     }
 
     #[inline]
@@ -97,9 +105,17 @@ impl PutQueues {
         self.bytes[0] + self.bytes[1]
     }
 
-    /// Starts tracking a value that was just put.
-    pub(super) fn admit(&mut self, chunks: &mut ChunkPool, locator: Locator, entry: &Entry) {
+    /// Starts tracking a value that was just put, and returns how many others moved.
+    pub(super) fn admit(
+        &mut self,
+        chunks: &mut ChunkPool,
+        locator: Locator,
+        entry: &Entry,
+        index: PinnedIndex<'_>,
+    ) -> usize {
         self.push(chunks, locator, entry, ACTIVE_FLAG, self.turnover.now);
+        // A handoff may send all active entries first. If they became inactive, they would go before the older ones.
+        if std::mem::take(&mut self.is_receiving) { 0 } else { self.balance(chunks, index) }
     }
 
     /// Stops tracking an entry, and returns how many others moved.
@@ -110,7 +126,7 @@ impl PutQueues {
     }
 
     /// Makes the oldest active entries inactive if their queue is the larger one. Returns how many moved.
-    pub(super) fn balance(&mut self, chunks: &mut ChunkPool, index: PinnedIndex<'_>) -> usize {
+    fn balance(&mut self, chunks: &mut ChunkPool, index: PinnedIndex<'_>) -> usize {
         let mut moved = 0;
         while moved < DEACTIVATIONS_MAX
             && self.bytes[0] < self.bytes[1]
@@ -178,6 +194,7 @@ impl PutQueues {
 
     /// Starts tracking an entry that comes from another store.
     pub(super) fn restore(&mut self, chunks: &mut ChunkPool, locator: Locator, entry: &Entry, is_active: bool) {
+        self.is_receiving = true;
         self.push(chunks, locator, entry, if is_active { ACTIVE_FLAG } else { 0 }, self.turnover.now);
     }
 

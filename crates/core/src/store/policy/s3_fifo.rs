@@ -103,11 +103,6 @@ impl S3Fifo {
         self.small_bytes > self.history.small_target_bytes(limit.saturating_sub(self.puts.bytes()))
     }
 
-    fn admit_put(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>) -> usize {
-        self.puts.admit(&mut self.chunks, locator, entry);
-        self.puts.balance(&mut self.chunks, index)
-    }
-
     /// Takes an entry out of its queue, and returns how many others moved.
     fn unlink(&mut self, entry: &Entry, index: PinnedIndex<'_>) -> usize {
         if is_put(entry) {
@@ -155,7 +150,8 @@ impl S3Fifo {
 impl EvictionPolicy for S3Fifo {
     fn admit(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, limit: u64, fits: bool) -> usize {
         if is_put(entry) {
-            return self.admit_put(locator, entry, index);
+            self.puts.turnover.count_put();
+            return self.puts.admit(&mut self.chunks, locator, entry, index);
         }
         self.items += 1;
         self.puts.turnover.count_admission();
@@ -181,7 +177,7 @@ impl EvictionPolicy for S3Fifo {
 
     fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>) -> usize {
         if is_put(new) {
-            return self.unlink(old, index) + self.admit_put(locator, new, index);
+            return self.unlink(old, index) + self.puts.admit(&mut self.chunks, locator, new, index);
         }
         if is_put(old) {
             let moved = self.unlink(old, index);

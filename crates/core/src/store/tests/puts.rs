@@ -86,6 +86,26 @@ fn loaded_values_that_come_and_go_do_not_age_a_put() {
 }
 
 #[test]
+fn loaded_values_regain_the_room_that_puts_took_after_their_removal() {
+    let store = full_store(Provenance::Loaded, 0);
+    (0..HELD).for_each(|number| assert!(store.remove(&key(number)).is_some()));
+    write(&store, HELD..2 * HELD, Provenance::Put);
+    write(&store, 0..HELD / 2, Provenance::Loaded);
+    assert_eq!(count_held(&store, 0..HELD / 2), HELD / 2);
+}
+
+#[test]
+fn active_puts_that_are_handed_over_first_outlast_the_inactive_ones() {
+    let (store, active) = (store(HELD * cost(100), Policy::S3Fifo), 0..HELD / 2);
+    for number in 0..HELD {
+        write(&store, number..number + 1, Provenance::Put);
+        store.restore_rank(&key(number), EvictionRank::Put { is_active: active.contains(&number), heat: 0 }, at(0));
+    }
+    write(&store, HELD..HELD + HELD * 4 / 10, Provenance::Put);
+    assert_eq!(count_held(&store, active), HELD / 2);
+}
+
+#[test]
 fn put_that_is_replaced_by_a_loaded_value_loses_its_standing() {
     let store = full_store(Provenance::Loaded, 0);
     write(&store, HELD..HELD + 1, Provenance::Put);

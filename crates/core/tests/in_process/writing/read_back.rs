@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use larder_core::{
     Group, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
     peer::Condition,
+    store::Tags,
     testing::{fake_peer::FakeNetwork, fake_store::FakeStore, origin::FakeOrigin},
 };
 
