@@ -11,7 +11,7 @@ use crate::{
     cluster::KeyRoute,
     flight::{Leader, Sealed},
     group::{
-        FlightResult, Group, JoinedFlight, ROUTE_TRIES_MAX,
+        FlightResult, Group, JoinedFlight, ROUTE_TRIES_MAX, alias,
         answer::{FetchedValue, looks_private, mark_owner_hit},
         owner_unstable_error, split_join_outcome, unreachable_error, wait_error,
     },
@@ -281,6 +281,9 @@ impl Group {
         let was_cached = lease.is_some() || meta.is_some_and(|meta| meta.load_start == HybridTime::default());
         let load_start = if was_cached { mark_owner_hit(load_start) } else { load_start };
         let version = meta.map(|meta| meta.version);
+        // An older release serves an unflushed put with its marks (G9). It does not cache that, so it is no hit.
+        let value =
+            if !was_cached && self.writes_behind() { value.map(|it| alias::take_spelling(it).0) } else { value };
         FetchedValue { value, version, load_start, fresh_until, source: Source::Peer, stored: false, is_private }
     }
 

@@ -98,6 +98,7 @@ impl OriginOutcome {
 impl Group {
     /// Admits a write, executes it immediately or through the [queue](Self::write_queued), and counts the result.
     pub(in crate::group) async fn write_as_owner(&self, mut write: PeerWrite, slot: Slot) -> Result<Version, Error> {
+        alias::restore_ttl(&mut write.op);
         let admitted = {
             let admission = self.0.admission.admit_write(&write, slot).await;
             // A previous owner reports that its write has ended. Handle that only after the wait above, because this
