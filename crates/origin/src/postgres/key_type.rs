@@ -67,14 +67,18 @@ impl KeyType {
         Some(parsed?.into_bytes().into())
     }
 
+    /// Returns whether some keys of this type have a canonical spelling other than their own.
+    pub(super) const fn has_spellings(self) -> bool {
+        matches!(self, Self::Column(ColumnType::Uuid)) || !matches!(self, Self::Column(_) | Self::Enum)
+    }
+
     /// Returns the spelling under which a valid key is cached.
     fn canonical(self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
         match self {
             Self::Citext => Some(key.to_ascii_lowercase().into()),
             Self::Padded => Some(key[..=key.iter().rposition(|byte| *byte != b' ')?].into()),
-            Self::Column(ColumnType::Uuid) => self.parse(key),
-            Self::Column(_) | Self::Enum => None,
-            _ => self.parse(key),
+            _ if self.has_spellings() => self.parse(key),
+            _ => None,
         }
     }
 

@@ -1,7 +1,8 @@
 //! Keeps writes that wait for locked rows from taking the connections that loads and other writes need.
 //!
 //! Writes may use only a part of the pool. A few of them may wait a second for a lock. All others give up almost at
-//! once, free their connection, and are tried again later.
+//! once, free their connection, and are tried again later. A `CALL` has no such limit, because a procedure may have
+//! committed a part of its work by then.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ const CONNECTIONS_PER_RESERVED: usize = 4;
 const LOCK_WAIT: Duration = Duration::from_millis(20);
 
 /// How long a few single writes wait, so that they also get a row for which other transactions queue all the time.
-const PATIENT_LOCK_WAIT: Duration = Duration::from_secs(1);
+pub(super) const PATIENT_LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// The turns that writes take on a pool's connections.
 pub(super) struct WriteTurns {
@@ -36,14 +37,15 @@ pub(super) struct WriteTurn<'turns> {
 impl WriteTurns {
     pub(super) fn new(connections: usize) -> Self {
         let share = (connections - connections.div_ceil(CONNECTIONS_PER_RESERVED)).max(1);
-        Self { all: Semaphore::new(share), patient: Semaphore::new(share / 2) }
+        Self { all: Semaphore::new(share), patient: Semaphore::new((share / 2).max(1)) }
     }
 
     /// Waits for a turn to write `len` updates.
     pub(super) async fn acquire(&self, len: usize) -> WriteTurn<'_> {
+        // This comes first, so that only a few patient writes are ever ahead of another in the queue.
+        let patient = if len == 1 { self.patient.try_acquire().ok() } else { None };
         // The semaphores are never closed.
         let turn = self.all.acquire().await.ok();
-        let patient = if len == 1 { self.patient.try_acquire().ok() } else { None };
         let lock_wait = if patient.is_some() { PATIENT_LOCK_WAIT } else { LOCK_WAIT };
         WriteTurn { _permits: [turn, patient], lock_wait }
     }
@@ -73,43 +75,25 @@ pub(super) struct WriteSession<'connection> {
 impl WriteSession<'_> {
     /// Returns the SQL that starts a transaction.
     pub(super) fn begin(self) -> String {
-        format!("BEGIN; SET LOCAL {}", self.setting())
-    }
-
-    fn setting(self) -> String {
         // Zero would mean no limit.
-        format!("lock_timeout = {}", self.lock_wait.as_millis().max(1))
+        format!("BEGIN; SET LOCAL lock_timeout = {}", self.lock_wait.as_millis().max(1))
     }
 
     /// Runs a statement in a transaction of its own, and returns the number of changed rows.
     pub(super) async fn commit(self, statement: impl Future<Output = Result<u64, Error>>) -> Result<u64, Error> {
-        self.between(&self.begin(), statement, "COMMIT").await
+        self.transact(statement, "COMMIT").await
     }
 
     /// Returns the number of rows that a statement would change.
     pub(super) async fn rehearse(self, statement: impl Future<Output = Result<u64, Error>>) -> Result<u64, Error> {
-        self.between(&self.begin(), statement, "ROLLBACK").await
-    }
-
-    /// Runs a `CALL`. A procedure may commit, which a transaction block forbids, so the limit is set for the session.
-    /// Behind a pooler that would affect other clients, and the call waits as long as the server lets it.
-    pub(super) async fn call(self, statement: impl Future<Output = Result<u64, Error>>) -> Result<u64, Error> {
-        if !self.connection.has_own_session() {
-            return statement.await;
-        }
-        self.between(&format!("SET {}", self.setting()), statement, "RESET lock_timeout").await
+        self.transact(statement, "ROLLBACK").await
     }
 
     /// Takes one round trip. Each of the three is sent when it is first polled, so no other statement that shares the
     /// connection gets between them.
-    async fn between(
-        self,
-        before: &str,
-        statement: impl Future<Output = Result<u64, Error>>,
-        after: &str,
-    ) -> Result<u64, Error> {
+    async fn transact(self, statement: impl Future<Output = Result<u64, Error>>, end: &str) -> Result<u64, Error> {
         let client = self.connection.client();
-        match join3(client.batch_execute(before), statement, client.batch_execute(after)).await {
+        match join3(client.batch_execute(&self.begin()), statement, client.batch_execute(end)).await {
             (Err(error), Err(_), _) | (_, Err(error), _) | (_, _, Err(error)) => Err(error),
             // A statement that has succeeded stands, even if its limit could not be set.
             (_, Ok(changed), Ok(())) => Ok(changed),

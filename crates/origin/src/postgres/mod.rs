@@ -395,7 +395,9 @@ async fn find_unknown_spellings(connection: &PooledConnection, select: &str) -> 
         WHERE NOT collisdeterministic AND lower(attname) = lower($1) AND strpos(lower($2), lower(relname)) > 0";
     let prepared = connection.prepared();
     match prepared.select.key_type {
-        key_type if key_type != prepared.spelled_as => Some("the rule of the key's type may not hold here"),
+        key_type if key_type != prepared.spelled_as => {
+            Some("the rule of the key's type may not hold in select, upsert or delete")
+        }
         KeyType::Citext => Some("citext also ignores the case of letters outside ASCII"),
         KeyType::Column(ColumnType::Jsonb) => Some("jsonb ignores spaces and the order of members"),
         _ => {

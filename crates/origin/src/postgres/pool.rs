@@ -327,11 +327,6 @@ impl PooledConnection {
         &self.connection.prepared
     }
 
-    /// Returns false behind a pooler, which may run each transaction in another session.
-    pub(super) const fn has_own_session(&self) -> bool {
-        self.connection.uses_names
-    }
-
     pub(super) fn warn_of_several_rows(&self) {
         crate::sql::warn_of_several_rows(&self.pool.0.log_limit, &self.pool.0.sql.select);
     }

@@ -86,10 +86,10 @@ pub(super) fn to_update_error(error: &Error, sql: &SqlStatements) -> UpdateError
     let describe = |what: &str| {
         let with_detail =
             |detail| larder_core::Error::origin(format!("the PostgreSQL origin {what} ({detail}): see its log"));
-        match error.as_db_error() {
-            Some(error) => with_detail(format!("SQLSTATE {}", sqlstate(error))).with_reason(error.message()),
-            None => with_detail(root_cause(error)),
-        }
+        let Some(error) = error.as_db_error() else { return with_detail(root_cause(error)) };
+        let error = with_detail(format!("SQLSTATE {}", sqlstate(error))).with_reason(error.message());
+        // A procedure may have committed before it failed.
+        if sql.has_call() { error.withdrawing_key() } else { error }
     };
     match rejection_cause(error) {
         Some(RejectionCause::InvalidWrite) if !error.as_db_error().is_some_and(|error| lacks_default(error, sql)) => {

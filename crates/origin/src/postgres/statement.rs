@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{KeyUse, WriteShape, has_extra_key_column},
+    sql::{KeyUse, WriteShape, has_extra_key_column, is_call},
 };
 
 /// The SQL text of the configured statements.
@@ -172,6 +172,11 @@ fn unspecified_type() -> Type {
 }
 
 impl SqlStatements {
+    /// Returns true if a write statement calls a procedure.
+    pub(super) fn has_call(&self) -> bool {
+        [&self.upsert, &self.delete, &self.upsert_many].into_iter().flatten().any(|sql| is_call(sql))
+    }
+
     /// Returns true if there are write statements and all of them use the version.
     pub(super) fn fences(&self) -> bool {
         let mut writes = [&self.upsert, &self.delete, &self.upsert_many].into_iter().flatten().peekable();
@@ -206,7 +211,9 @@ impl PreparedStatements {
         };
         let delete = PreparedWrite::new(client, sql, WriteSignature::Key, use_names);
         let ((select, select_many), (upsert, upsert_many), delete) = try_join3(selects, upserts, delete).await?;
-        let spelled_as = spelled_as(client, &sql.select, select.key_type).await.map_err(PrepareError::Failed)?;
+        let spelled_as = spelled_as(client, sql, select.key_type, upsert.as_ref(), delete.as_ref())
+            .await
+            .map_err(PrepareError::Failed)?;
         let lock_timeout = match (&upsert, &delete) {
             (None, None) => Duration::MAX,
             _ => lock_wait::configured_timeout(client).await.map_err(PrepareError::Failed)?,
@@ -302,11 +309,24 @@ fn element_type(sql_type: &Type, is_array: bool) -> Option<&Type> {
     }
 }
 
-/// Returns the type that decides the spellings of keys. A `citext` or `char(n)` reaches `select` as it is spelled, so
-/// a second use of it could tell spellings apart. In a Turkish database, `I` and `i` are different letters.
-async fn spelled_as(client: &Client, select: &str, key_type: KeyType) -> Result<KeyType, Error> {
-    let is_used_once = matches!(KeyUse::of(select), KeyUse::Compared { .. } | KeyUse::Once);
+/// Returns the type that decides the spellings of keys. Writes get the canonical spelling, so they must take it as that
+/// type too. Only a put of a `citext` keeps its spelling.
+///
+/// A `citext` or `char(n)` reaches a statement as it is spelled, so a second use of it could tell spellings apart. In a
+/// Turkish database, `I` and `i` are different letters.
+async fn spelled_as(
+    client: &Client,
+    sql: &SqlStatements,
+    key_type: KeyType,
+    upsert: Option<&PreparedWrite>,
+    delete: Option<&PreparedWrite>,
+) -> Result<KeyType, Error> {
+    let is_once = |sql: &str| matches!(KeyUse::of(sql), KeyUse::Compared { .. } | KeyUse::Once);
+    let is_used_once = is_once(&sql.select) && sql.delete.as_deref().is_none_or(is_once);
+    let mut writes = upsert.filter(|_| key_type != KeyType::Citext).into_iter().chain(delete);
+    let has_other_type = writes.any(|write| write.key_type != key_type);
     let holds = match key_type {
+        _ if has_other_type && key_type.has_spellings() => false,
         KeyType::Citext => is_used_once && query_text(client, "SELECT lower('I')").await?.as_deref() == Some("i"),
         KeyType::Padded => is_used_once,
         _ => true,
@@ -428,11 +448,10 @@ impl PreparedWrite {
         }
         let new_handle =
             if signature == WriteSignature::KeyAndValue { StatementHandle::for_upsert } else { StatementHandle::new };
-        let is_call = sql.split_whitespace().next().is_some_and(|word| word.eq_ignore_ascii_case("call"));
         let statement = new_handle(sql, statement, use_names);
         let shape = WriteShape::new(&statements.select, sql);
         let shape = if statements.format == SqlFormat::Row && uses_value { shape.for_rows() } else { shape };
-        Ok(Some(Self { statement, key_type, value_type, version_type: version, is_call, shape }))
+        Ok(Some(Self { statement, key_type, value_type, version_type: version, is_call: is_call(sql), shape }))
     }
 
     /// Returns whether changing no row means that the row has a newer version.

@@ -4,12 +4,12 @@ use std::{slice, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{Change, Key, Store, Update, UpdateError, halves::Halves, internal::Applied};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::Error;
 
 use super::{
     PostgresOrigin, is_unknown_label,
-    lock_wait::{WriteSession, is_lock_timeout},
+    lock_wait::{PATIENT_LOCK_WAIT, WriteSession, is_lock_timeout},
     pool::PooledConnection,
     rejection::{RejectionCause, rejection_cause, to_update_error},
     select_one,
@@ -47,14 +47,16 @@ enum PostgresWriteOutcome {
 /// The results of one attempt to apply some updates.
 struct WriteAttempt {
     results: Vec<WriteResult>,
-    /// If an update gave up on a lock, how long its session would have let it wait.
-    lock_timeout: Option<Duration>,
+    /// The positions of the updates that gave up on a lock without any effect.
+    locked: Vec<usize>,
+    /// How long the session itself lets a write wait for a lock.
+    lock_timeout: Duration,
 }
 
 impl WriteAttempt {
     fn unreached(len: usize, error: &larder_core::Error) -> Self {
         let results = (0..len).map(|_| Err(UpdateError::Unreached(error.clone().into()))).collect();
-        Self { results, lock_timeout: None }
+        Self { results, locked: Vec::new(), lock_timeout: Duration::MAX }
     }
 }
 
@@ -63,13 +65,36 @@ impl PostgresOrigin {
     async fn write(&self, update: Update) -> WriteResult {
         let started = Instant::now();
         loop {
-            let WriteAttempt { mut results, lock_timeout } = self.attempt(slice::from_ref(&update)).await;
-            let has_time = Instant::now() + LOCK_RETRY_PAUSE + LOCK_REPORT_TIME < update.deadline;
-            if !has_time || lock_timeout.is_none_or(|limit| started.elapsed() >= limit) {
+            let WriteAttempt { mut results, locked, lock_timeout } = self.attempt(slice::from_ref(&update)).await;
+            if locked.is_empty() || !has_time_to_retry(&update) || started.elapsed() >= lock_timeout {
                 return results.pop().unwrap_or_else(|| Err(UpdateError::unknown("no response")));
             }
             sleep(LOCK_RETRY_PAUSE).await;
         }
+    }
+
+    /// Applies a flush. A batch waits too briefly for a row for which other transactions queue all the time, so its
+    /// locked rows get another attempt on their own, until one stays locked or one patient wait has passed.
+    async fn flush(&self, updates: &[Update]) -> Vec<WriteResult> {
+        let WriteAttempt { mut results, mut locked, .. } = self.attempt(updates).await;
+        // Otherwise a row that stays locked would come first in every retry.
+        fastrand::shuffle(&mut locked);
+        let started = Instant::now();
+        for index in locked {
+            let update = &updates[index];
+            if updates.len() == 1 || started.elapsed() >= PATIENT_LOCK_WAIT || !has_time_to_retry(update) {
+                break;
+            }
+            // The wait for a connection must not cost the batch its other results.
+            let retry = timeout_at(update.deadline - LOCK_REPORT_TIME / 2, self.attempt(slice::from_ref(update))).await;
+            let is_free = retry.as_ref().is_ok_and(|retry| retry.locked.is_empty());
+            let result = retry.ok().and_then(|mut retry| retry.results.pop());
+            results[index] = result.unwrap_or_else(|| Err(UpdateError::unknown("no response")));
+            if !is_free {
+                break;
+            }
+        }
+        results
     }
 
     async fn attempt(&self, updates: &[Update]) -> WriteAttempt {
@@ -98,12 +123,11 @@ impl PostgresOrigin {
                 ))
             };
             let results = results.into_iter().map(|result| result.unwrap_or_else(not_sent)).collect();
-            return WriteAttempt { results, lock_timeout: None };
+            return WriteAttempt { results, locked: Vec::new(), lock_timeout };
         }
         // Pipeline the remaining writes, each in its own transaction.
-        let others = updates.iter().zip(&results).filter(|(_, result)| result.is_none());
-        let others: Vec<&Update> = others.map(|(update, _)| update).collect();
-        let mut outcome = join_all(others.iter().map(|update| apply_update(session, &self.sql, update))).await;
+        let others: Vec<usize> = (0..updates.len()).filter(|&index| results[index].is_none()).collect();
+        let mut outcome = join_all(others.iter().map(|&index| apply_update(session, &self.sql, &updates[index]))).await;
         let outdated =
             outcome.iter().filter_map(|outcome| outcome.as_ref().err()).find(|error| is_stale_statement(error));
         if let Some(error) = outdated
@@ -112,17 +136,30 @@ impl PostgresOrigin {
             let session = WriteSession { connection: &connection, lock_wait };
             let retries =
                 others.iter().zip(&mut outcome).filter(|(_, outcome)| outcome.as_ref().is_err_and(is_stale_statement));
-            join_all(retries.map(async |(update, outcome)| *outcome = apply_update(session, &self.sql, update).await))
-                .await;
+            join_all(
+                retries
+                    .map(async |(&index, outcome)| *outcome = apply_update(session, &self.sql, &updates[index]).await),
+            )
+            .await;
         }
-        let errors = || outcome.iter().filter_map(|outcome| outcome.as_ref().err());
-        let lock_timeout = errors().any(is_lock_timeout).then_some(lock_timeout);
+        let mut locked = Vec::new();
+        for (&index, outcome) in others.iter().zip(&outcome) {
+            let write = statement_for(connection.prepared(), &updates[index].change);
+            if outcome.as_ref().is_err_and(is_lock_timeout) && write.is_some_and(|write| !write.is_call) {
+                locked.push(index);
+            }
+        }
+        let errors = outcome.iter().filter_map(|outcome| outcome.as_ref().err());
         // Prefer a connection error, since any one of those makes the connection unusable.
-        connection.release_after(errors().max_by_key(|error| error.as_db_error().is_none()));
+        connection.release_after(errors.max_by_key(|error| error.as_db_error().is_none()));
         let mut outcome = outcome.iter().map(|outcome| to_update_result(outcome, &self.sql));
         let results = results.into_iter().filter_map(|result| result.or_else(|| outcome.next())).collect();
-        WriteAttempt { results, lock_timeout }
+        WriteAttempt { results, locked, lock_timeout }
     }
+}
+
+fn has_time_to_retry(update: &Update) -> bool {
+    Instant::now() + LOCK_RETRY_PAUSE + LOCK_REPORT_TIME < update.deadline
 }
 
 /// Applies updates in batches and fills in their results. The caller must apply the rest individually, unless this
@@ -133,10 +170,7 @@ async fn apply_in_batches(
     updates: &[Update],
     results: &mut [Option<WriteResult>],
 ) -> Result<(), Error> {
-    let PreparedStatements { upsert: Some(upsert), upsert_many: Some(write), .. } = session.connection.prepared()
-    else {
-        return Ok(());
-    };
+    let Some(write) = &session.connection.prepared().upsert_many else { return Ok(()) };
     // Only puts that fit the column types can be batched.
     let fits = |update: &Update| {
         matches!(update.change, Change::Put(_)) && type_mismatch(write, &update.key, &update.change).is_none()
@@ -147,19 +181,16 @@ async fn apply_in_batches(
         let indices = &indices[part.clone()];
         let batch = UpsertBatch::from_updates(indices.iter().map(|&index| &updates[index]));
         match batch.apply(session, write).await {
-            Ok(Some(changed)) if changed >= indices.len() as u64 => {
-                indices.iter().for_each(|&index| results[index] = Some(Ok(Applied::Confirmed)));
-            }
-            Ok(Some(_)) => {
-                let judge = |&index: &usize| judge_unchanged(session.connection, sql, upsert, &updates[index]);
+            Ok(Some(_)) if write.is_call => {
+                let judge = |&index: &usize| judge_unchanged(session.connection, sql, write, &updates[index]);
                 for (&index, outcome) in indices.iter().zip(join_all(indices.iter().map(judge)).await) {
-                    // A put that has missed its row gets another chance on its own.
-                    if outcome != PostgresWriteOutcome::Skipped {
-                        results[index] = Some(to_update_result(&Ok(outcome), sql));
-                    }
+                    results[index] = Some(to_update_result(&Ok(outcome), sql));
                 }
             }
-            // One update failed and the batch was rolled back. Split it and retry.
+            // Neither half would report a changed row.
+            Ok(Some(0)) => {}
+            Ok(Some(_)) => indices.iter().for_each(|&index| results[index] = Some(Ok(Applied::Confirmed))),
+            // One update failed or changed no row, and the batch was rolled back. Split it and retry.
             Ok(None) => halves.failed(part),
             // Each half with a locked row would wait for it again.
             Err(error) if is_lock_timeout(&error) => {}
@@ -199,7 +230,8 @@ async fn apply_update(
         None => {}
     }
     let run = || write.run(connection.client(), update.key.as_bytes(), value, update.version);
-    match if write.is_call { session.call(run()).await } else { session.commit(run()).await } {
+    // A procedure may commit, which a transaction block forbids.
+    match if write.is_call { run().await } else { session.commit(run()).await } {
         Err(error) if update.change == Change::Delete && is_unknown_label(&error) => {
             return Ok(PostgresWriteOutcome::Done);
         }
@@ -307,20 +339,17 @@ impl<'updates> UpsertBatch<'updates> {
         batch
     }
 
-    /// Applies the batch atomically and returns the number of changed rows, or `None` if it was rolled back and a
-    /// single update may be the cause. After an error, the outcome is unknown unless [`rejection_cause`] classifies the
-    /// error.
+    /// Applies the batch atomically and returns the number of changed rows. Unless it is a `CALL`, it is rolled back if
+    /// it misses a row. The result is then 0 if it missed all, or `None` if a single update may be the cause. After an
+    /// error, the outcome is unknown unless [`rejection_cause`] classifies the error.
     async fn apply(&self, session: WriteSession<'_>, write: &PreparedWrite) -> Result<Option<u64>, Error> {
         let client = session.connection.client();
         let run = || write.run_many(client, &self.keys, &self.values, &self.versions);
         if write.is_call {
-            return none_if_rejected(session.call(run()).await);
+            return none_if_rejected(run().await);
         }
-        if !write.reports_conflicts() {
-            return none_if_rejected(session.commit(run()).await);
-        }
-        // Only the row count reveals a conflict. Use a transaction so that the other rows can be rolled back and aren't
-        // written twice.
+        // The row count does not tell which rows were missed. Use a transaction so that the other rows can be rolled
+        // back and aren't written twice.
         client.batch_execute(&session.begin()).await?;
         let changed = match none_if_rejected(run().await) {
             Err(error) if rejection_cause(&error).is_some() => {
@@ -329,11 +358,12 @@ impl<'updates> UpsertBatch<'updates> {
             }
             changed => changed?,
         };
-        if changed == Some(self.keys.len() as u64) {
+        let len = self.keys.len() as u64;
+        if changed == Some(len) || changed > Some(len) && !write.reports_conflicts() {
             return none_if_rejected(client.batch_execute("COMMIT").await).map(|outcome| outcome.and(changed));
         }
         client.batch_execute("ROLLBACK").await?;
-        Ok(None)
+        Ok(changed.filter(|changed| *changed == 0))
     }
 }
 
@@ -384,7 +414,7 @@ impl Store for PostgresOrigin {
     }
 
     fn flush_and_confirm(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<WriteResult>> {
-        Box::pin(async move { self.attempt(&updates).await.results })
+        Box::pin(async move { self.flush(&updates).await })
     }
 
     fn reads_back(&self) -> bool {

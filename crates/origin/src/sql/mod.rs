@@ -5,6 +5,8 @@ mod shape;
 use bytes::Bytes;
 use larder_core::{Error, Key, Loaded, LogLimit, UpdateError, Value, internal::KeySpelling};
 
+#[cfg(feature = "postgres")]
+pub(crate) use self::shape::is_call;
 pub(crate) use self::shape::{KeyUse, Unchanged, WriteShape};
 use crate::{ConfigError, too_large};
 

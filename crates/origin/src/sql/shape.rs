@@ -7,6 +7,9 @@ use larder_core::Change;
 /// Functions with which a `select` returns a row even if the table has none.
 const AGGREGATES: [&str; 9] = ["count", "sum", "min", "max", "avg", "total", "every", "bool_or", "bool_and"];
 
+/// Casts that keep a value, or change it only in ways that [`may_be_equal`] allows for.
+const PLAIN_CASTS: [&str; 5] = ["::text", "::varchar", "::bytea", "::json", "::jsonb"];
+
 /// Words with which a condition matches a key in more than one spelling.
 const LOOSE_MATCHES: [&str; 12] =
     ["lower", "upper", "trim", "btrim", "ltrim", "rtrim", "unaccent", "like", "ilike", "collate", "date", "datetime"];
@@ -76,6 +79,12 @@ impl WriteShape {
     pub(crate) const fn for_rows(self) -> Self {
         Self { is_unconditional: false, ..self }
     }
+}
+
+/// Returns whether a statement calls a procedure.
+#[cfg(feature = "postgres")]
+pub(crate) fn is_call(sql: &str) -> bool {
+    tokenize(sql).first().is_some_and(|word| word == "call")
 }
 
 /// Returns whether a column's type could turn `written` into `stored`.
@@ -176,8 +185,8 @@ fn as_strs(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
 }
 
-/// Splits a statement into words in lower case, string constants and signs. Leaves out comments, `::` casts, the
-/// quotes of names, and the tables before columns other than `excluded`. Parameters are spelled as `$1`.
+/// Splits a statement into words in lower case, string constants and signs. Leaves out comments, plain casts, casts of
+/// the key, the quotes of names, and the tables before columns other than `excluded`. Parameters are spelled as `$1`.
 fn tokenize(sql: &str) -> Vec<String> {
     let (mut words, mut rest) = (Vec::<String>::new(), sql.trim_start());
     while let Some(first) = rest.chars().next() {
@@ -187,7 +196,11 @@ fn tokenize(sql: &str) -> Vec<String> {
         let (len, word) = match first {
             '-' if rest.starts_with("--") => (through("\n"), None),
             '/' if rest.starts_with("/*") => (through("*/"), None),
-            ':' if rest.starts_with("::") => (name_end(2), None),
+            ':' if rest.starts_with("::") => {
+                let cast = rest[..name_end(2)].to_lowercase();
+                let is_left_out = PLAIN_CASTS.contains(&&*cast) || words.last().is_some_and(|last| last == "$1");
+                (name_end(2), (!is_left_out).then_some(cast))
+            }
             ';' => (1, None),
             '=' if rest.starts_with("==") => (2, Some("=".to_owned())),
             '\'' => (through("'"), Some(rest[..through("'")].to_owned())),

@@ -66,12 +66,25 @@ enum KeyCollation {
 }
 
 impl KeyComparison {
-    /// Detects how `select` compares the key. If it may match several spellings by an unknown rule, this logs a warning
-    /// and takes keys as they are.
-    pub(super) fn detect(connection: &mut Connection, select: &str) -> rusqlite::Result<Self> {
+    /// Detects how `select` compares the key. If it may match several spellings by an unknown rule, or by another than
+    /// `delete`, which would get the canonical one, this logs a warning and takes keys as they are.
+    pub(super) fn detect(connection: &mut Connection, select: &str, delete: Option<&str>) -> rusqlite::Result<Self> {
+        let reason = match (Self::of(connection, select)?, delete) {
+            (Ok(rule), Some(delete)) if rule != Self::default() && Self::of(connection, delete)? != Ok(rule) => {
+                "delete does not compare the key as this statement does"
+            }
+            (Ok(rule), _) => return Ok(rule),
+            (Err(reason), _) => reason,
+        };
+        warn_of_unknown_spellings(select, reason);
+        Ok(Self::default())
+    }
+
+    /// Returns the rule of one statement, or why it is unknown.
+    fn of(connection: &mut Connection, statement: &str) -> rusqlite::Result<Result<Self, &'static str>> {
         let (mut affinities, mut collations) = (Vec::new(), Vec::new());
-        if let Some(column) = find_key_column(select) {
-            for table in tables_with_column(connection, select, column)? {
+        if let Some(column) = find_key_column(statement) {
+            for table in tables_with_column(connection, statement, column)? {
                 let sql = "SELECT type FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE";
                 let declared: Option<String> =
                     connection.query_row(sql, [&*table, column], |row| row.get(0)).optional()?;
@@ -83,22 +96,21 @@ impl KeyComparison {
                 }
             }
         }
-        let key_use = KeyUse::of(select);
+        let key_use = KeyUse::of(statement);
         if let KeyUse::Compared { collation: Some(name) } = &key_use {
             collations = vec![KeyCollation::named(name)];
         }
         let is_exact = !affinities.contains(&true) && collations.iter().all(|it| *it == KeyCollation::Binary);
         affinities.dedup();
         collations.dedup();
-        match key_use {
+        Ok(match key_use {
             KeyUse::Compared { .. } if affinities.len() <= 1 && collations.len() <= 1 => {
-                return Ok(Self { is_numeric: affinities == [true], collation: collations.pop().unwrap_or_default() });
+                Ok(Self { is_numeric: affinities == [true], collation: collations.pop().unwrap_or_default() })
             }
-            KeyUse::Converted => warn_of_unknown_spellings(select, "the statement converts the key or its column"),
-            _ if is_exact => {}
-            _ => warn_of_unknown_spellings(select, "the statement does more than compare the key with one column"),
-        }
-        Ok(Self::default())
+            KeyUse::Converted => Err("the statement converts the key or its column"),
+            _ if is_exact => Ok(Self::default()),
+            _ => Err("the statement does more than compare the key with one column"),
+        })
     }
 
     pub(super) fn spelling(self, key: &Key) -> KeySpelling {

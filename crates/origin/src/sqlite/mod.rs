@@ -255,8 +255,6 @@ impl SqliteOrigin {
             connections.run_blocking(|connection| check_reads(connection, &config)).map_err(open_error)??;
         let key_column = connections.run_blocking(|connection| KeyColumn::detect(connection, &config.select));
         let key_column = key_column.and_then(|key_column| key_column).map_err(open_error)?;
-        let key_comparison = connections.run_blocking(|connection| KeyComparison::detect(connection, &config.select));
-        let key_comparison = key_comparison.and_then(|detected| detected).map_err(open_error)?;
         let select = Arc::new(SelectStatement {
             key_column,
             sql: config.select.as_str().into(),
@@ -265,6 +263,9 @@ impl SqliteOrigin {
             log_limit: LogLimit::default(),
         });
         let writes = SqliteWriteContext::open(&config, &select)?;
+        let key_comparison = connections
+            .run_blocking(|connection| KeyComparison::detect(connection, &config.select, config.delete.as_deref()));
+        let key_comparison = key_comparison.and_then(|detected| detected).map_err(open_error)?;
         Ok(Self {
             connections,
             reads_back: config.reads_back,

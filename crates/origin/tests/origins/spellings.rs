@@ -54,11 +54,13 @@ async fn assert_spellings_agree(nodes: &[TestNode], spellings: &[&str], stored: 
     for (index, name) in spellings.iter().rev().enumerate() {
         let (writer, text) = (&nodes[index % nodes.len()].group, format!("put as {name}"));
         let value = Value::from(text.clone()).with_content_type("text/plain");
-        let version = writer.put(name, value, None, Condition::IfAbsent, TIMEOUT).await.unwrap().unwrap();
+        let ttl = (index == 0).then_some(NEVER);
+        let version = writer.put(name, value, ttl, Condition::IfAbsent, TIMEOUT).await.unwrap().unwrap();
         assert_all_read(nodes, spellings, Some(&text)).await;
         for node in nodes {
             let answer = node.group.get(name, TIMEOUT).await.unwrap();
             assert!(answer.is_cluster_hit(), "{name:?} is not served from memory");
+            assert_eq!(answer.ttl_left.is_some(), ttl.is_some(), "{name:?}");
             assert_eq!((answer.version, answer.value.unwrap().content_type()), (Some(version), Some("text/plain")));
         }
         flush(nodes).await;
@@ -111,6 +113,38 @@ async fn sqlite_keys_stay_apart_unless_the_statement_must_take_them_for_one() {
         nodes[0].group.put("b", value, None, Condition::Always, TIMEOUT).await.unwrap();
         assert_all_read(&nodes, &["a"], Some("a")).await;
     }
+}
+
+/// The origin has the row `Ada`. Its `select` ignores case, but its `delete` does not.
+async fn assert_delete_keeps_its_spelling(nodes: &[TestNode]) {
+    nodes[0].group.delete("Ada", Condition::Always, TIMEOUT).await.unwrap();
+    assert_all_read(nodes, &["Ada"], None).await;
+    nodes[0].group.invalidate("Ada", TIMEOUT).await.unwrap();
+    assert_all_read(nodes, &["Ada"], None).await;
+}
+
+const ADA: &str = "CREATE TABLE t (k text PRIMARY KEY, v text); INSERT INTO t VALUES ('Ada', 'v')";
+
+#[tokio::test]
+async fn sqlite_keys_stay_apart_if_delete_tells_them_apart() {
+    let (dir, log) = (tempfile::tempdir().unwrap(), LogCapture::start());
+    let path = dir.path().join("t.db");
+    rusqlite::Connection::open(&path).unwrap().execute_batch(ADA).unwrap();
+    let config = SqliteConfig::new(path.to_str().unwrap(), format!("{SELECT} COLLATE NOCASE")).delete(DELETE);
+    assert_delete_keeps_its_spelling(&start(None, || SqliteOrigin::open(config.clone()).unwrap()).await).await;
+    assert_eq!(log.count("several spellings"), 3);
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_keys_stay_apart_if_delete_tells_them_apart() {
+    let (server, log) = (PostgresServer::start(), LogCapture::start());
+    server.admin().run(&format!("CREATE EXTENSION citext; {ADA}"));
+    let config = PostgresConfig::new(server.url(), "SELECT v FROM t WHERE k::citext = $1").delete(DELETE);
+    let origin = || PostgresOrigin::new(config.clone()).unwrap();
+    assert_delete_keeps_its_spelling(&start(None, origin).await).await;
+    assert!(origin().check().await.unwrap());
+    assert_eq!(log.count("several spellings"), 1);
 }
 
 fn postgres(server: &PostgresServer) -> PostgresOrigin {

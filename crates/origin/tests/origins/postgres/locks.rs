@@ -69,3 +69,49 @@ async fn writes_that_hang_leave_connections_to_loads() {
         }
     }
 }
+
+/// The trigger stands in for a queue of transactions that outlasts a brief wait, but not a longer one.
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn rows_for_which_others_always_queue_are_written() {
+    let written = PostgresWriteFixture::new("text", false, |config| {
+        config.upsert(UPSERT).upsert_many(UPSERT_MANY).connections_max(2)
+    });
+    written.0.admin.run(
+        "CREATE FUNCTION queue() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             IF current_setting('lock_timeout')::interval < '100 ms' THEN PERFORM pg_advisory_xact_lock(1); END IF;
+             RETURN NEW;
+         END $$;
+         CREATE TRIGGER queue BEFORE INSERT ON written FOR EACH ROW WHEN (NEW.key < 'k2') EXECUTE FUNCTION queue();
+         SELECT pg_advisory_lock(1)",
+    );
+    for len in 1..=3 {
+        let results = written.0.origin.update_many(puts(0..len)).await;
+        assert_eq!(results.iter().map(verdict).collect::<Vec<_>>(), vec!["done"; len]);
+    }
+}
+
+/// After its commit, the procedure meets a lock that outlasts any limit.
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn procedure_that_commits_is_not_repeated_for_a_lock() {
+    let postgres = PostgresFixture::users(|config| config.upsert("-- It commits.\nCALL store($1, $2)"));
+    postgres.admin.run(
+        "CREATE PROCEDURE store(int, text) LANGUAGE plpgsql AS $$ BEGIN
+             UPDATE users SET body = body || '!' WHERE id = $1;
+             COMMIT;
+             IF $2 = 'own limit' THEN SET LOCAL lock_timeout = 1; END IF;
+             IF current_setting('lock_timeout') <> '0' THEN PERFORM pg_advisory_xact_lock(1); END IF;
+         END $$;
+         SELECT pg_advisory_lock(1)",
+    );
+    let plain = PostgresConfig::new(postgres.server.url(), SELECT).upsert("CALL store($1, $2)");
+    for (origin, text, expected, stored) in [
+        (&PostgresOrigin::new(plain).unwrap(), "", "done", "Ada!"),
+        (&postgres.origin, "", "done", "Ada!!"),
+        (&postgres.origin, "own limit", "held", "Ada!!!"),
+    ] {
+        let result = origin.update(put(&key("42"), text, 1)).await;
+        assert_eq!((verdict(&result), load(origin, "42").await.unwrap()), (expected, Loaded::value(stored)));
+    }
+}

@@ -1,10 +1,10 @@
 //! Writes for which the server reports no changed row, and errors that triggers raise.
 
-use larder_core::internal::Applied;
+use larder_core::{Value, internal::Applied, peer::Condition};
 use larder_origin::SqlFormat;
 
 use super::*;
-use crate::sql::verdict;
+use crate::{behind::TIMEOUT, spellings::start, sql::verdict};
 
 const UPDATE: &str = "UPDATE users SET body = $2 WHERE id = $1";
 const UPDATE_MANY: &str = "UPDATE users SET body = v FROM unnest($1::int[], $2::text[]) AS put (k, v) WHERE id = k";
@@ -98,5 +98,65 @@ async fn trigger_that_skips_a_row_or_raises_its_own_code_refuses_the_write() {
     for text in ["skip", "45000", "U0001", "38000"] {
         let results = postgres.origin.update_many(vec![put(&key("42"), text, 1), put(&key("7"), text, 1)]).await;
         assert_eq!(results.iter().map(verdict).collect::<Vec<_>>(), ["condemned", "done"], "{text}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn procedure_that_fails_after_its_commit_leaves_no_old_value_cached() {
+    let postgres = PostgresFixture::users(|config| config);
+    postgres.admin.run(
+        "CREATE PROCEDURE store(int, text) LANGUAGE plpgsql AS
+         'BEGIN UPDATE users SET body = $2 WHERE id = $1; COMMIT; RAISE USING ERRCODE = $2; END'",
+    );
+    let nodes = start(None, || origin(&postgres, |config| config.upsert("/* Commits. */ CALL store($1, $2)"))).await;
+    assert_eq!(nodes[0].get("42").await.unwrap(), "Ada");
+    for code in ["U0001", "23505", "55P03"] {
+        nodes[0].group.put("42", Value::from(code), None, Condition::Always, TIMEOUT).await.unwrap_err();
+        assert_eq!(nodes[0].get("42").await.unwrap(), code);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn row_of_a_batch_that_skips_another_is_written_once() {
+    let postgres = PostgresFixture::users(|config| config.upsert(UPDATE).upsert_many(UPDATE_MANY));
+    postgres.admin.run(
+        "CREATE FUNCTION append() RETURNS trigger LANGUAGE plpgsql AS
+         'BEGIN NEW.body = OLD.body || NEW.body; RETURN NEW; END';
+         CREATE TRIGGER append BEFORE UPDATE ON users FOR EACH ROW EXECUTE FUNCTION append()",
+    );
+    let results = postgres.origin.update_many(vec![put(&key("42"), "!", 1), put(&key("9"), "!", 1)]).await;
+    assert_eq!(results.iter().map(verdict).collect::<Vec<_>>(), ["done", "premature"]);
+    assert_eq!(load(&postgres.origin, "42").await.unwrap(), Loaded::value("Ada!"));
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn batch_that_calls_a_procedure_is_no_conflict() {
+    let written = PostgresWriteFixture::new("bytea", false, |config| {
+        config.upsert(FENCED_UPSERT).upsert_many("CALL store($1, $2, $3)")
+    });
+    written
+        .0
+        .admin
+        .run(&format!("CREATE PROCEDURE store(bytea[], bytea[], text[]) LANGUAGE sql AS '{FENCED_UPSERT_MANY}'"));
+    let results = written.0.origin.flush_and_confirm(vec![put(&key("a"), "v", 1), put(&key("b"), "v", 1)]).await;
+    assert_eq!(results.into_iter().map(Result::unwrap).collect::<Vec<_>>(), [Applied::Confirmed; 2]);
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn repeated_put_of_a_value_that_is_cast_is_acknowledged() {
+    let tables = "CREATE TABLE t (k int PRIMARY KEY, at timestamptz); INSERT INTO t VALUES (1, '2025-03-04 05:06Z');
+        CREATE TRIGGER same BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()";
+    let (select, cast) = ("SELECT at::text FROM t WHERE k = $1", "$2::text::timestamptz");
+    let postgres = PostgresFixture::new(tables, select);
+    for upsert in [
+        format!("UPDATE t SET at = {cast} WHERE k = $1"),
+        format!("INSERT INTO t VALUES ($1, {cast}) ON CONFLICT (k) DO UPDATE SET at = excluded.at"),
+    ] {
+        let origin = PostgresOrigin::new(PostgresConfig::new(postgres.server.url(), select).upsert(upsert)).unwrap();
+        origin.update(put(&key("1"), "2025-03-04T05:06:00Z", 1)).await.unwrap();
     }
 }
