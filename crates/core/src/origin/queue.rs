@@ -45,6 +45,10 @@ const OUTLIER_FACTOR: u32 = 2;
 /// How many quarters of the permits flushes may hold. Rounded up, so with three or fewer permits they may hold all.
 const FLUSH_QUARTERS_MAX: usize = 3;
 
+/// All writes together leave one permit in this many to loads, so that writes that wait for locked rows don't block
+/// reads. A larger share would cost the origin's write capacity.
+const PERMITS_PER_RESERVED: usize = 16;
+
 /// The kind of request that needs an origin permit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PermitKind {
@@ -60,6 +64,8 @@ pub(super) struct OriginQueue<W> {
     in_use: usize,
     /// The number of permits held by flushes.
     flushes: usize,
+    /// The number of permits held by all writes.
+    writing: usize,
     /// The moving average of how long a load holds its permit. Zero until the first load finishes.
     load_latency: Duration,
     /// The same for writes that have a deadline.
@@ -85,6 +91,7 @@ struct QueuedRequest<W> {
     deadline: Option<Instant>,
     /// If the oldest load is still queued at this time, the queue switches to LIFO.
     overdue_at: Option<Instant>,
+    is_write: bool,
     waiter: W,
 }
 
@@ -109,6 +116,7 @@ impl<W> OriginQueue<W> {
             size,
             in_use: 0,
             flushes: 0,
+            writing: 0,
             load_latency: Duration::ZERO,
             write_latency: Duration::ZERO,
             burst: ArrivalQueue::new(),
@@ -127,17 +135,20 @@ impl<W> OriginQueue<W> {
 
     /// Takes a permit if one is free, and returns whether it did.
     pub(super) fn try_acquire(&mut self, kind: PermitKind) -> bool {
-        let is_flush = kind == PermitKind::Write(None);
-        let is_free = self.in_use < self.size && !(is_flush && self.is_at_flush_limit());
+        let (is_write, is_flush) = (matches!(kind, PermitKind::Write(_)), kind == PermitKind::Write(None));
+        let is_free = self.in_use < self.size && (!is_write || self.may_write(is_flush));
         if is_free {
             self.in_use += 1;
             self.flushes += usize::from(is_flush);
+            self.writing += usize::from(is_write);
         }
         is_free
     }
 
-    fn is_at_flush_limit(&self) -> bool {
-        self.flushes >= (self.size * FLUSH_QUARTERS_MAX).div_ceil(4)
+    fn may_write(&self, is_flush: bool) -> bool {
+        let reserved = self.size / PERMITS_PER_RESERVED;
+        (reserved == 0 || self.writing + reserved < self.size)
+            && !(is_flush && self.flushes >= (self.size * FLUSH_QUARTERS_MAX).div_ceil(4))
     }
 
     /// Queues a request when no permit is free. Returns an ID for [`cancel`](Self::cancel), or `None` if the request
@@ -174,7 +185,8 @@ impl<W> OriginQueue<W> {
         };
         let id = self.next_id;
         self.next_id += 1;
-        fifo.insert(id, QueuedRequest { queued_at: now, deadline, overdue_at, waiter });
+        let is_write = matches!(kind, PermitKind::Write(_));
+        fifo.insert(id, QueuedRequest { queued_at: now, deadline, overdue_at, is_write, waiter });
         if let PermitKind::Load(_) = kind {
             self.backlog_since.get_or_insert(now);
         }
@@ -210,6 +222,7 @@ impl<W> OriginQueue<W> {
     pub(super) fn release(&mut self, kind: PermitKind, latency: Option<Duration>, now: Instant) -> PermitDecisions<W> {
         self.in_use -= 1;
         self.flushes -= usize::from(kind == PermitKind::Write(None));
+        self.writing -= usize::from(matches!(kind, PermitKind::Write(_)));
         if let Some(latency) = latency {
             let (mean, first_guess) = match kind {
                 PermitKind::Load(_) => (&mut self.load_latency, latency),
@@ -248,6 +261,7 @@ impl<W> OriginQueue<W> {
             let has_time = next.deadline.is_none_or(|deadline| now + latency < deadline);
             self.in_use += usize::from(has_time);
             self.flushes += usize::from(next.deadline.is_none());
+            self.writing += usize::from(has_time && next.is_write);
             let list = if has_time { &mut decisions.granted } else { &mut decisions.refused };
             list.push(next.waiter);
         }
@@ -268,7 +282,7 @@ impl<W> OriginQueue<W> {
 
     /// Removes and returns the request to serve next.
     fn pop_next(&mut self, now: Instant) -> Option<QueuedRequest<W>> {
-        let is_eligible = |first: &QueuedRequest<W>| first.deadline.is_some() || !self.is_at_flush_limit();
+        let is_eligible = |first: &QueuedRequest<W>| self.may_write(first.deadline.is_none());
         let has_write = self.writes.first_key_value().is_some_and(|(_, first)| is_eligible(first));
         let passes_burst = !self.newcomers.is_empty() && !self.burst.is_empty();
         self.starved_since = passes_burst.then(|| self.starved_since.unwrap_or(now));
@@ -340,6 +354,18 @@ mod tests {
         let (mut queue, load) = (busy_queue(now), PermitKind::Load(now + LATENCY * 10));
         assert!((0..20).all(|name| enqueue(&mut queue, load, now, name)));
         assert_eq!(drain(&mut queue, LATENCY, now)[..8], [0, 1, 2, 3, 4, 5, 6, 7]);
+    }
+
+    #[test]
+    fn hung_writes_leave_permits_for_loads() {
+        let now = Instant::now();
+        let (write, load) = (PermitKind::Write(Some(now + LATENCY * 100)), PermitKind::Load(now + LATENCY));
+        let mut queue = OriginQueue::new(32);
+        assert_eq!((0..32).filter(|_| queue.try_acquire(write)).count(), 30);
+        assert!(enqueue(&mut queue, write, now, 1) && queue.try_acquire(load) && queue.try_acquire(load));
+        assert!(queue.release(load, None, now).granted.is_empty());
+        assert_eq!(queue.release(write, None, now).granted, [1]);
+        assert!(!queue.try_acquire(write) && queue.try_acquire(load));
     }
 
     #[test]
