@@ -61,13 +61,16 @@ impl Drain<'_> {
         let (guard, keeps_slots) = (QuorumGuard::new(self.node, &stopping, self.membership), Notify::new());
         guard.while_useful(budget.hand_over_by, self.prepare(budget, &guard, &stopping)).await;
 
+        // The announcement changes both of these.
+        let is_new = self.is_joining() || stopping.is_warming_up();
         let announcement = async {
             self.announce(&keeps_slots).await;
             pending().await
         };
         let serving = async {
             let handoff = async {
-                join(self.hand_over_slots(budget, &guard, &stopping, &keeps_slots), self.hand_over_feeds(budget)).await;
+                let slots = self.hand_over_slots(budget, &guard, &stopping, &keeps_slots, is_new);
+                join(slots, self.hand_over_feeds(budget)).await;
                 // The others may lose their quorum, but this node still has to leave in good order.
                 let _in_time = timeout_at(budget.flush_by, guard.wait_until_spared()).await;
             };
@@ -146,12 +149,13 @@ impl Drain<'_> {
         guard: &QuorumGuard<'_>,
         stopping: &StoppingNode<'_>,
         keeps_slots: &Notify,
+        is_new: bool,
     ) {
         if self.membership.is_fixed() {
             return;
         }
         let handed_over = async {
-            if (self.is_joining() || stopping.is_warming_up()) && self.has_successor() {
+            if is_new && self.has_successor() {
                 sleep_until((Instant::now() + JOINER_STAY).min(budget.announce_by)).await;
             }
             self.node.handed_over().await;

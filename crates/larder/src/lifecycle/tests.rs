@@ -310,14 +310,15 @@ async fn joiner_that_is_stopped_before_its_peers_list_it_holds_up_no_invalidatio
     let (b, _group) = start_on(&network, "b", view(MemberState::Joining));
     sleep(SECOND / 20).await;
     b.change_view(view(MemberState::Serving)).unwrap();
-    b.change_view(view(MemberState::Draining)).unwrap();
     // Gossip spreads only a member's latest state, so a peer may never hear of one that has left by then.
     let announcement = async {
+        b.change_view(view(MemberState::Draining)).unwrap();
         sleep(SECOND / 5).await;
         a.change_view(view(MemberState::Draining)).unwrap();
         std::future::pending::<()>().await;
     };
     tokio::select! {
+        biased;
         _ = drain(&b, &LaggingMembership).run(async |_| network.remove("b"), || ()) => {}
         () = announcement => {}
     }
