@@ -73,7 +73,9 @@ async fn response_keeps_all_its_tags_or_is_served_uncached() {
         let tagged = value(load(&origin, "1024").await.unwrap());
         assert_eq!(tagged, untagged.clone().with_tag_list(TagList::from_names(names(1_024)).unwrap()));
         assert_eq!(revalidate(&origin, "1024", tagged).await.unwrap().found, Found::Unchanged);
-        assert_eq!(load(&origin, "1025").await.unwrap(), Loaded::value(untagged).with_ttl(Duration::ZERO));
+        let uncached = load(&origin, "1025").await.unwrap();
+        assert_eq!(uncached, Loaded::value("x").with_ttl(Duration::ZERO));
+        assert!(!value(uncached).reuse().no_store, "concurrent gets still share it");
         assert_eq!(log.count("more than 1024 tags"), 1);
     }
 }
