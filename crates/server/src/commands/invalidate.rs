@@ -8,7 +8,7 @@ use super::{
     Failure,
     attempt::{Attempt, hint_at_mistaken_key, key_name},
     client::send_request,
-    run_single_threaded,
+    print_error, run_single_threaded,
 };
 use crate::cli::InvalidateArgs;
 
@@ -31,5 +31,8 @@ pub fn run(args: &InvalidateArgs) -> Result<(), Failure> {
     let request = send_request(&node.url, Method::POST, &path, body.into());
     run_single_threaded(Attempt::change(subject, "invalidated").run_in_group(&node.url, group, request))?;
     hint_at_mistaken_key(group, &args.keys);
+    if let Some(tag) = tags.iter().find(|tag| tag.contains([' ', ',', '*'])) {
+        print_error(&format!("hint: the tag {tag:?} was taken literally: for several tags, repeat --tag"));
+    }
     Ok(())
 }

@@ -131,8 +131,8 @@ section! {
 
 section! {
     /// A PostgreSQL database. NULL, a missing row, or a key that is invalid for the type of `$1` means "not found".
-    /// Keys and values may be text, `bytea`, JSON, integers or UUIDs. Use lower-case UUIDs: an upper-case one finds the
-    /// same row but is cached as a different key.
+    /// Keys and values may be text, `bytea`, JSON, integers or UUIDs. Keys may also be dates, timestamps, `numeric`,
+    /// `inet` or enums.
     pub struct PostgresOriginConfig {
         /// A libpq connection string, which may point to a pooler such as PgBouncer. With several hosts, the first
         /// reachable one is used. TLS verifies the server's certificate and name; `sslmode=verify-ca` skips the name.

@@ -136,6 +136,10 @@ async fn key_that_looks_like_a_path_or_a_pattern_gets_a_hint() {
             assert!(printed.is_empty() && hints.contains(hint) && hints.is_empty() == hint.is_empty(), "{hints}");
         }
     }
+    for (tag, is_hinted) in [("a b", true), ("a,b", true), ("a", false)] {
+        let (_, hints) = texts(run_larder(&["invalidate", "g", "--tag", tag, "--node", &address]).await, 0);
+        assert_eq!(hints.contains("repeat --tag"), is_hinted, "{hints}");
+    }
 }
 
 #[tokio::test]
