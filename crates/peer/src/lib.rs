@@ -14,3 +14,9 @@ mod compat;
 pub mod grpc;
 pub mod http;
 pub mod security;
+
+/// What only Larder's own crates use. It may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::grpc::{endpoint::unfinished_work, link::exchange::UnfinishedWork, serve::serve_node_beside};
+}

@@ -6,7 +6,7 @@ use std::{
 };
 
 use larder_core::{Membership, behind::Records};
-use larder_peer::grpc::{PeerEndpoint, internal::unfinished_work};
+use larder_peer::{grpc::PeerEndpoint, internal::unfinished_work};
 use tokio::{
     runtime::Handle,
     sync::watch,

@@ -17,19 +17,13 @@
 pub mod api;
 #[cfg(test)]
 mod doc_tables;
-mod endpoint;
+pub(crate) mod endpoint;
 pub mod limits;
-mod link;
-mod serve;
+pub(crate) mod link;
+pub(crate) mod serve;
 pub mod status;
 mod streams;
 mod wire;
-
-/// What only Larder's own crates use. It may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use super::{endpoint::unfinished_work, link::exchange::UnfinishedWork, serve::serve_node_beside};
-}
 
 pub use endpoint::PeerEndpoint;
 #[cfg(feature = "simulation")]

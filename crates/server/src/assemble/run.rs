@@ -7,7 +7,7 @@ use larder::{
     core::behind::Records,
     lifecycle::{Drain, announce_serving, warn_of_dead_letters},
     peer::{
-        grpc::internal::{UnfinishedWork, serve_node_beside},
+        internal::{UnfinishedWork, serve_node_beside},
         security::Port,
     },
 };

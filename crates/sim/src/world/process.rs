@@ -12,10 +12,7 @@ use larder_core::{
     Clock, Error, Group, GroupConfig, Member, Membership, Moment, Node, behind::Records, group::Consistency,
     testing::clock::TokioClock,
 };
-use larder_peer::{
-    grpc::{GrpcTransport, internal::unfinished_work},
-    security::Security,
-};
+use larder_peer::{grpc::GrpcTransport, internal::unfinished_work, security::Security};
 use tokio::{
     runtime::Handle,
     sync::Notify,

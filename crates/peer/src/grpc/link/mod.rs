@@ -1,7 +1,7 @@
 //! Both ends of the stream between two nodes: a [`lane`] sends requests, and an [`exchange`] responds to them.
 
 mod dial;
-pub(super) mod exchange;
+pub(crate) mod exchange;
 mod lane;
 mod member_refusal;
 #[cfg(feature = "simulation")]
