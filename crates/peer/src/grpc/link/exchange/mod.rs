@@ -111,7 +111,7 @@ enum RequestResult {
 }
 
 impl Exchange {
-    pub(crate) fn new(
+    pub(in crate::grpc) fn new(
         service: Arc<dyn PeerService>,
         identity: Arc<NodeIdentity>,
         requester: &Hello,
