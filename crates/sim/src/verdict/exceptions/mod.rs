@@ -370,8 +370,16 @@ impl<'a> Exceptions<'a> {
     pub(super) fn reasons_to_load(&self, key: &KeyHistory) -> Vec<Period> {
         let loads = self.world.origin.loads(key.key.as_bytes());
         let during = |period: Period| loads.iter().filter(move |load| overlap(&period, &load.period()));
-        // A load that an invalidation has detached may reach the origin only afterwards.
-        let effect = |it: &Operation| it.began..it.ended + if it.is_acknowledged() { 2 * TICK } else { HOT_LEASE };
+        // A load that an invalidation has detached may reach the origin only afterwards. During a move it first waits for
+        // the claim and the recovery, as do the gets that have joined it.
+        let moves = self.moves(key);
+        let effect = |it: &Operation| {
+            let end = it.ended + if it.is_acknowledged() { 2 * TICK } else { HOT_LEASE };
+            let is_moving = moves.iter().any(|step| overlap(step, &it.period()));
+            let gets = key.operations.iter().filter(|get| is_moving && get.op == OpKind::Get);
+            it.began
+                ..gets.filter(|get| overlap(&get.period(), &it.period())).map(|get| get.ended).fold(end, Duration::max)
+        };
         let mut reasons: Vec<_> = key.operations.iter().filter(|it| it.op != OpKind::Get).skip(1).map(effect).collect();
         for other in self.history.iter().filter(|other| other.group.name == key.group.name) {
             for &(index, mark) in &other.marks {
@@ -387,7 +395,7 @@ impl<'a> Exceptions<'a> {
         // is explained only if a peek can miss its timeout (H1).
         let peek_may_be_late = 2 * self.healthy_latency() >= PEEK_TIMEOUT;
         let own_start = if peek_may_be_late { Duration::ZERO } else { Duration::from_nanos(1) };
-        reasons.extend(self.moves(key).into_iter().flat_map(during).map(|load| load.began + own_start..load.ended));
+        reasons.extend(moves.iter().cloned().flat_map(during).map(|load| load.began + own_start..load.ended));
         reasons.extend(self.moves_during_several_changes(key));
         // A node that is cut off from any owner loads its keys itself.
         reasons.extend(self.cluster_failures(key, |_| true, |fault, _| breaks_links(fault)));
