@@ -396,6 +396,9 @@ impl<'a> Exceptions<'a> {
         let peek_may_be_late = 2 * self.healthy_latency() >= PEEK_TIMEOUT;
         let own_start = if peek_may_be_late { Duration::ZERO } else { Duration::from_nanos(1) };
         reasons.extend(moves.iter().cloned().flat_map(during).map(|load| load.began + own_start..load.ended));
+        for (node, at) in self.hasty_joins() {
+            reasons.extend(during(at..at + TICK).filter(|load| load.node == format!("n{node}")).map(Operation::period));
+        }
         reasons.extend(self.moves_during_several_changes(key));
         // A node that is cut off from any owner loads its keys itself.
         reasons.extend(self.cluster_failures(key, |_| true, |fault, _| breaks_links(fault)));
@@ -405,6 +408,21 @@ impl<'a> Exceptions<'a> {
             |it: &Period| self.removals.iter().any(|split| overlap(it, &(split.start..split.end + DISTRUST_TIME)));
         reasons.extend(self.moves(key).into_iter().filter(is_distrusted));
         reasons
+    }
+
+    /// If a joiner serves before it has reconciled with a node, "that node's running loads are not cached" (W5).
+    /// Returns which node first listed a member as serving when, if it had only just learned of that member.
+    fn hasty_joins(&self) -> Vec<(usize, Duration)> {
+        let (mut listed_at, mut serving, mut joins) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+        for (at, event) in &self.timeline {
+            let Event::View { node, members, .. } = event else { continue };
+            for &(member, state, incarnation) in members {
+                let since = *listed_at.entry((node, member, incarnation)).or_insert(*at);
+                let is_new = state == MemberState::Serving && serving.insert((node, member, incarnation));
+                joins.extend((is_new && *at <= since + 2 * self.healthy_latency() + TICK).then_some((*node, *at)));
+            }
+        }
+        joins
     }
 
     /// If "a link is down, an owner has just died, or views differ", then "a get is stale by at most `hot_lease`, plus
