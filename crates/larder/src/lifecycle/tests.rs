@@ -12,7 +12,7 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, Group, GroupConfig, Member, MemberState, Members, Membership, Node, NodeConfig,
-    internal::is_receiving_first_entries,
+    internal::{StoppingNode, is_receiving_first_entries},
     peer::Condition,
     stats::Protocol,
     testing::{fake_peer::FakeNetwork, node::node_config},
@@ -332,6 +332,7 @@ async fn joiner_stops_waiting_for_a_silent_member_once_that_is_removed() {
     let network = FakeNetwork::with_claims();
     let (a, _group) = start_on(&network, "a", view(&["a"]));
     sleep(TIMEOUT).await;
+    let _silent = start_on(&network, "c", view(&["c"]));
     network.hold("c");
     let (b, _group) = start_on(&network, "b", view(&["a", "b", "c"]));
     sleep(SECOND / 2).await;
@@ -339,5 +340,5 @@ async fn joiner_stops_waiting_for_a_silent_member_once_that_is_removed() {
         node.change_view(view(&["a", "b"])).unwrap();
     }
     sleep(2 * SECOND).await;
-    assert_eq!(larder_core::internal::StoppingNode::new(&a).slots_left(), a.view().owned_slot_count());
+    assert_ne!(StoppingNode::new(&b).slots_left(), 0, "the joiner has claimed no slot");
 }
