@@ -6,12 +6,12 @@ pub mod behind {
     #[doc(hidden)]
     pub use self::RecordKey as Place;
     pub use crate::{
-        group::journal::{RecordStats, Records, UNFLUSHED_PART},
+        group::journal::{RecordStats, UNFLUSHED_PART},
         message::{
             Appended, FetchCursor, Holder, Mark, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordKey,
             RecordsCall, RecordsOp, RecordsReply, SentRecord, Settled, Settlement,
         },
-        replication::Takeover,
+        replication::{Records, Takeover},
     };
     #[doc(hidden)]
     pub use crate::{message::JournalIds, replication::TOO_OLD_TO_FLUSH_REASON};
@@ -38,7 +38,7 @@ pub mod claim {
 pub mod edit {
     //! Atomic changes of one key, which [`Group::edit`](crate::Group::edit) runs at the key's owner.
 
-    pub use crate::group::edit::{Draft, Editor};
+    pub use crate::group::editor::{Draft, Editor};
 }
 
 pub mod loader {

@@ -2,7 +2,10 @@
 
 pub use crate::{
     cluster::CONSENT_LOG_LEN_MAX,
-    group::{answer::is_private, config::mark_negative_ttl, insight::failures::name_failed_keys},
+    group::{
+        answer::is_private,
+        handle::{mark_negative_ttl, name_failed_keys},
+    },
     message::{Coverage, LogPosition, PushedPiece, Testimony},
     node::{
         log_consents, runtime_of,

@@ -10,6 +10,10 @@ use crate::{
     types::HybridTime,
 };
 
+/// Returns whether the caller can use a value.
+#[doc(hidden)]
+pub type IsReadable<'a> = &'a (dyn Fn(&Value) -> bool + Sync);
+
 /// Whether a get was a hit, a stale hit or a miss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::{Group, LoadLock};
 use crate::{Error, ErrorKind, origin::OriginLimits, store::Policy};
 
 /// The maximum `hot_lease`. It bounds how stale a hot copy can be while the owner is unreachable.
@@ -25,6 +24,24 @@ pub enum Consistency {
     /// Linearizable per key under any failure. Requests fail when that cannot be guaranteed. Requires a membership
     /// backend that can [prove](crate::Membership::authority) ownership.
     Strong,
+}
+
+/// Whether each load takes a cluster-wide lock on its key.
+///
+/// ```
+/// use larder_core::group::LoadLock;
+///
+/// assert_eq!(LoadLock::default(), LoadLock::Off);
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum LoadLock {
+    /// Loads take no lock.
+    #[default]
+    Off,
+    /// Loads take the lock, but proceed without it if the lock service is unavailable.
+    On,
+    /// Loads take the lock, and fail if the lock service is unavailable.
+    Strict,
 }
 
 /// How a group caches and loads its values. [`GroupConfig::default`] returns the documented defaults.
@@ -152,10 +169,4 @@ impl GroupConfig {
         let Self { hard_timeout, value_len_max, origin_concurrency, origin_budget, .. } = *self;
         OriginLimits { hard_timeout, value_len_max, concurrency: origin_concurrency, budget: origin_budget }
     }
-}
-
-/// Tells a group whether its user has set `negative_ttl`. If so, it limits an origin's lifetime for "not found" even
-/// when it equals the default.
-pub fn mark_negative_ttl(group: &Group, is_set: bool) {
-    group.0.cache.settings().mark_negative_ttl(is_set);
 }

@@ -25,17 +25,17 @@ use std::{
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Group, GroupHost, TIMEOUT_MAX, cache::LocalCache};
+use super::{cache::LocalCache, host::GroupHost};
 use crate::{
     Error, ErrorKind, Peer, View,
     cluster::Cluster,
-    message::{MARKS_MAX, PeerError, SlotCall, SlotReply},
+    message::{MARKS_MAX, PeerError, SlotCall, SlotReply, TIMEOUT_MAX},
     ownership::Authority,
     store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag},
     types::HybridTime,
 };
 
-/// The maximum number of tags in one [`Group::invalidate_tags`].
+/// The maximum number of tags in one [`Group::invalidate_tags`](crate::Group::invalidate_tags).
 pub const MARKS_AT_ONCE_MAX: usize = 1_000;
 
 /// The maximum number of members contacted concurrently.
@@ -68,32 +68,6 @@ pub(super) fn marks_for_tags<T: AsRef<[u8]>>(tags: &[T]) -> Vec<Mark> {
     tags.into_iter().map(Mark::Tag).collect()
 }
 
-impl Group {
-    /// Invalidates every cached value that has one of `tags`, on all nodes. The origin is not modified.
-    ///
-    /// # Errors
-    ///
-    /// - [`ErrorKind::Invalid`] if there are more than [`MARKS_AT_ONCE_MAX`] tags, or the peer transport is HTTP.
-    /// - [`ErrorKind::Indeterminate`] if a member did not confirm in time. Some nodes may still cache the values.
-    pub async fn invalidate_tags<T: AsRef<[u8]>>(&self, tags: &[T], timeout: Duration) -> Result<(), Error> {
-        if tags.len() > MARKS_AT_ONCE_MAX {
-            let message = format!("{} tags in one request: the limit is {MARKS_AT_ONCE_MAX}", tags.len());
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
-        let marks = marks_for_tags(tags);
-        self.0.cluster.runtime().run(|| self.0.marks.invalidate(&marks, timeout)).await
-    }
-
-    /// Invalidates every cached value of the group, on all nodes. The origin is not modified.
-    ///
-    /// # Errors
-    ///
-    /// As for [`invalidate_tags`](Self::invalidate_tags).
-    pub async fn invalidate_all(&self, timeout: Duration) -> Result<(), Error> {
-        self.0.cluster.runtime().run(|| self.0.marks.invalidate(&[Mark::All], timeout)).await
-    }
-}
-
 /// Raises a group's invalidation marks, and exchanges them with peers. The marks themselves are in the store.
 pub(crate) struct GroupMarks {
     cluster: Arc<Cluster>,
@@ -116,7 +90,7 @@ impl GroupMarks {
         }
     }
 
-    async fn invalidate(&self, marks: &[Mark], timeout: Duration) -> Result<(), Error> {
+    pub(super) async fn invalidate(&self, marks: &[Mark], timeout: Duration) -> Result<(), Error> {
         self.cluster.check_running()?;
         let (deadline, mut quorum) = (Instant::now() + timeout.min(TIMEOUT_MAX), MarkQuorum::Any);
         loop {

@@ -5,9 +5,14 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::{GroupHost, alias, cache::LocalCache, unreachable_error, wait_error};
+use super::{
+    alias,
+    cache::LocalCache,
+    errors::{unreachable_error, wait_error},
+    host::GroupHost,
+};
 use crate::{
-    Error, ErrorKind, Key, Value, View,
+    Change, Error, ErrorKind, Key, Update, Value, View,
     cluster::Cluster,
     flight::WaitError,
     message::{PeerWrite, WriteOp},
@@ -32,6 +37,12 @@ impl OriginCalls {
     #[inline]
     pub(super) fn get(&self) -> Option<&Origin> {
         self.origin.as_ref()
+    }
+
+    /// Returns whether puts and deletes are written through to the origin.
+    #[inline]
+    pub(super) fn is_writable(&self) -> bool {
+        self.get().is_some_and(Origin::is_writable)
     }
 
     /// Recomputes this node's share of the origin's concurrency for `view`.
@@ -187,5 +198,14 @@ impl OriginCalls {
     #[inline]
     fn context<'a>(&'a self, limits: &'a OriginLimits, stats: &'a OriginStats) -> LoadContext<'a> {
         LoadContext { limits, clock: &**self.cluster.clock(), stats }
+    }
+
+    /// Gives an update the writer's spelling of its key, so that the origin stores a new row under that.
+    pub(super) fn as_spelled(&self, update: Update) -> Update {
+        let Change::Put(value) = update.change else { return update };
+        let (value, spelled) = alias::take_spelling(value);
+        // A client can send any media type, and must not reach another row that way.
+        let spelled = spelled.filter(|spelled| self.spelling(spelled).candidates().contains(&update.key));
+        Update { key: spelled.unwrap_or(update.key), change: Change::Put(value), ..update }
     }
 }

@@ -16,11 +16,12 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{FAN_OUT_MAX, Group, TIMEOUT_MAX, unreachable_error};
+use super::{cache::LocalCache, errors::unreachable_error, marks::FAN_OUT_MAX, parts::GroupParts};
 use crate::{
     Error, ErrorKind, KEY_LEN_MAX, Key, View,
-    cluster::no_owner_error,
-    message::{PeerError, ScanReply, ScanRequest, SlotCall, SlotReply},
+    cluster::{Cluster, no_owner_error},
+    message::{PeerError, ScanReply, ScanRequest, SlotCall, SlotReply, TIMEOUT_MAX},
+    ownership::SlotGate,
     store::SCAN_POSITION_BITS,
     support::CRC_64,
 };
@@ -43,7 +44,7 @@ const RETRY_PERIOD: Duration = Duration::from_secs(2);
 /// The delay before an owner is asked again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-/// A part of a group's keys, from [`Group::scan`].
+/// A part of a group's keys, from [`Group::scan`](crate::Group::scan).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ScanPage {
@@ -53,23 +54,19 @@ pub struct ScanPage {
     pub cursor: u64,
 }
 
-impl Group {
-    /// Returns the next page of the keys that start with `prefix` and have a fresh value at their owner. Start with
-    /// cursor 0, and continue until a page's cursor is 0. Nothing is loaded, and the eviction order does not change.
-    ///
-    /// `count` is a hint: a page may have fewer keys, or a few hundred more. A key that is cached throughout the scan
-    /// is returned, and more than once only if the owners change. A group with an origin may omit entries that are
-    /// being handed off.
-    ///
-    /// # Errors
-    ///
-    /// - [`ErrorKind::OwnerUnreachable`] or [`ErrorKind::TimedOut`] if an owner does not answer. `cursor` stays valid.
-    /// - [`ErrorKind::Invalid`] if an owner runs an older version, or the peer transport is HTTP.
-    pub async fn scan(&self, cursor: u64, prefix: &[u8], count: usize, timeout: Duration) -> Result<ScanPage, Error> {
-        self.0.cluster.runtime().run(|| self.scan_owners(cursor, prefix, count, timeout)).await
+/// Runs the scans of this node's callers, and answers those of its peers.
+pub(crate) struct KeyScanner {
+    cluster: Arc<Cluster>,
+    gate: Arc<SlotGate>,
+    cache: Arc<LocalCache>,
+}
+
+impl KeyScanner {
+    pub(super) fn new(parts: &GroupParts) -> Self {
+        Self { cluster: parts.cluster.clone(), gate: parts.gate.clone(), cache: parts.cache.clone() }
     }
 
-    async fn scan_owners(
+    pub(super) async fn scan(
         &self,
         cursor: u64,
         prefix: &[u8],
@@ -83,9 +80,9 @@ impl Group {
         let (prefix, count) = (Bytes::copy_from_slice(prefix), count.clamp(1, PAGE_EXAMINED_MAX as usize));
         let (mut page, mut examined) = (ScanPage { keys: Vec::new(), cursor }, 0);
         loop {
-            let owners = KeyOwners::of(&self.0.cluster.view())?;
+            let owners = KeyOwners::of(&self.cluster.view())?;
             let (index, position) = owners.locate(page.cursor);
-            let (group, prefix, wanted) = (self.name().clone(), prefix.clone(), (count - page.keys.len()) as u32);
+            let (group, prefix, wanted) = (self.cache.name().clone(), prefix.clone(), (count - page.keys.len()) as u32);
             let request = ScanRequest { group, view: owners.digest, position, prefix, count: wanted };
             let reply = self.request_keys(&owners.names[index], request, deadline).await;
             let may_retry = Instant::now() < retry_until;
@@ -106,19 +103,10 @@ impl Group {
         }
     }
 
-    /// Counts the keys that a [scan](Self::scan) would return. Every owner examines all its entries for this.
-    ///
-    /// # Errors
-    ///
-    /// As for [`scan`](Self::scan). It also times out if a handoff does not end in time.
-    pub async fn count_keys(&self, timeout: Duration) -> Result<u64, Error> {
-        self.0.cluster.runtime().run(|| self.count_keys_at_owners(timeout)).await
-    }
-
-    async fn count_keys_at_owners(&self, timeout: Duration) -> Result<u64, Error> {
+    pub(super) async fn count_keys(&self, timeout: Duration) -> Result<u64, Error> {
         let (retry_until, deadline) = deadlines(timeout);
         loop {
-            let KeyOwners { names, digest } = KeyOwners::of(&self.0.cluster.view())?;
+            let KeyOwners { names, digest } = KeyOwners::of(&self.cluster.view())?;
             let counts = stream::iter(names).map(|owner| self.count_keys_at(owner, digest, deadline));
             match counts.buffer_unordered(FAN_OUT_MAX).try_collect::<Vec<u64>>().await {
                 Err(error) if error.kind() == ErrorKind::OwnerUnreachable && Instant::now() < retry_until => {
@@ -132,7 +120,8 @@ impl Group {
     async fn count_keys_at(&self, owner: Arc<str>, view: u64, deadline: Instant) -> Result<u64, Error> {
         let (mut total, mut next) = (0, Some(0));
         while let Some(position) = next {
-            let request = ScanRequest { group: self.name().clone(), view, position, prefix: Bytes::new(), count: 0 };
+            let request =
+                ScanRequest { group: self.cache.name().clone(), view, position, prefix: Bytes::new(), count: 0 };
             match self.request_keys(&owner, request, deadline).await? {
                 Some(reply) => (total, next) = (total + u64::from(reply.matched), reply.next),
                 None => sleep(RETRY_BACKOFF).await,
@@ -148,7 +137,7 @@ impl Group {
         request: ScanRequest,
         deadline: Instant,
     ) -> Result<Option<ScanReply>, Error> {
-        let (cluster, position) = (&self.0.cluster, request.position);
+        let (cluster, position) = (&self.cluster, request.position);
         cluster.check_running()?;
         let reply = if Instant::now() >= deadline {
             Err(PeerError::TimedOut)
@@ -174,19 +163,19 @@ impl Group {
     pub(crate) async fn serve_scan(&self, request: &ScanRequest) -> Result<ScanReply, Error> {
         // A caller on this node would otherwise keep its thread for the whole store.
         yield_now().await;
-        self.0.gate.confirm_membership().await;
-        self.0.cluster.check_running()?;
-        let view = self.0.cluster.view();
+        self.gate.confirm_membership().await;
+        self.cluster.check_running()?;
+        let view = self.cluster.view();
         if KeyOwners::of(&view)?.digest != request.view || !view.contains_self() {
             return Err(unreachable_error("it has another member list: try again once the nodes agree"));
         }
         let mut reply = ScanReply { next: Some(request.position), ..ScanReply::default() };
-        if !self.0.gate.has_all_entries(&view) {
+        if !self.gate.has_all_entries(&view) {
             return Ok(reply);
         }
-        let (now, is_listing, mut len) = (self.now(), request.count > 0, 0);
+        let (now, is_listing, mut len) = (self.cache.now(), request.count > 0, 0);
         while let Some(position) = reply.next {
-            let (examined, next) = self.0.cache.store().scan(position, now, |slot, key| {
+            let (examined, next) = self.cache.store().scan(position, now, |slot, key| {
                 // A previous owner retains the entries that it has not pushed yet.
                 if key.starts_with(&request.prefix) && view.is_mine(slot, key) {
                     reply.matched += 1;

@@ -20,7 +20,7 @@ use parking_lot::RwLock;
 use super::{Node, NodeInner};
 use crate::{
     Error, GroupsExpected, Loader, Locks, Store,
-    group::{Group, GroupConfig, GroupHost, GroupWriteMode, edit::Editor, unknown_group_error},
+    group::{Group, GroupConfig, GroupHost, GroupWriteMode, editor::Editor, unknown_group_error},
 };
 
 /// The groups and lock service that a node's handles keep alive.
@@ -119,9 +119,9 @@ impl Node {
                 editors: self.0.editors.clone(),
                 tracer: tracer.get().cloned(),
                 load_locks: self.load_locks(),
-                node: Box::new(self.clone().without_resources()),
+                node: Arc::new(self.clone().without_resources()),
             };
-            Group::new(host, name, config, loader, writes)
+            Group::new(&host, name, config, loader, writes)
         };
         let resources = self.resources();
         groups.open(name, config, create, |group| resources.iter().for_each(|kept| kept.insert(group.clone())))

@@ -116,7 +116,7 @@ impl PeerService for NodePeerService {
             let len = rest.as_slice().iter().take_while(|(request, _)| request.group == first.group).count();
             let (group, run) = (self.node.group(&first.group), rest.by_ref().take(len));
             replies.append(&mut match group {
-                Ok(group) => group.serve_all_traced(run.collect(), self.protocol),
+                Ok(group) => group.paths().server.serve_all_traced(run.collect(), self.protocol),
                 Err(_) => self.serve_group_batch(run.map(|(request, _)| request).collect()),
             });
         }
@@ -182,15 +182,15 @@ impl PeerService for NodePeerService {
                 SlotCall::Ticket(call) => {
                     // The call carries no deadline, but the transport ends it at the caller's.
                     let group = self.group_once_open(&call.group, Instant::now() + TIMEOUT_MAX).await?;
-                    SlotReply::Ticket(group.serve_ticket_call(&call.key, call.op).await?)
+                    SlotReply::Ticket(group.paths().ticket_calls.serve_ticket_call(&call.key, call.op).await?)
                 }
                 SlotCall::Edit(call) => {
                     let group = self.group_once_open(&call.group, call.deadline).await?;
-                    SlotReply::Edit(group.serve_edit(&call, self.protocol).await?)
+                    SlotReply::Edit(group.paths().edits.serve_edit(&call, self.protocol).await?)
                 }
                 SlotCall::Scan(request) => {
                     let group = self.group_once_open(&request.group, Instant::now() + TIMEOUT_MAX).await?;
-                    SlotReply::Scan(group.serve_scan(&request).await?)
+                    SlotReply::Scan(group.paths().scanner.serve_scan(&request).await?)
                 }
                 SlotCall::Lock(call) => SlotReply::Lock(node.0.locks.handle_lock_call(from, call).await?),
                 // Take a fresh timestamp. Copies of peers' values are stamped with the wall clock, which may be ahead
@@ -211,7 +211,7 @@ impl PeerService for NodePeerService {
                     SlotReply::Copies { slots: covered.unwrap_or_default() }
                 }
                 SlotCall::Roll(entries) => SlotReply::Roll(node.handle_roll(entries)?),
-                SlotCall::Feed { group } => SlotReply::Feed(node.group(&group)?.feed().status()),
+                SlotCall::Feed { group } => SlotReply::Feed(node.group(&group)?.paths().feed.status()),
                 // Not `Invalid`, so that the peer asks again. A reload may give this node a journal.
                 SlotCall::Journals => {
                     SlotReply::Journals(node.replication(ErrorKind::UnknownGroup)?.report_journal_ids().await?)

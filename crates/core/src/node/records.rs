@@ -7,7 +7,8 @@ use tokio::time::Instant;
 use super::{Node, NodeInner};
 use crate::{
     Error, ErrorKind, Loader, Ring, Store,
-    group::{Consistency, Group, GroupConfig, GroupWriteMode, Records, Replicas},
+    group::{Consistency, Group, GroupConfig, GroupWriteMode},
+    replication::Records,
     replication::{Replication, Takeover},
 };
 
@@ -65,7 +66,7 @@ impl Node {
         replication.open_group(name, || {
             let group =
                 self.open_group_with(name, config, Some(loader), GroupWriteMode::Behind(replication.clone()))?;
-            replication.records().open(&group, group.metered_store(store), write_delay);
+            replication.records().open(&group, group.paths().flushes.metered_store(store), write_delay);
             Ok(group)
         })
     }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::{
     Error, View,
-    group::Records,
+    replication::Records,
     types::{HybridTime, MEMBERS_MAX},
 };
 

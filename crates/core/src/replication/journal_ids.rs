@@ -17,8 +17,8 @@ use super::Replication;
 use crate::{
     Error, ErrorKind, Peer, Version, View,
     cluster::Cluster,
-    group::Records,
     message::{JournalIds, PeerError, SlotCall, SlotReply},
+    replication::Records,
     types::{CONCURRENT_CALLS_MAX, MEMBERS_MAX},
 };
 

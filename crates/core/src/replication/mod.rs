@@ -13,6 +13,7 @@ mod horizon;
 mod journal_ids;
 mod maintenance;
 mod pieces;
+mod records;
 mod recovery;
 mod replica_tracker;
 mod replicator;
@@ -33,18 +34,20 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+pub use self::records::Records;
 pub use self::recovery::{TOO_OLD_TO_FLUSH_REASON, takeover::Takeover};
 use self::{
     history::JournalHistory, journal_ids::KnownJournals, recovery::Recoverer, replica_tracker::ReplicaTracker,
     replicator::Replicator, server::ReplicaServer,
 };
 use crate::{
-    Error, ErrorKind, Group,
+    Error, ErrorKind, Group, Version,
     cluster::Cluster,
-    group::{CoverageLease, GroupRegistry, RecordDurability, Records, Replicas},
-    message::{Mark, Record, RecordId, SlotsClaim},
+    group::{CoverageLease, GroupRegistry, RecordDurability, RecordStats, Replicas},
+    message::{Holder, Mark, Record, RecordId, RecordKey, SlotsClaim},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
+    support::{Rule, is_enabled},
 };
 
 /// The replication of a node that has a journal.
@@ -122,11 +125,28 @@ impl Replication {
     pub(crate) fn force_takeover(&self) -> Takeover {
         self.recoverer.take_over_records()
     }
+
+    /// Returns the journal on this node.
+    pub(crate) fn records(&self) -> &dyn Records {
+        &*self.tracker.records
+    }
 }
 
 impl Replicas for Replication {
-    fn records(&self) -> &dyn Records {
-        &*self.tracker.records
+    fn newest_version(&self, key: &RecordKey) -> Option<Version> {
+        self.records().newest_version(key)
+    }
+
+    fn newest_record(&self, key: RecordKey) -> BoxFuture<'_, Result<Option<Record>, Error>> {
+        self.records().newest(key)
+    }
+
+    fn record_stats(&self, group: &str) -> RecordStats {
+        self.records().stats(group)
+    }
+
+    fn journal_failure(&self) -> Option<Error> {
+        self.records().failure()
     }
 
     fn has_recovered_slot(&self, group: &str, slot: Slot) -> bool {
@@ -153,8 +173,36 @@ impl Replicas for Replication {
         self.tracker.schedule_flush(id);
     }
 
-    fn replicate_flush_marks<'a>(&'a self, group: &'a Arc<str>, marks: &'a [Mark]) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(self.replicator.replicate_flush_marks(group, marks))
+    fn discard(&self, id: RecordId, holder: Option<Holder>) -> BoxFuture<'_, Result<(), Error>> {
+        match holder {
+            Some(holder) => self.records().discard_if_held(vec![(id, holder)]),
+            None => self.records().discard(vec![id]),
+        }
+    }
+
+    fn settle<'a>(&'a self, group: &'a Arc<str>, marks: Vec<Mark>) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            if is_enabled(Rule::B5) {
+                self.replicator.replicate_flush_marks(group, &marks).await?;
+            }
+            self.records().settle(marks).await
+        })
+    }
+
+    fn bury<'a>(&'a self, group: &'a Arc<str>, letters: Vec<(RecordId, Arc<str>)>) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let refused: Vec<Mark> = letters.iter().map(|(id, _)| Mark::new(id.place.clone(), id.version)).collect();
+            // Save the rejected writes for the operator first. The next step makes the peer delete its copies.
+            self.records().bury(letters).await?;
+            if is_enabled(Rule::B5) {
+                self.replicator.replicate_flush_marks(group, &refused).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn close_group(&self, group: &str) {
+        self.records().close_group(group);
     }
 
     fn coverage_lease(&self, group: &str, slot: Slot, lease: Duration) -> Option<CoverageLease> {

@@ -13,8 +13,8 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::{
     Change, Error, ErrorKind, Moment, Value,
-    group::Records,
     message::{PIECE_LEN, RECORDS_LEN, RECORDS_MAX, Record, RecordId, SentRecord},
+    replication::Records,
 };
 
 /// The maximum total size of partly received values: eight values of the default maximum size. The oldest value does

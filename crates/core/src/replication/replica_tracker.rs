@@ -26,10 +26,11 @@ use tokio::{
 use super::{coverage::ReplicaCoverage, senders::ReplicaSenders};
 use crate::{
     Group, MemberState, Version, View,
-    group::{GroupRegistry, Records},
+    group::GroupRegistry,
     message::RecordId,
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
+    replication::Records,
 };
 
 /// The lease that sets the poll rate when no group uses stand-ins. Lost replicas are still restored within seconds.

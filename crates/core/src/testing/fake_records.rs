@@ -16,7 +16,7 @@ use tokio::{
 
 use crate::{
     Change, Error, Group, Key, Store, Update, UpdateError, Version,
-    group::journal::{RecordStats, Records},
+    behind::{RecordStats, Records},
     message::{Appended, Holder, JournalIds, Mark, Record, RecordId, RecordKey, Settled, Settlement},
     placement::SlotSet,
     types::HybridTime,

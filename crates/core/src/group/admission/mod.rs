@@ -22,7 +22,7 @@
 //! | Request | File | Admission | Final check |
 //! |---|---|---|---|
 //! | hit | `read.rs` | `admit_hit` | none, because a hit never waits |
-//! | load | `read.rs` | `admit_load` | `complete_load` |
+//! | load | `read.rs`, `completion.rs` | `admit_load` | `complete_load` |
 //! | write to the cache only | `write.rs` | `admit_write` | `try_commit_unqueued`, `commit_to_store` |
 //! | write to the origin or journal | `write.rs` | `admit_write` | `finish_write` |
 //! | fill ticket | `ticket.rs` | `admit_ticket` | `confirm_ticket` |
@@ -31,6 +31,7 @@
 //! Each check returns a token that the next step requires. Only this module can create the tokens for loads and writes,
 //! so a path that skips a check does not compile.
 
+mod completion;
 mod read;
 mod ticket;
 mod write;
@@ -46,21 +47,25 @@ use std::{
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub(super) use self::{
-    read::{AdmittedLoad, BatchAdmission, LoadCompletion, LoadConditions, PendingLoad},
-    write::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, MovedWrite, StorePermit, unproven_write_error},
+    completion::{LoadCompleter, LoadOutcome},
+    read::{AdmittedLoad, BatchAdmission, LoadConditions, PendingLoad},
+    write::{
+        Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, MovedWrite, OnSuccess, StorePermit,
+        unproven_write_error,
+    },
 };
 use super::{
-    GroupHost, cache::LocalCache, journal::GroupJournal, marks::GroupMarks, unreachable_error, write_state::WriteState,
+    cache::LocalCache, errors::unreachable_error, handoff::GroupHandoff, host::GroupHost, journal::GroupJournal,
+    marks::GroupMarks, write_state::WriteState,
 };
 use crate::{
-    Error, ErrorKind, Moment,
+    Error, ErrorKind, Key, Moment,
     cluster::{Cluster, KeyRoute},
     ownership::{AUTHORITY_WAIT, Authority, SlotGate, SlotOwnership},
     placement::Slot,
 };
 
-/// Decides whether this node may answer a request of a group. The final checks that also change the store are
-/// methods of `Group`, in this module.
+/// Decides whether this node may answer a request of a group.
 pub(super) struct GroupAdmission {
     cluster: Arc<Cluster>,
     ownership: Arc<SlotOwnership>,
@@ -69,6 +74,7 @@ pub(super) struct GroupAdmission {
     cache: Arc<LocalCache>,
     journal: Arc<GroupJournal>,
     marks: Arc<GroupMarks>,
+    handoff: Arc<GroupHandoff>,
     write_state: Arc<WriteState>,
     is_closed: AtomicBool,
 }
@@ -79,6 +85,7 @@ impl GroupAdmission {
         cache: &Arc<LocalCache>,
         journal: &Arc<GroupJournal>,
         marks: &Arc<GroupMarks>,
+        handoff: &Arc<GroupHandoff>,
         write_state: &Arc<WriteState>,
     ) -> Self {
         Self {
@@ -89,6 +96,7 @@ impl GroupAdmission {
             cache: cache.clone(),
             journal: journal.clone(),
             marks: marks.clone(),
+            handoff: handoff.clone(),
             write_state: write_state.clone(),
             is_closed: AtomicBool::default(),
         }
@@ -104,6 +112,15 @@ impl GroupAdmission {
     pub(super) fn redirect_target(&self, slot: Slot, key: &[u8]) -> Option<Arc<str>> {
         let owner = || self.cluster.view().owner(slot, key).map(|member| member.name.clone());
         self.ownership.likely_holder(slot).or_else(owner).filter(|name| name != self.cluster.name())
+    }
+
+    /// Returns the error for a key whose owner lacks this group, as during a rollout that adds or removes it.
+    pub(super) fn missing_at_owner_error(&self, slot: Slot, key: &Key) -> Error {
+        let view = self.cluster.view();
+        let (owner, group) = (view.owner(slot, key.as_bytes()).map_or("", |owner| &owner.name), self.cache.name());
+        unreachable_error(&format!(
+            "node {owner:?} owns the key but has no group {group:?}: try again once all nodes have it"
+        ))
     }
 
     #[cfg(test)]

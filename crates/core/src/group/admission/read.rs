@@ -1,4 +1,4 @@
-//! Admission of hits and loads, and the final check that completes a load.
+//! Admission of hits and loads.
 
 use std::{future::Future, time::Duration};
 
@@ -11,13 +11,12 @@ use crate::{
     cluster::KeyRoute,
     flight::Leader,
     group::{
-        CoverageLease, FlightResult, Group, LoadLock,
         answer::FetchedValue,
-        journal::incomplete_replica_error,
-        read::{LoadOutcome, LoadRole, LoadStart, source},
+        config::LoadLock,
+        fetch::{FlightResult, LoadRole},
+        journal::{CoverageLease, incomplete_replica_error},
     },
     message::Record,
-    origin::OriginValue,
     ownership::SlotPhase,
     placement::Slot,
     store::{Meta, PurgeCount, Tier},
@@ -31,7 +30,7 @@ const JOIN_WINDOW_MIN: Duration = Duration::from_millis(50);
 /// A load from the origin that has not completed yet. Other modules can only borrow its `Leader`, so they cannot
 /// complete the load without this module's checks.
 pub(in crate::group) struct PendingLoad {
-    leader: Leader<FlightResult>,
+    pub(super) leader: Leader<FlightResult>,
     pub(in crate::group) key: Key,
     pub(in crate::group) slot: Slot,
 }
@@ -53,11 +52,11 @@ impl PendingLoad {
 
 /// The conditions under which a load started. The final check verifies that they still hold.
 pub(in crate::group) struct LoadConditions {
-    role: LoadRole,
+    pub(super) role: LoadRole,
     /// See `Authority::doubt_count`.
     doubt_count: u64,
     /// See `GroupMarks::epoch`.
-    mark_epoch: u64,
+    pub(super) mark_epoch: u64,
     /// Set when this node answers for an unreachable owner in a write-behind group. Says how long it may assume that it
     /// has a copy of each of the owner's unflushed writes.
     coverage: Option<CoverageLease>,
@@ -79,33 +78,13 @@ impl LoadConditions {
     }
 }
 
-/// Shows that a load was admitted. Every [`LoadOutcome`] that can change the store carries one.
+/// Shows that a load was admitted. Every `LoadOutcome` that can change the store carries one.
 pub(in crate::group) struct AdmittedLoad(());
-
-impl AdmittedLoad {
-    fn into_completion(self, is_attached: bool) -> LoadCompletion {
-        LoadCompletion { is_attached }
-    }
-}
 
 /// The result of `GroupAdmission::check_for_pause`, which a load needs in order to complete.
 #[derive(Clone, Copy)]
 pub(in crate::group) struct PauseCheck {
-    was_paused: bool,
-}
-
-/// Shows that a load is in its final check, under the key's lock. Required to cache a loaded value.
-#[derive(Clone, Copy)]
-pub(in crate::group) struct LoadCompletion {
-    is_attached: bool,
-}
-
-impl LoadCompletion {
-    /// Returns `false` if a write, invalidation or change of owner has superseded the load. Its value must then not be
-    /// cached (G6).
-    pub(in crate::group) fn is_attached(self) -> bool {
-        self.is_attached
-    }
+    pub(super) was_paused: bool,
 }
 
 /// Whether a load may share an origin request with other keys.
@@ -256,7 +235,7 @@ impl GroupAdmission {
                 load_start: hit.meta().load_start,
                 fresh_until: hit.meta().fresh_until,
                 value: hit.into_value(),
-                source: source(role),
+                source: role.source(),
                 stored: true,
                 is_private: false,
             })
@@ -334,27 +313,15 @@ impl GroupAdmission {
         }
     }
 
-    /// Returns whether this node may serve a cached entry as the key's owner. It may not once it has released the slot
-    /// (C2). While the previous owner is late in answering its claim, it serves only entries younger than `hot_lease`
-    /// (C4).
-    #[inline]
-    fn can_serve(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
-        // A paused node may have been removed from the cluster, so it must check with a peer first (A1).
-        if !self.cluster.contact().is_confirmed(now) {
-            return false;
-        }
-        match self.gate.phase(meta.slot, key) {
-            SlotPhase::Active | SlotPhase::GracePeriod => true,
-            // The previous owner has not released the slot yet and may still be accepting writes.
-            SlotPhase::ReadOnly => self.cache.age_of(meta.load_start) < self.cache.config().hot_lease,
-            SlotPhase::Claiming | SlotPhase::Inactive => false,
-        }
-    }
-
     /// Turns a fetched value into an error if this node may no longer serve it. In a strong group, the registry's
     /// confirmation of the owner must still be valid (A2). A node that answers for an unreachable owner must still have
     /// all of that owner's unflushed writes (S1). One check covers all waiters, since they joined earlier.
-    fn verify_authority(&self, slot: Slot, conditions: &LoadConditions, result: FlightResult) -> FlightResult {
+    pub(super) fn verify_authority(
+        &self,
+        slot: Slot,
+        conditions: &LoadConditions,
+        result: FlightResult,
+    ) -> FlightResult {
         let coverage = conditions.coverage.as_ref();
         // No view change detaches the flight of a stopped node, so callers may have joined after a peer's write.
         if conditions.role == LoadRole::Owner
@@ -377,92 +344,22 @@ impl GroupAdmission {
             result => result,
         }
     }
-}
 
-impl Group {
-    /// The final check of a load. Under the key's lock, caches the value if the flight is still attached, and decides
-    /// what the waiters get.
-    ///
-    /// The waiters of a detached flight normally still get its value, because they joined before the write or view
-    /// change that detached it. After a pause they are rerouted instead:
-    ///
-    /// 1. This node starts a load and is paused.
-    /// 2. A peer takes over the slot and acknowledges a write.
-    /// 3. This node resumes, and a new caller joins the flight before the node learns of step 2 and detaches it.
+    /// Returns whether this node may serve a cached entry as the key's owner. It may not once it has released the slot
+    /// (C2). While the previous owner is late in answering its claim, it serves only entries younger than `hot_lease`
+    /// (C4).
     #[inline]
-    pub(in crate::group) fn complete_load(
-        &self,
-        load: PendingLoad,
-        conditions: &LoadConditions,
-        pause: PauseCheck,
-        outcome: LoadOutcome,
-    ) {
-        let (PendingLoad { leader, key, slot }, role) = (load, conditions.role);
-        let has_same_marks = || conditions.mark_epoch == self.0.marks.epoch();
-        let verify = |result, attached: bool| match self.0.admission.verify_authority(slot, conditions, result) {
-            FlightResult::Fetched(_) if pause.was_paused && !attached => FlightResult::Reroute,
-            result => result,
-        };
-        match outcome {
-            LoadOutcome::Finished(result) => leader.complete(|attached| verify(result, attached)),
-            LoadOutcome::FromHandoff(admitted, entry) => leader.complete(|attached| {
-                // Do not cache the entry if a tag or the group was invalidated meanwhile, as its age is an estimate.
-                // Without an origin the age is exact, so the store can tell whether it is invalid.
-                let attached = attached && (has_same_marks() || !self.has_origin());
-                verify(
-                    self.0.handoff.complete_from_handoff(&key, slot, entry, admitted.into_completion(attached)),
-                    attached,
-                )
-            }),
-            LoadOutcome::Lost(admitted) => leader.complete(|attached| {
-                verify(self.complete_as_lost(&key, slot, admitted.into_completion(attached)), attached)
-            }),
-            LoadOutcome::FromRecord(admitted, start, record) => leader.complete(|attached| {
-                let completion = admitted.into_completion(attached);
-                verify(self.complete_from_record((&key, slot, role), start, record, completion), attached)
-            }),
-            LoadOutcome::FromPeer(admitted, entry) => leader.complete(|attached| {
-                let attached = attached && has_same_marks();
-                verify(self.complete_from_peer(&key, slot, role, entry, admitted.into_completion(attached)), attached)
-            }),
-            LoadOutcome::FromOrigin(admitted, start, loaded) => {
-                let raced_with_write = role == LoadRole::Owner && self.may_have_raced_with_write(&key, &loaded);
-                leader.complete(|attached| {
-                    let completion = admitted.into_completion(attached);
-                    let result = self.complete_from_origin(&key, slot, role, start, loaded, completion);
-                    if raced_with_write && !attached { FlightResult::Reroute } else { verify(result, attached) }
-                });
-            }
+    fn can_serve(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
+        // A paused node may have been removed from the cluster, so it must check with a peer first (A1).
+        if !self.cluster.contact().is_confirmed(now) {
+            return false;
         }
-    }
-
-    /// Like [`complete_load`](Self::complete_load), but for one key of a batch. After a pause, the waiters of a
-    /// detached flight are rerouted even if the load failed.
-    pub(in crate::group) fn complete_batched_load(
-        &self,
-        (admitted, load): (AdmittedLoad, PendingLoad),
-        conditions: &LoadConditions,
-        pause: PauseCheck,
-        start: LoadStart,
-        loaded: Result<OriginValue, Error>,
-    ) {
-        let PendingLoad { leader, key, slot } = load;
-        let raced_with_write = self.may_have_raced_with_write(&key, &loaded);
-        leader.complete(|attached| {
-            let completion = admitted.into_completion(attached);
-            let result = self.complete_from_origin(&key, slot, conditions.role, start, loaded, completion);
-            if (pause.was_paused || raced_with_write) && !attached {
-                return FlightResult::Reroute;
-            }
-            self.0.admission.verify_authority(slot, conditions, result)
-        });
-    }
-
-    /// Returns whether a load may have read the result of a write-through that is still in flight. The load would
-    /// report a different version than the write, and later gets could still hit the older value. Its waiters must
-    /// retry instead.
-    fn may_have_raced_with_write(&self, key: &Key, loaded: &Result<OriginValue, Error>) -> bool {
-        loaded.is_ok() && self.writes_through() && self.0.cache.loads().is_committing(key)
+        match self.gate.phase(meta.slot, key) {
+            SlotPhase::Active | SlotPhase::GracePeriod => true,
+            // The previous owner has not released the slot yet and may still be accepting writes.
+            SlotPhase::ReadOnly => self.cache.age_of(meta.load_start) < self.cache.config().hot_lease,
+            SlotPhase::Claiming | SlotPhase::Inactive => false,
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use tokio::time::{Instant, timeout_at};
 
 use super::{GroupAdmission, no_authority_error};
-use crate::{Error, Key, group::unreachable_error, placement::Slot};
+use crate::{Error, Key, group::errors::unreachable_error, placement::Slot};
 
 impl GroupAdmission {
     /// Waits until this node could accept a write of `key`, so that the holder's time is not spent waiting for that.

@@ -8,7 +8,10 @@
 //! origin or journal:  AdmittedWrite -> LockedWrite -> CommitPermit -> AckPermit -> Acknowledgement
 //! ```
 
-use std::sync::{Arc, atomic::Ordering::SeqCst};
+use std::{
+    future::Future,
+    sync::{Arc, atomic::Ordering::SeqCst},
+};
 
 use tokio::time::{Instant, timeout_at};
 
@@ -17,8 +20,9 @@ use crate::{
     Error, ErrorKind, Key, Moment, Version,
     flight::Writer,
     group::{
-        FlightResult, Group, unreachable_error,
-        write::{DEADLINE_GRACE, KeptMeta, OnSuccess, version_mismatch_error},
+        errors::{unreachable_error, version_mismatch_error},
+        fetch::FlightResult,
+        limits::DEADLINE_GRACE,
         write_state::{CompletedWrite, UNPROVEN},
     },
     message::{Condition, PeerWrite, WriteOp},
@@ -71,7 +75,7 @@ pub(in crate::group) struct CommitPermit {
     departures: u64,
 }
 
-/// A write that ended after its slot had moved. The new owner must be [notified](Group::notify_new_owner).
+/// A write that ended after its slot had moved. The new owner must be [notified](GroupAdmission::notify_new_owner).
 #[derive(Clone, Copy)]
 pub(in crate::group) struct MovedWrite {
     /// Whether no peer had claimed the slot when the write ended, so that none inherits its guard.
@@ -79,6 +83,10 @@ pub(in crate::group) struct MovedWrite {
     /// After this time, the guard on the new owner may be another write's.
     guarded_until: Moment,
 }
+
+/// Called with the version of a successful write before the key's next writer runs, since that writer may be a retry of
+/// this one.
+pub(in crate::group) type OnSuccess<'a> = &'a (dyn Fn(Version) + Sync);
 
 /// Permission to apply a write to the store. It is only lent out during a final check, under the key's lock.
 pub(in crate::group) struct StorePermit(());
@@ -254,9 +262,7 @@ impl GroupAdmission {
     fn is_still_active(&self, key: &Key, held: SlotTerm) -> bool {
         self.gate.is_active_now(held.slot, key.as_bytes()) && self.slot_term(held.slot) == held
     }
-}
 
-impl Group {
     /// Runs the final check and applies a write to the store in one step. Returns `None` if the write has to wait for
     /// other writes or for hot copies.
     #[inline]
@@ -264,35 +270,37 @@ impl Group {
         &self,
         write: &PeerWrite,
         AdmittedWrite(slot): AdmittedWrite,
+        is_leased: impl FnOnce() -> bool,
+        apply: impl FnOnce(Version, &StorePermit) -> Result<Version, Error>,
     ) -> Option<Result<Acknowledgement, Error>> {
         let try_apply = || {
-            if !self.0.gate.is_active_now(slot, write.key.as_bytes()) {
+            if !self.gate.is_active_now(slot, write.key.as_bytes()) {
                 return Some(Err(Error::not_owner()));
             }
-            if self.0.hot_copies.is_leased(&write.key, slot) {
+            if is_leased() {
                 return None;
             }
-            Some(self.apply_with_proof(write, KeptMeta::default(), slot))
+            Some(self.apply_with_proof(slot, apply))
         };
-        self.0.cache.loads().try_write(&write.key, try_apply).flatten()
+        self.cache.loads().try_write(&write.key, try_apply).flatten()
     }
 
     /// The final check of a queued write that changes only the cache. Applies it if this node has kept the slot.
     pub(in crate::group) async fn commit_to_store(
         &self,
         write: &PeerWrite,
-        kept: KeptMeta,
         locked: LockedWrite,
         on_success: OnSuccess<'_>,
+        apply: impl FnOnce(Version, &StorePermit) -> Result<Version, Error>,
     ) -> Result<Acknowledgement, Error> {
-        self.0.gate.confirm_membership().await;
+        self.gate.confirm_membership().await;
         check_deadline(write)?;
         let LockedWrite { writer, held } = locked;
         writer.end(|| {
-            if !self.0.admission.is_still_active(&write.key, held) {
+            if !self.is_still_active(&write.key, held) {
                 return Err(Error::not_owner());
             }
-            self.apply_with_proof(write, kept, held.slot).inspect(|ack| on_success(ack.version()))
+            self.apply_with_proof(held.slot, apply).inspect(|ack| on_success(ack.version()))
         })
     }
 
@@ -314,39 +322,40 @@ impl Group {
         on_moved: impl FnOnce(),
     ) -> Result<AckPermit, MovedWrite> {
         // This node may have been paused and replaced while it waited. A new member only blocks the slot briefly (W5).
-        self.0.gate.wait_until_claimed(locked.slot()).await;
+        self.gate.wait_until_claimed(locked.slot()).await;
         let LockedWrite { writer, held } = locked;
         let moved = writer.end(|| {
-            let has_slot = self.0.admission.is_still_active(key, held);
+            let has_slot = self.is_still_active(key, held);
             if !has_slot {
                 if is_enabled(Rule::W3) {
-                    self.0.handoff.drop_replaced_entry(key, held.slot);
+                    self.handoff.drop_replaced_entry(key, held.slot);
                 }
                 on_moved();
             } else if let Some(version) = apply(&StorePermit(())) {
                 on_success(version);
             }
-            (!has_slot).then(|| self.0.admission.moved_write(held, self.0.admission.guarded_until(held, &commit)))
+            (!has_slot).then(|| self.moved_write(held, self.guarded_until(held, &commit)))
         });
-        let to_notify = moved.filter(|_| self.writes_behind() || is_enabled(Rule::W3));
+        let to_notify = moved.filter(|_| self.cache.writes_behind() || is_enabled(Rule::W3));
         to_notify.map_or(Ok(AckPermit { slot: Some(held.slot) }), Err)
     }
 
     /// Invalidates the key on its new owner after the slot moved during a write (W3). The
     /// [invalidation](WriteOp::Invalidate) carries an idempotency key only if the write's outcome is known.
-    pub(in crate::group) async fn notify_new_owner(
+    pub(in crate::group) async fn notify_new_owner<F: Future<Output = Result<Option<Version>, Error>>>(
         &self,
         write: &PeerWrite,
         MovedWrite { is_unclaimed, guarded_until }: MovedWrite,
         outcome_key: Option<Arc<str>>,
+        route: impl FnOnce(PeerWrite) -> F,
     ) -> Result<AckPermit, Error> {
-        let hard_timeout = self.0.cache.config().hard_timeout;
+        let hard_timeout = self.cache.config().hard_timeout;
         // If the quorum doesn't return, the invalidation fails below.
-        let _in_time = timeout_at(Instant::now() + hard_timeout, self.0.gate.wait_for_quorum()).await;
+        let _in_time = timeout_at(Instant::now() + hard_timeout, self.gate.wait_for_quorum()).await;
         // A claim that is still to come takes the outcome along, and no guard. A later owner's may be another write's.
         let ends_guard = !is_unclaimed || outcome_key.is_none();
         // In a strong group only a known outcome ends a guard, so it must arrive while that is still this write's.
-        let guarded_for = guarded_until.since(self.now());
+        let guarded_for = guarded_until.since(self.cache.now());
         let outcome_key = outcome_key.filter(|_| ends_guard && !guarded_for.is_zero());
         let timeout = if outcome_key.is_some() { hard_timeout.min(guarded_for) } else { hard_timeout };
         let invalidate = PeerWrite {
@@ -363,23 +372,25 @@ impl Group {
             );
             Error::new(ErrorKind::Indeterminate, message)
         };
-        self.route_write(invalidate).await.map(|_| AckPermit { slot: None }).map_err(indeterminate)
+        route(invalidate).await.map(|_| AckPermit { slot: None }).map_err(indeterminate)
     }
 
     /// Applies a write to the store. In a strong group, the registry's confirmation that this node owns the slot must
     /// be valid both before and after. Called under the key's lock.
     #[inline]
-    fn apply_with_proof(&self, write: &PeerWrite, kept: KeptMeta, slot: Slot) -> Result<Acknowledgement, Error> {
-        let apply = || {
-            self.apply_to_store(write, kept, slot, self.0.cluster.next_version(), &StorePermit(())).map(Acknowledgement)
-        };
-        if !self.is_strong() {
+    fn apply_with_proof(
+        &self,
+        slot: Slot,
+        apply: impl FnOnce(Version, &StorePermit) -> Result<Version, Error>,
+    ) -> Result<Acknowledgement, Error> {
+        let apply = || apply(self.cluster.next_version(), &StorePermit(())).map(Acknowledgement);
+        if !self.cache.is_strong() {
             return apply();
         }
-        let Some(until) = self.0.admission.proven_until(slot) else { return Err(no_authority_error()) };
+        let Some(until) = self.proven_until(slot) else { return Err(no_authority_error()) };
         // A concurrent claim is answered only after this step, so the claimer sees the write.
         let ack = apply()?;
-        if self.now() < until { Ok(ack) } else { Err(unproven_write_error()) }
+        if self.cache.now() < until { Ok(ack) } else { Err(unproven_write_error()) }
     }
 }
 

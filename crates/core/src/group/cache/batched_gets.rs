@@ -63,6 +63,12 @@ impl BatchedGets {
         self.detach_count() == detach_count && self.cells()[cell_of(key)].load(Ordering::SeqCst) == REQUESTED
     }
 
+    /// Describes the request for `key`, for the model checker.
+    #[cfg(test)]
+    pub(in crate::group) fn state_key(&self, key: &Key) -> u8 {
+        self.cells.get().map_or(FREE, |cells| cells[cell_of(key)].load(Ordering::SeqCst))
+    }
+
     #[inline]
     fn change(&self, cell: usize, from: u8, to: u8) -> bool {
         self.cells()[cell].compare_exchange(from, to, Ordering::SeqCst, Ordering::SeqCst).is_ok()

@@ -22,7 +22,13 @@ pub(super) use self::{
     retention::must_revalidate,
     tickets::{Issue, OpenTicket},
 };
-use super::{Answer, Consistency, FlightResult, GroupConfig, GroupHost, answer::FetchedValue, insight::EventSource};
+use super::{
+    answer::{Answer, FetchedValue},
+    config::{Consistency, GroupConfig},
+    events::EventSource,
+    fetch::FlightResult,
+    host::GroupHost,
+};
 use crate::{
     Error, Key, Moment, View,
     cluster::Cluster,

@@ -9,6 +9,7 @@ use std::{
     convert::Infallible,
     hash::Hash,
     mem,
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,8 +23,8 @@ use tokio::{
 use crate::{
     Error, Key,
     group::{
-        Group, MARKS_AT_ONCE_MAX,
-        marks::{MarkQuorum, marks_for_tags},
+        marks::{GroupMarks, MARKS_AT_ONCE_MAX, MarkQuorum, marks_for_tags},
+        write::WritePath,
     },
     ports::change_feed::Changed,
     store::Mark,
@@ -118,7 +119,7 @@ impl InvalidationQueue {
     }
 
     /// Sends queued invalidations and retries failed ones. Never returns.
-    pub(super) async fn run(&self, group: &Group) -> Infallible {
+    pub(super) async fn run(&self, group: &str, writes: &Arc<WritePath>, marks: &GroupMarks) -> Infallible {
         let (mut batches, mut retry_at, mut warned) = (FuturesUnordered::new(), None, None::<Instant>);
         let (mut failed, mut retries, mut retried) = (Vec::new(), QueuedChanges::default(), 0);
         loop {
@@ -127,7 +128,7 @@ impl InvalidationQueue {
                 let quorum = if retry.is_some() { MarkQuorum::All } else { MarkQuorum::Any };
                 let Some((batch, since)) = retry.map(|batch| (batch, None)).or_else(|| self.take_new()) else { break };
                 retried += usize::from(quorum == MarkQuorum::All);
-                batches.push(async move { (batch.send(group, quorum).await, batch, quorum, since) });
+                batches.push(async move { (batch.send(writes, marks, quorum).await, batch, quorum, since) });
             }
             if failed.is_empty() && retried == 0 && retries.since.is_none() {
                 *self.failing_since.lock() = None;
@@ -138,11 +139,11 @@ impl InvalidationQueue {
                     retried -= usize::from(quorum == MarkQuorum::All);
                     let Err(error) = result else { continue };
                     if error.is_invalid() {
-                        tracing::error!(group = %group.name(), %error, "a change at the origin can't be invalidated");
+                        tracing::error!(%group, %error, "a change at the origin can't be invalidated");
                         continue;
                     }
                     if warned.is_none_or(|at| at.elapsed() > WARN_EVERY) {
-                        tracing::warn!(group = %group.name(), %error, "a change at the origin can't be invalidated yet");
+                        tracing::warn!(%group, %error, "a change at the origin can't be invalidated yet");
                         warned = Some(Instant::now());
                     }
                     failed.push(batch);
@@ -225,12 +226,12 @@ impl<T> Default for DedupQueue<T> {
 }
 
 impl InvalidationBatch {
-    async fn send(&self, group: &Group, quorum: MarkQuorum) -> Result<(), Error> {
+    async fn send(&self, writes: &Arc<WritePath>, marks: &GroupMarks, quorum: MarkQuorum) -> Result<(), Error> {
         let deadline = Instant::now() + INVALIDATE_TIMEOUT;
         match self {
-            Self::Key(key) => group.invalidate(key.as_bytes(), INVALIDATE_TIMEOUT).await,
-            Self::Tags(tags) => group.0.marks.try_invalidate(quorum, &marks_for_tags(tags), deadline).await,
-            Self::Everything => group.0.marks.try_invalidate(quorum, &[Mark::All], deadline).await,
+            Self::Key(key) => writes.invalidate(key.as_bytes(), INVALIDATE_TIMEOUT).await,
+            Self::Tags(tags) => marks.try_invalidate(quorum, &marks_for_tags(tags), deadline).await,
+            Self::Everything => marks.try_invalidate(quorum, &[Mark::All], deadline).await,
         }
     }
 }

@@ -16,9 +16,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 pub(super) use self::state::FeedState;
 use self::state::{BEAT_INTERVAL, FeedPhase, FollowerState};
-use super::Group;
 use crate::{
-    LoadError, Locks,
+    LoadError,
     message::FeedStatus,
     placement::Slot,
     ports::change_feed::{ChangeFeed, Changed},
@@ -37,44 +36,27 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-struct FeedFollower {
-    group: Group,
+struct FeedFollower<'a> {
+    group: &'a FeedState,
     feed: Arc<dyn ChangeFeed>,
     state: Arc<FollowerState>,
     /// Whether the group follows another feed already. Peers report only on that one, so this node always listens.
     is_further: bool,
 }
 
-impl Group {
-    /// Invalidates the changes that `feed` reports, on all nodes, for as long as this future runs.
-    ///
-    /// Call this on every node, and keep it running until the node has shut down. Two nodes listen. After a period
-    /// without a listener the whole group is invalidated, which requires the gRPC transport.
-    pub async fn follow_feed(self, feed: Arc<dyn ChangeFeed>) -> Infallible {
+impl FeedState {
+    pub(super) async fn follow(&self, feed: Arc<dyn ChangeFeed>) -> Infallible {
         let state = Arc::default();
-        let is_further = !self.0.feed.register(&state);
+        let is_further = !self.register(&state);
         let follower = FeedFollower { group: self, feed, state, is_further };
         tokio::select! {
-            never = follower.state.queue.run(&follower.group) => never,
+            never = follower.state.queue.run(self.cache.name(), &self.writes, &self.marks) => never,
             never = follower.follow() => never,
         }
     }
-
-    /// Like [`follow_feed`](Self::follow_feed). It uses no locks.
-    #[doc(hidden)]
-    pub async fn follow_changes(self, feed: Arc<dyn ChangeFeed>, _locks: Locks) -> Infallible {
-        self.follow_feed(feed).await
-    }
-
-    /// Makes another node listen in place of this one, and waits until the group no longer depends on this one to
-    /// vouch.
-    #[doc(hidden)]
-    pub async fn hand_over_feed(&self) {
-        self.0.feed.hand_over().await;
-    }
 }
 
-impl FeedFollower {
+impl FeedFollower<'_> {
     async fn follow(&self) -> Infallible {
         let mut backoff = BACKOFF_MIN;
         loop {
@@ -90,18 +72,18 @@ impl FeedFollower {
                 let error = error.to_string();
                 let logged = std::mem::replace(&mut *self.state.error.lock(), error.clone());
                 if backoff == BACKOFF_MIN || started.elapsed() > BACKOFF_MAX || error != logged {
-                    tracing::warn!(group = %self.group.name(), %error, "the origin's change feed is unavailable");
+                    tracing::warn!(group = %self.group.cache.name(), %error, "the origin's change feed is unavailable");
                 }
                 backoff = if started.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
-                sleep(self.group.0.cluster.jittered(backoff)).await;
+                sleep(self.group.cluster.jittered(backoff)).await;
             }
         }
     }
 
     /// Returns whether [`LISTENERS`] of the peers that rank before this node have a status that `counts`.
     async fn is_outranked_by(&self, counts: fn(FeedStatus) -> bool) -> bool {
-        let cluster = &self.group.0.cluster;
-        let rank = |name: &Arc<str>| (Slot::of(self.group.name(), name.as_bytes()), name.clone());
+        let cluster = &self.group.cluster;
+        let rank = |name: &Arc<str>| (Slot::of(self.group.cache.name(), name.as_bytes()), name.clone());
         let mut ahead: Vec<_> = cluster
             .view()
             .peers()
@@ -114,7 +96,7 @@ impl FeedFollower {
         ahead.sort_unstable();
         let mut found = 0;
         for (_, peer) in ahead {
-            found += usize::from(counts(self.group.0.feed.peer_status(peer).await));
+            found += usize::from(counts(self.group.peer_status(peer).await));
             if found == LISTENERS {
                 return true;
             }
@@ -128,7 +110,7 @@ impl FeedFollower {
             return Err(format!("the origin did not answer within {SUBSCRIBE_TIMEOUT:?}").into());
         };
         let (mut changes, since) = (listening?, Instant::now());
-        tracing::info!(group = %self.group.name(), "this node now follows the origin's change feed for the cluster");
+        tracing::info!(group = %self.group.cache.name(), "this node now follows the origin's change feed for the cluster");
         *self.state.phase.lock() = FeedPhase::Unvouched;
         self.state.beats.lock().clear();
         let replaced = async {
@@ -161,7 +143,7 @@ impl FeedFollower {
         let mut may_ask_again = false;
         loop {
             let listened = since.elapsed();
-            match self.group.0.feed.peer_statuses().await.into_iter().filter_map(|peer| peer.lag).min() {
+            match self.group.peer_statuses().await.into_iter().filter_map(|peer| peer.lag).min() {
                 Some(lag) if lag <= listened => return true,
                 None if !may_ask_again => return false,
                 lag => may_ask_again = lag.is_some(),

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::invalidation_queue::InvalidationQueue;
 use crate::{
     cluster::Cluster,
-    group::{GroupHost, cache::LocalCache},
+    group::{cache::LocalCache, marks::GroupMarks, parts::GroupParts, write::WritePath},
     message::{FeedStatus, SlotCall, SlotReply},
     ports::change_feed::SILENCE_MAX,
     types::CONCURRENT_CALLS_MAX,
@@ -71,17 +71,21 @@ impl FollowerState {
 
 /// Refers to the group's follower for as long as that runs.
 pub(crate) struct FeedState {
-    cluster: Arc<Cluster>,
-    cache: Arc<LocalCache>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) cache: Arc<LocalCache>,
+    pub(super) marks: Arc<GroupMarks>,
+    pub(super) writes: Arc<WritePath>,
     follower: Mutex<Weak<FollowerState>>,
     is_leaving: AtomicBool,
 }
 
 impl FeedState {
-    pub(in crate::group) fn new(host: &GroupHost, cache: &Arc<LocalCache>) -> Self {
+    pub(in crate::group) fn new(parts: &GroupParts, writes: &Arc<WritePath>) -> Self {
         Self {
-            cluster: host.cluster.clone(),
-            cache: cache.clone(),
+            cluster: parts.cluster.clone(),
+            cache: parts.cache.clone(),
+            marks: parts.marks.clone(),
+            writes: writes.clone(),
             follower: Mutex::default(),
             is_leaving: AtomicBool::default(),
         }
@@ -119,7 +123,7 @@ impl FeedState {
         is_first
     }
 
-    pub(super) async fn hand_over(&self) {
+    pub(in crate::group) async fn hand_over(&self) {
         self.is_leaving.store(true, Relaxed);
         while self.status().lag.is_some() {
             let successors: Vec<_> = self.peer_statuses().await.into_iter().filter(|peer| peer.is_candidate).collect();

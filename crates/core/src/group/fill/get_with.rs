@@ -8,18 +8,26 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{Fill, FillRequest, slow_holder_error, ticket::FILL_TIME_MIN};
+use super::{Fill, FillPath, FillRequest};
 use crate::{
     Error, ErrorKind, Key, LoadError, Value,
     flight::{Flights, JoinOutcome, WaitError},
-    group::{Answer, Group, IsReadable, TIMEOUT_DEFAULT, TIMEOUT_MAX, cache::LocalCache, too_many_flights},
+    group::{
+        answer::{Answer, IsReadable},
+        cache::LocalCache,
+        errors::too_many_flights,
+        issuer::FILL_TIME_MIN,
+        limits::TIMEOUT_DEFAULT,
+        ticket_calls::slow_holder_error,
+    },
+    message::TIMEOUT_MAX,
     origin::{CallPermit, OriginCall},
     support::NodeRuntime,
 };
 
-/// How many other callers on its node a [`Group::get_with`] lets load in vain before it stops waiting for a ticket.
-/// Otherwise the callers of a key that can't be cached, because it fails, is too large or keeps changing, would load
-/// one after another until they time out.
+/// How many other callers on its node a [`Group::get_with`](crate::Group::get_with) lets load in vain before it stops
+/// waiting for a ticket. Otherwise the callers of a key that can't be cached, because it fails, is too large or keeps
+/// changing, would load one after another until they time out.
 const TICKET_PASSES_MAX: u32 = 2;
 
 /// How many callers of a group run their own closures at once on a node, after a load that they shared has failed.
@@ -32,38 +40,11 @@ const STALE_WAIT: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a caller's closure has loaded, with a ttl in the place of the group's.
-type Filled = (Option<Value>, Option<Duration>);
+pub(in crate::group) type Filled = (Option<Value>, Option<Duration>);
 
-impl Group {
-    /// Gets `key`, and on a miss runs `load` in the caller's task, once in the whole cluster. Other callers wait for
-    /// its value. If `load` fails, is cancelled or exceeds the group's `hard_timeout`, the next caller runs its own.
-    ///
-    /// The answer of a caller that loaded has no version or ttl.
-    ///
-    /// If a write or invalidation overtakes the load, the caller still gets the value, but it is not cached. The
-    /// callers on a node share uncached loads if several fills in a row leave the key missing, or if the owner of an
-    /// eventually consistent key is unreachable. If such a load fails, up to 16 of them run their own at once.
-    ///
-    /// # Errors
-    ///
-    /// The error of this caller's own `load`, or as for [`get_or_ticket`](Self::get_or_ticket). A value within
-    /// `stale_if_error` is returned instead.
-    pub async fn get_with<F>(&self, key: impl AsRef<[u8]>, load: impl FnOnce() -> F) -> Result<Answer, Error>
-    where
-        F: Future<Output = Result<Option<Value>, LoadError>>,
-    {
-        self.get_with_ttl(key.as_ref(), &|_| true, false, move || async move { Ok((load().await?, None)) }).await
-    }
-
-    /// Like [`get_with`](Self::get_with), but `load` also returns a ttl, and a stale value must be readable. With
-    /// `replaces_unreadable`, a cached value that is not readable counts as a miss.
-    ///
-    /// # Errors
-    ///
-    /// As for [`get_with`](Self::get_with).
-    #[doc(hidden)]
-    pub async fn get_with_ttl<F>(
-        &self,
+impl FillPath {
+    pub(in crate::group) async fn get_with<F>(
+        self: &Arc<Self>,
         key: &[u8],
         is_readable: IsReadable<'_>,
         replaces_unreadable: bool,
@@ -73,7 +54,7 @@ impl Group {
         F: Future<Output = Result<Filled, LoadError>>,
     {
         // A waiter must outlast a holder that hangs, or it would time out just before its turn.
-        let fill_time = self.0.cache.config().hard_timeout.clamp(FILL_TIME_MIN, TIMEOUT_MAX - TIMEOUT_DEFAULT);
+        let fill_time = self.cache.config().hard_timeout.clamp(FILL_TIME_MIN, TIMEOUT_MAX - TIMEOUT_DEFAULT);
         let request = FillRequest {
             fill_time,
             timeout: fill_time + TIMEOUT_DEFAULT,
@@ -81,16 +62,16 @@ impl Group {
             is_readable: replaces_unreadable.then_some(is_readable),
         };
         let error = match self.fill_from(key, request, load).await {
-            Err(error) if !self.has_origin() && !self.0.cache.config().stale_if_error.is_zero() => error,
+            Err(error) if !self.cache.config().stale_if_error.is_zero() => error,
             result => return result,
         };
         // The caller's own error says more than one of this last attempt.
-        let stale = Box::pin(self.ask_for_cached(key, Instant::now() + STALE_WAIT)).await.ok().flatten();
+        let stale = Box::pin(self.reads.ask_for_cached(key, Instant::now() + STALE_WAIT)).await.ok().flatten();
         stale.filter(|answer| answer.value.as_ref().is_some_and(is_readable)).ok_or(error)
     }
 
     async fn fill_from<F>(
-        &self,
+        self: &Arc<Self>,
         key: &[u8],
         request: FillRequest<'_>,
         load: impl FnOnce() -> F,
@@ -98,19 +79,19 @@ impl Group {
     where
         F: Future<Output = Result<Filled, LoadError>>,
     {
-        let closures = &self.fills()?.closures;
+        let closures = &self.closures;
         let ticket = match self.try_get_or_ticket(key, request).await {
             Ok(Some(Fill::Found(answer))) => return Ok(answer),
             Ok(Some(Fill::Ticket(ticket))) => ticket,
-            Err(error) if !is_owner_unavailable(&error) || self.is_strong() => return Err(error),
+            Err(error) if !is_owner_unavailable(&error) || self.cache.is_strong() => return Err(error),
             missed => {
                 if let Err(error) = missed {
-                    self.0.cache.count_failure(&error);
+                    self.cache.count_failure(&error);
                     closures.warn_of_uncached_loads(&error);
                 }
-                let (key, runtime) = (Key::copy_from(key)?, self.0.cluster.runtime());
+                let (key, runtime) = (Key::copy_from(key)?, self.cluster.runtime());
                 let value = Box::pin(closures.load_without_ticket(key, request, runtime, load)).await?;
-                return Ok(Answer { value, ..self.0.cache.not_found_answer() });
+                return Ok(Answer { value, ..self.cache.not_found_answer() });
             }
         };
         let began = Instant::now();
@@ -120,10 +101,10 @@ impl Group {
         }
         if let Err(error) = Box::pin(ticket.complete(value.clone(), ttl)).await {
             // The caller has its value, so only later callers are affected: they load it again.
-            self.0.cache.count_failure(&error);
+            self.cache.count_failure(&error);
             closures.warn_of_uncached_loads(&error);
         }
-        Ok(Answer { value, ..self.0.cache.not_found_answer() })
+        Ok(Answer { value, ..self.cache.not_found_answer() })
     }
 }
 

@@ -2,9 +2,10 @@
 //! a key (F1, F2). They do the job of memcached's leases (Nishtala et al., "Scaling Memcache at Facebook", NSDI 2013).
 //!
 //! 1. A caller that misses asks the key's owner for a ticket (this file, for `get_with.rs` and the HTTP API).
-//! 2. The owner gives a ticket to the first caller, and makes the others wait (`owner.rs`).
+//! 2. The owner gives a ticket to the first caller, and makes the others wait (`../issuer.rs`).
 //! 3. The holder loads the value and puts it, with the ticket as the put's condition (`ticket.rs`).
-//! 4. The owner stores the value if the ticket is still open. Any write of the key closes it, as does a change of owner.
+//! 4. The owner stores the value if the ticket is still open. Any write of the key closes it, as does a change of
+//! owner.
 //! 5. The waiters get the key again. If it is still missing, one of them receives the next ticket.
 //!
 //! No value travels with a ticket. Values are read and written on the ordinary paths, so every rule of those applies.
@@ -12,7 +13,6 @@
 //! therefore rejects the put like any other whose condition fails.
 
 mod get_with;
-mod owner;
 mod ticket;
 
 use std::{sync::Arc, time::Duration};
@@ -21,45 +21,36 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::get_with::ClosureLoads;
-pub(super) use self::owner::TicketIssuer;
-pub use self::ticket::{FILL_TIME_MAX, FillTicket, check_fill_time};
+pub(super) use self::get_with::Filled;
+pub use self::ticket::FillTicket;
 use super::{
-    Answer, Group, IsReadable, ROUTE_TRIES_MAX, TIMEOUT_MAX,
+    answer::{Answer, IsReadable},
     cache::LocalCache,
-    insight::{describe_answer, run_in},
-    too_many_flights, unreachable_error, wait_error,
-    write::DEADLINE_GRACE,
+    errors::{too_many_flights, wait_error},
+    insight::{GroupSpans, RequestCounters, describe_answer, run_in},
+    issuer::check_fill_time,
+    limits::{DEADLINE_GRACE, ROUTE_TRIES_MAX},
+    parts::GroupParts,
+    read::ReadPath,
+    ticket_calls::{TicketCalls, is_owner_changing, slow_holder_error},
+    write::{WriteOptions, WritePath},
 };
 use crate::{
     Error, ErrorKind, Key, Version,
-    cluster::{KeyRoute, no_owner_error},
+    cluster::Cluster,
     flight::{Flights, JoinOutcome, Leader, WaitError},
-    message::{Condition, PeerError, SlotCall, SlotReply, TicketCall, TicketOp},
+    message::{Condition, TIMEOUT_MAX, TicketOp, WriteOp},
     origin::{OriginCall, as_request},
-    placement::Slot,
     trace::SpanHandle,
 };
 
-/// The result of [`Group::get_or_ticket`].
+/// The result of [`Group::get_or_ticket`](crate::Group::get_or_ticket).
 #[derive(Debug)]
 pub enum Fill {
     /// The key is cached. An answer without a value means that a ticket's holder reported "not found".
     Found(Answer),
     /// The caller should load the key. Other callers wait until it uses or drops the ticket.
     Ticket(FillTicket),
-}
-
-/// The callers' side of fills, in a group without an origin.
-pub(super) struct Fills {
-    /// Requests for a ticket. The callers of one node share them, so an owner has one waiter per key and node.
-    requests: Flights<Result<Option<TicketOffer>, Error>>,
-    closures: ClosureLoads,
-}
-
-impl Fills {
-    pub(super) fn new(cache: &Arc<LocalCache>) -> Self {
-        Self { requests: Flights::new(), closures: ClosureLoads::new(cache) }
-    }
 }
 
 /// A ticket for the callers that shared a request. Only one takes it (F1). If none does, it is dropped, which frees the
@@ -83,75 +74,97 @@ impl FillRequest<'_> {
     }
 }
 
-impl Group {
-    /// Gets `key`. On a miss, exactly one caller in the cluster receives a ticket and has `fill_time` to load the key.
-    /// The others wait for that load until `timeout`, which is capped at [`TIMEOUT_MAX`]. Plain gets never wait.
-    ///
-    /// # Errors
-    ///
-    /// As for [`get`](Self::get), and [`ErrorKind::Invalid`] if the group has an origin, `fill_time` is not between
-    /// 1 ms and [`FILL_TIME_MAX`], or the peer transport is HTTP.
-    pub async fn get_or_ticket(
-        &self,
-        key: impl AsRef<[u8]>,
+/// The callers' side of fills. Only a group without an origin has one.
+pub(super) struct FillPath {
+    cluster: Arc<Cluster>,
+    cache: Arc<LocalCache>,
+    spans: Arc<GroupSpans>,
+    counters: Arc<RequestCounters>,
+    reads: Arc<ReadPath>,
+    writes: Arc<WritePath>,
+    ticket_calls: Arc<TicketCalls>,
+    /// Requests for a ticket. The callers of one node share them, so an owner has one waiter per key and node.
+    requests: Flights<Result<Option<TicketOffer>, Error>>,
+    closures: ClosureLoads,
+}
+
+impl FillPath {
+    pub(super) fn new(
+        parts: &GroupParts,
+        reads: &Arc<ReadPath>,
+        writes: &Arc<WritePath>,
+        ticket_calls: &Arc<TicketCalls>,
+    ) -> Self {
+        Self {
+            cluster: parts.cluster.clone(),
+            cache: parts.cache.clone(),
+            spans: parts.spans.clone(),
+            counters: parts.counters.clone(),
+            reads: reads.clone(),
+            writes: writes.clone(),
+            ticket_calls: ticket_calls.clone(),
+            requests: Flights::new(),
+            closures: ClosureLoads::new(&parts.cache),
+        }
+    }
+
+    pub(super) async fn get_or_ticket(
+        self: &Arc<Self>,
+        key: &[u8],
         fill_time: Duration,
         timeout: Duration,
     ) -> Result<Fill, Error> {
         let request = FillRequest { fill_time, timeout, passes_max: u32::MAX, is_readable: None };
-        self.try_get_or_ticket(key.as_ref(), request).await?.ok_or_else(slow_holder_error)
+        self.try_get_or_ticket(key, request).await?.ok_or_else(slow_holder_error)
     }
 
-    /// Gives up the ticket with this [ID](FillTicket::into_id), so that the next waiter loads at once. Does nothing if
-    /// the ticket is no longer open.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the group has an origin or the key's owner is unreachable. The ticket then expires by itself.
-    pub async fn abandon_ticket(&self, key: impl AsRef<[u8]>, id: Version, timeout: Duration) -> Result<(), Error> {
-        self.fills()?;
-        let (key, deadline) = (Key::copy_from(key.as_ref())?, Instant::now() + timeout.min(TIMEOUT_MAX));
-        self.0.cluster.runtime().run(|| self.call_ticket_owner(&key, TicketOp::Abandon(id), deadline)).await.map(drop)
+    pub(super) async fn abandon_ticket(&self, key: &[u8], id: Version, timeout: Duration) -> Result<(), Error> {
+        let (key, deadline) = (Key::copy_from(key)?, Instant::now() + timeout.min(TIMEOUT_MAX));
+        self.cluster
+            .runtime()
+            .run(|| self.ticket_calls.call_ticket_owner(&key, TicketOp::Abandon(id), deadline))
+            .await
+            .map(drop)
     }
 
     /// Like [`get_or_ticket`](Self::get_or_ticket), but returns `None` once more than `passes_max` tickets have gone to
     /// other callers on this node.
-    async fn try_get_or_ticket(&self, key: &[u8], request: FillRequest<'_>) -> Result<Option<Fill>, Error> {
-        let fills = self.fills()?;
+    async fn try_get_or_ticket(self: &Arc<Self>, key: &[u8], request: FillRequest<'_>) -> Result<Option<Fill>, Error> {
         check_fill_time(request.fill_time)?;
         let is_final = |answer: &Answer| self.ends_fill_wait(answer, false) && !request.rejects(answer);
-        let fill = match self.lookup_local(key).filter(is_final) {
+        let fill = match self.reads.lookup_local(key).filter(is_final) {
             Some(answer) => {
-                self.0.spans.trace_hit(key, &answer);
+                self.spans.trace_hit(key, &answer);
                 Ok(Some(Fill::Found(answer)))
             }
             None => {
                 // Fails if this task holds the ticket of `key`.
-                OriginCall::check_not_loading(&fills.closures, key)?;
+                OriginCall::check_not_loading(&self.closures, key)?;
                 let key = Key::copy_from(key)?;
-                let wait = || as_request(Box::pin(self.wait_for_fill(fills, &key, request)));
-                let fill = Box::pin(self.0.cluster.runtime().run(wait));
-                match self.0.spans.start("larder.get", Some(key.as_bytes())) {
+                let wait = || as_request(Box::pin(self.wait_for_fill(&key, request)));
+                let fill = Box::pin(self.cluster.runtime().run(wait));
+                match self.spans.start("larder.get", Some(key.as_bytes())) {
                     None => fill.await,
                     Some(span) => run_in(span, fill, describe_fill).await,
                 }
             }
         };
         match &fill {
-            Ok(Some(Fill::Found(answer))) => self.count_answer(key, answer),
-            fill => self.count_miss(key, fill.as_ref().err()),
+            Ok(Some(Fill::Found(answer))) => self.counters.count_answer(key, answer),
+            fill => self.counters.count_miss(key, fill.as_ref().err()),
         }
         fill
     }
 
     /// Alternates between getting the key and waiting at its owner, until there is a value or a ticket.
-    async fn wait_for_fill(&self, fills: &Fills, key: &Key, request: FillRequest<'_>) -> Result<Option<Fill>, Error> {
+    async fn wait_for_fill(self: &Arc<Self>, key: &Key, request: FillRequest<'_>) -> Result<Option<Fill>, Error> {
         let FillRequest { fill_time, timeout, passes_max, .. } = request;
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let (mut reroutes, mut passes, mut has_waited) = (0, 0, false);
         loop {
-            let answer = match self.lookup_local(key.as_bytes()) {
+            let answer = match self.reads.lookup_local(key.as_bytes()) {
                 Some(answer) => answer,
-                None => self.fetch_with_reroute(key.as_bytes(), None, deadline).await?,
+                None => self.reads.fetch_with_reroute(key.as_bytes(), None, deadline).await?,
             };
             let is_rejected = request.rejects(&answer);
             if self.ends_fill_wait(&answer, has_waited) && !is_rejected {
@@ -167,7 +180,7 @@ impl Group {
                 continue;
             }
             // The reply says nothing about the value, so a caller may share a request that was already sent.
-            let waiter = match fills.requests.join(key, deadline) {
+            let waiter = match self.requests.join(key, deadline) {
                 JoinOutcome::Full => return Err(too_many_flights()),
                 JoinOutcome::Joined(waiter) => waiter,
                 JoinOutcome::Leads(leader, waiter) => {
@@ -183,7 +196,7 @@ impl Group {
                 },
                 Ok(Ok(None)) => has_waited = true,
                 Ok(Err(error)) if is_owner_changing(&error) && reroutes < ROUTE_TRIES_MAX => {
-                    self.back_off_before_reroute(reroutes, deadline).await?;
+                    self.reads.back_off_before_reroute(reroutes, deadline).await?;
                     reroutes += 1;
                 }
                 // The request had the deadline of an earlier caller.
@@ -202,7 +215,8 @@ impl Group {
     async fn delete_rejected(&self, key: &Key, answer: &Answer, deadline: Instant) -> Result<(), Error> {
         let Some(version) = answer.version else { return Ok(()) };
         let timeout = deadline.saturating_duration_since(Instant::now());
-        match self.delete(key.as_bytes(), Condition::IfVersion(version), timeout).await {
+        let options = WriteOptions { condition: Condition::IfVersion(version), timeout, ..WriteOptions::default() };
+        match self.writes.write(key.as_bytes(), WriteOp::Delete, options).await {
             // The next get shows what has happened.
             Err(error) if !matches!(error.kind(), ErrorKind::VersionMismatch | ErrorKind::Indeterminate) => Err(error),
             _ => Ok(()),
@@ -212,92 +226,26 @@ impl Group {
     /// Returns whether `answer` makes a load unnecessary. A cached "not found" has a version, and a mere miss has none.
     #[inline]
     fn ends_fill_wait(&self, answer: &Answer, has_waited: bool) -> bool {
-        answer.value.is_some() || answer.version.is_some() && self.0.cache.trusts_not_found(has_waited)
+        answer.value.is_some() || answer.version.is_some() && self.cache.trusts_not_found(has_waited)
     }
 
     /// Asks the owner for a ticket. Once sent, the request is awaited even if its callers leave, so that an unwanted
     /// ticket is given back instead of blocking the key until it expires.
-    async fn request_ticket(self, leader: Leader<Result<Option<TicketOffer>, Error>>, fill_time: Duration) {
+    async fn request_ticket(self: Arc<Self>, leader: Leader<Result<Option<TicketOffer>, Error>>, fill_time: Duration) {
         let Some(()) = leader.unless_abandoned(async {}).await else { return };
         let Some(deadline) = leader.deadline().filter(|_| leader.keep_alive()) else { return };
         let op = TicketOp::Acquire { fill_time, wait: deadline.saturating_duration_since(Instant::now()) };
-        let reply = self.call_ticket_owner(leader.key(), op, deadline + DEADLINE_GRACE).await;
-        let offer = |id| Arc::new(Mutex::new(Some(FillTicket::new(self, leader.key().clone(), id, fill_time))));
+        let reply = self.ticket_calls.call_ticket_owner(leader.key(), op, deadline + DEADLINE_GRACE).await;
+        let offer = |id| Arc::new(Mutex::new(Some(FillTicket::new(self.clone(), leader.key().clone(), id, fill_time))));
         let offer = reply.map(|granted| granted.map(offer));
         leader.deliver(offer);
     }
 
-    /// Sends a ticket operation to the node that serves `key`. Returns the ID of the ticket, if one was granted.
-    pub(super) async fn call_ticket_owner(
-        &self,
-        key: &Key,
-        op: TicketOp,
-        deadline: Instant,
-    ) -> Result<Option<Version>, Error> {
-        let slot = Slot::of(self.name(), key.as_bytes());
-        if !self.0.cluster.can_broadcast_marks() {
-            let message = "fill tickets don't work over the HTTP peer transport: set node.transport to \"grpc\"";
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
-        let mut reply =
-            self.call_ticket_node(self.0.admission.locate_owner(slot, key.as_bytes()), key, op, deadline).await;
-        // Until every static member list includes a new owner, the next member in line keeps the key (C4).
-        if matches!(&reply, Err(PeerError::Remote(error)) if is_owner_changing(error)) {
-            let next = self.0.cluster.view().route_to_stand_in(slot, key).await;
-            // If there is no such member, the owner's reply stands, so that the caller tries again.
-            if !matches!(next, KeyRoute::NoOwner) {
-                reply = self.call_ticket_node(next, key, op, deadline).await;
-            }
-        }
-        reply.map_err(|error| match error {
-            // The arguments were checked here. So the owner runs an older version, or its group has an origin.
-            error if error.is_unknown_group() => self.missing_at_owner_error(slot, key),
-            PeerError::Remote(error) if error.is_invalid() => Error::new(
-                ErrorKind::OwnerUnreachable,
-                format!("the owner issues no fill tickets: {}", error.message()),
-            ),
-            PeerError::Remote(error) | PeerError::Unexplained(error) => error,
-            PeerError::TimedOut => slow_holder_error(),
-            PeerError::Unreachable { .. } => {
-                unreachable_error("the owner of the key can't be reached, and only it can issue a fill ticket")
-            }
-        })
+    /// Describes this node's requests for the key's ticket, for the model checker.
+    #[cfg(test)]
+    pub(super) fn state_key(&self, key: &Key) -> String {
+        format!("{:?}{:?}", self.requests.state_key(key), self.closures.flights.state_key(key))
     }
-
-    async fn call_ticket_node(
-        &self,
-        target: KeyRoute,
-        key: &Key,
-        op: TicketOp,
-        deadline: Instant,
-    ) -> Result<Option<Version>, PeerError> {
-        let peer = match target {
-            KeyRoute::Local => return self.serve_ticket_call(key, op).await.map_err(PeerError::Remote),
-            KeyRoute::NoOwner => return Err(PeerError::Remote(no_owner_error())),
-            KeyRoute::Remote(peer) => peer,
-        };
-        let call = SlotCall::Ticket(TicketCall { group: self.name().clone(), key: key.clone(), op });
-        match self.0.cluster.call_peer(&peer.member().name, call, deadline).await? {
-            SlotReply::Ticket(granted) => Ok(granted),
-            _ => Err(PeerError::interrupted("the response does not match the request")),
-        }
-    }
-
-    fn fills(&self) -> Result<&Fills, Error> {
-        self.0.fills.as_ref().ok_or_else(|| {
-            let message = "the group has an origin, which loads each key once already: use a plain get";
-            Error::new(ErrorKind::Invalid, message)
-        })
-    }
-}
-
-/// Returns whether another attempt to find the owner may succeed. An owner that issues no tickets gives no retry hint.
-fn is_owner_changing(error: &Error) -> bool {
-    error.kind() == ErrorKind::OwnerUnreachable && error.retry_after().is_some()
-}
-
-fn slow_holder_error() -> Error {
-    Error::timed_out("another caller was loading the key")
 }
 
 fn describe_fill(span: &SpanHandle, fill: &Option<Fill>) {

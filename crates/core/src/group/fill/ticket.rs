@@ -1,14 +1,16 @@
 //! [`FillTicket`]: the right to load a missing key for the whole cluster.
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
+use super::FillPath;
 use crate::{
     Error, ErrorKind, Key, Value, Version,
-    group::{Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, WriteOptions},
+    group::{limits::TIMEOUT_DEFAULT, write::WriteOptions},
     message::{Condition, WriteOp},
 };
 
-/// The right to load a missing key, from [`Group::get_or_ticket`]. Dropping it lets the next waiter load.
+/// The right to load a missing key, from [`Group::get_or_ticket`](crate::Group::get_or_ticket). Dropping it lets the
+/// next waiter load.
 ///
 /// ```
 /// use std::time::Duration;
@@ -27,7 +29,7 @@ use crate::{
 /// ```
 #[must_use = "other callers wait until the ticket is used or dropped"]
 pub struct FillTicket {
-    group: Group,
+    fills: Arc<FillPath>,
     key: Key,
     id: Version,
     fill_time: Duration,
@@ -36,8 +38,8 @@ pub struct FillTicket {
 }
 
 impl FillTicket {
-    pub(super) fn new(group: Group, key: Key, id: Version, fill_time: Duration) -> Self {
-        Self { group, key, id, fill_time, is_held: true }
+    pub(super) fn new(fills: Arc<FillPath>, key: Key, id: Version, fill_time: Duration) -> Self {
+        Self { fills, key, id, fill_time, is_held: true }
     }
 
     pub(super) fn fill_time(&self) -> Duration {
@@ -50,7 +52,7 @@ impl FillTicket {
     ///
     /// # Errors
     ///
-    /// As for [`Group::put`]. The next waiter then loads the key.
+    /// As for [`Group::put`](crate::Group::put). The next waiter then loads the key.
     pub async fn fill(self, value: Value, ttl: Option<Duration>) -> Result<bool, Error> {
         self.complete(Some(value), ttl).await
     }
@@ -60,14 +62,14 @@ impl FillTicket {
     ///
     /// # Errors
     ///
-    /// As for [`Group::delete`]. The next waiter then loads the key.
+    /// As for [`Group::delete`](crate::Group::delete). The next waiter then loads the key.
     pub async fn not_found(self) -> Result<bool, Error> {
         self.complete(None, None).await
     }
 
     /// Returns the ticket's ID for a client to use later, and leaves the ticket open. The client fills the key with a
     /// put, or reports "not found" with a delete, under [`Condition::IfVersion`] of the ID. It can also
-    /// [abandon](Group::abandon_ticket) the ticket.
+    /// [abandon](crate::Group::abandon_ticket) the ticket.
     #[must_use]
     pub fn into_id(mut self) -> Version {
         self.is_held = false;
@@ -77,7 +79,7 @@ impl FillTicket {
     pub(super) async fn complete(mut self, value: Option<Value>, ttl: Option<Duration>) -> Result<bool, Error> {
         let op = value.map_or(WriteOp::Delete, |value| WriteOp::Put { value, ttl });
         let options = WriteOptions { condition: Condition::IfVersion(self.id), ..WriteOptions::default() };
-        let is_stored = match self.group.write(self.key.as_bytes(), op, options).await {
+        let is_stored = match self.fills.writes.write(self.key.as_bytes(), op, options).await {
             Ok(_) => true,
             Err(error) if error.kind() == ErrorKind::VersionMismatch => false,
             Err(error) => return Err(error),
@@ -92,11 +94,11 @@ impl Drop for FillTicket {
         if !self.is_held {
             return;
         }
-        let (group, key, id) = (self.group.clone(), self.key.clone(), self.id);
+        let (fills, key, id) = (self.fills.clone(), self.key.clone(), self.id);
         // If the owner is unreachable, the ticket expires by itself.
-        self.group.0.cluster.runtime().spawn(async move {
-            if let Err(error) = group.abandon_ticket(key.as_bytes(), id, TIMEOUT_DEFAULT).await {
-                tracing::debug!(group = %group.name(), %error, "failed to give back a fill ticket");
+        self.fills.cluster.runtime().spawn(async move {
+            if let Err(error) = fills.abandon_ticket(key.as_bytes(), id, TIMEOUT_DEFAULT).await {
+                tracing::debug!(group = %fills.cache.name(), %error, "failed to give back a fill ticket");
             }
         });
     }
@@ -106,22 +108,4 @@ impl fmt::Debug for FillTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FillTicket").field("key", &self.key).field("id", &self.id).finish_non_exhaustive()
     }
-}
-
-/// The shortest lifetime of a ticket, which travels in whole milliseconds.
-pub(super) const FILL_TIME_MIN: Duration = Duration::from_millis(1);
-
-/// The longest lifetime of a ticket. No caller can wait longer for its holder.
-pub const FILL_TIME_MAX: Duration = TIMEOUT_MAX;
-
-/// Validates the lifetime of a ticket.
-///
-/// # Errors
-///
-/// [`ErrorKind::Invalid`] unless it is between 1 ms and [`FILL_TIME_MAX`].
-pub fn check_fill_time(fill_time: Duration) -> Result<(), Error> {
-    if (FILL_TIME_MIN..=FILL_TIME_MAX).contains(&fill_time) {
-        return Ok(());
-    }
-    Err(Error::new(ErrorKind::Invalid, "the time for a fill must be from 1 to 60000 ms"))
 }

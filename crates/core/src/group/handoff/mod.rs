@@ -26,8 +26,12 @@ pub(crate) use self::{
     sender::{OutgoingEntry, PushFailure},
 };
 use super::{
-    Answer, FlightResult, GroupHost, admission::LoadCompletion, answer::FetchedValue, cache::LocalCache,
-    journal::GroupJournal, unreachable_error,
+    answer::{Answer, FetchedValue},
+    cache::LocalCache,
+    errors::unreachable_error,
+    fetch::FlightResult,
+    host::GroupHost,
+    journal::GroupJournal,
 };
 use crate::{
     Error, Key, Moment, Value, Version,
@@ -256,15 +260,14 @@ impl GroupHandoff {
         }
     }
 
-    /// Completes a flight with an entry from the previous owner.
+    /// Completes a flight with an entry from the previous owner. Called in its final check, under the key's lock.
     pub(super) fn complete_from_handoff(
         &self,
         key: &Key,
         slot: Slot,
         transferred: TransferredEntry,
-        completion: LoadCompletion,
+        attached: bool,
     ) -> FlightResult {
-        let attached = completion.is_attached();
         let stats = self.cache.stats();
         if !attached && !self.cache.has_origin() {
             // This flight may not store the value. Retry through the current owner, or no node would end up with it.

@@ -10,8 +10,8 @@ use crate::{
     support::RandomState,
 };
 
-/// The maximum bytes of a group's incomplete values, unless there is only one. Each sender has one at a time, so this is
-/// enough for 64 senders of 1 MiB values. Further senders try again later.
+/// The maximum bytes of a group's incomplete values, unless there is only one. Each sender has one at a time, so this
+/// is enough for 64 senders of 1 MiB values. Further senders try again later.
 const PARTIAL_LEN_MAX: usize = 64 << 20;
 
 /// The values of which some pieces have arrived. A version always has the same bytes, so it does not matter which

@@ -3,7 +3,7 @@
 use super::{GroupHandoff, TransferredEntry};
 use crate::{
     Error, ErrorKind, Moment, Version,
-    group::unreachable_error,
+    group::errors::unreachable_error,
     message::{PUSH_TIMEOUT, PushedEntry, PushedPiece},
     ownership::SlotPhase,
     stats::Direction,

@@ -5,10 +5,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::{GroupHandoff, PushSource};
+use super::{GroupHandoff, pushes::PushSource};
 use crate::{
     Error, Version,
-    group::unreachable_error,
+    group::errors::unreachable_error,
     message::{PeerError, PeerResponse, PushedEntry, ReceivedGet, ReceiverRole},
     ownership::RelayRoute,
     placement::Slot,

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use crate::{
     ErrorKind, Key, Moment, Version,
     cluster::Cluster,
-    group::{GroupHost, ROUTE_TRIES_MAX, cache::LocalCache},
+    group::{cache::LocalCache, host::GroupHost, limits::ROUTE_TRIES_MAX},
     message::{
         PUSH_LEN, PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PeerError, PeerMeta, PeerResponse, PushedEntry, PushedPiece,
         ReceiverRole, SlotCall, SlotReply,

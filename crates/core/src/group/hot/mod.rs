@@ -15,7 +15,8 @@ use self::{
     leases::{KeyLease, LeaseTable},
 };
 use super::{
-    GroupHost, HOT_LEASE_MAX, admission::GroupAdmission, answer::FetchedValue, cache::LocalCache, write::DEADLINE_GRACE,
+    admission::GroupAdmission, answer::FetchedValue, cache::LocalCache, config::HOT_LEASE_MAX, host::GroupHost,
+    limits::DEADLINE_GRACE,
 };
 use crate::{
     Error, Key, Moment,

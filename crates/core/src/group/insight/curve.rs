@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::{
     Key, Moment,
-    group::{Group, cache::LocalCache},
+    group::cache::LocalCache,
     stats::Counter,
     store::{CAPACITY_HALVES, REAL_CAPACITY_INDEX},
 };
@@ -79,29 +79,6 @@ pub(in crate::group) struct RecentCounts {
     sampled_keys: usize,
 }
 
-impl Group {
-    /// Estimates the hit ratio that this node would have had in the last minutes at other capacities.
-    ///
-    /// A larger capacity shows its full benefit only after the node has seen enough keys to fill it.
-    #[must_use]
-    pub fn miss_ratio_curve(&self) -> MissRatioCurve {
-        let recent = self.0.curve.update(self.now());
-        let prior = CALIBRATION_MISSES * recent.sample_weight;
-        let scale = (recent.misses + prior) / (recent.sampled_misses + prior);
-        let at_real_capacity = recent.simulated_misses[REAL_CAPACITY_INDEX];
-        let mut misses = recent.simulated_misses.map(|misses| recent.misses + scale * (misses - at_real_capacity));
-        // Correct sampling noise: a larger capacity never has a lower hit ratio.
-        (0..REAL_CAPACITY_INDEX).rev().for_each(|index| misses[index] = misses[index].max(misses[index + 1]));
-        (REAL_CAPACITY_INDEX + 1..misses.len()).for_each(|index| misses[index] = misses[index].min(misses[index - 1]));
-        let capacity_bytes = self.0.cache.config().capacity_bytes;
-        let points = CAPACITY_HALVES.into_iter().zip(misses).map(|(halves, misses)| CurvePoint {
-            capacity_bytes: capacity_bytes.saturating_mul(halves) / 2,
-            hit_ratio: if recent.gets > 0.0 { (1.0 - misses / recent.gets).clamp(0.0, 1.0) } else { 0.0 },
-        });
-        MissRatioCurve { points: points.collect(), gets: recent.gets, sampled_keys: recent.sampled_keys }
-    }
-}
-
 pub(in crate::group) struct CurveCounters {
     cache: Arc<LocalCache>,
     /// The gets that this node answers and that its hit counters leave out: those of peers, and its callers' misses.
@@ -155,5 +132,22 @@ impl CurveCounters {
             sampled_keys: sample.sampled_keys,
         };
         *recent
+    }
+
+    pub(in crate::group) fn miss_ratio_curve(&self) -> MissRatioCurve {
+        let recent = self.update(self.cache.now());
+        let prior = CALIBRATION_MISSES * recent.sample_weight;
+        let scale = (recent.misses + prior) / (recent.sampled_misses + prior);
+        let at_real_capacity = recent.simulated_misses[REAL_CAPACITY_INDEX];
+        let mut misses = recent.simulated_misses.map(|misses| recent.misses + scale * (misses - at_real_capacity));
+        // Correct sampling noise: a larger capacity never has a lower hit ratio.
+        (0..REAL_CAPACITY_INDEX).rev().for_each(|index| misses[index] = misses[index].max(misses[index + 1]));
+        (REAL_CAPACITY_INDEX + 1..misses.len()).for_each(|index| misses[index] = misses[index].min(misses[index - 1]));
+        let capacity_bytes = self.cache.config().capacity_bytes;
+        let points = CAPACITY_HALVES.into_iter().zip(misses).map(|(halves, misses)| CurvePoint {
+            capacity_bytes: capacity_bytes.saturating_mul(halves) / 2,
+            hit_ratio: if recent.gets > 0.0 { (1.0 - misses / recent.gets).clamp(0.0, 1.0) } else { 0.0 },
+        });
+        MissRatioCurve { points: points.collect(), gets: recent.gets, sampled_keys: recent.sampled_keys }
     }
 }

@@ -18,13 +18,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::{
-    Key, Moment,
-    group::{Group, cache::LocalCache},
-    support::FastRandomState,
-};
+use crate::{Key, Moment, group::cache::LocalCache, support::FastRandomState};
 
-/// The most keys that a group tracks on one node, and so the most that [`Group::hot_keys`] returns.
+/// The most keys that a group tracks on one node, and so the most that [`Group::hot_keys`](crate::Group::hot_keys)
+/// returns.
 pub const HOT_KEYS_MAX: usize = BUCKET_COUNT * BUCKET_LEN;
 
 /// The table takes 28 KiB once it is used, plus the keys that are too long to be inline.
@@ -90,18 +87,6 @@ struct HotKeyBucket {
     hashes: [u64; BUCKET_LEN],
     counts: [f64; BUCKET_LEN],
     keys: [Option<Key>; BUCKET_LEN],
-}
-
-impl Group {
-    /// Returns up to `count` of the keys that this node's callers requested most in the last seconds, highest rate
-    /// first. Rates are sampled, so keys with less than about 0.2% of the group's gets may be missing or misplaced.
-    #[must_use]
-    pub fn hot_keys(&self, count: usize) -> Vec<HotKey> {
-        let mut keys = self.0.hot_keys.rates(self.now());
-        keys.sort_by(|a, b| b.gets_per_second.total_cmp(&a.gets_per_second).then_with(|| a.key.cmp(&b.key)));
-        keys.truncate(count);
-        keys
-    }
 }
 
 pub(in crate::group) struct HotKeyTracker {
@@ -171,6 +156,13 @@ impl HotKeyTracker {
         if table.step_samples == SAMPLES_PER_STEP {
             self.end_step(&mut table, now);
         }
+    }
+
+    pub(in crate::group) fn hottest(&self, count: usize) -> Vec<HotKey> {
+        let mut keys = self.rates(self.cache.now());
+        keys.sort_by(|a, b| b.gets_per_second.total_cmp(&a.gets_per_second).then_with(|| a.key.cmp(&b.key)));
+        keys.truncate(count);
+        keys
     }
 }
 

@@ -7,10 +7,13 @@ use futures_util::future::BoxFuture;
 use crate::{
     Error, Key,
     flight::Leader,
-    group::{Answer, FlightResult, Group, GroupHost, Outcome, cache::LocalCache},
-    message::{PeerResponse, PeerWrite, ReceivedGet, WriteOp},
-    ports::transport::ServeResult,
-    stats::Protocol,
+    group::{
+        answer::{Answer, Outcome},
+        cache::LocalCache,
+        fetch::FlightResult,
+        host::GroupHost,
+    },
+    message::{PeerWrite, WriteOp},
     store::Tier,
     trace::{OpenSpan, SpanHandle, SpanKind, TraceHeaders, Tracer},
 };
@@ -36,7 +39,12 @@ impl GroupSpans {
         Some(self.describe(self.tracer.as_ref()?.start_or_pass_on(name)?, key))
     }
 
-    fn start_serving(&self, name: &'static str, key: &Key, parent: TraceHeaders) -> Option<OpenSpan> {
+    pub(in crate::group) fn start_serving(
+        &self,
+        name: &'static str,
+        key: &Key,
+        parent: TraceHeaders,
+    ) -> Option<OpenSpan> {
         Some(self.describe(self.tracer.as_ref()?.start_serving(name, parent), Some(key.as_bytes())))
     }
 
@@ -99,43 +107,6 @@ impl GroupSpans {
     }
 }
 
-impl Group {
-    /// Like [`serve_all`](Self::serve_all), for requests that each may have a parent span. Misses still share batches.
-    #[cold]
-    pub(crate) fn serve_all_traced(
-        &self,
-        requests: Vec<(ReceivedGet, Option<TraceHeaders>)>,
-        protocol: Protocol,
-    ) -> Vec<ServeResult> {
-        let (mut replies, mut loads, mut untraced) = (Vec::with_capacity(requests.len()), Vec::new(), Vec::new());
-        for (request, parent) in requests {
-            let Some(span) =
-                parent.and_then(|parent| self.0.spans.start_serving("larder.serve.get", &request.key, parent))
-            else {
-                untraced.push(request);
-                continue;
-            };
-            if !untraced.is_empty() {
-                replies.append(&mut self.serve_without_loading(std::mem::take(&mut untraced), protocol, &mut loads));
-            }
-            let reply = span.enter(|| self.serve_without_loading(vec![request], protocol, &mut loads)).pop();
-            replies.extend(reply.map(|reply| match reply {
-                ServeResult::Now(response) => {
-                    response.iter().for_each(|response| describe_response(&span, response, "hit"));
-                    span.end_as(&response);
-                    ServeResult::Now(response)
-                }
-                ServeResult::Later(response) => ServeResult::Later(run_in(span, response, |span, response| {
-                    describe_response(span, response, "miss");
-                })),
-            }));
-        }
-        replies.append(&mut self.serve_without_loading(untraced, protocol, &mut loads));
-        self.spawn_loads(loads);
-        replies
-    }
-}
-
 /// Runs `work` within `span`, and ends the span with its result.
 #[cold]
 pub(in crate::group) fn run_in<'a, T: 'a>(
@@ -164,15 +135,6 @@ pub(in crate::group) fn describe_answer(span: &SpanHandle, answer: &Answer) {
     };
     span.set("larder.outcome", outcome);
     span.set("larder.found", answer.value.is_some());
-}
-
-fn describe_response(span: &SpanHandle, response: &PeerResponse, outcome_if_found: &'static str) {
-    let outcome = match response {
-        PeerResponse::Found { .. } => outcome_if_found,
-        PeerResponse::NotOwner { .. } => "not-owner",
-        PeerResponse::NotHeld => "not-held",
-    };
-    span.set("larder.outcome", outcome);
 }
 
 fn describe_write(span: &SpanHandle, write: &PeerWrite) {

@@ -1,15 +1,17 @@
 //! [`GroupJournal`]: a group's unflushed write-behind records, as its gets and writes see them (B1 to B6).
 
-mod records;
+mod replicas;
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-pub(crate) use self::records::{CoverageLease, RecordDurability, Replicas, unconfirmed_replica_error};
-pub use self::records::{RecordStats, Records, UNFLUSHED_PART};
-use super::{GroupHost, cache::LocalCache, read::LoadRole, unreachable_error, write_state::WriteFingerprint};
+pub(crate) use self::replicas::{CoverageLease, RecordDurability, Replicas, unconfirmed_replica_error};
+pub use self::replicas::{RecordStats, UNFLUSHED_PART};
+use super::{
+    cache::LocalCache, errors::unreachable_error, fetch::LoadRole, fingerprint::WriteFingerprint, host::GroupHost,
+};
 use crate::{
     Change, Error, ErrorKind, Key, Version,
     message::{Condition, Holder, Mark, PeerWrite, Record, RecordId, RecordKey, Settled, Settlement},
@@ -90,7 +92,7 @@ impl GroupJournal {
     #[inline]
     pub(super) fn newest_version(&self, key: &Key) -> Option<Version> {
         let replicas = self.replicas()?;
-        replicas.records().newest_version(&RecordKey::new(self.cache.name().clone(), key.clone()))
+        replicas.newest_version(&RecordKey::new(self.cache.name().clone(), key.clone()))
     }
 
     /// Returns whether `key` is known to have no unflushed record, so that it can be loaded from the origin.
@@ -102,7 +104,7 @@ impl GroupJournal {
     pub(super) async fn read_record(&self, key: &Key) -> Result<Option<Record>, Error> {
         match self.replicas() {
             Some(replicas) if is_enabled(Rule::B3) && self.newest_version(key).is_some() => {
-                replicas.records().newest(RecordKey::new(self.cache.name().clone(), key.clone())).await
+                replicas.newest_record(RecordKey::new(self.cache.name().clone(), key.clone())).await
             }
             _ => Ok(None),
         }
@@ -140,7 +142,7 @@ impl GroupJournal {
     /// Rejects a write if the journal has failed or the group's limit on unflushed bytes would be exceeded (B3).
     pub(super) fn check_room(&self, change: &Change) -> Result<(), Error> {
         let Some(replicas) = self.replicas() else { return Ok(()) };
-        if let Some(failure) = replicas.records().failure() {
+        if let Some(failure) = replicas.journal_failure() {
             return Err(failure);
         }
         let len = match change {
@@ -148,7 +150,7 @@ impl GroupJournal {
             Change::Delete => 0,
         };
         let max = self.cache.config().capacity_bytes / UNFLUSHED_PART;
-        if replicas.records().stats(self.cache.name()).pending_bytes + len <= max {
+        if replicas.record_stats(self.cache.name()).pending_bytes + len <= max {
             return Ok(());
         }
         let message = "too much data is waiting to be written to the origin for the group's capacity: try again later";
@@ -159,10 +161,10 @@ impl GroupJournal {
     pub(super) async fn retire_record(&self, id: RecordId, is_replaced: bool) -> Result<(), Error> {
         let Some(replicas) = self.replicas() else { return Ok(()) };
         if is_replaced {
-            return replicas.records().discard(vec![id]).await;
+            return replicas.discard(id, None).await;
         }
         if self.is_served_elsewhere(id.place.slot, id.place.key.as_bytes()) {
-            return replicas.records().discard_if_held(vec![(id, Holder::Owner)]).await;
+            return replicas.discard(id, Some(Holder::Owner)).await;
         }
         replicas.schedule_flush(&id);
         Ok(())
@@ -190,19 +192,10 @@ impl GroupJournal {
         let letter_count = dead_letters.len() as u64;
         // Every step is safe to retry. Record the finished writes first, because that frees space on a full disk.
         if !marks.is_empty() {
-            if is_enabled(Rule::B5) {
-                replicas.replicate_flush_marks(self.cache.name(), &marks).await?;
-            }
-            replicas.records().settle(marks).await?;
+            replicas.settle(self.cache.name(), marks).await?;
         }
         if !dead_letters.is_empty() {
-            let refused: Vec<Mark> =
-                dead_letters.iter().map(|(id, _)| Mark::new(id.place.clone(), id.version)).collect();
-            // Save the rejected writes for the operator first. The next step makes the peer delete its copies.
-            replicas.records().bury(dead_letters).await?;
-            if is_enabled(Rule::B5) {
-                replicas.replicate_flush_marks(self.cache.name(), &refused).await?;
-            }
+            replicas.bury(self.cache.name(), dead_letters).await?;
         }
         self.cache.stats().dead_letters.add(letter_count);
         let mut doubtful = self.doubtful.lock();
@@ -217,7 +210,7 @@ impl GroupJournal {
         let Some(replicas) = self.replicas() else { return Ok(()) };
         // In the order in which a write passes through them.
         let committing = self.cache.loads().committing_keys(|_| true).len() as u64;
-        let stats = replicas.records().stats(self.cache.name());
+        let stats = replicas.record_stats(self.cache.name());
         match committing + stats.pending + stats.copies {
             0 => Ok(()),
             count => {

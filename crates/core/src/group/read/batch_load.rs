@@ -1,18 +1,18 @@
 //! Loads several keys that this node owns with one origin request.
 
-use std::pin::pin;
+use std::{pin::pin, sync::Arc};
 
 use futures_util::future::{join, join_all};
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
-use super::load::{LoadOutcome, LoadRole};
+use super::ReadPath;
 use crate::{
     Key,
     flight::Leader,
     group::{
-        FlightResult, Group,
-        admission::{AdmittedLoad, BatchAdmission, LoadConditions, PendingLoad},
+        admission::{AdmittedLoad, BatchAdmission, LoadConditions, LoadOutcome, PendingLoad},
+        fetch::{FlightResult, LoadRole},
         handoff::PeekResult,
     },
     origin::BreakerVerdict,
@@ -20,13 +20,13 @@ use crate::{
     trace::{SpanHandle, within},
 };
 
-impl Group {
+impl ReadPath {
     /// Spawns the loads of several flights, in the largest batches that the loader accepts.
-    pub(in crate::group) fn spawn_loads(&self, mut batch: Vec<PendingLoad>) {
+    pub(super) fn spawn_loads(self: &Arc<Self>, mut batch: Vec<PendingLoad>) {
         for pending in &batch {
-            self.0.curve.count_owner_miss(&pending.key);
+            self.curve.count_owner_miss(&pending.key);
         }
-        let len_max = self.0.origin.get().map_or(1, |origin| origin.batch_len_max().max(1));
+        let len_max = self.origin.get().map_or(1, |origin| origin.batch_len_max().max(1));
         while !batch.is_empty() {
             let rest = batch.split_off(batch.len().min(len_max));
             let mut part = std::mem::replace(&mut batch, rest);
@@ -39,17 +39,17 @@ impl Group {
     }
 
     /// Like [`load`](Self::load), but serves several flights with one origin request.
-    async fn run_batch_load(self, batch: Vec<PendingLoad>) {
-        let conditions = self.0.admission.batch_load_conditions().await;
+    async fn run_batch_load(self: Arc<Self>, batch: Vec<PendingLoad>) {
+        let conditions = self.admission.batch_load_conditions().await;
         let (mut ready, mut verdict) = (Vec::with_capacity(batch.len()), BreakerVerdict::Load);
         for (admitted, pending) in self.admit_batch(batch, &conditions).await {
             // The circuit breaker may let a key through to test the origin. One key of the batch does that, and the
             // others follow if it succeeds.
             if verdict != BreakerVerdict::Probe {
-                match self.0.origin.check_breaker(&pending.key) {
+                match self.origin.check_breaker(&pending.key) {
                     Ok(key_verdict) => verdict = key_verdict,
                     Err(error) => {
-                        self.0.admission.fail_load(pending, error);
+                        self.admission.fail_load(pending, error);
                         continue;
                     }
                 }
@@ -61,12 +61,12 @@ impl Group {
         }
         let latest_deadline = || ready.iter().filter_map(|(_, pending)| pending.leader().deadline()).max();
         let permit = tokio::select! {
-            permit = self.0.origin.acquire_flight_permit(verdict, latest_deadline) => permit,
+            permit = self.origin.acquire_flight_permit(verdict, latest_deadline) => permit,
             () = wait_until_batch_abandoned(&ready) => return,
         };
-        let start = self.stamp_load_start();
+        let start = self.completer.stamp_load_start();
         let is_overtaken =
-            |pending: &PendingLoad| self.0.admission.recheck_if_detached(pending, LoadRole::Owner, None).is_some();
+            |pending: &PendingLoad| self.admission.recheck_if_detached(pending, LoadRole::Owner, None).is_some();
         for (_, pending) in ready.extract_if(.., |(_, pending)| is_overtaken(pending)) {
             pending.reroute();
         }
@@ -79,17 +79,17 @@ impl Group {
 
         // A failed batch takes many more requests. Flights that have their result do not wait for those.
         let (results, mut arrivals) = mpsc::unbounded_channel();
-        let load = pin!(self.0.origin.load_many(permit, &keys, move |place, loaded| {
+        let load = pin!(self.origin.load_many(permit, &keys, move |place, loaded| {
             // The receiver outlives this future.
             drop(results.send((place, loaded)));
         }));
         let complete = async {
             let (mut waiting, mut arrived) = (ready.into_iter().map(Some).collect::<Vec<_>>(), Vec::new());
             while arrivals.recv_many(&mut arrived, keys.len()).await > 0 {
-                let pause = self.0.admission.check_for_pause(&conditions).await;
+                let pause = self.admission.check_for_pause(&conditions).await;
                 for (place, loaded) in arrived.drain(..) {
                     if let Some(load) = waiting[place].take() {
-                        self.complete_batched_load(load, &conditions, pause, start, loaded);
+                        self.completer.complete_batched_load(load, &conditions, pause, start, loaded);
                     }
                 }
             }
@@ -100,22 +100,22 @@ impl Group {
 
     /// Returns the loads that can go to the origin together, and takes care of the others.
     async fn admit_batch(
-        &self,
+        self: &Arc<Self>,
         batch: Vec<PendingLoad>,
         conditions: &LoadConditions,
     ) -> Vec<(AdmittedLoad, PendingLoad)> {
         let (mut ready, mut moved) = (Vec::with_capacity(batch.len()), Vec::new());
         for pending in batch {
-            if self.0.origin.may_be_alias(&pending.key) {
+            if self.origin.may_be_alias(&pending.key) {
                 tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
                 continue;
             }
-            match self.0.admission.admit_to_batch(pending, conditions) {
+            match self.admission.admit_to_batch(pending, conditions) {
                 BatchAdmission::Completed => {}
                 BatchAdmission::LoadSeparately(pending) => {
                     self.spawn_load(pending, LoadRole::Owner);
                 }
-                BatchAdmission::Admitted(admitted, pending) if self.0.handoff.is_open(pending.slot) => {
+                BatchAdmission::Admitted(admitted, pending) if self.handoff.is_open(pending.slot) => {
                     moved.push((admitted, pending));
                 }
                 BatchAdmission::Admitted(admitted, pending) => ready.push((admitted, pending)),
@@ -123,16 +123,16 @@ impl Group {
         }
         // If a slot moved here recently, its previous owner may have the value (H1).
         let peeks = moved.into_iter().map(|(admitted, pending)| async move {
-            let PeekResult::Found(entry) = self.0.handoff.peek_previous_owner(&pending.key, pending.slot).await else {
+            let PeekResult::Found(entry) = self.handoff.peek_previous_owner(&pending.key, pending.slot).await else {
                 // A push may have overtaken the peek. A load of its own starts with another look at the store.
-                if self.0.cache.fresh_entry(&pending.key).is_some() {
+                if self.cache.fresh_entry(&pending.key).is_some() {
                     self.spawn_load(pending, LoadRole::Owner);
                     return None;
                 }
                 return Some((admitted, pending));
             };
-            let pause = self.0.admission.check_for_pause(conditions).await;
-            self.complete_load(pending, conditions, pause, LoadOutcome::FromHandoff(admitted, entry));
+            let pause = self.admission.check_for_pause(conditions).await;
+            self.completer.complete_load(pending, conditions, pause, LoadOutcome::FromHandoff(admitted, entry));
             None
         });
         ready.extend(join_all(peeks).await.into_iter().flatten());
@@ -143,7 +143,7 @@ impl Group {
     /// current.
     #[inline]
     pub(super) fn defer_load(&self, leader: Leader<FlightResult>, key: &Key, slot: Slot) -> PendingLoad {
-        self.0.spans.trace_flight(&leader, "origin");
+        self.spans.trace_flight(&leader, "origin");
         PendingLoad::new(leader, key.clone(), slot)
     }
 }

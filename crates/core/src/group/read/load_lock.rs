@@ -22,21 +22,19 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, timeout};
 
-use super::load::LoadRole;
 use crate::{
     Error, ErrorKind, Key, LockGuard, Locks, Moment, Peer, Version,
     cluster::Cluster,
     group::{
-        FlightResult, Group, GroupHost,
-        admission::LoadCompletion,
-        answer::FetchedValue,
         cache::LocalCache,
+        config::LoadLock,
         handoff::{GroupHandoff, TransferredEntry},
+        host::GroupHost,
     },
     locks::{LOAD_LOCK_PREFIX, LOCK_WAIT_MAX},
     message::{PeerResponse, ReceiverRole},
     placement::Slot,
-    stats::{LoadLockResult, Source},
+    stats::LoadLockResult,
     support::CRC_64,
     types::LOCK_NAME_LEN_MAX,
 };
@@ -62,53 +60,8 @@ const PEEKS_MAX: usize = 8;
 /// The maximum size in bytes of the holder's name and address stored with a lock.
 const NOTE_LEN_MAX: usize = 1_024;
 
-/// Whether each load takes a cluster-wide lock on its key.
-///
-/// ```
-/// use larder_core::group::LoadLock;
-///
-/// assert_eq!(LoadLock::default(), LoadLock::Off);
-/// ```
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum LoadLock {
-    /// Loads take no lock.
-    #[default]
-    Off,
-    /// Loads take the lock, but proceed without it if the lock service is unavailable.
-    On,
-    /// Loads take the lock, and fail if the lock service is unavailable.
-    Strict,
-}
-
 /// An acquired load lock, released on drop.
 pub(super) struct LoadLockGuard(LockGuard);
-
-impl Group {
-    /// Completes a flight with a value that a peer had already loaded.
-    pub(in crate::group) fn complete_from_peer(
-        &self,
-        key: &Key,
-        slot: Slot,
-        role: LoadRole,
-        found: TransferredEntry,
-        completion: LoadCompletion,
-    ) -> FlightResult {
-        let attached = completion.is_attached();
-        self.0.cache.stats().loads.of(Source::Peer).add(1);
-        let can_cache = attached && role == LoadRole::Owner && self.0.write_state.is_cacheable(key);
-        let stored = can_cache && self.0.handoff.install(key, slot, &found, None);
-        let TransferredEntry { value, meta, as_of, .. } = found;
-        FlightResult::Fetched(FetchedValue {
-            value,
-            version: Some(meta.version),
-            load_start: self.0.cluster.timestamp_before(meta.age),
-            fresh_until: meta.ttl_left.map_or(Moment::NEVER, |left| as_of + left),
-            source: Source::Peer,
-            stored,
-            is_private: false,
-        })
-    }
-}
 
 /// A group's handle on the lock service.
 pub(in crate::group) struct LoadLocks {

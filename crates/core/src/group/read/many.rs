@@ -1,32 +1,30 @@
 //! Gets several keys in one call, which share origin requests and frames.
 
-use std::{mem, pin::pin, time::Duration};
+use std::{mem, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::Instant;
 
-use super::{GetProgress, remote_batch::RemoteBatch};
+use super::{GetProgress, ReadPath, remote_batch::RemoteBatch};
 use crate::{
     Error, ErrorKind, Key,
     cluster::{KeyRoute, no_owner_error},
     flight::WaitError,
     group::{
-        Answer, GET_MANY_MAX, Group, Outcome, TIMEOUT_MAX, admission::PendingLoad, split_join_outcome, wait_error,
+        admission::PendingLoad,
+        answer::{Answer, Outcome},
+        errors::wait_error,
+        fetch::split_join_outcome,
+        limits::GET_MANY_MAX,
     },
+    message::TIMEOUT_MAX,
     origin::as_request,
     trace::within,
 };
 
-impl Group {
-    /// Gets several keys concurrently and returns the results in the order of `keys`. Misses on keys that this node
-    /// owns are loaded in batches if the loader supports it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorKind::Invalid`] if there are more than [`GET_MANY_MAX`] keys. All other errors are reported per
-    /// key.
-    pub async fn get_many<K: AsRef<[u8]>>(
-        &self,
+impl ReadPath {
+    pub(in crate::group) async fn get_many<K: AsRef<[u8]>>(
+        self: &Arc<Self>,
         keys: &[K],
         timeout: Duration,
     ) -> Result<Vec<Result<Answer, Error>>, Error> {
@@ -34,7 +32,7 @@ impl Group {
             let message = format!("{} keys in one request: the limit is {GET_MANY_MAX}", keys.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let span = self.0.spans.start("larder.get_many", None);
+        let span = self.spans.start("larder.get_many", None);
         let answers = as_request(within(span.as_deref(), pin!(self.get_all(keys, timeout)))).await;
         if let Some(span) = span {
             let is_miss = |answer: &&Answer| matches!(answer.outcome, Outcome::Miss { .. });
@@ -46,31 +44,25 @@ impl Group {
         Ok(answers)
     }
 
-    /// Hints that `keys` are about to be read or written, so that their misses of the CPU's cache overlap.
-    #[doc(hidden)]
-    pub fn prefetch(&self, keys: &[&[u8]]) {
-        self.0.cache.store().prefetch(keys);
-    }
-
-    async fn get_all<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Vec<Result<Answer, Error>> {
+    async fn get_all<K: AsRef<[u8]>>(self: &Arc<Self>, keys: &[K], timeout: Duration) -> Vec<Result<Answer, Error>> {
         let mut has_misses = false;
         let look_up = |key: &K| {
             let Some(answer) = self.lookup_local(key.as_ref()) else {
                 has_misses = true;
                 return None;
             };
-            Some(self.count_get_result(key.as_ref(), Ok(answer)))
+            Some(self.counters.count_get_result(key.as_ref(), Ok(answer)))
         };
         let mut answers: Vec<_> = keys.iter().map(look_up).collect();
         if has_misses {
-            self.0.cluster.runtime().run(|| self.fetch_missing(keys, &mut answers, timeout)).await;
+            self.cluster.runtime().run(|| self.fetch_missing(keys, &mut answers, timeout)).await;
         }
         answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(wait_error(WaitError::LeaderLost)))).collect()
     }
 
     /// Fetches the keys that have no answer yet.
     async fn fetch_missing<K: AsRef<[u8]>>(
-        &self,
+        self: &Arc<Self>,
         keys: &[K],
         answers: &mut [Option<Result<Answer, Error>>],
         timeout: Duration,
@@ -90,9 +82,9 @@ impl Group {
             for (index, progress) in mem::take(&mut started) {
                 let key = keys[index].as_ref();
                 match progress {
-                    GetProgress::Done(answer) => answers[index] = Some(self.count_get_result(key, answer)),
+                    GetProgress::Done(answer) => answers[index] = Some(self.counters.count_get_result(key, answer)),
                     GetProgress::InFlight(joined) => flights.push(async move {
-                        (index, self.count_get_result(key, self.fetch_slowly(key, joined, deadline).await))
+                        (index, self.counters.count_get_result(key, self.fetch_slowly(key, joined, deadline).await))
                     }),
                 }
             }
@@ -108,25 +100,25 @@ impl Group {
     /// Starts fetching one key of a `get_many`. New loads are added to `loads` for the caller to run. Returns `None` if
     /// the key became part of `remote`.
     fn start_miss(
-        &self,
+        self: &Arc<Self>,
         index: usize,
         key: &[u8],
         deadline: Instant,
         loads: &mut Vec<PendingLoad>,
         remote: &mut RemoteBatch<'_>,
     ) -> Result<Option<GetProgress>, Error> {
-        self.0.cluster.check_not_isolated()?;
+        self.cluster.check_not_isolated()?;
         let key = Key::copy_from(key)?;
-        self.0.origin.check_not_loading(key.as_bytes())?;
-        let slot = self.0.cache.slot_of(&key);
-        let joined = match self.0.admission.locate_owner(slot, key.as_bytes()) {
+        self.origin.check_not_loading(key.as_bytes())?;
+        let slot = self.cache.slot_of(&key);
+        let joined = match self.admission.locate_owner(slot, key.as_bytes()) {
             KeyRoute::Local => {
-                self.0.curve.count_gets_as_owner(1);
+                self.curve.count_gets_as_owner(1);
                 if let Some(answer) = self.authoritative_answer(&key, slot) {
                     return Ok(Some(GetProgress::Done(Ok(answer))));
                 }
-                let is_solo = self.0.cache.expects_private(&key);
-                let (leader, joined) = split_join_outcome(self.0.cache.loads().enter(&key, deadline, is_solo))?;
+                let is_solo = self.cache.expects_private(&key);
+                let (leader, joined) = split_join_outcome(self.cache.loads().enter(&key, deadline, is_solo))?;
                 loads.extend(leader.map(|leader| self.defer_load(leader, &key, slot)));
                 joined
             }

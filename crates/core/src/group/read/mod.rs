@@ -7,29 +7,39 @@ mod many;
 mod peek;
 mod remote_batch;
 mod remote_get;
+mod response;
 mod serve;
-mod unreadable;
 mod wait;
 
-use std::{sync::Arc, time::Duration};
+use std::{future::Future, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use self::wait::{Recipient, Waited};
-pub(super) use self::{
-    load::{LoadOutcome, LoadRole, LoadStart, source},
-    load_lock::LoadLocks,
+pub(super) use self::load_lock::LoadLocks;
+pub(crate) use self::serve::GetServer;
+use self::{
+    response::PeerResponses,
+    wait::{Recipient, Waited},
 };
-pub use self::{load_lock::LoadLock, unreadable::IsReadable};
 use super::{
-    Answer, Group, JoinedFlight, Outcome, ROUTE_TRIES_MAX, TIMEOUT_MAX,
-    insight::{describe_answer, run_in},
-    owner_unstable_error,
+    admission::{GroupAdmission, LoadCompleter},
+    answer::Answer,
+    cache::LocalCache,
+    errors::owner_unstable_error,
+    fetch::{JoinedFlight, LoadRole},
+    handoff::GroupHandoff,
+    host::NodeHandle,
+    insight::{CurveCounters, GroupSpans, RequestCounters, describe_answer, run_in},
+    journal::GroupJournal,
+    limits::ROUTE_TRIES_MAX,
+    origin_calls::OriginCalls,
+    parts::GroupParts,
 };
 use crate::{
     Error, Key, Moment,
-    cluster::{KeyRoute, no_owner_error},
+    cluster::{Cluster, KeyRoute, no_owner_error},
+    message::TIMEOUT_MAX,
     origin::CallPermit,
     placement::Slot,
     store::{Hit, PurgeCount, Tier},
@@ -42,89 +52,116 @@ enum GetProgress {
     InFlight(JoinedFlight),
 }
 
-impl Group {
-    /// Looks up `key` in the local store only, without waiting or allocating.
+/// Runs the gets of this node's callers, and the loads and peer requests that they cause. The tasks that it starts
+/// keep it and the node alive.
+pub(super) struct ReadPath {
+    cluster: Arc<Cluster>,
+    cache: Arc<LocalCache>,
+    origin: Arc<OriginCalls>,
+    journal: Arc<GroupJournal>,
+    handoff: Arc<GroupHandoff>,
+    admission: Arc<GroupAdmission>,
+    completer: Arc<LoadCompleter>,
+    spans: Arc<GroupSpans>,
+    curve: Arc<CurveCounters>,
+    counters: Arc<RequestCounters>,
+    load_locks: LoadLocks,
+    responses: PeerResponses,
+    _node: NodeHandle,
+}
+
+impl ReadPath {
+    pub(super) fn new(parts: &GroupParts, load_locks: LoadLocks) -> Self {
+        Self {
+            cluster: parts.cluster.clone(),
+            cache: parts.cache.clone(),
+            origin: parts.origin.clone(),
+            journal: parts.journal.clone(),
+            handoff: parts.handoff.clone(),
+            admission: parts.admission.clone(),
+            completer: parts.completer.clone(),
+            spans: parts.spans.clone(),
+            curve: parts.curve.clone(),
+            counters: parts.counters.clone(),
+            load_locks,
+            responses: PeerResponses::new(parts),
+            _node: parts.node.clone(),
+        }
+    }
+
+    /// Looks up `key` in the local store only, and counts a hit.
     #[inline]
-    #[must_use]
-    pub fn get_now(&self, key: &[u8]) -> Option<Answer> {
+    pub(super) fn get_now(self: &Arc<Self>, key: &[u8]) -> Option<Answer> {
         let answer = self.lookup_local(key);
         if let Some(answer) = &answer {
-            self.count_answer(key, answer);
-            if self.0.spans.is_tracing() {
-                self.0.spans.trace_hit(key, answer);
+            self.counters.count_answer(key, answer);
+            if self.spans.is_tracing() {
+                self.spans.trace_hit(key, answer);
             }
         }
         answer
     }
 
-    /// Gets the value of `key` from the local store, the key's owner or the origin. `timeout` is capped at
-    /// [`TIMEOUT_MAX`].
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`Error`] if the key is malformed, the origin fails, the timeout elapses, or no node that can serve
-    /// the key is reachable. A missing value is not an error.
-    pub async fn get(&self, key: impl AsRef<[u8]>, timeout: Duration) -> Result<Answer, Error> {
-        let key = key.as_ref();
+    pub(super) async fn get(self: &Arc<Self>, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
         match self.get_now(key) {
             Some(answer) => Ok(answer),
             None => self.fetch(key, timeout).await,
         }
     }
 
-    /// Runs the miss path of [`get`](Self::get). Call this after [`get_now`](Self::get_now) returned `None`.
-    ///
-    /// # Errors
-    ///
-    /// As for [`get`](Self::get).
-    pub async fn fetch(&self, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
-        self.0.cluster.runtime().run(|| self.fetch_on_runtime(key, timeout)).await
+    /// Runs the miss path of a get.
+    pub(super) fn fetch<'a>(
+        self: &'a Arc<Self>,
+        key: &'a [u8],
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Answer, Error>> + 'a {
+        self.cluster.runtime().run(move || self.fetch_on_runtime(key, timeout))
     }
 
-    async fn fetch_on_runtime(&self, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
+    async fn fetch_on_runtime(self: &Arc<Self>, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
         Key::check(key)?;
         if let Some(permit) = CallPermit::current() {
             return self.fetch_nested(permit, key, timeout).await;
         }
-        if let Some(span) = self.0.spans.start("larder.get", Some(key)) {
+        if let Some(span) = self.spans.start("larder.get", Some(key)) {
             return self.fetch_traced(span, key, timeout).await;
         }
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let mut joined = match self.join_flight(key, deadline, false) {
             Ok(GetProgress::InFlight(joined)) => joined,
-            Ok(GetProgress::Done(answer)) => return self.count_get_result(key, answer),
-            Err(error) => return self.count_get_result(key, Err(error)),
+            Ok(GetProgress::Done(answer)) => return self.counters.count_get_result(key, answer),
+            Err(error) => return self.counters.count_get_result(key, Err(error)),
         };
-        if !self.0.cache.settings().has_soft_timeout()
+        if !self.cache.settings().has_soft_timeout()
             && let Some(answer) = self.wait_for_success(&mut joined).await
         {
-            self.count_answer(key, &answer);
+            self.counters.count_answer(key, &answer);
             return Ok(answer);
         }
-        self.count_get_result(key, self.fetch_slowly(key, joined, deadline).await)
+        self.counters.count_get_result(key, self.fetch_slowly(key, joined, deadline).await)
     }
 
     /// Fetches a key for a loader or a writer.
     fn fetch_nested<'a>(
-        &'a self,
+        self: &'a Arc<Self>,
         permit: Arc<CallPermit>,
         key: &'a [u8],
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Answer, Error>> {
         Box::pin(async move {
-            self.0.origin.check_not_loading(key)?;
-            if let Some(span) = self.0.spans.start("larder.get", Some(key)) {
+            self.origin.check_not_loading(key)?;
+            if let Some(span) = self.spans.start("larder.get", Some(key)) {
                 return permit.free_during(self.fetch_traced(span, key, timeout)).await;
             }
             let fetch = self.fetch_with_reroute(key, None, Instant::now() + timeout.min(TIMEOUT_MAX));
-            self.count_get_result(key, permit.free_during(fetch).await)
+            self.counters.count_get_result(key, permit.free_during(fetch).await)
         })
     }
 
     /// Boxed, so that the slow path's timers don't enlarge every caller's future, and each crate that calls
     /// [`fetch`](Self::fetch) doesn't compile it again.
     fn fetch_slowly<'a>(
-        &'a self,
+        self: &'a Arc<Self>,
         key: &'a [u8],
         joined: JoinedFlight,
         deadline: Instant,
@@ -134,13 +171,18 @@ impl Group {
 
     /// Joins or starts the key's flight to the origin or the owner. Returns the answer directly if there is nothing to
     /// fetch.
-    fn join_flight(&self, key: &[u8], deadline: Instant, was_turned_away: bool) -> Result<GetProgress, Error> {
-        self.0.cluster.check_not_isolated()?;
+    fn join_flight(
+        self: &Arc<Self>,
+        key: &[u8],
+        deadline: Instant,
+        was_turned_away: bool,
+    ) -> Result<GetProgress, Error> {
+        self.cluster.check_not_isolated()?;
         let key = Key::copy_from(key)?;
-        let slot = Slot::of(self.name(), key.as_bytes());
-        match self.0.admission.locate_owner(slot, key.as_bytes()) {
+        let slot = Slot::of(self.cache.name(), key.as_bytes());
+        match self.admission.locate_owner(slot, key.as_bytes()) {
             KeyRoute::Local => {
-                self.0.curve.count_gets_as_owner(1);
+                self.curve.count_gets_as_owner(1);
                 match self.authoritative_answer(&key, slot) {
                     Some(answer) => Ok(GetProgress::Done(Ok(answer))),
                     None => self
@@ -158,7 +200,7 @@ impl Group {
     /// Fetches a key after a miss, retrying if its owner changes. `first` is the flight that the caller has already
     /// joined, if any.
     pub(super) async fn fetch_with_reroute(
-        &self,
+        self: &Arc<Self>,
         key: &[u8],
         mut first: Option<JoinedFlight>,
         deadline: Instant,
@@ -183,12 +225,12 @@ impl Group {
 
     /// Serves `key` from the local store if possible, without waiting or allocating.
     #[inline]
-    pub(super) fn lookup_local(&self, key: &[u8]) -> Option<Answer> {
-        let store = self.0.cache.store();
+    pub(super) fn lookup_local(self: &Arc<Self>, key: &[u8]) -> Option<Answer> {
+        let store = self.cache.store();
         // An entry that never expires needs no clock read, so `now` stays zero for it.
         let (mut now, purges) = (Moment::default(), store.purge_count());
         let hit = store.get_when(key, || {
-            now = self.now();
+            now = self.cache.now();
             now
         })?;
         self.answer_from_hit(key, hit, purges, now)
@@ -197,11 +239,11 @@ impl Group {
     /// Turns a store hit into an answer if this node may serve it, and starts a refresh if one is due. `now` may be
     /// zero for an entry that never expires.
     #[inline]
-    fn answer_from_hit(&self, key: &[u8], hit: Hit, purges: PurgeCount, now: Moment) -> Option<Answer> {
-        let settings = self.0.cache.settings();
-        let time = || if now == Moment::default() { self.now() } else { now };
+    fn answer_from_hit(self: &Arc<Self>, key: &[u8], hit: Hit, purges: PurgeCount, now: Moment) -> Option<Answer> {
+        let settings = self.cache.settings();
+        let time = || if now == Moment::default() { self.cache.now() } else { now };
         match hit.meta().tier {
-            Tier::Main if self.0.admission.admit_hit(key, &hit.meta(), purges, time) => {}
+            Tier::Main if self.admission.admit_hit(key, &hit.meta(), purges, time) => {}
             // Safe to serve: the owner revokes hot copies before it acknowledges a write, and the store drops them when
             // their lease ends.
             Tier::Hot => return Some(Answer::from_store(hit, now)),
@@ -209,61 +251,28 @@ impl Group {
             Tier::Main | Tier::StandIn => return None,
         }
         if now < hit.meta().fresh_until {
-            if settings.refreshes_ahead() && self.0.cache.is_refresh_due(&hit, now) {
+            if settings.refreshes_ahead() && self.cache.is_refresh_due(&hit, now) {
                 self.refresh_in_background(key, &hit);
             }
             return Some(Answer::from_store(hit, now));
         }
-        if self.has_origin() && settings.get().can_serve_while_revalidating(&hit, now) {
+        if self.cache.has_origin() && settings.get().can_serve_while_revalidating(&hit, now) {
             self.refresh_in_background(key, &hit);
             return Some(Answer::from_store(hit, now));
         }
         None
     }
 
-    #[inline(always)]
-    pub(super) fn count_answer(&self, key: &[u8], answer: &Answer) {
-        let stats = self.0.cache.stats();
-        let count = match answer.outcome {
-            Outcome::Hit(tier) => stats.hits(tier).increment(),
-            Outcome::Stale { .. } => stats.stale_hits.increment(),
-            Outcome::Miss { .. } => {
-                if answer.is_cluster_hit() {
-                    self.0.owner_hits.add(1);
-                }
-                stats.misses.increment()
-            }
-        };
-        self.0.hot_keys.sample_get(key, count);
-    }
-
-    /// Counts a get that ended without an answer.
-    pub(super) fn count_miss(&self, key: &[u8], error: Option<&Error>) {
-        if let Some(error) = error {
-            self.0.failed.gets.add_request_for(self.0.origin.get().and_then(|origin| origin.log.quote(key)), error);
-        }
-        self.0.hot_keys.sample_get(key, self.0.cache.stats().misses.increment());
-    }
-
-    #[inline(always)]
-    fn count_get_result(&self, key: &[u8], answer: Result<Answer, Error>) -> Result<Answer, Error> {
-        match &answer {
-            Ok(answer) => self.count_answer(key, answer),
-            Err(error) => self.count_miss(key, Some(error)),
-        }
-        answer
-    }
-
     /// Returns a stale value that may be served instead of an error or a long wait.
     fn stale_fallback(&self, key: &[u8]) -> Option<Answer> {
-        let (now, purges) = (self.now(), self.0.cache.store().purge_count());
-        let hit = self.0.cache.store().peek(key, now)?;
-        let config = self.0.cache.config();
+        let (now, purges) = (self.cache.now(), self.cache.store().purge_count());
+        let hit = self.cache.store().peek(key, now)?;
+        let config = self.cache.config();
         // A value that may be served during a refresh gets here only if a handoff has brought it since the miss.
         let is_revalidating =
-            self.has_origin() && now >= hit.meta().fresh_until && config.can_serve_while_revalidating(&hit, now);
+            self.cache.has_origin() && now >= hit.meta().fresh_until && config.can_serve_while_revalidating(&hit, now);
         let allowed = hit.meta().tier == Tier::Main
-            && self.0.admission.admit_hit(key, &hit.meta(), purges, || self.now())
+            && self.admission.admit_hit(key, &hit.meta(), purges, || self.cache.now())
             && (config.can_serve_on_error(&hit, now) || is_revalidating);
         allowed.then(|| Answer::from_store(hit, now))
     }
@@ -274,31 +283,32 @@ impl Group {
     /// The caller's lookup may have ignored an entry because this node was not yet sure that it owned the slot. So this
     /// reads the store again, and checks ownership both before and after.
     fn authoritative_answer(&self, key: &Key, slot: Slot) -> Option<Answer> {
-        if !self.0.admission.is_store_authoritative(slot) {
+        if !self.admission.is_store_authoritative(slot) {
             return None;
         }
-        let now = self.now();
-        let cached = self.0.cache.store().peek(key.as_bytes(), now);
+        let now = self.cache.now();
+        let cached = self.cache.store().peek(key.as_bytes(), now);
         let cached = cached.filter(|hit| hit.meta().tier == Tier::Main && now < hit.meta().fresh_until);
-        if !self.0.admission.is_store_authoritative(slot) {
+        if !self.admission.is_store_authoritative(slot) {
             return None;
         }
         if cached.is_none() {
-            self.0.curve.count_owner_miss(key);
+            self.curve.count_owner_miss(key);
         }
-        Some(cached.map_or_else(|| self.0.cache.not_found_answer(), |hit| Answer::from_store(hit, now)))
+        Some(cached.map_or_else(|| self.cache.not_found_answer(), |hit| Answer::from_store(hit, now)))
     }
 
     /// Like [`fetch`](Self::fetch), within `span`.
     #[cold]
     fn fetch_traced<'a>(
-        &'a self,
+        self: &'a Arc<Self>,
         span: OpenSpan,
         key: &'a [u8],
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Answer, Error>> {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        let fetch = async move { self.count_get_result(key, self.fetch_with_reroute(key, None, deadline).await) };
+        let fetch =
+            async move { self.counters.count_get_result(key, self.fetch_with_reroute(key, None, deadline).await) };
         run_in(span, Box::pin(fetch), describe_answer)
     }
 }

@@ -17,22 +17,29 @@ use futures_util::Stream;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::GetProgress;
+use super::{
+    GetProgress, ReadPath,
+    response::{OwnerRequest, PeerGetResult, PeerResponses, ResponseTarget},
+};
 use crate::{
-    Error, ErrorKind, Key, Moment, Peer,
+    Error, Key, Moment, Peer,
     flight::WaitError,
-    group::{Answer, Group, cache::KeyReservation, split_join_outcome, wait_error},
-    message::{PeerError, PeerGet, PeerResponse, ReceiverRole},
+    group::{
+        answer::{Answer, FetchedValue},
+        cache::KeyReservation,
+        errors::wait_error,
+        fetch::split_join_outcome,
+    },
+    message::{PeerGet, ReceiverRole},
     placement::Slot,
-    ports::transport::{Requester, SendDecision},
+    ports::transport::SendDecision,
     trace::SpanHandle,
-    types::Now,
 };
 
 /// The caller's side of the batch, which yields the keys' indexes and results. Create it before looking up any owner,
 /// so that it notices a change of owners.
 pub(super) struct RemoteBatch<'a> {
-    group: &'a Group,
+    reads: &'a Arc<ReadPath>,
     deadline: Instant,
     detach_count: u64,
     /// The requests whose results the caller has not taken.
@@ -43,9 +50,8 @@ pub(super) struct RemoteBatch<'a> {
 
 /// What the caller shares with its requests.
 struct SharedBatch {
-    group: Group,
+    reads: Arc<ReadPath>,
     detach_count: u64,
-    mark_epoch: u64,
     span: Option<SpanHandle>,
     is_abandoned: AtomicBool,
     results: Mutex<BatchResults>,
@@ -59,36 +65,33 @@ struct BatchResults {
 }
 
 impl<'a> RemoteBatch<'a> {
-    pub(super) fn new(group: &'a Group, deadline: Instant) -> Self {
-        let detach_count = group.0.cache.batched_gets().detach_count();
-        Self { group, deadline, detach_count, pending: 0, shared: None }
+    pub(super) fn new(reads: &'a Arc<ReadPath>, deadline: Instant) -> Self {
+        let detach_count = reads.cache.batched_gets().detach_count();
+        Self { reads, deadline, detach_count, pending: 0, shared: None }
     }
 
     /// Requests `key` from `owner`. Returns `false` if a batch may be requesting it already.
     #[inline]
     pub(super) fn try_send(&mut self, index: usize, owner: Arc<Peer>, key: &Key, slot: Slot) -> bool {
-        let Self { group, deadline, detach_count, .. } = *self;
-        let Some(reservation) = group.0.cache.batched_gets().reserve(key) else { return false };
+        let Self { reads, deadline, detach_count, .. } = *self;
+        let Some(reservation) = reads.cache.batched_gets().reserve(key) else { return false };
         let batch = self.shared.get_or_insert_with(|| {
             Arc::new(SharedBatch {
-                group: group.clone(),
+                reads: reads.clone(),
                 detach_count,
-                mark_epoch: group.0.marks.epoch(),
                 span: SpanHandle::current(),
                 is_abandoned: AtomicBool::new(false),
                 results: Mutex::default(),
             })
         });
         self.pending += 1;
-        owner.clone().send_get(BatchedRequest {
+        let request = reads.cache.peer_request(key, ReceiverRole::Owner, deadline);
+        OwnerRequest::send(
             owner,
-            request: group.0.cache.peer_request(key, ReceiverRole::Owner, deadline),
-            batch: batch.clone(),
-            reservation: Some(reservation),
-            index,
+            request,
             slot,
-            sent_at: Moment::default(),
-        });
+            BatchedKey { batch: batch.clone(), reservation: Some(reservation), index },
+        );
         true
     }
 }
@@ -136,104 +139,77 @@ impl SharedBatch {
     }
 }
 
-/// One key of a batch, as the link holds it.
-struct BatchedRequest {
-    owner: Arc<Peer>,
-    request: PeerGet,
+/// One key of a batch.
+struct BatchedKey {
     batch: Arc<SharedBatch>,
     /// `None` once the result is delivered.
     reservation: Option<KeyReservation>,
     index: usize,
-    slot: Slot,
-    /// A lease counts from this time (L1).
-    sent_at: Moment,
 }
 
-impl BatchedRequest {
+impl BatchedKey {
     #[inline]
     fn finish(&mut self, progress: GetProgress) {
         if let Some(reservation) = self.reservation.take() {
-            self.batch.group.0.cache.batched_gets().release(reservation);
+            self.batch.reads.cache.batched_gets().release(reservation);
             self.batch.deliver(self.index, progress);
         }
     }
+}
 
-    /// Hands the key to a flight, which follows a redirect, turns to the stand-in or times out like any other.
+impl ResponseTarget for BatchedKey {
+    // The owner may still have a stale value, which only a flight's waiter asks for.
+    const RETRIES_TIMEOUT: bool = true;
+
+    fn responses(&self) -> &PeerResponses {
+        &self.batch.reads.responses
+    }
+
+    fn before_send(&self, request: &PeerGet) -> SendDecision {
+        let is_abandoned = self.batch.is_abandoned.load(Ordering::Relaxed);
+        if is_abandoned { SendDecision::Cancel } else { SendDecision::Send(request.deadline) }
+    }
+
+    #[inline]
+    fn deliver(&mut self, result: Result<FetchedValue, Error>, now: Moment) {
+        self.finish(GetProgress::Done(result.map(|fetched| Answer::from_flight(fetched, false, || now))));
+    }
+
+    fn deliver_leased(&mut self, key: &Key, now: Moment, install: impl FnOnce(&PeerResponses, bool) -> FetchedValue) {
+        let cache = &self.batch.reads.cache;
+        let fetched = cache.remote_gets().with_key_locked(key, || {
+            install(self.responses(), cache.batched_gets().is_attached(key, self.batch.detach_count))
+        });
+        self.deliver(Ok(fetched), now);
+    }
+
+    /// Hands the key to a flight.
     #[cold]
-    fn continue_in_flight(&self, response: Result<PeerResponse, PeerError>) -> Result<GetProgress, Error> {
-        let (group, PeerGet { key, deadline, .. }) = (&self.batch.group, &self.request);
-        let (leader, joined) = split_join_outcome(group.0.cache.remote_gets().join(key, *deadline))?;
+    fn retry(&mut self, PeerGet { key, deadline, .. }: &PeerGet, slot: Slot, first: (Arc<Peer>, PeerGetResult)) {
+        let SharedBatch { reads, span, is_abandoned, .. } = &*self.batch;
+        if is_abandoned.load(Ordering::Relaxed) {
+            return;
+        }
+        let (leader, joined) = match split_join_outcome(reads.cache.remote_gets().join(key, *deadline)) {
+            Ok(joined) => joined,
+            Err(error) => return self.finish(GetProgress::Done(Err(error))),
+        };
         if let Some(leader) = leader {
-            if let Some(span) = &self.batch.span {
-                span.enter(|| group.0.spans.trace_flight(&leader, "peer"));
+            if let Some(span) = span {
+                span.enter(|| reads.spans.trace_flight(&leader, "peer"));
             }
             // A queued flight stays open to later callers, so it has to ask the owner itself (G2).
             let first = leader.is_cleared().then(|| {
                 leader.seal();
-                (self.owner.clone(), response)
+                first
             });
-            group.spawn_remote_get(leader, self.slot, first);
+            reads.spawn_remote_get(leader, slot, first);
         }
-        Ok(GetProgress::InFlight(joined))
+        self.finish(GetProgress::InFlight(joined));
     }
 }
 
-impl Requester for BatchedRequest {
-    fn request(&self) -> &PeerGet {
-        &self.request
-    }
-
-    fn before_send(&mut self) -> SendDecision {
-        self.before_send_at(self.batch.group.read_clocks())
-    }
-
-    fn before_send_at(&mut self, now: Now) -> SendDecision {
-        self.sent_at = now.moment;
-        let is_abandoned = self.batch.is_abandoned.load(Ordering::Relaxed);
-        if is_abandoned { SendDecision::Cancel } else { SendDecision::Send(self.request.deadline) }
-    }
-
-    fn on_response(&mut self, response: Result<PeerResponse, PeerError>) {
-        self.on_response_at(response, self.batch.group.read_clocks());
-    }
-
-    #[inline]
-    fn on_response_at(&mut self, response: Result<PeerResponse, PeerError>, now: Now) {
-        let (SharedBatch { group, detach_count, mark_epoch, .. }, key) = (&*self.batch, &self.request.key);
-        let progress = match response {
-            Ok(PeerResponse::Found { value, meta, lease }) => {
-                let mut fetched = group.accept_peer_value(value, meta, lease, now);
-                if let Some(lease) = lease {
-                    let (cache, sent_at) = (&group.0.cache, self.sent_at);
-                    fetched = cache.remote_gets().with_key_locked(key, || {
-                        let is_attached = cache.batched_gets().is_attached(key, *detach_count);
-                        if !is_attached || !group.may_keep_copy(*mark_epoch) {
-                            return fetched;
-                        }
-                        group.0.hot_copies.store_hot_copy(
-                            key,
-                            self.slot,
-                            (sent_at, now),
-                            sent_at + lease,
-                            meta,
-                            fetched,
-                        )
-                    });
-                }
-                GetProgress::Done(Ok(Answer::from_flight(fetched, false, || now.moment)))
-            }
-            // The owner's error is final (G4). After a timeout, it may still have a stale value.
-            Err(PeerError::Remote(error)) if error.kind() != ErrorKind::UnknownGroup && !error.is_timeout() => {
-                GetProgress::Done(Err(error))
-            }
-            _ if self.batch.is_abandoned.load(Ordering::Relaxed) => return,
-            other => self.continue_in_flight(other).unwrap_or_else(|error| GetProgress::Done(Err(error))),
-        };
-        self.finish(progress);
-    }
-}
-
-impl Drop for BatchedRequest {
+impl Drop for BatchedKey {
     fn drop(&mut self) {
         if self.reservation.is_some() {
             self.finish(GetProgress::Done(Err(wait_error(WaitError::LeaderLost))));

@@ -5,55 +5,128 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::{
-    load::LoadRole,
+    ReadPath,
     wait::{Recipient, Waited},
 };
 use crate::{
     Error, Key, Members, Peer,
-    cluster::KeyRoute,
-    group::{Group, JoinedFlight, ROUTE_TRIES_MAX, admission::PendingLoad, owner_unstable_error, split_join_outcome},
+    cluster::{Cluster, KeyRoute},
+    group::{
+        admission::{GroupAdmission, PendingLoad},
+        cache::LocalCache,
+        errors::owner_unstable_error,
+        fetch::{JoinedFlight, LoadRole, split_join_outcome},
+        handoff::GroupHandoff,
+        hot::HotCopies,
+        insight::{CurveCounters, GroupSpans, run_in},
+        limits::ROUTE_TRIES_MAX,
+        origin_calls::OriginCalls,
+        parts::GroupParts,
+    },
     message::{PeerError, PeerResponse, ReceivedGet, ReceiverRole},
     placement::Slot,
     ports::transport::ServeResult,
     stats::Protocol,
     store::Tier,
-    trace::TraceHeaders,
+    trace::{SpanHandle, TraceHeaders},
     types::HybridTime,
 };
 
-impl Group {
-    /// Serves a batch of peer requests and returns the replies in order. Misses on keys that this node owns are loaded
-    /// in batches if the loader supports it.
-    ///
-    /// Requests are never forwarded, except by a stand-in that can reach the owner (G3).
-    #[must_use]
-    pub fn serve_all(&self, requests: Vec<ReceivedGet>, protocol: Protocol) -> Vec<ServeResult> {
+/// Answers peers' gets from the store, and joins the loads of this node's callers for the rest.
+pub(crate) struct GetServer {
+    cluster: Arc<Cluster>,
+    cache: Arc<LocalCache>,
+    origin: Arc<OriginCalls>,
+    handoff: Arc<GroupHandoff>,
+    admission: Arc<GroupAdmission>,
+    hot_copies: Arc<HotCopies>,
+    spans: Arc<GroupSpans>,
+    curve: Arc<CurveCounters>,
+    reads: Arc<ReadPath>,
+}
+
+impl GetServer {
+    pub(in crate::group) fn new(parts: &GroupParts, reads: &Arc<ReadPath>) -> Self {
+        Self {
+            cluster: parts.cluster.clone(),
+            cache: parts.cache.clone(),
+            origin: parts.origin.clone(),
+            handoff: parts.handoff.clone(),
+            admission: parts.admission.clone(),
+            hot_copies: parts.hot_copies.clone(),
+            spans: parts.spans.clone(),
+            curve: parts.curve.clone(),
+            reads: reads.clone(),
+        }
+    }
+
+    /// Serves a batch of requests, and returns the replies in order.
+    pub(in crate::group) fn serve_all(
+        self: &Arc<Self>,
+        requests: Vec<ReceivedGet>,
+        protocol: Protocol,
+    ) -> Vec<ServeResult> {
         let mut batch = Vec::new();
         let replies = self.serve_without_loading(requests, protocol, &mut batch);
-        self.spawn_loads(batch);
+        self.reads.spawn_loads(batch);
+        replies
+    }
+
+    /// Like [`serve_all`](Self::serve_all), for requests that each may have a parent span. Misses still share batches.
+    #[cold]
+    pub(crate) fn serve_all_traced(
+        self: &Arc<Self>,
+        requests: Vec<(ReceivedGet, Option<TraceHeaders>)>,
+        protocol: Protocol,
+    ) -> Vec<ServeResult> {
+        let (mut replies, mut loads, mut untraced) = (Vec::with_capacity(requests.len()), Vec::new(), Vec::new());
+        for (request, parent) in requests {
+            let Some(span) =
+                parent.and_then(|parent| self.spans.start_serving("larder.serve.get", &request.key, parent))
+            else {
+                untraced.push(request);
+                continue;
+            };
+            if !untraced.is_empty() {
+                replies.append(&mut self.serve_without_loading(std::mem::take(&mut untraced), protocol, &mut loads));
+            }
+            let reply = span.enter(|| self.serve_without_loading(vec![request], protocol, &mut loads)).pop();
+            replies.extend(reply.map(|reply| match reply {
+                ServeResult::Now(response) => {
+                    response.iter().for_each(|response| describe_response(&span, response, "hit"));
+                    span.end_as(&response);
+                    ServeResult::Now(response)
+                }
+                ServeResult::Later(response) => ServeResult::Later(run_in(span, response, |span, response| {
+                    describe_response(span, response, "miss");
+                })),
+            }));
+        }
+        replies.append(&mut self.serve_without_loading(untraced, protocol, &mut loads));
+        self.reads.spawn_loads(loads);
         replies
     }
 
     /// Like [`serve_all`](Self::serve_all), but adds the new loads to `batch` for the caller to run.
-    pub(in crate::group) fn serve_without_loading(
-        &self,
+    fn serve_without_loading(
+        self: &Arc<Self>,
         requests: Vec<ReceivedGet>,
         protocol: Protocol,
         batch: &mut Vec<PendingLoad>,
     ) -> Vec<ServeResult> {
-        self.0.cache.stats().server_requests.of(protocol).add(requests.len() as u64);
-        self.0.curve.count_gets_as_owner(requests.len());
+        self.cache.stats().server_requests.of(protocol).add(requests.len() as u64);
+        self.curve.count_gets_as_owner(requests.len());
         let keys: Vec<&[u8]> = requests.iter().map(|request| request.key.as_bytes()).collect();
-        let (now, wall_ms) = (self.now(), self.0.cluster.clock().wall_ms());
-        let (mut found, purges) = (Vec::with_capacity(keys.len()), self.0.cache.store().purge_count());
-        self.0.cache.store().get_many(&keys, now, |index, hit| {
+        let (now, wall_ms) = (self.cache.now(), self.cluster.clock().wall_ms());
+        let (mut found, purges) = (Vec::with_capacity(keys.len()), self.cache.store().purge_count());
+        self.cache.store().get_many(&keys, now, |index, hit| {
             // Hot copies are only served to local callers, and a peek must not start a refresh.
             let is_peek = matches!(requests[index].asked_as, ReceiverRole::Another);
             let hit = hit.filter(|hit| hit.meta().tier == Tier::Main && !is_peek);
-            let answer = hit.and_then(|hit| self.answer_from_hit(keys[index], hit, purges, now));
+            let answer = hit.and_then(|hit| self.reads.answer_from_hit(keys[index], hit, purges, now));
             found.push(answer.map(|answer| answer.into_peer_response(wall_ms)));
         });
-        self.0.hot_copies.lease_hot_keys(&requests, &mut found, now);
+        self.hot_copies.lease_hot_keys(&requests, &mut found, now);
         let replies = requests.into_iter().zip(found).map(|(request, found)| match found {
             Some(mut answer) => {
                 // Without a lease the requester caches nothing, so omit the load start. That also tells it of the hit.
@@ -69,12 +142,12 @@ impl Group {
         replies.collect()
     }
 
-    /// Serves one get request from a peer. The task's [`TraceHeaders`] name the parent of its span.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`get`](Self::get). The [`Error`] should be returned to the requester.
-    pub async fn serve(&self, request: ReceivedGet, protocol: Protocol) -> Result<PeerResponse, Error> {
+    /// Serves one request. The task's [`TraceHeaders`] name the parent of its span.
+    pub(in crate::group) async fn serve(
+        self: &Arc<Self>,
+        request: ReceivedGet,
+        protocol: Protocol,
+    ) -> Result<PeerResponse, Error> {
         let mut replies = match TraceHeaders::current() {
             None => self.serve_all(vec![request], protocol),
             parent => self.serve_all_traced(vec![(request, parent)], protocol),
@@ -88,7 +161,7 @@ impl Group {
 
     /// Starts serving a request that missed the store. A new load is added to `batch` for the caller to run.
     fn begin_serving_miss(
-        &self,
+        self: &Arc<Self>,
         mut request: ReceivedGet,
         protocol: Protocol,
         batch: &mut Vec<PendingLoad>,
@@ -96,13 +169,13 @@ impl Group {
         // Copy the key, so that a waiting request does not keep its whole frame in memory.
         request.key = request.key.detached();
         let ReceivedGet { key, deadline, .. } = &request;
-        let slot = Slot::of(self.name(), key.as_bytes());
+        let slot = Slot::of(self.cache.name(), key.as_bytes());
         if let ReceiverRole::Before(term) = request.asked_as {
-            return self.0.handoff.serve_peek(request, slot, term);
+            return self.handoff.serve_peek(request, slot, term);
         }
         if request.asked_as == ReceiverRole::Another {
-            let wall_ms = self.0.cluster.clock().wall_ms();
-            let cached = self.cached_answer(key.as_bytes()).map(|answer| answer.into_peer_response(wall_ms));
+            let wall_ms = self.cluster.clock().wall_ms();
+            let cached = self.reads.cached_answer(key.as_bytes()).map(|answer| answer.into_peer_response(wall_ms));
             return ServeResult::Now(Ok(cached.unwrap_or(PeerResponse::NotHeld)));
         }
         let first = match self.choose_serve_action(&request, slot, protocol) {
@@ -113,11 +186,11 @@ impl Group {
                 if let Some(answer) = self.authoritative_peer_response(key, slot) {
                     return ServeResult::Now(Ok(answer));
                 }
-                let is_solo = self.0.cache.expects_private(key);
-                match split_join_outcome(self.0.cache.loads().enter(key, *deadline, is_solo)) {
+                let is_solo = self.cache.expects_private(key);
+                match split_join_outcome(self.cache.loads().enter(key, *deadline, is_solo)) {
                     Err(error) => return ServeResult::Now(Err(error)),
                     Ok((leader, joined)) => {
-                        batch.extend(leader.map(|leader| self.defer_load(leader, key, slot)));
+                        batch.extend(leader.map(|leader| self.reads.defer_load(leader, key, slot)));
                         Some(joined)
                     }
                 }
@@ -128,7 +201,7 @@ impl Group {
     }
 
     async fn serve_miss(
-        self,
+        self: Arc<Self>,
         request: ReceivedGet,
         slot: Slot,
         protocol: Protocol,
@@ -151,17 +224,17 @@ impl Group {
                     if let Some(answer) = self.authoritative_peer_response(key, slot) {
                         return Ok(answer);
                     }
-                    if role != LoadRole::Owner && !self.has_origin() {
+                    if role != LoadRole::Owner && !self.cache.has_origin() {
                         return Ok(self.not_found_peer_response());
                     }
-                    self.join_load(key, slot, role, *deadline, was_turned_away)?
+                    self.reads.join_load(key, slot, role, *deadline, was_turned_away)?
                 }
             };
-            match self.wait_for_flight(key.as_bytes(), joined, *deadline, Recipient::Peer).await? {
+            match self.reads.wait_for_flight(key.as_bytes(), joined, *deadline, Recipient::Peer).await? {
                 Waited::Answered(answer) => {
                     // Only an alias is answered from memory here. A hit is reported by omitting the load start.
-                    let is_hit = answer.is_cluster_hit() && self.0.origin.may_be_alias(key);
-                    let mut response = answer.into_peer_response(self.0.cluster.clock().wall_ms());
+                    let is_hit = answer.is_cluster_hit() && self.origin.may_be_alias(key);
+                    let mut response = answer.into_peer_response(self.cluster.clock().wall_ms());
                     if let (true, ReceiverRole::Owner, PeerResponse::Found { meta: Some(meta), .. }) =
                         (is_hit, request.asked_as, &mut response)
                     {
@@ -170,7 +243,7 @@ impl Group {
                     return Ok(response);
                 }
                 Waited::TurnedAway => was_turned_away = true,
-                Waited::Rerouted => self.back_off_before_reroute(attempt, *deadline).await?,
+                Waited::Rerouted => self.reads.back_off_before_reroute(attempt, *deadline).await?,
             }
         }
         Err(owner_unstable_error())
@@ -178,26 +251,26 @@ impl Group {
 
     /// Decides how to handle a peer's request under the current view.
     fn choose_serve_action(&self, request: &ReceivedGet, slot: Slot, protocol: Protocol) -> ServeAction {
-        match (self.0.admission.locate_owner(slot, request.key.as_bytes()), request.asked_as) {
+        match (self.admission.locate_owner(slot, request.key.as_bytes()), request.asked_as) {
             (KeyRoute::Local, _) => ServeAction::Load(LoadRole::Owner),
-            _ if self.is_strong() => ServeAction::Redirect(self.0.cluster.peek_view().members().clone()),
+            _ if self.cache.is_strong() => ServeAction::Redirect(self.cluster.peek_view().members().clone()),
             (KeyRoute::Remote(owner), ReceiverRole::StandIn) => ServeAction::Forward(owner),
             (KeyRoute::NoOwner, ReceiverRole::StandIn) => ServeAction::Load(LoadRole::StandIn),
-            _ if protocol.can_redirect() => ServeAction::Redirect(self.0.cluster.peek_view().members().clone()),
+            _ if protocol.can_redirect() => ServeAction::Redirect(self.cluster.peek_view().members().clone()),
             _ => ServeAction::Load(LoadRole::NonOwner),
         }
     }
 
     fn not_owner_response(&self, members: Members, slot: Slot, key: &Key) -> PeerResponse {
-        PeerResponse::NotOwner { members, to: self.0.admission.redirect_target(slot, key.as_bytes()) }
+        PeerResponse::NotOwner { members, to: self.admission.redirect_target(slot, key.as_bytes()) }
     }
 
     fn authoritative_peer_response(&self, key: &Key, slot: Slot) -> Option<PeerResponse> {
-        Some(self.authoritative_answer(key, slot)?.into_peer_response(self.0.cluster.clock().wall_ms()))
+        Some(self.reads.authoritative_answer(key, slot)?.into_peer_response(self.cluster.clock().wall_ms()))
     }
 
     fn not_found_peer_response(&self) -> PeerResponse {
-        self.0.cache.not_found_answer().into_peer_response(self.0.cluster.clock().wall_ms())
+        self.cache.not_found_answer().into_peer_response(self.cluster.clock().wall_ms())
     }
 
     /// Forwards a request to the owner for a peer that cannot reach it. Returns `None` if this node should load the key
@@ -208,7 +281,7 @@ impl Group {
         key: &Key,
         deadline: Instant,
     ) -> Result<Option<PeerResponse>, Error> {
-        let request = self.0.cache.peer_request(key, ReceiverRole::OwnerByStandIn, deadline);
+        let request = self.cache.peer_request(key, ReceiverRole::OwnerByStandIn, deadline);
         match owner.get_if_alive(request).await {
             Ok(PeerResponse::Found { value, meta, lease: _ }) => {
                 Ok(Some(PeerResponse::Found { value, meta, lease: None }))
@@ -216,9 +289,9 @@ impl Group {
             Ok(PeerResponse::NotOwner { .. } | PeerResponse::NotHeld)
             | Err(PeerError::Unreachable { .. } | PeerError::Unexplained(_)) => Ok(None),
             Err(PeerError::TimedOut) => Err(Error::timed_out("the request was forwarded to the owner")),
-            Err(error) if error.is_unknown_group() && self.can_rely_on_stand_in() => Ok(None),
+            Err(error) if error.is_unknown_group() && self.reads.can_rely_on_stand_in() => Ok(None),
             Err(error) if error.is_unknown_group() => {
-                Err(self.missing_at_owner_error(Slot::of(self.name(), key.as_bytes()), key))
+                Err(self.admission.missing_at_owner_error(Slot::of(self.cache.name(), key.as_bytes()), key))
             }
             Err(PeerError::Remote(error)) => Err(error),
         }
@@ -233,4 +306,13 @@ enum ServeAction {
     Forward(Arc<Peer>),
     /// Reply `NotOwner` with this node's member list.
     Redirect(Members),
+}
+
+fn describe_response(span: &SpanHandle, response: &PeerResponse, outcome_if_found: &'static str) {
+    let outcome = match response {
+        PeerResponse::Found { .. } => outcome_if_found,
+        PeerResponse::NotOwner { .. } => "not-owner",
+        PeerResponse::NotHeld => "not-held",
+    };
+    span.set("larder.outcome", outcome);
 }

@@ -4,11 +4,16 @@ use std::{future::Future, time::Duration};
 
 use tokio::time::Instant;
 
+use super::ReadPath;
 use crate::{
     Error, Key,
     cluster::KeyRoute,
     flight::{WaitError, Waiter},
-    group::{Answer, FlightResult, Group, JoinedFlight, wait_error},
+    group::{
+        answer::Answer,
+        errors::wait_error,
+        fetch::{FlightResult, JoinedFlight},
+    },
     message::ReceiverRole,
     placement::Slot,
     trace::SpanHandle,
@@ -37,7 +42,7 @@ pub(super) enum Waited {
     TurnedAway,
 }
 
-impl Group {
+impl ReadPath {
     /// The fast path: waits for a flight and, if it succeeds, returns the answer. Otherwise returns `None`, and
     /// [`wait_for_flight`](Self::wait_for_flight) then gets the same result without waiting.
     #[inline]
@@ -49,9 +54,9 @@ impl Group {
                 return None;
             }
             if collapsed {
-                self.0.cache.stats().loads_deduped.add(1);
+                self.cache.stats().loads_deduped.add(1);
             }
-            Some(Answer::from_flight(fetched.clone(), collapsed, || self.now()))
+            Some(Answer::from_flight(fetched.clone(), collapsed, || self.cache.now()))
         })
     }
 
@@ -65,7 +70,7 @@ impl Group {
     ) -> Result<Waited, Error> {
         let JoinedFlight { mut waiter, collapsed } = joined;
         let is_solo = waiter.is_solo();
-        let flight_span = (collapsed && self.0.spans.is_tracing()).then(|| waiter.flight_span());
+        let flight_span = (collapsed && self.spans.is_tracing()).then(|| waiter.flight_span());
         let result = match self.patience(key, deadline, recipient) {
             None => waiter.wait_until(deadline).await,
             // Boxed so that this rare path does not enlarge every get's future.
@@ -78,7 +83,7 @@ impl Group {
             return Ok(Waited::TurnedAway);
         }
         if collapsed {
-            self.0.cache.stats().loads_deduped.add(1);
+            self.cache.stats().loads_deduped.add(1);
         }
         if let Some(flight) = flight_span.and_then(|read| read())
             && let Some(span) = SpanHandle::current()
@@ -87,7 +92,7 @@ impl Group {
         }
         let error = match result {
             Ok(FlightResult::Fetched(fetched)) => {
-                return Ok(Waited::Answered(Answer::from_flight(fetched, collapsed, || self.now())));
+                return Ok(Waited::Answered(Answer::from_flight(fetched, collapsed, || self.cache.now())));
             }
             Ok(FlightResult::Reroute) => return Ok(Waited::Rerouted),
             Ok(FlightResult::Failed(error)) => error,
@@ -106,14 +111,14 @@ impl Group {
         let FlightResult::Fetched(fetched) = result else { return false };
         let is_turned_away = collapsed && fetched.is_private;
         if is_turned_away || is_solo {
-            self.0.cache.private_keys().note(key, fetched.is_private, self.now());
+            self.cache.private_keys().note(key, fetched.is_private, self.cache.now());
         }
         is_turned_away
     }
 
     /// Returns how long to wait before a stale value will do, if that is sooner than `deadline`.
     fn patience(&self, key: &[u8], deadline: Instant, recipient: Recipient) -> Option<Duration> {
-        let soft_timeout = self.0.cache.settings().has_soft_timeout().then(|| self.0.cache.config().soft_timeout);
+        let soft_timeout = self.cache.settings().has_soft_timeout().then(|| self.cache.config().soft_timeout);
         let for_peer = (recipient == Recipient::Peer && self.stale_fallback(key).is_some()).then(|| {
             let left = deadline.saturating_duration_since(Instant::now());
             left - RETURN_TIME_MAX.min(left / 4)
@@ -125,15 +130,15 @@ impl Group {
     /// deadline, because a shared request carries the latest of its callers'.
     async fn ask_owner_for_stale(&self, key: &[u8], deadline: Instant) -> Option<Answer> {
         let grace = deadline..deadline + STALE_GRACE;
-        if self.0.cache.config().stale_if_error.is_zero() || !grace.contains(&Instant::now()) {
+        if self.cache.config().stale_if_error.is_zero() || !grace.contains(&Instant::now()) {
             return None;
         }
-        let KeyRoute::Remote(owner) = self.0.admission.locate_owner(Slot::of(self.name(), key), key) else {
+        let KeyRoute::Remote(owner) = self.admission.locate_owner(Slot::of(self.cache.name(), key), key) else {
             return None;
         };
-        let request = self.0.cache.peer_request(&Key::copy_from(key).ok()?, ReceiverRole::Owner, grace.end);
-        let fetched = self.value_from_response(owner.get(request).await.ok()?)?;
-        Some(Answer::from_flight(fetched, false, || self.now()))
+        let request = self.cache.peer_request(&Key::copy_from(key).ok()?, ReceiverRole::Owner, grace.end);
+        let fetched = self.responses.value_of(owner.get(request).await.ok()?)?;
+        Some(Answer::from_flight(fetched, false, || self.cache.now()))
     }
 
     /// Waits for a flight. If `patience` elapses first and a stale value is available, returns that value as `Err`.
@@ -144,14 +149,14 @@ impl Group {
         patience: Duration,
         deadline: Instant,
     ) -> Result<Result<FlightResult, WaitError>, Answer> {
-        let config = self.config();
+        let hard_timeout = self.cache.config().hard_timeout;
         let first_wait = waiter.wait_until(deadline.min(Instant::now() + patience)).await;
         if !matches!(first_wait, Err(WaitError::TimedOut)) {
             return Ok(first_wait);
         }
         let Some(answer) = self.stale_fallback(key) else { return Ok(waiter.wait_until(deadline).await) };
         // Keep the load alive for later callers.
-        let hard_deadline = Instant::now() + config.hard_timeout;
+        let hard_deadline = Instant::now() + hard_timeout;
         tokio::spawn(async move { waiter.wait_until(hard_deadline).await.map(drop) });
         Err(answer)
     }

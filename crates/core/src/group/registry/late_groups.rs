@@ -25,7 +25,7 @@ use tokio::{
 use super::GroupRegistry;
 use crate::{
     Error, ErrorKind, Key, Moment,
-    group::Group,
+    group::handle::Group,
     message::{GUARDS_MAX, PUSH_TIMEOUT, PastWrite, REMEMBERED_MAX, ReleasedState},
     placement::{Slot, SlotSet},
 };
@@ -125,7 +125,7 @@ impl GroupRegistry {
         }
         let deadline = Instant::now() + PUSH_WAIT_MAX;
         let group = self.wait_for_group(name, deadline).await?;
-        while !group.0.marks.is_synced() {
+        while !group.0.parts.marks.is_synced() {
             if Instant::now() >= deadline {
                 return Err(Error::new(ErrorKind::UnknownGroup, format!("group {name:?} is still opening: try again")));
             }
@@ -185,12 +185,12 @@ impl GroupRegistry {
             match outcome {
                 Some(write) => {
                     let age = write.age + self.cluster.now().since(received_at);
-                    group.0.write_state.import_write_outcome(&PastWrite { age, ..write });
+                    group.0.parts.write_state.import_write_outcome(&PastWrite { age, ..write });
                 }
                 // If the slot has moved on, the previous owner reports the end of its write to another node.
                 None if self.cluster.peek_view().is_mine(Slot::of(group.name(), key.as_bytes()), key.as_bytes()) => {
                     let _context = runtime.enter();
-                    group.0.write_state.inherit_guard(&key);
+                    group.0.parts.write_state.inherit_guard(&key);
                 }
                 None => {}
             }

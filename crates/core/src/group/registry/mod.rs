@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::RwLock;
 
 use self::{late_groups::LateGroups, weak::WeakGroup};
-use super::{Group, GroupConfig};
+use super::{config::GroupConfig, handle::Group};
 use crate::{
     Error, ErrorKind, Moment,
     cluster::Cluster,
@@ -57,10 +57,10 @@ impl GroupTable {
         if group.writes_behind() {
             let known = self.write_behind_lease.into_iter();
             self.write_behind_lease = known.chain([hot_lease]).filter(|lease| !lease.is_zero()).min();
-            self.write_behind.push(group.downgrade());
+            self.write_behind.push(WeakGroup::of(group));
         }
-        self.awaiting_marks.push(group.downgrade());
-        self.by_name.insert(group.name().clone(), group.downgrade());
+        self.awaiting_marks.push(WeakGroup::of(group));
+        self.by_name.insert(group.name().clone(), WeakGroup::of(group));
     }
 }
 
@@ -119,9 +119,9 @@ impl GroupRegistry {
     /// Closes all of the named groups, or none. Calls `release` for each, before its name can be used again.
     pub(crate) fn close(&self, names: &[Arc<str>], release: impl Fn(&str)) -> Result<(), Error> {
         let groups = self.named(names);
-        groups.iter().for_each(|group| group.0.admission.set_closed(true));
-        if let Err(error) = groups.iter().try_for_each(|group| group.0.journal.check_flushed()) {
-            groups.iter().for_each(|group| group.0.admission.set_closed(false));
+        groups.iter().for_each(|group| group.0.parts.admission.set_closed(true));
+        if let Err(error) = groups.iter().try_for_each(|group| group.0.parts.journal.check_flushed()) {
+            groups.iter().for_each(|group| group.0.parts.admission.set_closed(false));
             return Err(error);
         }
         let (mut registry, now) = (self.table.write(), self.cluster.now());
@@ -179,7 +179,7 @@ impl GroupRegistry {
         let mut groups = self.table.write();
         groups.awaiting_marks.retain(|group| {
             let Some(group) = group.upgrade() else { return false };
-            let lacks_marks = !group.0.marks.is_synced();
+            let lacks_marks = !group.0.parts.marks.is_synced();
             upgraded.push(group);
             lacks_marks
         });
@@ -199,8 +199,8 @@ impl GroupRegistry {
         let groups = self.all();
         let dropped = spawn_blocking(move || {
             for group in groups {
-                group.0.cache.detach(&slots);
-                group.0.cache.drop_slots_except(&slots, &kept);
+                group.0.parts.cache.detach(&slots);
+                group.0.parts.cache.drop_slots_except(&slots, &kept);
             }
         });
         if dropped.await.is_err() {

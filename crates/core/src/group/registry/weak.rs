@@ -2,11 +2,15 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::group::{Group, GroupInner};
+use crate::group::handle::{Group, GroupInner};
 
 pub(crate) struct WeakGroup(Weak<GroupInner>);
 
 impl WeakGroup {
+    pub(crate) fn of(group: &Group) -> Self {
+        Self(Arc::downgrade(&group.0))
+    }
+
     pub(crate) fn is(&self, group: &Group) -> bool {
         self.0.as_ptr() == Arc::as_ptr(&group.0)
     }
@@ -19,11 +23,5 @@ impl WeakGroup {
     /// Returns whether any handle to the group still exists.
     pub(crate) fn is_open(&self) -> bool {
         self.0.strong_count() > 0
-    }
-}
-
-impl Group {
-    pub(crate) fn downgrade(&self) -> WeakGroup {
-        WeakGroup(Arc::downgrade(&self.0))
     }
 }

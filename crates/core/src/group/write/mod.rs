@@ -1,20 +1,34 @@
 //! Put, delete and invalidate. Any node accepts a write and routes it to the key's owner, which executes it
 //! (`owner.rs`).
 
+mod alias;
 mod behind;
 mod owner;
 
-use std::{sync::Arc, time::Duration};
+use std::{future::Future, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use tokio::time::{Instant, sleep};
 
-pub(super) use self::owner::{DEADLINE_GRACE, KeptMeta, OnSuccess, capacity_error, version_mismatch_error};
-use super::{Group, Replicas, TIMEOUT_DEFAULT, TIMEOUT_MAX, insight::run_in, unreachable_error};
+use super::{
+    admission::GroupAdmission,
+    cache::LocalCache,
+    errors::unreachable_error,
+    handoff::GroupHandoff,
+    host::NodeHandle,
+    hot::HotCopies,
+    insight::{GroupSpans, RequestCounters, run_in},
+    issuer::TicketIssuer,
+    journal::GroupJournal,
+    limits::TIMEOUT_DEFAULT,
+    origin_calls::OriginCalls,
+    parts::GroupParts,
+    write_state::WriteState,
+};
 use crate::{
-    Error, ErrorKind, Key, Store, Value, Version,
-    cluster::{KeyRoute, no_owner_error},
-    message::{Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerWrite, WriteOp},
+    Error, ErrorKind, Key, Version,
+    cluster::{Cluster, KeyRoute, no_owner_error},
+    message::{Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerWrite, TIMEOUT_MAX, WriteOp},
     origin::{CallPermit, OriginCall},
     placement::Slot,
     stats::Protocol,
@@ -32,23 +46,11 @@ const WRITE_JITTER: f64 = 0.3;
 /// that has just come back.
 const WRITE_TRIES_MAX: u32 = 6;
 
-/// The maximum number of keys in one [`Group::invalidate_many`].
+/// The maximum number of keys in one [`Group::invalidate_many`](crate::Group::invalidate_many).
 pub const INVALIDATE_MANY_MAX: usize = 1_000;
 
 /// How many keys of a batch are invalidated concurrently.
 const INVALIDATE_CONCURRENCY_MAX: usize = 256;
-
-/// How a group's writes reach the origin.
-pub(crate) enum GroupWriteMode {
-    /// Writes only change the cache. If the group has an origin, puts are rejected.
-    None,
-    /// Writes only change the cache, because the application writes to the origin itself.
-    Aside,
-    /// Writes reach the origin before they are acknowledged.
-    Through(Arc<dyn Store>),
-    /// Writes are journaled and flushed to the origin later.
-    Behind(Arc<dyn Replicas>),
-}
 
 /// The condition, idempotency key and timeout of a write.
 ///
@@ -77,117 +79,108 @@ impl Default for WriteOptions {
     }
 }
 
-impl Group {
-    /// Stores a value on the key's owner, and in the origin if the group writes to it. `ttl` overrides the group's ttl.
-    /// Returns the new version if the peer transport reports it.
-    ///
-    /// # Errors
-    ///
-    /// - [`ErrorKind::ReadOnly`] if the group has an origin but does not write to it.
-    /// - [`ErrorKind::TooLarge`] if the value exceeds the size limit.
-    /// - [`ErrorKind::VersionMismatch`] if `condition` is not met.
-    /// - [`ErrorKind::OwnerUnreachable`] if no owner accepted the write. Nothing was written.
-    /// - [`ErrorKind::Origin`] if the origin rejected the write.
-    /// - [`ErrorKind::Indeterminate`] if the write may or may not have been applied.
-    pub async fn put(
-        &self,
-        key: impl AsRef<[u8]>,
-        value: Value,
-        ttl: Option<Duration>,
-        condition: Condition,
-        timeout: Duration,
-    ) -> Result<Option<Version>, Error> {
-        let options = WriteOptions { condition, timeout, ..WriteOptions::default() };
-        self.write(key, WriteOp::Put { value, ttl }, options).await
+/// Routes the writes of this node's callers, and executes those of the keys that this node owns. The tasks that it
+/// starts keep it and the node alive.
+pub(super) struct WritePath {
+    cluster: Arc<Cluster>,
+    cache: Arc<LocalCache>,
+    origin: Arc<OriginCalls>,
+    journal: Arc<GroupJournal>,
+    handoff: Arc<GroupHandoff>,
+    write_state: Arc<WriteState>,
+    admission: Arc<GroupAdmission>,
+    hot_copies: Arc<HotCopies>,
+    issuer: Arc<TicketIssuer>,
+    spans: Arc<GroupSpans>,
+    counters: Arc<RequestCounters>,
+    is_cache_aside: bool,
+    _node: NodeHandle,
+}
+
+impl WritePath {
+    pub(super) fn new(parts: &GroupParts) -> Self {
+        Self {
+            cluster: parts.cluster.clone(),
+            cache: parts.cache.clone(),
+            origin: parts.origin.clone(),
+            journal: parts.journal.clone(),
+            handoff: parts.handoff.clone(),
+            write_state: parts.write_state.clone(),
+            admission: parts.admission.clone(),
+            hot_copies: parts.hot_copies.clone(),
+            issuer: parts.issuer.clone(),
+            spans: parts.spans.clone(),
+            counters: parts.counters.clone(),
+            is_cache_aside: parts.is_cache_aside,
+            _node: parts.node.clone(),
+        }
     }
 
-    /// Deletes a value from the cache, and from the origin if the group writes to it. If the origin is read-only, the
-    /// next get loads the value again.
-    ///
-    /// # Errors
-    ///
-    /// As for [`put`](Self::put).
-    pub async fn delete(
-        &self,
-        key: impl AsRef<[u8]>,
-        condition: Condition,
-        timeout: Duration,
+    pub(super) async fn write(
+        self: &Arc<Self>,
+        key: &[u8],
+        op: WriteOp,
+        options: WriteOptions,
     ) -> Result<Option<Version>, Error> {
-        self.write(key, WriteOp::Delete, WriteOptions { condition, timeout, ..WriteOptions::default() }).await
+        let WriteOptions { condition, idempotency_key, timeout } = options;
+        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+        let (group, key) = (self.cache.name().clone(), Key::copy_from(key)?);
+        let write = PeerWrite { group, key, op, condition, idempotency_key, deadline, trace: None };
+        self.check_write(&write)?;
+        let route = move || async move {
+            if let Some(permit) = CallPermit::current() {
+                self.write_nested(permit, write).await
+            } else if let Some(span) = self.spans.start_write(&write) {
+                self.route_write_traced(span, write).await
+            } else {
+                self.route_write(write).await
+            }
+        };
+        self.cluster.runtime().run(route).await.inspect_err(|error| self.counters.failed.writes.add_request(error))
     }
 
-    /// Removes `key` from the cache on all nodes. The origin is not modified.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`put`](Self::put), but is also allowed in a read-only group.
-    pub async fn invalidate(&self, key: impl AsRef<[u8]>, timeout: Duration) -> Result<(), Error> {
+    pub(super) async fn invalidate(self: &Arc<Self>, key: &[u8], timeout: Duration) -> Result<(), Error> {
         let options = WriteOptions { timeout, ..WriteOptions::default() };
         self.write(key, WriteOp::Invalidate { ends_guard: false }, options).await.map(drop)
     }
 
-    /// Removes several keys from the cache on all nodes.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorKind::Invalid`] and changes nothing if a key is malformed or there are more than
-    /// [`INVALIDATE_MANY_MAX`]. Otherwise returns the first error, and other keys may already be invalidated.
-    pub async fn invalidate_many<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Result<(), Error> {
+    pub(super) async fn invalidate_many<K: AsRef<[u8]>>(
+        self: &Arc<Self>,
+        keys: &[K],
+        timeout: Duration,
+    ) -> Result<(), Error> {
         if keys.len() > INVALIDATE_MANY_MAX {
             let message = format!("{} keys in one request: the limit is {INVALIDATE_MANY_MAX}", keys.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         keys.iter().try_for_each(|key| Key::check(key.as_ref()))?;
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        let invalidate = async |key: &K| self.invalidate(key, deadline.saturating_duration_since(Instant::now())).await;
+        let invalidate =
+            async |key: &K| self.invalidate(key.as_ref(), deadline.saturating_duration_since(Instant::now())).await;
         let invalidations: Vec<_> = keys.iter().map(invalidate).collect();
         // Concurrent invalidations for the same owner share frames.
         stream::iter(invalidations).buffer_unordered(INVALIDATE_CONCURRENCY_MAX).try_collect::<()>().await
     }
 
-    /// Performs a put, delete or invalidation with the given options.
-    ///
-    /// # Errors
-    ///
-    /// As for [`put`](Self::put), and [`ErrorKind::Invalid`] if the idempotency key is too long.
-    pub async fn write(
-        &self,
-        key: impl AsRef<[u8]>,
-        op: WriteOp,
-        options: WriteOptions,
-    ) -> Result<Option<Version>, Error> {
-        let WriteOptions { condition, idempotency_key, timeout } = options;
-        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        let (group, key) = (self.name().clone(), Key::copy_from(key.as_ref())?);
-        let write = PeerWrite { group, key, op, condition, idempotency_key, deadline, trace: None };
-        self.check_write(&write)?;
-        let route = move || async move {
-            if let Some(permit) = CallPermit::current() {
-                self.write_nested(permit, write).await
-            } else if let Some(span) = self.0.spans.start_write(&write) {
-                self.route_write_traced(span, write).await
-            } else {
-                self.route_write(write).await
-            }
-        };
-        self.0.cluster.runtime().run(route).await.inspect_err(|error| self.0.failed.writes.add_request(error))
-    }
-
     /// Writes for a loader or a writer.
-    fn write_nested(&self, permit: Arc<CallPermit>, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+    fn write_nested(
+        self: &Arc<Self>,
+        permit: Arc<CallPermit>,
+        write: PeerWrite,
+    ) -> BoxFuture<'_, Result<Option<Version>, Error>> {
         Box::pin(async move {
-            if let Some(origin) = self.0.origin.get() {
+            if let Some(origin) = self.origin.get() {
                 OriginCall::check_not_writing(origin, write.key.as_bytes())?;
             }
-            match self.0.spans.start_write(&write) {
+            match self.spans.start_write(&write) {
                 Some(span) => permit.free_during(self.route_write_traced(span, write)).await,
                 None => permit.free_during(self.route_write(write)).await,
             }
         })
     }
 
-    pub(super) async fn route_write(&self, write: PeerWrite) -> Result<Option<Version>, Error> {
-        let slot = Slot::of(self.name(), write.key.as_bytes());
+    pub(super) async fn route_write(self: &Arc<Self>, write: PeerWrite) -> Result<Option<Version>, Error> {
+        let slot = Slot::of(self.cache.name(), write.key.as_bytes());
         self.route_to_owner(&write.key, slot, write.deadline, |target| self.write_at(target, write.clone(), slot)).await
     }
 
@@ -203,19 +196,19 @@ impl Group {
         let (mut tries, mut backoff, mut is_refused) = (1, WRITE_BACKOFF, false);
         let mut owner_error = None;
         loop {
-            self.0.cluster.check_not_isolated()?;
+            self.cluster.check_not_isolated()?;
             // Until every static member list includes a new owner, the next member in line keeps the key (C4). So try
             // that member after a refusal. This is safe: it rejects the write unless it really serves the key. The
             // last attempt is the owner's, whose view has had the most time to catch up by then.
             let target = if is_refused {
-                self.0.cluster.view().route_to_stand_in(slot, key).await
+                self.cluster.view().route_to_stand_in(slot, key).await
             } else {
-                self.0.admission.locate_owner(slot, key.as_bytes())
+                self.admission.locate_owner(slot, key.as_bytes())
             };
             let result = match send(target).await {
                 Err(error) if error.is_unknown_group() && is_refused => Err(PeerError::Remote(Error::not_owner())),
                 Err(error) if error.is_unknown_group() => {
-                    Err(PeerError::Remote(self.missing_at_owner_error(slot, key)))
+                    Err(PeerError::Remote(self.admission.missing_at_owner_error(slot, key)))
                 }
                 result => result,
             };
@@ -233,12 +226,17 @@ impl Group {
                 return Err(error);
             }
             owner_error = (is_refused && !error.is_not_owner()).then_some(error);
-            sleep(backoff.mul_f64(self.0.cluster.with_rng(|rng| 1.0 - WRITE_JITTER * rng.f64()))).await;
+            sleep(backoff.mul_f64(self.cluster.with_rng(|rng| 1.0 - WRITE_JITTER * rng.f64()))).await;
             (tries, backoff) = (tries + 1, backoff * 2);
         }
     }
 
-    async fn write_at(&self, target: KeyRoute, write: PeerWrite, slot: Slot) -> Result<Option<Version>, PeerError> {
+    async fn write_at(
+        self: &Arc<Self>,
+        target: KeyRoute,
+        write: PeerWrite,
+        slot: Slot,
+    ) -> Result<Option<Version>, PeerError> {
         match target {
             KeyRoute::Local => self.write_as_owner(write, slot).await.map(Some).map_err(PeerError::Remote),
             KeyRoute::NoOwner => Err(PeerError::Remote(no_owner_error())),
@@ -247,15 +245,11 @@ impl Group {
     }
 
     /// Executes a write that a peer forwarded. It is never forwarded again.
-    ///
-    /// # Errors
-    ///
-    /// As for [`put`](Self::put); [`ErrorKind::OwnerUnreachable`] also if this node isn't the owner.
-    pub async fn serve_write(&self, write: PeerWrite, protocol: Protocol) -> Result<Version, Error> {
-        self.0.cache.stats().server_requests.of(protocol).add(1);
+    pub(super) async fn serve_write(self: &Arc<Self>, write: PeerWrite, protocol: Protocol) -> Result<Version, Error> {
+        self.cache.stats().server_requests.of(protocol).add(1);
         self.check_write(&write)?;
-        let slot = Slot::of(self.name(), write.key.as_bytes());
-        if let Some(span) = self.0.spans.start_served_write(&write) {
+        let slot = Slot::of(self.cache.name(), write.key.as_bytes());
+        if let Some(span) = self.spans.start_served_write(&write) {
             return run_in(span, Box::pin(self.write_as_owner(write, slot)), |_, _| {}).await;
         }
         self.write_as_owner(write, slot).await
@@ -267,12 +261,13 @@ impl Group {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let WriteOp::Put { value, .. } = &write.op else { return Ok(()) };
-        if self.has_origin() && !self.writes_through() && !self.writes_behind() && !self.0.is_cache_aside {
+        if self.cache.has_origin() && !self.origin.is_writable() && !self.cache.writes_behind() && !self.is_cache_aside
+        {
             let message =
                 "the group has an origin and takes no writes: change the origin, or delete the key to drop its copies";
             return Err(Error::new(ErrorKind::ReadOnly, message));
         }
-        let (len, max) = (value.len(), self.0.cache.settings().value_len_max());
+        let (len, max) = (value.len(), self.cache.settings().value_len_max());
         if len > max {
             return Err(Error::new(ErrorKind::TooLarge, format!("the value has {len} bytes: max_value is {max}")));
         }
@@ -281,7 +276,11 @@ impl Group {
 
     /// Like [`route_write`](Self::route_write), within `span`.
     #[cold]
-    fn route_write_traced(&self, span: OpenSpan, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+    fn route_write_traced(
+        self: &Arc<Self>,
+        span: OpenSpan,
+        write: PeerWrite,
+    ) -> BoxFuture<'_, Result<Option<Version>, Error>> {
         run_in(span, Box::pin(self.route_write(write)), |_, _| {})
     }
 }

@@ -13,13 +13,19 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use tracing::Instrument;
 
+use super::WritePath;
 use crate::{
     Change, Error, ErrorKind, Moment, Update, UpdateError, Version,
     group::{
-        Group,
-        admission::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, StorePermit, unproven_write_error},
+        admission::{
+            Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, OnSuccess, StorePermit, unproven_write_error,
+        },
         alias,
-        write_state::{CompletedWrite, UNPROVEN, WriteFingerprint, WrittenVersion},
+        editor::KeptMeta,
+        errors::{capacity_error, version_mismatch_error},
+        fingerprint::WriteFingerprint,
+        limits::DEADLINE_GRACE,
+        write_state::{CompletedWrite, UNPROVEN, WrittenVersion},
     },
     message::{Condition, PeerWrite, WriteOp},
     origin::CallPermit,
@@ -27,29 +33,7 @@ use crate::{
     stats::WriteResult,
     store::{Hit, Inserted, Meta, Provenance, Tier},
     trace::{SpanHandle, within},
-    types::HybridTime,
 };
-
-/// Extra time to wait past a write's deadline. It lets a write that timed out before changing anything say so, instead
-/// of leaving the caller unsure.
-pub(in crate::group) const DEADLINE_GRACE: Duration = Duration::from_millis(100);
-
-/// Called with the version of a successful write before the key's next writer runs, since that writer may be a retry of
-/// this one.
-pub(in crate::group) type OnSuccess<'a> = &'a (dyn Fn(Version) + Sync);
-
-/// What an edited entry takes over from the one that it replaces. A put takes over nothing.
-#[derive(Clone, Copy, Default)]
-pub(in crate::group) struct KeptMeta {
-    /// The expiry, which would drift if each edit turned it into a ttl and back.
-    pub(in crate::group) fresh_until: Option<Moment>,
-    /// The time that marks are compared with. A new one would let old data outlive an invalidation:
-    ///
-    /// 1. A peer picks the time of a mark.
-    /// 2. This node updates the entry.
-    /// 3. The mark arrives, and spares the entry as newer.
-    pub(in crate::group) load_start: Option<HybridTime>,
-}
 
 /// The result of writing a change to the origin.
 enum OriginOutcome {
@@ -95,24 +79,28 @@ impl OriginOutcome {
     }
 }
 
-impl Group {
+impl WritePath {
     /// Admits a write, executes it immediately or through the [queue](Self::write_queued), and counts the result.
-    pub(in crate::group) async fn write_as_owner(&self, mut write: PeerWrite, slot: Slot) -> Result<Version, Error> {
+    pub(in crate::group) async fn write_as_owner(
+        self: &Arc<Self>,
+        mut write: PeerWrite,
+        slot: Slot,
+    ) -> Result<Version, Error> {
         alias::restore_ttl(&mut write.op);
         let admitted = {
-            let admission = self.0.admission.admit_write(&write, slot).await;
+            let admission = self.admission.admit_write(&write, slot).await;
             // A previous owner reports that its write has ended. Handle that only after the wait above, because this
             // node learns of such writes when it receives the slot.
             if let WriteOp::Invalidate { ends_guard: true } = write.op {
-                self.0.write_state.finish_inherited_write(&write.key, write.idempotency_key.take());
+                self.write_state.finish_inherited_write(&write.key, write.idempotency_key.take());
             }
             match admission {
                 Ok(admitted) => admitted,
                 Err(error) => return self.count_write(Err(error)),
             }
         };
-        if self.0.origin.may_be_alias(&write.key) {
-            return alias::write(self.clone(), write, admitted).await;
+        if self.origin.may_be_alias(&write.key) {
+            return self.write_alias(write, admitted).await;
         }
         if let Some(result) = self.try_write_immediately(&write, admitted) {
             return self.count_write(result);
@@ -129,20 +117,20 @@ impl Group {
             Err(error) if error.kind() == ErrorKind::Indeterminate => WriteResult::Indeterminate,
             Err(_) => WriteResult::Error,
         };
-        self.0.cache.stats().writes.of(label).add(1);
+        self.cache.stats().writes.of(label).add(1);
         result.map(|ack| ack.version())
     }
 
     /// Runs a queued write in its own task, so that it finishes even if the caller cancels.
-    pub(in crate::group) fn spawn_queued_write(
-        &self,
+    pub(super) fn spawn_queued_write(
+        self: &Arc<Self>,
         write: PeerWrite,
         admitted: AdmittedWrite,
     ) -> BoxFuture<'static, Result<Acknowledgement, Error>> {
-        let (group, deadline) = (self.clone(), write.deadline);
+        let (this, deadline) = (self.clone(), write.deadline);
         Box::pin(async move {
             let span = SpanHandle::current();
-            let queued = async move { within(span.as_ref(), pin!(group.write_queued(&write, admitted))).await };
+            let queued = async move { within(span.as_ref(), pin!(this.write_queued(&write, admitted))).await };
             match timeout_at(deadline + DEADLINE_GRACE, tokio::spawn(queued.in_current_span())).await {
                 Ok(Ok(done)) => done,
                 Ok(Err(_)) | Err(_) => Err(Error::new(
@@ -159,14 +147,20 @@ impl Group {
         write: &PeerWrite,
         admitted: AdmittedWrite,
     ) -> Option<Result<Acknowledgement, Error>> {
-        let reaches_origin =
-            (self.writes_through() || self.writes_behind()) && !matches!(write.op, WriteOp::Invalidate { .. });
+        let reaches_origin = (self.origin.is_writable() || self.cache.writes_behind())
+            && !matches!(write.op, WriteOp::Invalidate { .. });
         let needs_read =
-            write.condition != Condition::Always && (self.has_origin() || self.0.handoff.is_open(admitted.slot()));
+            write.condition != Condition::Always && (self.cache.has_origin() || self.handoff.is_open(admitted.slot()));
         if reaches_origin || needs_read || write.idempotency_key.is_some() {
             return None;
         }
-        self.try_commit_unqueued(write, admitted)
+        let slot = admitted.slot();
+        self.admission.try_commit_unqueued(
+            write,
+            admitted,
+            || self.hot_copies.is_leased(&write.key, slot),
+            |version, permit| self.apply_to_store(write, KeptMeta::default(), slot, version, permit),
+        )
     }
 
     /// Runs an admitted write from the key's queue to its acknowledgement.
@@ -180,14 +174,18 @@ impl Group {
     /// 4. The origin applies the write.
     ///
     /// So a node that has lost the slot makes the new owner invalidate the key before it acknowledges (W3).
-    async fn write_queued(&self, write: &PeerWrite, admitted: AdmittedWrite) -> Result<Acknowledgement, Error> {
+    async fn write_queued(
+        self: &Arc<Self>,
+        write: &PeerWrite,
+        admitted: AdmittedWrite,
+    ) -> Result<Acknowledgement, Error> {
         // 1. Guard the key and wait for earlier writes. A guarded key is not loaded, cached from a load or leased (P2).
         let locked = self.wait_for_turn(write, admitted).await?;
 
         // 2. If this is a retry of a completed write, repeat its response.
         let idempotency = write.idempotency_key.as_ref().map(|id| (id, WriteFingerprint::from_op(&write.op)));
         if let Some((id, fingerprint)) = idempotency
-            && let Some(done) = self.0.write_state.outcome_of(&write.key, id)
+            && let Some(done) = self.write_state.outcome_of(&write.key, id)
         {
             if !done.matches(fingerprint) {
                 return Err(idempotency_key_reused_error());
@@ -197,7 +195,7 @@ impl Group {
         let remember = |outcome: WrittenVersion| {
             let Some((id, fingerprint)) = idempotency else { return };
             let done = CompletedWrite { version: outcome, fingerprint: Some(fingerprint) };
-            self.0.write_state.remember(&write.key, id, done);
+            self.write_state.remember(&write.key, id, done);
         };
         let on_success = |version| remember(Some(version));
 
@@ -209,7 +207,7 @@ impl Group {
                 let checked = timeout_at(write.deadline, self.check_condition(write, slot))
                     .await
                     .map_err(|_| Error::timed_out("the key was read"))?;
-                if checked.is_err() && !self.0.admission.has_kept_slot(key, &locked).await {
+                if checked.is_err() && !self.admission.has_kept_slot(key, &locked).await {
                     return Err(Error::not_owner());
                 }
                 checked?;
@@ -218,14 +216,14 @@ impl Group {
             // 4. Write to the origin. Write-behind runs steps 4 to 7 with the journal instead. A write that changes
             //    only the cache needs just steps 5 and 6.
             let is_change = !matches!(write.op, WriteOp::Invalidate { .. });
-            if is_change && self.writes_behind() {
+            if is_change && self.cache.writes_behind() {
                 return self.write_behind(write, locked, &on_success).await;
             }
-            if !(is_change && self.writes_through()) {
+            if !(is_change && self.origin.is_writable()) {
                 // Without a fresh entry, step 3 has asked the origin, which the store cannot repeat.
-                let has_asked = self.has_origin() && self.0.cache.fresh_entry(key).is_none();
+                let has_asked = self.cache.has_origin() && self.cache.fresh_entry(key).is_none();
                 let condition = if has_asked { Condition::Always } else { write.condition };
-                self.0.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
+                self.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
                 let write = PeerWrite { condition, ..write.clone() };
                 return self.commit_to_store(&write, KeptMeta::default(), locked, &on_success).await;
             }
@@ -235,7 +233,7 @@ impl Group {
             }
 
             // 5. Revoke the hot copies. The origin may have changed, so this ignores the outcome and the deadline.
-            self.0.hot_copies.end_leases(key, slot, None).await?;
+            self.hot_copies.end_leases(key, slot, None).await?;
 
             // 6. If this node still owns the key, update the store. Then unblock the key.
             let apply = |permit: &StorePermit| {
@@ -246,17 +244,20 @@ impl Group {
             let on_moved = || match outcome {
                 OriginOutcome::Done(_) => on_success(version),
                 OriginOutcome::Refused(_) | OriginOutcome::Unproven => {}
-                OriginOutcome::Conflict | OriginOutcome::Unknown(_) => self.0.write_state.suspend_caching(key),
+                OriginOutcome::Conflict | OriginOutcome::Unknown(_) => self.write_state.suspend_caching(key),
             };
-            let permit = self.finish_write(key, locked, commit, &on_success, apply, on_moved).await;
+            let permit = self.admission.finish_write(key, locked, commit, &on_success, apply, on_moved).await;
 
             // 7. Acknowledge. If the slot has moved, notify its new owner first.
             let permit = match permit {
                 Ok(permit) => permit,
-                Err(moved) => self.notify_new_owner(write, moved, outcome.idempotency_key(write, version)).await?,
+                Err(moved) => {
+                    let outcome_key = outcome.idempotency_key(write, version);
+                    self.admission.notify_new_owner(write, moved, outcome_key, |it| self.route_write(it)).await?
+                }
             };
             outcome.into_result()?;
-            self.0.admission.acknowledge(key, version, &permit)
+            self.admission.acknowledge(key, version, &permit)
         }
         .await;
 
@@ -278,8 +279,8 @@ impl Group {
         write: &PeerWrite,
         admitted: AdmittedWrite,
     ) -> Result<LockedWrite, Error> {
-        let term = self.0.admission.record_slot_term(admitted);
-        let Some(mut writer) = self.0.cache.loads().write(&write.key) else {
+        let term = self.admission.record_slot_term(admitted);
+        let Some(mut writer) = self.cache.loads().write(&write.key) else {
             let message = "too many writes of the key are queued: try again";
             return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)));
         };
@@ -291,6 +292,19 @@ impl Group {
         Ok(LockedWrite::new(writer, term))
     }
 
+    /// Applies a queued write that changes only the cache, if it passes its final check.
+    pub(in crate::group) async fn commit_to_store(
+        &self,
+        write: &PeerWrite,
+        kept: KeptMeta,
+        locked: LockedWrite,
+        on_success: OnSuccess<'_>,
+    ) -> Result<Acknowledgement, Error> {
+        let slot = locked.slot();
+        let apply = |version, permit: &StorePermit| self.apply_to_store(write, kept, slot, version, permit);
+        self.admission.commit_to_store(write, locked, on_success, apply).await
+    }
+
     /// Repeats the response to an earlier attempt of `write`. That attempt may have ended on a previous owner that
     /// could not notify this one, so a value that may be older must go first (W3).
     async fn replay(
@@ -300,16 +314,16 @@ impl Group {
         done: &CompletedWrite,
     ) -> Result<Acknowledgement, Error> {
         let (key, slot) = (&write.key, locked.slot());
-        let is_cached = self.0.cache.peek_main(key).is_some_and(|hit| {
+        let is_cached = self.cache.peek_main(key).is_some_and(|hit| {
             let Meta { version, load_start, .. } = hit.meta();
             let is_from_later_put = Some(version) > done.version && load_start == version.reading();
             Some(version) == done.version || is_from_later_put
         });
-        if (self.writes_through() || self.writes_behind()) && done.version.is_some() && !is_cached {
-            self.0.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
-            self.0.cache.loads().with_key_locked(key, || self.0.handoff.drop_replaced_entry(key, slot));
+        if (self.origin.is_writable() || self.cache.writes_behind()) && done.version.is_some() && !is_cached {
+            self.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
+            self.cache.loads().with_key_locked(key, || self.handoff.drop_replaced_entry(key, slot));
         }
-        if !self.0.admission.has_kept_slot(key, &locked).await {
+        if !self.admission.has_kept_slot(key, &locked).await {
             return Err(Error::not_owner());
         }
         Acknowledgement::replay(done)
@@ -321,29 +335,28 @@ impl Group {
         write: &PeerWrite,
         locked: &LockedWrite,
     ) -> Result<(CommitPermit, Version, OriginOutcome), Error> {
-        let Some(origin) = self.0.origin.get() else { return Err(Error::not_owner()) };
+        let Some(origin) = self.origin.get() else { return Err(Error::not_owner()) };
         let change = match &write.op {
             // A ttl of zero only keeps the value out of the cache.
             WriteOp::Put { value, ttl } => Change::Put(value.clone().with_expiry(ttl.filter(|ttl| !ttl.is_zero()))),
             WriteOp::Delete | WriteOp::Invalidate { .. } => Change::Delete,
         };
         let permit = origin.acquire_write_permit(write.deadline).await?;
-        let version = self.0.cluster.next_version();
-        let covered = self.0.cluster.identity().reserve().covers(version.reading());
+        let version = self.cluster.next_version();
+        let covered = self.cluster.identity().reserve().covers(version.reading());
         timeout_at(write.deadline, covered)
             .await
             .map_err(|_| Error::timed_out("the clock was reserved on the disk"))??;
-        let commit = self.0.admission.begin_origin_write(write, locked).await?;
+        let commit = self.admission.begin_origin_write(write, locked).await?;
         let (key, idempotency_key) = (write.key.clone(), write.idempotency_key.clone());
-        let config = self.config();
-        let deadline = Instant::now() + config.hard_timeout;
-        let update = alias::as_spelled(self, Update { key, change, version, idempotency_key, deadline });
+        let deadline = Instant::now() + self.cache.config().hard_timeout;
+        let update = self.origin.as_spelled(Update { key, change, version, idempotency_key, deadline });
         let permit = CallPermit::new(permit);
-        let outcome = origin.update(update, &permit, self.0.cluster.clock(), &self.0.cache.stats().origin_write).await;
+        let outcome = origin.update(update, &permit, self.cluster.clock(), &self.cache.stats().origin_write).await;
         let origin_outcome = match outcome {
             Ok(applied) => {
-                let op = self.0.origin.read_back(origin, write, applied, &permit, deadline).await;
-                if self.0.admission.may_have_been_overtaken(locked, &commit) {
+                let op = self.origin.read_back(origin, write, applied, &permit, deadline).await;
+                if self.admission.may_have_been_overtaken(locked, &commit) {
                     OriginOutcome::Unproven
                 } else {
                     OriginOutcome::Done(op)
@@ -369,48 +382,48 @@ impl Group {
     ) {
         match origin_outcome {
             OriginOutcome::Refused(error) if !error.withdraws_key() => {}
-            OriginOutcome::Refused(_) | OriginOutcome::Unproven => self.0.handoff.drop_replaced_entry(&write.key, slot),
+            OriginOutcome::Refused(_) | OriginOutcome::Unproven => self.handoff.drop_replaced_entry(&write.key, slot),
             OriginOutcome::Done(op) => {
                 // The condition was checked under the write lock, which is still held.
                 let write = PeerWrite { op: op.clone(), condition: Condition::Always, ..write.clone() };
                 if self.apply_to_store(&write, KeptMeta::default(), slot, version, permit).is_err() {
-                    self.0.handoff.drop_replaced_entry(&write.key, slot);
+                    self.handoff.drop_replaced_entry(&write.key, slot);
                 }
             }
             OriginOutcome::Conflict | OriginOutcome::Unknown(_) => {
-                self.0.handoff.drop_replaced_entry(&write.key, slot);
-                self.0.write_state.suspend_caching(&write.key);
+                self.handoff.drop_replaced_entry(&write.key, slot);
+                self.write_state.suspend_caching(&write.key);
             }
         }
     }
 
     /// Evaluates a write's condition against the value that a get would return, fetching it if necessary (P7).
     async fn check_condition(&self, write: &PeerWrite, slot: Slot) -> Result<(), Error> {
-        if let Some(is_met) = self.0.journal.check_condition(write).await? {
+        if let Some(is_met) = self.journal.check_condition(write).await? {
             return if is_met { Ok(()) } else { Err(version_mismatch_error()) };
         }
-        if matches!(write.condition, Condition::IfVersion(id) if self.0.issuer.is_open(&write.key, id)) {
+        if matches!(write.condition, Condition::IfVersion(id) if self.issuer.is_open(&write.key, id)) {
             return Ok(());
         }
-        self.0.handoff.pull_from_previous_owner(&write.key, slot).await?;
-        let (held, now) = (self.0.cache.peek_main(&write.key), self.now());
-        let is_known = !self.has_origin() || held.as_ref().is_some_and(|hit| now < hit.meta().fresh_until);
+        self.handoff.pull_from_previous_owner(&write.key, slot).await?;
+        let (held, now) = (self.cache.peek_main(&write.key), self.cache.now());
+        let is_known = !self.cache.has_origin() || held.as_ref().is_some_and(|hit| now < hit.meta().fresh_until);
         match write.condition {
             // A key that is not cached may still exist at the origin.
             Condition::IfAbsent if !is_known => {
-                match self.0.origin.read_uncached(&write.key, write.deadline).await?.value {
+                match self.origin.read_uncached(&write.key, write.deadline).await?.value {
                     Some(_) => Err(version_mismatch_error()),
                     None => Ok(()),
                 }
             }
             // A value that has only expired keeps its version if the origin still has the same bytes (V3).
             Condition::IfVersion(version)
-                if !is_known && self.0.cache.store().last_version(write.key.as_bytes(), now) == Some(version) =>
+                if !is_known && self.cache.store().last_version(write.key.as_bytes(), now) == Some(version) =>
             {
-                let loaded = self.0.origin.read_uncached(&write.key, write.deadline).await?;
+                let loaded = self.origin.read_uncached(&write.key, write.deadline).await?;
                 let current = loaded.value.ok_or_else(version_mismatch_error)?;
                 let is_unchanged =
-                    self.0.cache.store().version_of(write.key.as_bytes(), Some(&current), now) == Some(version);
+                    self.cache.store().version_of(write.key.as_bytes(), Some(&current), now) == Some(version);
                 if is_unchanged { Ok(()) } else { Err(version_mismatch_error()) }
             }
             condition if is_condition_met(condition, held.as_ref(), now) => Ok(()),
@@ -420,7 +433,7 @@ impl Group {
 
     /// Applies a write to the local store if its condition holds. Called under the key's lock in the flight table,
     /// which serializes the key's writes and load completions.
-    pub(in crate::group) fn apply_to_store(
+    pub(super) fn apply_to_store(
         &self,
         write: &PeerWrite,
         kept: KeptMeta,
@@ -429,36 +442,36 @@ impl Group {
         permit: &StorePermit,
     ) -> Result<Version, Error> {
         if let Condition::IfVersion(id) = write.condition
-            && let Some(filled) = self.0.issuer.redeem(write, slot, id, permit)
+            && let Some(filled) = self.issuer.redeem(write, slot, id, permit)
         {
             return filled;
         }
-        let (key, now) = (&write.key, self.now());
+        let (key, now) = (&write.key, self.cache.now());
         // Check first: making room for the new value could evict the entry that the condition refers to.
         if write.condition != Condition::Always
-            && !is_condition_met(write.condition, self.0.cache.store().peek(key.as_bytes(), now).as_ref(), now)
+            && !is_condition_met(write.condition, self.cache.store().peek(key.as_bytes(), now).as_ref(), now)
         {
             return Err(version_mismatch_error());
         }
         match &write.op {
             WriteOp::Put { value, ttl } => {
-                let ttl = ttl.or_else(|| self.0.cache.config().ttl.map(|ttl| self.0.cache.jittered(ttl)));
+                let ttl = ttl.or_else(|| self.cache.config().ttl.map(|ttl| self.cache.jittered(ttl)));
                 let fresh_until = kept.fresh_until.unwrap_or_else(|| ttl.map_or(Moment::NEVER, |ttl| now + ttl));
-                let keep_until = self.0.cache.retained_until(fresh_until);
+                let keep_until = self.cache.retained_until(fresh_until);
                 let load_start = kept.load_start.unwrap_or(version.reading());
                 let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
-                let provenance = if self.has_origin() { Provenance::Loaded } else { Provenance::Put };
-                if self.0.cache.store().write(key.as_bytes(), value, provenance, &meta, now) == Inserted::TooLarge {
+                let provenance = if self.cache.has_origin() { Provenance::Loaded } else { Provenance::Put };
+                if self.cache.store().write(key.as_bytes(), value, provenance, &meta, now) == Inserted::TooLarge {
                     return Err(capacity_error());
                 }
             }
             WriteOp::Delete | WriteOp::Invalidate { .. } => {
-                self.0.cache.store().remove(key.as_bytes());
-                self.0.cache.stats().invalidations.add(1);
+                self.cache.store().remove(key.as_bytes());
+                self.cache.stats().invalidations.add(1);
             }
         }
-        self.0.handoff.add_tombstone(key, slot);
-        self.0.cache.close_ticket(key);
+        self.handoff.add_tombstone(key, slot);
+        self.cache.close_ticket(key);
         Ok(version)
     }
 }
@@ -483,13 +496,4 @@ fn idempotency_key_reused_error() -> Error {
     let message =
         "the idempotency key was used for another write of the key, and nothing was written: give each write its own";
     Error::new(ErrorKind::IdempotencyKeyReused, message)
-}
-
-pub(in crate::group) fn capacity_error() -> Error {
-    Error::new(ErrorKind::TooLarge, "the value does not fit into the group's capacity: raise it")
-}
-
-pub(in crate::group) fn version_mismatch_error() -> Error {
-    let message = "the key's version does not match the condition: read it and try again";
-    Error::new(ErrorKind::VersionMismatch, message)
 }

@@ -9,7 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::{Change, Key, Moment, Version, message::WriteOp, support::CRC_64};
+use crate::{Key, Moment, Version, group::fingerprint::WriteFingerprint};
 
 /// How long an outcome is stored. Long enough to cover manual and automatic retries.
 const OUTCOME_TTL: Duration = Duration::from_secs(600);
@@ -26,49 +26,6 @@ pub(in crate::group) const UNPROVEN: Version = Version::ZERO;
 
 /// Identifies a write by its cache key and its idempotency key.
 type WriteId = (Key, Arc<str>);
-
-/// A checksum of a write's operation and value, used to detect the reuse of an idempotency key. It is sent between
-/// nodes, so it must be stable across Larder versions. It excludes the ttl, because a retry may request a shorter one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::group) struct WriteFingerprint(u64);
-
-impl WriteFingerprint {
-    pub(in crate::group) fn from_op(op: &WriteOp) -> Self {
-        match op {
-            WriteOp::Put { value, .. } => Self::from_put(value),
-            WriteOp::Delete => Self::checksum(b"delete", b""),
-            WriteOp::Invalidate { .. } => Self::checksum(b"invalidate", b""),
-        }
-    }
-
-    pub(in crate::group) fn from_change(change: &Change) -> Self {
-        match change {
-            Change::Put(value) => Self::from_put(value),
-            Change::Delete => Self::from_op(&WriteOp::Delete),
-        }
-    }
-
-    fn from_put(value: &[u8]) -> Self {
-        Self::checksum(b"put", value)
-    }
-
-    fn checksum(op: &[u8], value: &[u8]) -> Self {
-        let mut digest = CRC_64.digest();
-        digest.update(op);
-        digest.update(value);
-        Self(digest.finalize())
-    }
-
-    /// Returns the wire representation.
-    pub(super) const fn to_bits(self) -> u64 {
-        self.0
-    }
-
-    /// Decodes the wire representation. Zero means that the sender computed no fingerprint.
-    pub(super) fn from_bits(bits: u64) -> Option<Self> {
-        (bits != 0).then_some(Self(bits))
-    }
-}
 
 /// The stored outcome of a write with an idempotency key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -148,6 +105,7 @@ impl IdempotencyCache {
 mod tests {
     use super::*;
     use crate::types::HybridTime;
+    use crate::{Change, message::WriteOp};
 
     fn at(seconds: u64) -> Moment {
         Moment::default() + Duration::from_secs(seconds)

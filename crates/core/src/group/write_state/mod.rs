@@ -11,9 +11,11 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::timeout};
 
-pub(super) use self::idempotency::{CompletedWrite, UNPROVEN, WriteFingerprint, WrittenVersion};
+pub(super) use self::idempotency::{CompletedWrite, UNPROVEN, WrittenVersion};
 use self::{idempotency::IdempotencyCache, uncacheable::UncacheableKeys};
-use super::{GroupHost, cache::LocalCache, handoff::GroupHandoff, journal::GroupJournal};
+use super::{
+    cache::LocalCache, fingerprint::WriteFingerprint, handoff::GroupHandoff, host::GroupHost, journal::GroupJournal,
+};
 use crate::{
     Key, Version,
     cluster::Cluster,
@@ -282,12 +284,12 @@ mod tests {
     async fn uncacheable_keys_move_with_their_slots_and_overflow_to_the_whole_group() {
         for (count, is_other_cacheable) in [(10, true), (UNCACHEABLE_MAX, true), (UNCACHEABLE_MAX + 1, false)] {
             let (from, to) = (group(), group());
-            let (now, wait) = (from.now(), from.config().hard_timeout);
+            let (now, wait) = (from.cache().now(), from.config().hard_timeout);
             (0..count).for_each(|number| from.write_state().uncacheable.add(&key(number), now, wait));
             let (mut carried, mut room) = (ReleasedState::default(), CARRIED_LEN_MAX);
-            from.0.write_state.export_uncacheable_keys(&Slot::all().collect(), &mut carried, &mut room);
+            from.write_state().export_uncacheable_keys(&Slot::all().collect(), &mut carried, &mut room);
             assert!(carried.write_outcomes.len() <= UNCACHEABLE_MAX + 1 && room >= CARRIED_LEN_MAX / 2);
-            carried.write_outcomes.iter().for_each(|remembered| to.0.write_state.import_write_outcome(remembered));
+            carried.write_outcomes.iter().for_each(|remembered| to.write_state().import_write_outcome(remembered));
             let is_cacheable = |number, at| to.write_state().uncacheable.is_cacheable(&key(number), || at);
             assert!((0..count).all(|number| !is_cacheable(number, now)));
             assert_eq!(is_cacheable(count, now), is_other_cacheable, "of {count}");
@@ -298,10 +300,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn uncacheable_group_moves_with_a_slot_that_has_no_listed_key() {
         let (from, to) = (group(), group());
-        from.write_state().uncacheable.add_all(from.now(), from.config().hard_timeout);
+        from.write_state().uncacheable.add_all(from.cache().now(), from.config().hard_timeout);
         let (mut carried, mut room) = (ReleasedState::default(), CARRIED_LEN_MAX);
-        from.0.write_state.export_uncacheable_keys(&Slot::all().take(1).collect(), &mut carried, &mut room);
-        carried.write_outcomes.iter().for_each(|remembered| to.0.write_state.import_write_outcome(remembered));
-        assert!(!to.write_state().uncacheable.is_cacheable(&key(0), || to.now()));
+        from.write_state().export_uncacheable_keys(&Slot::all().take(1).collect(), &mut carried, &mut room);
+        carried.write_outcomes.iter().for_each(|remembered| to.write_state().import_write_outcome(remembered));
+        assert!(!to.write_state().uncacheable.is_cacheable(&key(0), || to.cache().now()));
     }
 }

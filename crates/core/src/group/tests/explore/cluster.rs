@@ -144,7 +144,7 @@ impl WriteSimCluster {
         // Let pending retries finish.
         sleep(RETRY_INTERVAL).await;
         for group in &self.groups {
-            group.0.cache.store().remove(self.key.as_bytes());
+            group.0.parts.cache.store().remove(self.key.as_bytes());
         }
         self.prepare().await;
         Some(self)
@@ -184,7 +184,7 @@ impl WriteSimCluster {
 
     /// Records enough requests for the node to consider the key hot.
     fn make_hot(&self, index: usize) {
-        let demand = self.groups[index].0.hot_copies.tables().0;
+        let demand = self.groups[index].0.parts.hot_copies.tables().0;
         let window = demand.advance_window(self.clock.now(), LEASE, u64::MAX);
         for _ in 0..HOT_REQUEST_COUNT {
             demand.record_request(self.key.as_bytes(), window);
@@ -310,6 +310,10 @@ impl WriteSimCluster {
                 let answer = group.get(key.as_bytes(), TIMEOUT).await?;
                 Ok(text(answer.value.as_ref()))
             }),
+            ClientOp::GetMany(_) => tokio::spawn(async move {
+                let answer = group.get_many(&[key.as_bytes()], TIMEOUT).await?.remove(0)?;
+                Ok(text(answer.value.as_ref()))
+            }),
             ClientOp::Put(_, value) => tokio::spawn(async move {
                 group.put(key.as_bytes(), Value::from(value), None, Condition::Always, TIMEOUT).await?;
                 Ok(value.to_owned())
@@ -339,7 +343,10 @@ impl WriteSimCluster {
     /// Exempts a node's running gets from the freshness check after its link broke, since a stand-in may serve them.
     fn allow_stale_gets(&mut self, index: usize) {
         for (op, progress) in self.scenario.ops.iter().zip(&mut self.progress) {
-            if let (ClientOp::Get(at) | ClientOp::GetWith(at), ClientOpState::Running { floor, .. }) = (op, progress)
+            if let (
+                ClientOp::Get(at) | ClientOp::GetMany(at) | ClientOp::GetWith(at),
+                ClientOpState::Running { floor, .. },
+            ) = (op, progress)
                 && *at == index
             {
                 *floor = None;
@@ -366,7 +373,7 @@ impl WriteSimCluster {
 
     /// Returns the value that a node would serve from its local store.
     fn cached_value(&self, index: usize) -> Option<String> {
-        self.groups[index].lookup_local(self.key.as_bytes()).map(|answer| text(answer.value.as_ref()))
+        self.groups[index].paths().reads.lookup_local(self.key.as_bytes()).map(|answer| text(answer.value.as_ref()))
     }
 
     /// Returns whether all nodes have the same view. The guarantees are weaker while views differ.
@@ -392,17 +399,17 @@ impl WriteSimCluster {
                 .history_index(&value)
                 .ok_or_else(|| format!("{op:?} saw {value}, which was never written"))?;
             match (op, floor) {
-                (ClientOp::Get(_) | ClientOp::GetWith(_), Some(floor)) if seen < floor => {
+                (ClientOp::Get(_) | ClientOp::GetMany(_) | ClientOp::GetWith(_), Some(floor)) if seen < floor => {
                     return Err(format!("I3: {op:?} began after {} and saw {value}", self.wire.history()[floor]));
                 }
-                (ClientOp::Get(_) | ClientOp::GetWith(_), _) => {}
+                (ClientOp::Get(_) | ClientOp::GetMany(_) | ClientOp::GetWith(_), _) => {}
                 (ClientOp::Put(..) | ClientOp::Change(..) | ClientOp::ChangeAll(..), _) => {
                     self.floor = self.floor.max(seen);
                 }
             }
         }
         for index in 0..NODES {
-            let inner = &self.groups[index].0;
+            let inner = &self.groups[index].0.parts;
             let (_, attached) = inner.cache.loads().state_key(&self.key);
             if attached > 1 {
                 return Err(format!("I1: {attached} loads at {index} may be installed"));
@@ -431,12 +438,12 @@ impl WriteSimCluster {
             return Ok(());
         }
         let now = self.clock.now();
-        let Some(hit) = self.groups[1].0.cache.store().peek(self.key.as_bytes(), now) else { return Ok(()) };
+        let Some(hit) = self.groups[1].0.parts.cache.store().peek(self.key.as_bytes(), now) else { return Ok(()) };
         let until = hit.meta().keep_until;
         if hit.meta().tier != Tier::Hot || now >= until {
             return Ok(());
         }
-        let lease = self.groups[0].0.hot_copies.tables().1.get(&self.key, now);
+        let lease = self.groups[0].0.parts.hot_copies.tables().1.get(&self.key, now);
         let lease_expiry = lease.map_or(Moment::default(), |lease| lease.expires_at);
         if lease_expiry < until {
             Err(format!("I4: a copy is kept {:?} too long", until.since(lease_expiry)))
@@ -451,7 +458,7 @@ impl WriteSimCluster {
         let (mut state, now) = (String::new(), self.clock.now());
         let tenths = |until: Moment| (until.since(now).as_millis() + 50) / 100;
         for index in 0..NODES {
-            let inner = &self.groups[index].0;
+            let inner = &self.groups[index].0.parts;
             let cached = inner.cache.store().peek(self.key.as_bytes(), now).map(|hit| {
                 let meta = hit.meta();
                 let left = if meta.keep_until == Moment::NEVER { 0 } else { 1 + tenths(meta.keep_until) };
@@ -463,17 +470,19 @@ impl WriteSimCluster {
             let ownership =
                 if self.scenario.view_changes > 0 { ownership.fingerprint(self.slot, now) } else { String::new() };
             let flights = (inner.cache.loads().state_key(&self.key), inner.cache.remote_gets().state_key(&self.key));
-            let waits = tenths(self.groups[index].0.cluster.startup_lease_expiry(LEASE));
+            let waits = tenths(self.groups[index].0.parts.cluster.startup_lease_expiry(LEASE));
             let (inherits, has_tombstone) = (
-                self.groups[index].0.write_state.has_inherited_guard(&self.key),
-                self.groups[index].0.handoff.has_tombstone(&self.key, self.slot),
+                self.groups[index].0.parts.write_state.has_inherited_guard(&self.key),
+                self.groups[index].0.parts.handoff.has_tombstone(&self.key, self.slot),
             );
             let is_cacheable = inner.write_state.is_cacheable(&self.key);
-            let phase: SlotPhase = self.groups[index].0.gate.phase(self.slot, self.key.as_bytes());
-            state.push_str(&self.groups[index].fill_state_key(&self.key));
+            let phase: SlotPhase = self.groups[index].0.parts.gate.phase(self.slot, self.key.as_bytes());
+            let fills = self.groups[index].paths().fills().map(|fills| fills.state_key(&self.key)).unwrap_or_default();
+            let (ticket, batch) = (inner.issuer.state_key(&self.key), inner.cache.batched_gets().state_key(&self.key));
             let _written = write!(
                 state,
-                "{cached:?}{lease:?}{ownership}{flights:?}{waits}{inherits}{has_tombstone}{is_cacheable}{phase:?}|"
+                "{ticket:?}{fills}{batch}{cached:?}{lease:?}{ownership}{flights:?}{waits}{inherits}{has_tombstone}\
+                 {is_cacheable}{phase:?}|"
             );
         }
         for (_, step) in self.wire.pending_steps() {

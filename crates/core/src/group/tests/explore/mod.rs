@@ -42,6 +42,8 @@ const SEQUENCES_MAX: usize = 300_000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ClientOp {
     Get(usize),
+    /// Gets the key in a batch, whose request to the owner has no flight.
+    GetMany(usize),
     Put(usize, &'static str),
     /// Changes the row directly at the origin, then invalidates the key.
     Change(usize, &'static str),
@@ -54,7 +56,7 @@ enum ClientOp {
 impl ClientOp {
     fn node_index(self) -> usize {
         match self {
-            Self::Get(index) | Self::GetWith(index) => index,
+            Self::Get(index) | Self::GetMany(index) | Self::GetWith(index) => index,
             Self::Put(index, _) | Self::Change(index, _) | Self::ChangeAll(index, _) => index,
         }
     }
@@ -271,6 +273,18 @@ const LATE_LEASE: WriteScenario = WriteScenario {
     ..BASELINE
 };
 
+const LEASED_TO_BATCH: WriteScenario = WriteScenario {
+    name: "two puts of a key that is leased to a batch",
+    ops: &[ClientOp::Put(0, "a"), ClientOp::Put(1, "b"), ClientOp::GetMany(1), ClientOp::GetMany(1)],
+    ..BASELINE
+};
+
+const LATE_LEASE_OF_BATCH: WriteScenario = WriteScenario {
+    name: "a batch's lease that expires in transit",
+    ops: &[ClientOp::Put(0, "a"), ClientOp::GetMany(1), ClientOp::GetMany(1)],
+    ..LATE_LEASE
+};
+
 const MOVED: WriteScenario = WriteScenario {
     name: "a view change that puts straddle",
     ops: &[ClientOp::Put(0, "a"), ClientOp::Put(1, "b")],
@@ -355,17 +369,30 @@ const MOVED_FILL: WriteScenario = WriteScenario {
 };
 
 /// The scenarios that need a release build. [`LOAD`] is fast enough for a debug build.
-const SCENARIOS: [WriteScenario; 9] =
-    [REMOTE_GETS, LEASED, LOSSY_LINK, LATE_LEASE, MOVED, LOST_CLAIM, MOVED_BACK, INVALIDATED_AWAY, CRASHED];
+const SCENARIOS: [WriteScenario; 11] = [
+    REMOTE_GETS,
+    LEASED,
+    LOSSY_LINK,
+    LATE_LEASE,
+    LEASED_TO_BATCH,
+    LATE_LEASE_OF_BATCH,
+    MOVED,
+    LOST_CLAIM,
+    MOVED_BACK,
+    INVALIDATED_AWAY,
+    CRASHED,
+];
 
 /// Pairs each rule with a scenario that must fail when the rule is disabled.
-const REQUIRED_RULES: [(Rule, WriteScenario); 12] = [
+const REQUIRED_RULES: [(Rule, WriteScenario); 14] = [
     (Rule::G2, REMOTE_GETS),
     (Rule::G6, LOAD),
     (Rule::P2, LOAD),
     (Rule::P4, LEASED),
     (Rule::P5, LEASED),
+    (Rule::P5, LEASED_TO_BATCH),
     (Rule::L1, LATE_LEASE),
+    (Rule::L1, LATE_LEASE_OF_BATCH),
     (Rule::W3, MOVED),
     (Rule::W4, INVALIDATED_AWAY),
     (Rule::C2, MOVED_BACK),

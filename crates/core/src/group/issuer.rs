@@ -4,59 +4,34 @@ use std::{iter, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, timeout_at};
 
-use super::ticket::check_fill_time;
+use super::{
+    admission::{GroupAdmission, StorePermit},
+    cache::{Issue, LocalCache, OpenTicket},
+    errors::{capacity_error, version_mismatch_error},
+    handoff::GroupHandoff,
+    host::GroupHost,
+    marks::GroupMarks,
+};
 use crate::{
     Error, ErrorKind, Key, Moment, Value, Version,
     cluster::Cluster,
-    group::{
-        Group, GroupHost, TIMEOUT_MAX,
-        admission::{GroupAdmission, StorePermit},
-        cache::{Issue, LocalCache, OpenTicket},
-        handoff::GroupHandoff,
-        marks::GroupMarks,
-        write::{capacity_error, version_mismatch_error},
-    },
-    message::{PeerWrite, TicketOp, WriteOp},
+    message::{PeerWrite, TIMEOUT_MAX, WriteOp},
     placement::Slot,
     stats::Source,
     store::{Hit, Inserted, Mark, Meta, Tier},
 };
 
+/// The shortest lifetime of a ticket, which travels in whole milliseconds.
+pub(super) const FILL_TIME_MIN: Duration = Duration::from_millis(1);
+
+/// The longest lifetime of a ticket. No caller can wait longer for its holder.
+pub const FILL_TIME_MAX: Duration = TIMEOUT_MAX;
+
 /// How long "not found" is kept at least, so that the ticket's waiters on other nodes can still get it.
 const NOT_FOUND_TTL_MIN: Duration = Duration::from_millis(250);
 
-impl Group {
-    /// Handles a ticket request from a peer or from a caller on this node. Returns the ID of a ticket that it issued.
-    pub(crate) async fn serve_ticket_call(&self, key: &Key, op: TicketOp) -> Result<Option<Version>, Error> {
-        let slot = Slot::of(self.name(), key.as_bytes());
-        match op {
-            TicketOp::Acquire { fill_time, wait } => {
-                check_fill_time(fill_time)?;
-                self.fills()?;
-                self.0.issuer.issue(key, slot, fill_time, Instant::now() + wait.min(TIMEOUT_MAX)).await
-            }
-            TicketOp::Reject(version) => Box::pin(self.serve_rejection(key, version)).await,
-            TicketOp::Abandon(id) if self.0.issuer.is_open(key, id) => {
-                self.0.cache.tickets().close_by_id(key, id);
-                Ok(None)
-            }
-            // The ticket is closed, unless another node serves the key.
-            TicketOp::Abandon(_) => self.0.admission.confirm_ticket(key, slot).map(|()| None),
-        }
-    }
-
-    /// Describes the key's ticket and this node's requests for it, for the model checker.
-    #[cfg(test)]
-    pub(in crate::group) fn fill_state_key(&self, key: &Key) -> String {
-        let Some(fills) = &self.0.fills else { return String::new() };
-        let ticket =
-            self.0.issuer.open_ticket(key).map(|ticket| (ticket.id, ticket.mark_epoch == self.0.marks.epoch()));
-        format!("{ticket:?}{:?}{:?}", fills.requests.state_key(key), fills.closures.flights.state_key(key))
-    }
-}
-
 /// Issues and redeems the tickets of the keys that this node owns.
-pub(in crate::group) struct TicketIssuer {
+pub(super) struct TicketIssuer {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     marks: Arc<GroupMarks>,
@@ -65,7 +40,7 @@ pub(in crate::group) struct TicketIssuer {
 }
 
 impl TicketIssuer {
-    pub(in crate::group) fn new(
+    pub(super) fn new(
         host: &GroupHost,
         cache: &Arc<LocalCache>,
         marks: &Arc<GroupMarks>,
@@ -83,7 +58,7 @@ impl TicketIssuer {
 
     /// Issues a ticket for a missing key, after waiting for any other holder (F1). Returns `None` if the key is cached
     /// or `deadline` has passed.
-    async fn issue(
+    pub(super) async fn issue(
         &self,
         key: &Key,
         slot: Slot,
@@ -130,13 +105,13 @@ impl TicketIssuer {
     }
 
     /// Returns whether `id` is the open ticket of `key`.
-    pub(in crate::group) fn is_open(&self, key: &Key, id: Version) -> bool {
+    pub(super) fn is_open(&self, key: &Key, id: Version) -> bool {
         self.open_ticket(key).is_some_and(|ticket| ticket.id == id)
     }
 
     /// Applies a put or delete whose condition names the key's open ticket, and closes the ticket. Returns `None` if
     /// `id` is not that ticket. Called under the key's lock in the flight table.
-    pub(in crate::group) fn redeem(
+    pub(super) fn redeem(
         &self,
         write: &PeerWrite,
         slot: Slot,
@@ -197,4 +172,26 @@ impl TicketIssuer {
     fn open_ticket(&self, key: &Key) -> Option<OpenTicket> {
         if self.cache.has_origin() { None } else { self.cache.tickets().get(key, self.cache.now()) }
     }
+
+    /// Describes the key's ticket, for the model checker.
+    #[cfg(test)]
+    pub(super) fn state_key(&self, key: &Key) -> Option<(Version, bool)> {
+        self.open_ticket(key).map(|ticket| (ticket.id, ticket.mark_epoch == self.marks.epoch()))
+    }
+}
+
+/// Validates the lifetime of a ticket.
+///
+/// # Errors
+///
+/// [`ErrorKind::Invalid`] unless it is between 1 ms and [`FILL_TIME_MAX`].
+pub fn check_fill_time(fill_time: Duration) -> Result<(), Error> {
+    if (FILL_TIME_MIN..=FILL_TIME_MAX).contains(&fill_time) {
+        return Ok(());
+    }
+    Err(Error::new(ErrorKind::Invalid, "the time for a fill must be from 1 to 60000 ms"))
+}
+
+pub(super) fn needless_ticket_error() -> Error {
+    Error::new(ErrorKind::Invalid, "the group has an origin, which loads each key once already: use a plain get")
 }

@@ -4,42 +4,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Draft, Editor};
-use crate::{Error, ErrorKind, Group, Key, Value};
+use super::{Editor, draft::Draft};
+use crate::{Error, ErrorKind, Value};
 
-impl Group {
-    /// Adds `by` to a counter atomically, and returns the sum. A counter is a signed 64-bit integer in decimal text.
-    /// A missing key counts as 0 and gets `ttl_if_new`, or else the group's ttl. An existing key keeps its expiry.
-    ///
-    /// # Errors
-    ///
-    /// As for [`edit`](Self::edit), and [`ErrorKind::Invalid`] if the value is no counter or the sum overflows.
-    pub async fn increment(
-        &self,
-        key: &Key,
-        by: i64,
-        ttl_if_new: Option<Duration>,
-        timeout: Duration,
-    ) -> Result<i64, Error> {
-        let steps = by.to_be_bytes().into_iter().chain(encode_ttl(ttl_if_new)).collect();
-        let sum = self.edit(key, Increment.name(), steps, timeout).await?;
-        sum[..].try_into().map(i64::from_be_bytes).map_err(|_| {
+pub(in crate::group) struct Increment;
+
+impl Increment {
+    pub(in crate::group) fn steps(by: i64, ttl_if_new: Option<Duration>) -> Bytes {
+        by.to_be_bytes().into_iter().chain(encode_ttl(ttl_if_new)).collect()
+    }
+
+    pub(in crate::group) fn sum_of(results: &[u8]) -> Result<i64, Error> {
+        results.try_into().map(i64::from_be_bytes).map_err(|_| {
             Error::new(ErrorKind::Indeterminate, "the owner's response is malformed: read the key to see its value")
         })
     }
-
-    /// Sets the remaining ttl of `key`, and returns `false` if the key is missing. With `None` the key never expires,
-    /// and zero removes it.
-    ///
-    /// # Errors
-    ///
-    /// As for [`edit`](Self::edit).
-    pub async fn set_ttl(&self, key: &Key, ttl: Option<Duration>, timeout: Duration) -> Result<bool, Error> {
-        Ok(self.edit(key, SetTtl.name(), encode_ttl(ttl).collect(), timeout).await?[..] == [1])
-    }
 }
-
-pub(super) struct Increment;
 
 impl Editor for Increment {
     fn name(&self) -> &'static str {
@@ -67,7 +47,17 @@ impl Editor for Increment {
     }
 }
 
-pub(super) struct SetTtl;
+pub(in crate::group) struct SetTtl;
+
+impl SetTtl {
+    pub(in crate::group) fn steps(ttl: Option<Duration>) -> Bytes {
+        encode_ttl(ttl).collect()
+    }
+
+    pub(in crate::group) fn has_found(results: &[u8]) -> bool {
+        results == [1]
+    }
+}
 
 impl Editor for SetTtl {
     fn name(&self) -> &'static str {

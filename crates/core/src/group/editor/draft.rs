@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{Value, group::write::KeptMeta, message::WriteOp, store::Meta};
+use crate::{Moment, Value, message::WriteOp, store::Meta, types::HybridTime};
 
 /// A put without a ttl gets the group's. This one is beyond the clock's range, so it never ends.
 const ENDLESS_TTL: Duration = Duration::from_secs(1_000 * 365 * 86_400);
@@ -35,6 +35,19 @@ enum Expiry {
     OfGroup,
 }
 
+/// What an edited entry takes over from the one that it replaces. A put takes over nothing.
+#[derive(Clone, Copy, Default)]
+pub(in crate::group) struct KeptMeta {
+    /// The expiry, which would drift if each edit turned it into a ttl and back.
+    pub(in crate::group) fresh_until: Option<Moment>,
+    /// The time that marks are compared with. A new one would let old data outlive an invalidation:
+    ///
+    /// 1. A peer picks the time of a mark.
+    /// 2. This node updates the entry.
+    /// 3. The mark arrives, and spares the entry as newer.
+    pub(in crate::group) load_start: Option<HybridTime>,
+}
+
 impl Draft {
     /// Creates a draft that belongs to no group, so it has no default ttl and no size limit.
     #[must_use]
@@ -43,7 +56,7 @@ impl Draft {
         Self { value, expiry, is_changed: false, is_replaced: false, group_ttl: None, value_len_max: usize::MAX }
     }
 
-    pub(super) fn in_group(self, group_ttl: Option<Duration>, value_len_max: usize) -> Self {
+    pub(in crate::group) fn in_group(self, group_ttl: Option<Duration>, value_len_max: usize) -> Self {
         Self { group_ttl, value_len_max, ..self }
     }
 
@@ -95,7 +108,7 @@ impl Draft {
     }
 
     /// Returns what the edited entry takes over from the `stored` one.
-    pub(super) fn kept_of(&self, stored: Meta) -> KeptMeta {
+    pub(in crate::group) fn kept_of(&self, stored: Meta) -> KeptMeta {
         KeptMeta {
             fresh_until: matches!(self.expiry, Expiry::Kept(_)).then_some(stored.fresh_until),
             load_start: (!self.is_replaced).then_some(stored.load_start),
@@ -103,7 +116,7 @@ impl Draft {
     }
 
     /// Returns the write that stores the draft, or `None` if the editor has only read it.
-    pub(super) fn into_op(self) -> Option<WriteOp> {
+    pub(in crate::group) fn into_op(self) -> Option<WriteOp> {
         let ttl = match self.expiry {
             Expiry::Kept(ttl) | Expiry::Set(ttl) => Some(ttl.unwrap_or(ENDLESS_TTL)),
             Expiry::OfGroup => None,

@@ -1,5 +1,8 @@
 //! The [`Editor`] trait, and [`Editors`], which runs those that a node has.
 
+pub(super) mod built_in;
+mod draft;
+
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
@@ -14,10 +17,9 @@ use tokio::{
     time::Instant,
 };
 
-use super::{
-    Draft,
-    built_in::{Increment, SetTtl},
-};
+use self::built_in::{Increment, SetTtl};
+pub use self::draft::Draft;
+pub(super) use self::draft::KeptMeta;
 use crate::{Error, ErrorKind, Excerpt, placement::Slot};
 
 /// How many editors run at once on a node. A ping or a claim waits behind at most this many slow ones.

@@ -3,24 +3,29 @@
 //! The owner runs an [`Editor`] while the edit is at the front of the key's write queue, so concurrent edits take
 //! turns instead of conflicting. Core does not know what the steps mean.
 
-mod built_in;
-mod draft;
-mod editors;
-
-use std::time::Duration;
+use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument;
 
-pub(crate) use self::editors::Editors;
-pub use self::{draft::Draft, editors::Editor};
-use super::{Answer, Group, Outcome, TIMEOUT_MAX, insight::run_in};
+use super::{
+    admission::GroupAdmission,
+    answer::{Answer, Outcome},
+    cache::LocalCache,
+    editor::{Draft, Editor, Editors},
+    handoff::GroupHandoff,
+    hot::HotCopies,
+    insight::{GroupSpans, RequestCounters, run_in},
+    parts::GroupParts,
+    read::ReadPath,
+    write::WritePath,
+};
 use crate::{
     Error, ErrorKind, Key,
-    cluster::{KeyRoute, no_owner_error},
-    message::{Condition, EDIT_RESULTS_LEN_MAX, EditCall, PeerError, PeerWrite, SlotCall, WriteOp},
+    cluster::{Cluster, KeyRoute, no_owner_error},
+    message::{Condition, EDIT_RESULTS_LEN_MAX, EditCall, PeerError, PeerWrite, SlotCall, TIMEOUT_MAX, WriteOp},
     placement::Slot,
     stats::Protocol,
     store::Tier,
@@ -33,27 +38,65 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_millis(4);
 /// How often an edit starts over. The pauses add up to several seconds, in which a full write queue drains.
 const EDIT_TRIES_MAX: u32 = 2_000;
 
-impl Group {
-    /// Applies `steps` to `key` atomically with the [`Editor`] named `editor`, and returns their results. The edit
-    /// takes effect at most once, and continues if the caller cancels.
-    ///
-    /// # Errors
-    ///
-    /// As for [`put`](Self::put), or the editor's own. [`ErrorKind::Invalid`] if the group has an origin or this node
-    /// lacks the editor. Only after [`ErrorKind::Indeterminate`] may the key have changed.
-    pub async fn edit(&self, key: &Key, editor: &str, steps: Bytes, timeout: Duration) -> Result<Bytes, Error> {
+/// Routes the edits of this node's callers, and runs those of the keys that this node owns.
+pub(crate) struct EditPath {
+    cluster: Arc<Cluster>,
+    cache: Arc<LocalCache>,
+    handoff: Arc<GroupHandoff>,
+    admission: Arc<GroupAdmission>,
+    hot_copies: Arc<HotCopies>,
+    spans: Arc<GroupSpans>,
+    counters: Arc<RequestCounters>,
+    reads: Arc<ReadPath>,
+    writes: Arc<WritePath>,
+    editors: Arc<Editors>,
+}
+
+impl EditPath {
+    pub(super) fn new(
+        parts: &GroupParts,
+        reads: &Arc<ReadPath>,
+        writes: &Arc<WritePath>,
+        editors: &Arc<Editors>,
+    ) -> Self {
+        Self {
+            cluster: parts.cluster.clone(),
+            cache: parts.cache.clone(),
+            handoff: parts.handoff.clone(),
+            admission: parts.admission.clone(),
+            hot_copies: parts.hot_copies.clone(),
+            spans: parts.spans.clone(),
+            counters: parts.counters.clone(),
+            reads: reads.clone(),
+            writes: writes.clone(),
+            editors: editors.clone(),
+        }
+    }
+
+    pub(super) async fn edit(
+        self: &Arc<Self>,
+        key: &Key,
+        editor: &str,
+        steps: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, Error> {
         self.check_editable()?;
-        let (group, editor) = (self.clone(), self.0.editors.get(editor)?);
+        let (this, editor) = (self.clone(), self.editors.get(editor)?);
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        let call =
-            EditCall { group: self.name().clone(), key: key.clone(), editor: editor.name().into(), steps, deadline };
-        let mut edit = async move { group.route_edit(&*editor, &call).await }.boxed();
-        if let Some(span) = self.0.spans.start_edit(key) {
+        let call = EditCall {
+            group: self.cache.name().clone(),
+            key: key.clone(),
+            editor: editor.name().into(),
+            steps,
+            deadline,
+        };
+        let mut edit = async move { this.route_edit(&*editor, &call).await }.boxed();
+        if let Some(span) = self.spans.start_edit(key) {
             edit = run_in(span, edit, |_, _| {});
         }
         // An edit that waits gets a task. Otherwise a caller that stops polling would block the key for everyone.
         let started = {
-            let _context = self.0.cluster.runtime().enter();
+            let _context = self.cluster.runtime().enter();
             edit.as_mut().now_or_never().ok_or_else(|| tokio::spawn(edit.in_current_span()))
         };
         let results = match started {
@@ -63,21 +106,21 @@ impl Group {
                 Err(Error::new(ErrorKind::Indeterminate, message))
             }),
         };
-        results.inspect_err(|error| self.0.failed.writes.add_request(error))
+        results.inspect_err(|error| self.counters.failed.writes.add_request(error))
     }
 
     /// Executes a peer's edit. It is never forwarded again.
     pub(crate) async fn serve_edit(&self, call: &EditCall, protocol: Protocol) -> Result<Bytes, Error> {
-        self.0.cache.stats().server_requests.of(protocol).add(1);
+        self.cache.stats().server_requests.of(protocol).add(1);
         self.check_editable()?;
-        let editor = self.0.editors.get(&call.editor)?;
-        self.edit_as_owner(&*editor, call, self.0.cache.slot_of(&call.key), EDIT_RESULTS_LEN_MAX).await
+        let editor = self.editors.get(&call.editor)?;
+        self.edit_as_owner(&*editor, call, self.cache.slot_of(&call.key), EDIT_RESULTS_LEN_MAX).await
     }
 
     async fn route_edit(&self, editor: &dyn Editor, call: &EditCall) -> Result<Bytes, Error> {
-        let slot = self.0.cache.slot_of(&call.key);
+        let slot = self.cache.slot_of(&call.key);
         let edit_at = |target| self.edit_at(target, editor, call, slot);
-        match self.route_to_owner(&call.key, slot, call.deadline, edit_at).await? {
+        match self.writes.route_to_owner(&call.key, slot, call.deadline, edit_at).await? {
             Some(results) => Ok(results),
             None => Box::pin(self.edit_by_conditional_write(editor, call, slot)).await,
         }
@@ -98,7 +141,7 @@ impl Group {
                 return self.edit_as_owner(editor, call, slot, usize::MAX).await.map(Some).map_err(PeerError::Remote);
             }
         };
-        match owner.edit(self.0.cluster.slot_request(SlotCall::Edit(call.clone())), call.deadline).await {
+        match owner.edit(self.cluster.slot_request(SlotCall::Edit(call.clone())), call.deadline).await {
             // Nothing was written. If the error is the editor's own, it comes up again on this node.
             Err(PeerError::Remote(error)) if error.is_invalid() || error.is_too_large() => Ok(None),
             results => results.map(Some),
@@ -127,19 +170,19 @@ impl Group {
     ) -> Result<Option<Bytes>, Error> {
         // 1. Wait for the key's earlier writes. The operation is not known yet, and admission treats all changes alike.
         let (key, write) = (&call.key, call.to_write(WriteOp::Delete, Condition::Always));
-        let admitted = self.0.admission.admit_write(&write, slot).await?;
-        let locked = match self.wait_for_turn(&write, admitted).await {
+        let admitted = self.admission.admit_write(&write, slot).await?;
+        let locked = match self.writes.wait_for_turn(&write, admitted).await {
             Err(error) if error.kind() == ErrorKind::Overloaded => return Ok(None),
             locked => locked?,
         };
 
         // 2. Run the editor on the value that a get would return.
-        self.0.handoff.pull_from_previous_owner(key, slot).await?;
-        let now = self.now();
-        let entry = self.0.cache.store().get(key.as_bytes(), now).filter(|hit| hit.meta().tier == Tier::Main);
+        self.handoff.pull_from_previous_owner(key, slot).await?;
+        let now = self.cache.now();
+        let entry = self.cache.store().get(key.as_bytes(), now).filter(|hit| hit.meta().tier == Tier::Main);
         let stored = entry.as_ref().map(|hit| hit.meta());
         let (mut draft, condition) = self.draft_of(entry.map(|hit| Answer::from_store(hit, now)))?;
-        let results = self.0.editors.run(editor, &call.steps, &mut draft).await;
+        let results = self.editors.run(editor, &call.steps, &mut draft).await;
         if results.as_ref().is_ok_and(|results| results.len() > results_len_max) {
             return Err(Error::new(ErrorKind::TooLarge, "the results do not fit into a reply: nothing was written"));
         }
@@ -147,18 +190,18 @@ impl Group {
         // 3. Without a change, the results hold if no other node has owned the key meanwhile.
         let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
         let Some(op) = draft.into_op().filter(|_| results.is_ok()) else {
-            let has_kept_slot = self.0.admission.has_kept_slot(key, &locked).await;
+            let has_kept_slot = self.admission.has_kept_slot(key, &locked).await;
             return if has_kept_slot { results.map(Some) } else { Err(Error::not_owner()) };
         };
 
         // 4. Revoke the hot copies and commit. The condition fails if the entry has expired, or was evicted or
         //    invalidated by a mark, since step 2.
         let write = PeerWrite { op, condition, ..write };
-        self.check_write(&write)?;
-        self.0.hot_copies.end_leases(key, slot, Some(call.deadline)).await?;
-        match self.commit_to_store(&write, kept, locked, &|_| {}).await {
+        self.writes.check_write(&write)?;
+        self.hot_copies.end_leases(key, slot, Some(call.deadline)).await?;
+        match self.writes.commit_to_store(&write, kept, locked, &|_| {}).await {
             Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
-            committed => self.count_write(committed).and(results).map(Some),
+            committed => self.writes.count_write(committed).and(results).map(Some),
         }
     }
 
@@ -171,15 +214,16 @@ impl Group {
         slot: Slot,
     ) -> Result<Bytes, Error> {
         let _turn =
-            timeout_at(call.deadline, self.0.editors.lock_for_fallback(slot)).await.map_err(|_| timed_out_error())?;
+            timeout_at(call.deadline, self.editors.lock_for_fallback(slot)).await.map_err(|_| timed_out_error())?;
         let attempt = || async move {
-            let answer = self.get(call.key.as_bytes(), call.deadline.saturating_duration_since(Instant::now())).await?;
+            let answer =
+                self.reads.get(call.key.as_bytes(), call.deadline.saturating_duration_since(Instant::now())).await?;
             let (mut draft, condition) = self.draft_of(Some(answer))?;
-            let results = self.0.editors.run(editor, &call.steps, &mut draft).await?;
+            let results = self.editors.run(editor, &call.steps, &mut draft).await?;
             let Some(op) = draft.into_op() else { return Ok(Some(results)) };
             let write = call.to_write(op, condition);
-            self.check_write(&write)?;
-            match self.route_write(write).await {
+            self.writes.check_write(&write)?;
+            match self.writes.route_write(write).await {
                 Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
                 written => written.map(|_| Some(results)),
             }
@@ -199,7 +243,7 @@ impl Group {
             if let Some(results) = attempt().await? {
                 return Ok(results);
             }
-            sleep(RETRY_PAUSE_MAX.mul_f64(self.0.cluster.with_rng(|rng| rng.f64()))).await;
+            sleep(RETRY_PAUSE_MAX.mul_f64(self.cluster.with_rng(|rng| rng.f64()))).await;
         }
         let message = "too many writes compete for the key: nothing was written, try again";
         Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)))
@@ -216,11 +260,11 @@ impl Group {
             }
             Some(_) => return Err(Error::new(ErrorKind::Invalid, "the key's owner runs groupcache, which can't edit")),
         };
-        Ok((draft.in_group(self.0.cache.config().ttl, self.0.cache.settings().value_len_max()), condition))
+        Ok((draft.in_group(self.cache.config().ttl, self.cache.settings().value_len_max()), condition))
     }
 
     fn check_editable(&self) -> Result<(), Error> {
-        if self.has_origin() {
+        if self.cache.has_origin() {
             let message = "the group has an origin, so its keys can't be changed in place: use a group without one";
             return Err(Error::new(ErrorKind::Invalid, message));
         }

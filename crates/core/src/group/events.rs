@@ -9,7 +9,10 @@ use std::sync::{
 
 use tokio::sync::broadcast::{self, error::RecvError};
 
-use crate::{Key, group::Group, store::EvictionReason};
+use crate::{
+    Key,
+    store::{EvictionReason, MemoryStore},
+};
 
 /// How many events a subscriber may fall behind. That is a sweep's worth of expired entries and as many again, in
 /// about 1 MiB if the keys are short.
@@ -47,7 +50,7 @@ impl<K> Event<K> {
     }
 }
 
-/// A subscription to a group's [events](Event), from [`Group::events`].
+/// A subscription to a group's [events](Event), from [`Group::events`](crate::Group::events).
 ///
 /// ```
 /// use larder_core::{Group, group::Event};
@@ -85,7 +88,7 @@ impl Drop for GroupEvents {
 
 /// A group's sender of events. It is created for the first subscriber.
 #[derive(Default)]
-pub(in crate::group) struct EventSource(OnceLock<EventSender>);
+pub(super) struct EventSource(OnceLock<EventSender>);
 
 #[derive(Clone)]
 struct EventSender {
@@ -107,22 +110,17 @@ impl EventSender {
 
 impl EventSource {
     #[inline]
-    pub(in crate::group) fn loaded(&self, key: &Key) {
+    pub(super) fn loaded(&self, key: &Key) {
         if let Some(sender) = self.0.get() {
             sender.send(Event::Loaded, key.as_bytes());
         }
     }
-}
 
-impl Group {
-    /// Subscribes to the events of the keys that this node owns, from now on, and of those it is still handing off.
-    /// Hot copies and cached "not found" results cause no events, and neither does a put.
-    #[must_use]
-    pub fn events(&self) -> GroupEvents {
-        let sender = self.0.cache.events().0.get_or_init(|| {
+    pub(super) fn subscribe(&self, store: &MemoryStore) -> GroupEvents {
+        let sender = self.0.get_or_init(|| {
             let sender = EventSender { channel: broadcast::Sender::new(EVENTS_MAX), subscribers: Arc::default() };
             let listener = sender.clone();
-            self.0.cache.store().listen(move |key, reason| listener.send(removal_event(reason), key));
+            store.listen(move |key, reason| listener.send(removal_event(reason), key));
             sender
         });
         sender.subscribers.fetch_add(1, Ordering::Relaxed);

@@ -1,0 +1,165 @@
+//! [`FlushPath`]: what the journal's flusher needs from a write-behind group, before and after each flush (B2, B5).
+
+use std::{any::Any, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::{cache::LocalCache, journal::GroupJournal, origin_calls::OriginCalls, parts::GroupParts, write::WritePath};
+use crate::{
+    Error, Key, Moment, Store, Update, UpdateError,
+    cluster::Cluster,
+    message::{Condition, PeerWrite, Settlement, WriteOp},
+    origin::Origin,
+    ownership::SlotGate,
+    ports::origin_store::Applied,
+    stats::RequestResult,
+};
+
+pub(crate) struct FlushPath {
+    cluster: Arc<Cluster>,
+    gate: Arc<SlotGate>,
+    cache: Arc<LocalCache>,
+    origin: Arc<OriginCalls>,
+    journal: Arc<GroupJournal>,
+    writes: Arc<WritePath>,
+}
+
+impl FlushPath {
+    pub(super) fn new(parts: &GroupParts, writes: &Arc<WritePath>) -> Self {
+        Self {
+            cluster: parts.cluster.clone(),
+            gate: parts.gate.clone(),
+            cache: parts.cache.clone(),
+            origin: parts.origin.clone(),
+            journal: parts.journal.clone(),
+            writes: writes.clone(),
+        }
+    }
+
+    /// Acquires a permit for one flush, once this node is sure that it still owns its keys (A1).
+    pub(super) fn origin_turn(self: &Arc<Self>) -> BoxFuture<'static, Box<dyn Any + Send>> {
+        let permit = self.origin.get().map(Origin::acquire_flush_permit);
+        let this = self.clone();
+        Box::pin(async move {
+            let permit = match permit {
+                Some(permit) => Box::new(permit.await) as Box<dyn Any + Send>,
+                None => Box::new(()),
+            };
+            this.gate.confirm_membership().await;
+            this.gate.wait_for_quorum().await;
+            if this.cluster.contact().has_ended() {
+                // A peer may have taken over the key and flushed a newer write. The journal keeps the record.
+                drop(permit);
+                return std::future::pending().await;
+            }
+            permit
+        })
+    }
+
+    /// Persists the outcomes of flushed writes, and invalidates the keys that the origin may not have taken.
+    pub(super) async fn settle(&self, settlements: Vec<Settlement>) -> Result<(), Error> {
+        let rejected = self.journal.settle(settlements).await?;
+        // Invalidate last. While the record exists, a get would cache it again.
+        for key in rejected {
+            self.invalidate_rejected_key(key).await;
+        }
+        Ok(())
+    }
+
+    /// Invalidates a key on all nodes because the origin did not accept the cached value.
+    async fn invalidate_rejected_key(&self, key: Key) {
+        self.gate.wait_for_quorum().await;
+        let invalidate = PeerWrite {
+            group: self.cache.name().clone(),
+            key,
+            op: WriteOp::Invalidate { ends_guard: false },
+            condition: Condition::Always,
+            idempotency_key: None,
+            deadline: Instant::now() + self.cache.config().hard_timeout,
+            trace: None,
+        };
+        if let Err(error) = self.writes.route_write(invalidate).await {
+            tracing::warn!(group = %self.cache.name(), %error, "failed to invalidate a value that the origin rejected");
+        }
+    }
+
+    /// Wraps `store` so that its requests appear in this group's origin metrics.
+    pub(crate) fn metered_store(self: &Arc<Self>, store: Arc<dyn Store>) -> Arc<dyn Store> {
+        Arc::new(MeteredStore { store, path: self.clone() })
+    }
+}
+
+/// A [`Store`] wrapper that records each flush in the group's origin metrics, and notes the keys that have to be
+/// invalidated after it.
+struct MeteredStore {
+    store: Arc<dyn Store>,
+    path: Arc<FlushPath>,
+}
+
+/// Records a request's duration and result when dropped. A cancelled request counts as a timeout.
+struct OriginWriteTimer<'a> {
+    path: &'a FlushPath,
+    start: Moment,
+    result: RequestResult,
+}
+
+impl MeteredStore {
+    fn start_timer(&self) -> OriginWriteTimer<'_> {
+        OriginWriteTimer { path: &self.path, start: self.path.cache.now(), result: RequestResult::Timeout }
+    }
+}
+
+impl Drop for OriginWriteTimer<'_> {
+    fn drop(&mut self) {
+        let stats = &self.path.cache.stats().origin_write;
+        stats.duration.observe(self.path.cache.now().since(self.start));
+        stats.results.of(self.result).add(1);
+        if let Some(origin) = self.path.origin.get().filter(|_| self.result == RequestResult::Timeout) {
+            origin.log.failures.add(None, &"the origin did not answer a write in time", None);
+        }
+    }
+}
+
+impl OriginWriteTimer<'_> {
+    fn finish(mut self, results: &[Result<Applied, UpdateError>]) {
+        self.result = if results.iter().all(Result::is_ok) { RequestResult::Ok } else { RequestResult::Error };
+        if let Some(origin) = self.path.origin.get() {
+            origin.log.count_failed_write(results);
+        }
+    }
+}
+
+impl Store for MeteredStore {
+    fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
+        Box::pin(async move {
+            let result = self.update_many(vec![update]).await.pop();
+            result.unwrap_or_else(|| Err(UpdateError::unknown("no response")))
+        })
+    }
+
+    fn update_batch_len_max(&self) -> usize {
+        self.store.update_batch_len_max()
+    }
+
+    fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
+        Box::pin(async move {
+            let timer = self.start_timer();
+            let keys: Vec<Key> = updates.iter().map(|update| update.key.clone()).collect();
+            let updates = updates.into_iter().map(|update| self.path.origin.as_spelled(update)).collect();
+            let results = self.store.flush_and_confirm(updates).await;
+            timer.finish(&results);
+            let note = |(key, result): (Key, Result<Applied, UpdateError>)| {
+                if result? == Applied::Unconfirmed || self.path.origin.may_be_alias(&key) {
+                    self.path.journal.invalidate_once_settled(key);
+                }
+                Ok(())
+            };
+            keys.into_iter().zip(results).map(note).collect()
+        })
+    }
+
+    fn fences(&self) -> bool {
+        self.store.fences()
+    }
+}

@@ -1,0 +1,222 @@
+//! The methods of [`Group`] that read values.
+
+use std::{future::Future, time::Duration};
+
+use futures_util::future::BoxFuture;
+
+use super::Group;
+use crate::{
+    Error, LoadError, Value, Version,
+    group::{
+        answer::{Answer, IsReadable},
+        fill::{Fill, Filled},
+        scan::ScanPage,
+    },
+    message::{PeerResponse, ReceivedGet},
+    ports::transport::ServeResult,
+    stats::Protocol,
+    store::Hit,
+};
+
+impl Group {
+    /// Looks up `key` in the local store only, without waiting or allocating.
+    #[inline]
+    #[must_use]
+    pub fn get_now(&self, key: &[u8]) -> Option<Answer> {
+        self.0.paths.reads.get_now(key)
+    }
+
+    /// Gets the value of `key` from the local store, the key's owner or the origin. `timeout` is capped at
+    /// [`TIMEOUT_MAX`](crate::group::TIMEOUT_MAX).
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`Error`] if the key is malformed, the origin fails, the timeout elapses, or no node that can serve
+    /// the key is reachable. A missing value is not an error.
+    pub async fn get(&self, key: impl AsRef<[u8]>, timeout: Duration) -> Result<Answer, Error> {
+        let key = key.as_ref();
+        match self.get_now(key) {
+            Some(answer) => Ok(answer),
+            None => self.fetch(key, timeout).await,
+        }
+    }
+
+    /// Runs the miss path of [`get`](Self::get). Call this after [`get_now`](Self::get_now) returned `None`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`get`](Self::get).
+    pub async fn fetch(&self, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
+        self.0.paths.reads.fetch(key, timeout).await
+    }
+
+    /// Gets several keys concurrently and returns the results in the order of `keys`. Misses on keys that this node
+    /// owns are loaded in batches if the loader supports it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if there are more than
+    /// [`GET_MANY_MAX`](crate::group::GET_MANY_MAX) keys. All other errors are reported per key.
+    pub async fn get_many<K: AsRef<[u8]>>(
+        &self,
+        keys: &[K],
+        timeout: Duration,
+    ) -> Result<Vec<Result<Answer, Error>>, Error> {
+        self.0.paths.reads.get_many(keys, timeout).await
+    }
+
+    /// Hints that `keys` are about to be read or written, so that their misses of the CPU's cache overlap.
+    #[doc(hidden)]
+    pub fn prefetch(&self, keys: &[&[u8]]) {
+        self.0.parts.cache.store().prefetch(keys);
+    }
+
+    /// Returns the fresh entry that the key's owner has cached, if any. Unlike [`get`](Self::get), it never calls the
+    /// origin, not even for a refresh.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key is malformed or its owner is unreachable, and with
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) over the HTTP peer transport.
+    pub async fn peek(&self, key: &[u8], timeout: Duration) -> Result<Option<Answer>, Error> {
+        self.0.paths.reads.peek(key, timeout).await
+    }
+
+    /// Returns this node's entry for `key`, even one that it may not serve. Unlike a get, this counts nothing, loads
+    /// nothing and leaves the eviction order as it is.
+    #[must_use]
+    pub fn inspect(&self, key: &[u8]) -> Option<Hit> {
+        self.0.parts.cache.store().peek(key, self.0.parts.cache.now())
+    }
+
+    /// Serves a batch of peer requests and returns the replies in order. Misses on keys that this node owns are loaded
+    /// in batches if the loader supports it.
+    ///
+    /// Requests are never forwarded, except by a stand-in that can reach the owner (G3).
+    #[must_use]
+    pub fn serve_all(&self, requests: Vec<ReceivedGet>, protocol: Protocol) -> Vec<ServeResult> {
+        self.0.paths.server.serve_all(requests, protocol)
+    }
+
+    /// Serves one get request from a peer. The task's [`TraceHeaders`](crate::trace::TraceHeaders) name the parent of
+    /// its span.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`get`](Self::get). The [`Error`] should be returned to the requester.
+    pub async fn serve(&self, request: ReceivedGet, protocol: Protocol) -> Result<PeerResponse, Error> {
+        self.0.paths.server.serve(request, protocol).await
+    }
+
+    /// Replaces an `answer` whose value is not readable, in a group with an origin. Unless `may_substitute`, only a
+    /// value from the owner will do.
+    ///
+    /// # Errors
+    ///
+    /// As for [`get`](Self::get), and a retryable error if the value may be an unflushed write or nothing may replace
+    /// it.
+    #[doc(hidden)]
+    pub fn replace_unreadable<'a>(
+        &'a self,
+        key: &'a [u8],
+        answer: Answer,
+        is_readable: IsReadable<'a>,
+        may_substitute: bool,
+    ) -> BoxFuture<'a, Result<Answer, Error>> {
+        self.0.paths.substitutes.replace_unreadable(key, answer, is_readable, may_substitute)
+    }
+
+    /// Gets `key`. On a miss, exactly one caller in the cluster receives a ticket and has `fill_time` to load the key.
+    /// The others wait for that load until `timeout`, which is capped at [`TIMEOUT_MAX`](crate::group::TIMEOUT_MAX).
+    /// Plain gets never wait.
+    ///
+    /// # Errors
+    ///
+    /// As for [`get`](Self::get), and [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the group has an origin,
+    /// `fill_time` is not between 1 ms and [`FILL_TIME_MAX`](crate::group::FILL_TIME_MAX), or the peer transport is
+    /// HTTP.
+    pub async fn get_or_ticket(
+        &self,
+        key: impl AsRef<[u8]>,
+        fill_time: Duration,
+        timeout: Duration,
+    ) -> Result<Fill, Error> {
+        self.0.paths.fills()?.get_or_ticket(key.as_ref(), fill_time, timeout).await
+    }
+
+    /// Gives up the ticket with this [ID](crate::group::FillTicket::into_id), so that the next waiter loads at once.
+    /// Does nothing if the ticket is no longer open.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the group has an origin or the key's owner is unreachable. The ticket then expires by itself.
+    pub async fn abandon_ticket(&self, key: impl AsRef<[u8]>, id: Version, timeout: Duration) -> Result<(), Error> {
+        self.0.paths.fills()?.abandon_ticket(key.as_ref(), id, timeout).await
+    }
+
+    /// Gets `key`, and on a miss runs `load` in the caller's task, once in the whole cluster. Other callers wait for
+    /// its value. If `load` fails, is cancelled or exceeds the group's `hard_timeout`, the next caller runs its own.
+    ///
+    /// The answer of a caller that loaded has no version or ttl.
+    ///
+    /// If a write or invalidation overtakes the load, the caller still gets the value, but it is not cached. The
+    /// callers on a node share uncached loads if several fills in a row leave the key missing, or if the owner of an
+    /// eventually consistent key is unreachable. If such a load fails, up to 16 of them run their own at once.
+    ///
+    /// # Errors
+    ///
+    /// The error of this caller's own `load`, or as for [`get_or_ticket`](Self::get_or_ticket). A value within
+    /// `stale_if_error` is returned instead.
+    pub async fn get_with<F>(&self, key: impl AsRef<[u8]>, load: impl FnOnce() -> F) -> Result<Answer, Error>
+    where
+        F: Future<Output = Result<Option<Value>, LoadError>>,
+    {
+        self.get_with_ttl(key.as_ref(), &|_| true, false, move || async move { Ok((load().await?, None)) }).await
+    }
+
+    /// Like [`get_with`](Self::get_with), but `load` also returns a ttl, and a stale value must be readable. With
+    /// `replaces_unreadable`, a cached value that is not readable counts as a miss.
+    ///
+    /// # Errors
+    ///
+    /// As for [`get_with`](Self::get_with).
+    #[doc(hidden)]
+    pub async fn get_with_ttl<F>(
+        &self,
+        key: &[u8],
+        is_readable: IsReadable<'_>,
+        replaces_unreadable: bool,
+        load: impl FnOnce() -> F,
+    ) -> Result<Answer, Error>
+    where
+        F: Future<Output = Result<Filled, LoadError>>,
+    {
+        self.0.paths.fills()?.get_with(key, is_readable, replaces_unreadable, load).await
+    }
+
+    /// Returns the next page of the keys that start with `prefix` and have a fresh value at their owner. Start with
+    /// cursor 0, and continue until a page's cursor is 0. Nothing is loaded, and the eviction order does not change.
+    ///
+    /// `count` is a hint: a page may have fewer keys, or a few hundred more. A key that is cached throughout the scan
+    /// is returned, and more than once only if the owners change. A group with an origin may omit entries that are
+    /// being handed off.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::OwnerUnreachable`](crate::ErrorKind::OwnerUnreachable) or
+    ///   [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) if an owner does not answer. `cursor` stays valid.
+    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if an owner runs an older version, or the peer transport is
+    ///   HTTP.
+    pub async fn scan(&self, cursor: u64, prefix: &[u8], count: usize, timeout: Duration) -> Result<ScanPage, Error> {
+        self.0.parts.cluster.runtime().run(|| self.0.paths.scanner.scan(cursor, prefix, count, timeout)).await
+    }
+
+    /// Counts the keys that a [scan](Self::scan) would return. Every owner examines all its entries for this.
+    ///
+    /// # Errors
+    ///
+    /// As for [`scan`](Self::scan). It also times out if a handoff does not end in time.
+    pub async fn count_keys(&self, timeout: Duration) -> Result<u64, Error> {
+        self.0.parts.cluster.runtime().run(|| self.0.paths.scanner.count_keys(timeout)).await
+    }
+}

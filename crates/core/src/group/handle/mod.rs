@@ -1,0 +1,240 @@
+//! [`Group`]: the public face of a group. It wires the parts and paths together, and passes each call to one of them.
+
+mod gets;
+mod reports;
+mod writes;
+
+use std::{
+    any::Any,
+    fmt,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use super::{
+    cache::LocalCache,
+    config::GroupConfig,
+    edit::EditPath,
+    feed::FeedState,
+    fill::FillPath,
+    flush::FlushPath,
+    handoff::GroupHandoff,
+    host::GroupHost,
+    hot::HotCopies,
+    issuer::needless_ticket_error,
+    marks::GroupMarks,
+    parts::{GroupParts, GroupWriteMode},
+    read::{GetServer, LoadLocks, ReadPath},
+    scan::KeyScanner,
+    ticket_calls::TicketCalls,
+    unreadable::Substitutes,
+    write::WritePath,
+    write_state::WriteState,
+};
+use crate::{Error, Key, Loader, View, origin::Origin, placement::Slot};
+
+/// A named set of keys that share one origin and one configuration. Cheap to clone.
+#[derive(Clone)]
+pub struct Group(pub(super) Arc<GroupInner>);
+
+impl fmt::Debug for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Group").field(self.name()).finish()
+    }
+}
+
+pub(super) struct GroupInner {
+    pub(super) parts: GroupParts,
+    pub(super) paths: GroupPaths,
+}
+
+/// The types that run a group's requests. Each holds only parts, and paths that are listed before it.
+pub(crate) struct GroupPaths {
+    pub(super) reads: Arc<ReadPath>,
+    writes: Arc<WritePath>,
+    pub(crate) server: Arc<GetServer>,
+    pub(crate) edits: Arc<EditPath>,
+    pub(crate) flushes: Arc<FlushPath>,
+    pub(crate) feed: FeedState,
+    pub(crate) scanner: KeyScanner,
+    pub(crate) ticket_calls: Arc<TicketCalls>,
+    substitutes: Arc<Substitutes>,
+    /// `None` if the group has an origin.
+    fills: Option<Arc<FillPath>>,
+}
+
+impl GroupPaths {
+    fn new(host: &GroupHost, parts: &GroupParts) -> Self {
+        let reads = Arc::new(ReadPath::new(parts, LoadLocks::new(host, &parts.cache, &parts.handoff)));
+        let writes = Arc::new(WritePath::new(parts));
+        let ticket_calls = Arc::new(TicketCalls::new(parts, &writes));
+        Self {
+            server: Arc::new(GetServer::new(parts, &reads)),
+            edits: Arc::new(EditPath::new(parts, &reads, &writes, &host.editors)),
+            flushes: Arc::new(FlushPath::new(parts, &writes)),
+            feed: FeedState::new(parts, &writes),
+            scanner: KeyScanner::new(parts),
+            substitutes: Arc::new(Substitutes::new(parts, &reads, &ticket_calls)),
+            fills: (!parts.cache.has_origin()).then(|| Arc::new(FillPath::new(parts, &reads, &writes, &ticket_calls))),
+            reads,
+            writes,
+            ticket_calls,
+        }
+    }
+
+    pub(super) fn fills(&self) -> Result<&Arc<FillPath>, Error> {
+        self.fills.as_ref().ok_or_else(needless_ticket_error)
+    }
+}
+
+impl Group {
+    pub(crate) fn new(
+        host: &GroupHost,
+        name: Arc<str>,
+        config: GroupConfig,
+        loader: Option<Arc<dyn Loader>>,
+        writes: GroupWriteMode,
+    ) -> Self {
+        let parts = GroupParts::new(host, name, config, loader, writes);
+        let paths = GroupPaths::new(host, &parts);
+        Self(Arc::new(GroupInner { parts, paths }))
+    }
+
+    /// Returns the group's name.
+    #[must_use]
+    pub fn name(&self) -> &Arc<str> {
+        self.0.parts.cache.name()
+    }
+
+    /// Returns the current configuration.
+    #[must_use]
+    pub fn config(&self) -> Arc<GroupConfig> {
+        self.0.parts.cache.settings().to_arc()
+    }
+
+    /// Replaces the configuration. The new settings apply to later loads and puts. Cached entries stay, as far as
+    /// they fit the capacity.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) and changes nothing if `config` is invalid or modifies
+    /// a setting that is fixed while the group is open: `consistency`, `policy`, or `hard_timeout` and `hot_lease`
+    /// (peers may be waiting for these to elapse).
+    pub fn set_config(&self, config: GroupConfig) -> Result<(), Error> {
+        self.0.parts.cache.settings().update(config, self.0.parts.cache.store())?;
+        loop {
+            let view = self.0.parts.cluster.view();
+            self.0.parts.origin.resize_limit(&view);
+            // Retry if the view changed, or we could overwrite the limit that was computed for the newer view.
+            if self.0.parts.cluster.peek_view().number() == view.number() {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(crate) fn cache(&self) -> &LocalCache {
+        &self.0.parts.cache
+    }
+
+    pub(crate) fn marks(&self) -> &GroupMarks {
+        &self.0.parts.marks
+    }
+
+    pub(crate) fn handoff(&self) -> &GroupHandoff {
+        &self.0.parts.handoff
+    }
+
+    pub(crate) fn write_state(&self) -> &Arc<WriteState> {
+        &self.0.parts.write_state
+    }
+
+    pub(crate) fn hot_copies(&self) -> &HotCopies {
+        &self.0.parts.hot_copies
+    }
+
+    pub(crate) fn paths(&self) -> &GroupPaths {
+        &self.0.paths
+    }
+
+    pub(crate) fn host(&self) -> &dyn Any {
+        &*self.0.parts.node
+    }
+
+    /// Returns whether the group uses strong consistency.
+    #[must_use]
+    pub fn is_strong(&self) -> bool {
+        self.0.parts.cache.is_strong()
+    }
+
+    /// Returns the timeout for a request that has none of its own: [`TIMEOUT_DEFAULT`](crate::group::TIMEOUT_DEFAULT),
+    /// or enough for a longer `hard_timeout`, up to [`TIMEOUT_MAX`](crate::group::TIMEOUT_MAX).
+    #[must_use]
+    pub fn default_timeout(&self) -> Duration {
+        self.0.parts.default_timeout
+    }
+
+    /// Returns whether the group has an origin.
+    #[must_use]
+    pub fn has_origin(&self) -> bool {
+        self.0.parts.cache.has_origin()
+    }
+
+    /// Returns whether the origin's keys are [paths with queries](Loader::has_queries_in_keys).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_queries_in_keys(&self) -> bool {
+        self.0.parts.origin.get().is_some_and(Origin::has_queries_in_keys)
+    }
+
+    /// Returns whether puts and deletes are written to the origin before they are acknowledged.
+    #[must_use]
+    pub fn writes_through(&self) -> bool {
+        self.0.parts.origin.is_writable()
+    }
+
+    /// Returns whether puts and deletes are journaled first and flushed to the origin later.
+    #[must_use]
+    pub fn writes_behind(&self) -> bool {
+        self.0.parts.cache.writes_behind()
+    }
+
+    /// Scans up to `entries_max` entries and frees the expired ones. Returns how many were removed.
+    pub fn sweep(&self, entries_max: usize) -> usize {
+        let now = self.0.parts.cache.now();
+        self.0.parts.cache.tickets().sweep(now);
+        self.0.parts.counters.hot_keys.maintain(now);
+        self.0.parts.curve.update(now);
+        self.0.parts.cache.store().sweep(now, entries_max)
+    }
+
+    /// Handles a new member list. Running fetches of keys that this node lost or gained may no longer cache their
+    /// results (W3, W4). The node's share of `origin_budget` is recomputed.
+    pub(crate) fn change_view(&self, old: &View, new: &View) {
+        let moved = |key: &Key| {
+            let slot = Slot::of(self.name(), key.as_bytes());
+            old.is_mine(slot, key.as_bytes()) != new.is_mine(slot, key.as_bytes())
+        };
+        self.0.parts.cache.detach_where(moved);
+        self.0.parts.origin.resize_limit(new);
+    }
+
+    /// Frees the entries and the flusher, although requests may still hold the group.
+    pub(crate) fn release_resources(&self) {
+        self.0.parts.cache.detach_all_flights();
+        self.0.parts.cache.clear_store();
+        self.0.parts.journal.replicas().into_iter().for_each(|replicas| replicas.close_group(self.name()));
+    }
+}
+
+/// Tells a group whether its user has set `negative_ttl`. If so, it limits an origin's lifetime for "not found" even
+/// when it equals the default.
+pub fn mark_negative_ttl(group: &Group, is_set: bool) {
+    group.0.parts.cache.settings().mark_negative_ttl(is_set);
+}
+
+/// Makes the group name the key of a failed load in its log and its [`Failures`](crate::stats::Failures).
+pub fn name_failed_keys(group: &Group) {
+    if let Some(origin) = group.0.parts.origin.get() {
+        origin.log.names_keys.store(true, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,101 @@
+//! The methods of [`Group`] that report on it.
+
+use super::Group;
+use crate::{
+    group::{
+        events::GroupEvents,
+        insight::{FailedRequests, HotKey, MissRatioCurve},
+        journal::RecordStats,
+    },
+    origin::Origin,
+    stats::{Counter, Failures, GroupStats},
+    store::StoreStats,
+};
+
+impl Group {
+    /// Returns the group's counters and histograms.
+    #[must_use]
+    pub fn stats(&self) -> &GroupStats {
+        self.0.parts.cache.stats()
+    }
+
+    /// Returns the size and eviction statistics of the local store.
+    #[must_use]
+    pub fn store_stats(&self) -> StoreStats {
+        self.0.parts.cache.store().stats()
+    }
+
+    /// Returns the number of origin requests in flight.
+    #[must_use]
+    pub fn origin_in_flight(&self) -> usize {
+        self.0.parts.origin.get().map_or(0, Origin::in_flight)
+    }
+
+    /// Returns whether this node is subscribed to the origin's change feed, or `None` unless it
+    /// [follows](Self::follow_feed) one. Two nodes of a healthy cluster are subscribed.
+    #[must_use]
+    pub fn is_feed_connected(&self) -> Option<bool> {
+        self.0.paths.feed.is_connected()
+    }
+
+    /// Subscribes to the events of the keys that this node owns, from now on, and of those it is still handing off.
+    /// Hot copies and cached "not found" results cause no events, and neither does a put.
+    #[must_use]
+    pub fn events(&self) -> GroupEvents {
+        self.0.parts.cache.events().subscribe(self.0.parts.cache.store())
+    }
+
+    /// Estimates the hit ratio that this node would have had in the last minutes at other capacities.
+    ///
+    /// A larger capacity shows its full benefit only after the node has seen enough keys to fill it.
+    #[must_use]
+    pub fn miss_ratio_curve(&self) -> MissRatioCurve {
+        self.0.parts.curve.miss_ratio_curve()
+    }
+
+    /// Returns up to `count` of the keys that this node's callers requested most in the last seconds, highest rate
+    /// first. Rates are sampled, so keys with less than about 0.2% of the group's gets may be missing or misplaced.
+    #[must_use]
+    pub fn hot_keys(&self, count: usize) -> Vec<HotKey> {
+        self.0.parts.counters.hot_keys.hottest(count)
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn failed_requests(&self) -> &FailedRequests {
+        &self.0.parts.counters.failed
+    }
+
+    /// Returns the failed loads and writes that the origin did not blame on their key or value.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn origin_failures(&self) -> Option<&Failures> {
+        self.0.parts.origin.get().map(|origin| &origin.log.failures)
+    }
+
+    /// Returns why this node can't follow the origin's change feed although it should.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn feed_failure(&self) -> Option<String> {
+        self.0.paths.feed.failure()
+    }
+
+    /// Returns how many of this node's [gets](GroupStats::gets) were [answered from
+    /// memory](crate::Answer::is_cluster_hit).
+    #[must_use]
+    pub fn cluster_hits(&self) -> u64 {
+        self.0.parts.counters.cluster_hits()
+    }
+
+    /// Counts the cached values that a caller on this node could not decode.
+    #[must_use]
+    pub fn undecodable_values(&self) -> &Counter {
+        &self.0.parts.counters.undecodable
+    }
+
+    /// Returns the group's journal statistics, or `None` if it does not use write-behind.
+    #[must_use]
+    pub fn record_stats(&self) -> Option<RecordStats> {
+        self.0.parts.journal.replicas().map(|replicas| replicas.record_stats(self.name()))
+    }
+}

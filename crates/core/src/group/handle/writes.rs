@@ -1,0 +1,210 @@
+//! The methods of [`Group`] that change or invalidate values.
+
+use std::{any::Any, convert::Infallible, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use super::Group;
+use crate::{
+    Error, ErrorKind, Key, Locks, Value, Version,
+    group::{
+        editor::{
+            Editor,
+            built_in::{Increment, SetTtl},
+        },
+        marks::{MARKS_AT_ONCE_MAX, marks_for_tags},
+        write::WriteOptions,
+    },
+    message::{Condition, PeerWrite, Settlement, WriteOp},
+    ports::change_feed::ChangeFeed,
+    stats::Protocol,
+    store::Mark,
+};
+
+impl Group {
+    /// Stores a value on the key's owner, and in the origin if the group writes to it. `ttl` overrides the group's ttl.
+    /// Returns the new version if the peer transport reports it.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::ReadOnly`] if the group has an origin but does not write to it.
+    /// - [`ErrorKind::TooLarge`] if the value exceeds the size limit.
+    /// - [`ErrorKind::VersionMismatch`] if `condition` is not met.
+    /// - [`ErrorKind::OwnerUnreachable`] if no owner accepted the write. Nothing was written.
+    /// - [`ErrorKind::Origin`] if the origin rejected the write.
+    /// - [`ErrorKind::Indeterminate`] if the write may or may not have been applied.
+    pub async fn put(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: Value,
+        ttl: Option<Duration>,
+        condition: Condition,
+        timeout: Duration,
+    ) -> Result<Option<Version>, Error> {
+        let options = WriteOptions { condition, timeout, ..WriteOptions::default() };
+        self.0.paths.writes.write(key.as_ref(), WriteOp::Put { value, ttl }, options).await
+    }
+
+    /// Deletes a value from the cache, and from the origin if the group writes to it. If the origin is read-only, the
+    /// next get loads the value again.
+    ///
+    /// # Errors
+    ///
+    /// As for [`put`](Self::put).
+    pub async fn delete(
+        &self,
+        key: impl AsRef<[u8]>,
+        condition: Condition,
+        timeout: Duration,
+    ) -> Result<Option<Version>, Error> {
+        self.0
+            .paths
+            .writes
+            .write(key.as_ref(), WriteOp::Delete, WriteOptions { condition, timeout, ..WriteOptions::default() })
+            .await
+    }
+
+    /// Removes `key` from the cache on all nodes. The origin is not modified.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`put`](Self::put), but is also allowed in a read-only group.
+    pub async fn invalidate(&self, key: impl AsRef<[u8]>, timeout: Duration) -> Result<(), Error> {
+        self.0.paths.writes.invalidate(key.as_ref(), timeout).await
+    }
+
+    /// Removes several keys from the cache on all nodes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Invalid`] and changes nothing if a key is malformed or there are more than
+    /// [`INVALIDATE_MANY_MAX`](crate::group::INVALIDATE_MANY_MAX). Otherwise returns the first error, and other keys
+    /// may already be invalidated.
+    pub async fn invalidate_many<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Result<(), Error> {
+        self.0.paths.writes.invalidate_many(keys, timeout).await
+    }
+
+    /// Performs a put, delete or invalidation with the given options.
+    ///
+    /// # Errors
+    ///
+    /// As for [`put`](Self::put), and [`ErrorKind::Invalid`] if the idempotency key is too long.
+    pub async fn write(
+        &self,
+        key: impl AsRef<[u8]>,
+        op: WriteOp,
+        options: WriteOptions,
+    ) -> Result<Option<Version>, Error> {
+        self.0.paths.writes.write(key.as_ref(), op, options).await
+    }
+
+    /// Executes a write that a peer forwarded. It is never forwarded again.
+    ///
+    /// # Errors
+    ///
+    /// As for [`put`](Self::put); [`ErrorKind::OwnerUnreachable`] also if this node isn't the owner.
+    pub async fn serve_write(&self, write: PeerWrite, protocol: Protocol) -> Result<Version, Error> {
+        self.0.paths.writes.serve_write(write, protocol).await
+    }
+
+    /// Applies `steps` to `key` atomically with the [`Editor`] named `editor`, and returns their results. The edit
+    /// takes effect at most once, and continues if the caller cancels.
+    ///
+    /// # Errors
+    ///
+    /// As for [`put`](Self::put), or the editor's own. [`ErrorKind::Invalid`] if the group has an origin or this node
+    /// lacks the editor. Only after [`ErrorKind::Indeterminate`] may the key have changed.
+    pub async fn edit(&self, key: &Key, editor: &str, steps: Bytes, timeout: Duration) -> Result<Bytes, Error> {
+        self.0.paths.edits.edit(key, editor, steps, timeout).await
+    }
+
+    /// Adds `by` to a counter atomically, and returns the sum. A counter is a signed 64-bit integer in decimal text.
+    /// A missing key counts as 0 and gets `ttl_if_new`, or else the group's ttl. An existing key keeps its expiry.
+    ///
+    /// # Errors
+    ///
+    /// As for [`edit`](Self::edit), and [`ErrorKind::Invalid`] if the value is no counter or the sum overflows.
+    pub async fn increment(
+        &self,
+        key: &Key,
+        by: i64,
+        ttl_if_new: Option<Duration>,
+        timeout: Duration,
+    ) -> Result<i64, Error> {
+        Increment::sum_of(&self.edit(key, Increment.name(), Increment::steps(by, ttl_if_new), timeout).await?)
+    }
+
+    /// Sets the remaining ttl of `key`, and returns `false` if the key is missing. With `None` the key never expires,
+    /// and zero removes it.
+    ///
+    /// # Errors
+    ///
+    /// As for [`edit`](Self::edit).
+    pub async fn set_ttl(&self, key: &Key, ttl: Option<Duration>, timeout: Duration) -> Result<bool, Error> {
+        Ok(SetTtl::has_found(&self.edit(key, SetTtl.name(), SetTtl::steps(ttl), timeout).await?))
+    }
+
+    /// Invalidates every cached value that has one of `tags`, on all nodes. The origin is not modified.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::Invalid`] if there are more than [`MARKS_AT_ONCE_MAX`] tags, or the peer transport is HTTP.
+    /// - [`ErrorKind::Indeterminate`] if a member did not confirm in time. Some nodes may still cache the values.
+    pub async fn invalidate_tags<T: AsRef<[u8]>>(&self, tags: &[T], timeout: Duration) -> Result<(), Error> {
+        if tags.len() > MARKS_AT_ONCE_MAX {
+            let message = format!("{} tags in one request: the limit is {MARKS_AT_ONCE_MAX}", tags.len());
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        let marks = marks_for_tags(tags);
+        self.0.parts.cluster.runtime().run(|| self.0.parts.marks.invalidate(&marks, timeout)).await
+    }
+
+    /// Invalidates every cached value of the group, on all nodes. The origin is not modified.
+    ///
+    /// # Errors
+    ///
+    /// As for [`invalidate_tags`](Self::invalidate_tags).
+    pub async fn invalidate_all(&self, timeout: Duration) -> Result<(), Error> {
+        self.0.parts.cluster.runtime().run(|| self.0.parts.marks.invalidate(&[Mark::All], timeout)).await
+    }
+
+    /// Invalidates the changes that `feed` reports, on all nodes, for as long as this future runs.
+    ///
+    /// Call this on every node, and keep it running until the node has shut down. Two nodes listen. After a period
+    /// without a listener the whole group is invalidated, which requires the gRPC transport.
+    pub async fn follow_feed(self, feed: Arc<dyn ChangeFeed>) -> Infallible {
+        self.0.paths.feed.follow(feed).await
+    }
+
+    /// Like [`follow_feed`](Self::follow_feed). It uses no locks.
+    #[doc(hidden)]
+    pub async fn follow_changes(self, feed: Arc<dyn ChangeFeed>, _locks: Locks) -> Infallible {
+        self.follow_feed(feed).await
+    }
+
+    /// Makes another node listen in place of this one, and waits until the group no longer depends on this one to
+    /// vouch.
+    #[doc(hidden)]
+    pub async fn hand_over_feed(&self) {
+        self.0.paths.feed.hand_over().await;
+    }
+
+    /// Acquires a permit for one origin request, from the same limit as loads. Dropping the returned value releases it.
+    ///
+    /// If this node was paused, it also checks here whether a peer has taken over its keys (A1). So choose the writes
+    /// to flush only after acquiring the permit. A node gets none without a quorum, or once it has stopped.
+    pub fn origin_turn(&self) -> BoxFuture<'static, Box<dyn Any + Send>> {
+        self.0.paths.flushes.origin_turn()
+    }
+
+    /// Persists the outcomes of flushed writes. The next write of these keys may be flushed only after this succeeds
+    /// (B2, B5).
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`Error`] if the outcomes did not reach enough disks. The caller must report them again.
+    pub async fn flushed(&self, settlements: Vec<Settlement>) -> Result<(), Error> {
+        self.0.paths.flushes.settle(settlements).await
+    }
+}

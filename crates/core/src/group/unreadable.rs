@@ -1,0 +1,153 @@
+//! Gets past a cached value that the caller can't decode, because another release of its program made it (G7).
+//!
+//! 1. The caller reports the value to its owner. An owner that can't decode it either invalidates it, and the caller
+//!    gets the key again. So the values of a release that has gone are replaced once, for all callers.
+//! 2. An owner that can decode it runs the other release, and would only load the same again. The caller then loads a
+//!    *substitute* with its own loader.
+//!
+//! A substitute is cached under the version of the owner's value, and is served only in place of that version. Any
+//! write or invalidation of the key changes the version, so a substitute needs no revocation.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+use tracing::Instrument;
+
+use super::{
+    admission::LoadCompleter,
+    answer::{Answer, FetchedValue, IsReadable},
+    cache::LocalCache,
+    errors::{unreachable_error, wait_error},
+    origin_calls::OriginCalls,
+    parts::GroupParts,
+    read::ReadPath,
+    ticket_calls::{TicketCalls, unflushed_error},
+};
+use crate::{
+    Error, Key, Version,
+    cluster::Cluster,
+    message::TicketOp,
+    origin::{OriginValue, as_request},
+    placement::Slot,
+    stats::Source,
+    store::{Inserted, Meta, Tier},
+};
+
+/// How often a caller gets the key again. The second time covers a change of owner.
+const RELOADS_MAX: u32 = 2;
+
+/// How long a substitute is served at most. The owner is then asked again, since it may be another release by now.
+const SUBSTITUTE_TTL_MAX: Duration = Duration::from_secs(10);
+
+/// Replaces the values that callers on this node cannot decode.
+pub(super) struct Substitutes {
+    cluster: Arc<Cluster>,
+    cache: Arc<LocalCache>,
+    origin: Arc<OriginCalls>,
+    completer: Arc<LoadCompleter>,
+    reads: Arc<ReadPath>,
+    ticket_calls: Arc<TicketCalls>,
+    default_timeout: Duration,
+}
+
+impl Substitutes {
+    pub(super) fn new(parts: &GroupParts, reads: &Arc<ReadPath>, ticket_calls: &Arc<TicketCalls>) -> Self {
+        Self {
+            cluster: parts.cluster.clone(),
+            cache: parts.cache.clone(),
+            origin: parts.origin.clone(),
+            completer: parts.completer.clone(),
+            reads: reads.clone(),
+            ticket_calls: ticket_calls.clone(),
+            default_timeout: parts.default_timeout,
+        }
+    }
+
+    pub(super) fn replace_unreadable<'a>(
+        self: &'a Arc<Self>,
+        key: &'a [u8],
+        mut answer: Answer,
+        is_readable: IsReadable<'a>,
+        may_substitute: bool,
+    ) -> BoxFuture<'a, Result<Answer, Error>> {
+        // A substitute could show a write before the owner does.
+        let may_substitute = may_substitute && !self.cache.is_strong();
+        let replace = move || async move {
+            let (key, deadline) = (Key::copy_from(key)?, Instant::now() + self.default_timeout);
+            for reloads in 0..=RELOADS_MAX {
+                let Some(version) = answer.version else { break };
+                if may_substitute && let Some(substitute) = self.cached_substitute(version) {
+                    return Ok(substitute);
+                }
+                match self.ticket_calls.call_ticket_owner(&key, TicketOp::Reject(version), deadline).await {
+                    Ok(None) if reloads < RELOADS_MAX => {}
+                    Err(_) if self.cache.writes_behind() => return Err(unflushed_error()),
+                    // As for any get, an owner that does not answer is no reason to fail.
+                    Ok(_) | Err(_) => break,
+                }
+                answer = self.reads.get(key.as_bytes(), deadline.saturating_duration_since(Instant::now())).await?;
+                if answer.value.as_ref().is_none_or(is_readable) {
+                    return Ok(answer);
+                }
+            }
+            if !may_substitute {
+                return Err(unreachable_error(
+                    "the key's owner runs another release, whose value has other fields: try again later",
+                ));
+            }
+            self.load_substitute(key, &answer, deadline).await
+        };
+        Box::pin(self.cluster.runtime().run(|| as_request(replace())))
+    }
+
+    fn cached_substitute(&self, version: Version) -> Option<Answer> {
+        let now = self.cache.now();
+        let hit = self.cache.store().get(substitute_key(version).as_bytes(), now)?;
+        (hit.meta().tier == Tier::StandIn).then(|| Answer::from_store(hit, now))
+    }
+
+    /// Loads `key` on this node, once for all callers that the owner has given the same version.
+    async fn load_substitute(
+        self: &Arc<Self>,
+        key: Key,
+        replaced: &Answer,
+        deadline: Instant,
+    ) -> Result<Answer, Error> {
+        // An owner that reports no version shares nothing.
+        let version = replaced.version.unwrap_or_else(|| self.cluster.next_version());
+        let ttl_max = replaced.ttl_left.map_or(SUBSTITUTE_TTL_MAX, |left| left.min(SUBSTITUTE_TTL_MAX));
+        let (this, name) = (self.clone(), Key::new(substitute_key(version))?);
+        let load = async move {
+            let start = this.completer.stamp_load_start();
+            let loaded = this.origin.read_uncached(&key, deadline).await;
+            let OriginValue { value, ttl } = loaded.inspect_err(|error| this.cache.count_failure(error))?;
+            this.cache.stats().loads.of(Source::StandIn).add(1);
+            let ttl = this.cache.effective_ttl(value.is_some(), ttl).map_or(ttl_max, |ttl| ttl.min(ttl_max));
+            let (load_start, fresh_until) = (start.timestamp, start.moment + ttl);
+            let (slot, tier) = (Slot::of(this.cache.name(), key.as_bytes()), Tier::StandIn);
+            let meta = Meta { slot, tier, version, load_start, fresh_until, keep_until: fresh_until };
+            // "Not found" has no tags, so an invalidation of tags would miss it.
+            let stored = value.is_some()
+                && this.cache.store().insert(substitute_key(version).as_bytes(), value.clone(), meta)
+                    == Inserted::Stored;
+            Ok(FetchedValue {
+                value,
+                version: Some(version),
+                load_start,
+                fresh_until,
+                source: Source::StandIn,
+                stored,
+                is_private: false,
+            })
+        };
+        let fetched =
+            self.cache.substitutes().run(&name, deadline, || load.in_current_span()).await.map_err(wait_error)??;
+        Ok(Answer::from_flight(fetched, false, || self.cache.now()))
+    }
+}
+
+/// Returns the key that a substitute has in the store. A version belongs to one key (V1).
+fn substitute_key(version: Version) -> String {
+    format!("\0substitute\0{version}")
+}
