@@ -8,8 +8,7 @@ use super::{Node, NodeInner};
 use crate::{
     Error, ErrorKind, Loader, Ring, Store,
     group::{Consistency, Group, GroupConfig, GroupWriteMode},
-    replication::Records,
-    replication::{Replication, Takeover},
+    replication::{Records, Replication, Takeover},
 };
 
 impl Node {

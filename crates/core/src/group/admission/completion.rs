@@ -24,7 +24,7 @@ use crate::{
     origin::OriginValue,
     ownership::{SlotGate, SlotPhase},
     placement::Slot,
-    stats::Source,
+    stats::{Direction, Source},
     store::{Inserted, Meta, Tier},
     types::HybridTime,
 };
@@ -142,7 +142,7 @@ impl LoadCompleter {
                 // Do not cache the entry if a tag or the group was invalidated meanwhile, as its age is an estimate.
                 // Without an origin the age is exact, so the store can tell whether it is invalid.
                 let attached = attached && (has_same_marks() || !self.cache.has_origin());
-                verify(self.handoff.complete_from_handoff(&key, slot, entry, attached), attached)
+                verify(self.complete_from_handoff(&key, slot, entry, attached), attached)
             }),
             LoadOutcome::Lost(_) => leader.complete(|attached| verify(self.complete_as_lost(&key, slot), attached)),
             LoadOutcome::FromRecord(_, start, record) => leader.complete(|attached| {
@@ -307,6 +307,38 @@ impl LoadCompleter {
             load_start,
             fresh_until,
             source,
+            stored,
+            is_private: false,
+        })
+    }
+
+    /// Completes a flight with an entry from the previous owner.
+    fn complete_from_handoff(
+        &self,
+        key: &Key,
+        slot: Slot,
+        transferred: TransferredEntry,
+        attached: bool,
+    ) -> FlightResult {
+        let stats = self.cache.stats();
+        if !attached && !self.cache.has_origin() {
+            // This flight may not store the value. Retry through the current owner, or no node would end up with it.
+            return FlightResult::Reroute;
+        }
+        stats.loads.of(Source::Handoff).add(1);
+        let stored = attached
+            && !self.handoff.is_superseded(key, slot, transferred.term)
+            && self.handoff.install(key, slot, &transferred, None);
+        if stored {
+            stats.handoffs.of(Direction::In).add(1);
+        }
+        let TransferredEntry { value, meta, as_of, .. } = transferred;
+        FlightResult::Fetched(FetchedValue {
+            value,
+            version: Some(meta.version),
+            load_start: self.handoff.estimate_load_start(&meta, as_of),
+            fresh_until: meta.ttl_left.map_or(Moment::NEVER, |left| as_of + left),
+            source: Source::Handoff,
             stored,
             is_private: false,
         })

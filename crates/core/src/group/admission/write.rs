@@ -264,7 +264,7 @@ impl GroupAdmission {
     }
 
     /// Runs the final check and applies a write to the store in one step. Returns `None` if the write has to wait for
-    /// other writes or for hot copies.
+    /// other writes or for hot copies. `is_leased` must report the key's leases (P4), which are kept in a higher layer.
     #[inline]
     pub(in crate::group) fn try_commit_unqueued(
         &self,

@@ -37,7 +37,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 struct FeedFollower<'a> {
-    group: &'a FeedState,
+    shared: &'a FeedState,
     feed: Arc<dyn ChangeFeed>,
     state: Arc<FollowerState>,
     /// Whether the group follows another feed already. Peers report only on that one, so this node always listens.
@@ -48,7 +48,7 @@ impl FeedState {
     pub(super) async fn follow(&self, feed: Arc<dyn ChangeFeed>) -> Infallible {
         let state = Arc::default();
         let is_further = !self.register(&state);
-        let follower = FeedFollower { group: self, feed, state, is_further };
+        let follower = FeedFollower { shared: self, feed, state, is_further };
         tokio::select! {
             never = follower.state.queue.run(self.cache.name(), &self.writes, &self.marks) => never,
             never = follower.follow() => never,
@@ -72,18 +72,18 @@ impl FeedFollower<'_> {
                 let error = error.to_string();
                 let logged = std::mem::replace(&mut *self.state.error.lock(), error.clone());
                 if backoff == BACKOFF_MIN || started.elapsed() > BACKOFF_MAX || error != logged {
-                    tracing::warn!(group = %self.group.cache.name(), %error, "the origin's change feed is unavailable");
+                    tracing::warn!(group = %self.shared.cache.name(), %error, "the origin's change feed is unavailable");
                 }
                 backoff = if started.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
-                sleep(self.group.cluster.jittered(backoff)).await;
+                sleep(self.shared.cluster.jittered(backoff)).await;
             }
         }
     }
 
     /// Returns whether [`LISTENERS`] of the peers that rank before this node have a status that `counts`.
     async fn is_outranked_by(&self, counts: fn(FeedStatus) -> bool) -> bool {
-        let cluster = &self.group.cluster;
-        let rank = |name: &Arc<str>| (Slot::of(self.group.cache.name(), name.as_bytes()), name.clone());
+        let cluster = &self.shared.cluster;
+        let rank = |name: &Arc<str>| (Slot::of(self.shared.cache.name(), name.as_bytes()), name.clone());
         let mut ahead: Vec<_> = cluster
             .view()
             .peers()
@@ -96,7 +96,7 @@ impl FeedFollower<'_> {
         ahead.sort_unstable();
         let mut found = 0;
         for (_, peer) in ahead {
-            found += usize::from(counts(self.group.peer_status(peer).await));
+            found += usize::from(counts(self.shared.peer_status(peer).await));
             if found == LISTENERS {
                 return true;
             }
@@ -110,7 +110,7 @@ impl FeedFollower<'_> {
             return Err(format!("the origin did not answer within {SUBSCRIBE_TIMEOUT:?}").into());
         };
         let (mut changes, since) = (listening?, Instant::now());
-        tracing::info!(group = %self.group.cache.name(), "this node now follows the origin's change feed for the cluster");
+        tracing::info!(group = %self.shared.cache.name(), "this node now follows the origin's change feed for the cluster");
         *self.state.phase.lock() = FeedPhase::Unvouched;
         self.state.beats.lock().clear();
         let replaced = async {
@@ -143,7 +143,7 @@ impl FeedFollower<'_> {
         let mut may_ask_again = false;
         loop {
             let listened = since.elapsed();
-            match self.group.peer_statuses().await.into_iter().filter_map(|peer| peer.lag).min() {
+            match self.shared.peer_statuses().await.into_iter().filter_map(|peer| peer.lag).min() {
                 Some(lag) if lag <= listened => return true,
                 None if !may_ask_again => return false,
                 lag => may_ask_again = lag.is_some(),

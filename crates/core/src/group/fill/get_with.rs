@@ -1,4 +1,4 @@
-//! [`Group::get_with`]: fills a key from the caller's closure, and still answers if no ticket can be had.
+//! [`get_with`](crate::Group::get_with): fills a key from the caller's closure, and still answers if no ticket can be had.
 
 use std::{future::Future, pin::pin, slice, sync::Arc, time::Duration};
 

@@ -5,7 +5,7 @@
 //! 2. The owner gives a ticket to the first caller, and makes the others wait (`../issuer.rs`).
 //! 3. The holder loads the value and puts it, with the ticket as the put's condition (`ticket.rs`).
 //! 4. The owner stores the value if the ticket is still open. Any write of the key closes it, as does a change of
-//! owner.
+//!    owner.
 //! 5. The waiters get the key again. If it is still missing, one of them receives the next ticket.
 //!
 //! No value travels with a ticket. Values are read and written on the ordinary paths, so every rule of those applies.

@@ -25,14 +25,7 @@ pub(crate) use self::{
     pushes::PushSource,
     sender::{OutgoingEntry, PushFailure},
 };
-use super::{
-    answer::{Answer, FetchedValue},
-    cache::LocalCache,
-    errors::unreachable_error,
-    fetch::FlightResult,
-    host::GroupHost,
-    journal::GroupJournal,
-};
+use super::{answer::Answer, cache::LocalCache, errors::unreachable_error, host::GroupHost, journal::GroupJournal};
 use crate::{
     Error, Key, Moment, Value, Version,
     cluster::Cluster,
@@ -40,7 +33,7 @@ use crate::{
     ownership::{Authority, SlotGate, SlotOwnership},
     placement::Slot,
     ports::transport::ServeResult,
-    stats::{Direction, Source},
+    stats::Direction,
     store::{ConditionalInsert, EvictionRank, Hit, Meta, Provenance, Tier},
     types::HybridTime,
 };
@@ -217,7 +210,7 @@ impl GroupHandoff {
 
     /// Returns whether the previous owner's entry is obsolete, because the key was written here or the handoff window
     /// has closed. The tombstone must be checked first, since closing the window clears it.
-    fn is_superseded(&self, key: &Key, slot: Slot, term: Version) -> bool {
+    pub(super) fn is_superseded(&self, key: &Key, slot: Slot, term: Version) -> bool {
         self.is_version_superseded(key, slot, term, None)
     }
 
@@ -260,40 +253,9 @@ impl GroupHandoff {
         }
     }
 
-    /// Completes a flight with an entry from the previous owner. Called in its final check, under the key's lock.
-    pub(super) fn complete_from_handoff(
-        &self,
-        key: &Key,
-        slot: Slot,
-        transferred: TransferredEntry,
-        attached: bool,
-    ) -> FlightResult {
-        let stats = self.cache.stats();
-        if !attached && !self.cache.has_origin() {
-            // This flight may not store the value. Retry through the current owner, or no node would end up with it.
-            return FlightResult::Reroute;
-        }
-        stats.loads.of(Source::Handoff).add(1);
-        let stored =
-            attached && !self.is_superseded(key, slot, transferred.term) && self.install(key, slot, &transferred, None);
-        if stored {
-            stats.handoffs.of(Direction::In).add(1);
-        }
-        let TransferredEntry { value, meta, as_of, .. } = transferred;
-        FlightResult::Fetched(FetchedValue {
-            value,
-            version: Some(meta.version),
-            load_start: self.estimate_load_start(&meta, as_of),
-            fresh_until: meta.ttl_left.map_or(Moment::NEVER, |left| as_of + left),
-            source: Source::Handoff,
-            stored,
-            is_private: false,
-        })
-    }
-
     /// Returns a lower bound on when the entry's load started, allowing for time in transit. Without an origin the
     /// entry came from a put or a fill, so its version gives the exact time.
-    fn estimate_load_start(&self, meta: &PeerMeta, as_of: Moment) -> HybridTime {
+    pub(super) fn estimate_load_start(&self, meta: &PeerMeta, as_of: Moment) -> HybridTime {
         let loaded = || meta.load_start_bound(self.cluster.timestamp_before(meta.age + self.cache.now().since(as_of)));
         if self.cache.has_origin() { loaded() } else { meta.version.reading() }
     }
