@@ -25,7 +25,8 @@ pub(super) const HANGING_COUNT: usize = 4;
 /// Number of hanging requests to cancel. Larger than any origin's thread or connection pool.
 pub(super) const CANCELLED_COUNT: usize = 100;
 
-/// Lets the tests set up an origin's data and faults without going through its [`Loader`].
+/// Lets the tests set up an origin's data and faults without going through its [`Loader`]. By default it supports no
+/// fault.
 pub trait LoaderFixture {
     /// Returns the loader under test.
     fn loader(&self) -> &dyn Loader;
@@ -34,11 +35,15 @@ pub trait LoaderFixture {
     fn put(&self, key: &Key, value: &[u8]) -> bool;
 
     /// Makes loads of `key` hang. Returns false if unsupported.
-    fn hang(&self, key: &Key) -> bool;
+    fn hang(&self, _key: &Key) -> bool {
+        false
+    }
 
     /// Makes loads of `key` fail, with [`SECRET`] in the origin's error text if it has one. Returns false if
     /// unsupported.
-    fn fail(&self, key: &Key) -> bool;
+    fn fail(&self, _key: &Key) -> bool {
+        false
+    }
 }
 
 /// Represents sensitive text in an origin's error response. It must never appear in Larder's errors.

@@ -18,7 +18,7 @@ use super::loader::{
 };
 use crate::{Change, Key, Loader, Store, Update, UpdateError, Value, Version, types::HybridTime};
 
-/// Lets the tests inject write faults from outside the [`Store`].
+/// Lets the tests inject write faults from outside the [`Store`]. By default it supports none.
 pub trait StoreFixture {
     /// Returns the store under test.
     fn store(&self) -> &dyn Store;
@@ -28,17 +28,25 @@ pub trait StoreFixture {
 
     /// Makes the origin reject puts of `key` permanently, with [`SECRET`] in its error text if it has one. Returns
     /// false if unsupported.
-    fn reject(&self, key: &Key) -> bool;
+    fn reject(&self, _key: &Key) -> bool {
+        false
+    }
 
     /// Makes puts of `key` fail temporarily, as if the origin were full or busy, with [`SECRET`] in its error text if
     /// it has one. Other keys may fail too. Returns false if unsupported.
-    fn fail_temporarily(&self, key: &Key) -> bool;
+    fn fail_temporarily(&self, _key: &Key) -> bool {
+        false
+    }
 
     /// Makes the origin disconnect during puts of `key`, leaving their outcome unknown. Returns false if unsupported.
-    fn disconnect_on_put(&self, key: &Key) -> bool;
+    fn disconnect_on_put(&self, _key: &Key) -> bool {
+        false
+    }
 
     /// Makes puts of `key` hang. Returns false if unsupported.
-    fn hang(&self, key: &Key) -> bool;
+    fn hang(&self, _key: &Key) -> bool {
+        false
+    }
 
     /// Returns true if the origin serializes writes, so that a hanging write blocks the others until it is cancelled.
     fn is_serial(&self) -> bool {
@@ -110,14 +118,7 @@ fn assert_no_secret(result: &Result<(), UpdateError>) {
     assert!(!error.to_string().contains(SECRET) && !format!("{error:?}").contains(SECRET), "{error}");
 }
 
-/// A load returns the value that was put.
-pub async fn put_value_can_be_loaded(origin: &impl StoreFixture) {
-    let key = key("put");
-    must_apply(origin, put(&key, "value", 1)).await;
-    assert_eq!(read_back(origin, &key).await.as_deref(), Some(&b"value"[..]));
-}
-
-/// Each put overwrites the previous value.
+/// A load returns the value that was put, and each put overwrites the previous value.
 pub async fn last_put_wins(origin: &impl StoreFixture) {
     let key = key("put-over");
     for (value, ordinal) in [("first, and longer", 1), ("second", 2), ("third", 3)] {
@@ -399,7 +400,6 @@ macro_rules! store_contract {
             use super::*;
             $crate::contract_tests!(
                 $crate::testing::store, cfg_attr(test, $($attribute,)? tokio::test), $arrange,
-                put_value_can_be_loaded
                 last_put_wins
                 deleted_key_is_not_found
                 deleting_a_missing_key_succeeds

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use larder_core::{
-    Change, Error, ErrorKind, Group, GroupConfig, Member, Members, Node, NodeConfig, Ring, Value, Version,
+    Change, Error, ErrorKind, Group, GroupConfig, Node, NodeConfig, Value, Version,
     behind::{Record, RecordKey, Records},
     peer::Condition,
     stats::Protocol,
@@ -11,6 +11,7 @@ use larder_core::{
         clock::TokioClock,
         fake_peer::FakeNetwork,
         fake_store::{FakeStore, PutFault},
+        node::{members, node_config},
     },
     version::HybridTime,
 };
@@ -76,11 +77,9 @@ async fn start_with_group(
 ) -> TestNode {
     let journal = Journal::open(disk.clone(), journal, TokioClock::new()).await.unwrap();
     let behind = Behind::from_journal(journal);
-    let (clock, transport) = (Arc::new(TokioClock::new()), Arc::new(network.for_new_node()));
     let (name, seed) = (names[index], 42 + index as u64);
-    let config =
-        NodeConfig { name: name.into(), http: "".into(), ring: Ring::Slots, incarnation: run, seed, clock, transport };
-    let node = Node::new(config, Members::new(names.iter().map(|name| Member::new(*name, *name))).unwrap()).unwrap();
+    let config = NodeConfig { incarnation: run, seed, ..node_config(name, network.for_new_node()) };
+    let node = Node::new(config, members(names)).unwrap();
     // Unless the node is alone, peers may have taken over its slots.
     node.set_records(Arc::new(behind.clone()), names.len() == 1).unwrap();
     network.add(name, node.service(Protocol::Grpc));
@@ -249,7 +248,7 @@ async fn rejoining_node_with_a_full_journal_accepts_new_records() {
     disks[1].kill();
     network.remove("b");
     drop(b);
-    a.node.change_view(Members::new([Member::new("a", "a")]).unwrap()).unwrap();
+    a.node.change_view(members(&["a"])).unwrap();
     keys[..written].iter().for_each(|name| origin.set_fault(&key(name), None));
     // Check the origin too: `pending` is also zero before node a takes over the records.
     let is_flushed = |name: &String| origin.value(&key(name)).is_some();
@@ -260,7 +259,7 @@ async fn rejoining_node_with_a_full_journal_accepts_new_records() {
     }
 
     let b = start_member(&PAIR, 1, 2, &disks[1], small_journal(), &network, &origin).await;
-    a.node.change_view(Members::new(PAIR.map(|name| Member::new(name, name))).unwrap()).unwrap();
+    a.node.change_view(members(&PAIR)).unwrap();
     b.put(last, "last").await;
     keys.iter().for_each(|name| origin.set_fault(&key(name), None));
     b.wait_until(|b| b.pending() == 0).await;

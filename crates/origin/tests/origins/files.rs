@@ -38,14 +38,6 @@ impl<O: Loader> loader::LoaderFixture for FileFixture<O> {
         let path = self.dir.path().join(OsStr::from_bytes(name));
         fs::create_dir_all(path.parent().unwrap()).is_ok() && fs::write(path, value).is_ok()
     }
-
-    fn hang(&self, _: &Key) -> bool {
-        false
-    }
-
-    fn fail(&self, _: &Key) -> bool {
-        false
-    }
 }
 
 impl<O: Loader + Store> store::StoreFixture for FileFixture<O> {
@@ -61,17 +53,5 @@ impl<O: Loader + Store> store::StoreFixture for FileFixture<O> {
     fn reject(&self, key: &Key) -> bool {
         let path = self.dir.path().join(OsStr::from_bytes(key.as_bytes()));
         !path.exists() && fs::create_dir(path).is_ok()
-    }
-
-    fn fail_temporarily(&self, _: &Key) -> bool {
-        false
-    }
-
-    fn disconnect_on_put(&self, _: &Key) -> bool {
-        false
-    }
-
-    fn hang(&self, _: &Key) -> bool {
-        false
     }
 }

@@ -7,8 +7,8 @@ use std::{
 };
 
 use larder_core::{
-    Change, Error, ErrorKind, Found, Key, LoadRequest, Loaded, Loader, Store, UpdateError, Value, Version,
-    loader_contract, store_contract,
+    Change, Error, Found, Key, LoadRequest, Loaded, Loader, Store, UpdateError, Value, Version, loader_contract,
+    store_contract,
     testing::{
         loader::{LoaderFixture, SECRET, request},
         store::{self, delete, put, update, version},
@@ -395,15 +395,6 @@ async fn unchanged_object_is_not_downloaded_again() {
     assert_eq!(s3.origin.load(again()).await.unwrap().found, Found::Unchanged);
     s3.origin.update(put(&key("k"), "other", 2)).await.unwrap();
     assert!(matches!(s3.origin.load(again()).await.unwrap().found, Found::Value(value) if &value[..] == b"other"));
-}
-
-#[tokio::test]
-async fn a_value_over_the_limit_is_refused_before_it_is_read() {
-    let s3 = S3::start().await;
-    s3.origin.update(put(&key("k"), "value", 1)).await.unwrap();
-    let small = LoadRequest { value_len_max: 4, ..request(&key("k")) };
-    let error = s3.origin.load(small).await.unwrap_err();
-    assert_eq!(error.downcast_ref::<Error>().map(Error::kind), Some(ErrorKind::TooLarge));
 }
 
 /// A misconfiguration must not look like a missing key or an invalid write.

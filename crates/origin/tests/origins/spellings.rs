@@ -6,7 +6,10 @@ use larder_core::{GroupConfig, Loader, Store, Value, peer::Condition};
 use larder_origin::{PostgresConfig, PostgresOrigin, SqliteConfig, SqliteOrigin};
 use larder_testkit::{log::LogCapture, servers::postgres::PostgresServer};
 
-use crate::behind::{TIMEOUT, TestNode, start_cluster};
+use crate::{
+    behind::{TIMEOUT, TestNode, start_cluster},
+    sqlite::Database,
+};
 
 /// A write delay after which no test is still running.
 pub(crate) const NEVER: Duration = Duration::from_secs(3_600);
@@ -84,25 +87,20 @@ async fn sqlite_spellings_share_one_entry() {
         ("TEXT COLLATE RTRIM", &["ada", "ada  ", "ada "], "ada "),
     ];
     for ((column, spellings, stored), delay) in columns.into_iter().flat_map(|it| [(it, None), (it, Some(NEVER))]) {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("t.db");
-        let admin = rusqlite::Connection::open(&path).unwrap();
-        admin.execute_batch(&format!("CREATE TABLE t (k {column} PRIMARY KEY, v TEXT)")).unwrap();
-        let config = SqliteConfig::new(path.to_str().unwrap(), SELECT).upsert(UPSERT).delete(DELETE);
+        let database = Database::new(&format!("CREATE TABLE t (k {column} PRIMARY KEY, v TEXT)"));
+        let config = SqliteConfig::new(&database.url, SELECT).upsert(UPSERT).delete(DELETE);
         let nodes = start(delay, || SqliteOrigin::open(config.clone()).unwrap()).await;
-        assert_spellings_agree(&nodes, spellings, stored, |sql| admin.execute_batch(sql).unwrap()).await;
+        assert_spellings_agree(&nodes, spellings, stored, |sql| database.writer.execute_batch(sql).unwrap()).await;
     }
 }
 
 #[tokio::test]
 async fn sqlite_keys_stay_apart_unless_the_statement_must_take_them_for_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("t.db");
     let tables =
         "CREATE TABLE t (k TEXT PRIMARY KEY, v TEXT, n INT); INSERT INTO t VALUES ('007', 'Bond', 1), ('a', 'a', 2)";
-    rusqlite::Connection::open(&path).unwrap().execute_batch(tables).unwrap();
+    let database = Database::new(tables);
     for (select, warnings) in [(SELECT, 0), ("SELECT v FROM t WHERE n = $1 OR k = $1", 3)] {
-        let (log, config) = (LogCapture::start(), SqliteConfig::new(path.to_str().unwrap(), select));
+        let (log, config) = (LogCapture::start(), SqliteConfig::new(&database.url, select));
         let nodes =
             start(None, || SqliteOrigin::open(config.clone().upsert("REPLACE INTO t (k, v) VALUES ($1, $2)")).unwrap())
                 .await;
@@ -127,10 +125,9 @@ const ADA: &str = "CREATE TABLE t (k text PRIMARY KEY, v text); INSERT INTO t VA
 
 #[tokio::test]
 async fn sqlite_keys_stay_apart_if_delete_tells_them_apart() {
-    let (dir, log) = (tempfile::tempdir().unwrap(), LogCapture::start());
-    let path = dir.path().join("t.db");
-    rusqlite::Connection::open(&path).unwrap().execute_batch(ADA).unwrap();
-    let config = SqliteConfig::new(path.to_str().unwrap(), format!("{SELECT} COLLATE NOCASE")).delete(DELETE);
+    let log = LogCapture::start();
+    let database = Database::new(ADA);
+    let config = SqliteConfig::new(&database.url, format!("{SELECT} COLLATE NOCASE")).delete(DELETE);
     assert_delete_keeps_its_spelling(&start(None, || SqliteOrigin::open(config.clone()).unwrap()).await).await;
     assert_eq!(log.count("several spellings"), 3);
 }

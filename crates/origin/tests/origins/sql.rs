@@ -10,7 +10,10 @@ use larder_core::{
 use larder_origin::{PostgresConfig, PostgresOrigin, SqlFormat, SqliteConfig, SqliteOrigin};
 use larder_testkit::{log::LogCapture, servers::postgres::PostgresServer};
 
-use crate::spellings::{NEVER, flush, start};
+use crate::{
+    spellings::{NEVER, flush, start},
+    sqlite::Database,
+};
 
 const SCHEMA: &str = "CREATE TABLE shelves (name text PRIMARY KEY);
     CREATE TABLE jars (id int, shelf text REFERENCES shelves CHECK (shelf <> 'floor'), litres real);
@@ -26,16 +29,14 @@ fn key(id: u8) -> Key {
 #[tokio::test]
 async fn sqlite_serves_rows_and_judges_writes() {
     for columns in ["jars.*", "asked.value, jars.*"] {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("jars.db");
-        let admin = rusqlite::Connection::open(&path).unwrap();
-        admin.execute_batch(SCHEMA).unwrap();
-        let config = SqliteConfig::new(path.to_str().unwrap(), SELECT)
+        let database = Database::new(SCHEMA);
+        let config = SqliteConfig::new(&database.url, SELECT)
             .format(SqlFormat::Row)
             .upsert(UPDATE)
             .select_many(format!("SELECT {columns} FROM json_each($1) AS asked JOIN jars ON jars.id = asked.value"))
             .upsert_many("UPDATE jars SET shelf = $2 ->> put.key FROM json_each($1) AS put WHERE jars.id = put.value");
-        let (origin, run) = (SqliteOrigin::open(config).unwrap(), |sql: &str| admin.execute_batch(sql).unwrap());
+        let (origin, run) =
+            (SqliteOrigin::open(config).unwrap(), |sql: &str| database.writer.execute_batch(sql).unwrap());
         assert_rows_are_objects(&origin, run).await;
         assert_only_bad_values_are_condemned(&origin, run).await;
     }
@@ -66,13 +67,11 @@ async fn postgres_serves_rows_and_judges_writes() {
 
 #[tokio::test]
 async fn sqlite_write_that_a_trigger_ignores_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("jars.db");
     let triggers = "CREATE TRIGGER keep BEFORE UPDATE ON jars WHEN OLD.id = 1 BEGIN SELECT RAISE(IGNORE); END;
         CREATE TRIGGER stay BEFORE DELETE ON jars WHEN OLD.id = 1 BEGIN SELECT RAISE(IGNORE); END;
         INSERT INTO shelves VALUES ('low')";
-    rusqlite::Connection::open(&path).unwrap().execute_batch(&format!("{SCHEMA}; {triggers}")).unwrap();
-    let config = SqliteConfig::new(path.to_str().unwrap(), "SELECT shelf FROM jars WHERE id = $1")
+    let database = Database::new(&format!("{SCHEMA}; {triggers}"));
+    let config = SqliteConfig::new(&database.url, "SELECT shelf FROM jars WHERE id = $1")
         .upsert("UPDATE jars SET shelf = $2 WHERE id = $1")
         .upsert_many("UPDATE jars SET shelf = $2 ->> put.key FROM json_each($1) AS put WHERE jars.id = put.value")
         .delete("DELETE FROM jars WHERE id = $1");
@@ -92,11 +91,9 @@ async fn sqlite_write_that_a_trigger_ignores_is_refused() {
 /// The group can't know whether such a statement has skipped its row on purpose.
 #[tokio::test]
 async fn put_that_the_statement_ignores_is_acknowledged_and_not_served() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("names.db");
     let tables = "CREATE TABLE t (k text PRIMARY KEY, v text); INSERT INTO t VALUES ('taken', 'first')";
-    rusqlite::Connection::open(&path).unwrap().execute_batch(tables).unwrap();
-    let config = SqliteConfig::new(path.to_str().unwrap(), "SELECT v FROM t WHERE k = $1");
+    let database = Database::new(tables);
+    let config = SqliteConfig::new(&database.url, "SELECT v FROM t WHERE k = $1");
     let config = config.upsert("INSERT INTO t VALUES ($1, $2) ON CONFLICT DO NOTHING").read_back(false);
     for delay in [None, Some(NEVER)] {
         let nodes = start(delay, || SqliteOrigin::open(config.clone()).unwrap()).await;

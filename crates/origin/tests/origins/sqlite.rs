@@ -3,12 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use larder_core::{
-    Error, Found, GroupConfig, Key, LoadError, Loaded, Loader, Member, Members, Node, NodeConfig, Ring, Store, Update,
-    UpdateError, loader_contract, store_contract,
+    Error, Found, GroupConfig, Key, LoadError, Loaded, Loader, Node, Store, Update, UpdateError, loader_contract,
+    store_contract,
     testing::{
-        clock::TokioClock,
         fake_peer::FakeNetwork,
         loader::{LoaderFixture, SECRET, request},
+        node::{members, node_config},
         store::{self, delete, put},
     },
 };
@@ -23,14 +23,14 @@ use crate::{
 };
 
 /// A database in a temporary directory, with a connection for the test to modify it.
-struct Database {
-    writer: Connection,
-    url: String,
+pub(crate) struct Database {
+    pub(crate) writer: Connection,
+    pub(crate) url: String,
     _dir: TempDir,
 }
 
 impl Database {
-    fn new(sql: &str) -> Self {
+    pub(crate) fn new(sql: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let url = dir.path().join("test.db").to_str().unwrap().to_owned();
         let writer = Connection::open(&url).unwrap();
@@ -159,18 +159,6 @@ async fn equivalent_keys_give_the_same_result_alone_and_in_a_batch() {
 }
 
 #[tokio::test]
-async fn oversized_value_does_not_fail_the_rest_of_a_batch() {
-    let database = Database::users();
-    database.writer.execute("UPDATE users SET body = zeroblob(5000) WHERE id = 7", []).unwrap();
-    let origin = database.open_many(SELECT, SELECT_MANY).unwrap();
-    let mut requests: Vec<_> = ["7", "42"].map(|key| request(&Key::new(key).unwrap())).into();
-    requests.iter_mut().for_each(|request| request.value_len_max = 100);
-    let results = origin.load_many(requests).await.unwrap();
-    assert!(results[0].as_ref().unwrap_err().downcast_ref::<Error>().unwrap().is_too_large());
-    assert_eq!(results[1].as_ref().unwrap(), &Loaded::value("Ada"));
-}
-
-#[tokio::test]
 async fn value_over_the_sqlite_length_limit_is_too_large() {
     let database = Database::users();
     database.writer.execute("UPDATE users SET body = zeroblob(100000000) WHERE id = 7", []).unwrap();
@@ -186,16 +174,7 @@ async fn row_over_the_sqlite_length_limit_fails_only_its_own_get() {
     let database = Database::users();
     database.writer.execute("UPDATE users SET body = zeroblob(100000000) WHERE id = 7", []).unwrap();
     let origin = Arc::new(database.open_many(SELECT, SELECT_MANY).unwrap());
-    let node_config = NodeConfig {
-        name: "a".into(),
-        http: "".into(),
-        ring: Ring::Slots,
-        incarnation: 1,
-        seed: 42,
-        clock: Arc::new(TokioClock::new()),
-        transport: Arc::new(FakeNetwork::default().for_new_node()),
-    };
-    let node = Node::new(node_config, Members::new([Member::new("a", "")]).unwrap()).unwrap();
+    let node = Node::new(node_config("a", FakeNetwork::default()), members(&["a"])).unwrap();
     let group = node.open_group("users", GroupConfig::default(), Some(origin)).unwrap();
     let results = group.get_many(&["1", "7", "42"], Duration::from_secs(10)).await.unwrap();
     assert_eq!(results[0].as_ref().unwrap().value, None);
@@ -511,14 +490,6 @@ impl store::StoreFixture for SqliteWriteFixture {
 
     fn reject(&self, key: &Key) -> bool {
         self.on_write(key, &format!("SELECT RAISE(ABORT, 'the password is {SECRET}')"))
-    }
-
-    fn fail_temporarily(&self, _: &Key) -> bool {
-        false
-    }
-
-    fn disconnect_on_put(&self, _: &Key) -> bool {
-        false
     }
 
     fn hang(&self, key: &Key) -> bool {

@@ -70,14 +70,6 @@ impl LoaderFixture for WebDav {
     fn put(&self, key: &Key, value: &[u8]) -> bool {
         self.files.put(key, value)
     }
-
-    fn hang(&self, _: &Key) -> bool {
-        false
-    }
-
-    fn fail(&self, _: &Key) -> bool {
-        false
-    }
 }
 
 impl store::StoreFixture for WebDav {
@@ -87,22 +79,6 @@ impl store::StoreFixture for WebDav {
 
     fn loader(&self) -> &dyn Loader {
         LoaderFixture::loader(&self.files)
-    }
-
-    fn reject(&self, _: &Key) -> bool {
-        false
-    }
-
-    fn fail_temporarily(&self, _: &Key) -> bool {
-        false
-    }
-
-    fn disconnect_on_put(&self, _: &Key) -> bool {
-        false
-    }
-
-    fn hang(&self, _: &Key) -> bool {
-        false
     }
 }
 

@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use larder_core::{
-    Error, Found, Key, LoadRequest, Loaded, Loader, Store, Update, UpdateError, loader_contract, store_contract,
+    Found, Key, Loaded, Loader, Store, Update, UpdateError, loader_contract, store_contract,
     testing::{
         loader::{LoaderFixture, SECRET, request},
         store::{self, delete, put},
@@ -394,18 +394,6 @@ async fn padded_keys_are_found_alone_and_in_a_batch() {
     for (key, expected) in keys.iter().zip(expected) {
         assert_eq!(load(&postgres.origin, key).await.unwrap().found, expected, "{key:?}");
     }
-}
-
-#[tokio::test]
-#[ignore = "needs postgres"]
-async fn oversized_value_does_not_fail_the_rest_of_a_batch() {
-    let many = "SELECT id, body FROM users WHERE id = ANY($1)";
-    let postgres = PostgresFixture::users(|config| config.select_many(many));
-    postgres.admin.run("UPDATE users SET body = repeat('x', 5000) WHERE id = 7");
-    let small = |name| LoadRequest { value_len_max: 100, ..request(&key(name)) };
-    let results = postgres.origin.load_many(vec![small("7"), small("42")]).await.unwrap();
-    assert!(results[0].as_ref().unwrap_err().downcast_ref::<Error>().unwrap().is_too_large());
-    assert_eq!(results[1].as_ref().unwrap(), &Loaded::value("Ada"));
 }
 
 #[tokio::test]

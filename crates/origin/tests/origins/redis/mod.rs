@@ -50,15 +50,12 @@ impl LoaderFixture for RedisFixture {
         self.server.run::<String>(&[b"SET", &[b"p:", key.as_bytes()].concat(), value]) == "OK"
     }
 
-    fn hang(&self, _: &Key) -> bool {
-        false
-    }
-
     fn fail(&self, key: &Key) -> bool {
         self.server.run::<i64>(&[b"SADD", &[b"p:", key.as_bytes()].concat(), SECRET.as_bytes()]) == 1
     }
 }
 
+/// Redis rejects no put: SET accepts any key and value, and overwrites any type.
 impl store::StoreFixture for RedisFixture {
     fn store(&self) -> &dyn Store {
         &self.origin
@@ -68,21 +65,8 @@ impl store::StoreFixture for RedisFixture {
         &self.origin
     }
 
-    /// Not possible: SET accepts any key and value, and overwrites any type.
-    fn reject(&self, _: &Key) -> bool {
-        false
-    }
-
     fn fail_temporarily(&self, _: &Key) -> bool {
         self.server.run::<String>(&[b"CONFIG", b"SET", b"maxmemory", b"1"]) == "OK"
-    }
-
-    fn disconnect_on_put(&self, _: &Key) -> bool {
-        false
-    }
-
-    fn hang(&self, _: &Key) -> bool {
-        false
     }
 }
 
