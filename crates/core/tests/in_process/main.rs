@@ -5,8 +5,8 @@
 
 mod coincidences;
 mod events;
-mod fleet;
 mod getting;
+mod gossip;
 mod insight;
 mod lifetimes;
 mod locks;

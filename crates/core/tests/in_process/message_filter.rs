@@ -25,6 +25,8 @@ pub(crate) struct MessageFilter {
     call_count: AtomicUsize,
     withheld: Mutex<Vec<SlotRequest>>,
     next_page: Mutex<Option<oneshot::Receiver<()>>>,
+    /// The longest stall in milliseconds, and the source of the stalls.
+    stalls: Mutex<Option<(u64, fastrand::Rng)>>,
 }
 
 impl MessageFilter {
@@ -37,6 +39,7 @@ impl MessageFilter {
             call_count: AtomicUsize::new(0),
             withheld: Mutex::default(),
             next_page: Mutex::default(),
+            stalls: Mutex::default(),
         });
         cluster.network.add(cluster.nodes[index].name().clone(), this.clone());
         this
@@ -47,6 +50,19 @@ impl MessageFilter {
         self.is_disabled.store(true, Ordering::Relaxed);
     }
 
+    /// Lets all further messages through, but delays each slot call and its reply, so that they overtake each other.
+    pub(crate) fn stall(&self, ms_max: u64, rng: fastrand::Rng) {
+        self.disable();
+        *self.stalls.lock() = Some((ms_max, rng));
+    }
+
+    async fn wait_out_stall(&self) {
+        let ms = self.stalls.lock().as_mut().map(|(ms_max, rng)| rng.u64(..*ms_max));
+        if let Some(ms) = ms {
+            tokio::time::sleep(Duration::from_millis(ms)).await;
+        }
+    }
+
     /// Delays the node's next reply that contains write-behind records until the returned sender is used or dropped.
     pub(crate) fn hold_next_page(&self) -> oneshot::Sender<()> {
         let (sender, receiver) = oneshot::channel();
@@ -55,7 +71,10 @@ impl MessageFilter {
     }
 
     async fn forward(&self, request: SlotRequest) -> Result<SlotReply, Error> {
-        let reply = self.service.slots(request).await?;
+        self.wait_out_stall().await;
+        let reply = self.service.slots(request).await;
+        self.wait_out_stall().await;
+        let reply = reply?;
         let has_records =
             matches!(&reply, SlotReply::Records(RecordsReply::Page { records, .. }) if !records.is_empty());
         let held = self.next_page.lock().take_if(|_| has_records);

@@ -3,13 +3,10 @@
 use std::ops::Range;
 
 use larder_core::{ErrorKind, testing::peer::EchoNode};
-use tokio::{task::LocalSet, time::sleep};
+use tokio::time::sleep;
 
 use super::handoff::cluster_with_joiner;
-use crate::{
-    fleet::{Fleet, NO_ORIGIN_GROUP},
-    *,
-};
+use crate::{gossip::Gossip, *};
 
 /// Puts a key for each number, and returns the keys in order.
 async fn fill(group: &Group, prefix: &str, numbers: Range<usize>) -> Vec<String> {
@@ -98,27 +95,25 @@ async fn each_key_comes_once_while_tables_split_and_shrink() {
 #[tokio::test(start_paused = true)]
 async fn no_key_is_missed_while_members_join_and_drain() {
     for seed in 0..4 {
-        let run = async {
-            let states = [MemberState::Joining, MemberState::Serving, MemberState::Serving, MemberState::Serving];
-            let fleet = Fleet::busy(seed, &states.map(Some), 40).await;
-            let group = || fleet.group_on_random_node(NO_ORIGIN_GROUP);
-            let keys = fill(&group(), "k", 0..200).await;
-            for (index, state) in [(0, MemberState::Serving), (2, MemberState::Draining)] {
-                let (change_at, mut pages) = (1 + fleet.random_below(8), 0);
-                let scan = scan_all(async |_| {
-                    pages += 1;
-                    if pages == change_at {
-                        fleet.announce(index, Some(state));
-                    }
-                    group()
-                });
-                let mut found = scan.await;
-                found.dedup();
-                assert_eq!(found, keys, "seed {seed}, {state}");
-                assert_eq!(group().count_keys(TIMEOUT).await.unwrap(), 200, "seed {seed}, {state}");
-            }
-        };
-        LocalSet::new().run_until(run).await;
+        let states = [MemberState::Joining, MemberState::Serving, MemberState::Serving, MemberState::Serving];
+        let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
+        let gossip = Gossip::start(seed, &states.map(Some), 40, open).await;
+        let group = || gossip.random_node().group("g").unwrap();
+        let keys = fill(&group(), "k", 0..200).await;
+        for (index, state) in [(0, MemberState::Serving), (2, MemberState::Draining)] {
+            let (change_at, mut pages) = (1 + gossip.random_below(8), 0);
+            let scan = scan_all(async |_| {
+                pages += 1;
+                if pages == change_at {
+                    gossip.announce(index, Some(state));
+                }
+                group()
+            });
+            let mut found = scan.await;
+            found.dedup();
+            assert_eq!(found, keys, "seed {seed}, {state}");
+            assert_eq!(group().count_keys(TIMEOUT).await.unwrap(), 200, "seed {seed}, {state}");
+        }
     }
 }
 
