@@ -52,17 +52,12 @@ impl LockCluster {
 
     /// Starts a cluster, calling `configure` on each node before it claims its slots.
     async fn start_with(count: usize, joiners: usize, configure: impl Fn(usize, &Node)) -> Self {
-        let network = FakeNetwork::with_claims();
         let clock = TokioClock::new();
-        let origin = FakeOrigin::new(1);
-        let mut cluster = Cluster::on_network(&network, count + joiners, &GroupConfig::default(), origin, None);
+        let mut cluster = Cluster::with_claims(count + joiners, &GroupConfig::default());
         let joining: Vec<_> = (count..count + joiners).map(|index| (index, MemberState::Joining)).collect();
-        for (index, node) in cluster.nodes.iter().enumerate() {
-            node.change_view(members_with_states(&cluster, &joining)).unwrap();
-            configure(index, node);
-            cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
-        }
-        wait_until_settled(&cluster).await;
+        cluster.set_states(&joining);
+        cluster.nodes.iter().enumerate().for_each(|(index, node)| configure(index, node));
+        cluster.settle().await;
         Self::new(cluster, clock)
     }
 
@@ -78,8 +73,7 @@ impl LockCluster {
 
     /// Returns the index of the node that manages a lock.
     fn owner(&self, name: &str) -> usize {
-        let owner = self.cluster.nodes[0].lock_owner(&lock_name(name)).unwrap();
-        self.cluster.nodes.iter().position(|node| *node.name() == owner).unwrap()
+        self.cluster.index_of(&self.cluster.nodes[0].lock_owner(&lock_name(name)).unwrap())
     }
 
     /// Returns the name of a lock managed by the given node.
@@ -311,9 +305,7 @@ async fn new_cluster_waits_out_a_departed_members_locks() {
     let granted = Instant::now();
     locks.cluster.kill(2);
     locks.cluster.claim_tasks[2].abort();
-    let (all, gone) = (members_with_states(&locks.cluster, &[]), locks.cluster.nodes[2].name());
-    let remaining = Members::new(all.iter().filter(|member| member.name != *gone).cloned()).unwrap();
-    locks.cluster.nodes[..2].iter().for_each(|node| node.change_view(remaining.clone()).unwrap());
+    locks.cluster.set_views(&[0, 1], &[0, 1]);
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 

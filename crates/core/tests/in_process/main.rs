@@ -21,7 +21,7 @@ mod strong;
 mod traces;
 mod writing;
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use larder_core::{
     Answer, Clock, Error, Group, GroupConfig, Loader, Member, MemberState, Members, Membership, Node, NodeConfig,
@@ -44,6 +44,7 @@ use crate::moving::handoff::{members_with_states, wait_until_settled};
 /// Longer than any operation in these tests. Time is paused, so waiting costs nothing.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+type GetTask = tokio::task::JoinHandle<Result<Answer, Error>>;
 type PutTask = tokio::task::JoinHandle<Result<Option<Version>, Error>>;
 
 struct Cluster {
@@ -99,6 +100,11 @@ impl Cluster {
         loader: Option<&Arc<dyn Loader>>,
     ) -> Self {
         Self::with_groups(network, count, origin, |node| node.open_group("g", config.clone(), loader.cloned()))
+    }
+
+    /// Like [`Self::without_origin`], on a network that carries claims. The claim tasks are not running yet.
+    fn with_claims(count: usize, config: &GroupConfig) -> Self {
+        Self::on_network(&FakeNetwork::with_claims(), count, config, FakeOrigin::new(1), None)
     }
 
     /// Starts a cluster whose group writes through to `table`.
@@ -157,15 +163,17 @@ impl Cluster {
         cluster
     }
 
+    fn index_of(&self, name: &str) -> usize {
+        self.nodes.iter().position(|node| **node.name() == *name).unwrap()
+    }
+
     /// Returns the index of the node that owns `key`.
     fn owner(&self, key: &str) -> usize {
-        let owner = self.nodes[0].place("g", key.as_bytes()).owner.unwrap();
-        self.nodes.iter().position(|node| *node.name() == owner).unwrap()
+        self.index_of(&self.nodes[0].place("g", key.as_bytes()).owner.unwrap())
     }
 
     fn stand_in(&self, key: &str) -> usize {
-        let stand_in = self.nodes[0].place("g", key.as_bytes()).stand_in.unwrap();
-        self.nodes.iter().position(|node| *node.name() == stand_in).unwrap()
+        self.index_of(&self.nodes[0].place("g", key.as_bytes()).stand_in.unwrap())
     }
 
     /// Returns the index of a node that is neither the owner nor the stand-in of `key`.
@@ -218,6 +226,12 @@ impl Cluster {
         self.claim_tasks = (0..self.nodes.len()).map(|index| self.spawn_claims(index)).collect();
     }
 
+    /// Starts every node's claim task, and waits until all claims complete.
+    async fn settle(&mut self) {
+        self.start_claims();
+        wait_until_settled(self).await;
+    }
+
     /// Replaces a claim task that was aborted.
     fn resume_claims(&mut self, index: usize) {
         self.claim_tasks[index] = self.spawn_claims(index);
@@ -253,23 +267,34 @@ impl Cluster {
         self.groups[index].put(key, Value::from(value.to_owned()), None, Condition::Always, TIMEOUT).await
     }
 
-    /// Asserts that nodes 0 to 2 return `value` for `key`.
-    async fn assert_first_three_read(&self, key: &str, value: &str) {
-        for index in 0..3 {
-            assert_eq!(text(&self.get(index, key).await.unwrap()), value, "at {index}");
+    /// Asserts that each node in `indexes` returns `value` for `key`.
+    async fn assert_read(&self, indexes: Range<usize>, key: &str, value: &str) {
+        for index in indexes {
+            assert_eq!(text(&self.get(index, key).await.unwrap()), value, "{key} at {index}");
         }
     }
 
     /// Runs a get in a separate task.
-    fn spawn_get(&self, index: usize, key: &str) -> tokio::task::JoinHandle<Result<Answer, Error>> {
+    fn spawn_get(&self, index: usize, key: &str) -> GetTask {
         let (group, key) = (self.groups[index].clone(), key.to_owned());
         tokio::spawn(async move { group.get(key, TIMEOUT).await })
     }
 
     /// Runs a put in a separate task.
     fn spawn_put(&self, index: usize, key: &str, value: &'static str) -> PutTask {
+        self.spawn_put_if(index, key, value, Condition::Always, TIMEOUT)
+    }
+
+    fn spawn_put_if(
+        &self,
+        index: usize,
+        key: &str,
+        value: &'static str,
+        condition: Condition,
+        timeout: Duration,
+    ) -> PutTask {
         let (group, key) = (self.groups[index].clone(), key.to_owned());
-        tokio::spawn(async move { group.put(key, Value::from(value), None, Condition::Always, TIMEOUT).await })
+        tokio::spawn(async move { group.put(key, Value::from(value), None, condition, timeout).await })
     }
 }
 
@@ -282,6 +307,27 @@ async fn run_ready_tasks() {
     for _ in 0..50 {
         tokio::task::yield_now().await;
     }
+}
+
+/// Checks `condition` every 10 ms, and panics if it does not hold within `time`.
+async fn wait_until(time: Duration, condition: impl Fn() -> bool) {
+    let holds = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(time, holds).await.expect("the condition holds in time");
+}
+
+/// Asserts that each of the spawned gets returns `value`.
+async fn assert_all_return(gets: impl IntoIterator<Item = GetTask>, value: &str) {
+    for get in gets {
+        assert_eq!(text(&get.await.unwrap().unwrap()), value);
+    }
+}
+
+fn without(members: &Members, name: &str) -> Members {
+    Members::new(members.iter().filter(|member| *member.name != *name).cloned()).unwrap()
 }
 
 fn slot(key: &str) -> Slot {

@@ -38,9 +38,7 @@ async fn crowd_of_batches_shares_its_requests() {
     run_ready_tasks().await;
     assert!((1..=3).contains(&requests_at_owner(&cluster, "k")));
     cluster.origin.let_through(1);
-    for batch in batches {
-        assert_eq!(text(&batch.await.unwrap().unwrap()), "k=0");
-    }
+    assert_all_return(batches, "k=0").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use larder_core::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 
-use crate::{Cluster, TIMEOUT, run_ready_tasks, text};
+use crate::{Cluster, TIMEOUT, assert_all_return, run_ready_tasks, text};
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_caller_does_not_affect_other_waiters() {
@@ -90,9 +90,7 @@ async fn owner_crash_during_a_load_costs_one_extra_load() {
     cluster.origin.wait_for_requests(2).await;
     run_ready_tasks().await;
     cluster.origin.let_through(2);
-    for get in gets {
-        assert_eq!(text(&get.await.unwrap().unwrap()), "k=0");
-    }
+    assert_all_return(gets, "k=0").await;
     assert_eq!(cluster.origin.loads("k"), 2);
 }
 
@@ -137,9 +135,7 @@ async fn stand_in_load_older_than_hot_lease_cannot_be_joined() {
     let later = cluster.spawn_get(stand_in, "k");
     tokio::time::timeout(TIMEOUT, cluster.origin.wait_for_requests(2)).await.unwrap();
     cluster.origin.let_through(2);
-    for get in [first, joined, later] {
-        assert_eq!(text(&get.await.unwrap().unwrap()), "k=0");
-    }
+    assert_all_return([first, joined, later], "k=0").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    moving::handoff::{cluster_with_joiner, members_with_states, wait_until_settled},
+    moving::handoff::{cluster_with_joiner, members_with_states},
     *,
 };
 
@@ -368,8 +368,7 @@ async fn get_with_loads_without_a_ticket_if_the_owner_issues_none() {
             _ => node.open_group("g", GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() }, None),
         };
         let mut cluster = Cluster::with_groups(&FakeNetwork::with_claims(), 2, FakeOrigin::new(1), open);
-        cluster.start_claims();
-        wait_until_settled(&cluster).await;
+        cluster.settle().await;
         let key = (0..).map(|n| format!("missing{n}")).find(|key| cluster.owner(key) == 0).unwrap();
         let started = Instant::now();
         assert_eq!(text(&cluster.groups[1].get_with(key, async || Ok(Some("v".into()))).await.unwrap()), "v");

@@ -89,7 +89,7 @@ async fn acknowledged_write_is_visible_on_every_node() {
         let start = Instant::now();
         cluster.put(writer, &key, value).await.unwrap();
         assert!(start.elapsed() < LEASE / 2, "copies are revoked, not waited for");
-        cluster.assert_first_three_read(&key, value).await;
+        cluster.assert_read(0..3, &key, value).await;
     }
     make_hot(&cluster, &key, &[1, 2]).await;
     cluster.groups[1].delete(&key, Condition::Always, TIMEOUT).await.unwrap();
@@ -172,7 +172,7 @@ async fn holder_counts_its_lease_from_when_it_sent_the_request() {
 #[tokio::test(start_paused = true)]
 async fn new_owner_waits_out_the_previous_owners_leases() {
     let cluster = cluster_without_origin().await;
-    let target = Cluster::on_network(&FakeNetwork::default(), 4, &GroupConfig::default(), FakeOrigin::new(1), None);
+    let target = Cluster::without_origin(4);
     let key = target.key_owned_by(3);
     let (old, requester) = (cluster.owner(&key), (cluster.owner(&key) + 1) % 3);
     cluster.put(old, &key, "old").await.unwrap();
@@ -181,9 +181,7 @@ async fn new_owner_waits_out_the_previous_owners_leases() {
     assert_eq!(cluster.owner(&key), 3);
     assert!(is_hot(&cluster.get(requester, &key).await.unwrap()), "the lease is still valid");
     cluster.put(3, &key, "new").await.unwrap();
-    for index in 0..4 {
-        assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "new", "at {index}");
-    }
+    cluster.assert_read(0..4, &key, "new").await;
 }
 
 /// After a start, writes wait for one `hot_lease` because the previous incarnation may have granted leases (C4).

@@ -34,9 +34,7 @@ async fn get_concurrently(cluster: &Cluster, key: &str) {
     cluster.origin.wait_for_requests(1).await;
     run_ready_tasks().await;
     cluster.origin.let_through(1_000);
-    for get in gets {
-        assert_eq!(text(&get.await.unwrap().unwrap()), format!("{key}=0"));
-    }
+    assert_all_return(gets, &format!("{key}=0")).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,7 @@
 use larder_core::{ErrorKind, GroupConfig, Outcome, stats::Source, testing::origin::FakeOrigin};
 use tokio::task::JoinSet;
 
-use crate::{Cluster, TIMEOUT, run_ready_tasks, text};
+use crate::{Cluster, TIMEOUT, assert_all_return, run_ready_tasks, text};
 
 #[tokio::test(start_paused = true)]
 async fn three_hundred_callers_on_three_nodes_cost_one_load() {
@@ -13,9 +13,7 @@ async fn three_hundred_callers_on_three_nodes_cost_one_load() {
     cluster.origin.wait_for_requests(1).await;
     run_ready_tasks().await;
     cluster.origin.let_through(1);
-    for get in gets {
-        assert_eq!(text(&get.await.unwrap().unwrap()), "cold=0");
-    }
+    assert_all_return(gets, "cold=0").await;
     assert_eq!(cluster.origin.loads("cold"), 1);
 }
 

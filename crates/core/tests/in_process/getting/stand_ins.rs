@@ -2,7 +2,7 @@
 //! are complete (S1).
 
 use larder_core::{
-    ErrorKind, MemberState, PeerService,
+    ErrorKind, MemberState,
     behind::{RecordsCall, RecordsOp},
     claim::{SlotCall, SlotRequest},
     testing::fake_records::FakeRecords,
@@ -24,34 +24,18 @@ const SYNC_WAIT: Duration = Duration::from_secs(3);
 /// Longer than the interval at which a stand-in polls the owner.
 const POLL_WAIT: Duration = Duration::from_millis(300);
 
-/// The index of the node that has each role for a key.
-struct KeyRoles {
-    owner: usize,
-    stand_in: usize,
-    third: usize,
-}
-
 impl WriteBehindCluster {
-    fn roles(&self, key: &str) -> KeyRoles {
-        let cluster = &self.cluster;
-        KeyRoles { owner: cluster.owner(key), stand_in: cluster.stand_in(key), third: cluster.third_node(key) }
-    }
-
-    fn service(&self, index: usize) -> Arc<dyn PeerService> {
-        self.cluster.nodes[index].service(Protocol::Grpc)
-    }
-
-    fn revive(&self, index: usize) {
-        self.cluster.network.add(self.cluster.nodes[index].name().clone(), self.service(index));
-    }
-
     /// Makes a node drop its replicas for the slot of `key`, as if the sender had taken the slot over from an
     /// unreachable owner.
     async fn drop_replicas(&self, index: usize, sender: usize, key: &str) {
         let op = RecordsOp::Forget { slots: std::iter::once(slot(key)).collect() };
         let call = SlotCall::Records(RecordsCall { group: "g".into(), op });
         let from = self.cluster.nodes[sender].name().clone();
-        self.service(index).slots(SlotRequest { from, incarnation: 1, call }).await.unwrap();
+        self.cluster.nodes[index]
+            .service(Protocol::Grpc)
+            .slots(SlotRequest { from, incarnation: 1, call })
+            .await
+            .unwrap();
     }
 
     /// Asserts that a get fails with a retryable error, because the stand-in cannot tell whether its replicas are
@@ -62,18 +46,19 @@ impl WriteBehindCluster {
     }
 }
 
-/// Starts three nodes and waits until the stand-ins are in sync. The origin holds "old" for `k`.
-async fn synced_cluster() -> (WriteBehindCluster, KeyRoles) {
+/// Starts three nodes and waits until the stand-ins are in sync. The origin holds "old" for `k`, whose
+/// [roles](Cluster::roles) are also returned.
+async fn synced_cluster() -> (WriteBehindCluster, [usize; 3]) {
     let behind = three_nodes().await;
     behind.table.set("k", "old");
-    let roles = behind.roles("k");
+    let roles = behind.cluster.roles("k");
     sleep(SYNC_WAIT).await;
     (behind, roles)
 }
 
 #[tokio::test(start_paused = true)]
 async fn stand_in_serves_an_unflushed_write_from_its_replica() {
-    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    let (behind, [owner, stand_in, third]) = synced_cluster().await;
     let version = behind.put(owner, "k", "new").await.unwrap();
     sleep(POLL_WAIT).await;
     behind.kill(owner);
@@ -87,7 +72,7 @@ async fn stand_in_serves_an_unflushed_write_from_its_replica() {
 
 #[tokio::test(start_paused = true)]
 async fn deleted_key_stays_deleted_when_the_owner_dies() {
-    let (behind, KeyRoles { owner, third, .. }) = synced_cluster().await;
+    let (behind, [owner, _, third]) = synced_cluster().await;
     behind.delete(owner, "k").await.unwrap();
     sleep(POLL_WAIT).await;
     behind.kill(owner);
@@ -97,7 +82,7 @@ async fn deleted_key_stays_deleted_when_the_owner_dies() {
 
 #[tokio::test(start_paused = true)]
 async fn stand_in_loads_a_flushed_key_once() {
-    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    let (behind, [owner, stand_in, third]) = synced_cluster().await;
     behind.put(owner, "k", "new").await.unwrap();
     behind.flush_all(&[owner]).await;
     sleep(POLL_WAIT).await;
@@ -110,7 +95,7 @@ async fn stand_in_loads_a_flushed_key_once() {
 
 #[tokio::test(start_paused = true)]
 async fn stand_in_stops_serving_one_lease_after_the_last_owner_reply() {
-    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    let (behind, [owner, stand_in, third]) = synced_cluster().await;
     behind.put(owner, "k", "new").await.unwrap();
     behind.get(third, "flushed").await;
     behind.kill(owner);
@@ -124,13 +109,13 @@ async fn stand_in_stops_serving_one_lease_after_the_last_owner_reply() {
 /// A write acknowledged in the meantime may have been replicated to another node.
 #[tokio::test(start_paused = true)]
 async fn stand_in_serves_neither_cached_nor_loaded_values_after_the_lease() {
-    let (behind, KeyRoles { owner, third, .. }) = synced_cluster().await;
+    let (behind, [owner, _, third]) = synced_cluster().await;
     behind.kill(owner);
     assert_eq!(behind.get(third, "k").await, some("old"));
     advance(HOT_LEASE).await;
     behind.assert_unavailable(third, "k").await;
 
-    let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
+    let (behind, [owner, stand_in, _]) = synced_cluster().await;
     behind.kill(owner);
     behind.table.pause_loads();
     let slow = behind.cluster.spawn_get(stand_in, "k");
@@ -144,7 +129,7 @@ async fn stand_in_serves_neither_cached_nor_loaded_values_after_the_lease() {
 #[tokio::test(start_paused = true)]
 async fn slow_reply_does_not_extend_the_stand_in_lease() {
     let start = Instant::now();
-    let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
+    let (behind, [owner, stand_in, _]) = synced_cluster().await;
     let (early, late) = (Duration::from_millis(10), Duration::from_millis(200));
     // Stand-ins poll every quarter of a lease, counted from the start.
     let poll_time = start + 4 * HOT_LEASE;
@@ -161,10 +146,10 @@ async fn slow_reply_does_not_extend_the_stand_in_lease() {
 
 #[tokio::test(start_paused = true)]
 async fn stand_in_prefers_a_newer_replica_to_a_value_it_loaded() {
-    let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
+    let (behind, [owner, stand_in, _]) = synced_cluster().await;
     behind.cluster.kill(owner);
     assert_eq!(behind.get(stand_in, "k").await, some("old"));
-    behind.revive(owner);
+    behind.cluster.reconnect(owner);
     behind.put(owner, "k", "new").await.unwrap();
     sleep(POLL_WAIT).await;
     behind.kill(owner);
@@ -175,7 +160,7 @@ async fn stand_in_prefers_a_newer_replica_to_a_value_it_loaded() {
 /// A different view may contain other nodes that have accepted writes.
 #[tokio::test(start_paused = true)]
 async fn replica_confirmation_is_valid_only_within_one_view() {
-    let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
+    let (behind, [owner, stand_in, _]) = synced_cluster().await;
     let with_one_more = || {
         let joiner = Member { state: MemberState::Joining, ..Member::new("n9", "n9") };
         Members::new(members(&names(3)).iter().cloned().chain([joiner])).unwrap()
@@ -183,11 +168,11 @@ async fn replica_confirmation_is_valid_only_within_one_view() {
     behind.cluster.nodes[stand_in].change_view(with_one_more()).unwrap();
     behind.cluster.kill(owner);
     behind.assert_unavailable(stand_in, "k").await;
-    behind.revive(owner);
+    behind.cluster.reconnect(owner);
     sleep(SYNC_WAIT).await;
     behind.cluster.kill(owner);
     behind.assert_unavailable(stand_in, "k").await;
-    behind.revive(owner);
+    behind.cluster.reconnect(owner);
     behind.cluster.nodes[owner].change_view(with_one_more()).unwrap();
     sleep(SYNC_WAIT).await;
     behind.kill(owner);
@@ -201,7 +186,7 @@ async fn stand_in_load_fails_if_replicas_are_dropped_meanwhile() {
     sleep(SYNC_WAIT).await;
     // The hash tag puts both keys in the same slot.
     let (key, other) = ("{k}1", "{k}2");
-    let KeyRoles { owner, stand_in, third } = behind.roles(key);
+    let [owner, stand_in, third] = behind.cluster.roles(key);
     behind.put(owner, other, "new").await.unwrap();
     sleep(POLL_WAIT).await;
     behind.kill(owner);
@@ -215,7 +200,7 @@ async fn stand_in_load_fails_if_replicas_are_dropped_meanwhile() {
 
 #[tokio::test(start_paused = true)]
 async fn stand_in_that_missed_a_replica_does_not_serve_until_resynced() {
-    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    let (behind, [owner, stand_in, third]) = synced_cluster().await;
     behind.cluster.kill(stand_in);
     behind.put(owner, "k", "new").await.unwrap();
     assert_eq!(behind.records(third, "k").len(), 1);
@@ -223,8 +208,8 @@ async fn stand_in_that_missed_a_replica_does_not_serve_until_resynced() {
     behind.cluster.kill(owner);
     behind.assert_unavailable(stand_in, "k").await;
 
-    behind.revive(stand_in);
-    behind.revive(owner);
+    behind.cluster.reconnect(stand_in);
+    behind.cluster.reconnect(owner);
     sleep(SYNC_WAIT).await;
     assert_eq!(behind.records(stand_in, "k").len(), 1);
     behind.kill(owner);
@@ -235,7 +220,7 @@ async fn stand_in_that_missed_a_replica_does_not_serve_until_resynced() {
 /// An indeterminate write was not acknowledged, but the owner may already have served its value.
 #[tokio::test(start_paused = true)]
 async fn stand_in_does_not_serve_while_a_replica_is_unconfirmed() {
-    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    let (behind, [owner, stand_in, third]) = synced_cluster().await;
     behind.cluster.kill(third);
     behind.disks[stand_in].hold_appends(true);
     assert_eq!(behind.put(owner, "k", "new").await.unwrap_err().kind(), ErrorKind::Indeterminate);
@@ -247,7 +232,7 @@ async fn stand_in_does_not_serve_while_a_replica_is_unconfirmed() {
 /// After the flush, the key may have been changed at the origin and invalidated.
 #[tokio::test(start_paused = true)]
 async fn replica_that_missed_its_flush_mark_is_not_served() {
-    let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
+    let (behind, [owner, stand_in, _]) = synced_cluster().await;
     behind.put(owner, "k", "flushed").await.unwrap();
     behind.cluster.kill(stand_in);
     behind.flush_all(&[owner]).await;
@@ -261,7 +246,7 @@ async fn replica_that_missed_its_flush_mark_is_not_served() {
 
 #[tokio::test(start_paused = true)]
 async fn stand_in_that_dropped_replicas_does_not_serve_until_resynced() {
-    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    let (behind, [owner, stand_in, third]) = synced_cluster().await;
     behind.put(owner, "k", "new").await.unwrap();
     sleep(POLL_WAIT).await;
     behind.drop_replicas(stand_in, third, "k").await;
@@ -269,7 +254,7 @@ async fn stand_in_that_dropped_replicas_does_not_serve_until_resynced() {
     behind.cluster.kill(owner);
     behind.assert_unavailable(stand_in, "k").await;
 
-    behind.revive(owner);
+    behind.cluster.reconnect(owner);
     sleep(SYNC_WAIT).await;
     behind.kill(owner);
     assert_eq!(behind.get(stand_in, "k").await, some("new"));
@@ -282,8 +267,7 @@ async fn stand_in_restarted_with_an_empty_disk_receives_all_replicas() {
     let table = FakeTable::new();
     table.set("k", "old");
     let behind = start_nodes(disks(2), &table, 2).await;
-    let KeyRoles { owner, stand_in, .. } =
-        KeyRoles { third: 0, owner: behind.cluster.owner("k"), stand_in: behind.cluster.stand_in("k") };
+    let (owner, stand_in) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"));
     behind.put(owner, "k", "new").await.unwrap();
     sleep(SYNC_WAIT).await;
     behind.kill(stand_in);
@@ -324,9 +308,7 @@ async fn gets_that_a_departed_owner_drops_share_one_load_at_the_new_owner() {
         cluster.network.remove(cluster.nodes[owner].name());
         run_ready_tasks().await;
         cluster.origin.let_through(3);
-        for get in gets {
-            assert_eq!(text(&get.await.unwrap().unwrap()), "k=0");
-        }
+        assert_all_return(gets, "k=0").await;
         assert_eq!(cluster.origin.requests(), 2, "one load by each owner");
     }
 }

@@ -32,10 +32,6 @@ fn member_list(first: u32) -> Members {
     Members::new(others.into_iter().chain([first])).unwrap()
 }
 
-fn without_first() -> Members {
-    Members::new(member_list(1).iter().filter(|member| &*member.name != "n0").cloned()).unwrap()
-}
-
 /// Returns a three-node cluster and a key owned by `n0`.
 async fn three_nodes(config: &GroupConfig) -> (Cluster, String) {
     prepare_cluster(cluster_with_joiner(3, false, config).await).await
@@ -52,7 +48,7 @@ async fn prepare_cluster(cluster: Cluster) -> (Cluster, String) {
 async fn pause_first(cluster: &Cluster) {
     cluster.network.hold("n0");
     cluster.claim_tasks[0].abort();
-    cluster.change_views(&[1, 2], &without_first());
+    cluster.change_views(&[1, 2], &without(&member_list(1), "n0"));
     sleep(SETTLE_TIME).await;
 }
 
@@ -102,7 +98,7 @@ async fn restore_first(cluster: &mut Cluster, second: &Node, saw_replacement: bo
 }
 
 async fn assert_all_nodes_read(cluster: &Cluster, second: &Group, key: &str, value: &str) {
-    cluster.assert_first_three_read(key, value).await;
+    cluster.assert_read(0..3, key, value).await;
     assert_eq!(text(&second.get(key, TIMEOUT).await.unwrap()), value, "at the second");
 }
 

@@ -271,8 +271,7 @@ async fn slow_handoff_loses_nothing_if_the_new_owner_leaves() {
         let mut cluster = Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None);
         let joiner = withhold_pushes(&cluster);
         cluster.set_states(&[(1, MemberState::Joining), (2, MemberState::Joining)]);
-        cluster.start_claims();
-        wait_until_settled(&cluster).await;
+        cluster.settle().await;
         let keys = keys("k", 100);
         put_all(&cluster, &keys, 1).await;
         cluster.settle_with_states(&[(2, MemberState::Joining)]).await;

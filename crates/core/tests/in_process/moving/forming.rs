@@ -95,9 +95,7 @@ async fn writes_during_a_partition_are_visible_as_soon_as_it_heals() {
     // As in a partition, no node learns that the others removed it from their views.
     sleep(Duration::from_secs(5)).await;
     for key in keys(60) {
-        for index in 0..NODE_COUNT {
-            assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "old", "{key} at {index}");
-        }
+        cluster.assert_read(0..NODE_COUNT, &key, "old").await;
     }
     for (number, key) in keys(60).enumerate() {
         cluster.put(number % NODE_COUNT, &key, "new").await.unwrap();
@@ -238,8 +236,7 @@ async fn removed_owner_does_not_take_back_a_value_that_is_older_than_its_write()
         let table = FakeTable::new();
         let mut cluster =
             Cluster::write_through(&FakeNetwork::with_claims(), NODE_COUNT, &GroupConfig::default(), &table);
-        cluster.start_claims();
-        wait_until_settled(&cluster).await;
+        cluster.settle().await;
         let key = keys(60).find(|key| cluster.owner(key) == 0).unwrap();
         cluster.put(0, &key, "old").await.unwrap();
         let calls = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
@@ -288,8 +285,7 @@ async fn successor_whose_view_flaps_during_a_partition_reports_the_slots_that_it
     for unreachable in [&[0, 1][..], &[0]] {
         let table = FakeTable::new();
         let mut cluster = Cluster::write_through(&FakeNetwork::with_claims(), 2, &GroupConfig::default(), &table);
-        cluster.start_claims();
-        wait_until_settled(&cluster).await;
+        cluster.settle().await;
         let key = keys(60).find(|key| cluster.owner(key) == 0).unwrap();
         cluster.put(0, &key, "old").await.unwrap();
         unreachable.iter().for_each(|index| cluster.kill(*index));

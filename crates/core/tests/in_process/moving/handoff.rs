@@ -29,11 +29,8 @@ pub(crate) async fn start_with_joiner(cluster: Cluster) -> Cluster {
 }
 
 async fn start_with_states(mut cluster: Cluster, states: &[(usize, MemberState)]) -> Cluster {
-    for index in 0..cluster.nodes.len() {
-        cluster.nodes[index].change_view(members_with_states(&cluster, states)).unwrap();
-        cluster.claim_tasks.push(cluster.spawn_claims(index));
-    }
-    wait_until_settled(&cluster).await;
+    cluster.set_states(states);
+    cluster.settle().await;
     cluster
 }
 
@@ -231,7 +228,7 @@ async fn handoff_does_not_undo_a_delete_at_the_new_owner() {
 #[tokio::test(start_paused = true)]
 async fn load_interrupted_by_a_claim_is_returned_but_not_cached() {
     let cluster = cluster_with_joiner(2, true, &GroupConfig::default()).await;
-    let target = Cluster::on_network(&FakeNetwork::default(), 3, &GroupConfig::default(), FakeOrigin::new(1), None);
+    let target = Cluster::without_origin(3);
     let key = keys().into_iter().find(|key| target.owner(key) == 2).unwrap();
     let owner = cluster.owner(&key);
     cluster.origin.close_gate();
@@ -282,9 +279,7 @@ async fn slot_reclaimed_from_a_dead_node_does_not_serve_old_entries() {
     let key = steal_key(&cluster).await;
     cluster.kill(2);
     cluster.set_views(&[0, 1], &[0, 1]);
-    for index in 0..2 {
-        assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "new", "at {index}");
-    }
+    cluster.assert_read(0..2, &key, "new").await;
 }
 
 /// Reconciliation is retried until the peer reports which slots it served (W5).
@@ -304,7 +299,7 @@ async fn writes_during_a_partition_are_recovered_from_a_slow_peer() {
     sleep(Duration::from_secs(1)).await;
     cluster.network.release(alone);
     sleep(Duration::from_millis(500)).await;
-    cluster.assert_first_three_read(&key, "new").await;
+    cluster.assert_read(0..3, &key, "new").await;
 }
 
 /// Two nodes start together, each seeing the other as joining. Both serve all slots and must reconcile later (W5).
@@ -316,8 +311,7 @@ async fn writes_on_two_nodes_that_started_together_are_merged() {
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
     let network = FakeNetwork::with_claims();
     let mut cluster = Cluster::with_views(&network, &names, FakeOrigin::new(1), view, open);
-    cluster.start_claims();
-    wait_until_settled(&cluster).await;
+    cluster.settle().await;
     let keys: Vec<String> = keys().into_iter().take(20).collect();
     for (number, key) in keys.iter().enumerate() {
         let group = &cluster.groups[number % 2];
@@ -341,9 +335,7 @@ async fn earlier_write_does_not_hide_newer_values_of_a_returning_slot() {
     cluster.settle_with_states(&[(3, MemberState::Draining)]).await;
     cluster.put(0, &key, "new").await.unwrap();
     cluster.set_states(&[]);
-    for index in 0..4 {
-        assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "new", "at {index}");
-    }
+    cluster.assert_read(0..4, &key, "new").await;
 }
 
 /// Without an origin, the draining node holds the only copy of each value.
@@ -494,7 +486,7 @@ async fn drain_loses_nothing_if_the_next_owner_is_dead() {
     cluster.kill(1);
     cluster.claim_tasks[1].abort();
     let draining = members_with_states(&cluster, &[(0, MemberState::Draining), (3, MemberState::Joining)]);
-    let without_the_dead = Members::new(draining.iter().filter(|member| &*member.name != "n1").cloned()).unwrap();
+    let without_the_dead = without(&draining, "n1");
     for view in [draining, without_the_dead] {
         cluster.change_views(&[0, 2, 3], &view);
         sleep(Duration::from_secs(1)).await;
@@ -699,8 +691,7 @@ async fn claimer_that_finds_no_holder_waits_for_a_silent_member() {
         let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
         let mut cluster =
             Cluster::with_views(&FakeNetwork::with_claims(), &names(3), FakeOrigin::new(1), first_view, open);
-        cluster.start_claims();
-        wait_until_settled(&cluster).await;
+        cluster.settle().await;
         cluster.put(0, &key, "old").await.unwrap();
         cluster.nodes[2].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
         run_ready_tasks().await;

@@ -6,11 +6,8 @@ use std::{
     thread,
 };
 
-use larder_core::{MemberState, Moment, Value, claim::SlotCall, peer::Condition};
-use tokio::{
-    task::JoinHandle,
-    time::{advance, sleep, timeout},
-};
+use larder_core::{MemberState, Moment, claim::SlotCall, peer::Condition};
+use tokio::time::{advance, sleep, timeout};
 
 use crate::{
     message_filter::MessageFilter,
@@ -51,26 +48,15 @@ fn resume_node(cluster: &mut Cluster) {
     cluster.resume_claims(PAUSED_NODE);
 }
 
-async fn put(cluster: &Cluster, index: usize, key: &str, value: &str) {
-    spawn_put(cluster, index, key, value).await.unwrap();
-}
-
-fn spawn_put(cluster: &Cluster, index: usize, key: &str, value: &str) -> JoinHandle<()> {
-    let (group, key, value) = (cluster.groups[index].clone(), key.to_owned(), Value::from(value.to_owned()));
-    tokio::spawn(async move {
-        group.put(key, value, None, Condition::Always, TIMEOUT).await.unwrap();
-    })
-}
-
 #[tokio::test(start_paused = true)]
 async fn resumed_node_returns_writes_made_during_its_pause() {
     let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let key = cluster.key_owned_by(PAUSED_NODE);
-    put(&cluster, 1, &key, "old").await;
+    cluster.put(1, &key, "old").await.unwrap();
     pause_node(&cluster).await;
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     resume_node(&mut cluster);
-    cluster.assert_first_three_read(&key, "new").await;
+    cluster.assert_read(0..3, &key, "new").await;
 }
 
 /// The node stays in its own member list, as it would with static membership.
@@ -78,11 +64,11 @@ async fn resumed_node_returns_writes_made_during_its_pause() {
 async fn resumed_node_that_was_removed_forwards_requests_to_the_members() {
     let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let key = cluster.key_owned_by(PAUSED_NODE);
-    put(&cluster, 1, &key, "old").await;
+    cluster.put(1, &key, "old").await.unwrap();
     // Node 3 would still consider the paused node a member.
     cluster.kill(3);
     pause_node(&cluster).await;
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     cluster.network.release(cluster.nodes[PAUSED_NODE].name());
     cluster.resume_claims(PAUSED_NODE);
     for _ in 0..3 {
@@ -108,7 +94,7 @@ async fn resumed_node_sees_writes_to_the_slots_of_a_departed_member() {
     departed.handed_over().await;
     cluster.kill(3);
     for key in &keys {
-        put(&cluster, 1, key, "v").await;
+        cluster.put(1, key, "v").await.unwrap();
     }
     let remaining = members(&names[..3]);
     cluster.nodes[1..3].iter().for_each(|node| node.change_view(remaining.clone()).unwrap());
@@ -118,7 +104,7 @@ async fn resumed_node_sees_writes_to_the_slots_of_a_departed_member() {
     cluster.nodes[PAUSED_NODE].change_view(remaining).unwrap();
     assert!(keys.iter().any(|key| cluster.owner(key) == PAUSED_NODE), "some keys moved to the resumed node");
     for key in &keys {
-        cluster.assert_first_three_read(key, "v").await;
+        cluster.assert_read(0..3, key, "v").await;
     }
 }
 
@@ -126,13 +112,11 @@ async fn resumed_node_sees_writes_to_the_slots_of_a_departed_member() {
 async fn cluster_that_removes_the_paused_node() -> (Cluster, String) {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let key = cluster.key_owned_by(PAUSED_NODE);
-    put(&cluster, 1, &key, "old").await;
+    cluster.put(1, &key, "old").await.unwrap();
     cluster.network.hold(cluster.nodes[PAUSED_NODE].name());
     cluster.claim_tasks[PAUSED_NODE].abort();
     sleep(PAUSE).await;
-    let all = cluster.nodes[1].view().members().clone();
-    let others = all.iter().filter(|member| member.name != *cluster.nodes[PAUSED_NODE].name());
-    let others = Members::new(others.cloned()).unwrap();
+    let others = without(cluster.nodes[1].view().members(), cluster.nodes[PAUSED_NODE].name());
     cluster.nodes[1..].iter().for_each(|node| node.change_view(others.clone()).unwrap());
     (cluster, key)
 }
@@ -151,7 +135,7 @@ async fn get_before_the_successors_reply(cluster: &Cluster, key: &str) -> String
 async fn readmitted_node_waits_for_the_reports_of_slow_successors() {
     let (mut cluster, key) = cluster_that_removes_the_paused_node().await;
     cluster.resume_claims(PAUSED_NODE);
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     cluster.nodes[1..3].iter().for_each(|node| cluster.network.hold(node.name()));
     let all = cluster.nodes[PAUSED_NODE].view().members().clone();
     cluster.nodes[1..].iter().for_each(|node| node.change_view(all.clone()).unwrap());
@@ -161,7 +145,7 @@ async fn readmitted_node_waits_for_the_reports_of_slow_successors() {
 #[tokio::test(start_paused = true)]
 async fn second_pause_during_the_membership_check_starts_it_again() {
     let (mut cluster, key) = cluster_that_removes_the_paused_node().await;
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     cluster.nodes[1..].iter().for_each(|node| cluster.network.hold(node.name()));
     cluster.resume_claims(PAUSED_NODE);
     sleep(Duration::from_millis(100)).await;
@@ -174,7 +158,7 @@ async fn second_pause_during_the_membership_check_starts_it_again() {
 async fn resumed_node_serves_even_if_one_peer_does_not_reply() {
     let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let key = cluster.key_owned_by(PAUSED_NODE);
-    put(&cluster, 1, &key, "v").await;
+    cluster.put(1, &key, "v").await.unwrap();
     cluster.claim_tasks[PAUSED_NODE].abort();
     sleep(PAUSE).await;
     cluster.network.hold(cluster.nodes[2].name());
@@ -190,7 +174,7 @@ async fn resumed_node_reclaims_its_slots_even_if_the_first_get_is_cancelled() {
     for steps in 0..RESUME_STEPS_MAX {
         pause_node(&cluster).await;
         let value = steps.to_string();
-        put(&cluster, 1, &key, &value).await;
+        cluster.put(1, &key, &value).await.unwrap();
         resume_node(&mut cluster);
         cluster.claim_tasks[PAUSED_NODE].abort();
         let first = cluster.spawn_get(PAUSED_NODE, &key);
@@ -200,7 +184,7 @@ async fn resumed_node_reclaims_its_slots_even_if_the_first_get_is_cancelled() {
         first.abort();
         run_ready_tasks().await;
         cluster.resume_claims(PAUSED_NODE);
-        cluster.assert_first_three_read(&key, &value).await;
+        cluster.assert_read(0..3, &key, &value).await;
     }
 }
 
@@ -211,7 +195,7 @@ async fn write_spanning_a_pause_is_not_hidden_by_values_cached_meanwhile() {
     let (mut cluster, key) = write_through_cluster(&table).await;
     table.set(&key, "old");
     table.pause_writes();
-    let write = spawn_put(&cluster, PAUSED_NODE, &key, "new");
+    let write = cluster.spawn_put(PAUSED_NODE, &key, "new");
     table.wait_for_writes(1).await;
     pause_node(&cluster).await;
     for index in [1, 2] {
@@ -219,8 +203,8 @@ async fn write_spanning_a_pause_is_not_hidden_by_values_cached_meanwhile() {
     }
     resume_node(&mut cluster);
     table.allow_writes(1);
-    write.await.unwrap();
-    cluster.assert_first_three_read(&key, "new").await;
+    write.await.unwrap().unwrap();
+    cluster.assert_read(0..3, &key, "new").await;
 }
 
 /// Other nodes may have written the key during the pause, and the condition must see their write.
@@ -228,20 +212,16 @@ async fn write_spanning_a_pause_is_not_hidden_by_values_cached_meanwhile() {
 async fn write_condition_is_re_evaluated_after_a_pause() {
     let table = FakeTable::new();
     let (mut cluster, key) = write_through_cluster(&table).await;
-    let put_if_absent = |index: usize, value: &'static str| {
-        let (group, key) = (cluster.groups[index].clone(), key.clone());
-        tokio::spawn(async move { group.put(key, value.into(), None, Condition::IfAbsent, 4 * TIMEOUT).await })
-    };
     table.pause_loads();
-    let early = put_if_absent(PAUSED_NODE, "early");
+    let early = cluster.spawn_put_if(PAUSED_NODE, &key, "early", Condition::IfAbsent, 4 * TIMEOUT);
     table.wait_for_loads(1).await;
     pause_node(&cluster).await;
-    put(&cluster, 1, &key, "late").await;
+    cluster.put(1, &key, "late").await.unwrap();
     // Complete the load at the moment the node resumes.
     table.allow_loads(1_000);
     resume_node(&mut cluster);
     assert_eq!(early.await.unwrap().unwrap_err().kind(), larder_core::ErrorKind::VersionMismatch);
-    cluster.assert_first_three_read(&key, "late").await;
+    cluster.assert_read(0..3, &key, "late").await;
 }
 
 /// A get that arrives before the node has noticed the pause must not receive a value read before the pause.
@@ -254,7 +234,7 @@ async fn get_joining_a_load_that_spans_a_pause_sees_newer_writes() {
     let early = cluster.spawn_get(PAUSED_NODE, &key);
     table.wait_for_loads(1).await;
     pause_node(&cluster).await;
-    put(&cluster, 1, &key, "new").await;
+    cluster.put(1, &key, "new").await.unwrap();
     cluster.change_views(&[1, 2], &members_with_states(&cluster, &[(3, MemberState::Joining)]));
     let late = cluster.spawn_get(PAUSED_NODE, &key);
     run_ready_tasks().await;
@@ -263,7 +243,7 @@ async fn get_joining_a_load_that_spans_a_pause_sees_newer_writes() {
     table.allow_loads(9);
     assert_eq!(text(&late.await.unwrap().unwrap()), "new");
     timeout(TIMEOUT, early).await.unwrap().unwrap().unwrap();
-    cluster.assert_first_three_read(&key, "new").await;
+    cluster.assert_read(0..3, &key, "new").await;
 }
 
 /// An owner whose view never changed has no reason to start reconciliation itself.
@@ -279,12 +259,12 @@ async fn node_that_took_over_slots_notifies_the_unaware_owner() {
         |key: &String| partitioned.place("g", key.as_bytes()).owner.as_ref() == Some(partitioned.name());
     let mut keys = (0..).map(|number| format!("k{number}"));
     let key = keys.find(|key| cluster.owner(key) == 0 && is_taken_over(key)).unwrap();
-    put(&cluster, 2, &key, "new").await;
+    cluster.put(2, &key, "new").await.unwrap();
     partitioned.change_view(members_with_states(&cluster, &[(3, MemberState::Joining)])).unwrap();
     cluster.network.release(&names[0]);
     sleep(Duration::from_millis(200)).await;
     wait_until_settled(&cluster).await;
-    cluster.assert_first_three_read(&key, "new").await;
+    cluster.assert_read(0..3, &key, "new").await;
 }
 
 /// A clock that suspends the thread named `suspended` in its first reading, until the test sends it the time.

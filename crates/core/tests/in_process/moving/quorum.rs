@@ -46,7 +46,7 @@ async fn minority_refuses_although_its_view_is_whole_and_keeps_what_nobody_took(
 
     heal(&cluster, &mesh).await;
     timeout(SECOND, flush).await.unwrap();
-    cluster.assert_first_three_read(&key, "old").await;
+    cluster.assert_read(0..3, &key, "old").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,7 +99,7 @@ async fn majoritys_values_survive_the_end_of_a_split() {
     }
     heal(&cluster, &mesh).await;
     for key in &keys {
-        cluster.assert_first_three_read(key, "new").await;
+        cluster.assert_read(0..3, key, "new").await;
     }
 }
 
@@ -114,7 +114,7 @@ async fn slot_is_not_taken_from_a_node_that_a_third_vouches_for() {
     cluster.put(successor, &key, "lost").await.unwrap_err();
     cluster.put(third, &key, "new").await.unwrap();
     heal(&cluster, &mesh).await;
-    cluster.assert_first_three_read(&key, "new").await;
+    cluster.assert_read(0..3, &key, "new").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -272,6 +272,6 @@ async fn peer_that_ran_throughout_answers_for_one_that_restarted_without_a_log()
         sleep(5 * SECOND).await;
         mesh.restart(&mut cluster, restarted, members(&names(3)));
         heal(&cluster, &mesh).await;
-        cluster.assert_first_three_read(&key, "old").await;
+        cluster.assert_read(0..3, &key, "old").await;
     }
 }

@@ -5,7 +5,7 @@ use tokio::time::sleep;
 
 use crate::{
     message_filter::MessageFilter,
-    moving::handoff::{members_with_states, wait_until_settled},
+    moving::handoff::members_with_states,
     replicated::{disks, start_nodes},
     writing::behind::some,
     *,
@@ -18,8 +18,7 @@ const SETTLE_WAIT: Duration = Duration::from_secs(5);
 /// the last node.
 async fn with_old_value(node_count: usize, table: &FakeTable) -> (Cluster, String) {
     let mut cluster = Cluster::write_through(&FakeNetwork::with_claims(), node_count, &GroupConfig::default(), table);
-    cluster.start_claims();
-    wait_until_settled(&cluster).await;
+    cluster.settle().await;
     let mut keys = (0..).map(|number| format!("k{number}"));
     let key = keys.find(|key| (cluster.owner(key), cluster.stand_in(key)) == (0, node_count - 1)).unwrap();
     cluster.put(0, &key, "old").await.unwrap();
@@ -35,9 +34,7 @@ fn set_view(cluster: &Cluster, at: &[usize], listed: &[usize], draining: Option<
 
 async fn assert_new_everywhere(cluster: &Cluster, key: &str) {
     sleep(SETTLE_WAIT).await;
-    for index in 0..cluster.nodes.len() {
-        assert_eq!(text(&cluster.get(index, key).await.unwrap()), "new", "at {index}");
-    }
+    cluster.assert_read(0..cluster.nodes.len(), key, "new").await;
 }
 
 /// Replaces node 0 without its knowledge. Its successor loads "old", and then node 0 acknowledges "new".

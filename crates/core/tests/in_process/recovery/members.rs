@@ -26,7 +26,7 @@ async fn departed_member_still_counts_if_the_owner_dies_before_sending_records()
     fixture.shrink_view_to(&[owner, third]);
     sleep(FAILOVER_WAIT).await;
     fixture.cluster.nodes[owner].limit_handoffs(0);
-    MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Records(_)));
+    MessageFilter::install(&fixture.cluster, owner, is_records);
     fixture.shrink_view_to(&[third]);
     sleep(HANDOFF_WAIT).await;
     fixture.kill(owner);
@@ -58,7 +58,7 @@ async fn departed_member_still_counts_if_the_slot_moves_on_during_recovery() {
     fixture.shrink_view_to(&present);
     sleep(FAILOVER_WAIT).await;
     fixture.cluster.nodes[owner].limit_handoffs(0);
-    MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Records(_)));
+    MessageFilter::install(&fixture.cluster, owner, is_records);
     serve_only(&fixture, &present, &[next]).await;
     serve_only(&fixture, &present, &[last]).await;
     fixture.kill(owner);
@@ -69,8 +69,7 @@ async fn departed_member_still_counts_if_the_slot_moves_on_during_recovery() {
 /// Gossip delivers two joins in different orders, so the new owner has not heard of the node with the replica.
 #[tokio::test(start_paused = true)]
 async fn member_that_is_listed_during_a_recovery_is_asked() {
-    let fixture =
-        WriteBehindCluster::new(&FakeNetwork::with_claims(), disks(4), &GroupConfig::default(), &FakeTable::new());
+    let fixture = idle_nodes(disks(4), &FakeTable::new(), false);
     let (nodes, joiner, owner) = (&fixture.cluster.nodes, fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
     let start = |index: usize| tokio::spawn(nodes[index].clone().claim_slots());
     let view_without = |index: usize| {
@@ -86,8 +85,6 @@ async fn member_that_is_listed_during_a_recovery_is_asked() {
 
     // The joiner gets neither a handoff nor a replica in time.
     nodes[owner].limit_handoffs(0);
-    let is_replica =
-        |it: &SlotCall| matches!(it, SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }));
     let others = (0..4).filter(|index| ![owner, holder].contains(index));
     let filters: Vec<_> = others.map(|index| MessageFilter::install(&fixture.cluster, index, is_replica)).collect();
     MessageFilter::install(&fixture.cluster, owner, is_fetch);
@@ -125,8 +122,8 @@ async fn newcomer_waits_for_the_member_that_served_alone() {
     alone.table.set(&key, "old");
     alone.put(0, &key, "new").await.unwrap();
     let start_newcomer = async |disk| {
-        let (network, disks) = (FakeNetwork::with_claims(), vec![alone.disks[0].restarted(), disk]);
-        let run = WriteBehindCluster::with_membership(&network, disks, &GroupConfig::default(), &alone.table, true);
+        let disks = vec![alone.disks[0].restarted(), disk];
+        let run = idle_nodes(disks, &alone.table, true);
         run.kill(0);
         run.cluster.spawn_claims(1);
         sleep(FAILOVER_WAIT).await;
@@ -146,8 +143,7 @@ async fn newcomer_waits_for_the_member_that_served_alone() {
 /// The only node is replaced, and has flushed its writes and left before its successor serves.
 #[tokio::test(start_paused = true)]
 async fn newcomer_does_not_wait_for_a_lone_member_that_left() {
-    let fixture =
-        WriteBehindCluster::new(&FakeNetwork::with_claims(), disks(2), &GroupConfig::default(), &FakeTable::new());
+    let fixture = idle_nodes(disks(2), &FakeTable::new(), false);
     let cluster = &fixture.cluster;
     fixture.table.set("k", "flushed");
     let view = members_with_states(cluster, &[(1, MemberState::Joining)]);
@@ -163,8 +159,8 @@ async fn newcomer_does_not_wait_for_a_lone_member_that_left() {
 #[tokio::test(start_paused = true)]
 async fn newcomer_asks_a_lone_member_again_after_a_failed_fetch() {
     for all in [&[0, 1][..], &[0, 1, 2]] {
-        let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
-        let fixture = WriteBehindCluster::new(&network, disks(all.len()), &GroupConfig::default(), &table);
+        let table = FakeTable::new();
+        let fixture = idle_nodes(disks(all.len()), &table, false);
         let cluster = &fixture.cluster;
         let key = cluster.key_owned_by(1);
         fixture.shrink_view_to(&[0]);
@@ -172,11 +168,9 @@ async fn newcomer_asks_a_lone_member_again_after_a_failed_fetch() {
         sleep(FAILOVER_WAIT).await;
         table.set(&key, "old");
         fixture.put(0, &key, "new").await.unwrap();
-        let is_replica =
-            |it: &SlotCall| matches!(it, SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }));
         let mut filters: Vec<_> =
             (1..all.len()).map(|index| MessageFilter::install(cluster, index, is_replica)).collect();
-        filters.push(MessageFilter::install(cluster, 0, |it| matches!(it, SlotCall::Records(_))));
+        filters.push(MessageFilter::install(cluster, 0, is_records));
         fixture.shrink_view_to(all);
         cluster.nodes[1..].iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
         sleep(2 * FAILOVER_WAIT).await;
@@ -190,8 +184,8 @@ async fn newcomer_asks_a_lone_member_again_after_a_failed_fetch() {
 /// Node 1 starts no recovery for the group, because it has not opened it.
 #[tokio::test(start_paused = true)]
 async fn lone_member_is_not_skipped_if_its_slots_move_on_before_their_recovery_starts() {
-    let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
-    let fixture = WriteBehindCluster::new(&network, disks(3), &GroupConfig::default(), &table);
+    let table = FakeTable::new();
+    let fixture = idle_nodes(disks(3), &table, false);
     let [lone, _last] = [0, 2].map(|index| open_group(&fixture, index, "late").unwrap());
     let start = |index: usize| drop(fixture.cluster.spawn_claims(index));
     fixture.shrink_view_to(&[0]);
@@ -202,8 +196,6 @@ async fn lone_member_is_not_skipped_if_its_slots_move_on_before_their_recovery_s
         lone.put(key, Value::from("new"), None, Condition::Always, TIMEOUT).await.unwrap();
     }
     let is_late = |it: &SlotCall| matches!(it, SlotCall::Records(call) if &*call.group == "late");
-    let is_replica =
-        |it: &SlotCall| matches!(it, SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }));
     let filters = [(0, is_late as fn(&SlotCall) -> bool), (1, is_replica), (2, is_replica)]
         .map(|(index, withholds)| MessageFilter::install(&fixture.cluster, index, withholds));
     serve_only(&fixture, &[0, 1], &[1]).await;
@@ -237,7 +229,6 @@ async fn node_that_is_listed_again_does_not_skip_the_member_that_was_alone() {
     fixture.shrink_view_to(&[lone]);
     sleep(FAILOVER_WAIT).await;
     fixture.put(lone, "k", "new").await.unwrap();
-    let is_records = |call: &SlotCall| matches!(call, SlotCall::Records(_));
     let filters = [returning, lone].map(|index| MessageFilter::install(&fixture.cluster, index, is_records));
     fixture.shrink_view_to(&[0, 1]);
     sleep(HANDOFF_WAIT).await;
@@ -254,8 +245,8 @@ async fn node_that_is_listed_again_does_not_skip_the_member_that_was_alone() {
 
 #[tokio::test(start_paused = true)]
 async fn joiner_waits_for_the_owners_if_all_of_them_have_died() {
-    let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
-    let mut fixture = WriteBehindCluster::new(&network, disks(3), &GroupConfig::default(), &table);
+    let table = FakeTable::new();
+    let mut fixture = idle_nodes(disks(3), &table, false);
     fixture.cluster = start_with_joiner(fixture.cluster).await;
     fixture.put(0, "k", "new").await.unwrap();
     let view = members_with_states(&fixture.cluster, &[(2, MemberState::Joining)]);
@@ -272,8 +263,6 @@ async fn joiner_waits_for_the_owners_if_all_of_them_have_died() {
 #[tokio::test(start_paused = true)]
 async fn last_node_to_leave_a_cluster_that_stops_waits_for_the_others_after_a_restart() {
     let (mut fixture, [owner, stand_in, third]) = with_pending_write().await;
-    let is_replica =
-        |it: &SlotCall| matches!(it, SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }));
     MessageFilter::install(&fixture.cluster, third, is_replica);
     serve_only(&fixture, &[0, 1, 2], &[]).await;
     [owner, stand_in].into_iter().for_each(|index| fixture.kill(index));
@@ -281,8 +270,7 @@ async fn last_node_to_leave_a_cluster_that_stops_waits_for_the_others_after_a_re
     sleep(FAILOVER_WAIT).await;
     fixture.kill(third);
 
-    let disks = fixture.disks.iter().map(FakeRecords::restarted).collect();
-    fixture = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &fixture.table);
+    fixture = idle_nodes(fixture.restarted_disks(), &fixture.table, false);
     [owner, stand_in].into_iter().for_each(|index| fixture.kill(index));
     fixture.shrink_view_to(&[third]);
     fixture.cluster.spawn_claims(third);
@@ -292,8 +280,8 @@ async fn last_node_to_leave_a_cluster_that_stops_waits_for_the_others_after_a_re
 
 #[tokio::test(start_paused = true)]
 async fn joiner_does_not_wait_for_members_that_drained_before_it_served() {
-    let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
-    let mut fixture = WriteBehindCluster::new(&network, disks(4), &GroupConfig::default(), &table);
+    let table = FakeTable::new();
+    let mut fixture = idle_nodes(disks(4), &table, false);
     fixture.cluster = start_with_joiner(fixture.cluster).await;
     let states = [(0, MemberState::Draining), (1, MemberState::Draining), (3, MemberState::Joining)];
     let view = members_with_states(&fixture.cluster, &states);
@@ -373,8 +361,7 @@ async fn draining_node_waits_after_a_restart_for_those_that_stopped_before_it() 
     sleep(FAILOVER_WAIT).await;
     fixture.kill(last);
 
-    let disks = fixture.disks.iter().map(FakeRecords::restarted).collect();
-    let fixture = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &fixture.table);
+    let fixture = idle_nodes(fixture.restarted_disks(), &fixture.table, false);
     [owner, stand_in].into_iter().for_each(|index| fixture.kill(index));
     serve_only(&fixture, &[last, successor], &[last]).await;
     fixture.cluster.spawn_claims(last);

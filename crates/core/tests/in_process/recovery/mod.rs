@@ -21,7 +21,7 @@ use super::{
     getting::leases::make_hot,
     message_filter::MessageFilter,
     moving::handoff::{members_with_states, start_with_joiner},
-    replicated::{disks, start_nodes, start_static_nodes, three_nodes},
+    replicated::{disks, idle_nodes, start_nodes, start_static_nodes, three_nodes},
     writing::behind::{WriteBehindCluster, some},
     *,
 };
@@ -142,7 +142,7 @@ async fn previous_owner_dead_letters_records_older_than_its_own_horizon() {
     // The previous owner has received its successor's horizon, and the other two nodes never return.
     fixture.disks[owner].raise_horizon("g".into(), fixture.disks[stand_in].horizon("g")).await.unwrap();
     [stand_in, third].into_iter().for_each(|index| fixture.kill(index));
-    let restarted = start_nodes(fixture.disks.iter().map(FakeRecords::restarted).collect(), &fixture.table, 0).await;
+    let restarted = start_nodes(fixture.restarted_disks(), &fixture.table, 0).await;
     restarted.cluster.spawn_claims(owner);
     restarted.shrink_view_to(&[owner]);
     sleep(FAILOVER_WAIT).await;
@@ -203,7 +203,7 @@ async fn late_recovery_does_not_start_flushes_under_a_later_term() {
 #[tokio::test(start_paused = true)]
 async fn slot_that_is_claimed_after_its_grace_period_is_no_longer_flushed() {
     let (fixture, all @ [owner, stand_in, third]) = with_pending_write().await;
-    MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Records(_)));
+    MessageFilter::install(&fixture.cluster, owner, is_records);
     let draining = members_with_states(&fixture.cluster, &[(owner, MemberState::Draining)]);
     fixture.cluster.nodes[owner].change_view(draining).unwrap();
     sleep(2 * GroupConfig::default().hot_lease).await;
@@ -229,8 +229,8 @@ async fn opening_a_group_twice_does_not_restart_its_recovery() {
 /// The joiner's recovery starts while it still purges its stores, because its first claim was refused (B5).
 #[tokio::test(start_paused = true)]
 async fn pending_record_moves_to_a_joiner_that_was_refused_at_first() {
-    let (network, table) = (FakeNetwork::with_claims(), FakeTable::new());
-    let fixture = WriteBehindCluster::new(&network, disks(2), &GroupConfig::default(), &table);
+    let table = FakeTable::new();
+    let fixture = idle_nodes(disks(2), &table, false);
     let (joiner, holder) = (fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
     let start = |index: usize| drop(fixture.cluster.spawn_claims(index));
     fixture.shrink_view_to(&[holder]);
@@ -257,6 +257,14 @@ async fn pending_record_returns_to_an_owner_that_missed_a_confirmation() {
     sleep(FAILOVER_WAIT).await;
     drain(&fixture, None).await;
     assert_eq!((fixture.get(owner, "k").await, fixture.dead_letters()), (some("old"), Vec::new()));
+}
+
+fn is_records(call: &SlotCall) -> bool {
+    matches!(call, SlotCall::Records(_))
+}
+
+fn is_replica(call: &SlotCall) -> bool {
+    matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }))
 }
 
 fn is_fetch(call: &SlotCall) -> bool {

@@ -46,7 +46,7 @@ async fn paused_owner_does_not_flush_over_its_dead_successors_writes() {
     let (fixture, [owner, stand_in, third]) = with_replaced_owner().await;
     fixture.kill(stand_in);
     // Delay the flush mark of the newer write.
-    MessageFilter::install(&fixture.cluster, third, |call| matches!(call, SlotCall::Records(_)));
+    MessageFilter::install(&fixture.cluster, third, is_records);
     drop(fixture.cluster.groups[owner].origin_turn().await);
     fixture.flush_all(&[owner]).await;
     assert_eq!(fixture.table.row("k"), some("new"));

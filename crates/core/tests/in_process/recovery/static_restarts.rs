@@ -11,8 +11,7 @@ async fn static_cluster_restart_keeps_pending_writes_older_than_the_horizon() {
     let is_on_owner = |key: &String| fixture.cluster.owner(key) == owner;
     let last = (0..).map(|number| format!("last{number}")).find(is_on_owner).unwrap();
     fixture.put(owner, &last, "x").await.unwrap();
-    let restarted =
-        start_static_nodes(fixture.disks.iter().map(FakeRecords::restarted).collect(), &fixture.table).await;
+    let restarted = start_static_nodes(fixture.restarted_disks(), &fixture.table).await;
     sleep(FAILOVER_WAIT).await;
     assert_eq!(restarted.dead_letters(), []);
     assert_eq!(restarted.records(owner, "k")[0].holder, Holder::Owner);
@@ -27,15 +26,11 @@ async fn static_node_distrusts_its_old_records_after_an_interrupted_start() {
     // The first start stores the members' horizon, but never reaches the age check.
     interrupt_start(&fixture, owner).await;
     assert_eq!(fixture.records(owner, "k").len(), 1);
-    let second = start_static_nodes(restarted_disks(&fixture), &fixture.table).await;
+    let second = start_static_nodes(fixture.restarted_disks(), &fixture.table).await;
     sleep(FAILOVER_WAIT).await;
     second.flush_all(&[owner]).await;
     assert_eq!((second.table.row("k"), second.dead_letters()), (some("new"), vec![(owner, "k".to_owned())]));
     assert_eq!(second.disks[owner].members().unwrap().len(), 3, "the next start trusts the journal again");
-}
-
-fn restarted_disks(fixture: &WriteBehindCluster) -> Vec<FakeRecords> {
-    fixture.disks.iter().map(FakeRecords::restarted).collect()
 }
 
 /// Advances a journal's timestamp past every version so far, as the clock reservation of a real node does.
@@ -46,7 +41,7 @@ async fn reserve_clock(fixture: &WriteBehindCluster, disk: &FakeRecords) {
 
 /// Starts the nodes with a static list, and stops them before `owner` has checked the age of its records.
 async fn interrupt_start(fixture: &WriteBehindCluster, owner: usize) {
-    let disks = restarted_disks(fixture);
+    let disks = fixture.restarted_disks();
     let _takeover = disks[owner].hold_next_discard();
     let run = start_static_nodes(disks, &fixture.table).await;
     sleep(HANDOFF_WAIT).await;
@@ -56,7 +51,7 @@ async fn interrupt_start(fixture: &WriteBehindCluster, owner: usize) {
 
 /// Starts the nodes with a static list and lets `owner` flush. Returns the origin's row and the number of dead letters.
 async fn restart_and_flush(fixture: &WriteBehindCluster, owner: usize) -> (Option<String>, usize) {
-    let run = start_static_nodes(restarted_disks(fixture), &fixture.table).await;
+    let run = start_static_nodes(fixture.restarted_disks(), &fixture.table).await;
     sleep(FAILOVER_WAIT).await;
     run.flush_all(&[owner]).await;
     (run.table.row("k"), run.dead_letters().len())
@@ -75,8 +70,7 @@ async fn horizon_stored_by_an_interrupted_start_counts_without_its_sender() {
     let (fixture, [owner, stand_in, third]) = with_replaced_owner().await;
     fixture.disks.iter().for_each(FakeRecords::forget_marks);
     interrupt_start(&fixture, owner).await;
-    let (network, config) = (FakeNetwork::with_claims(), GroupConfig::default());
-    let run = WriteBehindCluster::with_membership(&network, restarted_disks(&fixture), &config, &fixture.table, true);
+    let run = idle_nodes(fixture.restarted_disks(), &fixture.table, true);
     [stand_in, third].into_iter().for_each(|index| run.kill(index));
     run.cluster.spawn_claims(owner);
     sleep(FAILOVER_WAIT).await;
@@ -100,7 +94,7 @@ async fn interrupted_start_of_a_static_node_keeps_pending_writes_older_than_the_
     let (fixture, [owner, ..]) = with_pending_write().await;
     fixture.disks[owner].clear_flush_queue();
     // The horizon passes the record in a later run than the one that wrote it.
-    let fixture = start_static_nodes(restarted_disks(&fixture), &fixture.table).await;
+    let fixture = start_static_nodes(fixture.restarted_disks(), &fixture.table).await;
     sleep(FAILOVER_WAIT).await;
     fixture.disks[owner].clear_flush_queue();
     fixture.advance_horizon(&[0, 1, 2]).await;
@@ -116,8 +110,7 @@ async fn static_restart_keeps_old_pending_writes_whose_stand_in_starts_late() {
     fixture.disks[owner].clear_flush_queue();
     fixture.advance_horizon(&[0, 1, 2]).await;
     reserve_clock(&fixture, &fixture.disks[owner]).await;
-    let (network, config) = (FakeNetwork::with_claims(), GroupConfig::default());
-    let run = WriteBehindCluster::with_membership(&network, restarted_disks(&fixture), &config, &fixture.table, true);
+    let run = idle_nodes(fixture.restarted_disks(), &fixture.table, true);
     run.kill(stand_in);
     [owner, third].iter().for_each(|index| drop(run.cluster.spawn_claims(*index)));
     sleep(FAILOVER_WAIT).await;
@@ -131,8 +124,8 @@ async fn new_static_member_still_waits_for_its_peers_after_a_restart() {
     fixture.put(0, &key, "new").await.unwrap();
     let mut disk = FakeRecords::new();
     for _ in 0..2 {
-        let (network, disks) = (FakeNetwork::with_claims(), [restarted_disks(&fixture), vec![disk.clone()]].concat());
-        let run = WriteBehindCluster::with_membership(&network, disks, &GroupConfig::default(), &fixture.table, true);
+        let disks = [fixture.restarted_disks(), vec![disk.clone()]].concat();
+        let run = idle_nodes(disks, &fixture.table, true);
         (0..3).for_each(|index| run.kill(index));
         run.cluster.spawn_claims(3);
         sleep(FAILOVER_WAIT).await;

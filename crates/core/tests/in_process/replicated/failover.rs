@@ -20,12 +20,7 @@ async fn new_owner_serves_and_flushes_the_records_of_a_killed_owner() {
     behind.wait_for_value(third, "k", Some("new")).await;
     assert_eq!(behind.table.loads(), 0);
     let copies = || behind.holders("k").into_iter().filter(|(index, _)| *index != owner).count();
-    let copied = async {
-        while copies() < 2 {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, copied).await.expect("there are two copies again");
+    wait_until(TIMEOUT, || copies() >= 2).await;
     assert_eq!(write().await, version, "it was done already");
     behind.flush_all(&[stand_in, third]).await;
     assert_eq!((behind.table.row("k"), behind.disks[third].flush_mark("g", "k")), (some("new"), Some(version)));
@@ -97,9 +92,9 @@ async fn records_follow_their_slot_to_a_joiner() {
 async fn takeover_skips_missing_members_and_reports_them() {
     let before = three_nodes().await;
     before.put(0, "k", "new").await.unwrap();
-    let disks: Vec<_> = before.disks.iter().map(FakeRecords::restarted).collect();
+    let disks: Vec<_> = before.restarted_disks();
     let (owner, stand_in) = (before.cluster.owner("k"), before.cluster.stand_in("k"));
-    let restarted = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &before.table);
+    let restarted = idle_nodes(disks, &before.table, false);
     restarted.cluster.kill(stand_in);
     restarted.cluster.kill(restarted.cluster.third_node("k"));
     restarted.cluster.spawn_claims(owner);

@@ -12,8 +12,7 @@ async fn start_with_latency(latency: Duration) -> WriteBehindCluster {
     let config = GroupConfig { capacity_bytes: 1 << 30, value_len_max: 80 * MIB, ..GroupConfig::default() };
     let network = FakeNetwork::with_claims().with_latency(latency);
     let mut behind = WriteBehindCluster::new(&network, disks(3), &config, &FakeTable::new());
-    behind.cluster.start_claims();
-    wait_until_settled(&behind.cluster).await;
+    behind.cluster.settle().await;
     behind
 }
 

@@ -30,7 +30,7 @@ pub(super) fn disks(count: usize) -> Vec<FakeRecords> {
 
 /// Creates one node per disk and runs the first `up` of them.
 pub(super) async fn start_nodes(disks: Vec<FakeRecords>, table: &FakeTable, up: usize) -> WriteBehindCluster {
-    let mut behind = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), table);
+    let mut behind = idle_nodes(disks, table, false);
     for index in up..behind.disks.len() {
         behind.cluster.kill(index);
     }
@@ -43,12 +43,15 @@ pub(super) async fn start_nodes(disks: Vec<FakeRecords>, table: &FakeTable, up: 
     behind
 }
 
+/// Creates one node per disk, whose claim tasks are not running yet. `is_fixed` selects static membership.
+pub(super) fn idle_nodes(disks: Vec<FakeRecords>, table: &FakeTable, is_fixed: bool) -> WriteBehindCluster {
+    WriteBehindCluster::with_membership(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), table, is_fixed)
+}
+
 /// Starts one node per disk, with static membership.
 pub(super) async fn start_static_nodes(disks: Vec<FakeRecords>, table: &FakeTable) -> WriteBehindCluster {
-    let mut behind =
-        WriteBehindCluster::with_membership(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), table, true);
-    behind.cluster.start_claims();
-    wait_until_settled(&behind.cluster).await;
+    let mut behind = idle_nodes(disks, table, true);
+    behind.cluster.settle().await;
     behind
 }
 
@@ -67,6 +70,11 @@ impl WriteBehindCluster {
     pub(super) fn holders(&self, key: &str) -> Vec<(usize, Holder)> {
         let records_at = |index| self.records(index, key).into_iter().map(move |record| (index, record.holder));
         (0..self.disks.len()).flat_map(records_at).collect()
+    }
+
+    /// Returns the disks as the next run of each node finds them.
+    pub(super) fn restarted_disks(&self) -> Vec<FakeRecords> {
+        self.disks.iter().map(FakeRecords::restarted).collect()
     }
 
     /// Makes a node unreachable and stops its tasks.
@@ -106,13 +114,8 @@ impl WriteBehindCluster {
     /// Waits until the listed nodes have recovered all records and no longer depend on departed members.
     pub(super) async fn wait_until_recovered(&self, remaining: &[usize]) {
         let names: Vec<Arc<str>> = remaining.iter().map(|index| self.cluster.nodes[*index].name().clone()).collect();
-        let is_recovering = || remaining.iter().any(|index| self.disks[*index].members().as_ref() != Some(&names));
-        let recovered = async {
-            while is_recovering() {
-                sleep(Duration::from_millis(10)).await;
-            }
-        };
-        timeout(Duration::from_secs(60), recovered).await.unwrap();
+        let has_recovered = |index: &usize| self.disks[*index].members().as_ref() == Some(&names);
+        wait_until(Duration::from_secs(60), || remaining.iter().all(has_recovered)).await;
     }
 
     pub(super) fn replica_for(&self, index: usize) -> Holder {

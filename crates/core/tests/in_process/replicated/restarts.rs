@@ -19,14 +19,9 @@ async fn dead_owner_with_stale_record() -> (WriteBehindCluster, usize, usize, us
 /// A returning node must not flush a record that a newer flush has superseded (B4, B5).
 #[tokio::test(start_paused = true)]
 async fn returning_node_does_not_overwrite_a_newer_flush() {
-    let (behind, owner, stand_in, third) = dead_owner_with_stale_record().await;
+    let (behind, owner, ..) = dead_owner_with_stale_record().await;
     assert_eq!(behind.table.row("k"), some("new"));
-    // Restart the nodes with their existing disks.
-    let mut restarted = behind.disks.clone();
-    restarted[owner] = restarted[owner].restarted();
-    restarted[stand_in] = restarted[stand_in].restarted();
-    restarted[third] = restarted[third].restarted();
-    let restarted = start_nodes(restarted, &behind.table, 3).await;
+    let restarted = start_nodes(behind.restarted_disks(), &behind.table, 3).await;
     restarted.wait_for_value(owner, "k", Some("new")).await;
     restarted.flush_all(&[0, 1, 2]).await;
     assert_eq!((restarted.table.row("k"), restarted.holders("k")), (some("new"), Vec::new()));
@@ -36,8 +31,7 @@ async fn returning_node_does_not_overwrite_a_newer_flush() {
 #[tokio::test(start_paused = true)]
 async fn re_added_static_member_does_not_overwrite_a_newer_flush() {
     let (behind, owner, ..) = dead_owner_with_stale_record().await;
-    let disks = behind.disks.iter().map(FakeRecords::restarted).collect();
-    let restarted = start_static_nodes(disks, &behind.table).await;
+    let restarted = start_static_nodes(behind.restarted_disks(), &behind.table).await;
     restarted.wait_for_value(owner, "k", Some("new")).await;
     restarted.flush_all(&[0, 1, 2]).await;
     assert_eq!(restarted.table.row("k"), some("new"));
@@ -50,8 +44,7 @@ async fn long_absent_static_member_moves_old_records_to_dead_letters() {
     for index in [stand_in, third] {
         behind.disks[index].forget_marks();
     }
-    let disks = behind.disks.iter().map(FakeRecords::restarted).collect();
-    let restarted = start_static_nodes(disks, &behind.table).await;
+    let restarted = start_static_nodes(behind.restarted_disks(), &behind.table).await;
     restarted.wait_for_value(owner, "k", Some("new")).await;
     restarted.flush_all(&[0, 1, 2]).await;
     assert_eq!((restarted.table.row("k"), restarted.disks[owner].dead_letters().len()), (some("new"), 1));
@@ -81,14 +74,11 @@ async fn restarted_node_waits_for_all_members_before_serving_or_flushing() {
     let before = three_nodes().await;
     before.table.set("k", "old");
     before.put(0, "k", "new").await.unwrap();
-    let disks: Vec<_> = before.disks.iter().map(FakeRecords::restarted).collect();
+    let disks: Vec<_> = before.restarted_disks();
     let owner = before.cluster.owner("k");
-    for index in 0..3 {
-        before.kill(index);
-    }
-    let restarted = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &before.table);
+    (0..3).for_each(|index| before.kill(index));
+    let restarted = idle_nodes(disks, &before.table, false);
     let (stand_in, third) = (restarted.cluster.stand_in("k"), restarted.cluster.third_node("k"));
-    let services: Vec<_> = restarted.cluster.nodes.iter().map(|node| node.service(Protocol::Grpc)).collect();
     for index in [stand_in, third] {
         restarted.cluster.kill(index);
     }
@@ -103,7 +93,7 @@ async fn restarted_node_waits_for_all_members_before_serving_or_flushing() {
     let names = names(3);
     for index in [third, stand_in] {
         assert_eq!(restarted.cluster.get(owner, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
-        restarted.cluster.network.add(restarted.cluster.nodes[index].name().clone(), services[index].clone());
+        restarted.cluster.reconnect(index);
         start(index);
         restarted.cluster.change_all_views(&members(&names));
         sleep(Duration::from_secs(5)).await;
@@ -120,14 +110,10 @@ async fn node_that_lost_its_disk_recovers_records_from_its_peers() {
     before.table.set("k", "old");
     before.put(0, "k", "new").await.unwrap();
     let owner = before.cluster.owner("k");
-    let mut disks: Vec<_> = before.disks.iter().map(FakeRecords::restarted).collect();
+    let mut disks: Vec<_> = before.restarted_disks();
     disks[owner] = FakeRecords::new();
-    for index in 0..3 {
-        before.kill(index);
-    }
-    let network = FakeNetwork::with_claims();
-    let mut restarted =
-        WriteBehindCluster::with_membership(&network, disks, &GroupConfig::default(), &before.table, true);
+    (0..3).for_each(|index| before.kill(index));
+    let mut restarted = idle_nodes(disks, &before.table, true);
     restarted.cluster.start_claims();
     let first = async {
         loop {
@@ -167,8 +153,7 @@ async fn returning_record_older_than_the_horizon_becomes_a_dead_letter() {
     behind.put(third, "k", "new").await.unwrap();
     behind.advance_horizon(&[stand_in, third]).await;
     assert_eq!(behind.table.row("k"), some("new"));
-    let restarted = behind.disks.iter().map(FakeRecords::restarted).collect();
-    let restarted = start_nodes(restarted, &behind.table, 3).await;
+    let restarted = start_nodes(behind.restarted_disks(), &behind.table, 3).await;
     restarted.wait_for_value(owner, "k", Some("new")).await;
     restarted.flush_all(&[0, 1, 2]).await;
     assert_eq!((restarted.table.row("k"), restarted.holders("k")), (some("new"), Vec::new()));
@@ -188,12 +173,7 @@ async fn replica_that_missed_its_flush_mark_is_not_flushed_after_failover() {
     behind.disks.iter().for_each(FakeRecords::forget_marks);
     behind.cluster.reconnect(stand_in);
     // The owner notices that the stand-in's replicas are incomplete and resynchronizes them.
-    let horizon_received = async {
-        while behind.disks[stand_in].horizon("g") == Version::ZERO {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(Duration::from_secs(60), horizon_received).await.unwrap();
+    wait_until(Duration::from_secs(60), || behind.disks[stand_in].horizon("g") != Version::ZERO).await;
     behind.kill(owner);
     behind.kill(third);
     behind.shrink_view_to(&[stand_in]);
@@ -243,7 +223,7 @@ async fn group_opened_on_an_active_node_waits_for_all_members() {
 async fn recovery_of_a_new_group_does_not_block_other_groups() {
     let before = three_nodes().await;
     (0..3).for_each(|index| before.kill(index));
-    let behind = start_nodes(before.disks.iter().map(FakeRecords::restarted).collect(), &before.table, 3).await;
+    let behind = start_nodes(before.restarted_disks(), &before.table, 3).await;
     let (owner, third) = (behind.cluster.owner("k"), behind.cluster.third_node("k"));
     behind.put(owner, "k", "x").await.unwrap();
     behind.kill(third);

@@ -10,10 +10,7 @@ async fn write_is_replicated_in_the_final_view_after_two_view_changes() {
     let owner = behind.cluster.owner("k");
     let (mut remaining, mut replica_holders): (Vec<usize>, Vec<usize>) = ((0..5).collect(), Vec::new());
     // Looks up the stand-in in the owner's current view.
-    let stand_in = || {
-        let stand_in = behind.cluster.nodes[owner].place("g", b"k").stand_in.unwrap();
-        behind.cluster.nodes.iter().position(|node| *node.name() == stand_in).unwrap()
-    };
+    let stand_in = || behind.cluster.index_of(&behind.cluster.nodes[owner].place("g", b"k").stand_in.unwrap());
     behind.disks[stand_in()].hold_appends(true);
     let put = behind.cluster.spawn_put(owner, "k", "new");
     for _ in 0..2 {
@@ -51,7 +48,7 @@ async fn writes_wait_until_lost_replicas_are_restored() {
     behind.kill(departed);
     behind.shrink_view_to(&remaining);
     let replica_holder = behind.cluster.nodes[owner].place("g", b"k").stand_in.unwrap();
-    let replica_holder = behind.cluster.nodes.iter().position(|node| *node.name() == replica_holder).unwrap();
+    let replica_holder = behind.cluster.index_of(&replica_holder);
     behind.disks[replica_holder].hold_appends(true);
     // Find a key with the same owner whose replica goes to a different node.
     let place_of = |key: &str| behind.cluster.nodes[owner].place("g", key.as_bytes());
@@ -101,8 +98,7 @@ async fn view_change_during_re_replication_loses_no_records() {
     }
     behind.flush_all(&[0, 1]).await;
     for (key, version) in keys.iter().zip(versions) {
-        let owner = behind.cluster.nodes[0].place("g", key.as_bytes()).owner.unwrap();
-        let owner = behind.cluster.nodes.iter().position(|node| *node.name() == owner).unwrap();
+        let owner = behind.cluster.owner(key);
         assert_eq!((behind.table.row(key), behind.disks[owner].flush_mark("g", key)), (some(key), Some(version)));
     }
 }
@@ -120,12 +116,7 @@ async fn re_replication_is_batched() {
     behind.kill(2);
     behind.shrink_view_to(&[0, 1]);
     let is_on_both = |key: &String| !behind.records(0, key).is_empty() && !behind.records(1, key).is_empty();
-    let copied = async {
-        while !keys.iter().all(is_on_both) {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(Duration::from_secs(60), copied).await.unwrap();
+    wait_until(Duration::from_secs(60), || keys.iter().all(is_on_both)).await;
     let messages = appends() - before;
     assert!(messages <= keys.len() / 2, "{messages} messages");
 }

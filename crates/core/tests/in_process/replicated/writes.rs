@@ -28,10 +28,7 @@ async fn a_write_is_on_two_disks_before_it_is_acknowledged() {
 
 impl WriteBehindCluster {
     /// Starts a put and returns once its replica is persisted. The owner's disk stays blocked.
-    async fn put_blocked_at_owner(
-        &self,
-        key: &'static str,
-    ) -> tokio::task::JoinHandle<Result<Option<Version>, larder_core::Error>> {
+    async fn put_blocked_at_owner(&self, key: &'static str) -> PutTask {
         let (owner, stand_in) = (self.cluster.owner(key), self.cluster.stand_in(key));
         self.disks[owner].hold_appends(true);
         let put = self.cluster.spawn_put(owner, key, "new");
@@ -177,12 +174,7 @@ async fn flush_mark_is_re_replicated_after_a_view_change() {
     assert_eq!(behind.disks[third].flush_mark("g", "k"), None);
     behind.kill(stand_in);
     behind.shrink_view_to(&[owner, third]);
-    let marked = async {
-        while behind.disks[third].flush_mark("g", "k") != Some(version) {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, marked).await.unwrap();
+    wait_until(TIMEOUT, || behind.disks[third].flush_mark("g", "k") == Some(version)).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,9 +7,7 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn key_not_handed_off_is_missing_only_after_the_previous_owner_departs() {
     for has_departed in [false, true] {
-        let mut strong = StrongCluster::without_origin().await;
-        let key = moving_key(&strong.cluster);
-        strong.put(0, &key, "v").await.unwrap();
+        let (mut strong, key) = with_moving_value("v").await;
         strong.prove_on_refresh();
         strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
         // Block the handoff to the new owner.
@@ -18,8 +16,7 @@ async fn key_not_handed_off_is_missing_only_after_the_previous_owner_departs() {
         strong.publish_members(all.clone(), &[0, 2]).await;
         strong.cluster.network.remove("n0");
         if has_departed {
-            let rest = all.iter().filter(|member| *member.name != *"n0").cloned();
-            strong.publish_members(Members::new(rest).unwrap(), &[2]).await;
+            strong.publish_members(without(&all, "n0"), &[2]).await;
         }
         let result = strong.cluster.get(2, &key).await;
         match has_departed {
@@ -57,44 +54,32 @@ async fn condition_at_the_new_owner_sees_values_of_the_previous_owner() {
 /// release. The slot can then move on again immediately.
 #[tokio::test(start_paused = true)]
 async fn slot_moved_to_a_new_node_is_served_immediately() {
-    let mut strong = StrongCluster::without_origin().await;
-    let key = moving_key(&strong.cluster);
-    strong.put(0, &key, "v").await.unwrap();
+    let (mut strong, key) = with_moving_value("v").await;
     strong.prove_on_refresh();
     strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
     sleep(Duration::from_millis(10)).await;
-    let (all, without) = (
-        members_with_states(&strong.cluster, &[]),
-        members_with_states(&strong.cluster, &[(2, MemberState::Draining)]),
-    );
+    let all = members_with_states(&strong.cluster, &[]);
+    let drained = members_with_states(&strong.cluster, &[(2, MemberState::Draining)]);
     let start = Instant::now();
     strong.publish_members(all, &[0, 1, 2]).await;
-    for index in 0..3 {
-        assert_eq!(text(&strong.cluster.get(index, &key).await.unwrap()), "v", "at {index}");
-    }
+    strong.cluster.assert_read(0..3, &key, "v").await;
     assert!(start.elapsed() < Duration::from_millis(200), "{:?}", start.elapsed());
     assert!(strong.cluster.nodes[2].has_established_authority());
-    strong.publish_members(without, &[0, 1, 2]).await;
-    for index in 0..3 {
-        assert_eq!(text(&strong.cluster.get(index, &key).await.unwrap()), "v", "at {index}");
-    }
+    strong.publish_members(drained, &[0, 1, 2]).await;
+    strong.cluster.assert_read(0..3, &key, "v").await;
     assert!(start.elapsed() < Duration::from_millis(400), "{:?}", start.elapsed());
 }
 
 /// The intermediate owner passes the slot on before it has obtained a proof for it.
 #[tokio::test(start_paused = true)]
 async fn value_survives_two_moves_without_a_proof_in_between() {
-    let mut strong = StrongCluster::without_origin().await;
-    let key = moving_key(&strong.cluster);
-    strong.put(0, &key, "v").await.unwrap();
+    let (mut strong, key) = with_moving_value("v").await;
     strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
     sleep(Duration::from_millis(10)).await;
-    let (all, without) = (
-        members_with_states(&strong.cluster, &[]),
-        members_with_states(&strong.cluster, &[(2, MemberState::Draining)]),
-    );
+    let all = members_with_states(&strong.cluster, &[]);
+    let drained = members_with_states(&strong.cluster, &[(2, MemberState::Draining)]);
     strong.publish_members(all, &[0, 1, 2]).await;
-    strong.publish_members(without, &[0, 1, 2]).await;
+    strong.publish_members(drained, &[0, 1, 2]).await;
     strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
     assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "v");
 }
@@ -108,15 +93,13 @@ async fn draining_node_retries_the_handoff_until_it_succeeds() {
     strong.prove_on_refresh();
     strong.prove_for(Duration::ZERO, &[0, 1]).await;
     strong.cluster.network.hold("n1");
-    let without = members_with_states(&strong.cluster, &[(0, MemberState::Draining), (2, MemberState::Joining)]);
-    strong.publish_members(without.clone(), &[0, 1]).await;
+    let leaving = members_with_states(&strong.cluster, &[(0, MemberState::Draining), (2, MemberState::Joining)]);
+    strong.publish_members(leaving.clone(), &[0, 1]).await;
     strong.prove_for(Duration::from_secs(4), &[0, 1]).await;
     strong.cluster.network.release("n1");
     strong.cluster.nodes[0].handed_over().await;
     strong.cluster.network.remove("n0");
-    strong
-        .publish_members(Members::new(without.iter().filter(|member| *member.name != *"n0").cloned()).unwrap(), &[1])
-        .await;
+    strong.publish_members(without(&leaving, "n0"), &[1]).await;
     assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "v");
 }
 
@@ -148,9 +131,7 @@ impl PeerService for DropFirstClaimReply {
 /// A repeated claim gets the same reply, including the previous owner's proof (C3).
 #[tokio::test(start_paused = true)]
 async fn release_counts_even_if_the_first_reply_is_lost() {
-    let mut strong = StrongCluster::without_origin().await;
-    let key = moving_key(&strong.cluster);
-    strong.put(0, &key, "v").await.unwrap();
+    let (mut strong, key) = with_moving_value("v").await;
     strong.prove_on_refresh();
     strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
     let service = strong.cluster.nodes[0].service(Protocol::Grpc);
@@ -170,8 +151,7 @@ async fn late_handoff_from_a_draining_node_does_not_overwrite_newer_writes() {
     let leaving = members_with_states(&strong.cluster, &[(0, MemberState::Draining), (2, MemberState::Joining)]);
     strong.cluster.network.remove("n0");
     strong.publish_members(leaving.clone(), &[0, 1]).await;
-    let without = leaving.iter().filter(|member| *member.name != *"n0").cloned();
-    strong.publish_members(Members::new(without).unwrap(), &[1]).await;
+    strong.publish_members(without(&leaving, "n0"), &[1]).await;
     strong.prove_for(LEASE_TTL * 2, &[1]).await;
     strong.put(1, &key, "new").await.unwrap();
     strong.cluster.reconnect(0);
@@ -182,9 +162,7 @@ async fn late_handoff_from_a_draining_node_does_not_overwrite_newer_writes() {
 
 #[tokio::test(start_paused = true)]
 async fn joiner_that_was_refused_once_still_waits_for_a_cut_off_holder() {
-    let mut strong = StrongCluster::without_origin().await;
-    let key = moving_key(&strong.cluster);
-    strong.put(0, &key, "old").await.unwrap();
+    let (mut strong, key) = with_moving_value("old").await;
     let all = members(&names(3));
     strong.publish_members(without(&all, "n2"), &[0]).await;
     strong.publish_members(all.clone(), &[1, 2]).await;
@@ -202,9 +180,7 @@ async fn joiner_that_was_refused_once_still_waits_for_a_cut_off_holder() {
 
 /// Moves a key that has a value from node 0 to node 2. Also returns the key, and the filter that withholds its push.
 async fn move_key_without_its_push() -> (StrongCluster, String, Arc<MessageFilter>) {
-    let mut strong = StrongCluster::without_origin().await;
-    let key = moving_key(&strong.cluster);
-    strong.put(0, &key, "v").await.unwrap();
+    let (mut strong, key) = with_moving_value("v").await;
     strong.prove_on_refresh();
     strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
     let pushes = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
@@ -272,9 +248,7 @@ async fn key_stays_missing_at_a_new_owner_whose_own_handoffs_are_disabled() {
 /// A new owner that cannot reach this node may have taken over meanwhile, accepted a write and died.
 #[tokio::test(start_paused = true)]
 async fn slot_that_returns_after_a_long_time_without_a_claim_has_lost_its_values() {
-    let mut strong = StrongCluster::without_origin().await;
-    let key = moving_key(&strong.cluster);
-    strong.put(0, &key, "old").await.unwrap();
+    let (mut strong, key) = with_moving_value("old").await;
     strong.publish_members(members_with_states(&strong.cluster, &[]), &[0]).await;
     strong.prove_for(8 * LEASE_TTL, &[0, 1]).await;
     strong.cluster.kill(2);
@@ -287,9 +261,7 @@ async fn slot_that_returns_after_a_long_time_without_a_claim_has_lost_its_values
 #[tokio::test(start_paused = true)]
 async fn handoff_from_before_a_replacement_is_not_used_after_it() {
     for had_proof in [true, false] {
-        let mut strong = StrongCluster::without_origin().await;
-        let key = moving_key(&strong.cluster);
-        strong.put(0, &key, "old").await.unwrap();
+        let (mut strong, key) = with_moving_value("old").await;
         if had_proof {
             strong.prove(2);
         }
@@ -312,7 +284,7 @@ async fn handoff_from_before_a_replacement_is_not_used_after_it() {
 #[tokio::test(start_paused = true)]
 async fn lone_node_keeps_its_values_across_a_gap_only_if_the_registry_has_not_changed() {
     for has_changed in [false, true] {
-        let cluster = Cluster::on_network(&FakeNetwork::with_claims(), 1, &config(), FakeOrigin::new(1), None);
+        let cluster = Cluster::with_claims(1, &config());
         let mut strong = StrongCluster::follow(cluster, |_| members(&names(1)));
         strong.prove_for(2 * LEASE_TTL, &[0]).await;
         strong.put(0, "k", "old").await.unwrap();
@@ -327,9 +299,7 @@ async fn lone_node_keeps_its_values_across_a_gap_only_if_the_registry_has_not_ch
 
 #[tokio::test(start_paused = true)]
 async fn value_survives_a_release_that_arrives_after_its_slot_has_moved_on() {
-    let mut strong = StrongCluster::without_origin().await;
-    let key = moving_key(&strong.cluster);
-    strong.put(0, &key, "v").await.unwrap();
+    let (mut strong, key) = with_moving_value("v").await;
     strong.prove_on_refresh();
     strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
     strong.cluster.network.hold("n0");
@@ -357,7 +327,5 @@ async fn get_whose_slot_moves_during_the_load_is_served_by_the_new_owner() {
     strong.cluster.origin.wait_for_requests(1).await;
     strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
     strong.cluster.origin.let_through(2);
-    for get in gets {
-        assert_eq!(text(&get.await.unwrap().unwrap()), format!("{key}=0"));
-    }
+    assert_all_return(gets, &format!("{key}=0")).await;
 }

@@ -81,8 +81,7 @@ impl StrongCluster {
 
     /// Like [`Self::start`], but the group has no origin.
     async fn without_origin() -> Self {
-        Self::from_cluster(Cluster::on_network(&FakeNetwork::with_claims(), 3, &config(), FakeOrigin::new(1), None))
-            .await
+        Self::from_cluster(Cluster::with_claims(3, &config())).await
     }
 
     async fn from_cluster(cluster: Cluster) -> Self {
@@ -148,13 +147,29 @@ impl StrongCluster {
     }
 }
 
+/// Starts a write-through cluster. Also returns its table, and a key that node 0 owns.
+async fn with_table() -> (StrongCluster, FakeTable, String) {
+    let table = FakeTable::new();
+    let strong = StrongCluster::start(&table).await;
+    let key = strong.cluster.key_owned_by(0);
+    (strong, table, key)
+}
+
+/// Starts a cluster without an origin, and puts `value` under a [moving key](moving_key), which it also returns.
+async fn with_moving_value(value: &str) -> (StrongCluster, String) {
+    let strong = StrongCluster::without_origin().await;
+    let key = moving_key(&strong.cluster);
+    strong.put(0, &key, value).await.unwrap();
+    (strong, key)
+}
+
 fn config() -> GroupConfig {
     GroupConfig { consistency: Consistency::Strong, ..GroupConfig::default() }
 }
 
 /// Returns a key that moves from node 0 to node 2 when node 2 starts serving.
 fn moving_key(cluster: &Cluster) -> String {
-    let all = Cluster::on_network(&FakeNetwork::default(), 3, &GroupConfig::default(), FakeOrigin::new(1), None);
+    let all = Cluster::without_origin(3);
     (0..1_000).map(|n| format!("k{n}")).find(|key| cluster.owner(key) == 0 && all.owner(key) == 2).unwrap()
 }
 
@@ -164,9 +179,7 @@ fn error_kind<T: std::fmt::Debug>(result: Result<T, Error>) -> ErrorKind {
 
 #[tokio::test(start_paused = true)]
 async fn nodes_with_a_proof_serve_reads_but_grant_no_leases() {
-    let table = FakeTable::new();
-    let strong = StrongCluster::start(&table).await;
-    let key = strong.cluster.key_owned_by(0);
+    let (strong, _, key) = with_table().await;
     strong.put(1, &key, "v").await.unwrap();
     for _ in 0..100 {
         let answer = strong.cluster.get(1, &key).await.unwrap();
@@ -179,9 +192,7 @@ async fn nodes_with_a_proof_serve_reads_but_grant_no_leases() {
 /// A proof is valid for 0.9 times the registry's lease. After that, not even cached values are served (A2).
 #[tokio::test(start_paused = true)]
 async fn reads_and_writes_fail_without_a_proof() {
-    let table = FakeTable::new();
-    let strong = StrongCluster::start(&table).await;
-    let key = strong.cluster.key_owned_by(0);
+    let (strong, table, key) = with_table().await;
     strong.put(0, &key, "v").await.unwrap();
     sleep(LEASE_TTL * 9 / 10 - Duration::from_millis(1)).await;
     assert_eq!(text(&strong.cluster.get(0, &key).await.unwrap()), "v");
@@ -195,9 +206,7 @@ async fn reads_and_writes_fail_without_a_proof() {
 
 #[tokio::test(start_paused = true)]
 async fn load_spanning_a_gap_in_proofs_is_not_returned_to_waiters() {
-    let table = FakeTable::new();
-    let strong = StrongCluster::start(&table).await;
-    let key = strong.cluster.key_owned_by(0);
+    let (strong, table, key) = with_table().await;
     table.set(&key, "old");
     table.pause_loads();
     let get = || {
@@ -225,9 +234,7 @@ async fn load_spanning_a_gap_in_proofs_is_not_returned_to_waiters() {
 /// Another node may have served the slot during the gap.
 #[tokio::test(start_paused = true)]
 async fn gap_in_proofs_drops_cached_values_and_blocks_reads_for_one_lease() {
-    let table = FakeTable::new();
-    let strong = StrongCluster::start(&table).await;
-    let key = strong.cluster.key_owned_by(0);
+    let (strong, table, key) = with_table().await;
     strong.put(0, &key, "old").await.unwrap();
     sleep(LEASE_TTL).await;
     table.set(&key, "new");
@@ -308,8 +315,7 @@ async fn new_owner_waits_for_the_proof_of_a_partitioned_owner_to_expire() {
     strong.prove_for(Duration::ZERO, &[0, 1]).await;
     strong.cluster.network.hold("n0");
     let with_joiner = members_with_states(&strong.cluster, &[(2, MemberState::Joining)]);
-    let rest = with_joiner.iter().filter(|member| *member.name != *"n0").cloned();
-    strong.publish_members(Members::new(rest).unwrap(), &[1, 2]).await;
+    strong.publish_members(without(&with_joiner, "n0"), &[1, 2]).await;
     let (mut last_by_old, mut first_by_new) = (None, None);
     while start.elapsed() < 3 * LEASE_TTL {
         strong.prove_for(Duration::ZERO, &[1]).await;
@@ -353,9 +359,7 @@ async fn node_delays_granting_locks_after_a_long_gap_in_proofs() {
 
 #[tokio::test(start_paused = true)]
 async fn strong_group_does_not_fall_back_to_a_stand_in() {
-    let table = FakeTable::new();
-    let strong = StrongCluster::start(&table).await;
-    let key = strong.cluster.key_owned_by(0);
+    let (strong, table, key) = with_table().await;
     table.set(&key, "v");
     strong.cluster.kill(0);
     assert_eq!(error_kind(strong.cluster.get(1, &key).await), ErrorKind::OwnerUnreachable);
@@ -366,7 +370,7 @@ async fn strong_group_does_not_fall_back_to_a_stand_in() {
 /// can serve other groups.
 #[tokio::test(start_paused = true)]
 async fn node_is_ready_after_its_first_proof_for_all_its_slots() {
-    let cluster = Cluster::on_network(&FakeNetwork::with_claims(), 3, &config(), FakeOrigin::new(1), None);
+    let cluster = Cluster::with_claims(3, &config());
     assert!(!cluster.nodes[0].has_established_authority());
     let strong = StrongCluster::from_cluster(cluster).await;
     assert!(
@@ -374,8 +378,7 @@ async fn node_is_ready_after_its_first_proof_for_all_its_slots() {
     );
     sleep(LEASE_TTL * 2).await;
     assert!(strong.cluster.nodes[0].has_established_authority());
-    let eventual =
-        Cluster::on_network(&FakeNetwork::with_claims(), 1, &GroupConfig::default(), FakeOrigin::new(1), None);
+    let eventual = Cluster::with_claims(1, &GroupConfig::default());
     assert!(eventual.nodes[0].has_established_authority());
 }
 
@@ -406,18 +409,14 @@ async fn value_overwritten_during_a_gap_in_proofs_is_never_served() {
         let key = strong.cluster.key_owned_by(0);
         strong.put(0, &key, "old").await.unwrap();
         let with_joiner = members_with_states(&strong.cluster, &[(2, MemberState::Joining)]);
-        let without = |name: &'static str| {
-            let rest = with_joiner.iter().filter(move |member| *member.name != *name).cloned();
-            Members::new(rest).unwrap()
-        };
         strong.cluster.network.remove("n0");
-        strong.publish_members(without("n0"), &[1, 2]).await;
+        strong.publish_members(without(&with_joiner, "n0"), &[1, 2]).await;
         strong.prove_for(LEASE_TTL * 2, &[1, 2]).await;
         strong.put(1, &key, "new").await.unwrap();
         strong.cluster.reconnect(0);
         if dies {
             strong.cluster.kill(1);
-            strong.publish_members(without("n1"), &[0, 2]).await;
+            strong.publish_members(without(&with_joiner, "n1"), &[0, 2]).await;
         } else {
             strong.publish_members(with_joiner.clone(), &[1, 2]).await;
         }
@@ -430,8 +429,4 @@ async fn value_overwritten_during_a_gap_in_proofs_is_never_served() {
         let answer = strong.cluster.get(0, &key).await.unwrap();
         assert_eq!(answer.value.is_none(), dies);
     }
-}
-
-fn without(members: &Members, name: &str) -> Members {
-    Members::new(members.iter().filter(|member| *member.name != *name).cloned()).unwrap()
 }

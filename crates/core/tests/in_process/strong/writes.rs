@@ -6,14 +6,9 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn queued_write_does_not_reach_the_origin_after_the_proof_expires() {
-    let table = FakeTable::new();
-    let strong = StrongCluster::start(&table).await;
-    let key = strong.cluster.key_owned_by(0);
+    let (strong, table, key) = with_table().await;
     table.pause_writes();
-    let put = |value: &'static str| {
-        let (group, key) = (strong.cluster.groups[0].clone(), key.clone());
-        tokio::spawn(async move { group.put(key, value.into(), None, Condition::Always, 2 * TIMEOUT).await })
-    };
+    let put = |value| strong.cluster.spawn_put_if(0, &key, value, Condition::Always, 2 * TIMEOUT);
     let first = put("first");
     table.wait_for_writes(1).await;
     let second = put("second");
@@ -53,11 +48,7 @@ async fn get_concurrent_with_a_put_returns_the_version_of_the_put() {
         table.pause_writes();
         let get = strong.cluster.spawn_get(0, &key);
         table.wait_for_loads(1).await;
-        let group = strong.cluster.groups[0].clone();
-        let put = |condition| {
-            let (group, key) = (group.clone(), key.clone());
-            tokio::spawn(async move { group.put(key, Value::from("v"), None, condition, TIMEOUT).await })
-        };
+        let put = |condition| strong.cluster.spawn_put_if(0, &key, "v", condition, TIMEOUT);
         let first = put(Condition::Always);
         table.wait_for_writes(1).await;
         if is_load_first {
@@ -76,9 +67,7 @@ async fn get_concurrent_with_a_put_returns_the_version_of_the_put() {
 /// A put that is in flight during a view change must either complete or have no effect.
 #[tokio::test(start_paused = true)]
 async fn put_spanning_a_view_change_completes_without_losing_the_value() {
-    let mut strong = StrongCluster::without_origin().await;
-    let key = moving_key(&strong.cluster);
-    strong.put(0, &key, "old").await.unwrap();
+    let (mut strong, key) = with_moving_value("old").await;
     strong.prove_on_refresh();
     strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
     let version = strong.cluster.get(0, &key).await.unwrap().version.unwrap();
@@ -88,13 +77,7 @@ async fn put_spanning_a_view_change_completes_without_losing_the_value() {
     strong.publish_members(all.clone(), &[0, 1, 2]).await;
     strong.prove_for(LEASE_TTL + Duration::from_secs(1), &[0, 1, 2]).await;
     strong.cluster.network.hold_responses("n0");
-    let group = strong.cluster.groups[2].clone();
-    let put = {
-        let key = key.clone();
-        tokio::spawn(
-            async move { group.put(key, Value::from("new"), None, Condition::IfVersion(version), TIMEOUT).await },
-        )
-    };
+    let put = strong.cluster.spawn_put_if(2, &key, "new", Condition::IfVersion(version), TIMEOUT);
     run_ready_tasks().await;
     // Publish a view that moves no slots and has no proof yet.
     let with_new_zone = |member: &Member| Member { zone: "west".into(), ..member.clone() };
@@ -102,9 +85,7 @@ async fn put_spanning_a_view_change_completes_without_losing_the_value() {
     strong.cluster.network.release_responses("n0");
     put.await.unwrap().unwrap();
     strong.cluster.network.release("n2");
-    for index in 0..3 {
-        assert_eq!(text(&strong.cluster.get(index, &key).await.unwrap()), "new", "at {index}");
-    }
+    strong.cluster.assert_read(0..3, &key, "new").await;
 }
 
 /// The registry may remove a partitioned owner before its proof has expired. The second issuer never saw it removed.
@@ -112,9 +93,7 @@ async fn put_spanning_a_view_change_completes_without_losing_the_value() {
 #[tokio::test(start_paused = true)]
 async fn group_invalidation_waits_for_the_proof_of_a_removed_owner_to_expire() {
     for (is_issuer_new, was_draining) in [(false, false), (true, false), (false, true)] {
-        let table = FakeTable::new();
-        let mut strong = StrongCluster::start(&table).await;
-        let key = strong.cluster.key_owned_by(0);
+        let (mut strong, table, key) = with_table().await;
         let rest = without(&members_with_states(&strong.cluster, &[(2, MemberState::Joining)]), "n0");
         strong.publish_members(rest.clone(), &[2]).await;
         strong.prove_for(LEASE_TTL, &[0, 1, 2]).await;
@@ -187,9 +166,7 @@ async fn write_that_spans_a_gap_in_proofs_is_neither_acknowledged_nor_cached() {
 
 #[tokio::test(start_paused = true)]
 async fn retry_of_a_write_that_outlasted_its_proof_does_not_undo_a_later_write() {
-    let table = FakeTable::new();
-    let strong = StrongCluster::start(&table).await;
-    let key = strong.cluster.key_owned_by(0);
+    let (strong, table, key) = with_table().await;
     let put_once = || {
         let options = WriteOptions { idempotency_key: Some("once".into()), ..WriteOptions::default() };
         strong.cluster.groups[0].write(&key, WriteOp::Put { value: Value::from("first"), ttl: None }, options)
@@ -210,9 +187,7 @@ async fn retry_of_a_write_that_outlasted_its_proof_does_not_undo_a_later_write()
 /// The load finds no row, as it would after the delete. Other gets may still be served from the cache.
 #[tokio::test(start_paused = true)]
 async fn get_does_not_report_a_missing_row_while_its_delete_is_in_flight() {
-    let table = FakeTable::new();
-    let strong = StrongCluster::start(&table).await;
-    let key = strong.cluster.key_owned_by(0);
+    let (strong, table, key) = with_table().await;
     table.pause_loads();
     table.pause_writes();
     let get = strong.cluster.spawn_get(0, &key);
@@ -296,9 +271,7 @@ async fn slow_write_is_indeterminate_if_its_slot_moves_on_without_a_release() {
 
 #[tokio::test(start_paused = true)]
 async fn get_does_not_join_a_load_while_an_indeterminate_write_may_still_be_applied() {
-    let table = FakeTable::new();
-    let strong = StrongCluster::start(&table).await;
-    let key = strong.cluster.key_owned_by(0);
+    let (strong, table, key) = with_table().await;
     table.set(&key, "old");
     table.set_write_mode(FakeWriteMode::Defer);
     assert_eq!(error_kind(strong.put(0, &key, "new").await), ErrorKind::Indeterminate);

@@ -74,7 +74,7 @@ impl WriteBehindCluster {
     }
 
     fn restarted(&self) -> Self {
-        let disks = self.disks.iter().map(FakeRecords::restarted).collect();
+        let disks = self.restarted_disks();
         Self::new(&FakeNetwork::default(), disks, &GroupConfig::default(), &self.table)
     }
 }

@@ -125,7 +125,7 @@ async fn edit_revokes_hot_copies_and_keeps_the_expiry() {
     make_hot(&cluster, &key, &[1, 2]).await;
     assert_eq!(ttl_at(&cluster, 1, &key).await, Some(expiry - Instant::now()), "of a hot copy");
     increment(&cluster, 1, &key).await.unwrap();
-    cluster.assert_first_three_read(&key, "2").await;
+    cluster.assert_read(0..3, &key, "2").await;
     assert_eq!(ttl_at(&cluster, 3, &key).await, Some(expiry - Instant::now()));
 }
 
@@ -211,7 +211,7 @@ async fn failed_edit_changes_nothing() {
         assert_eq!(append(&cluster, index, &key, "fail").await.unwrap_err().message(), "as requested");
         assert!(append(&cluster, index, &key, "panic").await.unwrap_err().is_invalid());
         assert!(append(&cluster, index, &key, &"x".repeat(32)).await.unwrap_err().is_too_large());
-        cluster.assert_first_three_read(&key, "v").await;
+        cluster.assert_read(0..3, &key, "v").await;
     }
     assert!(increment(&Cluster::new(1), 0, "k").await.unwrap_err().message().contains("has an origin"));
 }

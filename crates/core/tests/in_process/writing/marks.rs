@@ -65,17 +65,6 @@ async fn tag_invalidation_drops_only_tagged_entries_on_every_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tag_invalidation_drops_hot_copies() {
-    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
-    sleep(LEASE).await;
-    put(&cluster, "k", &["t"]).await;
-    let requester = cluster.third_node("k");
-    make_hot(&cluster, "k", &[requester]).await;
-    cluster.groups[cluster.owner("k")].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
-    assert!(!has_value(&cluster, requester, "k").await);
-}
-
-#[tokio::test(start_paused = true)]
 async fn last_of_many_tags_invalidates_an_entry_and_its_hot_copy() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     sleep(LEASE).await;
@@ -103,9 +92,7 @@ async fn in_flight_load_is_neither_cached_nor_joined_after_invalidation() {
     cluster.origin.wait_for_requests(2).await;
     cluster.origin.let_through(2);
     assert_eq!(text(&early.await.unwrap().unwrap()), "k=0");
-    for get in late {
-        assert_eq!(text(&get.await.unwrap().unwrap()), "k=1");
-    }
+    assert_all_return(late, "k=1").await;
     assert_eq!(text(&cluster.get(owner, "k").await.unwrap()), "k=1");
 }
 
@@ -405,7 +392,7 @@ async fn frequent_invalidation_of_another_tag_does_not_prevent_caching() {
         }
     });
     for round in 0..100 {
-        cluster.assert_first_three_read("k", "0").await;
+        cluster.assert_read(0..3, "k", "0").await;
         assert_eq!(slow.requests.load(Ordering::Relaxed), 1, "in round {round}");
         sleep(LOAD_TIME / 7).await;
     }
@@ -485,9 +472,7 @@ async fn rejoining_node_applies_the_invalidations_it_missed() {
 /// An invalidation must also reach a joining node that fetched the marks before they were raised (T1).
 #[tokio::test(start_paused = true)]
 async fn invalidation_waits_for_a_joining_node() {
-    let network = FakeNetwork::with_claims();
-    let cluster =
-        start_with_joiner(Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None)).await;
+    let cluster = cluster_with_joiner(2, false, &GroupConfig::default()).await;
     let rest = [0, 1].map(|index| cluster.nodes[index].name().to_string());
     // The joining node fetches node 0's marks before it appears in node 0's view.
     cluster.nodes[0].change_view(members(&rest)).unwrap();

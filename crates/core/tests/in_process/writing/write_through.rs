@@ -13,19 +13,20 @@ use crate::*;
 const HARD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts three nodes without claims, so that tests need not wait at startup.
-fn three_nodes(table: &FakeTable) -> Cluster {
+fn three_nodes() -> (Cluster, FakeTable) {
+    let table = FakeTable::new();
     let config = GroupConfig { hard_timeout: HARD_TIMEOUT, hot_lease: Duration::ZERO, ..GroupConfig::default() };
-    Cluster::write_through(&FakeNetwork::default(), 3, &config, table)
+    (Cluster::write_through(&FakeNetwork::default(), 3, &config, &table), table)
 }
 
-fn was_stored(answer: &Answer) -> bool {
+/// Returns whether the node cached the value that it just loaded.
+pub(super) fn was_stored(answer: &Answer) -> bool {
     matches!(answer.outcome, Outcome::Miss { stored: true, .. })
 }
 
 #[tokio::test(start_paused = true)]
 async fn put_is_visible_at_the_origin_and_on_every_node() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     let mut last = None;
     for (index, value) in ["one", "two", "three"].into_iter().enumerate() {
         let version = cluster.put(index, "k", value).await.unwrap();
@@ -48,8 +49,7 @@ async fn put_is_visible_at_the_origin_and_on_every_node() {
 /// A write detaches the key's flight, and the result of a detached flight is not cached (P2, G6).
 #[tokio::test(start_paused = true)]
 async fn load_racing_with_a_write_is_neither_cached_nor_joined() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     table.set("k", "old");
     table.pause_loads();
     let owner = cluster.owner("k");
@@ -57,9 +57,7 @@ async fn load_racing_with_a_write_is_neither_cached_nor_joined() {
     table.wait_for_loads(1).await;
     let written = cluster.put(0, "k", "new").await.unwrap();
     let late: Vec<_> = (0..3).map(|index| cluster.spawn_get(index, "k")).collect();
-    for get in late {
-        assert_eq!(text(&get.await.unwrap().unwrap()), "new");
-    }
+    assert_all_return(late, "new").await;
     table.allow_loads(1);
     let early = early.await.unwrap().unwrap();
     assert_eq!(text(&early), "old", "the get started before the write");
@@ -70,8 +68,7 @@ async fn load_racing_with_a_write_is_neither_cached_nor_joined() {
 /// During a write, the cached value is still served, but a get that misses waits (P2).
 #[tokio::test(start_paused = true)]
 async fn no_load_starts_while_the_key_is_being_written() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     table.set("k", "old");
     table.pause_writes();
     let write = cluster.spawn_put(0, "k", "new");
@@ -81,14 +78,11 @@ async fn no_load_starts_while_the_key_is_being_written() {
     assert_eq!(table.loads(), 0);
     table.allow_writes(1);
     write.await.unwrap().unwrap();
-    for get in gets {
-        assert_eq!(text(&get.await.unwrap().unwrap()), "new");
-    }
+    assert_all_return(gets, "new").await;
     let write = cluster.spawn_put(0, "k", "newer");
     table.wait_for_writes(2).await;
-    for index in 0..3 {
-        assert_eq!(text(&cluster.get(index, "k").await.unwrap()), "new", "it is not acknowledged yet");
-    }
+    // The write is not acknowledged yet.
+    cluster.assert_read(0..3, "k", "new").await;
     table.allow_writes(1);
     write.await.unwrap().unwrap();
 }
@@ -96,8 +90,7 @@ async fn no_load_starts_while_the_key_is_being_written() {
 /// Concurrent writes to one key are queued, never merged (P1).
 #[tokio::test(start_paused = true)]
 async fn writes_to_one_key_are_serialized_without_blocking_other_keys() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     table.pause_writes();
     let writes: Vec<_> = ["a", "b", "c", "d"].into_iter().map(|value| cluster.spawn_put(0, "k", value)).collect();
     table.wait_for_writes(1).await;
@@ -116,21 +109,18 @@ async fn writes_to_one_key_are_serialized_without_blocking_other_keys() {
     assert_eq!(distinct.len(), 4, "{versions:?}");
     let last = ["a", "b", "c", "d"][versions.iter().position(|version| version == distinct.last().unwrap()).unwrap()];
     assert_eq!(table.row("k").as_deref(), Some(last));
-    for reader in 0..3 {
-        assert_eq!(text(&cluster.get(reader, "k").await.unwrap()), last);
-    }
+    cluster.assert_read(0..3, "k", last).await;
 }
 
 /// A definite rejection proves that the origin is unchanged, so the cached value stays (P3).
 #[tokio::test(start_paused = true)]
 async fn rejected_write_keeps_the_cached_value() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     cluster.put(0, "k", "old").await.unwrap();
     table.set_write_mode(FakeWriteMode::Reject);
     let error = cluster.put(1, "k", "new").await.unwrap_err();
     assert_eq!((error.kind(), error.message()), (ErrorKind::Origin, "the table takes no such value"));
-    cluster.assert_first_three_read("k", "old").await;
+    cluster.assert_read(0..3, "k", "old").await;
     assert_eq!(table.loads(), 0, "the copy stays");
 }
 
@@ -138,8 +128,7 @@ async fn rejected_write_keeps_the_cached_value() {
 #[tokio::test(start_paused = true)]
 async fn key_is_served_uncached_for_a_while_after_an_indeterminate_write() {
     for (writing, seen) in [(FakeWriteMode::LoseResponse, "new"), (FakeWriteMode::Defer, "old")] {
-        let table = FakeTable::new();
-        let cluster = three_nodes(&table);
+        let (cluster, table) = three_nodes();
         cluster.put(0, "k", "old").await.unwrap();
         table.set_write_mode(writing);
         let start = Instant::now();
@@ -156,8 +145,7 @@ async fn key_is_served_uncached_for_a_while_after_an_indeterminate_write() {
 
 #[tokio::test(start_paused = true)]
 async fn write_to_a_hanging_origin_times_out_and_drops_the_cached_value() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     cluster.put(0, "k", "old").await.unwrap();
     table.set_write_mode(FakeWriteMode::Hang);
     let owner = cluster.owner("k");
@@ -176,9 +164,8 @@ async fn write_to_a_hanging_origin_times_out_and_drops_the_cached_value() {
 /// value is stale.
 #[tokio::test(start_paused = true)]
 async fn fencing_conflict_drops_the_cached_value() {
-    let table = FakeTable::new();
+    let (cluster, table) = three_nodes();
     table.enable_fencing();
-    let cluster = three_nodes(&table);
     cluster.put(0, "k", "old").await.unwrap();
     let later = larder_core::version::HybridTime::from_bits(u64::MAX >> 1);
     let update = larder_core::Update {
@@ -196,8 +183,7 @@ async fn fencing_conflict_drops_the_cached_value() {
 /// A write that was sent to the origin cannot be undone, so it must run to completion.
 #[tokio::test(start_paused = true)]
 async fn write_completes_after_its_caller_is_cancelled() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     cluster.put(0, "k", "old").await.unwrap();
     table.pause_writes();
     let owner = cluster.owner("k");
@@ -211,8 +197,7 @@ async fn write_completes_after_its_caller_is_cancelled() {
 
 #[tokio::test(start_paused = true)]
 async fn write_that_times_out_in_the_queue_has_no_effect() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     table.pause_writes();
     let owner = cluster.owner("k");
     let first = cluster.spawn_put(owner, "k", "first");
@@ -228,8 +213,7 @@ async fn write_that_times_out_in_the_queue_has_no_effect() {
 /// Conditions are evaluated after the whole read path, including a load from the origin (P7).
 #[tokio::test(start_paused = true)]
 async fn conditions_see_the_same_value_as_a_get() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     table.set("k", "at the origin");
     let put_if = |condition| cluster.groups[0].put("k", Value::from("x"), None, condition, TIMEOUT);
     let absent = put_if(Condition::IfAbsent).await.unwrap_err();
@@ -259,8 +243,7 @@ async fn put_if_absent_fails_for_an_expired_key_that_the_origin_has() {
 
 #[tokio::test(start_paused = true)]
 async fn exactly_one_concurrent_conditional_write_succeeds() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, _) = three_nodes();
     for condition in [Condition::IfAbsent, Condition::Always] {
         let condition = match condition {
             Condition::Always => Condition::IfVersion(cluster.get(0, "k").await.unwrap().version.unwrap()),
@@ -286,8 +269,7 @@ async fn exactly_one_concurrent_conditional_write_succeeds() {
 
 #[tokio::test(start_paused = true)]
 async fn idempotent_retry_returns_the_original_result_and_is_applied_once() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     let write = |index: usize, value: &'static str, id: &str| {
         let options = WriteOptions { idempotency_key: Some(id.into()), timeout: TIMEOUT, ..WriteOptions::default() };
         cluster.groups[index].write("k", WriteOp::Put { value: Value::from(value), ttl: None }, options)
@@ -308,8 +290,7 @@ async fn idempotent_retry_returns_the_original_result_and_is_applied_once() {
 
 #[tokio::test(start_paused = true)]
 async fn invalidation_detaches_in_flight_loads_and_leaves_the_origin_unchanged() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     table.set("k", "old");
     let (owner, third) = (cluster.owner("k"), cluster.third_node("k"));
     table.pause_loads();
@@ -325,7 +306,7 @@ async fn invalidation_detaches_in_flight_loads_and_leaves_the_origin_unchanged()
         table.allow_loads(2);
         assert_eq!(text(&early.await.unwrap().unwrap()), "old");
         assert_eq!(text(&late.await.unwrap().unwrap()), "new");
-        cluster.assert_first_three_read("k", "new").await;
+        cluster.assert_read(0..3, "k", "new").await;
         cluster.groups[requester].invalidate("k", TIMEOUT).await.unwrap();
     }
     assert_eq!(table.row("k").as_deref(), Some("new"));
@@ -334,8 +315,7 @@ async fn invalidation_detaches_in_flight_loads_and_leaves_the_origin_unchanged()
 /// Versions are reserved on disk before use, so that a restarted node continues above them (V2).
 #[tokio::test(start_paused = true)]
 async fn write_waits_until_its_version_is_reserved_on_disk() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     let owner = &cluster.nodes[cluster.owner("k")];
     let reserve = owner.identity().reserve();
     reserve.begin();
@@ -353,8 +333,7 @@ async fn write_waits_until_its_version_is_reserved_on_disk() {
 
 #[tokio::test(start_paused = true)]
 async fn load_that_starts_while_a_write_is_uncertain_is_not_cached_after_that_period() {
-    let table = FakeTable::new();
-    let cluster = three_nodes(&table);
+    let (cluster, table) = three_nodes();
     cluster.put(0, "k", "old").await.unwrap();
     table.set_write_mode(FakeWriteMode::Defer);
     cluster.put(0, "k", "new").await.unwrap_err();

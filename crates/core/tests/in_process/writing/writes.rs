@@ -14,19 +14,14 @@ use larder_core::{
 };
 use tokio::time::sleep;
 
-use crate::{Cluster, TIMEOUT, members, moving::handoff, names, text};
-
-async fn put(cluster: &Cluster, index: usize, value: &'static str) -> larder_core::Version {
-    let put = cluster.groups[index].put("k", Value::from(value), None, Condition::Always, TIMEOUT);
-    put.await.unwrap().expect("the fake network reports versions")
-}
+use crate::{Cluster, TIMEOUT, assert_all_return, members, moving::handoff, names, text};
 
 #[tokio::test(start_paused = true)]
 async fn put_on_any_node_is_visible_on_every_node() {
     let cluster = Cluster::without_origin(3);
     let mut last = None;
     for (index, value) in ["one", "two", "three"].into_iter().enumerate() {
-        let version = put(&cluster, index, value).await;
+        let version = cluster.put(index, "k", value).await.unwrap().unwrap();
         assert!(Some(version) > last);
         last = Some(version);
         for reader in 0..3 {
@@ -113,7 +108,7 @@ async fn read_only_group_rejects_puts_and_delete_drops_cached_copies() {
     cluster.get(0, "k").await.unwrap();
     cluster.origin.change("k");
     cluster.groups[0].delete("k", Condition::Always, TIMEOUT).await.unwrap();
-    cluster.assert_first_three_read("k", "k=1").await;
+    cluster.assert_read(0..3, "k", "k=1").await;
 }
 
 /// A load that is in flight when its key is deleted must not cache the old value again.
@@ -131,9 +126,7 @@ async fn load_racing_with_a_delete_is_neither_cached_nor_joined() {
     cluster.origin.let_through(1);
     assert_eq!(text(&early.await.unwrap().unwrap()), "k=0", "it asked before the delete");
     cluster.origin.let_through(1);
-    for get in late {
-        assert_eq!(text(&get.await.unwrap().unwrap()), "k=1");
-    }
+    assert_all_return(late, "k=1").await;
     assert_eq!((cluster.origin.loads("k"), cluster.origin.in_flight_max()), (2, 2));
 }
 
@@ -162,7 +155,7 @@ async fn at_most_two_loads_per_key_are_in_flight() {
 async fn store_is_checked_again_after_ownership_is_confirmed() {
     let cluster = handoff::cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let owner = cluster.owner("k");
-    put(&cluster, 0, "v").await;
+    cluster.put(0, "k", "v").await.unwrap();
     cluster.claim_tasks[owner].abort();
     sleep(Duration::from_secs(1)).await;
     let group = &cluster.groups[owner];

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::BoxFuture;
 use larder_core::{
-    ErrorKind, Key, MemberState, Outcome, Store, Update, UpdateError, Value, Version,
+    ErrorKind, Key, MemberState, Store, Update, UpdateError, Value, Version,
     behind::Holder,
     claim::SlotCall,
     group::WriteOptions,
@@ -23,6 +23,7 @@ use crate::{
     message_filter::MessageFilter,
     moving::handoff::{members_with_states, start_with_joiner, wait_until_settled},
     replicated::{disks, start_nodes},
+    writing::write_through::was_stored,
 };
 
 const HARD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,6 +31,14 @@ const HARD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Returns a write-through cluster of two serving nodes and one joining node, and a key that the joining node will own.
 async fn cluster_before_join(table: &FakeTable) -> (Cluster, String) {
     cluster_with_lease_before_join(table, GroupConfig::default().hot_lease).await
+}
+
+/// Like [`cluster_before_join`], with a new table. Also returns the key's present owner.
+async fn before_join() -> (Cluster, FakeTable, String, usize) {
+    let table = FakeTable::new();
+    let (cluster, key) = cluster_before_join(&table).await;
+    let owner = cluster.owner(&key);
+    (cluster, table, key, owner)
 }
 
 async fn cluster_with_lease_before_join(table: &FakeTable, hot_lease: Duration) -> (Cluster, String) {
@@ -58,9 +67,7 @@ async fn join(cluster: &Cluster) {
 /// The previous owner invalidates the key at the new owner before it acknowledges the write (W3).
 #[tokio::test(start_paused = true)]
 async fn new_owner_does_not_cache_a_row_that_the_previous_owner_is_writing() {
-    let table = FakeTable::new();
-    let (cluster, key) = cluster_before_join(&table).await;
-    let old_owner = cluster.owner(&key);
+    let (cluster, table, key, old_owner) = before_join().await;
     table.set(&key, "old");
     table.pause_writes();
     let write = cluster.spawn_put(old_owner, &key, "new");
@@ -75,7 +82,7 @@ async fn new_owner_does_not_cache_a_row_that_the_previous_owner_is_writing() {
     write.await.unwrap().unwrap();
     // The new owner is notified when the write ends, so it does not wait for `hard_timeout` (W3).
     let acknowledged = Instant::now();
-    cluster.assert_first_three_read(&key, "new").await;
+    cluster.assert_read(0..3, &key, "new").await;
     assert_eq!(text(&get.await.unwrap().unwrap()), "new");
     assert!(acknowledged.elapsed() < HARD_TIMEOUT / 2, "{:?}", acknowledged.elapsed());
 }
@@ -83,9 +90,7 @@ async fn new_owner_does_not_cache_a_row_that_the_previous_owner_is_writing() {
 /// The previous owner still caches the version that its write replaces.
 #[tokio::test(start_paused = true)]
 async fn conditional_write_sees_the_in_flight_write_of_the_previous_owner() {
-    let table = FakeTable::new();
-    let (cluster, key) = cluster_before_join(&table).await;
-    let old_owner = cluster.owner(&key);
+    let (cluster, table, key, old_owner) = before_join().await;
     let before = cluster.spawn_put(old_owner, &key, "before").await.unwrap().unwrap().unwrap();
     table.pause_writes();
     let write = cluster.spawn_put(old_owner, &key, "new");
@@ -100,15 +105,13 @@ async fn conditional_write_sees_the_in_flight_write_of_the_previous_owner() {
     });
     assert_eq!(conditional.unwrap_err().kind(), ErrorKind::VersionMismatch);
     write.await.unwrap().unwrap();
-    cluster.assert_first_three_read(&key, "new").await;
+    cluster.assert_read(0..3, &key, "new").await;
 }
 
 /// The previous owner dies before it can report the end of its write.
 #[tokio::test(start_paused = true)]
 async fn inherited_write_guard_expires_after_hard_timeout() {
-    let table = FakeTable::new();
-    let (cluster, key) = cluster_before_join(&table).await;
-    let old_owner = cluster.owner(&key);
+    let (cluster, table, key, old_owner) = before_join().await;
     table.set(&key, "old");
     table.set_write_mode(FakeWriteMode::Hang);
     let _write = cluster.spawn_put(old_owner, &key, "new");
@@ -127,9 +130,7 @@ async fn inherited_write_guard_expires_after_hard_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn queued_write_moves_to_the_new_owner() {
-    let table = FakeTable::new();
-    let (cluster, key) = cluster_before_join(&table).await;
-    let old_owner = cluster.owner(&key);
+    let (cluster, table, key, old_owner) = before_join().await;
     table.pause_writes();
     let first = cluster.spawn_put(old_owner, &key, "first");
     table.wait_for_writes(1).await;
@@ -141,7 +142,7 @@ async fn queued_write_moves_to_the_new_owner() {
     let first = first.await.unwrap().unwrap();
     let second = second.await.unwrap().unwrap();
     assert!(first < second);
-    cluster.assert_first_three_read(&key, "second").await;
+    cluster.assert_read(0..3, &key, "second").await;
     assert_eq!(table.row(&key).as_deref(), Some("second"));
 }
 
@@ -211,12 +212,8 @@ async fn write_whose_slot_left_and_returned_gets_a_new_version() {
     let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
     let cluster = &behind.cluster;
     let key = cluster.key_owned_by(3);
-    let put = |index: usize, value: &'static str| {
-        let (group, key) = (cluster.groups[index].clone(), key.clone());
-        // The interim owner guards the key for as long as the first write may take.
-        let long = Duration::from_secs(30);
-        tokio::spawn(async move { group.put(key, Value::from(value), None, Condition::Always, long).await })
-    };
+    // The interim owner guards the key for as long as the first write may take.
+    let put = |index, value| cluster.spawn_put_if(index, &key, value, Condition::Always, Duration::from_secs(30));
     let disk = &behind.disks[3];
     disk.hold_appends(true);
     let appends_before = disk.appends();
@@ -287,12 +284,7 @@ async fn write_confirmed_after_its_slot_returns_does_not_hide_newer_writes() {
     drop(first.await.unwrap());
     run_ready_tasks().await;
     assert_eq!(table.row(&key).as_deref(), Some("second"));
-    cluster.assert_first_three_read(&key, "second").await;
-}
-
-/// Returns whether the node cached the value that it just loaded.
-fn was_cached(answer: &Answer) -> bool {
-    matches!(answer.outcome, Outcome::Miss { stored: true, .. })
+    cluster.assert_read(0..3, &key, "second").await;
 }
 
 /// An indeterminate write may still reach the origin after the slot has moved, so the new owner must not cache the key
@@ -300,9 +292,7 @@ fn was_cached(answer: &Answer) -> bool {
 #[tokio::test(start_paused = true)]
 async fn new_owner_does_not_cache_a_key_after_an_indeterminate_write() {
     for is_in_flight in [false, true] {
-        let table = FakeTable::new();
-        let (cluster, key) = cluster_before_join(&table).await;
-        let old_owner = cluster.owner(&key);
+        let (cluster, table, key, old_owner) = before_join().await;
         table.set(&key, "old");
         table.set_write_mode(FakeWriteMode::Defer);
         if is_in_flight {
@@ -317,11 +307,11 @@ async fn new_owner_does_not_cache_a_key_after_an_indeterminate_write() {
         table.allow_writes(1);
         assert_eq!(write.await.unwrap().unwrap_err().kind(), ErrorKind::Indeterminate);
         let answer = cluster.get(2, &key).await.unwrap();
-        assert_eq!((text(&answer), was_cached(&answer)), ("old", false), "{is_in_flight}");
+        assert_eq!((text(&answer), was_stored(&answer)), ("old", false), "{is_in_flight}");
         table.apply_deferred();
-        cluster.assert_first_three_read(&key, "new").await;
+        cluster.assert_read(0..3, &key, "new").await;
         sleep(HARD_TIMEOUT - start.elapsed()).await;
-        assert!(was_cached(&cluster.get(2, &key).await.unwrap()), "{is_in_flight}: it is settled by now");
+        assert!(was_stored(&cluster.get(2, &key).await.unwrap()), "{is_in_flight}: it is settled by now");
     }
 }
 
@@ -350,7 +340,7 @@ async fn write_completed_after_its_slot_moved_is_not_repeated() {
     retry.await.unwrap().unwrap();
     write(2, "and again").await.unwrap().unwrap();
     assert_eq!(table.row(&key).as_deref(), Some("first"));
-    assert!(was_cached(&cluster.get(2, &key).await.unwrap()));
+    assert!(was_stored(&cluster.get(2, &key).await.unwrap()));
 }
 
 /// Ends a paused write after its owner has seen the join, but before the joiner has. Returns the key and its version
@@ -400,9 +390,7 @@ fn spawn_put_once(group: &Group, key: &str, condition: Condition) -> PutTask {
 #[tokio::test(start_paused = true)]
 async fn retry_queued_at_the_previous_owner_does_not_fail_on_its_own_first_attempt() {
     for is_claimed in [true, false] {
-        let table = FakeTable::new();
-        let (cluster, key) = cluster_before_join(&table).await;
-        let old_owner = cluster.owner(&key);
+        let (cluster, table, key, old_owner) = before_join().await;
         table.pause_writes();
         let attempts = [(); 2].map(|()| spawn_put_once(&cluster.groups[old_owner], &key, Condition::IfAbsent));
         table.wait_for_writes(1).await;
@@ -454,12 +442,9 @@ async fn write_that_the_new_owner_has_recovered_is_not_reported_as_rejected() {
     behind.put(owner, "k", "old").await.unwrap();
     let before = behind.put(owner, "k", "before").await.unwrap();
     cluster.network.hold(cluster.nodes[1 - owner].name());
-    let group = cluster.groups[owner].clone();
-    let put = async move { group.put("k", Value::from("new"), None, Condition::IfVersion(before), TIMEOUT).await };
-    let put = tokio::spawn(put);
+    let put = cluster.spawn_put_if(owner, "k", "new", Condition::IfVersion(before), TIMEOUT);
     run_ready_tasks().await;
-    let draining = members_with_states(cluster, &[(owner, MemberState::Draining)]);
-    cluster.change_all_views(&draining);
+    cluster.set_states(&[(owner, MemberState::Draining)]);
     sleep(Duration::from_millis(100)).await;
     cluster.network.release(cluster.nodes[1 - owner].name());
     let result = put.await.unwrap().map_err(|error| error.kind());
@@ -475,9 +460,8 @@ async fn conditional_write_succeeds_if_it_ends_while_its_slot_is_blocked() {
     let before = behind.put(owner, "k", "old").await.unwrap();
     let disk = &behind.disks[owner];
     disk.hold_appends(true);
-    let (group, appends) = (cluster.groups[owner].clone(), disk.appends());
-    let put = async move { group.put("k", Value::from("new"), None, Condition::IfVersion(before), TIMEOUT).await };
-    let put = tokio::spawn(put);
+    let appends = disk.appends();
+    let put = cluster.spawn_put_if(owner, "k", "new", Condition::IfVersion(before), TIMEOUT);
     disk.wait_for_appends(appends + 1).await;
     cluster.network.add("silent", cluster.nodes[(owner + 1) % 4].service(Protocol::Grpc));
     cluster.network.hold("silent");
@@ -513,9 +497,7 @@ async fn replay_drops_a_cached_value_that_the_write_may_not_have_replaced() {
 /// The first write ends after the slot has gone back, so nothing ends the guard that the joiner inherited for it.
 #[tokio::test(start_paused = true)]
 async fn inherited_guard_lasts_for_the_latest_write_that_a_claim_reported() {
-    let table = FakeTable::new();
-    let (cluster, key) = cluster_before_join(&table).await;
-    let old_owner = cluster.owner(&key);
+    let (cluster, table, key, old_owner) = before_join().await;
     table.pause_writes();
     let first = cluster.spawn_put(old_owner, &key, "first");
     table.wait_for_writes(1).await;
@@ -557,8 +539,7 @@ async fn record_that_the_new_owner_missed_is_dropped_if_the_repeated_write_fails
     let appends = disk.appends();
     let put = cluster.spawn_put(owner, "k", "new");
     disk.wait_for_appends(appends + 1).await;
-    let draining = members_with_states(cluster, &[(owner, MemberState::Draining)]);
-    cluster.change_all_views(&draining);
+    cluster.set_states(&[(owner, MemberState::Draining)]);
     sleep(Duration::from_millis(300)).await;
     cluster.kill(cluster.owner("k"));
     disk.hold_appends(false);
