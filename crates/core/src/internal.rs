@@ -2,12 +2,10 @@
 
 pub use crate::{
     cluster::CONSENT_LOG_LEN_MAX,
-    group::{
-        answer::is_private,
-        handle::{mark_negative_ttl, name_failed_keys},
-    },
+    group::{answer::is_private, config::GroupSettings},
     message::{Coverage, LogPosition, PushedPiece, Testimony},
     node::{
+        groups::{OriginWrites, open_group, update_group_settings},
         log_consents, runtime_of,
         slots::is_receiving_first_entries,
         stopping::{PeerPlan, StoppingNode},

@@ -5,7 +5,6 @@ use std::{sync::Arc, time::Duration};
 use super::{
     admission::{GroupAdmission, LoadCompleter},
     cache::LocalCache,
-    config::GroupConfig,
     handoff::GroupHandoff,
     host::{GroupHost, NodeHandle},
     hot::HotCopies,
@@ -60,7 +59,7 @@ impl GroupParts {
     pub(super) fn new(
         host: &GroupHost,
         name: Arc<str>,
-        config: GroupConfig,
+        config: GroupSettings,
         loader: Option<Arc<dyn Loader>>,
         writes: GroupWriteMode,
     ) -> Self {
@@ -76,9 +75,10 @@ impl GroupParts {
             TIMEOUT_DEFAULT
         };
         let seeds @ (_, jitter_seed) = host.cluster.with_rng(|rng| (rng.u64(..), rng.u64(..)));
-        let limits = config.origin_limits();
-        let origin =
-            loader.map(|loader| Origin::new(name.clone(), loader, write_store, &limits, &host.cluster, jitter_seed));
+        let (limits, names_keys) = (config.origin_limits(), config.names_failed_keys);
+        let origin = loader.map(|loader| {
+            Origin::new(name.clone(), loader, write_store, &limits, names_keys, &host.cluster, jitter_seed)
+        });
         let writes_through = origin.as_ref().is_some_and(Origin::is_writable);
 
         // Each part holds only parts that were created before it, so there are no reference cycles.

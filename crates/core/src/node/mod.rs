@@ -2,7 +2,7 @@
 
 mod cluster_locks;
 mod consents;
-mod groups;
+pub(crate) mod groups;
 mod locks;
 mod members;
 mod peer_service;

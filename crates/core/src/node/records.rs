@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::{Node, NodeInner};
 use crate::{
     Error, ErrorKind, Loader, Ring, Store,
-    group::{Consistency, Group, GroupConfig, GroupWriteMode},
+    group::{Consistency, Group, GroupConfig, GroupWriteMode, config::GroupSettings},
     replication::{Records, Replication, Takeover},
 };
 
@@ -44,6 +44,17 @@ impl Node {
         &self,
         name: &str,
         config: GroupConfig,
+        loader: Arc<dyn Loader>,
+        store: Arc<dyn Store>,
+        write_delay: Duration,
+    ) -> Result<Group, Error> {
+        self.open_behind_with(name, GroupSettings::of(config), loader, store, write_delay)
+    }
+
+    pub(super) fn open_behind_with(
+        &self,
+        name: &str,
+        config: GroupSettings,
         loader: Arc<dyn Loader>,
         store: Arc<dyn Store>,
         write_delay: Duration,

@@ -1,13 +1,6 @@
 //! [`OriginLog`]: tells operators what is wrong with a group's origin.
 
-use std::{
-    fmt::Display,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use crate::{Error, Excerpt, Key, LogLimit, UpdateError, stats::Failures, support::QuotedKey};
 
@@ -16,24 +9,23 @@ pub(crate) struct OriginLog {
     address: Option<Box<str>>,
     limit: LogLimit,
     pub(crate) failures: Failures,
-    /// Off at first, because keys may be secret.
-    pub(crate) names_keys: AtomicBool,
+    names_keys: bool,
 }
 
 impl OriginLog {
-    pub(super) fn new(group: Arc<str>, address: Option<&str>) -> Self {
+    pub(super) fn new(group: Arc<str>, address: Option<&str>, names_keys: bool) -> Self {
         Self {
             group,
             address: address.map(Box::from),
             limit: LogLimit::default(),
             failures: Failures::default(),
-            names_keys: AtomicBool::new(false),
+            names_keys,
         }
     }
 
     /// Returns `key` as operators may see it, if they may.
     pub(crate) fn quote<'a>(&self, key: &'a [u8]) -> Option<QuotedKey<'a>> {
-        self.names_keys.load(Ordering::Relaxed).then_some(QuotedKey(key))
+        self.names_keys.then_some(QuotedKey(key))
     }
 
     /// A batch is named by its first key.

@@ -119,11 +119,12 @@ impl Origin {
         loader: Arc<dyn Loader>,
         store: Option<Arc<dyn Store>>,
         limits: &OriginLimits,
+        names_keys: bool,
         cluster: &Cluster,
         seed: u64,
     ) -> Self {
         let limiter = OriginLimiter::new(in_flight_max(limits, cluster.view().members(), cluster.name()));
-        let log = OriginLog::new(group, loader.address());
+        let log = OriginLog::new(group, loader.address(), names_keys);
         Self { loader, store, limiter, log, breaker: CircuitBreaker::new(seed), batch_probes: AtomicUsize::new(0) }
     }
 

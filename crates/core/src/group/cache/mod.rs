@@ -24,7 +24,7 @@ pub(super) use self::{
 };
 use super::{
     answer::{Answer, FetchedValue},
-    config::{Consistency, GroupConfig},
+    config::Consistency,
     events::EventSource,
     fetch::FlightResult,
     host::GroupHost,
@@ -69,12 +69,12 @@ impl LocalCache {
     pub(super) fn new(
         host: &GroupHost,
         name: Arc<str>,
-        config: GroupConfig,
+        config: GroupSettings,
         has_origin: bool,
         writes_behind: bool,
         (hash_seed, jitter_seed): (u64, u64),
     ) -> Self {
-        let GroupConfig { capacity_bytes, policy, .. } = config;
+        let (capacity_bytes, policy) = (config.capacity_bytes, config.policy);
         let store = MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: None, hash_seed }).simulating();
         if has_origin {
             store.remember_expired();
@@ -126,7 +126,7 @@ impl LocalCache {
 
     /// Do not hold the guard across an `await`.
     #[inline]
-    pub(super) fn config(&self) -> Guard<Arc<GroupConfig>> {
+    pub(super) fn config(&self) -> Guard<Arc<GroupSettings>> {
         self.settings.get()
     }
 

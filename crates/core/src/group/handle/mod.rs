@@ -4,12 +4,7 @@ mod gets;
 mod reports;
 mod writes;
 
-use std::{
-    any::Any,
-    fmt,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{any::Any, fmt, sync::Arc, time::Duration};
 
 use super::{
     cache::LocalCache,
@@ -91,7 +86,7 @@ impl Group {
     pub(crate) fn new(
         host: &GroupHost,
         name: Arc<str>,
-        config: GroupConfig,
+        config: GroupSettings,
         loader: Option<Arc<dyn Loader>>,
         writes: GroupWriteMode,
     ) -> Self {
@@ -121,7 +116,11 @@ impl Group {
     /// a setting that is fixed while the group is open: `consistency`, `policy`, or `hard_timeout` and `hot_lease`
     /// (peers may be waiting for these to elapse).
     pub fn set_config(&self, config: GroupConfig) -> Result<(), Error> {
-        self.0.parts.cache.settings().update(config, self.0.parts.cache.store())?;
+        self.update_settings(|settings| settings.config = config)
+    }
+
+    pub(crate) fn update_settings(&self, change: impl FnOnce(&mut GroupSettings)) -> Result<(), Error> {
+        self.0.parts.cache.settings().update(change, self.0.parts.cache.store())?;
         loop {
             let view = self.0.parts.cluster.view();
             self.0.parts.origin.resize_limit(&view);
@@ -223,18 +222,5 @@ impl Group {
         self.0.parts.cache.detach_all_flights();
         self.0.parts.cache.clear_store();
         self.0.parts.journal.replicas().into_iter().for_each(|replicas| replicas.close_group(self.name()));
-    }
-}
-
-/// Tells a group whether its user has set `negative_ttl`. If so, it limits an origin's lifetime for "not found" even
-/// when it equals the default.
-pub fn mark_negative_ttl(group: &Group, is_set: bool) {
-    group.0.parts.cache.settings().mark_negative_ttl(is_set);
-}
-
-/// Makes the group name the key of a failed load in its log and its [`Failures`](crate::stats::Failures).
-pub fn name_failed_keys(group: &Group) {
-    if let Some(origin) = group.0.parts.origin.get() {
-        origin.log.names_keys.store(true, Ordering::Relaxed);
     }
 }

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::RwLock;
 
 use self::{late_groups::LateGroups, weak::WeakGroup};
-use super::{config::GroupConfig, handle::Group};
+use super::handle::Group;
 use crate::{
     Error, ErrorKind, Moment,
     cluster::Cluster,
@@ -86,8 +86,8 @@ impl GroupRegistry {
     pub(crate) fn open(
         &self,
         name: &str,
-        config: GroupConfig,
-        create: impl FnOnce(Arc<str>, GroupConfig) -> Group,
+        config: GroupSettings,
+        create: impl FnOnce(Arc<str>, GroupSettings) -> Group,
         keep: impl FnOnce(&Group),
     ) -> Result<Group, Error> {
         check_group_name(name)?;
