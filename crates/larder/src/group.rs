@@ -4,13 +4,16 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
 use larder_core::{
-    Answer, Error, ErrorKind, GroupConfig, Key, LoadError, Loader, Store, Value,
+    Answer, Error, GroupConfig, Key, LoadError, Loader, Store, Value,
     group::{GroupEvents, LoadLock},
+    internal::{GroupSettings, OriginWrites, open_group},
     peer::Condition,
     store::Policy,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
+#[cfg(doc)]
+use crate::ErrorKind;
 use crate::typed::TypedGroup;
 
 /// A set of keys that share an origin and a configuration, distributed across all nodes. Cheap to clone.
@@ -207,22 +210,14 @@ impl fmt::Debug for Group {
 pub struct GroupBuilder<'a> {
     node: &'a larder_core::Node,
     name: String,
-    config: GroupConfig,
-    is_negative_ttl_set: bool,
+    settings: GroupSettings,
     loader: Option<Arc<dyn Loader>>,
-    writes: Option<WriteMode>,
-}
-
-/// How writes reach the origin.
-enum WriteMode {
-    Aside,
-    Through(Arc<dyn Store>),
-    Behind(Arc<dyn Store>, Duration),
+    writes: OriginWrites,
 }
 
 impl<'a> GroupBuilder<'a> {
     pub(crate) fn new(node: &'a larder_core::Node, name: String, loader: Option<Arc<dyn Loader>>) -> Self {
-        Self { node, name, config: GroupConfig::default(), is_negative_ttl_set: false, loader, writes: None }
+        Self { node, name, settings: GroupSettings::default(), loader, writes: OriginWrites::None }
     }
 
     pub(crate) fn loader(mut self, loader: impl Loader) -> Self {
@@ -232,13 +227,13 @@ impl<'a> GroupBuilder<'a> {
 
     /// Sets the memory budget for keys, values and bookkeeping.
     pub fn capacity(mut self, capacity: ByteSize) -> Self {
-        self.config.capacity_bytes = capacity.as_u64();
+        self.settings.config.capacity_bytes = capacity.as_u64();
         self
     }
 
     /// Sets the eviction policy.
     pub fn policy(mut self, policy: Policy) -> Self {
-        self.config.policy = policy;
+        self.settings.config.policy = policy;
         self
     }
 
@@ -248,40 +243,40 @@ impl<'a> GroupBuilder<'a> {
     /// Each value's ttl is shortened at random by up to 10%, so that values loaded together do not expire together. For
     /// exact ttls, [configure](Self::configure) a [`ttl_jitter`](GroupConfig::ttl_jitter) of 0.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.config.ttl = Some(ttl);
+        self.settings.config.ttl = Some(ttl);
         self
     }
 
     /// Sets how long a "not found" result is cached. Zero disables negative caching. This also limits the lifetime
     /// that an HTTP origin gives a missing key.
     pub fn negative_ttl(mut self, ttl: Duration) -> Self {
-        self.config.negative_ttl = ttl;
-        self.is_negative_ttl_set = true;
+        self.settings.config.negative_ttl = ttl;
+        self.settings.is_negative_ttl_set = true;
         self
     }
 
     /// Sets how long an expired value may be served while it is reloaded in the background (RFC 5861).
     pub fn stale_while_revalidate(mut self, window: Duration) -> Self {
-        self.config.stale_while_revalidate = window;
+        self.settings.config.stale_while_revalidate = window;
         self
     }
 
     /// Sets how long an expired value may be served if reloading it fails (RFC 5861).
     pub fn stale_if_error(mut self, window: Duration) -> Self {
-        self.config.stale_if_error = window;
+        self.settings.config.stale_if_error = window;
         self
     }
 
     /// Sets the time limit for one load. Above the default of 10 s, requests wait that much longer too, up to 60 s.
     pub fn hard_timeout(mut self, timeout: Duration) -> Self {
-        self.config.hard_timeout = timeout;
+        self.settings.config.hard_timeout = timeout;
         self
     }
 
     /// Allows puts that change only the cache, for a program that writes to the origin itself. By default, a group with
     /// a loader rejects them, because the value is lost when it is evicted. HTTP clients can never put here.
     pub fn cache_aside(mut self) -> Self {
-        self.writes = Some(WriteMode::Aside);
+        self.writes = OriginWrites::Aside;
         self
     }
 
@@ -313,7 +308,7 @@ impl<'a> GroupBuilder<'a> {
     /// # Ok(()) }
     /// ```
     pub fn write_through(mut self, store: impl Store) -> Self {
-        self.writes = Some(WriteMode::Through(Arc::new(store)));
+        self.writes = OriginWrites::Through(Arc::new(store));
         self
     }
 
@@ -326,33 +321,33 @@ impl<'a> GroupBuilder<'a> {
     ///
     /// Every node in a cluster must open the group in the same way.
     pub fn write_behind(mut self, store: impl Store, delay: Duration) -> Self {
-        self.writes = Some(WriteMode::Behind(Arc::new(store), delay));
+        self.writes = OriginWrites::Behind(Arc::new(store), delay);
         self
     }
 
     /// Sets whether loads acquire a cluster-wide lock, which prevents duplicate loads even while nodes disagree about a
     /// key's owner.
     pub fn load_lock(mut self, load_lock: LoadLock) -> Self {
-        self.config.load_lock = load_lock;
+        self.settings.config.load_lock = load_lock;
         self
     }
 
     /// Sets the maximum number of concurrent loads on this node.
     pub fn origin_concurrency(mut self, loads: usize) -> Self {
-        self.config.origin_concurrency = loads;
+        self.settings.config.origin_concurrency = loads;
         self
     }
 
     /// Replaces the whole configuration.
     pub fn config(mut self, config: GroupConfig) -> Self {
-        self.config = config;
-        self.is_negative_ttl_set = false;
+        self.settings.config = config;
+        self.settings.is_negative_ttl_set = false;
         self
     }
 
     /// Changes settings that have no method of their own, and keeps the others.
     pub fn configure(mut self, change: impl FnOnce(&mut GroupConfig)) -> Self {
-        change(&mut self.config);
+        change(&mut self.settings.config);
         self
     }
 
@@ -363,19 +358,6 @@ impl<'a> GroupBuilder<'a> {
     /// [`ErrorKind::Invalid`] if the name is invalid or already in use, or a setting is
     /// invalid.
     pub fn open(self) -> Result<Group, Error> {
-        let Self { node, name, config, is_negative_ttl_set, loader, writes } = self;
-        let opened = match (loader, writes) {
-            (Some(loader), Some(WriteMode::Through(store))) => node.open_group_through(&name, config, loader, store),
-            (Some(loader), Some(WriteMode::Behind(store, delay))) => {
-                node.open_group_behind(&name, config, loader, store, delay)
-            }
-            (Some(loader), Some(WriteMode::Aside)) => node.open_group_aside(&name, config, loader),
-            (None, Some(WriteMode::Through(_) | WriteMode::Behind(..))) => {
-                let message = "a group that writes to an origin has to load from it, too: open it with a loader";
-                Err(Error::new(ErrorKind::Invalid, message))
-            }
-            (loader, None | Some(WriteMode::Aside)) => node.open_group(&name, config, loader),
-        };
-        opened.inspect(|group| larder_core::internal::mark_negative_ttl(group, is_negative_ttl_set)).map(Group)
+        open_group(self.node, &self.name, self.settings, self.loader, self.writes).map(Group)
     }
 }

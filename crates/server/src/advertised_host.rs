@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 use crate::{
     commands::Failure,
-    config::{Config, Discovery},
+    config::{Discovery, Settings},
 };
 
 /// Rejects a `node.advertise` host name at which peers could not reach this node. May block on DNS.
@@ -15,14 +15,14 @@ use crate::{
 /// # Errors
 ///
 /// The error gives the name, the address it resolves to, and the setting to change.
-pub(crate) fn check(config: &Config) -> Result<(), Failure> {
+pub(crate) fn check(config: &Settings) -> Result<(), Failure> {
     // Accept a name that does not resolve here, since peers may still be able to resolve it.
     let resolve = |host: &str| (host, 0).to_socket_addrs().map(|found| found.map(|it| it.ip()).collect());
     check_with_resolver(|host| resolve(host).unwrap_or_default(), config)
 }
 
-fn check_with_resolver(resolve: impl Fn(&str) -> Vec<IpAddr>, config: &Config) -> Result<(), Failure> {
-    let Config { node, cluster, .. } = config;
+fn check_with_resolver(resolve: impl Fn(&str) -> Vec<IpAddr>, config: &Settings) -> Result<(), Failure> {
+    let Settings { node, cluster, .. } = config;
     let is_advertised = match cluster.discovery {
         Discovery::None | Discovery::Static => false,
         Discovery::Dns | Discovery::Gossip | Discovery::Etcd | Discovery::Consul => true,
@@ -66,7 +66,7 @@ mod tests {
     /// Returns the error, if any, for a node whose advertised name `web1` resolves to `ips`.
     fn check_error(ips: &[&str], lines: &str) -> Option<String> {
         let config = format!("[security]\ninsecure = true\n[node]\nadvertise = 'web1'\n{lines}");
-        let config = Config::parse(&config, &[]).unwrap_or_else(|mistakes| panic!("{mistakes}"));
+        let config = Settings::parse(&config, &[]).unwrap_or_else(|mistakes| panic!("{mistakes}"));
         let resolve = |_: &str| ips.iter().map(|ip| ip.parse().unwrap()).collect();
         check_with_resolver(resolve, &config).err().map(|failure| failure.to_string())
     }

@@ -7,7 +7,7 @@ use std::{
 
 use bytesize::ByteSize;
 
-use crate::config::Config;
+use crate::config::Settings;
 
 /// A limit on this process's memory, and its source.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,12 +25,12 @@ impl fmt::Display for MemoryLimit {
 
 /// Returns a warning if the groups' total capacity exceeds the memory limit, which would get the node killed once they
 /// fill up.
-pub(crate) fn capacity_warning(config: &Config) -> Option<String> {
+pub(crate) fn capacity_warning(config: &Settings) -> Option<String> {
     capacity_warning_at(Path::new("/"), config)
 }
 
 /// Like [`capacity_warning`], but reads the system files under `root`.
-fn capacity_warning_at(root: &Path, config: &Config) -> Option<String> {
+fn capacity_warning_at(root: &Path, config: &Settings) -> Option<String> {
     let wanted = config.groups.values().fold(0_u64, |sum, group| sum.saturating_add(group.capacity));
     let grant = effective_limit(root).filter(|grant| wanted > grant.bytes)?;
     let (name, largest) = config.groups.iter().max_by_key(|(_, group)| group.capacity)?;
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn warning_states_total_capacity_and_limit() {
         let root = fake_root(&[]);
-        let shortage = |text: &str| capacity_warning_at(root.path(), &Config::parse(text, &[]).unwrap());
+        let shortage = |text: &str| capacity_warning_at(root.path(), &Settings::parse(text, &[]).unwrap());
         assert_eq!(shortage("[groups.a]\ncapacity = '3GiB'\n[groups.b]\ncapacity = '1GiB'"), None);
         let warning = shortage("[groups.a]\ncapacity = '3GiB'\n[groups.b]\ncapacity = '2GiB'").unwrap();
         for part in ["may take 5.0 GiB", "granted 4.0 GiB", "proc/meminfo", "groups.a.capacity, which is 3.0 GiB"] {

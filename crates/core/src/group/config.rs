@@ -1,6 +1,6 @@
-//! [`GroupConfig`]: how a group caches and loads its values.
+//! [`GroupSettings`]: how a group caches and loads its values. [`GroupConfig`] is their public part.
 
-use std::time::Duration;
+use std::{ops::Deref, time::Duration};
 
 use crate::{Error, ErrorKind, origin::OriginLimits, store::Policy};
 
@@ -147,6 +147,39 @@ impl GroupConfig {
         Err(Error::new(ErrorKind::Invalid, message))
     }
 
+    #[inline]
+    pub(super) fn origin_limits(&self) -> OriginLimits {
+        let Self { hard_timeout, value_len_max, origin_concurrency, origin_budget, .. } = *self;
+        OriginLimits { hard_timeout, value_len_max, concurrency: origin_concurrency, budget: origin_budget }
+    }
+}
+
+/// All settings of a group. A new setting is a field here, because programs construct a [`GroupConfig`] and a new field
+/// would break them.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct GroupSettings {
+    /// The settings that programs can read and replace. `Deref` reaches them too.
+    pub config: GroupConfig,
+    /// Whether the user has set `negative_ttl`. If so, it limits an origin's lifetime for "not found" even when it
+    /// equals the default.
+    pub is_negative_ttl_set: bool,
+    /// Whether the log and the list of failures name the key of a failed load. Keys may be secret.
+    pub names_failed_keys: bool,
+}
+
+impl Deref for GroupSettings {
+    type Target = GroupConfig;
+
+    fn deref(&self) -> &GroupConfig {
+        &self.config
+    }
+}
+
+impl GroupSettings {
+    pub(crate) fn of(config: GroupConfig) -> Self {
+        Self { config, ..Self::default() }
+    }
+
     /// Checks that `new` changes no setting that is fixed while the group is open.
     pub(super) fn check_change(&self, new: &Self) -> Result<(), Error> {
         let fixed = [
@@ -154,6 +187,7 @@ impl GroupConfig {
             ("hard_timeout", self.hard_timeout == new.hard_timeout),
             ("hot_lease", self.hot_lease == new.hot_lease),
             ("consistency", self.consistency == new.consistency),
+            ("names_failed_keys", self.names_failed_keys == new.names_failed_keys),
         ];
         let changed = fixed.iter().find(|(_, same)| !same);
         changed.map_or(Ok(()), |(name, _)| {
@@ -162,11 +196,5 @@ impl GroupConfig {
                 format!("{name} can't change while the group is open: restart the node"),
             ))
         })
-    }
-
-    #[inline]
-    pub(super) fn origin_limits(&self) -> OriginLimits {
-        let Self { hard_timeout, value_len_max, origin_concurrency, origin_budget, .. } = *self;
-        OriginLimits { hard_timeout, value_len_max, concurrency: origin_concurrency, budget: origin_budget }
     }
 }

@@ -13,14 +13,17 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use parking_lot::RwLock;
 
 use super::{Node, NodeInner};
 use crate::{
-    Error, GroupsExpected, Loader, Locks, Store,
-    group::{Group, GroupConfig, GroupHost, GroupWriteMode, editor::Editor, unknown_group_error},
+    Error, ErrorKind, GroupsExpected, Loader, Locks, Store,
+    group::{
+        Group, GroupConfig, GroupHost, GroupWriteMode, config::GroupSettings, editor::Editor, unknown_group_error,
+    },
 };
 
 /// The groups and lock service that a node's handles keep alive.
@@ -35,6 +38,46 @@ impl NodeResources {
     pub(super) fn insert(&self, group: Group) {
         self.groups.write().insert(group.name().clone(), group);
     }
+}
+
+/// How a group's puts and deletes reach its origin.
+pub enum OriginWrites {
+    /// A group with a loader rejects puts.
+    None,
+    /// Puts change only the cache.
+    Aside,
+    /// They are written to the store before they are acknowledged.
+    Through(Arc<dyn Store>),
+    /// They are journaled, and written to the store after the delay.
+    Behind(Arc<dyn Store>, Duration),
+}
+
+/// Opens a group with all of its settings. It fails as the `open_group*` methods of [`Node`] do.
+pub fn open_group(
+    node: &Node,
+    name: &str,
+    settings: GroupSettings,
+    loader: Option<Arc<dyn Loader>>,
+    writes: OriginWrites,
+) -> Result<Group, Error> {
+    let mode = match (&loader, writes) {
+        (_, OriginWrites::None) | (None, OriginWrites::Aside) => GroupWriteMode::None,
+        (Some(_), OriginWrites::Aside) => GroupWriteMode::Aside,
+        (Some(_), OriginWrites::Through(store)) => GroupWriteMode::Through(store),
+        (Some(loader), OriginWrites::Behind(store, delay)) => {
+            return node.open_behind_with(name, settings, loader.clone(), store, delay);
+        }
+        (None, OriginWrites::Through(_) | OriginWrites::Behind(..)) => {
+            let message = "a group that writes to an origin has to load from it, too: open it with a loader";
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+    };
+    node.open_group_with(name, settings, loader, mode)
+}
+
+/// Like [`Group::set_config`], for all of a group's settings.
+pub fn update_group_settings(group: &Group, change: impl FnOnce(&mut GroupSettings)) -> Result<(), Error> {
+    group.update_settings(change)
 }
 
 /// A clone keeps the groups open, even if the original handle does not.
@@ -60,7 +103,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::UnknownGroup`](crate::ErrorKind::UnknownGroup) if no such group is open.
+    /// [`ErrorKind::UnknownGroup`] if no such group is open.
     pub fn group(&self, name: &str) -> Result<Group, Error> {
         let Some(resources) = &self.1 else { return self.0.groups.get(name) };
         let group = resources.groups.read().get(name).cloned();
@@ -71,10 +114,10 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the name is in use or does not match
+    /// [`ErrorKind::Invalid`] if the name is in use or does not match
     /// `[a-z0-9][a-z0-9_-]{0,63}`, a setting is invalid, or [`GROUPS_MAX`](crate::GROUPS_MAX) groups are already open.
     pub fn open_group(&self, name: &str, config: GroupConfig, loader: Option<Arc<dyn Loader>>) -> Result<Group, Error> {
-        self.open_group_with(name, config, loader, GroupWriteMode::None)
+        self.open_group_with(name, GroupSettings::of(config), loader, GroupWriteMode::None)
     }
 
     /// Opens a group whose puts and deletes are written to `store` before they are acknowledged.
@@ -89,7 +132,7 @@ impl Node {
         loader: Arc<dyn Loader>,
         store: Arc<dyn Store>,
     ) -> Result<Group, Error> {
-        self.open_group_with(name, config, Some(loader), GroupWriteMode::Through(store))
+        self.open_group_with(name, GroupSettings::of(config), Some(loader), GroupWriteMode::Through(store))
     }
 
     /// Opens a group whose puts change only the cache, for an application that writes to the origin itself. A value
@@ -99,13 +142,13 @@ impl Node {
     ///
     /// As for [`open_group`](Self::open_group).
     pub fn open_group_aside(&self, name: &str, config: GroupConfig, loader: Arc<dyn Loader>) -> Result<Group, Error> {
-        self.open_group_with(name, config, Some(loader), GroupWriteMode::Aside)
+        self.open_group_with(name, GroupSettings::of(config), Some(loader), GroupWriteMode::Aside)
     }
 
     pub(super) fn open_group_with(
         &self,
         name: &str,
-        config: GroupConfig,
+        config: GroupSettings,
         loader: Option<Arc<dyn Loader>>,
         writes: GroupWriteMode,
     ) -> Result<Group, Error> {
@@ -137,7 +180,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if one of them has unflushed writes.
+    /// [`ErrorKind::Invalid`] if one of them has unflushed writes.
     #[doc(hidden)]
     pub fn close_groups(&self, names: &[Arc<str>]) -> Result<(), Error> {
         let resources = self.resources();

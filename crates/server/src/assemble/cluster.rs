@@ -19,11 +19,11 @@ use tokio::{
 
 use crate::{
     commands::Failure,
-    config::{self, ClusterConfig, Config, DaemonConfig, Discovery, LockBackend, SecretWatch, Transport},
+    config::{self, ClusterSection, Discovery, LockBackend, SecretWatch, Settings, Transport},
     reload::SECRETS_INTERVAL,
 };
 
-type SetCredentials = Box<dyn Fn(&ClusterConfig) -> Result<(), larder::Error> + Send>;
+type SetCredentials = Box<dyn Fn(&ClusterSection) -> Result<(), larder::Error> + Send>;
 
 /// The clients of etcd, Consul and Redis that a daemon has created.
 pub(crate) struct ClusterClients {
@@ -32,18 +32,18 @@ pub(crate) struct ClusterClients {
 }
 
 impl ClusterClients {
-    pub(super) fn new(whole: &DaemonConfig) -> Self {
-        Self { secrets: SecretWatch::new(whole, "cluster".into(), &whole.config.cluster), clients: Vec::new() }
+    pub(super) fn new(config: &Settings) -> Self {
+        Self { secrets: SecretWatch::new(config, "cluster".into(), &config.cluster), clients: Vec::new() }
     }
 
     /// Passes on the secrets that have changed in their files, and returns the table's key if there are any.
-    pub(crate) fn refresh_secrets(&mut self, cluster: &mut ClusterConfig) -> Option<String> {
+    pub(crate) fn refresh_secrets(&mut self, cluster: &mut ClusterSection) -> Option<String> {
         self.secrets
             .refresh(cluster, |new| self.clients.iter().try_for_each(|set| set(new)).map_err(|error| error.to_string()))
     }
 
     /// Keeps the credentials current while a starting node waits for its registry.
-    pub(super) async fn follow_secrets(&mut self, cluster: &mut ClusterConfig) -> Infallible {
+    pub(super) async fn follow_secrets(&mut self, cluster: &mut ClusterSection) -> Infallible {
         loop {
             sleep(SECRETS_INTERVAL).await;
             self.refresh_secrets(cluster);
@@ -53,7 +53,7 @@ impl ClusterClients {
     fn add<T: Send + Sync + 'static>(
         &mut self,
         client: T,
-        set: fn(&T, &ClusterConfig) -> Result<(), larder::Error>,
+        set: fn(&T, &ClusterSection) -> Result<(), larder::Error>,
     ) -> Arc<T> {
         let client = Arc::new(client);
         // A registration must end with its daemon.
@@ -66,13 +66,13 @@ impl ClusterClients {
     /// Self-registering backends register `me` on the first announcement.
     pub(super) async fn membership(
         &mut self,
-        whole: &DaemonConfig,
+        config: &Settings,
         me: Member,
         (socket, gossip_keys): (Option<UdpSocket>, &GossipKeys),
         seed: u64,
     ) -> Result<(Arc<dyn Membership>, Option<Static>), Failure> {
         let to_failure = |error: larder::Error| Failure::failed(error.to_string());
-        let config @ Config { node, cluster, .. } = whole.config();
+        let Settings { node, cluster, .. } = config;
         let membership: Arc<dyn Membership> = match cluster.discovery {
             Discovery::None => {
                 // A standalone node has no peers that need to tell its incarnations apart.
@@ -84,7 +84,8 @@ impl ClusterClients {
             }
             Discovery::Dns => {
                 let name = cluster.dns_name.clone().ok_or_else(|| Failure::failed("cluster.dns_name is missing"))?;
-                let dns = DnsConfig { name, every: cluster.dns_interval, server: whole.dns_server() };
+                let server = cluster.dns_server.as_ref().and_then(|server| server.parse().ok());
+                let dns = DnsConfig { name, every: cluster.dns_interval, server };
                 Arc::new(Dns::start_as(dns, &*me.name).await.map_err(to_failure)?)
             }
             Discovery::Gossip => {
@@ -112,7 +113,7 @@ impl ClusterClients {
     /// Creates the external lock service, or returns `None` if the cluster manages its own locks.
     pub(super) fn lock_service(
         &mut self,
-        cluster: &ClusterConfig,
+        cluster: &ClusterSection,
         seed: u64,
     ) -> Result<Option<Arc<dyn LockService>>, larder::Error> {
         let clock = SystemClock;
@@ -139,7 +140,7 @@ impl ClusterClients {
 }
 
 /// Returns the members listed in the configuration.
-pub(crate) fn static_members(config: &Config) -> impl Iterator<Item = Member> {
+pub(crate) fn static_members(config: &Settings) -> impl Iterator<Item = Member> {
     config.cluster.members.iter().map(|it| match config.node.transport {
         Transport::Grpc => Member::new(it.name.as_str(), it.address.as_str()),
         Transport::Http => http_member(it),
@@ -153,7 +154,7 @@ fn http_member(config: &config::MemberConfig) -> Member {
     Member { http: http.into(), ..Member::new(config.name.as_str(), address) }
 }
 
-fn etcd_config(cluster: &config::ClusterConfig) -> EtcdConfig {
+fn etcd_config(cluster: &ClusterSection) -> EtcdConfig {
     let user = (cluster.etcd_user.clone(), cluster.etcd_password.reveal().to_owned());
     EtcdConfig {
         endpoints: cluster.etcd.clone(),
@@ -164,7 +165,7 @@ fn etcd_config(cluster: &config::ClusterConfig) -> EtcdConfig {
     }
 }
 
-fn consul_config(cluster: &config::ClusterConfig) -> ConsulConfig {
+fn consul_config(cluster: &ClusterSection) -> ConsulConfig {
     let token = Some(cluster.consul_token.reveal().to_owned()).filter(|token| !token.is_empty());
     let service = cluster.consul_service.clone();
     let files = [&cluster.consul_ca, &cluster.consul_cert, &cluster.consul_key];
@@ -173,7 +174,7 @@ fn consul_config(cluster: &config::ClusterConfig) -> ConsulConfig {
     ConsulConfig { service, token, tls, lease_ttl: cluster.lease_ttl, ..ConsulConfig::new(&cluster.consul) }
 }
 
-fn consul_scope(cluster: &config::ClusterConfig) -> ConsulScope {
+fn consul_scope(cluster: &ClusterSection) -> ConsulScope {
     let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     ConsulScope {
         datacenter: non_empty(&cluster.consul_datacenter),

@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use larder::{
     Error, ErrorKind,
-    core::{Loader, Node},
+    core::{
+        Loader, Node,
+        internal::{OriginWrites, open_group, update_group_settings},
+    },
     origin::{behind::Behind, journal::Journal},
 };
 use parking_lot::Mutex;
@@ -18,7 +21,7 @@ use super::{
 };
 use crate::{
     commands::Failure,
-    config::{DaemonConfig, Discovery, GroupConfig, SecretWatch, WriteMode},
+    config::{Discovery, GroupSection, SecretWatch, Settings, WriteMode},
 };
 
 /// A group's origin, and what keeps it current.
@@ -30,16 +33,17 @@ pub(crate) struct HostedOrigin {
 
 impl HostedOrigin {
     /// Checks the statements of the group `name` against its database.
-    pub(crate) async fn check(whole: &DaemonConfig, name: &str) -> Result<(), Failure> {
-        let checked = check_statements(&whole.config.groups[name].origin, whole.origin_options.get(name)).await;
+    pub(crate) async fn check(config: &Settings, name: &str) -> Result<(), Failure> {
+        let group = &config.groups[name];
+        let checked = check_statements(&group.origin, group.origin_options.as_ref()).await;
         checked.map_err(|error| Failure::failed(format!("groups.{name}.origin: {error}")))
     }
 
     /// Creates the origin of the group `name`.
-    pub(crate) fn new(whole: &DaemonConfig, name: &str) -> Result<Self, Failure> {
-        let (group, key) = (&whole.config.groups[name], format!("groups.{name}.origin"));
-        let secrets = SecretWatch::new(whole, key.clone(), &group.origin);
-        let origin = create_origin(&group.origin, whole.origin_options.get(name))
+    pub(crate) fn new(config: &Settings, name: &str) -> Result<Self, Failure> {
+        let (group, key) = (&config.groups[name], format!("groups.{name}.origin"));
+        let secrets = SecretWatch::new(config, key.clone(), &group.origin);
+        let origin = create_origin(&group.origin, group.origin_options.as_ref())
             .map_err(|error| Failure::failed(format!("{key}: {error}")))?;
         if group.write != WriteMode::None && origin.store.is_none() {
             return Err(Failure::failed(format!("groups.{name}.write: the origin does not support writes")));
@@ -70,13 +74,13 @@ struct Flushing {
 }
 
 impl GroupHost {
-    pub(super) fn new(node: Node, whole: &DaemonConfig, journal: Option<Journal>, behind: Option<Behind>) -> Self {
-        let has_fixed_members = matches!(whole.config().cluster.discovery, Discovery::None | Discovery::Static);
+    pub(super) fn new(node: Node, config: &Settings, journal: Option<Journal>, behind: Option<Behind>) -> Self {
+        let has_fixed_members = matches!(config.cluster.discovery, Discovery::None | Discovery::Static);
         Self {
             node,
             journal,
             has_fixed_members,
-            masks_keys: whole.observability.console.mask_keys,
+            masks_keys: config.console.mask_keys,
             origins: Mutex::default(),
             flushing: Mutex::new(Flushing { behind, ..Flushing::default() }),
         }
@@ -98,25 +102,22 @@ impl GroupHost {
     pub(crate) fn open(
         &self,
         name: &str,
-        config: &GroupConfig,
+        config: &GroupSection,
         mut hosted: HostedOrigin,
         wrap_loader: &dyn Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
     ) -> Result<(), Error> {
-        let (Origin { loader, store, changes }, settings) = (hosted.origin.interfaces(), config.settings());
-        let group = match (config.write, loader.map(wrap_loader), store) {
-            (WriteMode::Through, Some(loader), Some(store)) => {
-                self.node.open_group_through(name, settings, loader, store)?
-            }
-            (WriteMode::Behind, Some(loader), Some(store)) => {
+        let Origin { loader, store, changes } = hosted.origin.interfaces();
+        let writes = match (config.write, store) {
+            (WriteMode::Through, Some(store)) => OriginWrites::Through(store),
+            (WriteMode::Behind, Some(store)) => {
                 self.start_flushing()?;
                 self.flushing.lock().delays.insert(name.to_owned(), config.write_delay);
-                self.node.open_group_behind(name, settings, loader, store, config.write_delay)?
+                OriginWrites::Behind(store, config.write_delay)
             }
-            (_, loader, _) => self.node.open_group(name, settings, loader)?,
+            (WriteMode::None, _) | (_, None) => OriginWrites::None,
         };
-        if !self.masks_keys {
-            larder_core::internal::name_failed_keys(&group);
-        }
+        let group =
+            open_group(&self.node, name, config.core_settings(self.masks_keys), loader.map(wrap_loader), writes)?;
         if let Some(changes) = changes {
             hosted.feed_task.spawn(async move { match group.follow_feed(changes).await {} }.boxed());
         }
@@ -124,10 +125,9 @@ impl GroupHost {
         Ok(())
     }
 
-    pub(crate) fn mark_negative_ttls(&self, whole: &DaemonConfig) {
-        for group in self.node.groups() {
-            larder_core::internal::mark_negative_ttl(&group, whole.restated_negative_ttls.contains(&**group.name()));
-        }
+    /// Replaces all settings of the open group `name`.
+    pub(crate) fn update(&self, name: &str, config: &GroupSection) -> Result<(), Error> {
+        update_group_settings(&self.node.group(name)?, |settings| *settings = config.core_settings(self.masks_keys))
     }
 
     fn start_flushing(&self) -> Result<(), Error> {
@@ -154,11 +154,12 @@ impl GroupHost {
     }
 
     /// Replaces the origins whose secrets have changed in their files, and returns their keys.
-    pub(crate) fn refresh_secrets(&self, whole: &mut DaemonConfig) -> Vec<String> {
+    pub(crate) fn refresh_secrets(&self, config: &mut Settings) -> Vec<String> {
         let mut origins = self.origins.lock();
         let refreshed = origins.iter_mut().filter_map(|(name, HostedOrigin { origin, secrets, .. })| {
-            secrets.refresh(&mut whole.config.groups.get_mut(name)?.origin, |new| {
-                create_origin(new, whole.origin_options.get(name))
+            let group = config.groups.get_mut(name)?;
+            secrets.refresh(&mut group.frozen.origin, |new| {
+                create_origin(new, group.origin_options.as_ref())
                     .map(|new| origin.replace(new))
                     .map_err(|error| error.to_string())
             })

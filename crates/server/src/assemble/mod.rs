@@ -1,14 +1,6 @@
 //! Builds a daemon from a configuration. This is the only module that chooses the concrete components.
 
-use std::{
-    future::{Future, pending},
-    io,
-    net::SocketAddr,
-    path::Path,
-    pin::pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{io, net::SocketAddr, path::Path, pin::pin, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use larder::{
@@ -33,7 +25,7 @@ use tokio::{
 
 use crate::{
     commands::Failure,
-    config::{Config, DATA_DIR, DaemonConfig, Discovery, LockBackend, SecretWatch, Transport, WriteMode},
+    config::{DATA_DIR, Discovery, LockBackend, SecretWatch, Settings, Transport, WriteMode},
     console::DaemonParts,
     http::{Api, ApiConfig},
     lock_expiry::{ExpiryRecordingLocks, LockExpiryFile},
@@ -54,6 +46,8 @@ pub(crate) use groups::{GroupHost, HostedOrigin};
 pub(crate) use origins::missing_resource;
 pub use origins::{Origin, origin};
 
+pub use crate::compat::assemble::*;
+
 /// A daemon's sockets. They are bound first, so that startup fails early if a port is in use.
 pub struct Listeners {
     /// Serves clients, and peers that use the HTTP transport.
@@ -68,12 +62,8 @@ pub struct Listeners {
 
 impl Listeners {
     /// Binds the configured addresses.
-    ///
-    /// # Errors
-    ///
-    /// Fails if an address cannot be bound.
-    pub async fn bind(config: &Config) -> Result<Self, Failure> {
-        let Config { node, cluster, .. } = config;
+    pub(crate) async fn open(config: &Settings) -> Result<Self, Failure> {
+        let Settings { node, cluster, .. } = config;
         let peers = match node.transport {
             Transport::Grpc => Some(bind(node.peer, "node.peer")?),
             Transport::Http => None,
@@ -149,84 +139,24 @@ pub struct Daemon {
     exporter: Option<Box<Exporter>>,
 }
 
-/// Builds a daemon from `config`. The daemon calls `read` to reload its configuration. `is_first_start` declares that
-/// no lock from an earlier run can still be held.
-///
-/// # Errors
-///
-/// Fails if an origin cannot be opened or the node cannot join, for example because a live node has the same name.
-pub async fn assemble(
-    config: &Config,
-    listeners: Listeners,
-    is_first_start: bool,
-    read: impl Fn() -> Result<Config, Failure> + Send + Sync + 'static,
-) -> Result<Daemon, Failure> {
-    let daemon = assemble_around(config, listeners, is_first_start, |loader| loader).await?;
-    Ok(Daemon { reload: daemon.reload.reading(read), ..daemon })
-}
-
-/// Like [`assemble`], but cancellable, since startup waits for an unreachable registry. If `stop` completes first, the
-/// node leaves the cluster and this returns `None`.
-///
-/// # Errors
-///
-/// As for [`assemble`].
-pub async fn assemble_unless(
-    config: &Config,
-    listeners: Listeners,
-    is_first_start: bool,
-    read: impl Fn() -> Result<Config, Failure> + Send + Sync + 'static,
-    stop: impl Future<Output = ()>,
-) -> Result<Option<Daemon>, Failure> {
-    assemble_daemon(&config.clone().into(), listeners, is_first_start, move || read().map(Into::into), stop).await
-}
-
-/// Like [`assemble_unless`], for a configuration that may have certificates, tokens and a Redis port.
-///
-/// # Errors
-///
-/// As for [`assemble`], or if the certificate files are unusable or the Redis port cannot be bound.
-pub async fn assemble_daemon(
-    config: &DaemonConfig,
-    listeners: Listeners,
-    is_first_start: bool,
-    read: impl Fn() -> Result<DaemonConfig, Failure> + Send + Sync + 'static,
-    stop: impl Future<Output = ()>,
-) -> Result<Option<Daemon>, Failure> {
-    let daemon = assemble_parts(config, listeners, is_first_start, |loader| loader, stop).await?;
-    Ok(daemon.map(|daemon| Daemon { reload: daemon.reload.reading_all(read), ..daemon }))
-}
-
-/// Like [`assemble`], but wraps each origin's loader with `wrap_loader`. The configuration cannot be reloaded.
-///
-/// # Errors
-///
-/// As for [`assemble`].
-pub async fn assemble_around(
-    config: &Config,
-    listeners: Listeners,
-    is_first_start: bool,
-    wrap_loader: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
-) -> Result<Daemon, Failure> {
-    let daemon = assemble_parts(&config.clone().into(), listeners, is_first_start, wrap_loader, pending()).await?;
-    daemon.ok_or_else(|| Failure::failed("startup was cancelled"))
-}
-
-async fn assemble_parts(
-    whole: &DaemonConfig,
+/// Builds a daemon, with each origin's loader passed through `wrap_loader`. `is_first_start` declares that no lock from
+/// an earlier run can still be held. Startup waits for an unreachable registry: if `stop` completes first, the node
+/// leaves the cluster and this returns `None`.
+pub(crate) async fn build_daemon(
+    config: &Settings,
     mut listeners: Listeners,
     is_first_start: bool,
     wrap_loader: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
     stop: impl Future<Output = ()>,
 ) -> Result<Option<Daemon>, Failure> {
     let to_failure = |error: larder::Error| Failure::failed(error.to_string());
-    let (config, mut stop) = (whole.config(), pin!(stop));
-    let redis_listener = whole.redis.listen.map(|address| bind(address, "redis.listen")).transpose()?;
-    let security = Security::new(whole.security_settings());
+    let mut stop = pin!(stop);
+    let redis_listener = config.redis.listen.map(|address| bind(address, "redis.listen")).transpose()?;
+    let security = Security::new(config.security_settings());
     let security = security.map_err(|error| Failure::failed(format!("security: {error}")))?;
-    let tracing_secrets = SecretWatch::new(whole, "tracing".into(), &whole.observability.tracing);
+    let tracing_secrets = SecretWatch::new(config, "tracing".into(), &config.tracing);
     let otlp =
-        OtlpClient::of_daemon(whole).map_err(Failure::failed)?.map(|client| Arc::new(ArcSwap::from_pointee(client)));
+        OtlpClient::of_daemon(config).map_err(Failure::failed)?.map(|client| Arc::new(ArcSwap::from_pointee(client)));
     let gossip_keys = GossipKeys::new(config.gossip_keys()).map_err(to_failure)?;
     let addresses = listeners.addresses().map_err(|error| Failure::failed(format!("no address: {error}")))?;
     let http = config.node.advertised(addresses.clients);
@@ -248,14 +178,14 @@ async fn assemble_parts(
 
     // Do everything that can fail before announcing this node, because peers wait for an announced node. The journal is
     // needed first because the node's clock must start above the timestamps in it.
-    let (seed, mut clients) = (rng.u64(..), ClusterClients::new(whole));
+    let (seed, mut clients) = (rng.u64(..), ClusterClients::new(config));
     let (gossip, listener) = ((listeners.gossip.take(), &gossip_keys), listeners.peers.take());
     let mut probes = Box::pin(waiting::answer_http(&listeners, security.clone()));
     let prepare = async {
-        let (journal, origins) = (open_journal(config).await?, open_origins(whole).await?);
+        let (journal, origins) = (open_journal(config).await?, open_origins(config).await?);
         let expiry_file = open_lock_expiry_file(config, &name)?.map(Arc::new);
         let service = clients.lock_service(&config.cluster, seed).map_err(to_failure)?;
-        let (membership, list) = clients.membership(whole, me, gossip, rng.u64(..)).await?;
+        let (membership, list) = clients.membership(config, me, gossip, rng.u64(..)).await?;
         Ok::<_, Failure>((journal, origins, expiry_file, service, membership, list))
     };
     let (journal, origins, expiry_file, service, mut membership, list) = tokio::select! {
@@ -266,7 +196,8 @@ async fn assemble_parts(
 
     security.follow(&membership);
     let mut builder = larder::Node::builder().name(name).http(http).ring(config.cluster.ring);
-    builder = builder.cluster(config.cluster.name.as_str()).incarnation(incarnation).min_members(whole.min_members());
+    builder =
+        builder.cluster(config.cluster.name.as_str()).incarnation(incarnation).min_members(config.cluster.min_members);
     if let Some(dir) = config.data_dir().or_else(|| config.node.data_dir.clone()) {
         builder = builder.consent_dir(dir);
     }
@@ -304,21 +235,20 @@ async fn assemble_parts(
         if let Some(expiry_file) = &expiry_file {
             node.core().limit_earlier_locks(expiry_file.earlier_locks_left());
         }
-        let redis = redis::server(node.core().clone(), &whole.redis);
-        let start_exporter = |client| Exporter::new(client, node.core(), whole);
+        let redis = redis::server(node.core().clone(), &config.redis);
+        let start_exporter = |client| Exporter::new(client, node.core(), config);
         let exporter = otlp.clone().map(start_exporter).transpose()?.map(Box::new);
-        let groups = Arc::new(GroupHost::new(node.core().clone(), whole, journal.clone(), behind));
+        let groups = Arc::new(GroupHost::new(node.core().clone(), config, journal.clone(), behind));
         for ((name, group), origin) in config.groups.iter().zip(origins) {
             groups.open(name, group, origin, &wrap_loader)?;
         }
-        groups.mark_negative_ttls(whole);
         Ok((node, groups, redis, exporter, peers))
     };
-    let mut running = Box::new(whole.clone());
+    let mut running = Box::new(config.clone());
     let joined = tokio::select! {
         joined = Box::pin(join.run(&*membership, start, stop)) => joined,
         never = probes => match never {},
-        never = Box::pin(clients.follow_secrets(&mut running.config.cluster)) => match never {},
+        never = Box::pin(clients.follow_secrets(&mut running.cluster)) => match never {},
     };
     let Ok(Some((node, groups, redis, exporter, peers))) = joined else {
         if let Some(journal) = journal {
@@ -329,7 +259,7 @@ async fn assemble_parts(
     };
 
     let (draining, draining_rx) = watch::channel(false);
-    let shutdown_delay = whole.shutdown_delay();
+    let shutdown_delay = config.node.shutdown_delay;
     let stopping = if shutdown_delay.is_zero() { draining.clone() } else { watch::Sender::new(false) };
     let locks = expiry_file
         .as_ref()
@@ -344,7 +274,7 @@ async fn assemble_parts(
     let external_locks = (config.cluster.locks != LockBackend::Cluster).then(|| locks.clone());
     let console = DaemonParts {
         external_locks,
-        masks_keys: whole.observability.console.mask_keys,
+        masks_keys: config.console.mask_keys,
         groups: Arc::downgrade(&groups),
         reload: reload.clone(),
     };
@@ -371,17 +301,17 @@ async fn assemble_parts(
 }
 
 /// Opens the origins of all groups, in the order of their names.
-async fn open_origins(whole: &DaemonConfig) -> Result<Vec<HostedOrigin>, Failure> {
+async fn open_origins(config: &Settings) -> Result<Vec<HostedOrigin>, Failure> {
     let mut origins = Vec::new();
-    for name in whole.config.groups.keys() {
-        HostedOrigin::check(whole, name).await?;
-        origins.push(HostedOrigin::new(whole, name)?);
+    for name in config.groups.keys() {
+        HostedOrigin::check(config, name).await?;
+        origins.push(HostedOrigin::new(config, name)?);
     }
     Ok(origins)
 }
 
 /// Opens the journal in the data directory, if a group writes to its origin or the node manages locks.
-async fn open_journal(config: &Config) -> Result<Option<Journal>, Failure> {
+async fn open_journal(config: &Settings) -> Result<Option<Journal>, Failure> {
     let Some(dir) = config.data_dir() else { return Ok(None) };
     let storage = DiskStorage::new(journal::path_in(dir));
     let opened = Journal::open(storage, JournalConfig::default(), SystemClock).await;
@@ -389,8 +319,8 @@ async fn open_journal(config: &Config) -> Result<Option<Journal>, Failure> {
 }
 
 /// Opens the lock expiry file if this is a standalone node that manages its own locks.
-fn open_lock_expiry_file(config: &Config, name: &str) -> Result<Option<LockExpiryFile>, Failure> {
-    let Config { cluster, .. } = config;
+fn open_lock_expiry_file(config: &Settings, name: &str) -> Result<Option<LockExpiryFile>, Failure> {
+    let Settings { cluster, .. } = config;
     if cluster.locks != LockBackend::Cluster || cluster.discovery != Discovery::None {
         return Ok(None);
     }
@@ -412,6 +342,11 @@ fn new_rng() -> fastrand::Rng {
 }
 
 impl Daemon {
+    /// Sets the function that reads the configuration again. Without one, a reload changes nothing.
+    pub(crate) fn reloading_from(self, read: impl Fn() -> Result<Settings, Failure> + Send + Sync + 'static) -> Self {
+        Self { reload: self.reload.reading_settings(read), ..self }
+    }
+
     /// Returns the node, for programs that run the daemon in-process.
     #[must_use]
     pub fn node(&self) -> &larder::Node {

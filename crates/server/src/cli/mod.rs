@@ -1,72 +1,31 @@
 //! Defines the command line and maps each command's result to an exit code.
 //!
-//! The commands are implemented in [`commands`].
+//! `command_line.rs` lists all commands with their options. This file has the public structs of arguments that they
+//! contain, which are frozen, and the parsers of values. The commands are implemented in [`commands`].
 
 use std::{env, ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
 
-use clap::{ArgGroup, ArgMatches, Args, FromArgMatches, Parser, Subcommand, builder::TypedValueParser};
+use clap::{ArgGroup, Args, Subcommand, builder::TypedValueParser};
 use larder_bench::{CALLERS_MAX, Distribution};
 use larder_core::{
     Key,
     lock::{LOCK_TTL_MIN, LockName, LockRequest},
 };
 
-use self::additions::{AddedOptions, command_line};
+use self::command_line::command_line;
+pub use crate::compat::cli::{CheckArgs, Cli, Command, DeadLettersCommand};
 use crate::{
-    commands::{self, Failure, NodeUrl, VALUE_LEN_MAX},
-    config::{self, Config, DaemonConfig, DurationError, Override, ValidationErrors},
+    commands::{self, NodeUrl, VALUE_LEN_MAX},
+    config::{self, DurationError, Override, Settings, ValidationErrors},
     logging::LogFormat,
 };
 
-mod additions;
+mod command_line;
+mod credentials;
 mod manuals;
 
-/// A distributed read-through cache: one load of a key serves every caller on every node.
-#[derive(Parser, Debug)]
-#[command(name = "larder", version, after_help = EXIT_CODES)]
-pub struct Cli {
-    /// The command to run.
-    #[command(subcommand)]
-    pub command: Command,
-}
-
-const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 key not found, 4 node unreachable, \
-    5 lock not acquired. If `larder lock` runs its command, it exits with that command's code.";
-
-/// The subcommands of `larder`.
-#[derive(Subcommand, Debug)]
-pub enum Command {
-    /// Runs a node until it is stopped.
-    Serve(ServeArgs),
-    /// Runs a cluster, an origin and a load generator on this machine.
-    Demo(DemoArgs),
-    /// Validates a configuration and prints every error with its line.
-    Check(CheckArgs),
-    /// Writes a key's value to stdout.
-    Get(KeyArgs),
-    /// Sets a key's value.
-    Set(SetArgs),
-    /// Removes a key from the cache, and from the origin if the group writes to it.
-    Rm(KeyArgs),
-    /// Invalidates cached entries by key, tag or group on every node, without changing the origin.
-    Invalidate(InvalidateArgs),
-    /// Shows which node owns a key.
-    Owner(OwnerArgs),
-    /// Runs a command while a lock is held.
-    Lock(LockArgs),
-    /// Shows the cluster, its groups and the locks that are held.
-    Status(StatusArgs),
-    /// Measures a node's get throughput and latency.
-    Bench(BenchArgs),
-    /// Inspects the write-behind journal of a stopped node.
-    #[command(subcommand)]
-    Journal(JournalCommand),
-    /// Forces a node to continue without lost members, and reports which acknowledged writes may be lost.
-    Takeover(TakeoverArgs),
-    /// Lists, retries or drops writes that could not be flushed to the origin.
-    #[command(subcommand)]
-    DeadLetters(DeadLettersCommand),
-}
+pub(crate) const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 key not found, \
+    4 node unreachable, 5 lock not acquired. If `larder lock` runs its command, it exits with that command's code.";
 
 /// Removes a URL's password and control characters from an error that quotes a rejected argument.
 fn hide_credentials(mut error: clap::Error) -> clap::Error {
@@ -88,52 +47,7 @@ fn hide_credentials(mut error: clap::Error) -> clap::Error {
 #[must_use]
 pub fn main() -> ExitCode {
     let matches = command_line().try_get_matches().unwrap_or_else(|error| hide_credentials(error).exit());
-    if let Some(result) = additions::run(&matches) {
-        return exit_code(result);
-    }
-    let (mut cli, added) = (from_matches::<Cli>(&matches), AddedOptions::of(&matches));
-    if let Err(failure) = added.add_credentials(&mut cli.command) {
-        return failure.report();
-    }
-    let result = match cli.command {
-        Command::Serve(args) => match commands::serve::run(&added.extend_serve(args)) {
-            Ok(()) => return ExitCode::SUCCESS,
-            Err(failure) => return failure.report_nonblocking(),
-        },
-        Command::Demo(args) => commands::demo::run_with(&args, added.demo_options()),
-        Command::Check(args) => commands::check::run(&args),
-        Command::Get(args) => commands::get::run(&args),
-        Command::Set(args) => commands::set::run_with_ttl(args, added.ttl()),
-        Command::Rm(args) => commands::rm::run(&args),
-        Command::Invalidate(args) => commands::invalidate::run(&args),
-        Command::Owner(args) => commands::owner::run(&args),
-        Command::Lock(args) => match commands::lock::run(&args) {
-            Ok(code) => return ExitCode::from(code),
-            Err(failure) => Err(failure),
-        },
-        Command::Status(args) => commands::status::run(&args),
-        Command::Bench(args) => {
-            added.node_security().and_then(|settings| commands::bench::run_with(&args, settings, added.seed()))
-        }
-        Command::Journal(JournalCommand::List(args)) => commands::journal::list(&args),
-        Command::Journal(JournalCommand::Check(args)) => commands::journal::check(&args),
-        Command::Takeover(args) => commands::takeover::run(&args),
-        Command::DeadLetters(command) => match command {
-            DeadLettersCommand::List(args) => commands::dead_letters::list(&args),
-            DeadLettersCommand::Show(args) => commands::dead_letters::show(&args),
-            DeadLettersCommand::Retry(args) => commands::dead_letters::retry(&args),
-            DeadLettersCommand::Drop(args) => commands::dead_letters::drop_letter(&args),
-        },
-    };
-    exit_code(result)
-}
-
-fn from_matches<T: FromArgMatches>(matches: &ArgMatches) -> T {
-    T::from_arg_matches(matches).unwrap_or_else(|error| error.format(&mut command_line()).exit())
-}
-
-fn exit_code(result: Result<(), Failure>) -> ExitCode {
-    result.map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
+    command_line::run(&matches).unwrap_or_else(|failure| failure.report())
 }
 
 /// Logging options.
@@ -186,20 +100,7 @@ pub struct ServeArgs {
 
 impl ServeArgs {
     /// Loads the configuration file, and applies the `LARDER_*` variables and then the flags on top of it.
-    ///
-    /// # Errors
-    ///
-    /// Returns every error found in the file, the variables and the flags.
-    pub fn load(&self) -> Result<Config, ValidationErrors> {
-        self.load_all()?.into_config()
-    }
-
-    /// Like [`load`](Self::load), for a configuration that may have certificates and tokens.
-    ///
-    /// # Errors
-    ///
-    /// Returns every error found in the file, the variables and the flags.
-    pub fn load_all(&self) -> Result<DaemonConfig, ValidationErrors> {
+    pub(crate) fn load_settings(&self) -> Result<Settings, ValidationErrors> {
         let flags = [
             ("--listen", "node.listen", &self.listen),
             ("--peer", "node.peer", &self.peer),
@@ -212,7 +113,7 @@ impl ServeArgs {
         let join = join.map(|(key, value)| Override::new("--join", key, value));
         let overrides: Vec<Override> =
             self.origin.iter().cloned().chain(flags).chain(join).chain(self.set.iter().cloned()).collect();
-        DaemonConfig::load_with_environment(self.config.as_deref(), &overrides)
+        Settings::load_with_environment(self.config.as_deref(), &overrides)
     }
 }
 
@@ -231,17 +132,6 @@ pub struct DemoArgs {
     /// Logging options.
     #[command(flatten)]
     pub log: LogArgs,
-}
-
-/// Arguments of `larder check`.
-#[derive(Args, Debug)]
-pub struct CheckArgs {
-    /// The configuration file.
-    #[arg(long, value_name = "FILE", value_parser = path_parser())]
-    pub config: PathBuf,
-    /// Sets any configuration key by its dotted path, as `serve` would.
-    #[arg(long = "set", value_name = "KEY=VALUE")]
-    pub set: Vec<Override>,
 }
 
 /// The environment variable that selects the node to connect to.
@@ -363,19 +253,6 @@ pub struct JournalArgs {
     /// Prints one JSON object per line.
     #[arg(long)]
     pub json: bool,
-}
-
-/// The subcommands of `larder dead-letters`.
-#[derive(Subcommand, Debug)]
-pub enum DeadLettersCommand {
-    /// Lists the dead letters, oldest first.
-    List(DeadLettersArgs),
-    /// Prints a dead letter as JSON, with its value in Base64.
-    Show(DeadLetterArgs),
-    /// Resubmits a dead letter as a new write to its key.
-    Retry(DeadLetterArgs),
-    /// Deletes a dead letter permanently.
-    Drop(DeadLetterArgs),
 }
 
 /// Selects the node whose admin API to connect to.
@@ -544,6 +421,8 @@ fn rate(text: &str) -> Result<f64, String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use crate::config::OriginConfig;
 
     use super::*;

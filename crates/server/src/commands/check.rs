@@ -7,6 +7,7 @@ use std::{
     process,
 };
 
+use clap::Args;
 use larder::{
     origin::journal,
     peer::{
@@ -19,74 +20,67 @@ use super::{Failure, print, print_error};
 use crate::{
     advertised_host,
     assemble::missing_resource,
-    cli::CheckArgs,
-    config::{
-        Config, DaemonConfig, Discovery, LockBackend, OriginConfig, OriginOptions, Override, Transport, WriteMode,
-    },
+    cli::path_parser,
+    config::{Discovery, LockBackend, OriginConfig, OriginOptions, Override, Settings, Transport, WriteMode},
     memory,
 };
 
-/// [`CheckArgs`] with the options that it cannot hold.
+#[doc(hidden)]
+pub use crate::compat::cli::run_check as run;
+
+#[derive(Args)]
 pub(crate) struct CheckOptions {
+    /// The configuration file.
+    #[arg(long, value_name = "FILE", value_parser = path_parser(), required_unless_present_any = ["print", "strict"])]
     pub(crate) config: Option<PathBuf>,
+    /// Sets any configuration key by its dotted path, as `serve` would.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
     pub(crate) set: Vec<Override>,
-    /// Whether the effective configuration replaces the summary.
-    pub(crate) prints: bool,
-    /// Whether a warning is a failure.
-    pub(crate) is_strict: bool,
+    /// Prints the effective configuration as TOML, with secrets hidden.
+    #[arg(long)]
+    pub(crate) print: bool,
+    /// Fails if there is a warning.
+    #[arg(long)]
+    pub(crate) strict: bool,
 }
 
 /// Prints every error with its line, or a summary if the configuration is valid. Missing files and insufficient memory
 /// are only warnings on stderr, because the configuration may be meant for another machine.
-///
-/// # Errors
-///
-/// Fails if the file is invalid or cannot be read.
-pub fn run(args: &CheckArgs) -> Result<(), Failure> {
-    run_with(&CheckOptions {
-        config: Some(args.config.clone()),
-        set: args.set.clone(),
-        prints: false,
-        is_strict: false,
-    })
-}
-
 pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
     let path = options.config.as_deref();
-    let whole = DaemonConfig::load_with_environment(path, &options.set);
-    let whole = whole.map_err(|errors| Failure::invalid_config(path, &errors))?;
-    let config = whole.config();
+    let config = Settings::load_with_environment(path, &options.set);
+    let config = &config.map_err(|errors| Failure::invalid_config(path, &errors))?;
     advertised_host::check(config)?;
-    let warnings = warnings(&whole);
-    let fails = options.is_strict && !warnings.is_empty();
-    if options.prints {
-        print(whole.effective_toml().as_bytes())?;
+    let warnings = warnings(config);
+    let fails = options.strict && !warnings.is_empty();
+    if options.print {
+        print(config.effective_toml().as_bytes())?;
     } else if !fails {
         let groups: Vec<&str> = config.groups.keys().map(String::as_str).collect();
         let subject = path.map_or("the configuration".into(), |path| path.to_string_lossy());
         print(format!("{subject} is right; its groups: {}\n", groups.join(", ")).as_bytes())?;
-        if let Some(address) = whole.redis.listen {
-            print(format!("its Redis databases at {address}: {}\n", whole.redis.databases().join(", ")).as_bytes())?;
+        if let Some(address) = config.redis.listen {
+            print(format!("its Redis databases at {address}: {}\n", config.redis.databases().join(", ")).as_bytes())?;
         }
     }
     warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
-    hints(&whole).chain(unwritable_data_dir(config)).for_each(|hint| print_error(&format!("hint: {hint}")));
+    hints(config).chain(unwritable_data_dir(config)).for_each(|hint| print_error(&format!("hint: {hint}")));
     if fails { Err(Failure::failed("--strict allows no warnings")) } else { Ok(()) }
 }
 
-fn warnings(whole: &DaemonConfig) -> Vec<String> {
-    let (config, certificates) = (whole.config(), check_certificates(whole).err());
+fn warnings(config: &Settings) -> Vec<String> {
+    let certificates = check_certificates(config).err();
     let certificates = certificates.map(|error| format!("serve would not start: security: {error}"));
     let warnings = startup_warnings(config).into_iter().chain(certificates).chain(memory::capacity_warning(config));
-    let warnings = warnings.chain(whole.security_warnings()).map(|warning| format!("on this machine, {warning}"));
-    warnings.chain(unforwardable_values(config)).chain(whole.warnings()).collect()
+    let warnings = warnings.chain(config.security_warnings()).map(|warning| format!("on this machine, {warning}"));
+    warnings.chain(unforwardable_values(config)).chain(config.warnings()).collect()
 }
 
 /// Returns advice on settings that may well be intended, and so never fail a strict check.
-fn hints(whole: &DaemonConfig) -> impl Iterator<Item = String> {
-    whole.config.groups.iter().filter_map(|(name, group)| {
+fn hints(config: &Settings) -> impl Iterator<Item = String> {
+    config.groups.iter().filter_map(|(name, group)| {
         let is_api = matches!(&group.origin, OriginConfig::Http(origin) if origin.url.reveal().contains("{+key}"));
-        let reads_back = matches!(whole.origin_options.get(name), Some(OriginOptions::Http(http)) if http.read_back);
+        let reads_back = matches!(&group.origin_options, Some(OriginOptions::Http(http)) if http.read_back);
         (is_api && group.write == WriteMode::Through && !reads_back).then(|| {
             format!(
                 "groups.{name}.origin: gets return the body of the last put, with any write-only fields: \
@@ -97,7 +91,7 @@ fn hints(whole: &DaemonConfig) -> impl Iterator<Item = String> {
 }
 
 /// Returns a warning for each group that allows larger values than the link between nodes carries.
-fn unforwardable_values(config: &Config) -> impl Iterator<Item = String> {
+fn unforwardable_values(config: &Settings) -> impl Iterator<Item = String> {
     let has_link = config.cluster.discovery != Discovery::None && config.node.transport == Transport::Grpc;
     let len_max = READY_LEN_MAX.min(PARTIAL_LEN_MAX);
     config.groups.iter().filter(move |(_, group)| has_link && group.settings().value_len_max > len_max).map(
@@ -109,8 +103,8 @@ fn unforwardable_values(config: &Config) -> impl Iterator<Item = String> {
 }
 
 /// Loads the certificate files, and checks them as a node with peers does at its start.
-fn check_certificates(whole: &DaemonConfig) -> Result<(), larder::Error> {
-    let (Config { node, cluster, security, .. }, loaded) = (whole.config(), Security::new(whole.security_settings())?);
+fn check_certificates(config: &Settings) -> Result<(), larder::Error> {
+    let (Settings { node, cluster, security, .. }, loaded) = (config, Security::new(config.security_settings())?);
     if cluster.discovery == Discovery::None || security.insecure {
         return Ok(());
     }
@@ -120,8 +114,8 @@ fn check_certificates(whole: &DaemonConfig) -> Result<(), larder::Error> {
 }
 
 /// Returns a warning for each file or directory that the node needs and can't use.
-fn startup_warnings(config: &Config) -> Vec<String> {
-    let Config { node, cluster, groups, .. } = config;
+fn startup_warnings(config: &Settings) -> Vec<String> {
+    let Settings { node, cluster, groups, .. } = config;
     let origins = groups
         .iter()
         .filter_map(|(name, group)| Some(format!("groups.{name}.origin.{}", missing_resource(&group.origin)?)));
@@ -146,7 +140,7 @@ fn startup_warnings(config: &Config) -> Vec<String> {
 }
 
 /// The node often runs as another user than the check, so this is only a hint.
-fn unwritable_data_dir(config: &Config) -> Option<String> {
+fn unwritable_data_dir(config: &Settings) -> Option<String> {
     let path = config.data_dir().or_else(|| config.node.data_dir.clone()).filter(|path| !path.is_file())?;
     let error = try_writing(&path).err()?;
     Some(format!(
@@ -177,7 +171,7 @@ mod tests {
         for (discovery, size, count) in [("gossip", "65MiB", 1), ("gossip", "64MiB", 0), ("none", "65MiB", 0)] {
             let text =
                 format!("cluster.discovery = '{discovery}'\n[groups.g]\ncapacity = '1GiB'\nmax_value = '{size}'");
-            assert_eq!(unforwardable_values(&Config::parse(&text, &[]).unwrap()).count(), count, "{text}");
+            assert_eq!(unforwardable_values(&Settings::parse(&text, &[]).unwrap()).count(), count, "{text}");
         }
     }
 }

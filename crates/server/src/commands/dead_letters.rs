@@ -13,6 +13,8 @@ use super::{
     run_single_threaded,
 };
 use crate::cli::{DeadLetterArgs, DeadLettersArgs};
+#[doc(hidden)]
+pub use crate::compat::cli::{drop_letter, retry};
 
 /// The number of dead letters fetched per request.
 const PAGE_LEN: usize = 1000;
@@ -107,25 +109,6 @@ pub fn show(args: &DeadLetterArgs) -> Result<(), Failure> {
     let letter = run_single_threaded(node.get_json(&format!("{}/{}", path(None), args.id)))
         .map_err(|failure| Attempt::read(format!("dead letter {}", args.id)).explain(failure))?;
     print(format!("{letter:#}\n").as_bytes())
-}
-
-/// Resubmits a dead letter as a new write.
-///
-/// # Errors
-///
-/// Fails if the dead letter does not exist, the key has been written since, the write fails again, or the node is
-/// unreachable.
-pub fn retry(args: &DeadLetterArgs) -> Result<(), Failure> {
-    settle_one(args, None, true)
-}
-
-/// Deletes a dead letter permanently.
-///
-/// # Errors
-///
-/// Fails if the dead letter does not exist or the node is unreachable.
-pub fn drop_letter(args: &DeadLetterArgs) -> Result<(), Failure> {
-    settle_one(args, None, false)
 }
 
 /// Retries or drops a dead letter of `member`, or else of the node that is asked.

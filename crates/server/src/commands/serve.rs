@@ -12,9 +12,9 @@ use tokio::{
 use super::Failure;
 use crate::{
     advertised_host,
-    assemble::{Addresses, Daemon, Listeners, assemble_daemon},
+    assemble::{Addresses, Daemon, Listeners, build_daemon},
     cli::ServeArgs,
-    config::DaemonConfig,
+    config::Settings,
     descriptors, logging, memory,
     output::Output,
     reload::Reload,
@@ -30,12 +30,12 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 ///
 /// Fails if the configuration is invalid or the node cannot start.
 pub fn run(args: &ServeArgs) -> Result<(), Failure> {
-    let whole = load_config(args)?;
-    let config = whole.config();
+    let config = &load_config(args)?;
     logging::start(&args.log.level, args.log.format)?;
     descriptors::make_room();
     advertised_host::check(config)?;
-    for warning in memory::capacity_warning(config).into_iter().chain(whole.security_warnings()).chain(whole.warnings())
+    for warning in
+        memory::capacity_warning(config).into_iter().chain(config.security_warnings()).chain(config.warnings())
     {
         tracing::warn!("{warning}");
     }
@@ -45,16 +45,16 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     }
     let runtime = runtime.enable_all().build();
     let runtime = runtime.map_err(|error| Failure::failed(format!("threads can't be started: {error}")))?;
-    let served = runtime.block_on(serve(&whole, args.clone()));
+    let served = runtime.block_on(serve(config, args.clone()));
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     served
 }
 
-fn load_config(args: &ServeArgs) -> Result<DaemonConfig, Failure> {
-    args.load_all().map_err(|errors| Failure::invalid_config(args.config.as_deref(), &errors))
+fn load_config(args: &ServeArgs) -> Result<Settings, Failure> {
+    args.load_settings().map_err(|errors| Failure::invalid_config(args.config.as_deref(), &errors))
 }
 
-async fn serve(config: &DaemonConfig, args: ServeArgs) -> Result<(), Failure> {
+async fn serve(config: &Settings, args: ServeArgs) -> Result<(), Failure> {
     let signal_error = |error: io::Error| Failure::failed(format!("can't install signal handlers: {error}"));
     let signals = ShutdownSignals::listen().map_err(signal_error)?;
     let hangup = signal(SignalKind::hangup()).map_err(signal_error)?;
@@ -65,17 +65,17 @@ async fn serve(config: &DaemonConfig, args: ServeArgs) -> Result<(), Failure> {
         // The sender is only dropped with the runtime.
         drop(stopped.wait_for(|stopped| *stopped).await);
     };
-    let listeners = Listeners::bind(config.config()).await?;
-    let (is_first_start, read) = (args.first_start, move || load_config(&args));
-    let assembled = assemble_daemon(config, listeners, is_first_start, read, wait_for_stop(stopped.clone())).await?;
-    let Some(daemon) = assembled else {
+    let listeners = Listeners::open(config).await?;
+    let assembled =
+        build_daemon(config, listeners, args.first_start, |loader| loader, wait_for_stop(stopped.clone())).await?;
+    let Some(daemon) = assembled.map(|daemon| daemon.reloading_from(move || load_config(&args))) else {
         tracing::info!("stopped before it served");
         return Ok(());
     };
     print_addresses(&daemon);
     let (notifier, (api, stopping)) = (Arc::new(ServiceNotifier::default()), daemon.readiness());
     tokio::spawn(reload_on_hangup(hangup, daemon.reload(), notifier.clone()));
-    let stop_time = config.shutdown_delay() + config.config().node.drain_timeout;
+    let stop_time = config.node.shutdown_delay + config.node.drain_timeout;
     let notify = notifier.follow(daemon.node().core().clone(), api, stopping, stop_time);
     // The demo passes the same type, so that `run` and its servers are compiled once.
     let (cut_off, ()) = tokio::join!(Box::pin(daemon.run(wait_for_stop(stopped).boxed())), notify);

@@ -15,6 +15,8 @@ use super::{
     run_single_threaded,
 };
 use crate::cli::{KeyArgs, SetArgs};
+#[doc(hidden)]
+pub use crate::compat::cli::run_set as run;
 
 /// How much of stdin is read before the node is asked for the group's limit. Most values need no such request.
 const UNCHECKED_BYTES_MAX: u64 = 1 << 20;
@@ -23,20 +25,11 @@ const UNCHECKED_BYTES_MAX: u64 = 1 << 20;
 /// may close before the error response arrives.
 const DRAINED_BYTES_MAX: u64 = 64 << 10;
 
-/// Sets the value from the command line or from stdin.
+/// Sets the value from the command line or from stdin. It stays cached for `ttl`, if given, instead of the group's ttl.
 ///
 /// # Errors
 ///
 /// Fails if stdin cannot be read, or the node rejects the value or is unreachable.
-pub fn run(args: SetArgs) -> Result<(), Failure> {
-    run_with_ttl(args, None)
-}
-
-/// Like [`run`], but the value stays cached for `ttl`, if given, instead of the group's ttl.
-///
-/// # Errors
-///
-/// As for [`run`].
 pub fn run_with_ttl(args: SetArgs, ttl: Option<Duration>) -> Result<(), Failure> {
     let SetArgs { key, value } = args;
     let set = async {

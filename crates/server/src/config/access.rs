@@ -13,7 +13,7 @@ use super::{
     document::{Entry, Value},
     effective::HIDDEN,
     error::ValidationErrors,
-    keys::{PEM_FILE, SecurityConfig},
+    keys::PEM_FILE,
     origin::Secret,
     section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
     values::{
@@ -73,48 +73,12 @@ section! {
 }
 
 impl AccessConfig {
-    /// Returns the settings without certificates and tokens.
-    pub(super) fn open(insecure: bool) -> Self {
-        let (node_names, tokens) = (Vec::new(), Vec::new());
-        Self { cert: None, key: None, ca: None, node_names, open_metrics: false, insecure, tokens }
-    }
-
     pub(crate) fn files(&self) -> Option<CertificateFiles> {
         Some(CertificateFiles::new(self.cert.as_ref()?, self.key.as_ref()?, self.ca.as_ref()?))
     }
 
     pub(crate) fn tokens(&self) -> Vec<Token> {
         self.tokens.iter().map(|configured| configured.token.clone()).collect()
-    }
-}
-
-/// Stands for `[security]` among the keys of [`Config`](super::Config). `daemon.rs` reads the table and fills in the
-/// result, so that a secret from a pipe is read only once.
-pub(super) struct SecurityTable;
-
-impl Describe for SecurityTable {
-    fn expected(&self) -> String {
-        Nested::<AccessConfig>::new().expected()
-    }
-
-    fn tables(&self) -> Vec<SubTable> {
-        Nested::<AccessConfig>::new().tables()
-    }
-}
-
-impl ValueKind for SecurityTable {
-    type Output = SecurityConfig;
-
-    fn read(&self, _: &str, _: &Entry, _: &mut ValidationErrors) -> Option<SecurityConfig> {
-        Some(SecurityConfig { insecure: false })
-    }
-
-    fn take_live(&self, old: &mut SecurityConfig, new: &SecurityConfig, differences: &mut Differences<'_>) {
-        differences.at("insecure", false).compare_and_apply(old, new);
-    }
-
-    fn show(&self, value: &Value) -> toml::Value {
-        Nested::<AccessConfig>::new().show(value)
     }
 }
 

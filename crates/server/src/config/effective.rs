@@ -4,20 +4,19 @@
 //! References stay as they were written.
 
 use super::{
-    DaemonConfig,
-    daemon::root_keys,
+    Settings,
     document::Value,
-    section::{DefaultColumn, Key},
+    section::{DefaultColumn, Key, Section},
     without_credentials,
 };
 
 /// Stands in place of a secret. No token can have this value.
 pub(super) const HIDDEN: &str = "…";
 
-impl DaemonConfig {
+impl Settings {
     /// Returns every key that is set or has a default, as TOML without secrets.
     pub(crate) fn effective_toml(&self) -> String {
-        self.written.root().map(|root| show_table(&root_keys(), &root.value).to_string()).unwrap_or_default()
+        self.written.root().map(|root| show_table(&Self::keys(), &root.value).to_string()).unwrap_or_default()
     }
 }
 

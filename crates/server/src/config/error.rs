@@ -87,7 +87,7 @@ pub struct ValidationErrors {
 
 impl ValidationErrors {
     /// Creates a list with one error that is not about a specific key.
-    pub(super) fn single(place: Location, message: impl Into<String>) -> Self {
+    pub(crate) fn single(place: Location, message: impl Into<String>) -> Self {
         let mut errors = Self::default();
         errors.push(place, String::new(), message.into());
         errors

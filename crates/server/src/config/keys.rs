@@ -1,34 +1,30 @@
-//! Defines the configuration keys.
+//! Defines the keys of `[node]`, `[cluster]` and `[groups.NAME]`.
+//!
+//! Programs construct the public `*Config` structs, so those are frozen. A new key is a field of [`NodeSection`],
+//! [`ClusterSection`] or [`GroupSection`], from which its parsing, reloading, printing and documentation follow.
 //!
 //! Each key's doc comment is also its description in `docs/reference/configuration.md`.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    net::SocketAddr,
-    path::PathBuf,
-    time::Duration,
-};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use larder::cluster::{ETCD_ENDPOINTS_MAX, LEASE_TTL_MAX, LEASE_TTL_MIN, dns::DnsName, gossip::KEY_LEN};
+use larder::cluster::{ETCD_ENDPOINTS_MAX, LEASE_TTL_MAX, LEASE_TTL_MIN, dns::DnsName};
 use larder_core::{
-    GROUPS_MAX, Ring,
+    Ring,
     group::{Consistency, HOT_LEASE_MAX, LoadLock},
+    internal::GroupSettings,
     lock::LOCK_TTL_MAX,
     membership::MEMBERS_MAX,
     store::Policy,
 };
 
 use super::{
-    access::SecurityTable,
     difference::Differences,
-    node_options::{ClusterOptions, NodeOptions},
-    origin::{OriginConfig, OriginTable, RedisUrl, Secret, SecretText},
+    origin::{OriginConfig, OriginTable, REDIS_URL, Secret, SecretText},
+    origin_options::OriginOptions,
     section::{Default, Key, Optional, Presence, Reader, Section, section},
     values::{
         formats::{self, DnsNameText, GossipKey, GossipKeyText, MemberConfig, MemberEntry},
-        kind::{
-            Choice, DurationRange, Fraction, IntegerRange, Keyword, List, ListenAddress, NameMap, Nested, SizeRange,
-        },
+        kind::{Boolean, Choice, DurationRange, Fraction, IntegerRange, Keyword, List, ListenAddress, SizeRange, Text},
         path::FilePath,
     },
 };
@@ -42,6 +38,11 @@ const YEAR: Duration = Duration::from_secs(31_557_600);
 
 pub(super) const PEM_FILE: FilePath = FilePath { expected: "the path of a PEM file" };
 
+const NAME_SERVER: Text = Text {
+    expected: r#"an IP address and a port, such as "127.0.0.1:8600""#,
+    is_valid: |text| text.parse::<SocketAddr>().is_ok(),
+};
+
 /// A duration that can be disabled with `"0s"`.
 const fn up_to(max: Duration) -> DurationRange {
     DurationRange { min: Duration::ZERO, max }
@@ -50,25 +51,6 @@ const fn up_to(max: Duration) -> DurationRange {
 /// A duration that must be positive.
 const fn from_1ms_to(max: Duration) -> DurationRange {
     DurationRange { min: Duration::from_millis(1), max }
-}
-
-section! {
-    /// The complete configuration of a node.
-    pub struct Config {
-        /// This node's name, listeners and runtime settings.
-        node: NodeConfig = Nested::<NodeConfig>::beside::<NodeOptions>(), Default("{}");
-        /// Cluster membership, key placement and locks.
-        cluster: ClusterConfig = Nested::<ClusterConfig>::beside::<ClusterOptions>(), Default("{}");
-        /// Access to the listeners.
-        security: SecurityConfig = SecurityTable, Default("{}");
-        /// The groups by name. If none is configured, the node creates a group `default` with default settings.
-        groups: BTreeMap<String, GroupConfig> = NameMap {
-            suffix: ".NAME",
-            names: formats::GROUP_NAME,
-            values: Nested::<GroupConfig>::new(),
-            len_max: GROUPS_MAX,
-        }, Default("{}");
-    }
 }
 
 /// Whether and when puts and deletes are written to the origin.
@@ -93,6 +75,19 @@ pub enum Transport {
 
 section! {
     /// This node's name, listeners and runtime settings.
+    pub(crate) struct NodeSection extends NodeConfig {
+        /// How long a node that is told to stop keeps serving while `/readyz` fails, so that load balancers can turn
+        /// away from it. `drain_timeout` starts afterwards.
+        shutdown_delay: Duration = up_to(HOUR), Default("0s");
+        /// Whether requests to `listen` are [logged](../operating/operations.md#the-access-log), with their keys.
+        access_log: bool = Boolean, Default("false"), live;
+        /// With `access_log`, only requests that take at least this long are logged.
+        access_log_threshold: Duration = up_to(HOUR), Default("0s"), live;
+    }
+}
+
+section! {
+    /// The frozen keys of `[node]`.
     pub struct NodeConfig {
         /// The node's name, unique in the cluster.
         name: Option<String> = formats::NODE_NAME, Optional("the host's name and the port of `peer`, as in `web1-5274`; with `discovery = \"dns\"`, the address of `peer` as others reach it");
@@ -161,6 +156,17 @@ pub enum LockBackend {
 
 section! {
     /// Cluster membership, key placement and locks.
+    pub(crate) struct ClusterSection extends ClusterConfig {
+        /// The name server that resolves `dns_name`.
+        dns_server: Option<String> = NAME_SERVER, Optional("the system's name servers");
+        /// How many nodes, including this one, must be in contact for it to serve. If that is
+        /// [more than half](../operating/production.md#a-quorum), at most one side of a partition serves.
+        min_members: usize = IntegerRange { min: 1_usize, max: MEMBERS_MAX }, Default("1");
+    }
+}
+
+section! {
+    /// The frozen keys of `[cluster]`.
     pub struct ClusterConfig {
         /// How members are discovered. `"none"` runs a standalone node, `"static"` uses the list in `members`, `"dns"`
         /// resolves `dns_name`, and `"gossip"` learns members from other nodes. With `"etcd"` or `"consul"`, nodes
@@ -243,7 +249,7 @@ section! {
             Keyword("redis", LockBackend::Redis),
         ]), Default("cluster");
         /// The server URL for `locks = "redis"`. May include a user and password; `rediss://` enables TLS.
-        redis: Secret = RedisUrl { schemes: &["redis://", "rediss://", "redis+unix://", "unix://"] }, Default("redis://127.0.0.1:6379");
+        redis: Secret = REDIS_URL, Default("redis://127.0.0.1:6379");
         /// A PEM file with the CA certificates for verifying a `rediss://` server.
         redis_ca: Option<PathBuf> = PEM_FILE, Optional("the system's trust store");
         /// A PEM file with the client certificate for Redis.
@@ -256,17 +262,18 @@ section! {
     }
 }
 
-/// The part of `[security]` that needs no files or secrets. [`DaemonConfig`](super::DaemonConfig) holds the rest.
-#[derive(Clone, PartialEq, Debug)]
-pub struct SecurityConfig {
-    /// Allows listening on non-loopback addresses without TLS and tokens. Any client can then read, write
-    /// and stop the node.
-    pub insecure: bool,
-}
-
 section! {
     /// A group of keys with its own origin and limits. Its name has up to 64 lower-case letters, digits, `_` and `-`,
     /// and starts with a letter or digit.
+    pub(crate) struct GroupSection extends GroupConfig {} and {
+        pub(crate) origin_options: Option<OriginOptions>,
+        /// Whether `negative_ttl` is written out, which makes even its default a limit.
+        pub(crate) is_negative_ttl_set: bool,
+    }
+}
+
+section! {
+    /// The frozen keys of `[groups.NAME]`.
     pub struct GroupConfig {
         /// The group's memory budget per node for keys, values and bookkeeping, including hot copies. All groups
         /// together must fit in the machine's memory or cgroup limit.
@@ -327,52 +334,16 @@ section! {
     }
 }
 
-/// The default data directory, for nodes that need one.
-pub(crate) const DATA_DIR: &str = "larder-data";
-
-impl Config {
-    /// Returns whether a host beyond loopback could join by gossip although `security.insecure` is not set.
-    pub(crate) fn exposes_gossip(&self) -> bool {
-        let is_reachable =
-            self.cluster.discovery == Discovery::Gossip && !self.cluster.gossip.ip().to_canonical().is_loopback();
-        is_reachable && self.gossip_keys().contains(&None) && !self.security.insecure
-    }
-
-    /// Returns the keys of gossip, of which the first encrypts. `None` stands for no key.
-    pub(crate) fn gossip_keys(&self) -> Vec<Option<[u8; KEY_LEN]>> {
-        self.cluster.gossip_key.as_ref().map_or_else(|| vec![None], GossipKey::all)
-    }
-
-    /// Returns how long clients may cache the values of each group.
-    pub(crate) fn max_ages(&self) -> HashMap<String, Duration> {
-        self.groups.iter().map(|(name, group)| (name.clone(), group.downstream_max_age)).collect()
-    }
-
-    /// Returns the journal's directory, or `None` if this configuration uses no journal.
-    #[must_use]
-    pub fn data_dir(&self) -> Option<PathBuf> {
-        let has = |mode| self.groups.values().any(|group| group.write == mode);
-        if has(WriteMode::Behind) {
-            return Some(self.node.data_dir.clone().unwrap_or_else(|| DATA_DIR.into()));
-        }
-        // Fencing tokens, like versions, must keep increasing across restarts.
-        let keeps_locks = self.cluster.locks == LockBackend::Cluster;
-        self.node.data_dir.clone().filter(|_| keeps_locks || has(WriteMode::Through))
+impl GroupSection {
+    /// Returns the core's settings for this group. `masks_keys` is `console.mask_keys`.
+    pub(crate) fn core_settings(&self, masks_keys: bool) -> GroupSettings {
+        let is_negative_ttl_set = self.is_negative_ttl_set;
+        GroupSettings { config: self.frozen.settings(), is_negative_ttl_set, names_failed_keys: !masks_keys }
     }
 }
 
 impl GroupConfig {
-    /// Converts to the core's group settings, leaving out those that only the daemon uses.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use larder_server::config::Config;
-    ///
-    /// let config = Config::parse("[groups.users]\nmax_value = '1KiB'", &[])?;
-    /// assert_eq!(config.groups["users"].settings().value_len_max, 1024);
-    /// # Ok::<(), larder_server::config::ValidationErrors>(())
-    /// ```
+    /// Converts to the core's public settings, leaving out those that only the daemon uses.
     #[must_use]
     pub fn settings(&self) -> larder_core::GroupConfig {
         larder_core::GroupConfig {

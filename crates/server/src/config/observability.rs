@@ -1,5 +1,4 @@
-//! The tables that only a [`DaemonConfig`](super::DaemonConfig) holds, because a new field would break the programs
-//! that construct a [`Config`](super::Config).
+//! The tables `[console]` and `[tracing]`.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -10,19 +9,9 @@ use super::{
     section::{Default, Key, Optional, Presence, Reader, Section, section},
     values::{
         formats,
-        kind::{Boolean, Fraction, NameMap, Nested, Text},
+        kind::{Boolean, Fraction, NameMap, Text},
     },
 };
-
-section! {
-    /// How operators watch the node.
-    pub(crate) struct ObservabilityConfig {
-        /// What the admin listener shows.
-        console: ConsoleConfig = Nested::<ConsoleConfig>::new(), Default("{}");
-        /// The export of traces.
-        tracing: TracingConfig = Nested::<TracingConfig>::new(), Default("{}");
-    }
-}
 
 section! {
     /// What the console, `larder top` and the admin API show.
@@ -70,19 +59,5 @@ impl TracingConfig {
                 uri.authority().is_some_and(|it| formats::is_valid_authority(it) && !it.as_str().contains('@'));
             has_plain_host && uri.query().is_none() && matches!(uri.scheme_str(), Some("http" | "https"))
         })
-    }
-}
-
-impl std::default::Default for ObservabilityConfig {
-    fn default() -> Self {
-        let tracing = TracingConfig {
-            endpoint: None,
-            sample_ratio: 0.01,
-            record_keys: false,
-            service_name: "larder".to_owned(),
-            headers: BTreeMap::new(),
-            ca_file: None,
-        };
-        Self { console: ConsoleConfig { mask_keys: false }, tracing }
     }
 }

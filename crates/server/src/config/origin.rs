@@ -137,7 +137,7 @@ section! {
         /// A libpq connection string, which may point to a pooler such as PgBouncer. With several hosts, the first
         /// reachable one is used. TLS verifies the server's certificate and name; `sslmode=verify-ca` skips the name.
         /// Without `sslmode`, TLS is used if the server supports it and is not local.
-        url: Secret = PostgresUrl, Required;
+        url: Secret = POSTGRES_URL, Required;
         /// The query that loads a value, such as `SELECT body FROM users WHERE id = $1`.
         select: String = formats::SQL, Required;
         /// The query that loads a batch. `$1` is an array of keys, and each row must contain a key and its value, as in
@@ -156,7 +156,7 @@ section! {
         /// invalidated on every node immediately. See [origins.md](../concepts/origins.md) for the trigger.
         listen: Option<String> = formats::LABEL, Optional("external changes become visible when the TTL expires");
         /// A direct connection for `listen`, needed if `url` points to a pooler that does not forward notifications.
-        listen_url: Option<Secret> = PostgresUrl, Optional("`url`");
+        listen_url: Option<Secret> = POSTGRES_URL, Optional("`url`");
         /// A PEM file with the CA certificates for verifying the server. Overrides `sslrootcert` in `url`.
         ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("the system's trust store");
     }
@@ -180,7 +180,7 @@ section! {
         /// The store's URL: `s3://bucket/path` (S3 and compatible stores), `gs://bucket/path`, `az://container/path`,
         /// `https://host/path` (WebDAV), or `file:///path` for local files (not treated as a `file:` reference).
         /// `memory:///` is for experiments and is lost when the node stops.
-        url: Secret = StoreUrl, Required;
+        url: Secret = STORE_URL, Required;
         /// Options for the object_store crate, such as `options = { aws_region = "eu-central-1", aws_access_key_id =
         /// "env:S3_KEY_ID", aws_secret_access_key = "env:S3_SECRET" }`. Set `aws_endpoint` for S3-compatible stores. No
         /// other environment variables are read.
@@ -201,7 +201,7 @@ section! {
     pub struct RedisOriginConfig {
         /// The server's URL; `rediss://` enables TLS. With `cluster` or `sentinel` it may list several hosts, as in
         /// `redis://user:password@a:6379,b:6379/0`.
-        url: Secret = RedisUrl { schemes: &["redis://", "rediss://", "redis+unix://", "unix://"] }, Required;
+        url: Secret = REDIS_URL, Required;
         /// The prefix added to each key in Redis.
         prefix: String = formats::LABEL, Default("\"\"");
         /// Whether keys changed by other programs are invalidated on every node immediately. Requires Redis 6 or later;
@@ -233,15 +233,15 @@ impl Describe for OriginTable {
 
     fn tables(&self) -> Vec<SubTable> {
         fn table<S: Section>(kind: &'static str, options: &[Key]) -> SubTable {
-            SubTable { suffix: "", variant: Some(kind), about: S::ABOUT, keys: [S::KEYS, options].concat() }
+            SubTable { suffix: "", variant: Some(kind), about: S::ABOUT, keys: [&S::keys(), options].concat() }
         }
         vec![
-            table::<HttpOriginConfig>("http", HttpOptions::KEYS),
-            table::<SqliteOriginConfig>("sqlite", SqlOptions::KEYS),
-            table::<PostgresOriginConfig>("postgres", SqlOptions::KEYS),
+            table::<HttpOriginConfig>("http", &HttpOptions::keys()),
+            table::<SqliteOriginConfig>("sqlite", &SqlOptions::keys()),
+            table::<PostgresOriginConfig>("postgres", &SqlOptions::keys()),
             table::<DirectoryOriginConfig>("directory", &[]),
-            table::<ObjectOriginConfig>("object", ObjectOptions::KEYS),
-            table::<RedisOriginConfig>("redis", RedisOptions::KEYS),
+            table::<ObjectOriginConfig>("object", &ObjectOptions::keys()),
+            table::<RedisOriginConfig>("redis", &RedisOptions::keys()),
         ]
     }
 }
@@ -269,20 +269,20 @@ impl ValueKind for OriginTable {
                 OriginConfig::None
             }
             OriginKind::Http => {
-                OriginConfig::Http(Reader::section_beside(HttpOptions::KEYS, path, location, &table, errors)?)
+                OriginConfig::Http(Reader::section_beside(&HttpOptions::keys(), path, location, &table, errors)?)
             }
             OriginKind::Sqlite => {
-                OriginConfig::Sqlite(Reader::section_beside(SqlOptions::KEYS, path, location, &table, errors)?)
+                OriginConfig::Sqlite(Reader::section_beside(&SqlOptions::keys(), path, location, &table, errors)?)
             }
             OriginKind::Postgres => {
-                OriginConfig::Postgres(Reader::section_beside(SqlOptions::KEYS, path, location, &table, errors)?)
+                OriginConfig::Postgres(Reader::section_beside(&SqlOptions::keys(), path, location, &table, errors)?)
             }
             OriginKind::Directory => OriginConfig::Directory(Reader::section(path, location, &table, errors)?),
             OriginKind::Object => {
-                OriginConfig::Object(Reader::section_beside(ObjectOptions::KEYS, path, location, &table, errors)?)
+                OriginConfig::Object(Reader::section_beside(&ObjectOptions::keys(), path, location, &table, errors)?)
             }
             OriginKind::Redis => {
-                OriginConfig::Redis(Reader::section_beside(RedisOptions::KEYS, path, location, &table, errors)?)
+                OriginConfig::Redis(Reader::section_beside(&RedisOptions::keys(), path, location, &table, errors)?)
             }
         })
     }
@@ -422,32 +422,64 @@ fn is_sqlite(path: &str) -> bool {
     is_file && File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok() && &header == MAGIC
 }
 
-/// The URL of a PostgreSQL database. It may hold a password, and is never shown.
-struct PostgresUrl;
+/// A URL that may hold a password, and so is never quoted in an error.
+pub(super) struct SecretUrl {
+    expected: &'static str,
+    is_valid: fn(&str) -> bool,
+    /// Whether `file:///` starts a URL instead of a reference.
+    may_be_local: bool,
+}
 
-impl Describe for PostgresUrl {
+impl Describe for SecretUrl {
     fn expected(&self) -> String {
-        r#"the URL of a PostgreSQL database such as "postgres://larder@127.0.0.1/users""#.to_owned()
+        self.expected.to_owned()
     }
 }
 
-impl Scalar for PostgresUrl {
+impl Scalar for SecretUrl {
     type Value = Secret;
 
     fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
-        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
-        let has_scheme = ["postgres://", "postgresql://"].iter().any(|scheme| text.starts_with(scheme));
-        // Also accept libpq's keyword/value format.
-        if has_scheme || text.contains("host=") || text.contains("hostaddr=") {
-            return Ok(Secret::new(text));
+        match value {
+            Value::Text(text) if (self.is_valid)(text) => Ok(Secret::new(text)),
+            Value::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected))),
+            _ => Err(ValueError::Unexpected),
         }
-        Err(ValueError::Custom(format!("expected {}", self.expected())))
+    }
+
+    fn is_literal(&self, text: &str) -> bool {
+        self.may_be_local && text.starts_with("file:///")
     }
 
     fn redact(&self, text: &str) -> String {
         hide_in_url(text)
     }
 }
+
+fn has_scheme(text: &str, schemes: &[&str]) -> bool {
+    schemes.iter().any(|scheme| text.starts_with(scheme))
+}
+
+/// Also accepts libpq's keyword/value format.
+const POSTGRES_URL: SecretUrl = SecretUrl {
+    expected: r#"the URL of a PostgreSQL database such as "postgres://larder@127.0.0.1/users""#,
+    is_valid: |text| {
+        has_scheme(text, &["postgres://", "postgresql://"]) || text.contains("host=") || text.contains("hostaddr=")
+    },
+    may_be_local: false,
+};
+
+pub(super) const REDIS_URL: SecretUrl = SecretUrl {
+    expected: r#"the URL of a Redis server such as "redis://127.0.0.1:6379/0""#,
+    is_valid: |text| has_scheme(text, &["redis://", "rediss://", "redis+unix://", "unix://"]),
+    may_be_local: false,
+};
+
+const STORE_URL: SecretUrl = SecretUrl {
+    expected: r#"the URL of an object store such as "s3://bucket/path" or "file:///path""#,
+    is_valid: |text| has_scheme(text, &STORE_SCHEMES),
+    may_be_local: true,
+};
 
 /// The schemes that an object store's URL may have.
 const STORE_SCHEMES: [&str; 12] = [
@@ -465,66 +497,9 @@ const STORE_SCHEMES: [&str; 12] = [
     "memory:///",
 ];
 
-/// The URL of an object store, which is never shown.
-struct StoreUrl;
-
-impl Describe for StoreUrl {
-    fn expected(&self) -> String {
-        r#"the URL of an object store such as "s3://bucket/path" or "file:///path""#.to_owned()
-    }
-}
-
-impl Scalar for StoreUrl {
-    type Value = Secret;
-
-    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
-        match value {
-            Value::Text(text) if STORE_SCHEMES.iter().any(|scheme| text.starts_with(scheme)) => Ok(Secret::new(text)),
-            Value::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected()))),
-            _ => Err(ValueError::Unexpected),
-        }
-    }
-
-    fn is_literal(&self, text: &str) -> bool {
-        text.starts_with("file:///")
-    }
-
-    fn redact(&self, text: &str) -> String {
-        hide_in_url(text)
-    }
-}
-
 /// Checks only the syntax. The store decides which options exist.
 fn is_option_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-}
-
-/// The URL of a Redis server. It may hold a password, and is never shown.
-pub(super) struct RedisUrl {
-    /// The allowed URL schemes.
-    pub(super) schemes: &'static [&'static str],
-}
-
-impl Describe for RedisUrl {
-    fn expected(&self) -> String {
-        r#"the URL of a Redis server such as "redis://127.0.0.1:6379/0""#.to_owned()
-    }
-}
-
-impl Scalar for RedisUrl {
-    type Value = Secret;
-
-    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
-        match value {
-            Value::Text(text) if self.schemes.iter().any(|scheme| text.starts_with(scheme)) => Ok(Secret::new(text)),
-            Value::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected()))),
-            _ => Err(ValueError::Unexpected),
-        }
-    }
-
-    fn redact(&self, text: &str) -> String {
-        hide_in_url(text)
-    }
 }
 
 /// The value of a header: it may be a token, and is never shown.

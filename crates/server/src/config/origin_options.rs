@@ -1,5 +1,5 @@
-//! The keys of an origin that only a [`DaemonConfig`](super::DaemonConfig) holds, because a new field would break the
-//! programs that construct an [`OriginConfig`]. Further keys of origins belong here.
+//! The keys of an origin that the frozen [`OriginConfig`] lacks, and the parser that puts them into a group's section.
+//! New keys of origins belong here.
 
 use larder::origin::SqlFormat;
 
@@ -7,11 +7,13 @@ use super::{
     OriginConfig, ValidationErrors,
     difference::Differences,
     document::{Entry, Value},
+    keys::GroupSection,
     origin::HEADERS_MAX,
     section::{Default, Key, Optional, Presence, Reader, Section, section},
+    settings::child,
     values::{
         formats,
-        kind::{Boolean, Choice, IntegerRange, Keyword, List, Text},
+        kind::{Boolean, Choice, Describe, IntegerRange, Keyword, List, Nested, SubTable, Text, ValueKind},
     },
 };
 
@@ -82,12 +84,7 @@ pub(crate) enum OriginOptions {
 
 impl OriginOptions {
     /// Reads them from `entry`, the table of `origin`, and checks them together with its other keys.
-    pub(super) fn read(
-        origin: &OriginConfig,
-        path: &str,
-        entry: &Entry,
-        errors: &mut ValidationErrors,
-    ) -> Option<Self> {
+    fn read(origin: &OriginConfig, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self> {
         let Value::Table(table) = &entry.value else { return None };
         let options = match origin {
             OriginConfig::None | OriginConfig::Directory(_) => None,
@@ -109,14 +106,51 @@ impl OriginOptions {
     }
 }
 
+/// Parses a group's table, with the fields of [`GroupSection`] that are not keys of their own.
+pub(super) struct GroupTable;
+
+const GROUP_KEYS: Nested<GroupSection> = Nested::new();
+
+impl Describe for GroupTable {
+    fn expected(&self) -> String {
+        GROUP_KEYS.expected()
+    }
+
+    fn tables(&self) -> Vec<SubTable> {
+        GROUP_KEYS.tables()
+    }
+}
+
+impl ValueKind for GroupTable {
+    type Output = GroupSection;
+
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<GroupSection> {
+        let mut group = GROUP_KEYS.read(path, entry, errors)?;
+        group.origin_options = child(entry, "origin")
+            .and_then(|origin| OriginOptions::read(&group.origin, &format!("{path}.origin"), origin, errors));
+        group.is_negative_ttl_set = child(entry, "negative_ttl").is_some();
+        Some(group)
+    }
+
+    fn take_live(&self, old: &mut GroupSection, new: &GroupSection, found: &mut Differences<'_>) {
+        old.take_live(new, found);
+        found.at("origin", false).compare_and_apply(&mut old.origin_options, &new.origin_options);
+        found.at("negative_ttl", true).compare_and_apply(&mut old.is_negative_ttl_set, &new.is_negative_ttl_set);
+    }
+
+    fn show(&self, value: &Value) -> toml::Value {
+        GROUP_KEYS.show(value)
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use crate::config::{Config, DaemonConfig};
+    use crate::config::{Config, Settings};
 
     #[test]
     fn options_are_checked_and_never_dropped_silently() {
         let text = |line| format!("[groups.g.origin]\nkind = 'http'\nurl = 'http://127.0.0.1/{{+key}}'\n{line}");
-        let parse = |line| DaemonConfig::parse(&text(line), &[]);
+        let parse = |line| Settings::parse(&text(line), &[]);
         for line in [
             "keep_headers = ['set-cookie']",
             "not_found_statuses = [304]",

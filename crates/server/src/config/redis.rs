@@ -12,7 +12,7 @@ use super::{
     section::{Default, Key, Optional, Presence, Reader, Section, section},
     values::{
         formats,
-        kind::{List, ListenAddress, Nested, Text, ValueKind},
+        kind::{List, ListenAddress, Text, ValueKind},
     },
 };
 
@@ -24,14 +24,6 @@ const IMPLIED_GROUPS: [&str; 3] = [DEFAULT_GROUP, "db0", "db1"];
 const DATABASE_DEFAULTS: [(&str, &str); 2] = [("policy", "lru"), ("max_value", "64MiB")];
 
 const GROUP_NAMES: List<Text> = List { element: formats::GROUP_NAME, len_max: GROUPS_MAX };
-
-section! {
-    /// The tables of other systems' protocols.
-    pub(crate) struct ProtocolTables {
-        /// The port for Redis clients.
-        redis: RedisPortConfig = Nested::<RedisPortConfig>::new(), Default("{}");
-    }
-}
 
 section! {
     /// Serves [Redis clients](../redis.md). Give all nodes the same `groups` and `prefixes`.
@@ -47,8 +39,6 @@ section! {
 }
 
 impl RedisPortConfig {
-    pub(super) const OFF: Self = Self { listen: None, groups: None, prefixes: Vec::new() };
-
     pub(crate) fn databases(&self) -> &[String] {
         self.groups.as_deref().unwrap_or_default()
     }

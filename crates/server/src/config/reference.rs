@@ -3,8 +3,8 @@
 
 use super::document::Value;
 use super::{
-    daemon::root_keys,
-    section::{DefaultColumn, Key},
+    Settings,
+    section::{DefaultColumn, Key, Section},
     values::kind::SubTable,
 };
 
@@ -68,7 +68,7 @@ pub(super) fn defaults() -> Vec<(String, &'static str, String)> {
 /// Returns all configuration tables, including nested ones.
 fn tables() -> Vec<ReferenceTable> {
     let mut tables = Vec::new();
-    collect_tables("", &root_keys(), &mut tables);
+    collect_tables("", &Settings::keys(), &mut tables);
     tables
 }
 

@@ -13,12 +13,11 @@ use std::{
 };
 
 use super::{
-    ClusterConfig, DaemonConfig, FILE_BYTES_MAX, OriginConfig, Secret, TracingConfig, ValidationErrors,
-    daemon::child,
+    ClusterSection, FILE_BYTES_MAX, OriginConfig, Secret, Settings, TracingConfig, ValidationErrors,
     document::{Document, Entry, Value},
     expand_home,
-    node_options::ClusterOptions,
     origin::OriginTable,
+    settings::child,
     values::kind::{Nested, ValueKind},
 };
 
@@ -38,7 +37,7 @@ impl WrittenConfig {
     }
 }
 
-impl DaemonConfig {
+impl Settings {
     /// Returns whether the key or table at a dotted path was given, even if with its default.
     pub(crate) fn is_given(&self, key: &str) -> bool {
         self.written.0.as_deref().and_then(|root| key.split('.').try_fold(root, child)).is_some()
@@ -81,7 +80,7 @@ pub(crate) struct SecretWatch {
 
 impl SecretWatch {
     /// Starts to watch the table at the dotted path `key`. Call this before a client reads the files of `settings`.
-    pub(crate) fn new(config: &DaemonConfig, key: String, settings: &impl HasSecrets) -> Self {
+    pub(crate) fn new(config: &Settings, key: String, settings: &impl HasSecrets) -> Self {
         let written = config.written.root().and_then(|root| key.split('.').try_fold(root, child));
         let mut references = written.map(referenced_files).unwrap_or_default();
         // A pipe can be read only once.
@@ -247,12 +246,12 @@ impl HasSecrets for OriginConfig {
     }
 }
 
-impl HasSecrets for ClusterConfig {
+impl HasSecrets for ClusterSection {
     fn reread_secrets(&mut self, watch: &SecretWatch) -> Result<(), String> {
-        if let Some(new) = watch.read(&Nested::<Self>::beside::<ClusterOptions>())? {
-            (self.etcd_user, self.etcd_password) = (new.etcd_user, new.etcd_password);
-            self.consul_token = new.consul_token;
-            rotate_url(&mut self.redis, new.redis)?;
+        if let (old, Some(Self { frozen: new, .. })) = (&mut self.frozen, watch.read(&Nested::<Self>::new())?) {
+            (old.etcd_user, old.etcd_password) = (new.etcd_user, new.etcd_password);
+            old.consul_token = new.consul_token;
+            rotate_url(&mut old.redis, new.redis)?;
         }
         Ok(())
     }

@@ -117,16 +117,23 @@ impl<K: ValueKind> Presence<K> for Required {
 
 /// A struct that is parsed from a configuration table.
 pub(super) trait Section: Clone + PartialEq {
-    /// The section's keys, in field order.
-    const KEYS: &'static [Key];
     /// The lines of the struct's doc comment.
     const ABOUT: &'static [&'static str];
+
+    /// Returns the section's keys, in field order.
+    fn keys() -> Vec<Key>;
 
     /// Reads every key. Returns `None` only if a required key is missing or invalid.
     fn read(reader: &mut Reader<'_>) -> Option<Self>;
 
     /// Records how `new` differs and applies the reloadable changes.
     fn take_live(&mut self, new: &Self, found: &mut Differences<'_>);
+}
+
+/// Returns what an empty table means. The section must have no required key.
+#[expect(clippy::expect_used, reason = "the defaults are constants, and the tests parse all of them")]
+pub(super) fn defaults<S: Section>() -> S {
+    Reader::section("", Location::Unwritten, &Table::new(), &mut ValidationErrors::default()).expect("valid defaults")
 }
 
 /// Reads one table into a [`Section`].
@@ -158,7 +165,7 @@ impl<'a> Reader<'a> {
         errors: &'a mut ValidationErrors,
     ) -> Option<S> {
         let mut reader = Self { path, location, table, errors };
-        reader.reject_unknown_keys(&[S::KEYS, rest].concat());
+        reader.reject_unknown_keys(&[&S::keys(), rest].concat());
         S::read(&mut reader)
     }
 
@@ -215,39 +222,61 @@ fn table_label(path: &str) -> String {
 
 /// Defines a [`Section`]. Write each key as a doc comment followed by `key: Type = kind, presence;`. Append `, live` if
 /// the key can be reloaded without a restart.
+///
+/// A section that `extends` a public one holds it in the field `frozen`, dereferences to it and lists its keys first.
+/// The fields after `and` are not keys: they start with their `Default`, and the caller fills and compares them.
 macro_rules! section {
     (
         $(#[doc = $about:literal])+
-        $vis:vis struct $section:ident {
+        $vis:vis struct $section:ident $(extends $frozen:ident)? {
             $($(#[doc = $meaning:literal])+ $key:ident: $type:ty = $kind:expr, $presence:expr $(, $live:ident)?;)*
         }
+        $(and { $($(#[doc = $purpose:literal])* $field_vis:vis $field:ident: $field_type:ty,)+ })?
     ) => {
         $(#[doc = $about])+
         #[derive(Clone, PartialEq, Debug)]
         $vis struct $section {
+            $($vis frozen: $frozen,)?
             $($(#[doc = $meaning])+ $vis $key: $type,)*
+            $($($(#[doc = $purpose])* $field_vis $field: $field_type,)+)?
         }
 
+        $(impl std::ops::Deref for $section {
+            type Target = $frozen;
+
+            fn deref(&self) -> &$frozen {
+                &self.frozen
+            }
+        })?
+
         impl Section for $section {
-            const KEYS: &'static [Key] = &[
-                $(Key {
+            const ABOUT: &'static [&'static str] = &[$($about),+];
+
+            fn keys() -> Vec<Key> {
+                const OWN: &[Key] = &[$(Key {
                     name: stringify!($key),
                     meaning: &[$($meaning),+],
                     kind: &$kind,
                     shown: $presence.shown(),
                     show: |value| $crate::config::values::kind::ValueKind::show(&$kind, value),
                     live: section!(@live $($live)?),
-                },)*
-            ];
-            const ABOUT: &'static [&'static str] = &[$($about),+];
+                },)*];
+                [$($frozen::keys().as_slice(),)? OWN].concat()
+            }
 
             fn read(reader: &mut Reader<'_>) -> Option<Self> {
                 // Read all keys before returning early, so that every error is reported.
                 $(let $key = $presence.take(&$kind, stringify!($key), reader);)*
-                Some(Self { $($key: $key?,)* })
+                Some(Self {
+                    $(frozen: $frozen::read(reader)?,)?
+                    $($key: $key?,)*
+                    $($($field: std::default::Default::default(),)+)?
+                })
             }
 
             fn take_live(&mut self, new: &Self, found: &mut Differences<'_>) {
+                $($frozen::take_live(&mut self.frozen, &new.frozen, found);
+                found.begin_added_keys();)?
                 $($presence.take_live(&$kind, &mut self.$key, &new.$key, &mut found.at(stringify!($key), section!(@live $($live)?)));)*
             }
         }

@@ -22,7 +22,7 @@ use super::{
     messages,
     variables::{OtelVariables, with_traces_path},
 };
-use crate::config::{DaemonConfig, TracingConfig};
+use crate::config::{Settings, TracingConfig};
 
 /// The time limit of one request, OTLP's default.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
@@ -53,8 +53,8 @@ pub(super) enum ExportError {
 
 impl OtlpClient {
     /// Like [`new`](Self::new), but variables alone neither start an export nor stop a node from starting.
-    pub(crate) fn of_daemon(daemon: &DaemonConfig) -> Result<Option<Self>, String> {
-        let config = &daemon.observability.tracing;
+    pub(crate) fn of_daemon(daemon: &Settings) -> Result<Option<Self>, String> {
+        let config = &daemon.tracing;
         if !daemon.is_given("tracing") {
             return Ok(None);
         }
@@ -146,7 +146,7 @@ mod tests {
         let dates = [("date", "Sun, 06 Nov 1994 08:49:30 GMT"), ("retry-after", "Sun, 06 Nov 1994 08:49:37 GMT")];
         let receiver = axum::Router::new().fallback(async move || (StatusCode::TOO_MANY_REQUESTS, dates));
         tokio::spawn(axum::serve(listener, receiver).into_future());
-        let client = OtlpClient::of_daemon(&DaemonConfig::parse(&config, &[]).unwrap()).unwrap().unwrap();
+        let client = OtlpClient::of_daemon(&Settings::parse(&config, &[]).unwrap()).unwrap().unwrap();
         let Err(ExportError::Unavailable { retry_after, .. }) = client.send(Bytes::new()).await else { panic!() };
         assert_eq!(retry_after, Some(Duration::from_secs(7)));
     }

@@ -22,7 +22,7 @@ use tokio::{
 
 pub(crate) use self::client::OtlpClient;
 use self::{client::ExportError, messages::Resource, variables::OtelVariables};
-use crate::config::DaemonConfig;
+use crate::config::Settings;
 
 /// The most spans in one request, as in OpenTelemetry's SDKs. With the longest keys and most links, that stays below
 /// the 4 MiB that receivers accept.
@@ -63,8 +63,8 @@ pub(crate) struct ExportTask {
 
 impl Exporter {
     /// Turns on the tracing of `node`, which must not have groups yet.
-    pub(crate) fn new(client: SharedOtlpClient, node: &Node, daemon: &DaemonConfig) -> Result<Self, Error> {
-        let config = &daemon.observability.tracing;
+    pub(crate) fn new(client: SharedOtlpClient, node: &Node, daemon: &Settings) -> Result<Self, Error> {
+        let config = &daemon.tracing;
         let sampling = TraceConfig::default().sample_ratio(config.sample_ratio).record_keys(config.record_keys);
         let resource = describe_node(node, daemon);
         Ok(Self { client, resource, spans: node.start_tracing(sampling)?, last_warning: None })
@@ -136,14 +136,14 @@ impl Exporter {
 }
 
 /// The variables override the defaults, and a configured `service_name` overrides the variables.
-fn describe_node(node: &Node, daemon: &DaemonConfig) -> Resource {
+fn describe_node(node: &Node, daemon: &Settings) -> Resource {
     let owned = |(key, text): (&str, &str)| (key.to_owned(), text.to_owned());
-    let service = ("service.name", daemon.observability.tracing.service_name.as_str());
+    let service = ("service.name", daemon.tracing.service_name.as_str());
     let defaults = [
         service,
         ("service.version", env!("CARGO_PKG_VERSION")),
         ("service.instance.id", &**node.name()),
-        ("larder.cluster", daemon.config().cluster.name.as_str()),
+        ("larder.cluster", daemon.cluster.name.as_str()),
     ];
     let configured = daemon.is_given("tracing.service_name").then(|| owned(service));
     Resource::new(defaults.into_iter().map(owned).chain(OtelVariables::of_process().attributes()).chain(configured))

@@ -15,7 +15,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use crate::{
     assemble::static_members,
     commands::Failure,
-    config::{Config, DaemonConfig, Difference, Discovery, Transport},
+    config::{Difference, Discovery, Settings, Transport},
     http::Api,
 };
 
@@ -30,7 +30,7 @@ const MEMBER_LIST_DEPENDENCIES: [&str; 5] =
     ["cluster.discovery", "cluster.ring", "node.name", "node.peer", "node.transport"];
 
 /// Reads the configuration from the same sources as at startup.
-type ReadConfigFn = dyn Fn() -> Result<DaemonConfig, Failure> + Send + Sync;
+type ReadConfigFn = dyn Fn() -> Result<Settings, Failure> + Send + Sync;
 
 /// The result of reloading the configuration.
 ///
@@ -49,21 +49,6 @@ pub struct Reloaded {
 }
 
 /// Applies configuration changes to a running node. Clones share the same state.
-///
-/// # Examples
-///
-/// ```
-/// use larder_server::{config::Config, http::{Api, ApiConfig}, reload::Reload};
-///
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let node = larder::Node::builder().name("a").start().await?;
-/// let (_draining, watched) = tokio::sync::watch::channel(false);
-/// let api = Api::new(ApiConfig { node: node.core().clone(), locks: node.locks().clone(), max_ages: Default::default(), draining: watched });
-/// let config = Config::parse("", &[])?;
-/// let reload = Reload::new(config, None, api).reading(|| Ok(Config::parse("node.zone = 'east'", &[]).unwrap()));
-/// assert_eq!(reload.reload()?.needs_restart, ["node.zone"]);
-/// # Ok(()) }
-/// ```
 #[derive(Clone)]
 pub struct Reload {
     read: Arc<ReadConfigFn>,
@@ -74,7 +59,7 @@ pub struct Reload {
 
 /// The active configuration and the components that a reload updates.
 struct ReloadTarget {
-    config: DaemonConfig,
+    config: Settings,
     /// The member list, if discovery is static.
     list: Option<Static>,
     /// The keys, if discovery is gossip.
@@ -84,15 +69,9 @@ struct ReloadTarget {
 }
 
 impl Reload {
-    /// Creates a reloader for the static member list, if any, and the groups of `api`. Reloading changes nothing until
-    /// a source is set with [`reading`](Self::reading).
-    #[must_use]
-    pub fn new(config: Config, list: Option<Static>, api: Api) -> Self {
-        Self::of_daemon(config.into(), list, None, None, api)
-    }
-
+    /// Reloading changes nothing until a source is set with [`reading_settings`](Self::reading_settings).
     pub(crate) fn of_daemon(
-        config: DaemonConfig,
+        config: Settings,
         list: Option<Static>,
         gossip_keys: Option<GossipKeys>,
         parts: Option<LiveParts>,
@@ -109,12 +88,7 @@ impl Reload {
     }
 
     /// Sets the function that reads the new configuration.
-    #[must_use]
-    pub fn reading(self, read: impl Fn() -> Result<Config, Failure> + Send + Sync + 'static) -> Self {
-        self.reading_all(move || read().map(DaemonConfig::from))
-    }
-
-    pub(crate) fn reading_all(self, read: impl Fn() -> Result<DaemonConfig, Failure> + Send + Sync + 'static) -> Self {
+    pub(crate) fn reading_settings(self, read: impl Fn() -> Result<Settings, Failure> + Send + Sync + 'static) -> Self {
         Self { read: Arc::new(read), ..self }
     }
 
@@ -158,61 +132,63 @@ impl ReloadTarget {
         self.parts.as_mut().map(|parts| parts.refresh_secrets(&mut self.config)).unwrap_or_default()
     }
 
-    fn apply(&mut self, new: &DaemonConfig) -> Result<Reloaded, Failure> {
+    fn apply(&mut self, new: &Settings) -> Result<Reloaded, Failure> {
         let to_failure = |error: larder::Error| Failure::failed(error.to_string());
         self.api.security().reload_files().map_err(|error| Failure::failed(format!("security: {error}")))?;
         // This goes first, because it is the step that a valid file can fail.
         let regrouped =
             self.parts.as_ref().map_or(Ok(Vec::new()), |parts| parts.regroup(&mut self.config, new, &self.api))?;
-        let mut daemon = self.config.clone();
-        let mut differences = daemon.take_live(new);
+        let (mut config, old) = (self.config.clone(), &self.config);
+        let mut differences = config.take_live(new);
         differences.extend(regrouped.into_iter().map(|name| Difference { key: format!("groups.{name}"), live: true }));
-        let (DaemonConfig { config, access, .. }, old) = (&mut daemon, &self.config);
         let moves_gossip = differences.iter().any(|it| it.key == "cluster.discovery" || it.key == "cluster.gossip");
         let mut defer = |key: &str| differences.iter_mut().filter(|it| it.key == key).for_each(|it| it.live = false);
         // The new file may be safe only together with keys that need a restart, so a reload never opens the node. Nor
         // may it demand tokens of peers that have no certificate to show instead, or of clients that lack TLS so far.
         let has_http_peers = config.node.transport == Transport::Http && config.cluster.discovery != Discovery::None;
-        let is_early = has_http_peers || new.access.cert.is_some() && old.access.tokens.is_empty();
-        if access.tokens.is_empty() || access.cert.is_none() && is_early {
-            access.tokens.clone_from(&old.access.tokens);
+        let is_early = has_http_peers || new.security.cert.is_some() && old.security.tokens.is_empty();
+        if config.security.tokens.is_empty() || config.security.cert.is_none() && is_early {
+            config.security.tokens.clone_from(&old.security.tokens);
             defer("security.tokens");
         }
         // Peers that have not been reloaded yet would not understand a key that was not on the list.
-        let is_staged = config.gossip_keys().first().is_some_and(|first| old.config.gossip_keys().contains(first));
+        let is_staged = config.gossip_keys().first().is_some_and(|first| old.gossip_keys().contains(first));
         if !is_staged || moves_gossip || config.exposes_gossip() || self.gossip_keys.is_none() {
-            config.cluster.gossip_key.clone_from(&old.config.cluster.gossip_key);
+            config.cluster.frozen.gossip_key.clone_from(&old.cluster.gossip_key);
             defer("cluster.gossip_key");
         }
         let is_reinterpreted = differences.iter().any(|it| MEMBER_LIST_DEPENDENCIES.contains(&it.key.as_str()));
         // A lower `min_members` needs a restart, and until then the node could not serve with so short a list.
-        if is_reinterpreted || config.cluster.members.len() < old.min_members() || self.list.is_none() {
-            config.cluster.members.clone_from(&old.config.cluster.members);
+        if is_reinterpreted || config.cluster.members.len() < old.cluster.min_members || self.list.is_none() {
+            config.cluster.frozen.members.clone_from(&old.cluster.members);
             differences.iter_mut().filter(|it| it.key == "cluster.members").for_each(|it| it.live = false);
         }
         if let Some(list) = &self.list {
-            list.set(static_members(config)).map_err(to_failure)?;
+            list.set(static_members(&config)).map_err(to_failure)?;
         }
         if let Some(keys) = &self.gossip_keys {
             keys.replace(config.gossip_keys()).map_err(to_failure)?;
         }
-        if *access != old.access {
-            self.api.security().replace_tokens(access.tokens(), access.open_metrics).map_err(to_failure)?;
+        if config.security != old.security {
+            self.api
+                .security()
+                .replace_tokens(config.security.tokens(), config.security.open_metrics)
+                .map_err(to_failure)?;
         }
         self.api.limit_handoffs(config.node.handoff);
+        // Without a host, a program has opened the groups itself, and only their public settings change.
+        let host = self.parts.as_ref().and_then(|parts| parts.groups.upgrade());
         for (name, group) in &config.groups {
-            let result = self.api.set_group(name, group.settings(), group.downstream_max_age);
+            let result = host.as_ref().map_or(Ok(()), |host| host.update(name, group));
+            let result = result.and_then(|()| self.api.set_group(name, group.settings(), group.downstream_max_age));
             result.map_err(|error| Failure::failed(format!("groups.{name}: {error}")))?;
         }
-        if let Some(groups) = self.parts.as_ref().and_then(|parts| parts.groups.upgrade()) {
-            groups.mark_negative_ttls(&daemon);
-        }
-        if daemon.access != self.config.access {
+        if config.security != old.security {
             new.security_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         }
         new.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
-        self.api.set_access_log(daemon.access_log_threshold());
-        self.config = daemon;
+        self.api.set_access_log(config.access_log_threshold());
+        self.config = config;
         let (changed, needs_restart): (Vec<Difference>, Vec<Difference>) =
             differences.into_iter().partition(|difference| difference.live);
         let keys = |differences: Vec<Difference>| differences.into_iter().map(|difference| difference.key).collect();

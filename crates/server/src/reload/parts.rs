@@ -11,7 +11,7 @@ use tokio::runtime::{Builder, Handle};
 use crate::{
     assemble::{ClusterClients, GroupHost, HostedOrigin},
     commands::Failure,
-    config::{Config, DEFAULT_GROUP, DaemonConfig, GroupConfig, SecretWatch, WriteMode},
+    config::{DEFAULT_GROUP, GroupSection, SecretWatch, Settings, WriteMode},
     http::Api,
     memory,
     otlp::{OtlpClient, SharedOtlpClient},
@@ -27,12 +27,12 @@ pub(crate) struct LiveParts {
 
 impl LiveParts {
     /// Puts the secrets that have changed in their files to use, and returns the keys of their tables.
-    pub(super) fn refresh_secrets(&mut self, running: &mut DaemonConfig) -> Vec<String> {
+    pub(super) fn refresh_secrets(&mut self, running: &mut Settings) -> Vec<String> {
         let _context = self.runtime.enter();
         let mut keys = self.groups.upgrade().map(|groups| groups.refresh_secrets(running)).unwrap_or_default();
-        keys.extend(self.cluster.refresh_secrets(&mut running.config.cluster));
+        keys.extend(self.cluster.refresh_secrets(&mut running.cluster));
         if let Some((secrets, client)) = &mut self.tracing {
-            keys.extend(secrets.refresh(&mut running.observability.tracing, |new| {
+            keys.extend(secrets.refresh(&mut running.tracing, |new| {
                 OtlpClient::new(new).map(|new| new.into_iter().for_each(|new| client.store(Arc::new(new))))
             }));
         }
@@ -40,61 +40,53 @@ impl LiveParts {
     }
 
     /// Opens and closes groups until `running` has those of `new`, except any that need a restart. Returns their names.
-    pub(super) fn regroup(
-        &self,
-        running: &mut DaemonConfig,
-        new: &DaemonConfig,
-        api: &Api,
-    ) -> Result<Vec<Arc<str>>, Failure> {
+    pub(super) fn regroup(&self, running: &mut Settings, new: &Settings, api: &Api) -> Result<Vec<Arc<str>>, Failure> {
         let Some(host) = self.groups.upgrade() else { return Ok(Vec::new()) };
-        let (_context, old) = (self.runtime.enter(), &running.config);
-        if is_unrelated(running, &new.config) {
+        let (_context, old) = (self.runtime.enter(), &*running);
+        if is_unrelated(running, new) {
             tracing::warn!("the file names none of the running groups, so they stay: check it before you restart");
             return Ok(Vec::new());
         }
         // The Redis port keeps its list of groups until a restart.
-        let removed =
-            old.groups.keys().filter(|name| !new.config.groups.contains_key(*name) && !running.redis.serves(name));
+        let removed = old.groups.keys().filter(|name| !new.groups.contains_key(*name) && !running.redis.serves(name));
         let mut changed: Vec<Arc<str>> = removed.map(|name| name.as_str().into()).collect();
         let mut added = Vec::new();
-        for (name, group) in &new.config.groups {
-            if !old.groups.contains_key(name) && can_open(group, old, &new.config, host.has_journal()) {
+        for (name, group) in &new.groups {
+            if !old.groups.contains_key(name) && can_open(group, old, new, host.has_journal()) {
                 check_origin(new, name)?;
                 added.push((name, group, HostedOrigin::new(new, name)?));
             }
         }
         host.close(&changed).map_err(|error| Failure::failed(error.to_string()))?;
         for name in &changed {
-            running.config.groups.remove(&**name);
-            running.origin_options.remove(&**name);
+            running.groups.remove(&**name);
         }
         let opened = added.into_iter().try_for_each(|(name, group, origin)| {
             host.open(name, group, origin, &|loader| loader)
                 .map_err(|error| Failure::failed(format!("groups.{name}: {error}")))?;
-            running.config.groups.insert(name.clone(), group.clone());
-            running.origin_options.extend(new.origin_options.get(name).map(|options| (name.clone(), options.clone())));
+            running.groups.insert(name.clone(), group.clone());
             changed.push(name.as_str().into());
             Ok(())
         });
         if !changed.is_empty() {
-            api.serve_open_groups(&running.config.max_ages());
+            api.serve_open_groups(&running.max_ages());
         }
-        memory::capacity_warning(&new.config).iter().for_each(|warning| tracing::warn!("{warning}"));
+        memory::capacity_warning(new).iter().for_each(|warning| tracing::warn!("{warning}"));
         opened.map(|()| changed)
     }
 }
 
 /// Returns whether `new` looks like an empty file or another node's, which must not empty the cache. The groups that
 /// any file gets without a table are no evidence against that.
-fn is_unrelated(running: &DaemonConfig, new: &Config) -> bool {
-    let [old, new] = [&running.config, new]
-        .map(|config| Vec::from_iter(config.groups.keys().filter(|name| !running.redis.implies(name))));
+fn is_unrelated(running: &Settings, new: &Settings) -> bool {
+    let [old, new] =
+        [running, new].map(|config| Vec::from_iter(config.groups.keys().filter(|name| !running.redis.implies(name))));
     let keeps_none = !old.is_empty() && !old.iter().any(|name| new.contains(name));
     keeps_none || old.len() > 1 && new == [DEFAULT_GROUP]
 }
 
 /// Returns whether the running node has what `group` needs. The new file may rely on keys that need a restart.
-fn can_open(group: &GroupConfig, running: &Config, new: &Config, has_journal: bool) -> bool {
+fn can_open(group: &GroupSection, running: &Settings, new: &Settings, has_journal: bool) -> bool {
     let has_storage = group.write == WriteMode::None || has_journal || new.data_dir().is_none();
     let has_registry = group.consistency != Consistency::Strong || running.cluster.discovery == new.cluster.discovery;
     has_storage
@@ -104,7 +96,7 @@ fn can_open(group: &GroupConfig, running: &Config, new: &Config, has_journal: bo
 }
 
 /// Checks an origin on a runtime of its own, because a reload may block the daemon's.
-fn check_origin(config: &DaemonConfig, name: &str) -> Result<(), Failure> {
+fn check_origin(config: &Settings, name: &str) -> Result<(), Failure> {
     let failed =
         |reason: &dyn std::fmt::Display| Failure::failed(format!("groups.{name}.origin can't be checked: {reason}"));
     let check = || {

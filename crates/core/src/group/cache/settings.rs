@@ -11,14 +11,17 @@ use std::{
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 
-use crate::{Error, group::GroupConfig, store::MemoryStore};
+use crate::{
+    Error,
+    group::{GroupConfig, config::GroupSettings},
+    store::MemoryStore,
+};
 
 pub(in crate::group) struct LiveConfig {
-    current: ArcSwap<GroupConfig>,
+    current: ArcSwap<GroupSettings>,
+    /// A copy of the public part, which programs can get without an allocation.
+    public: ArcSwap<GroupConfig>,
     hot_path: HotPathSettings,
-    /// Tells a `negative_ttl` that was set to its default from one that was left out. [`GroupConfig`] can't gain a
-    /// field.
-    is_negative_ttl_set: AtomicBool,
     update_lock: Mutex<()>,
 }
 
@@ -33,7 +36,7 @@ struct HotPathSettings {
 }
 
 impl HotPathSettings {
-    fn set(&self, config: &GroupConfig) {
+    fn set(&self, config: &GroupSettings) {
         self.refreshes_ahead.store(config.refresh_ahead > 0.0, Ordering::Relaxed);
         self.has_soft_timeout.store(!config.soft_timeout.is_zero(), Ordering::Relaxed);
         self.value_len_max.store(config.value_len_max, Ordering::Relaxed);
@@ -41,25 +44,20 @@ impl HotPathSettings {
 }
 
 impl LiveConfig {
-    pub(super) fn new(config: GroupConfig) -> Self {
-        let hot_path = HotPathSettings::default();
-        hot_path.set(&config);
-        Self {
-            current: ArcSwap::from_pointee(config),
-            hot_path,
-            is_negative_ttl_set: AtomicBool::new(false),
-            update_lock: Mutex::new(()),
-        }
+    pub(super) fn new(settings: GroupSettings) -> Self {
+        let (hot_path, public) = (HotPathSettings::default(), ArcSwap::from_pointee(settings.config.clone()));
+        hot_path.set(&settings);
+        Self { current: ArcSwap::from_pointee(settings), public, hot_path, update_lock: Mutex::new(()) }
     }
 
-    /// Returns the current configuration. Do not hold the guard across an `await`.
-    pub(in crate::group) fn get(&self) -> Guard<Arc<GroupConfig>> {
+    /// Returns the current settings. Do not hold the guard across an `await`.
+    pub(in crate::group) fn get(&self) -> Guard<Arc<GroupSettings>> {
         self.current.load()
     }
 
-    /// Returns an owned snapshot of the current configuration.
+    /// Returns an owned snapshot of the public settings.
     pub(in crate::group) fn to_arc(&self) -> Arc<GroupConfig> {
-        self.current.load_full()
+        self.public.load_full()
     }
 
     #[inline]
@@ -75,26 +73,31 @@ impl LiveConfig {
         self.hot_path.value_len_max.load(Ordering::Relaxed)
     }
 
-    pub(in crate::group) fn mark_negative_ttl(&self, is_set: bool) {
-        self.is_negative_ttl_set.store(is_set, Ordering::Relaxed);
-    }
-
     /// Returns `negative_ttl`, unless it was left at its default.
     pub(in crate::group) fn explicit_negative_ttl(&self) -> Option<Duration> {
-        let ttl = self.get().negative_ttl;
-        (ttl != GroupConfig::default().negative_ttl || self.is_negative_ttl_set.load(Ordering::Relaxed)).then_some(ttl)
+        let settings = self.get();
+        let ttl = settings.negative_ttl;
+        (ttl != GroupConfig::default().negative_ttl || settings.is_negative_ttl_set).then_some(ttl)
     }
 
-    /// Validates `config` and makes it the current configuration, of the group and of its `store`.
-    pub(in crate::group) fn update(&self, config: GroupConfig, store: &MemoryStore) -> Result<(), Error> {
-        config.check()?;
+    /// Applies `change` to the settings of the group and of its `store`, unless the result is invalid.
+    pub(in crate::group) fn update(
+        &self,
+        change: impl FnOnce(&mut GroupSettings),
+        store: &MemoryStore,
+    ) -> Result<(), Error> {
         let _guard = self.update_lock.lock();
-        self.get().check_change(&config)?;
-        if config.capacity_bytes != self.get().capacity_bytes {
-            store.set_capacity(config.capacity_bytes);
+        let old = self.current.load_full();
+        let mut new = GroupSettings::clone(&old);
+        change(&mut new);
+        new.check()?;
+        old.check_change(&new)?;
+        if new.capacity_bytes != old.capacity_bytes {
+            store.set_capacity(new.capacity_bytes);
         }
-        self.hot_path.set(&config);
-        self.current.store(Arc::new(config));
+        self.hot_path.set(&new);
+        self.public.store(Arc::new(new.config.clone()));
+        self.current.store(Arc::new(new));
         Ok(())
     }
 }

@@ -19,6 +19,8 @@ use tokio::time::{Instant, interval};
 use self::{http_target::HttpTarget, peer_target::PeerTarget, screen::BenchProgress};
 use super::{Failure, print, run_multi_threaded};
 use crate::cli::BenchArgs;
+#[doc(hidden)]
+pub use crate::compat::cli::run_bench as run;
 
 /// How often the progress bar is redrawn.
 const DRAW_INTERVAL: Duration = Duration::from_millis(250);
@@ -43,16 +45,7 @@ trait Target: Send + Sync + 'static {
     async fn put(&self, key: Key, value: Bytes) -> Result<(), Failure>;
 }
 
-/// Runs the benchmark and prints the results.
-///
-/// # Errors
-///
-/// Fails if the node or group does not exist, the keys cannot be written, or any get fails.
-pub fn run(args: &BenchArgs) -> Result<(), Failure> {
-    run_with(args, SecuritySettings::default(), None)
-}
-
-/// Like [`run`], with the certificate that `--peer` shows, and the seed if it is not to be random.
+/// Runs the benchmark and prints the results. `--peer` shows the certificate in `settings`. The default seed is random.
 pub(crate) fn run_with(args: &BenchArgs, settings: SecuritySettings, seed: Option<u64>) -> Result<(), Failure> {
     // 32 bits are short to type, and exact in every reader of JSON.
     let seed = seed.unwrap_or_else(|| fastrand::u32(..).into());

@@ -23,9 +23,9 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 
 use crate::{
-    assemble::{Addresses, Listeners, assemble_around},
+    assemble::{Addresses, Listeners, build_daemon},
     commands::Failure,
-    config::{Config, Discovery, MemberConfig},
+    config::{Discovery, MemberConfig, Settings},
 };
 
 /// The artificial latency added to each origin request.
@@ -60,21 +60,21 @@ impl DemoCluster {
         let file = dir.path().join("users.db");
         create_database(&file, rows).map_err(|error| failed("can't create the origin", &error))?;
 
-        let mut config = Config::parse(&configuration(&file, is_tight), &[])
+        let mut config = Settings::parse(&configuration(&file, is_tight), &[])
             .map_err(|errors| failed("the demonstration's own configuration", &errors))?;
         // Bind all sockets before starting any node, because the member list needs their ports.
         let mut listeners = Vec::new();
         let (mut addresses, mut members) = (Vec::new(), Vec::new());
         for index in 0..nodes.into() {
-            let bound = Listeners::bind(&config).await?;
+            let bound = Listeners::open(&config).await?;
             let bound_to = bound.addresses().map_err(|error| failed("no address", &error))?;
             addresses.push(bound_to);
             let address = bound_to.peers.unwrap_or(bound_to.clients).to_string();
             members.push(MemberConfig { name: name(index), address });
             listeners.push(bound);
         }
-        config.cluster.discovery = Discovery::Static;
-        config.cluster.members = members;
+        config.cluster.frozen.discovery = Discovery::Static;
+        config.cluster.frozen.members = members;
 
         let origin_requests = Arc::new(AtomicU64::new(0));
         let add_latency =
@@ -82,8 +82,9 @@ impl DemoCluster {
         let mut groups = Vec::new();
         let mut daemons = JoinSet::new();
         for (index, listeners) in listeners.into_iter().enumerate() {
-            config.node.name = Some(name(index));
-            let daemon = assemble_around(&config, listeners, true, add_latency).await?;
+            config.node.frozen.name = Some(name(index));
+            let daemon = build_daemon(&config, listeners, true, add_latency, pending()).await?;
+            let daemon = daemon.ok_or_else(|| Failure::failed("startup was cancelled"))?;
             groups.push(daemon.node().core().group(GROUP).map_err(|error| failed("the group", &error))?);
             daemons.spawn(daemon.run(pending().boxed()));
         }

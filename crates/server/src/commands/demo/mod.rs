@@ -18,6 +18,8 @@ use self::{
     screen::{Screen, ScreenSnapshot},
 };
 use super::{Failure, run_multi_threaded};
+#[doc(hidden)]
+pub use crate::compat::cli::run_demo as run;
 use crate::{cli::DemoArgs, logging};
 
 /// Enough callers for gets to overlap, but not so many that CPU contention dominates the latency.
@@ -36,7 +38,7 @@ const STEADY_GETS_PER_SECOND: f64 = 3_000.0;
 /// When such a load ends if nobody interrupts it.
 const STEADY_TIME_MAX: Duration = Duration::from_secs(3_600);
 
-/// The options that [`DemoArgs`] cannot hold.
+/// What `--open` changes.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct DemoOptions {
     pub(crate) opens_console: bool,
@@ -45,14 +47,6 @@ pub(crate) struct DemoOptions {
 }
 
 /// Runs the demonstration.
-///
-/// # Errors
-///
-/// If the cluster can't start.
-pub fn run(args: &DemoArgs) -> Result<(), Failure> {
-    run_with(args, DemoOptions::default())
-}
-
 pub(crate) fn run_with(args: &DemoArgs, options: DemoOptions) -> Result<(), Failure> {
     logging::start(&args.log.level, args.log.format)?;
     run_multi_threaded(demo(args, options))

@@ -14,11 +14,10 @@ use larder_core::{
 };
 
 use super::{
-    DaemonConfig, RedisPortConfig,
-    access::AccessConfig,
+    Settings,
     document::{Document, Value, without_credentials},
     error::ValidationErrors,
-    keys::{Config, Discovery, LockBackend, Transport, WriteMode},
+    keys::{Discovery, LockBackend, Transport, WriteMode},
     origin::OriginConfig,
     values::formats,
 };
@@ -28,9 +27,7 @@ mod security;
 
 /// Checks a configuration against the rules and collects the violations.
 struct RuleChecker<'a> {
-    config: &'a Config,
-    access: &'a AccessConfig,
-    redis: &'a RedisPortConfig,
+    config: &'a Settings,
     document: &'a Document,
     /// Errors found while parsing individual keys.
     parse_errors: &'a ValidationErrors,
@@ -38,15 +35,13 @@ struct RuleChecker<'a> {
 }
 
 /// Returns all rule violations among the keys that parsed successfully.
-pub(super) fn check(daemon: &DaemonConfig, document: &Document, parse_errors: &ValidationErrors) -> ValidationErrors {
-    let DaemonConfig { config, access, redis, .. } = daemon;
-    let mut rules =
-        RuleChecker { config, access, redis, document, parse_errors, violations: ValidationErrors::default() };
+pub(super) fn check(config: &Settings, document: &Document, parse_errors: &ValidationErrors) -> ValidationErrors {
+    let mut rules = RuleChecker { config, document, parse_errors, violations: ValidationErrors::default() };
     rules.check_listeners();
     rules.check_security();
     rules.check_redis_port();
     rules.check_members();
-    rules.check_min_members(daemon.min_members());
+    rules.check_min_members();
     rules.check_transport();
     rules.check_dns();
     rules.check_gossip();
@@ -78,7 +73,7 @@ impl RuleChecker<'_> {
     fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
         let node = &self.config.node;
         let listeners = [("node.listen", node.listen), ("node.peer", node.peer), ("node.admin", node.admin)];
-        listeners.into_iter().chain(self.redis.listen.map(|address| ("redis.listen", address))).collect()
+        listeners.into_iter().chain(self.config.redis.listen.map(|address| ("redis.listen", address))).collect()
     }
 
     fn check_listeners(&mut self) {
@@ -142,7 +137,7 @@ impl RuleChecker<'_> {
     }
 
     fn check_write_behind(&mut self, name: &str, key: &str, consistency: Consistency) {
-        let Config { node, cluster, .. } = self.config;
+        let Settings { node, cluster, .. } = self.config;
         if consistency == Consistency::Strong && self.all_parsed(&[&format!("groups.{name}.consistency")]) {
             self.report(
                 key,
@@ -206,8 +201,9 @@ impl RuleChecker<'_> {
         }
     }
 
-    fn check_min_members(&mut self, count: usize) {
-        let Config { node, cluster, .. } = self.config;
+    fn check_min_members(&mut self) {
+        let Settings { node, cluster, .. } = self.config;
+        let count = cluster.min_members;
         if count == 1 || !self.all_parsed(&["cluster.discovery", "cluster.members", "node.transport"]) {
             return;
         }
@@ -239,7 +235,7 @@ impl RuleChecker<'_> {
     }
 
     fn check_dns(&mut self) {
-        let Config { node, cluster, .. } = self.config;
+        let Settings { node, cluster, .. } = self.config;
         if !self.all_parsed(&["cluster.discovery", "cluster.dns_name", "node.weight"]) {
             return;
         }
@@ -259,7 +255,7 @@ impl RuleChecker<'_> {
     }
 
     fn check_gossip(&mut self) {
-        let Config { node, cluster, .. } = self.config;
+        let Settings { node, cluster, .. } = self.config;
         if !self.all_parsed(&[
             "cluster.discovery",
             "cluster.gossip",
@@ -309,7 +305,7 @@ impl RuleChecker<'_> {
     /// Checks that peers can reach the advertised IP address. Host names are resolved and checked separately at
     /// startup.
     fn check_advertised_ip(&mut self) {
-        let Config { node, cluster, .. } = self.config;
+        let Settings { node, cluster, .. } = self.config;
         if !self.all_parsed(&["cluster", "node"]) {
             return;
         }
@@ -391,7 +387,7 @@ impl RuleChecker<'_> {
 
     /// Returns whether cluster locks are selected but the transport does not support them.
     fn are_locks_unsupported(&self) -> bool {
-        let Config { node, cluster, .. } = self.config;
+        let Settings { node, cluster, .. } = self.config;
         let is_standalone = cluster.discovery == Discovery::None;
         cluster.locks == LockBackend::Cluster && node.transport == Transport::Http && !is_standalone
     }

@@ -1,11 +1,11 @@
 //! The rules of `[redis]`.
 
 use super::RuleChecker;
-use crate::config::{Config, Discovery, Transport, error::nearest};
+use crate::config::{Discovery, Settings, Transport, error::nearest};
 
 impl RuleChecker<'_> {
     pub(super) fn check_redis_port(&mut self) {
-        let (Config { node, cluster, .. }, redis) = (self.config, self.redis);
+        let Settings { node, cluster, redis, .. } = self.config;
         if redis.listen.is_some() && node.transport == Transport::Http && cluster.discovery != Discovery::None {
             let message = "nodes that speak HTTP can't forward Redis commands: set node.transport to \"grpc\"";
             self.report("redis.listen", message);

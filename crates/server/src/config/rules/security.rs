@@ -3,14 +3,14 @@
 use std::net::SocketAddr;
 
 use super::{RuleChecker, is_loopback};
-use crate::config::{Config, Discovery, Transport};
+use crate::config::{Discovery, Settings, Transport};
 
 impl RuleChecker<'_> {
     pub(super) fn check_security(&mut self) {
         if !self.all_parsed(&["security"]) {
             return;
         }
-        let (Config { node, cluster, .. }, access) = (self.config, self.access);
+        let Settings { node, cluster, security: access, .. } = self.config;
         let files = [("security.cert", &access.cert), ("security.key", &access.key), ("security.ca", &access.ca)];
         let has_tls = files.iter().any(|(_, path)| path.is_some());
         for (key, _) in files.iter().filter(|(_, path)| has_tls && path.is_none()) {
@@ -43,14 +43,14 @@ impl RuleChecker<'_> {
         let name = node.name.as_deref().filter(|name| !name.contains(':')).unwrap_or("node");
         let bound = [node.peer, node.listen]
             .into_iter()
-            .chain(self.redis.listen)
+            .chain(self.config.redis.listen)
             .find(|it| !is_loopback(it) && !it.ip().is_unspecified());
         let host = node.advertise.clone().or(bound.map(|it| it.ip().to_string())).unwrap_or_else(|| "HOST".into());
         let mut text = ", or run this and add the output to the configuration:".to_owned();
         if !has_tls {
             text += &format!("\n    larder cert ca\n    larder cert node {name} --host {host},127.0.0.1");
         }
-        if self.access.tokens.is_empty() {
+        if self.config.security.tokens.is_empty() {
             text += "\n    larder cert token web --may read,write,lock";
         }
         text

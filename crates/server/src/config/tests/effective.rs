@@ -6,10 +6,10 @@ use super::*;
 fn printed_configuration_has_the_defaults_and_means_the_same() {
     let text = "[groups.a.origin]\nkind = 'http'\nurl = 'http://x/{key}'\n[groups.b]";
     let flags = ["node.name=7", "node.workers=7", "node.zone='a \"b\"'", "groups.a.origin.not_found_statuses=403,451"];
-    let config = DaemonConfig::parse(text, &overrides(&flags)).unwrap();
+    let config = Settings::parse(text, &overrides(&flags)).unwrap();
     let printed = config.effective_toml();
     assert!(printed.contains("capacity = \"256MiB\"\n") && printed.contains("follow_redirects = 0\n"), "{printed}");
-    assert_eq!(DaemonConfig::parse(&printed, &[]), Ok(config));
+    assert_eq!(Settings::parse(&printed, &[]), Ok(config));
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn printed_configuration_has_no_secret() {
     let text = settings.join("\n").replace("@@", secret);
     let mut flags = overrides(&Vec::from_iter(text.lines()));
     flags.push(Override::new("--set", "cluster.consul_token", secret));
-    for config in [DaemonConfig::parse(&text, &[]), DaemonConfig::parse("", &flags)] {
+    for config in [Settings::parse(&text, &[]), Settings::parse("", &flags)] {
         let printed = config.unwrap().effective_toml();
         assert!(!printed.contains(secret), "{printed}");
         let table: toml::Table = printed.parse().unwrap();
@@ -48,8 +48,21 @@ fn printed_configuration_has_no_secret() {
 #[test]
 fn negative_ttl_that_restates_its_default_is_a_live_change() {
     let [mut running, new] =
-        ["", "negative_ttl = '5s'"].map(|line| DaemonConfig::parse(&format!("[groups.g]\n{line}"), &[]).unwrap());
+        ["", "negative_ttl = '5s'"].map(|line| Settings::parse(&format!("[groups.g]\n{line}"), &[]).unwrap());
     assert!(running.take_live(&new).iter().map(|it| (&*it.key, it.live)).eq([("groups.g.negative_ttl", true)]));
-    assert!(running.restated_negative_ttls.contains("g"));
-    assert_eq!(DaemonConfig::parse(&new.effective_toml(), &[]), Ok(running));
+    assert!(running.groups["g"].is_negative_ttl_set);
+    assert_eq!(Settings::parse(&new.effective_toml(), &[]), Ok(running));
+}
+
+#[test]
+fn reload_reports_each_key_once_and_in_a_fixed_order() {
+    let origin = "groups.a.origin = { kind = 'http', url = 'http://x/{key}'";
+    let mut running = Settings::parse(&format!("{origin} }}\n[groups.b]"), &[]).unwrap();
+    let new = "console.mask_keys = true\nsecurity = { open_metrics = true, insecure = true }\nredis.prefixes = ['a']\n\
+               cluster = { dns_server = '127.0.0.1:53', name = 'c' }\nnode = { access_log = true, zone = 'z' }";
+    let new = format!("{new}\n{origin}, read_back = true }}\ngroups.b.negative_ttl = '1s'");
+    let differences = running.take_live(&Settings::parse(&new, &[]).unwrap());
+    let expected = "node.zone cluster.name security.insecure groups.b.negative_ttl groups.a.origin node.access_log \
+                    cluster.dns_server redis.prefixes security.open_metrics console.mask_keys";
+    assert_eq!(Vec::from_iter(differences.into_iter().map(|it| it.key)).join(" "), expected);
 }

@@ -4,9 +4,9 @@ use std::{ffi::OsString, os::unix::ffi::OsStringExt};
 
 use super::*;
 
-fn parse(text: &str, variables: &[&'static str], flags: &[&str]) -> Result<DaemonConfig, ValidationErrors> {
+fn parse(text: &str, variables: &[&'static str], flags: &[&str]) -> Result<Settings, ValidationErrors> {
     let pairs = variables.iter().map(|pair| pair.split_once('=').unwrap());
-    DaemonConfig::parse_from(
+    Settings::parse_from(
         None,
         text,
         &Vec::from_iter(pairs.map(|(name, value)| (name, value.into()))),
@@ -24,7 +24,7 @@ fn assert_same(text: &str, variables: &[&'static str], flags: &[&str]) {
 fn flags_beat_variables_which_beat_the_file() {
     let text = "[node]\nname = 'file'\nzone = 'file'\nworkers = 1";
     let variables = ["LARDER_NODE_NAME=variable", "LARDER_NODE_ZONE=variable", "LARDER_NODE_WORKERS="];
-    let node = parse(text, &variables, &["node.name=flag"]).unwrap().config.node;
+    let node = parse(text, &variables, &["node.name=flag"]).unwrap().node.frozen;
     assert_eq!((node.name.as_deref(), &*node.zone, node.workers), (Some("flag"), "variable", 1));
 }
 
@@ -37,7 +37,7 @@ fn variable_finds_its_group_or_adds_one() {
     let new_group = ["LARDER_GROUPS_B_ORIGIN_KIND=none", "LARDER_GROUPS_B_TTL=5m"];
     assert_same("[groups.a]", &new_group, &["groups.b.origin.kind=none", "groups.b.ttl=5m"]);
     let of_flag = parse("", &["LARDER_GROUPS_A_B_TTL=5m"], &["groups.a-b.policy=lru"]).unwrap();
-    assert!(of_flag.config.groups["a-b"].ttl.is_some());
+    assert!(of_flag.groups["a-b"].ttl.is_some());
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn error_names_the_variable() {
          LARDER_NODE_WORKERS: node.workers: expected a whole number from 0 to 1024, but found \"x\""
     );
     let binary = ["LARDER_NODE_ZONE", "LARDER_OTHER"].map(|name| (name, OsString::from_vec(vec![0xff])));
-    let errors = DaemonConfig::parse_from(None, "", &binary, &[]).unwrap_err();
+    let errors = Settings::parse_from(None, "", &binary, &[]).unwrap_err();
     assert_eq!(errors.to_string(), "LARDER_NODE_ZONE: node.zone: expected UTF-8 text");
 }
 

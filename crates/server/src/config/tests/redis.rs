@@ -4,8 +4,8 @@ use larder_core::store::Policy;
 
 use super::*;
 
-fn with_port(text: &str) -> Result<DaemonConfig, ValidationErrors> {
-    DaemonConfig::parse(text, &overrides(&["redis.listen=127.0.0.1:6379"]))
+fn with_port(text: &str) -> Result<Settings, ValidationErrors> {
+    Settings::parse(text, &overrides(&["redis.listen=127.0.0.1:6379"]))
 }
 
 #[test]
@@ -18,8 +18,8 @@ fn default_databases_have_no_origin() {
     ] {
         let daemon = with_port(text).unwrap();
         assert_eq!(daemon.redis.databases(), databases, "{text}");
-        assert!(databases.iter().all(|name| daemon.config.groups[*name].origin == OriginConfig::None), "{text}");
-        assert_eq!(DaemonConfig::parse(&daemon.effective_toml(), &[]), Ok(daemon));
+        assert!(databases.iter().all(|name| daemon.groups[*name].origin == OriginConfig::None), "{text}");
+        assert_eq!(Settings::parse(&daemon.effective_toml(), &[]), Ok(daemon));
     }
 }
 
@@ -27,7 +27,7 @@ fn default_databases_have_no_origin() {
 fn only_the_unset_keys_of_databases_get_other_defaults() {
     let text = "[redis]\ngroups = ['a', 'b']\nprefixes = ['c']\n\
                 [groups.a]\n[groups.b]\npolicy = 's3-fifo'\nmax_value = '1MiB'\n[groups.c]";
-    let groups = DaemonConfig::parse(text, &[]).unwrap().config.groups;
+    let groups = Settings::parse(text, &[]).unwrap().groups;
     let settings = Vec::from_iter(groups.values().map(|group| (group.policy, group.max_value >> 20)));
     assert_eq!(settings, [(Policy::Lru, 64), (Policy::S3Fifo, 1), (Policy::S3Fifo, 8)]);
 }

@@ -8,7 +8,7 @@ const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 #[test]
 fn listener_beyond_loopback_needs_both_a_certificate_and_a_token() {
-    let parse = |rest: &str| DaemonConfig::parse(&format!("[node]\npeer = '0.0.0.0:5274'\n{rest}"), &[]);
+    let parse = |rest: &str| Settings::parse(&format!("[node]\npeer = '0.0.0.0:5274'\n{rest}"), &[]);
     let commands = |rest: &str| parse(rest).unwrap_err().to_string().matches("larder cert").count();
     assert_eq!([commands(""), commands(TOKEN), commands(FILES)], [3, 2, 1]);
     assert!(parse(&format!("{FILES}{TOKEN}")).is_ok());
@@ -33,7 +33,7 @@ fn public_configuration_is_named_only_if_an_origin_in_it_has_a_secret() {
         (&sqlite, false),
     ] {
         std::fs::write(&file, format!("[groups.a.origin]\n{origin}")).unwrap();
-        let warnings = DaemonConfig::load(Some(file.path()), &[]).unwrap().security_warnings();
+        let warnings = Settings::load(Some(file.path()), &[]).unwrap().security_warnings();
         assert_eq!(warnings.iter().any(|warning| warning.contains("chmod o-r")), is_named, "{origin}");
     }
 }
@@ -49,7 +49,7 @@ fn config_without_security_refuses_to_drop_certificates_or_tokens() {
 fn token_and_its_sha256_are_the_same_and_the_secret_is_not_kept() {
     let hashed = TOKEN
         .replace("token = 'hunter2'", "sha256 = 'F52FBD32B2B3B86FF88EF6C490628285F482AF15DDCB29541F94BCF526A3F6C7'");
-    let [plain, hashed] = [TOKEN, &hashed].map(|text| DaemonConfig::parse(text, &[]).unwrap());
+    let [plain, hashed] = [TOKEN, &hashed].map(|text| Settings::parse(text, &[]).unwrap());
     assert_eq!(plain.security_settings(), hashed.security_settings());
     let flag: Override = "cluster.consul_token=hunter2".parse().unwrap();
     assert!(!format!("{plain:?} {flag:?}").contains("hunter2"));
@@ -82,7 +82,7 @@ fn mistakes_are_explained_without_quoting_a_secret() {
             "without \"none\"",
         ),
     ] {
-        let message = DaemonConfig::parse(&text, &[]).unwrap_err().to_string();
+        let message = Settings::parse(&text, &[]).unwrap_err().to_string();
         assert!(message.contains(expected) && !message.contains("hunter2"), "{text}\n{message}");
     }
 }
@@ -90,7 +90,7 @@ fn mistakes_are_explained_without_quoting_a_secret() {
 #[test]
 fn several_gossip_keys_are_an_array_or_separated_text() {
     for value in [format!("['none', '{KEY}']"), format!("none, {KEY}"), format!("none\n{KEY}\n")] {
-        let config = Config::parse("", &[Override::new("--set", "cluster.gossip_key", value)]).unwrap();
+        let config = Settings::parse("", &[Override::new("--set", "cluster.gossip_key", value)]).unwrap();
         assert_eq!(config.gossip_keys(), [None, Some(std::array::from_fn(|index| index as u8))]);
     }
 }

@@ -458,19 +458,11 @@ fn comma_separated(value: &Value) -> Option<Vec<Value>> {
 }
 
 /// A table that is parsed into a [`Section`].
-pub(crate) struct Nested<S> {
-    section: PhantomData<S>,
-    /// The table's other keys, which a section of their own reads.
-    rest: &'static [Key],
-}
+pub(crate) struct Nested<S>(PhantomData<S>);
 
 impl<S> Nested<S> {
     pub(crate) const fn new() -> Self {
-        Self { section: PhantomData, rest: &[] }
-    }
-
-    pub(crate) const fn beside<Rest: Section>() -> Self {
-        Self { section: PhantomData, rest: Rest::KEYS }
+        Self(PhantomData)
     }
 }
 
@@ -480,7 +472,7 @@ impl<S: Section> Describe for Nested<S> {
     }
 
     fn tables(&self) -> Vec<SubTable> {
-        vec![SubTable { suffix: "", variant: None, about: S::ABOUT, keys: [S::KEYS, self.rest].concat() }]
+        vec![SubTable { suffix: "", variant: None, about: S::ABOUT, keys: S::keys() }]
     }
 }
 
@@ -492,7 +484,7 @@ impl<S: Section> ValueKind for Nested<S> {
             errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
             return None;
         };
-        Reader::section_beside(self.rest, path, entry.location, table, errors)
+        Reader::section(path, entry.location, table, errors)
     }
 
     fn take_live(&self, old: &mut S, new: &S, differences: &mut Differences<'_>) {
@@ -500,7 +492,7 @@ impl<S: Section> ValueKind for Nested<S> {
     }
 
     fn show(&self, value: &Value) -> toml::Value {
-        show_table(&[S::KEYS, self.rest].concat(), value).into()
+        show_table(&S::keys(), value).into()
     }
 }
 
