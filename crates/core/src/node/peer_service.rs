@@ -159,7 +159,7 @@ impl PeerService for NodePeerService {
                     SlotReply::Consent(node.0.quorum.handle_takeover(&slots, within).await)
                 }
                 SlotCall::Held => {
-                    let (slots, in_transit) = node.0.ownership.held_and_in_transit(node.0.cluster.now());
+                    let (slots, in_transit) = node.0.ownership.claims().held_and_in_transit(node.0.cluster.now());
                     SlotReply::Held { slots, in_transit }
                 }
                 SlotCall::TookOver { view, slots } => {

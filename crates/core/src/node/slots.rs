@@ -55,8 +55,8 @@ impl Node {
     #[must_use]
     pub fn has_all_its_slots(&self) -> bool {
         !self.0.cluster.is_changing_view()
-            && !self.0.ownership.has_slots_to_claim_back()
-            && !self.0.ownership.has_unready_slots()
+            && !self.0.ownership.slots().has_slots_to_claim_back()
+            && !self.0.ownership.slots().has_unready_slots()
             && self.is_settled()
     }
 
@@ -79,7 +79,7 @@ impl Node {
     /// its keys, so it could serve values that they have overwritten, and acknowledge writes that they never see.
     pub fn stop_serving(&self) {
         self.0.cluster.contact().end();
-        self.0.ownership.notify_all();
+        self.0.ownership.signals.notify_all();
         self.stop_issuing_tickets();
     }
 

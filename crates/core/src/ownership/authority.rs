@@ -162,8 +162,8 @@ impl Authority {
     /// Saves the current proof for slots that this node is about to lose. Later proofs will show another owner.
     pub(crate) fn save_proof_for_lost_slots(&self, is_lost: impl Fn(Slot) -> bool) {
         let Some(until) = self.latest.load().as_ref().map(|proven| proven.until) else { return };
-        let lost = Slot::all().filter(|slot| is_lost(*slot) && self.exclusive_until(*slot) == Some(until));
-        self.ownership.set_proven_until(&lost.collect(), until);
+        let lost = Slot::all().filter(|slot| is_lost(*slot) && self.exclusive_until(*slot) == Some(until)).collect();
+        self.ownership.slots().set_proven_until(&lost, until);
     }
 
     /// Saves a proof for those of `slots` that a view took away while their proven release was in transit. `until` is
@@ -181,7 +181,9 @@ impl Authority {
                 && ownership.takeover_times(slot).1 >= Some(asked_at)
                 && ownership.proven_until(slot) < until
         });
-        ownership.set_proven_until(&late.collect(), until);
+        // The filter takes the lock too, so it must run first.
+        let late = late.collect();
+        ownership.slots().set_proven_until(&late, until);
     }
 
     /// Returns the subset of `slots` that this node can release with proof that no other node has been active for them.
@@ -215,8 +217,8 @@ impl Authority {
     /// Records that `member` has left the view. Unless it has released its slots in a drain, it may serve until its
     /// proof expires.
     pub(crate) fn note_removal(&self, member: &Member, now: Moment) {
-        let has_drained =
-            member.state == MemberState::Draining && !self.ownership.is_claiming_from(|from| *from == *member.name);
+        let has_drained = member.state == MemberState::Draining
+            && !self.ownership.claims().is_claiming_from(|from| *from == *member.name);
         if !has_drained && member.name != *self.cluster.name() {
             self.history.lock().removal = Some((member.name.clone(), now));
         }
@@ -351,7 +353,7 @@ impl Authority {
                 if before.as_ref().is_some_and(|before| now.since(before.sent) >= QUIET_PERIOD) {
                     // A peer that considered this node dead may have granted its locks by now. This node would not find
                     // out if it never saw that peer's view.
-                    self.ownership.extend_quiet(&Slot::all().collect(), now + QUIET_PERIOD);
+                    self.ownership.slots().extend_quiet(&Slot::all().collect(), now + QUIET_PERIOD);
                 }
                 self.history.lock().gap_ended_at = sent;
                 self.gaps.fetch_add(1, Ordering::AcqRel);

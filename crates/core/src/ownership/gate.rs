@@ -11,7 +11,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
-use super::{authority::Authority, shared::SlotOwnership, slots::SlotPhase};
+use super::{authority::Authority, phases::SlotPhase, shared::SlotOwnership};
 use crate::{
     Error, ErrorKind, Ring, View,
     cluster::{Cluster, KeyRoute},
@@ -95,7 +95,7 @@ impl SlotGate {
     /// Returns whether this node serves `slot` and expects no more entries from its previous owner.
     #[inline]
     pub(crate) fn is_settled_at(&self, slot: Slot) -> bool {
-        self.cluster.ring() == Ring::Groupcache || self.ownership.is_settled_at(slot)
+        self.cluster.ring() == Ring::Groupcache || self.ownership.phases.is_settled_at(slot)
     }
 
     /// Returns whether this node is active for all its slots in `view`.
@@ -105,7 +105,7 @@ impl SlotGate {
 
     /// Returns whether this node [has all its slots](Self::has_all_slots), and no member is still pushing entries to it.
     pub(crate) fn has_all_entries(&self, view: &View) -> bool {
-        self.has_all_slots(view) && self.ownership.receiving_from(|name| view.lists(name)).is_empty()
+        self.has_all_slots(view) && self.ownership.claims().receiving_from(|name| view.lists(name)).is_empty()
     }
 
     /// Waits until it is decided whether this node serves `slot`.
@@ -172,7 +172,8 @@ impl SlotGate {
     /// Returns whether no reconciliation is pending, and no claim to a member.
     pub(crate) fn is_settled(&self) -> bool {
         let view = self.cluster.view();
-        !self.ownership.is_reconciling() && !self.ownership.is_claiming_from(|from| view.lists(from))
+        !self.ownership.claims().reconciliation.is_pending()
+            && !self.ownership.claims().is_claiming_from(|from| view.lists(from))
     }
 
     pub(crate) fn stop_issuing_tickets(&self) {

@@ -2,21 +2,33 @@
 //!
 //! A node becomes active for a slot only after the previous owner has stopped serving it (C1 to C6).
 //!
-//! - `state.rs`: the state machine of one slot.
-//! - `slots.rs`, `node_names.rs`: compact storage for the states of all slots.
-//! - `table/`, `outcomes.rs`: transitions on sets of slots, and their results.
-//! - `window.rs`: how long a previous owner's entries are accepted.
-//! - `reconciliation.rs`: the members that must reply before this node serves requests.
-//! - `shared/`: [`SlotOwnership`], which shares the table between threads.
-//! - `authority.rs`: [`Authority`], the registry's proof of ownership.
-//! - `gate.rs`: [`SlotGate`], which tells a request whether to go on, wait or go elsewhere.
+//! ```text
+//! SlotGate              tells a request whether to go on, wait or go elsewhere
+//! ├ Authority           the registry's proof of ownership
+//! └ SlotOwnership       shares the parts below between threads
+//!   ├ PublishedPhases   each slot's phase, which requests read without a lock
+//!   ├ ClaimSignals      wakes waiting requests, and the task that sends claims
+//!   ├ HandoffQueue      the released slots whose entries have yet to be pushed
+//!   └ ClaimTable        the transitions of sets of slots, under one lock (table/, window.rs)
+//!     ├ Reconciliation  the members that must reply before this node serves requests
+//!     ├ NodeNames       short IDs for the peers
+//!     └ SlotStates      all slots' entries and their indexes (slots.rs, holdings.rs, quiet.rs, recovery.rs)
+//!       └ SlotEntry     one slot's timers and flags, and its state machine, SlotState
+//! ```
 
 mod authority;
+mod entry;
 mod gate;
+mod handoff_queue;
+mod holdings;
 mod node_names;
 mod outcomes;
+mod phases;
+mod quiet;
 mod reconciliation;
+mod recovery;
 mod shared;
+mod signals;
 mod slots;
 mod state;
 mod table;
@@ -27,9 +39,10 @@ mod window;
 pub(crate) use self::{
     authority::{AcceptedProof, Authority},
     gate::{AUTHORITY_WAIT, MembershipCheck, SlotGate},
+    handoff_queue::Handoff,
     outcomes::{ClaimProgress, PurgeExemptions, ReconcileOutcome, ReleaseOutcome},
+    phases::SlotPhase,
     shared::SlotOwnership,
-    slots::SlotPhase,
     table::{CLAIM_WAIT, HANDOFF_TIME},
-    window::{HANDOFF_HOLD_MAX, Handoff, RelayRoute},
+    window::{HANDOFF_HOLD_MAX, RelayRoute},
 };

@@ -22,7 +22,7 @@ const TOTAL_WAIT_MAX: Duration = CLAIM_WAIT.saturating_mul(2);
 
 /// The reconciliations that are blocking this node's requests.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
-pub(super) struct Reconciliation {
+pub(crate) struct Reconciliation {
     /// The members that have not replied yet.
     awaited: BTreeMap<Arc<str>, AwaitedMember>,
     /// When requests started waiting.
@@ -66,12 +66,12 @@ impl Reconciliation {
     }
 
     /// Returns whether requests are waiting for any member.
-    pub(super) fn is_pending(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         !self.awaited.is_empty()
     }
 
     /// Returns whether this node took its slots without a claim and has not served them yet.
-    pub(super) fn is_starting(&self) -> bool {
+    pub(crate) fn is_starting(&self) -> bool {
         self.is_starting
     }
 
@@ -81,12 +81,12 @@ impl Reconciliation {
     }
 
     /// Takes the members that the caller must now query.
-    pub(super) fn take_unsent(&mut self) -> Vec<Arc<str>> {
+    pub(crate) fn take_unsent(&mut self) -> Vec<Arc<str>> {
         std::mem::take(&mut self.unsent)
     }
 
     /// Returns the round that `member` must reply to, or `None` if no reply is awaited.
-    pub(super) fn pending_round(&self, member: &str) -> Option<u32> {
+    pub(crate) fn pending_round(&self, member: &str) -> Option<u32> {
         self.awaited.get(member).map(|awaited| awaited.round)
     }
 
@@ -116,7 +116,7 @@ impl Reconciliation {
     }
 
     /// Takes the members that timed out, to be retried in the background.
-    pub(super) fn take_late(&mut self) -> Vec<Arc<str>> {
+    pub(crate) fn take_late(&mut self) -> Vec<Arc<str>> {
         std::mem::take(&mut self.late)
     }
 

@@ -4,7 +4,8 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
-    slots::{HandoffStage, SlotEntry},
+    entry::{HandoffStage, SlotEntry},
+    shared::SlotOwnership,
     state::SlotRole,
     table::{CLAIM_WAIT, ClaimTable},
 };
@@ -13,13 +14,6 @@ use crate::{
     placement::{Slot, SlotSet},
 };
 
-/// The default for `Node::limit_handoffs`: about ten seconds on a gigabit link. Entries beyond the limit are fetched
-/// on demand.
-pub(crate) const HANDOFF_LEN_MAX: usize = 1 << 30;
-
-/// How long to wait for the claimer's confirmation. It normally takes milliseconds, but can be lost.
-pub(crate) const CONFIRM_WAIT: Duration = Duration::from_millis(200);
-
 /// How long a new owner may refuse to pass a slot on while it receives entries that have no origin to reload from. This
 /// allows about 200 MB on a gigabit link. The next owner's writes wait meanwhile. Entries that arrive after the slot
 /// has moved on are forwarded.
@@ -27,17 +21,6 @@ pub(crate) const HANDOFF_HOLD_MAX: Duration = Duration::from_secs(2);
 
 /// How long requests wait for a slot that this node is asking back from a node that may still pin it.
 const RETURN_WAIT: Duration = HANDOFF_HOLD_MAX.saturating_add(CLAIM_WAIT);
-
-/// A pending transfer of the slots that were released to one claim.
-pub(crate) struct Handoff {
-    /// The claimer's name.
-    pub(crate) to: Arc<str>,
-    pub(crate) term: Version,
-    pub(crate) slots: SlotSet,
-    /// When to start pushing: on the claimer's confirmation, or after a timeout if that is lost. The claimer would
-    /// reject earlier pushes.
-    pub(crate) starts_at: Moment,
-}
 
 /// Where to forward a slot's cached entries. Needed when a third node takes the slot from this one while the previous
 /// owner is still sending them.
@@ -52,43 +35,34 @@ pub(crate) struct RelayRoute {
     pub(crate) outbound_term: Version,
 }
 
-impl ClaimTable {
-    /// Returns whether any handoff window is open.
-    pub(crate) fn has_open_handoff_window(&self) -> bool {
-        !self.slots.handoff_windows.is_empty()
-    }
-
-    /// Returns the terms of all open handoff windows.
-    pub(crate) fn open_terms(&self) -> BTreeSet<Version> {
-        self.slots
-            .entries(&self.slots.handoff_windows.union_where(|_| true))
-            .filter_map(|(entry, _)| Some(entry.open_window()?.term))
-            .collect()
-    }
-
+/// The questions that requests ask. Outside a window, those that every miss or write asks take no lock.
+impl SlotOwnership {
     /// Returns the previous owner that may still send this node entries for `slot`, and the term (claim version) under
     /// which it gave up the slot. `None` once the time for sending is over.
     pub(crate) fn handoff_source(&self, slot: Slot, now: Moment) -> Option<(Arc<str>, Version)> {
-        let window = self.slots.get(slot).handoff().filter(|window| now < window.until)?;
-        Some((self.nodes.name(window.from), window.term))
-    }
-
-    /// Returns the nodes that handed `slots` to this node, or `None` if any slot came without a handoff or has
-    /// been resumed since. Its releaser may have left long ago then.
-    pub(crate) fn releasers(&self, slots: &SlotSet) -> Option<BTreeSet<Arc<str>>> {
-        let window = |entry: &SlotEntry| entry.handoff().filter(|window| entry.held_term() == Some(window.term));
-        self.slots.entries(slots).map(|(entry, _)| Some(self.nodes.name(window(entry)?.from))).collect()
+        let claims = self.phases.is_warming(slot).then(|| self.claims())?;
+        let window = claims.slots.get(slot).handoff().filter(|window| now < window.until)?;
+        Some((claims.nodes.name(window.from), window.term))
     }
 
     /// Returns the term (claim version) under which the previous owner may still send entries for `slot`. This node may
     /// be storing those entries or forwarding them to a later owner.
     pub(crate) fn open_term(&self, slot: Slot, now: Moment) -> Option<Version> {
-        self.slots.get(slot).open_window().filter(|window| now < window.until).map(|window| window.term)
+        let slots = self.phases.is_warming(slot).then(|| self.slots())?;
+        slots.get(slot).open_window().filter(|window| now < window.until).map(|window| window.term)
+    }
+
+    /// Returns the terms of all open handoff windows.
+    pub(crate) fn open_terms(&self) -> BTreeSet<Version> {
+        let slots = self.slots();
+        let open = slots.handoff_windows.union_where(|_| true);
+        slots.entries(&open).filter_map(|(entry, _)| Some(entry.open_window()?.term)).collect()
     }
 
     /// Returns the route for relaying entries if `slot` moved on before its handoff finished.
     pub(crate) fn relay_route(&self, slot: Slot, now: Moment) -> Option<RelayRoute> {
-        let entry = self.slots.get(slot);
+        let claims = self.phases.is_warming(slot).then(|| self.claims())?;
+        let entry = claims.slots.get(slot);
         let window = entry.open_window().filter(|window| now < window.until)?;
         let to = match *entry.state.role() {
             SlotRole::Released { to } | SlotRole::GaveUp { from: to, to: None } => to,
@@ -98,25 +72,43 @@ impl ClaimTable {
             _ => return None,
         };
         let (outbound_term, _) = entry.retained?;
-        let (from, to) = (self.nodes.name(window.from), self.nodes.name(to));
+        let (from, to) = (claims.nodes.name(window.from), claims.nodes.name(to));
         Some(RelayRoute { from, inbound_term: window.term, to, outbound_term })
     }
 
     /// Returns those of `slots` that this node last released under `term`, and has not regained since.
     pub(crate) fn released_under(&self, slots: &SlotSet, term: Version) -> SlotSet {
-        self.slots.matching(slots, |entry| entry.retained.is_some_and(|(known_term, _)| known_term == term))
+        self.slots().matching(slots, |entry| entry.is_released_under(term))
     }
 
     /// Returns whether this node accepts cached entries for `slot` from `from`. That node must have given up the slot
     /// under `term`, its time for sending must not be over, and the local stores must be ready.
     pub(crate) fn accepts_handoff(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
-        let entry = self.slots.get(slot);
-        entry.published == entry.phase() && entry.pending_purges == 0 && self.was_released_by(slot, from, term, now)
+        let claims = self.claims();
+        let entry = claims.slots.get(slot);
+        entry.published == entry.phase() && entry.pending_purges == 0 && claims.was_released_by(slot, from, term, now)
+    }
+
+    /// Stops accepting entries for `slot` from its previous owner.
+    pub(crate) fn close_window(&self, slot: Slot) {
+        let (slots, mut claims) = ([slot].into_iter().collect(), self.claims());
+        claims.slots.change_all(&slots, |_, entry| entry.handoff_window = None);
+        claims.publish(&slots);
+    }
+}
+
+impl ClaimTable {
+    /// Returns the nodes that handed `slots` to this node, or `None` if any slot came without a handoff or has
+    /// been resumed since. Its releaser may have left long ago then.
+    pub(crate) fn releasers(&self, slots: &SlotSet) -> Option<BTreeSet<Arc<str>>> {
+        let window = |entry: &SlotEntry| entry.handoff().filter(|window| entry.held_term() == Some(window.term));
+        self.slots.entries(slots).map(|(entry, _)| Some(self.nodes.name(window(entry)?.from))).collect()
     }
 
     /// Returns whether `from` has recently released `slot` to this node under `term`.
     pub(crate) fn was_released_by(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
-        self.handoff_source(slot, now).is_some_and(|(source, known_term)| *source == *from && known_term == term)
+        let window = self.slots.get(slot).handoff().filter(|window| now < window.until);
+        window.is_some_and(|window| **self.nodes.name_ref(window.from) == *from && window.term == term)
     }
 
     /// Makes this node refuse to give up `slots` before `until`, because their entries are still arriving. Affects only
@@ -129,9 +121,8 @@ impl ClaimTable {
         });
     }
 
-    /// Records that the previous owner pushes no more entries of the `slots` that it released under `term`. Returns the
-    /// affected slots.
-    pub(crate) fn end_handoff(&mut self, slots: &SlotSet, term: Version, is_complete: bool) -> SlotSet {
+    /// Records that the previous owner pushes no more entries of the `slots` that it released under `term`.
+    pub(crate) fn end_handoff(&mut self, slots: &SlotSet, term: Version, is_complete: bool) {
         let mut ended = SlotSet::default();
         self.slots.change_all(slots, |slots, entry| {
             let window = entry.handoff_window.as_mut();
@@ -140,7 +131,11 @@ impl ClaimTable {
                 ended = ended.union(slots);
             }
         });
-        ended
+        if is_complete {
+            // Only the flag may change. The phase of a slot must not be published before its purge has ended.
+            self.phases.stop_warming(&ended);
+        }
+        self.signals.notify_waiters();
     }
 
     /// Returns the slots whose previous owner `is_chosen` and has yet to report the end of its handoff.
@@ -153,16 +148,18 @@ impl ClaimTable {
 
     /// Records that this node has finished pushing the `slots` that it released under `term`.
     pub(crate) fn end_push(&mut self, slots: &SlotSet, term: Version) {
-        self.slots.change_all(&self.released_under(slots, term), |_, entry| entry.is_pushing = false);
+        self.slots.change_all(slots, |_, entry| entry.is_pushing &= !entry.is_released_under(term));
     }
 
     /// Records that this node has no more values without an origin to push for the `slots` that it released under
     /// `term`. It may now claim those that it [expects back](Self::expect_back).
     pub(crate) fn allow_return(&mut self, slots: &SlotSet, term: Version, now: Moment) {
-        self.slots.change_all(&self.released_under(slots, term), |_, entry| {
+        let released = self.slots.matching(slots, |entry| entry.is_released_under(term));
+        self.slots.change_all(&released, |_, entry| {
             entry.delays_return = false;
             entry.grace_until = entry.grace_until.map(|until| until.min(now + RETURN_WAIT));
         });
+        self.signals.work.notify_one();
     }
 
     /// Returns those of `slots` that this node [expects back](Self::expect_back) but must not claim yet.
@@ -195,18 +192,19 @@ impl ClaimTable {
                 expected = expected.union(slots);
             }
         });
+        self.publish(&expected);
         expected
     }
 
-    /// Stops accepting entries for `slot` from its previous owner.
-    pub(crate) fn close_window(&mut self, slot: Slot) {
-        self.slots.change_all(&[slot].into_iter().collect(), |_, entry| entry.handoff_window = None);
-    }
-
-    /// Closes expired handoff windows and returns their slots.
-    pub(crate) fn close_expired_windows(&mut self, now: Moment) -> SlotSet {
+    /// Closes expired handoff windows and returns their slots. If that closes the last one, calls `all_warm` before
+    /// another can open.
+    pub(crate) fn close_expired_windows(&mut self, now: Moment, all_warm: impl FnOnce()) -> SlotSet {
         let warm = self.slots.handoff_windows.union_where(|until| *until <= now);
         self.slots.change_all(&warm, |_, entry| entry.handoff_window = None);
+        if !warm.is_empty() && self.slots.handoff_windows.is_empty() {
+            all_warm();
+        }
+        self.publish(&warm);
         warm
     }
 }
@@ -224,22 +222,22 @@ mod tests {
         Version::new(HybridTime::from_bits(number), 1)
     }
 
-    /// Returns the table of node `b` after it took `slots` from `a` under term 2.
-    fn taken_over(slots: &SlotSet) -> ClaimTable {
-        let mut b = ClaimTable::new(&"b".into());
-        b.gain(slots, |_| Some("a".into()), version(2), Moment::default(), false);
-        b.handle_response(
+    /// Returns the state of node `b` after it took `slots` from `a` under term 2.
+    fn taken_over(slots: &SlotSet) -> SlotOwnership {
+        let b = SlotOwnership::new(&"b".into());
+        b.claims().gain(slots, |_| Some("a".into()), version(2), Moment::default(), false);
+        b.claims().handle_response(
             &"a".into(),
             version(2),
             vec![(slots.clone(), ClaimResponse::Released { was_active: true })],
             version(3),
             Moment::default(),
         );
-        b.publish(slots, |_, _, _| ());
+        b.claims().publish(slots);
         b
     }
 
-    fn claimed_by(b: &mut ClaimTable, claimer: &str, slots: &SlotSet, term: u64) -> SlotSet {
+    fn claimed_by(b: &SlotOwnership, claimer: &str, slots: &SlotSet, term: u64) -> SlotSet {
         let claim = SlotsClaim {
             term: version(term),
             last_active_term: Version::ZERO,
@@ -255,10 +253,10 @@ mod tests {
     fn entries_of_a_moved_slot_are_relayed_until_the_window_closes() {
         let slots: SlotSet = Slot::all().take(3).collect();
         let (slot, now) = (Slot::all().next().expect("a slot"), Moment::default());
-        let mut b = taken_over(&slots);
+        let b = taken_over(&slots);
         assert!(b.accepts_handoff(slot, "a", version(2), now) && b.relay_route(slot, now).is_none());
-        assert_eq!(claimed_by(&mut b, "c", &slots, 5), slots);
-        let route = |b: &ClaimTable, now| {
+        assert_eq!(claimed_by(&b, "c", &slots, 5), slots);
+        let route = |b: &SlotOwnership, now| {
             let RelayRoute { from, inbound_term, to, outbound_term } = b.relay_route(slot, now)?;
             Some((from.to_string(), inbound_term, to.to_string(), outbound_term))
         };
@@ -270,9 +268,9 @@ mod tests {
             Some(version(2)),
             "a write that raced with the claim still leaves a tombstone"
         );
-        b.claim_back(|_| false, version(6), now);
+        b.claims().claim_back(|_| false, version(6), now);
         assert_eq!(route(&b, now), expected);
-        b.lose(&slots, now, std::time::Duration::ZERO);
+        b.claims().lose(&slots, now, std::time::Duration::ZERO);
         assert_eq!(route(&b, now), expected);
         assert_eq!(route(&b, now + HANDOFF_TIME), None);
     }
@@ -281,9 +279,9 @@ mod tests {
     #[test]
     fn release_under_a_new_term_starts_a_new_handoff() {
         let slots: SlotSet = Slot::all().take(3).collect();
-        let mut b = taken_over(&slots);
-        assert_eq!(claimed_by(&mut b, "c", &slots, 5), slots);
-        assert!(claimed_by(&mut b, "c", &slots, 5).is_empty(), "it is the same claim");
-        assert_eq!(claimed_by(&mut b, "c", &slots, 7), slots);
+        let b = taken_over(&slots);
+        assert_eq!(claimed_by(&b, "c", &slots, 5), slots);
+        assert!(claimed_by(&b, "c", &slots, 5).is_empty(), "it is the same claim");
+        assert_eq!(claimed_by(&b, "c", &slots, 7), slots);
     }
 }

@@ -48,7 +48,8 @@ impl Replication {
 
     /// Waits until this node has the records of all slots that it holds or is about to receive.
     pub(crate) async fn wait_until_recovered(&self) {
-        let is_recovering = || self.ownership.has_claims_in_flight() || !self.ownership.unrecovered().is_empty();
+        let is_recovering =
+            || !self.ownership.claims().in_flight.is_empty() || !self.ownership.slots().unrecovered().is_empty();
         while !self.groups.writing_behind().is_empty() && is_recovering() {
             sleep(RETRY_DELAY).await;
         }

@@ -34,7 +34,7 @@ impl Replication {
     }
 
     async fn maintain_records(&self) {
-        let (mut recoveries, mut claims, mut has_new_work) = (JoinSet::new(), self.ownership.changes(), true);
+        let (mut recoveries, mut claims, mut has_new_work) = (JoinSet::new(), self.ownership.signals.changes(), true);
         loop {
             if std::mem::take(&mut has_new_work) {
                 self.recoverer

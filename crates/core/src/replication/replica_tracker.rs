@@ -181,7 +181,7 @@ impl ReplicaTracker {
         progress.groups.remove(group);
         progress.groups_opened += 1;
         drop(progress);
-        self.ownership.reset_recovered();
+        self.ownership.slots().reset_recovered();
     }
 
     /// Marks `slots` as recovered in `groups`, for as long as this node holds each slot under the given term.
@@ -312,7 +312,7 @@ impl ReplicaTracker {
     /// Waits until a condition on the record or claim state holds. The caller must apply its own timeout.
     pub(crate) async fn wait_for_records(&self, condition: impl Fn() -> bool) {
         loop {
-            let (mut recovered, mut claims) = (self.changed.subscribe(), self.ownership.changes());
+            let (mut recovered, mut claims) = (self.changed.subscribe(), self.ownership.signals.changes());
             if condition() {
                 return;
             }
@@ -326,11 +326,11 @@ impl ReplicaTracker {
 
     /// Returns whether this node is active for every slot that it owns in `view` and has recovered their records.
     pub(super) fn has_all_records(&self, view: &View) -> bool {
-        let recovered = self.ownership.recovered();
+        let recovered = self.ownership.slots().recovered();
         // This full scan runs once per view, and again after more slots are recovered.
         recovered.len() >= view.owned_slot_count()
             && Slot::all().all(|slot| recovered.contains(slot) || !view.is_mine(slot, &[]))
-            && self.ownership.unrecovered().is_empty()
+            && self.ownership.slots().unrecovered().is_empty()
     }
 
     /// Returns whether this node has all records of its slots, each with a replica on a member of `view`.

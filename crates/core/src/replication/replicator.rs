@@ -480,7 +480,7 @@ impl Replicator {
             if !self.tracker.is_settled(view.number()) || seen_complete == Some((view.number(), generation)) {
                 continue;
             }
-            let recovered = self.ownership.recovered();
+            let recovered = self.ownership.slots().recovered();
             if stand_ins.0 != Some(view.number()) {
                 let owned = Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
                 let Some(computed) = slots_by_stand_in(&view, owned).await else { continue };

@@ -73,7 +73,7 @@ impl Quorum {
                     self.forfeit(round.slots_at_risk()).await;
                 }
                 if cluster.confirm_quorum(sent) {
-                    ownership.notify_all();
+                    ownership.signals.notify_all();
                 }
                 *self.expiry.lock() = Some(sent + QUORUM_TTL);
                 (trying_since, interval) = (None, RENEWAL_INTERVAL);
@@ -83,7 +83,7 @@ impl Quorum {
                     Ok(()) => tracing::info!("this node reaches enough members to serve"),
                     Err(error) => tracing::warn!("{}", error.message()),
                 }
-                ownership.notify_all();
+                ownership.signals.notify_all();
             }
             if is_confirmed {
                 round.wait_for_all(start + interval).await;
@@ -126,12 +126,12 @@ impl Quorum {
             let _view_stays = cluster.begin_view_change();
             let (view, term) = (cluster.view(), cluster.next_version());
             let stand_in = |slot: Slot| view.stand_in(slot, &[]).map(|member| member.name.clone());
-            ownership.forfeit(&slots, stand_in, term, cluster.now());
+            ownership.claims().forfeit(&slots, stand_in, term, cluster.now());
             write_behind.forfeit_records(&slots, term);
             locks.forfeit_locks(&slots);
         }
         groups.drop_slots(slots.clone()).await;
-        ownership.mark_purged(&slots);
+        ownership.claims().mark_purged(&slots);
     }
 
     /// Returns those of `slots` that this node may take without a release. It must have been claiming them since before
@@ -168,7 +168,7 @@ impl Quorum {
         }
         let free = slots.difference(&tally.in_use);
         // The previous owner may have granted locks for long after the claim began.
-        ownership.restart_quiet(&free, cluster.now());
+        ownership.slots().restart_quiet(&free, cluster.now());
         free
     }
 
@@ -190,7 +190,7 @@ impl Quorum {
 
     /// Answers [`SlotCall::TakeOver`].
     pub(crate) async fn handle_takeover(&self, slots: &SlotSet, within: Duration) -> Consent {
-        let in_use = self.node.ownership.renounce_unless_in_use(slots, self.node.cluster.now());
+        let in_use = self.node.ownership.claims().renounce_unless_in_use(slots, self.node.cluster.now());
         self.consent(slots.difference(&in_use), in_use, within).await
     }
 

@@ -91,8 +91,8 @@ impl HandoffReceiver {
         slots: &SlotSet,
         is_complete: bool,
     ) -> Result<SlotReply, Error> {
-        let is_early = !self.ownership.awaiting_response(slots, from, term).is_empty();
-        self.ownership.end_handoff(slots, term, is_complete);
+        let is_early = !self.ownership.claims().awaiting_response(slots, from, term).is_empty();
+        self.ownership.claims().end_handoff(slots, term, is_complete);
         self.groups.all().iter().for_each(|group| group.handoff().report_losses());
         if is_early {
             return Err(Error::new(ErrorKind::OwnerUnreachable, "the release has not arrived yet: try again"));
@@ -104,7 +104,7 @@ impl HandoffReceiver {
     pub(crate) async fn wait_for_entries(&self, slots: &SlotSet, silence_max: Duration) {
         let has_entries = |ownership: &SlotOwnership| {
             let view = self.cluster.view();
-            ownership.receiving_from(|name| view.peer(name).is_some()).is_disjoint(slots)
+            ownership.claims().receiving_from(|name| view.peer(name).is_some()).is_disjoint(slots)
         };
         let mut since = Instant::now();
         while timeout_at(since + silence_max, self.ownership.wait_until(has_entries)).await.is_err() {

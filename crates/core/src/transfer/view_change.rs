@@ -34,18 +34,19 @@ impl ViewChanger {
         let Self { cluster, ownership, .. } = self;
         let (view, now, known) = (cluster.view(), cluster.now(), cluster.known_members());
         if cluster.needs_quorum() {
-            ownership.require_consent();
+            ownership.claims().require_consent();
         }
-        let owned = ownership.lose_unowned_slots(|slot| view.is_mine(slot, &[]), |_| false, now, Duration::ZERO);
+        let owned = Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
+        let owned = ownership.claims().lose_unowned_slots(&owned, |_| false, now, Duration::ZERO);
         // Ask for each slot from the member that would have served it while this node was down (C1).
         let stand_in = |slot| view.stand_in(slot, &[]).map(|member| member.name.clone());
         let previous = |slot| if cluster.uses_claims() { stand_in(slot) } else { None };
         // Members with zero weight never own keys.
         let others = || view.peers().map(|peer| peer.member()).filter(|member| member.weight > 0);
         if cluster.uses_claims() && view.is_serving() && !others().any(Member::takes_keys) {
-            ownership.start_reconciliation(others().map(|member| member.name.clone()), true, now);
+            ownership.claims().start_reconciliation(others().map(|member| member.name.clone()), true, now);
         }
-        ownership.gain(&owned, previous, cluster.next_version(), now, true);
+        ownership.claims().gain(&owned, previous, cluster.next_version(), now, true);
         // Existing members may have served any slot, for example if they saw all their peers as joining.
         let existing = known.record_view(view.members(), ServingStatus::NotYet, now).all;
         for name in existing.into_iter().filter(|name| name != cluster.name()) {
@@ -76,16 +77,16 @@ impl ViewChanger {
         let grace = if self.cluster.uses_claims() && allows_grace { self.groups.hot_lease() } else { Duration::ZERO };
         self.authority.save_proof_for_lost_slots(|slot| !new.is_mine(slot, &[]));
         let is_member = |name: &str| new.lists(name);
+        let owned: SlotSet = Slot::all().filter(|slot| new.is_mine(*slot, &[])).collect();
         if allows_grace {
-            ownership.resume(|slot| new.is_mine(slot, &[]), || self.cluster.next_version(), self.cluster.now());
+            ownership.claims().resume(&owned, || self.cluster.next_version(), self.cluster.now());
         } else {
-            ownership.forbid_resuming();
+            ownership.slots().forbid_resuming();
         }
-        let mut gained =
-            ownership.lose_unowned_slots(|slot| new.is_mine(slot, &[]), is_member, self.cluster.now(), grace);
+        let mut gained = ownership.claims().lose_unowned_slots(&owned, is_member, self.cluster.now(), grace);
         if self.groups.any_lacks_origin() && is_enabled(Rule::H1Back) {
             let (term, now) = (self.cluster.next_version(), self.cluster.now());
-            gained = gained.difference(&ownership.expect_back(&gained, is_member, term, now));
+            gained = gained.difference(&ownership.claims().expect_back(&gained, is_member, term, now));
         }
         // Fetches that start after this line see the new view. Earlier ones are dealt with per group below.
         self.cluster.publish_view(&new);
@@ -103,7 +104,7 @@ impl ViewChanger {
                 group.cache().drop_unowned_entries(&new);
             }
         }
-        ownership.keep_intact(kept.intact);
+        ownership.claims().keep_intact(kept.intact);
         self.gain_slots(&gained, &old);
         self.finish_view_change(&new, &newcomers);
         Ok(())
@@ -150,7 +151,7 @@ impl ViewChanger {
         let has_others = self.cluster.uses_claims() && view.has_peers();
         self.cluster.contact().set_has_peers(has_others, now);
         // Notify even if no slot has moved.
-        self.ownership.notify_all();
+        self.ownership.signals.notify_all();
         if view.has_duplicate_name() {
             // Peers now send invalidations to the other process with this name, so copies cached here would go stale.
             // Keep only the entries of slots that this node still holds, which that process will ask for.
@@ -167,7 +168,7 @@ impl ViewChanger {
     fn gain_slots(&self, slots: &SlotSet, old: &View) {
         let (ownership, now) = (&self.ownership, self.cluster.now());
         if !self.cluster.uses_claims() {
-            return ownership.gain(slots, |_| None, self.cluster.next_version(), now, false);
+            return ownership.claims().gain(slots, |_| None, self.cluster.next_version(), now, false);
         }
         let (new, reports) = (self.cluster.view(), self.cluster.known_members().reported_holders(now));
         let holder = |slot| reports.iter().find(|(_, slots)| slots.contains(slot)).map(|(name, _)| name.clone());
@@ -183,14 +184,9 @@ impl ViewChanger {
         let other_owner = |slot| owner(slot).filter(|owner| owner != self.cluster.name());
         let has_other_holder = |slot: &Slot| owner(*slot).as_ref() != old.owner(*slot, &[]).map(|member| &member.name);
         let distrusted: SlotSet = slots.iter().filter(has_other_holder).collect();
-        ownership.gain(
-            &slots.difference(&inherited).difference(&distrusted),
-            other_owner,
-            self.cluster.next_version(),
-            now,
-            false,
-        );
-        ownership.gain_distrusted(&distrusted, other_owner, self.cluster.next_version(), now);
+        let trusted = slots.difference(&inherited).difference(&distrusted);
+        ownership.claims().gain(&trusted, other_owner, self.cluster.next_version(), now, false);
+        ownership.claims().gain_distrusted(&distrusted, other_owner, self.cluster.next_version(), now);
         if inherited.is_empty() {
             return;
         }
@@ -199,25 +195,20 @@ impl ViewChanger {
         if self.cluster.former_address().is_some() {
             // The other incarnation took over the name and lost it again. It may still be running and have the latest
             // values.
-            return ownership.gain(
-                &inherited,
-                |_| Some(self.cluster.name().clone()),
-                self.cluster.next_version(),
-                now,
-                false,
-            );
+            let own_name = |_| Some(self.cluster.name().clone());
+            return ownership.claims().gain(&inherited, own_name, self.cluster.next_version(), now, false);
         }
         // This process has just started, usually because the other one died. As after any start, ask for each slot from
         // the member that would have served it meanwhile (C1).
         let stand_in = |slot| old.stand_in(slot, &[]).map(|member| member.name.clone());
-        ownership.gain(&inherited, stand_in, self.cluster.next_version(), now, true);
+        ownership.claims().gain(&inherited, stand_in, self.cluster.next_version(), now, true);
     }
 
     /// Counts and remembers the members that a view change removed.
     fn record_departures(&self, old: &View, new: &View, now: Moment) {
         let has_owners = |view: &View| view.members().iter().any(Member::takes_keys);
         if has_owners(old) && !has_owners(new) {
-            self.ownership.expect_earlier_locks();
+            self.ownership.claims().expect_earlier_locks();
         }
         self.cluster.record_departures(old, new, now, |member| self.authority.note_removal(member, now));
     }

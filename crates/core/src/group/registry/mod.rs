@@ -112,7 +112,7 @@ impl GroupRegistry {
         drop(groups);
         self.notify_group_opened();
         // Wake the background task to fetch the group's invalidation marks.
-        self.ownership.work.notify_one();
+        self.ownership.signals.work.notify_one();
         Ok(group)
     }
 

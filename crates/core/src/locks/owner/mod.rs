@@ -293,7 +293,7 @@ impl LockOwner {
     /// Discards what this node remembers of the locks in `slots`, which it is about to gain. Their quiet period starts
     /// first, or a release in between would tell the claimer that no lock is held.
     pub(crate) fn forget_locks(&self, slots: &SlotSet) {
-        self.ownership.extend_quiet(slots, self.cluster.now() + QUIET_PERIOD);
+        self.ownership.slots().extend_quiet(slots, self.cluster.now() + QUIET_PERIOD);
         self.discard_locks(|slot| slots.contains(slot));
     }
 
@@ -312,7 +312,7 @@ impl LockOwner {
         let (held, omitted, last_expiry) = state.table.export(slots, now, len_max, bytes_left);
         carried.floor = state.table.fences().latest();
         // Under the same lock, because an import replaces the quiet period with the locks.
-        let (quiet, quiet_until) = self.ownership.quiet_slots(slots, now);
+        let (quiet, quiet_until) = self.ownership.slots().quiet_slots(slots, now);
         drop(state);
         carried.held.extend(held);
         let mut until = now + carried.quiet_left;
@@ -338,8 +338,8 @@ impl LockOwner {
         let quiet_until = now + (*quiet_left).min(QUIET_PERIOD * 2);
         let mut state = self.state.lock();
         state.table.fences().observe(*floor);
-        self.ownership.cancel_quiet(slots);
-        self.ownership.extend_quiet(&quiet.intersection(slots), quiet_until);
+        self.ownership.slots().cancel_quiet(slots);
+        self.ownership.slots().extend_quiet(&quiet.intersection(slots), quiet_until);
         for lock in held {
             let slot = slot_of(&lock.name);
             if slots.contains(slot) {

@@ -142,7 +142,7 @@ impl LockOwner {
         }
         *last_survey = Some(Instant::now());
         if self.is_in_first_run() && self.cluster.peek_view().number() == view.number() {
-            self.ownership.end_quiet_begun_by(&unused, asked_at);
+            self.ownership.slots().end_quiet_begun_by(&unused, asked_at);
         }
     }
 
@@ -156,7 +156,7 @@ impl LockOwner {
             return;
         }
         if let Some(expiry) = earlier.latest_expiry(view.peers().map(|peer| &peer.member().name)) {
-            self.ownership.shorten_quiet(expiry, now);
+            self.ownership.slots().shorten_quiet(expiry, now);
         }
     }
 
@@ -171,7 +171,7 @@ impl LockOwner {
     /// Declares that this is the cluster's first start.
     pub(crate) fn vouch_for_locks(&self) {
         self.earlier.lock().is_first_start = true;
-        self.ownership.assume_no_locks();
+        self.ownership.claims().assume_no_locks();
     }
 
     /// Declares how long locks granted by this node's previous incarnations may still be held.

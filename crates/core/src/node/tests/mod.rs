@@ -56,8 +56,8 @@ async fn claim_newly_acquired_slots(unblock: std::sync::mpsc::Sender<()>) {
     // Let the leases of any earlier incarnation expire.
     tokio::time::advance(b.0.groups.hot_lease()).await;
     // Allow early reads, which forces a purge of the stores when the claim is answered.
-    b.0.ownership.mark_late_claims(|_| true, b.0.cluster.now());
-    let (a, claim) = b.0.ownership.claims_to_send().pop().expect("it claims its slots");
+    b.0.ownership.claims().mark_late_claims(|_| true, b.0.cluster.now());
+    let (a, claim) = b.0.ownership.claims().claims_to_send().pop().expect("it claims its slots");
     let mut keys = (0..).filter_map(|number: u32| Key::new(number.to_string()).ok());
     let key = keys.find(|key| claim.slots.contains(Slot::of("g", key.as_bytes()))).expect("one of its keys");
     let remembered = |idempotency_key: &str| PastWrite {
@@ -84,7 +84,7 @@ async fn claim_newly_acquired_slots(unblock: std::sync::mpsc::Sender<()>) {
     assert!(answers.iter().all(|(_, answer)| is_refused(answer)), "its stores may hold stale entries: {answers:?}");
     drop(unblock);
     answered.await;
-    b.0.ownership.end_handoff(&claim.slots, claim.term, true);
+    b.0.ownership.claims().end_handoff(&claim.slots, claim.term, true);
     let next = SlotsClaim { term: b.0.cluster.next_version(), ..claim };
     let (answers, passed_on) = b.0.releaser.handle_claim(&a, &next);
     assert_eq!(answers, [(next.slots, ClaimResponse::Released { was_active: true })]);
@@ -154,7 +154,7 @@ async fn failure_of_a_departed_member_is_forgotten_when_the_claim_ends() {
 #[tokio::test(start_paused = true)]
 async fn late_response_to_an_earlier_claim_leaves_the_guards_of_a_later_one() {
     let b = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "b", &["a", "b"]);
-    let (a, claim) = b.0.ownership.claims_to_send().pop().expect("it claims its slots");
+    let (a, claim) = b.0.ownership.claims().claims_to_send().pop().expect("it claims its slots");
     let mut keys = (0..).filter_map(|number: u32| Key::new(number.to_string()).ok());
     let key = keys.find(|key| claim.slots.contains(Slot::of("g", key.as_bytes()))).expect("one of its keys");
     let carried = ReleasedState { guards: vec![("g".into(), key.clone())], ..ReleasedState::default() };
@@ -174,7 +174,8 @@ async fn claim_that_is_redirected_in_a_circle_ends() {
         tokio::spawn(member.clone().claim_slots());
     }
     sleep(HANDOFF_TIME).await;
-    for (_, claim) in d.0.ownership.claims_to_send() {
+    let claims = d.0.ownership.claims().claims_to_send();
+    for (_, claim) in claims {
         for (member, next) in [(&a, &b), (&b, &c), (&c, &a)] {
             let earlier = SlotsClaim { term: Version::new(HybridTime::from_bits(1), 1), ..claim.clone() };
             let (answers, _) = member.0.releaser.handle_claim(next.name(), &earlier);
@@ -182,7 +183,7 @@ async fn claim_that_is_redirected_in_a_circle_ends() {
         }
     }
     // A claim from a node's start times out, so make these ordinary ones.
-    d.0.ownership.wait_for_listed_holders(&Slot::all().collect());
+    d.0.ownership.slots().wait_for_listed_holders(&Slot::all().collect());
     tokio::spawn(d.clone().claim_slots());
     sleep(HANDOFF_TIME).await;
     assert!(d.has_all_its_slots());
@@ -193,7 +194,7 @@ async fn claim_that_is_redirected_in_a_circle_ends() {
 async fn slot_whose_locks_were_forgotten_is_released_with_a_quiet_period() {
     let a = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "a", &["a"]);
     let (slots, mut carried, mut room) = (Slot::all().collect(), CarriedLocks::default(), usize::MAX);
-    a.0.ownership.assume_no_locks();
+    a.0.ownership.claims().assume_no_locks();
     a.0.locks.forget_locks(&slots);
     a.0.locks.export_locks(&slots, &mut room, &mut carried);
     assert_eq!((carried.quiet.len(), carried.quiet_left), (slots.len(), QUIET_PERIOD));

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{CLAIM_WAIT, ClaimTable, HANDOFF_TIME};
+use super::ClaimTable;
 use crate::{
     Moment, Version,
     ownership::state::SlotRole,
@@ -11,10 +11,6 @@ use crate::{
 };
 
 impl ClaimTable {
-    pub(crate) fn has_claims_in_flight(&self) -> bool {
-        !self.in_flight.is_empty()
-    }
-
     /// Returns the slots that this node holds, and the slots that may still be on their way from it to a new owner. The
     /// second set covers unconfirmed releases. It also covers very recent ones, because the new owner may have answered
     /// the same question just before it got the slots.
@@ -25,20 +21,15 @@ impl ClaimTable {
         if self.reconciliation.is_starting() {
             // A starting node has served nothing yet, so it reports only slots that were released to it
             // (`reconciliation.rs`).
-            return (self.acquired_by_release(self.held()), SlotSet::default());
+            return (self.slots.acquired_by_release(&self.slots.held), SlotSet::default());
         }
         let released = self.slots.retained.union_where(|_| true);
         let in_transit = self.slots.matching(&released, |entry| entry.state.is_in_transit());
         let claimed = self.slots.claims.union_where(|claim| !claim.request.is_polite);
         let regained = self.slots.matching(&claimed, |entry| entry.is_unreleased);
         // A slot that this node has given up regaining may still have a write at the origin.
-        let in_transit = in_transit.union(&self.abandoned());
-        (self.held().union(&regained), in_transit.union(&self.just_released(now)))
-    }
-
-    /// Returns the slots that this node has released within the time that a search for their holder takes.
-    pub(crate) fn just_released(&self, now: Moment) -> SlotSet {
-        self.slots.retained.union_where(|until| now + HANDOFF_TIME < *until + CLAIM_WAIT)
+        let in_transit = in_transit.union(&self.slots.abandoned());
+        (self.slots.held.union(&regained), in_transit.union(&self.slots.just_released(now)))
     }
 
     /// Returns the slots that this node has released without a confirmation, except those that went to `member`.
@@ -50,76 +41,58 @@ impl ClaimTable {
         })
     }
 
-    /// Returns the slots that this node has served and never released, but has given up regaining.
-    pub(crate) fn abandoned(&self) -> SlotSet {
-        self.slots.matching(&Slot::all().collect(), |entry| {
-            entry.is_unreleased && matches!(entry.state.role(), SlotRole::GaveUp { to: None, .. })
-        })
-    }
-
-    /// Returns the subset of `slots` that a previous owner recently released to this node.
-    pub(crate) fn acquired_by_release(&self, slots: &SlotSet) -> SlotSet {
-        self.slots.matching(slots, |entry| entry.handoff().is_some())
-    }
-
-    /// Treats `slots` as newly acquired under `term`, so that this node fetches their write-behind records from its
-    /// peers again. Skips slots that still accept entries from a previous owner. Returns the affected slots. Their
-    /// requests wait until the slots are [purged](Self::mark_purged) and [published](Self::publish).
-    pub(crate) fn renew(&mut self, slots: &SlotSet, term: Version) -> SlotSet {
-        let renewed = slots.intersection(self.served()).difference(&self.acquired_by_release(slots));
-        self.slots.change_all(&renewed, |_, entry| {
-            entry.renewal = Some((term, entry.acquired_term()));
-            entry.state.renew(term);
-            entry.pending_purges += 1;
-        });
-        self.block_requests(&renewed);
-        renewed
-    }
-
-    /// Records that whichever node holds `slots` may have served them on the other side of a network partition. Its
-    /// cached entries may then be stale, and its list of locks may be incomplete (H2, C4).
-    ///
-    /// The other side may have granted locks until `now`, so the quiet period starts over. A claim-back has not even
-    /// started one:
-    ///
-    /// 1. `b` replaces the paused `a`, and grants a lock. `a` returns, and `b` starts to claim the slot from it.
-    /// 2. This node claims the slot back from `b`, which redirects it to `a`.
-    /// 3. `a` releases the slot with a list that lacks the lock.
-    pub(crate) fn distrust(&mut self, slots: &SlotSet, now: Moment) {
-        self.extend_quiet(&slots.difference(self.held()), now + QUIET_PERIOD);
-        self.distrust_after_timeout(slots);
-    }
-
-    /// Like [`distrust`](Self::distrust), for claims whose target did not respond. The quiet period that began with the
-    /// claim covers that node's locks, so it is kept but not extended.
-    pub(crate) fn distrust_after_timeout(&mut self, slots: &SlotSet) {
-        self.slots.change_all(slots, |_, entry| entry.distrust_holder());
+    /// Starts claiming `slots` from nodes that served them although this node's view named another owner. Flags those
+    /// nodes' entries as possibly stale under the same lock, so that no claim is answered in between.
+    pub(crate) fn gain_distrusted(
+        &mut self,
+        slots: &SlotSet,
+        holder: impl Fn(Slot) -> Option<Arc<str>>,
+        term: Version,
+        now: Moment,
+    ) {
+        self.gain_unpublished(slots, holder, term, now, false);
+        self.slots.distrust(slots, now);
+        self.publish(slots);
     }
 
     /// Redirects the pending claims of `slots` to `holder`, and returns the redirected slots.
     pub(crate) fn redirect(&mut self, slots: &SlotSet, holder: &Arc<str>, now: Moment) -> SlotSet {
-        let (holder, mut redirected) = (self.nodes.id(holder), SlotSet::default());
-        self.slots.change_all(slots, |slots, entry| {
-            if entry.state.redirect(holder) {
+        let holder = self.nodes.id(holder);
+        self.slots.change_some(slots, |entry| {
+            let is_redirected = entry.state.redirect(holder);
+            if is_redirected {
                 // The holder may have granted leases and locks until now.
                 entry.gained_at = now;
                 entry.quiet_until = entry.quiet_until.max(now + QUIET_PERIOD);
-                redirected = redirected.union(slots);
             }
-        });
-        redirected
+            is_redirected
+        })
     }
 
     /// Redirects the pending claims of `slots` to a member that released them and knows where they went. Returns the
     /// redirected slots.
     pub(crate) fn follow_trail(&mut self, slots: &SlotSet, releaser: &Arc<str>) -> SlotSet {
-        let (releaser, mut followed) = (self.nodes.id(releaser), SlotSet::default());
-        self.slots.change_all(slots, |slots, entry| {
-            if entry.state.follow_trail(releaser) {
-                followed = followed.union(slots);
-            }
-        });
-        followed
+        let releaser = self.nodes.id(releaser);
+        self.slots.change_some(slots, |entry| entry.state.follow_trail(releaser))
+    }
+
+    /// Returns those of `slots` for which a release by `from` under `term` would take effect.
+    pub(crate) fn awaiting_response(&mut self, slots: &SlotSet, from: &Arc<str>, term: Version) -> SlotSet {
+        let from = self.nodes.id(from);
+        self.slots.matching(slots, |entry| {
+            entry.state.pending_request().is_some_and(|(target, request)| (target, request.term) == (from, term))
+                || entry.state.has_abandoned(from, term)
+        })
+    }
+
+    /// Returns the slots whose pending claim goes to a node that `is_chosen`.
+    pub(crate) fn claimed_from(&self, is_chosen: impl Fn(&str) -> bool) -> SlotSet {
+        self.slots_with_claim_where(|_, from| is_chosen(from))
+    }
+
+    /// Returns the slots with a pending claim that is not from this node's start, selected by when they were gained.
+    pub(crate) fn claimed_after_start(&self, is_chosen: impl Fn(Moment) -> bool) -> SlotSet {
+        self.slots_with_claim_where(|claim, _| !claim.is_first && is_chosen(claim.gained_at))
     }
 
     /// Returns the slots whose claims have timed out. The first claim after a start waits for `lease`. Other claims
@@ -131,12 +104,19 @@ impl ClaimTable {
         })
     }
 
-    /// Takes over those of `slots` that are still waiting for a response, and returns them.
-    pub(crate) fn give_up(&mut self, slots: &SlotSet) -> SlotSet {
-        let given_up = self.slots_with_claim_where(|_, _| true).intersection(slots);
-        self.slots.change_all(&given_up, |_, entry| {
+    /// Stops waiting for a response to the claims for `slots` and makes them active.
+    ///
+    /// Returns the nodes that may still be serving them, each with its slots. A node's first claims are left out, or
+    /// every static cluster would distrust its slots after starting node by node.
+    pub(crate) fn activate_unanswered_claims(&mut self, slots: &SlotSet) -> Vec<(Arc<str>, SlotSet)> {
+        let later = self.slots.claims.iter().filter(|(claim, _)| !claim.is_first);
+        let asked: Vec<_> = later.map(|(claim, slots)| (self.nodes.name(claim.from), slots.clone())).collect();
+        let activated = self.slots_with_claim_where(|_, _| true).intersection(slots);
+        self.slots.change_all(&activated, |_, entry| {
             entry.state.take_over();
         });
-        given_up
+        self.publish(&activated);
+        let taken = asked.into_iter().map(|(holder, slots)| (holder, slots.intersection(&activated)));
+        taken.filter(|(_, slots)| !slots.is_empty()).collect()
     }
 }

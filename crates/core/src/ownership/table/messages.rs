@@ -7,8 +7,9 @@ use crate::{
     Moment, Version,
     message::{ClaimResponse, SlotsClaim},
     ownership::{
+        entry::{HandoffStage, HandoffWindow},
         outcomes::{ClaimProgress, ReleaseOutcome},
-        slots::{HandoffStage, HandoffWindow, SlotPhase},
+        phases::SlotPhase,
         state::{ClaimDecision, ClaimRequest, ClaimStep, NodeId, SlotRole},
     },
     placement::SlotSet,
@@ -38,10 +39,15 @@ impl ClaimTable {
     }
 
     /// Handles a peer's claim and returns the response for each slot.
-    pub(crate) fn handle_claim(&mut self, claimer: &Arc<str>, asked: &SlotsClaim, now: Moment) -> ReleaseOutcome {
+    pub(in crate::ownership) fn handle_claim(
+        &mut self,
+        claimer: &Arc<str>,
+        asked: &SlotsClaim,
+        now: Moment,
+    ) -> ReleaseOutcome {
         let claimer = self.nodes.id(claimer);
         let SlotsClaim { term, last_active_term, redirected_by, is_polite, slots } = asked;
-        let redirected_by = redirected_by.as_ref().map(|(name, given_up)| (self.nodes.id(name), *given_up));
+        let redirected_by = redirected_by.as_ref().map(|(name, waiver)| (self.nodes.id(name), *waiver));
         let request =
             ClaimRequest { term: *term, last_active_term: *last_active_term, redirected_by, is_polite: *is_polite };
         let mut answers: BTreeMap<ClaimDecision, SlotSet> = BTreeMap::new();
@@ -119,7 +125,8 @@ impl ClaimTable {
     }
 
     /// Handles the response of `from` to the claim with `term`. `fresh` must be greater than every known term,
-    /// including those in the response.
+    /// including those in the response. The caller must purge stale entries and then [publish](Self::publish) the newly
+    /// active slots.
     pub(crate) fn handle_response(
         &mut self,
         from: &Arc<str>,
@@ -208,19 +215,19 @@ impl ClaimTable {
 
     /// Handles the claimer's confirmation that it stored the state sent with the release. Returns the newly confirmed
     /// slots.
-    pub(crate) fn handle_confirm(&mut self, claimer: &Arc<str>, term: Version, slots: &SlotSet) -> SlotSet {
-        let (claimer, mut confirmed) = (self.nodes.id(claimer), SlotSet::default());
-        self.slots.change_all(slots, |slots, entry| {
-            if entry.state.handle_confirm(claimer, term) {
-                confirmed = confirmed.union(slots);
-            }
-        });
-        confirmed
+    pub(in crate::ownership) fn handle_confirm(
+        &mut self,
+        claimer: &Arc<str>,
+        term: Version,
+        slots: &SlotSet,
+    ) -> SlotSet {
+        let claimer = self.nodes.id(claimer);
+        self.slots.change_some(slots, |entry| entry.state.handle_confirm(claimer, term))
     }
 
     fn to_claim_message(&self, request: ClaimRequest, slots: SlotSet) -> SlotsClaim {
         let ClaimRequest { term, last_active_term, redirected_by, is_polite } = request;
-        let redirected_by = redirected_by.map(|(node, given_up)| (self.nodes.name(node), given_up));
+        let redirected_by = redirected_by.map(|(node, waiver)| (self.nodes.name(node), waiver));
         SlotsClaim { term, last_active_term, redirected_by, is_polite, slots }
     }
 

@@ -28,7 +28,8 @@ impl Recoverer {
     fn slots_released_by(&self, id: u64, from: &str) -> SlotSet {
         let (slots, now) =
             (self.with_recovery(id, |recovery| recovery.slots.pairs()).unwrap_or_default(), self.cluster.now());
-        let was_released = |(slot, term): &(Slot, Version)| self.ownership.was_released_by(*slot, from, *term, now);
+        let was_released =
+            |(slot, term): &(Slot, Version)| self.ownership.claims().was_released_by(*slot, from, *term, now);
         slots.iter().filter(|pair| was_released(pair)).map(|(slot, _)| *slot).collect()
     }
 

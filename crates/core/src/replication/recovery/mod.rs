@@ -146,7 +146,8 @@ impl Recoverer {
         if let (Some(only), None) = (peers.next(), peers.next()) {
             self.lone_member.get_or_init(|| only.member().name.clone());
         }
-        let (held, groups) = (SlotsByTerm::from_pairs(self.ownership.unrecovered()), self.groups.writing_behind());
+        let unrecovered = self.ownership.slots().unrecovered();
+        let (held, groups) = (SlotsByTerm::from_pairs(unrecovered), self.groups.writing_behind());
         // Recovery is per group, so it must wait until a group is open (B6).
         if held.is_empty() || groups.is_empty() {
             return Vec::new();
@@ -154,7 +155,7 @@ impl Recoverer {
         // A journal without a member list is new and may have replaced a lost one.
         let trusts_journal = self.history.has_same_static_peers(self.cluster.name(), view) || !is_enabled(Rule::B6);
         // A static node's slots arrive from their stand-ins at different times, but all belong to its startup.
-        let from_start = if trusts_journal { self.ownership.held_since_start() } else { SlotSet::default() };
+        let from_start = if trusts_journal { self.ownership.slots().held_since_start() } else { SlotSet::default() };
         let mut recoveries = self.recoveries.lock();
         let batches = self.unrecovered_batches(&groups, &held, &from_start, &recoveries);
         self.publish_recovered_slots(held.clone());
@@ -186,12 +187,13 @@ impl Recoverer {
         let departed = self.history.departed();
         // A journal without an ID cannot tell which of the names in it was this node's.
         let lists_former_name = !self.history.had_id() && !was_listed && !self.history.is_static();
+        let releasers = self.ownership.claims().releasers(&slots.all());
         let mut candidates = SourceCandidates {
             present: member_names(view),
             remembered: self.tracker.records.members().into_iter().flatten().collect(),
             previous: self.history.unseen_members(),
             departed,
-            releasers: self.ownership.releasers(&slots.all()),
+            releasers,
             required: BTreeSet::new(),
             named: BTreeSet::new(),
             missing_max: if is_trusted_restart {
@@ -240,10 +242,11 @@ impl Recoverer {
         let (groups_opened, groups) = (self.tracker.groups_opened(), self.groups.writing_behind());
         let without =
             |slots: SlotsByTerm, group: &Group| slots.difference(&self.tracker.unrecovered(group.name(), &slots).1);
-        self.ownership.mark_recovered(&groups.iter().fold(slots, without).pairs());
+        let recovered = groups.iter().fold(slots, without).pairs();
+        self.ownership.slots().mark_recovered(&recovered);
         if self.tracker.groups_opened() != groups_opened {
             // A group was opened in the meantime and may still lack records.
-            self.ownership.reset_recovered();
+            self.ownership.slots().reset_recovered();
             self.tracker.work.notify_one();
         }
     }
@@ -252,7 +255,7 @@ impl Recoverer {
     async fn run_recovery(self: Arc<Self>, id: u64) {
         let (mut fetches, mut last_view) = (FuturesUnordered::new(), None);
         loop {
-            let (mut changed, mut claims) = (self.tracker.changed.subscribe(), self.ownership.changes());
+            let (mut changed, mut claims) = (self.tracker.changed.subscribe(), self.ownership.signals.changes());
             let view = self.cluster.view();
             let next_step = |recovery: &mut Recovery| {
                 let Recovery { sources, is_forced, .. } = recovery;
@@ -299,7 +302,8 @@ impl Recoverer {
 
     /// Returns the slots of a recovery that this node is still active for.
     fn recovering_slots(&self, id: u64) -> SlotSet {
-        self.with_recovery(id, |recovery| self.ownership.still_held(&recovery.slots.pairs())).unwrap_or_default()
+        self.with_recovery(id, |recovery| self.ownership.slots().still_held(&recovery.slots.pairs()))
+            .unwrap_or_default()
     }
 
     /// Takes ownership of the recovered records and starts flushing them.
@@ -314,18 +318,18 @@ impl Recoverer {
         for group in &groups {
             self.adopt_group_records(group, &terms, age_check).await?;
         }
-        let held = self.ownership.still_held(&terms);
+        let held = self.ownership.slots().still_held(&terms);
         for group in &groups {
             let take_up = async {
                 // Skip slots that were lost and regained. Their newer recovery must check the records first.
-                let held = Arc::new(self.ownership.still_held(&terms));
+                let held = Arc::new(self.ownership.slots().still_held(&terms));
                 self.tracker.records.take_up_in(group.name(), held).await
             };
             self.tracker.call_journal_in_order(take_up).await?;
         }
         // A peer may have claimed a slot before the journal queued its records, so stop those flushes again.
         self.tracker.stop_flushing_inactive_slots(&held);
-        let slots = slots.intersection(&self.ownership.still_held(&terms));
+        let slots = slots.intersection(&self.ownership.slots().still_held(&terms));
         // Under one lock, or `start_recoveries` could find the slots neither recovered nor being recovered.
         let mut recoveries = self.recoveries.lock();
         recoveries.retain(|recovery| recovery.id != id);
@@ -343,7 +347,8 @@ impl Recoverer {
         age_check: &AgeCheck,
     ) -> Result<(), Error> {
         let records = &self.tracker.records;
-        let (held, horizon) = (Arc::new(self.ownership.still_held(terms)), records.horizon(group.name()));
+        let held = Arc::new(self.ownership.slots().still_held(terms));
+        let horizon = records.horizon(group.name());
         let is_too_old = |Record { id, holder, .. }: &Record| {
             age_check.is_too_old(id, holder, records.newest_version(&id.place).unwrap_or_default(), horizon)
         };
@@ -353,7 +358,7 @@ impl Recoverer {
             let Some(last) = page.last() else { return Ok(()) };
             after = Some(last.id.clone());
             // A slot may have moved during the disk read. Its records here are then the next owner's replicas.
-            let still_held = self.ownership.still_held(terms);
+            let still_held = self.ownership.slots().still_held(terms);
             page.retain(|record| still_held.contains(record.id.place.slot));
             let (old, page): (Vec<Record>, Vec<Record>) = page.into_iter().partition(is_too_old);
             if !old.is_empty() {
@@ -372,7 +377,7 @@ impl Recoverer {
             let replicas = page.into_iter().filter(|record| record.holder != Holder::Owner);
             let adopt = async {
                 // A slot may also have moved while dead letters were stored.
-                let still_held = self.ownership.still_held(terms);
+                let still_held = self.ownership.slots().still_held(terms);
                 let ids: Vec<_> = replicas.map(|it| it.id).filter(|id| still_held.contains(id.place.slot)).collect();
                 if ids.is_empty() { Ok(()) } else { records.hold(ids, Holder::Owner).await }
             };
@@ -434,7 +439,7 @@ impl Recoverer {
             return self.pending_cleanup.lock().extend(finished);
         }
         for FinishedRecovery { sources: members, groups, slots } in finished {
-            let slots = self.ownership.still_held(&slots.pairs());
+            let slots = self.ownership.slots().still_held(&slots.pairs());
             if slots.is_empty() {
                 continue;
             }

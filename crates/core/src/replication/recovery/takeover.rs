@@ -50,7 +50,7 @@ impl Recoverer {
         let (mut slots, mut without) = (SlotSet::default(), BTreeSet::new());
         for recovery in self.recoveries.lock().iter_mut() {
             // Skip slots that have moved. Their new owners are told which members are missing.
-            let held = self.ownership.still_held(&recovery.slots.pairs());
+            let held = self.ownership.slots().still_held(&recovery.slots.pairs());
             if !held.is_empty() {
                 visit(recovery);
                 slots = slots.union(&held);

@@ -130,7 +130,7 @@ impl ReplicaServer {
         let records = records.into_iter().map(assemble).collect::<Result<Vec<_>, Error>>()?;
         let slots: Vec<Slot> = records.iter().map(|record| record.id.place.slot).collect();
         let appended = async {
-            if self.ownership.is_active_for_any(&slots.iter().copied().collect()) {
+            if self.ownership.slots().is_active_for_any(&slots.iter().copied().collect()) {
                 return Err(slot_active_error());
             }
             for RecordKey { group, slot, .. } in records.iter().map(|record| &record.id.place) {
@@ -167,7 +167,7 @@ impl ReplicaServer {
         slots: SlotSet,
         after: FetchCursor,
     ) -> Result<RecordsReply, Error> {
-        if self.ownership.is_active_for_any(&slots) {
+        if self.ownership.slots().is_active_for_any(&slots) {
             return Err(slot_active_error());
         }
         let slots = Arc::new(slots);
@@ -231,7 +231,7 @@ impl ReplicaServer {
         loop {
             let page = self.tracker.records.records(group.clone(), slots.clone(), after, RECORDS_LEN).await?;
             // Check on every page: if the slots returned during the disk read, this node owns their records again.
-            if self.ownership.is_active_for_any(&slots) {
+            if self.ownership.slots().is_active_for_any(&slots) {
                 return Err(slot_active_error());
             }
             let Some(last) = page.last() else {
@@ -258,8 +258,9 @@ impl ReplicaServer {
 
     /// Makes a journal `call` if none of `slots` is active. If they become active, their recovery is queued after it.
     async fn unless_active<F: Future>(&self, slots: &SlotSet, call: impl FnOnce() -> F) -> Result<F::Output, Error> {
-        let checked =
-            async { if self.ownership.is_active_for_any(slots) { Err(slot_active_error()) } else { Ok(call().await) } };
+        let checked = async {
+            if self.ownership.slots().is_active_for_any(slots) { Err(slot_active_error()) } else { Ok(call().await) }
+        };
         self.tracker.call_journal_in_order(checked).await
     }
 
@@ -315,7 +316,7 @@ impl ReplicaServer {
         }
         // Read the recovered slots first. Recovery forgets which member has a slot's replicas before it marks the slot
         // as recovered, so this order never reports an outdated holder.
-        let recovered = self.ownership.recovered();
+        let recovered = self.ownership.slots().recovered();
         self.tracker.coverage.covered_by(requester).intersection(&recovered)
     }
 }

@@ -64,18 +64,19 @@ impl Claimer {
             // Older releases reject the question.
             is_complete &= !matches!(reply, Err(PeerError::Unreachable { .. } | PeerError::TimedOut));
             let Ok(SlotReply::Held { slots: held, in_transit }) = reply else { continue };
+            let now = self.cluster.now();
             if self.cluster.was_partitioned_from(&member) && !self.cluster.needs_quorum() {
-                self.ownership.distrust(&held.union(&in_transit).intersection(&missing), self.cluster.now());
+                self.ownership.slots().distrust(&held.union(&in_transit).intersection(&missing), now);
             }
-            missing =
-                missing.difference(&self.ownership.redirect(&held.intersection(&missing), &member, self.cluster.now()));
+            missing = missing.difference(&self.ownership.claims().redirect(&held.intersection(&missing), &member, now));
             if !in_transit.is_disjoint(&missing) {
                 trails.push((member, in_transit));
             }
         }
         // As a last resort, ask the members that have just released the slots. They may point to a dead node.
         for (releaser, in_transit) in trails {
-            missing = missing.difference(&self.ownership.follow_trail(&in_transit.intersection(&missing), &releaser));
+            let followed = self.ownership.claims().follow_trail(&in_transit.intersection(&missing), &releaser);
+            missing = missing.difference(&followed);
         }
         let undecided = if is_complete { SlotSet::default() } else { self.awaiting_silent_members(&missing) };
         HolderSearch { found: slots.difference(&missing), undecided }
@@ -87,7 +88,7 @@ impl Claimer {
         // Strong groups on a silent holder have dropped their entries after the handoff time.
         let wait = if self.authority.uses_proofs() { HANDOFF_TIME + SILENT_MEMBER_WAIT } else { SILENT_MEMBER_WAIT };
         let is_waiting = |gained_at: Moment| now < gained_at + wait;
-        self.ownership.claimed_after_start(is_waiting).intersection(slots)
+        self.ownership.claims().claimed_after_start(is_waiting).intersection(slots)
     }
 
     /// Returns the slots whose claims have waited too long for the previous owner.
@@ -100,13 +101,13 @@ impl Claimer {
             let wait = if is_unresponsive { lease } else { lease.max(DISAGREEMENT_WAIT) };
             view.peer(name).is_none().then_some(wait)
         };
-        self.ownership.overdue(wait, lease, self.cluster.now())
+        self.ownership.claims().overdue(wait, lease, self.cluster.now())
     }
 
     /// Returns the slots that this node is claiming from a member that has drained and left. That member has passed
     /// them on, or never had them.
     pub(crate) fn claims_on_drained_members(&self) -> SlotSet {
-        self.ownership.claimed_from(|name| self.cluster.known_members().has_drained(name))
+        self.ownership.claims().claimed_from(|name| self.cluster.known_members().has_drained(name))
     }
 
     /// Searches for the holders of the [overdue](Self::overdue_claims) and the
@@ -116,14 +117,14 @@ impl Claimer {
         let ownership = &self.ownership;
         let is_waited_for = |name: &Arc<str>| {
             self.cluster.known_members().claim_failure(name).is_some()
-                && ownership.is_claiming_from(|from| from == &**name)
+                && ownership.claims().is_claiming_from(|from| from == &**name)
         };
         // Decided once, because a member that responds during the search has still not been asked.
         let skipped: Vec<Arc<str>> =
             self.cluster.view().peers().map(|peer| peer.member().name.clone()).filter(is_waited_for).collect();
         let is_skipped = |name: &str| skipped.iter().any(|skipped| **skipped == *name);
         if !self.cluster.needs_quorum() {
-            ownership.distrust_after_timeout(&overdue.difference(&misdirected));
+            ownership.slots().distrust_after_timeout(&overdue.difference(&misdirected));
         }
         let HolderSearch { found, undecided } = self.find_holders(&overdue.union(&misdirected), is_skipped).await;
         let mut waiting =
@@ -139,7 +140,8 @@ impl Claimer {
         }
         // Check again, since a response or a new view may have arrived during the search.
         let due = overdue.difference(&waiting).intersection(&self.overdue_claims());
-        for (holder, slots) in ownership.activate_unanswered_claims(&due) {
+        let taken = ownership.claims().activate_unanswered_claims(&due);
+        for (holder, slots) in taken {
             if !self.cluster.needs_quorum() {
                 self.cluster.known_members().record_takeover(&holder, &slots);
             }

@@ -25,7 +25,7 @@ impl Claimer {
             let is_trusted = |slot: &Slot| !self.authority.uses_proofs() || proven.contains(*slot);
             self.locks.import_locks(&heard.iter().filter(is_trusted).collect(), locks, now);
         }
-        self.ownership.mark_release_proven(&proven.intersection(slots), now);
+        self.ownership.slots().mark_release_proven(&proven.intersection(slots), now);
     }
 
     /// Imports the leases and idempotency results of slots that this node is about to hold (C2).

@@ -83,7 +83,7 @@ impl Claimer {
                     // This must precede any redirect, or the holder could hand off its stale entries first (H2).
                     let distrusted = carried.distrusted.difference(&self.ownership.unclaimed());
                     let now = self.cluster.now();
-                    self.ownership.distrust(&distrusted, now);
+                    self.ownership.slots().distrust(&distrusted, now);
                     // The responder may have served these slots until just now, and the holder does not know its
                     // leases.
                     self.ownership.inherit_leases(&distrusted, now + self.groups.hot_lease());
@@ -127,19 +127,19 @@ impl Claimer {
             |name: &str| self.cluster.known_members().claim_failure(name) == Some(ContactFailure::Unreachable);
         let is_unavailable =
             |name: &str| view.peer(name).is_none_or(|peer| !peer.is_admitted()) || is_unreachable(name);
-        let claimed = self.ownership.claim_back(is_unavailable, self.cluster.next_version(), now);
+        let claimed = self.ownership.claims().claim_back(is_unavailable, self.cluster.next_version(), now);
         if !claimed.is_empty() {
             tracing::info!(slots = claimed.len(), "claiming slots back");
             if self.authority.uses_proofs() {
                 // With a registry, a member that has refused this node either lists it soon or is removed.
-                self.ownership.wait_for_listed_holders(&claimed);
+                self.ownership.slots().wait_for_listed_holders(&claimed);
             }
             // Unreachable members may keep serving these slots, so reconcile once they are back.
             let unavailable = view.peers().map(|peer| &peer.member().name).filter(|name| is_unavailable(name));
             unavailable.for_each(|name| self.reconciler.reconcile_later(name.clone()));
             self.locks.forget_locks(&claimed);
             self.groups.drop_slots(claimed.clone()).await;
-            self.ownership.mark_purged(&claimed);
+            self.ownership.claims().mark_purged(&claimed);
         }
     }
 
@@ -150,7 +150,7 @@ impl Claimer {
             let ending = match &answer {
                 ClaimResponse::Released { was_active: false } => slots.clone(),
                 ClaimResponse::Redirect { at, .. } if at == self.cluster.name() => slots.clone(),
-                ClaimResponse::Redirect { .. } => self.ownership.out_of_hops(&slots),
+                ClaimResponse::Redirect { .. } => self.ownership.slots().out_of_hops(&slots),
                 ClaimResponse::Released { was_active: true } | ClaimResponse::Refused { .. } => SlotSet::default(),
             };
             let rest = slots.difference(&ending);
@@ -195,7 +195,7 @@ impl Claimer {
         let answered = answers.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
         self.import_write_state(&answered, carried, now);
         // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
-        let awaited = self.ownership.awaiting_response(&answered, from, term);
+        let awaited = self.ownership.claims().awaiting_response(&answered, from, term);
         self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.write_state().inherit_guard(key));
         let ClaimProgress {
             activated,
@@ -207,11 +207,11 @@ impl Claimer {
             superseded,
             deferred: leaves,
             is_refused,
-        } = self.ownership.handle_response(from, term, answers, fresh, now);
+        } = self.ownership.claims().handle_response(from, term, answers, fresh, now);
         self.cancel_inherited_guards(&awaited.intersection(&released).difference(&activated), carried);
         if !leaves.is_empty() {
             tracing::info!(from = %Excerpt(&from), slots = leaves.len(), "the peer does not list this node as a member yet: leaving the slots with their current holder");
-            self.ownership.publish_phases(&leaves);
+            self.ownership.claims().publish(&leaves);
         }
         if needs_reconciliation {
             self.reconciler.block_until_reconciled(view.peer_names(), false, now);
@@ -220,7 +220,7 @@ impl Claimer {
             self.import_locks_and_proofs(&activated, &served_by_responder, carried, now);
             self.ownership.inherit_leases(&unaccounted, now + self.groups.hot_lease());
             if (self.groups.any_lacks_origin() || self.groups.is_expecting_groups()) && is_enabled(Rule::H1Pin) {
-                self.ownership.pin(&served_by_responder, term, now + HANDOFF_HOLD_MAX);
+                self.ownership.claims().pin(&served_by_responder, term, now + HANDOFF_HOLD_MAX);
             }
             // Strong groups load nothing while a claim is pending, so they have nothing to drop.
             let is_reading =
@@ -228,8 +228,8 @@ impl Claimer {
             let reads = to_purge.iter().filter(is_reading).collect();
             let kept = PurgeExemptions { proven: reads, intact, ..Default::default() };
             self.groups.drop_slots_except(to_purge.clone(), kept).await;
-            self.ownership.mark_purged(&to_purge);
-            self.ownership.publish_phases(&activated);
+            self.ownership.claims().mark_purged(&to_purge);
+            self.ownership.claims().publish(&activated);
             tokio::spawn(self.clone().confirm_release(from.clone(), term, activated));
         }
         if is_refused { ClaimAttempt::Refused } else { ClaimAttempt::Answered }

@@ -35,7 +35,7 @@ impl ClaimDriver {
         for group in groups {
             group.marks().finish_sync();
         }
-        self.ownership.work.notify_one();
+        self.ownership.signals.work.notify_one();
     }
 
     async fn exchange_group_marks(&self, groups: &[Group], members: Vec<Arc<str>>) {

@@ -55,10 +55,10 @@ struct ClaimInFlight(Arc<ClaimDriver>, usize);
 
 impl Drop for ClaimInFlight {
     fn drop(&mut self) {
-        self.0.ownership.end_claim(self.1);
+        self.0.ownership.claims().in_flight.remove(self.1);
         if !self.0.cluster.peek_view().is_serving() {
             // A drain may be waiting for this claim.
-            self.0.ownership.notify_all();
+            self.0.ownership.signals.notify_all();
         }
     }
 }
@@ -129,8 +129,11 @@ impl ClaimDriver {
             }
             // Wait for the view change to finish. Under the old view, new members are unreachable and their replies
             // would be misread.
-            let awaited =
-                if self.cluster.is_changing_view() { Vec::new() } else { self.ownership.take_members_to_reconcile() };
+            let awaited = if self.cluster.is_changing_view() {
+                Vec::new()
+            } else {
+                self.ownership.claims().reconciliation.take_unsent()
+            };
             if !awaited.is_empty() {
                 let reconciler = self.reconciler.clone();
                 background.spawn(async move { reconciler.reconcile_with_awaited(awaited).await });
@@ -143,9 +146,9 @@ impl ClaimDriver {
                     // Members that do not reply are queued for a retry.
                     reconciler.reconcile_with_all(newcomers).await;
                 });
-                self.ownership.retry_claims_now();
+                self.ownership.signals.retry_claims_now();
             }
-            if self.ownership.take_retry_request() {
+            if self.ownership.signals.take_retry_request() {
                 claims_back_at = claims_back_at.map(|_| now);
                 retries.hurry_polite(now);
             }
@@ -161,13 +164,13 @@ impl ClaimDriver {
             if fetching_marks.is_empty() && lacks_marks {
                 fetching_marks.spawn(self.clone().fetch_initial_marks());
             }
-            if !self.ownership.has_slots_to_claim_back() {
+            if !self.ownership.slots().has_slots_to_claim_back() {
                 claims_back_at = None;
             } else if *claims_back_at.get_or_insert(now + CLAIM_BACK_INTERVAL) <= now {
                 claims_back_at = Some(now + CLAIM_BACK_INTERVAL);
                 self.claimer.claim_back().await;
             }
-            let asks = if lacks_marks || !may_claim { Vec::new() } else { self.ownership.claims_to_send() };
+            let asks = if lacks_marks || !may_claim { Vec::new() } else { self.ownership.claims().claims_to_send() };
             self.cluster.known_members().retain_claim_failures(|name| asks.iter().any(|(to, _)| **to == *name));
             for (target, claims) in retries.take_due(asks, now) {
                 let attempts = join_all(claims.into_iter().map(|claim| self.send_claim(target.0.clone(), claim)));
@@ -175,7 +178,7 @@ impl ClaimDriver {
                 claims_in_flight.spawn(async move { (target, worst.await) });
             }
             if pushing.len() < PUSH_PASSES_MAX {
-                let handoffs = self.ownership.take_handoffs(self.cluster.now());
+                let handoffs = self.ownership.handoffs.lock().take_due(self.cluster.now());
                 if !handoffs.is_empty() {
                     pushing.spawn(self.releaser.clone().push(handoffs));
                 }
@@ -183,7 +186,7 @@ impl ClaimDriver {
             let delay = self.claim_poll_delay();
             tokio::select! {
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
-                () = self.ownership.work.notified() => {}
+                () = self.ownership.signals.work.notified() => {}
                 Some(handoffs) = pushing.join_next() => {
                     for handoff in handoffs.into_iter().flatten() {
                         late.spawn(self.releaser.clone().finish(handoff));
@@ -213,7 +216,7 @@ impl ClaimDriver {
 
     /// Sends a claim, which counts as in flight from this call until the future is dropped.
     fn send_claim(self: &Arc<Self>, to: Arc<str>, claim: SlotsClaim) -> impl Future<Output = ClaimAttempt> + use<> {
-        let in_flight = ClaimInFlight(self.clone(), self.ownership.begin_claim(claim.slots.clone()));
+        let in_flight = ClaimInFlight(self.clone(), self.ownership.claims().in_flight.insert(claim.slots.clone()));
         let sent = AssertUnwindSafe(self.claimer.clone().claim_from(to, claim)).catch_unwind();
         async move {
             let _in_flight = in_flight;
@@ -226,12 +229,15 @@ impl ClaimDriver {
         let ownership = &self.ownership;
         if !self.may_claim() {
             Some(IDLE_POLL_INTERVAL)
-        } else if ownership.is_claiming() || ownership.has_handoffs() || ownership.is_reconciling() {
+        } else if ownership.claims().is_claiming()
+            || ownership.handoffs.lock().has_waiting()
+            || ownership.claims().reconciliation.is_pending()
+        {
             Some(POLL_INTERVAL)
-        } else if ownership.has_slots_to_claim_back() || self.cluster.known_members().has_unreconciled() {
+        } else if ownership.slots().has_slots_to_claim_back() || self.cluster.known_members().has_unreconciled() {
             Some(IDLE_POLL_INTERVAL)
         } else {
-            ownership.next_deadline().map(|end| end.since(self.cluster.now()))
+            ownership.slots().next_deadline().map(|end| end.since(self.cluster.now()))
         }
     }
 
@@ -244,17 +250,18 @@ impl ClaimDriver {
                 || self.cluster.known_members().claim_failure(name) == Some(ContactFailure::Unreachable)
         };
         self.locks.shorten_startup_quiet_period();
-        self.ownership.expire_reconciliation(now);
-        self.ownership.take_late_members().into_iter().for_each(|member| self.reconciler.reconcile_later(member));
-        self.ownership.mark_late_claims(lost, now);
-        let stopped = self.ownership.expire_grace_periods(now);
+        self.ownership.claims().expire_reconciliation(now);
+        let late = self.ownership.claims().reconciliation.take_late();
+        late.into_iter().for_each(|member| self.reconciler.reconcile_later(member));
+        self.ownership.claims().mark_late_claims(lost, now);
+        let stopped = self.ownership.claims().expire_grace_periods(now);
         if !stopped.is_empty() {
             self.groups.all().iter().for_each(|group| group.cache().detach(&stopped));
         }
-        self.ownership.close_expired_windows(now, || {
+        self.ownership.claims().close_expired_windows(now, || {
             self.groups.all().iter().for_each(|group| group.handoff().clear());
         });
-        let (forgotten, unclaimed) = self.ownership.expire_retained(now);
+        let (forgotten, unclaimed) = self.ownership.slots().expire_retained(now);
         if !forgotten.is_empty() {
             let this = self.clone();
             tokio::spawn(async move {
@@ -265,7 +272,7 @@ impl ClaimDriver {
                     ..Default::default()
                 };
                 this.groups.drop_slots_except(forgotten.clone(), kept).await;
-                this.ownership.mark_purged(&forgotten);
+                this.ownership.claims().mark_purged(&forgotten);
             });
         }
     }

@@ -38,7 +38,8 @@ impl Reconciler {
             // The other process takes them over once nobody vouches for this one (Q2).
             return Ok(());
         }
-        for (last_active_term, slots) in self.ownership.lost_by_term() {
+        let lost = self.ownership.slots().lost_by_term();
+        for (last_active_term, slots) in lost {
             let call = SlotCall::GiveBack { address: address.clone(), last_active_term, slots };
             match self.cluster.call_peer(self.cluster.name(), call, Instant::now() + GIVE_BACK_TIMEOUT).await {
                 Ok(_) => {}

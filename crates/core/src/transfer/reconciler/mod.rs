@@ -127,7 +127,7 @@ impl Reconciler {
         self.write_behind.stop_flushing_inactive_slots(&slots.intersection(&self.ownership.lost()));
         if !slots.is_disjoint(&self.ownership.unclaimed()) {
             self.cluster.known_members().record_overlap(from);
-            self.ownership.forbid_resuming();
+            self.ownership.slots().forbid_resuming();
         }
         let view = self.cluster.view();
         let (mine, others): (Vec<Slot>, Vec<Slot>) = slots.iter().partition(|slot| view.is_mine(*slot, &[]));
@@ -166,8 +166,10 @@ impl Reconciler {
             SlotSet::default()
         };
         let proven = self.authority.exclusive_slots(&mine.union(&others));
-        let reconcile =
-            || self.ownership.reconcile(mine, &others, (from, sent), self.cluster.next_version(), self.cluster.now());
+        let reconcile = || {
+            let (term, now) = (self.cluster.next_version(), self.cluster.now());
+            self.ownership.claims().reconcile(mine, &others, (from, sent), term, now)
+        };
         let outcome = self.write_behind.stop_flushing_renewed(reconcile, |outcome| &outcome.renewed);
         let slots = &outcome.claimed;
         // The other node may have flushed this node's records, and newer ones after them.
@@ -177,8 +179,8 @@ impl Reconciler {
             let dirty = slots.union(&outcome.renewed);
             let kept = PurgeExemptions { proven, intact: others, ..Default::default() };
             self.groups.drop_slots_except(dirty.clone(), kept).await;
-            self.ownership.mark_purged(&dirty);
-            self.ownership.publish_phases(&outcome.renewed);
+            self.ownership.claims().mark_purged(&dirty);
+            self.ownership.claims().publish(&outcome.renewed);
         }
         outcome
     }
@@ -187,10 +189,11 @@ impl Reconciler {
     /// for an unreachable member, which is asked again later.
     pub(super) async fn reconcile_with_awaited(&self, members: Vec<Arc<str>>) {
         let reconcile = async |member: Arc<str>| {
-            while let Some(call) = self.ownership.pending_round(&member) {
+            let pending_round = || self.ownership.claims().reconciliation.pending_round(&member);
+            while let Some(round) = pending_round() {
                 match self.reconcile_with(&member).await {
                     Ok(ReconcileStatus { is_premature: false, .. }) | Err(ContactFailure::Unreachable) => {
-                        self.ownership.mark_reconciled(&member, call);
+                        self.ownership.claims().mark_reconciled(&member, round);
                     }
                     Ok(_) | Err(ContactFailure::NoResponse) => sleep(RECONCILE_BACKOFF).await,
                 }
@@ -202,9 +205,11 @@ impl Reconciler {
     async fn send_reconcile_request(&self, from: Arc<str>, wait: Duration) -> Result<ReconcileReport, ContactFailure> {
         let (view, sent) = (self.cluster.view(), self.cluster.now());
         let is_theirs = |slot| view.owner(slot, &[]).is_some_and(|owner| owner.name == from);
+        let abandoned = || self.ownership.slots().abandoned();
         let served_your_slots = self.cluster.known_members().needs_overlap_notice(&from)
-            && self.ownership.lost().union(&self.ownership.abandoned()).iter().any(is_theirs);
-        let call = SlotCall::Reconcile { served_your_slots, is_starting: self.ownership.is_starting() };
+            && self.ownership.lost().union(&abandoned()).iter().any(is_theirs);
+        let is_starting = self.ownership.claims().reconciliation.is_starting();
+        let call = SlotCall::Reconcile { served_your_slots, is_starting };
         match self.cluster.call_peer(&from, call, Instant::now() + wait).await {
             Ok(SlotReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }) => {
                 self.locks.record_earlier_locks(&from, incarnation, earlier_locks);
@@ -212,7 +217,7 @@ impl Reconciler {
                     self.cluster.known_members().mark_overlap_notice_sent(&from);
                 }
                 // Ignore the member's claims on slots that were handed to this node: they will be redirected here.
-                let slots = slots.difference(&self.ownership.acquired_by_release(&claimed));
+                let slots = slots.difference(&self.ownership.slots().acquired_by_release(&claimed));
                 Ok(ReconcileReport { sent, member_for, slots })
             }
             Ok(_) => Err(ContactFailure::NoResponse),
@@ -237,11 +242,11 @@ impl Reconciler {
         // The name is untrusted input, so only schedule work for members.
         let is_member = self.cluster.peek_view().lists(from);
         if served_our_slots && is_member {
-            self.ownership.retry_claims_now();
+            self.ownership.signals.retry_claims_now();
             self.block_until_reconciled(vec![from.clone()], false, now);
         }
         let (mut slots, mut claimed) =
-            self.ownership.report_slots(self.cluster.name(), (from, is_member), is_starting, now);
+            self.ownership.claims().report_slots(self.cluster.name(), (from, is_member), is_starting, now);
         if self.cluster.needs_quorum() {
             // The requester would drop its entries of a reported slot, although no other node can have served it (Q2).
             slots = if self.cluster.has_quorum() { self.ownership.unclaimed() } else { SlotSet::default() };
@@ -249,7 +254,8 @@ impl Reconciler {
         } else if !is_starting && (!is_member || self.cluster.was_partitioned_from(from)) {
             // Their claimer may have given up when the partition healed, and then no node reports holding them.
             // If only the confirmation was lost and the requester has got them by a release since, it ignores them.
-            let in_transit = self.ownership.in_transit_to_others(from).union(&self.ownership.abandoned());
+            let in_transit = self.ownership.claims().in_transit_to_others(from);
+            let in_transit = in_transit.union(&self.ownership.slots().abandoned());
             (slots, claimed) = (slots.union(&in_transit), claimed.union(&in_transit));
         }
         let earlier_locks = if is_member { self.locks.earlier_locks_left(from, incarnation) } else { None };
@@ -264,7 +270,7 @@ impl Reconciler {
         if members.is_empty() {
             return;
         }
-        self.ownership.start_reconciliation(members, is_starting, now);
+        self.ownership.claims().start_reconciliation(members, is_starting, now);
         let held = self.ownership.unclaimed();
         self.groups.all().iter().for_each(|group| group.cache().detach(&held));
     }
@@ -272,12 +278,12 @@ impl Reconciler {
     /// Queues member `name` to be asked which slots it served.
     pub(crate) fn reconcile_later(&self, name: Arc<str>) {
         self.cluster.known_members().queue_for_reconciliation(name);
-        self.ownership.work.notify_one();
+        self.ownership.signals.work.notify_one();
     }
 
     pub(super) async fn keep_contact(self: Arc<Self>) {
         loop {
-            let mut changed = self.ownership.changes();
+            let mut changed = self.ownership.signals.changes();
             self.refresh_contact().await;
             if self.cluster.contact().is_alone() {
                 // Sleep until the view changes. This cannot fail, because the node owns the sender.

@@ -221,7 +221,7 @@ impl MembershipCheck for Reconciler {
         Box::pin(async {
             self.run_membership_check().await;
             // The claim driver's timers may have been paused too.
-            self.ownership.work.notify_one();
+            self.ownership.signals.work.notify_one();
         })
     }
 }

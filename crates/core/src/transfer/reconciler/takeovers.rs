@@ -85,15 +85,17 @@ impl Reconciler {
     /// Fails unless this node is settled under the view with this digest. Until then, the slots may still be moving.
     pub(crate) fn handle_takeover(self: &Arc<Self>, view: u64, slots: &SlotSet) -> Result<(), Error> {
         // Not `has_all_its_slots`, or the purges of two announcements could make each other fail.
-        let is_moving =
-            self.cluster.is_changing_view() || !self.gate.is_settled() || self.ownership.has_slots_to_claim_back();
+        let is_moving = self.cluster.is_changing_view()
+            || !self.gate.is_settled()
+            || self.ownership.slots().has_slots_to_claim_back();
         if self.cluster.peek_view().digest() != view || is_moving {
             return Err(Error::new(ErrorKind::OwnerUnreachable, "the members have not settled under one view yet"));
         }
         if !slots.is_empty() {
             tracing::info!(slots = slots.len(), "reloading slots that two nodes may have served at once");
             // The new term makes this node fetch the other side's write-behind records.
-            let distrust = || self.ownership.distrust_held(slots, self.cluster.next_version(), self.cluster.now());
+            let distrust =
+                || self.ownership.claims().distrust_held(slots, self.cluster.next_version(), self.cluster.now());
             let (held, renewed) = self.write_behind.stop_flushing_renewed(distrust, |(_, renewed)| renewed);
             let (this, slots) = (self.clone(), slots.clone());
             // Proofs protect strong groups, and groups without an origin have nothing better.
@@ -101,8 +103,8 @@ impl Reconciler {
             // Reply at once. A large purge could outlast the call, and would then be repeated for ever.
             tokio::spawn(async move {
                 this.groups.drop_slots_except(slots, kept).await;
-                this.ownership.mark_purged(&held);
-                this.ownership.publish_phases(&renewed);
+                this.ownership.claims().mark_purged(&held);
+                this.ownership.claims().publish(&renewed);
             });
         }
         Ok(())

@@ -126,7 +126,7 @@ impl Releaser {
     /// Lets the slots come back to this node, unless that would drop values that the claimer is about to get.
     fn allow_return_if_pushed(&self, progress: &HandoffProgress) {
         if !progress.leftovers.iter().any(|leftover| leftover.is_awaited && !leftover.group.has_origin()) {
-            self.ownership.allow_return(&progress.slots, progress.handoff.term, self.cluster.now());
+            self.ownership.claims().allow_return(&progress.slots, progress.handoff.term, self.cluster.now());
         }
     }
 
@@ -164,9 +164,9 @@ impl Releaser {
         }
         let is_complete = has_pushed_all
             && self.ownership.released_under(&slots, term) == slots
-            && slots.iter().all(|slot| !self.ownership.is_warming(slot));
-        self.ownership.allow_return(&slots, term, self.cluster.now());
-        self.ownership.end_push(&slots, term);
+            && slots.iter().all(|slot| !self.ownership.phases.is_warming(slot));
+        self.ownership.claims().allow_return(&slots, term, self.cluster.now());
+        self.ownership.claims().end_push(&slots, term);
         for _ in 0..END_TRIES_MAX {
             let call = SlotCall::HandedOver { term, slots: slots.clone(), is_complete };
             match self.cluster.call_peer(&to, call, Instant::now() + PUSH_TIMEOUT / 2).await {

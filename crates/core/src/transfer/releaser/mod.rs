@@ -57,7 +57,7 @@ impl Releaser {
             // Either the static member lists differ, or this node has not seen the claimer join yet.
             return (self.refuse_non_member(&view, &claim.slots), ReleasedState::default());
         }
-        if self.ownership.is_starting() || !self.cluster.has_quorum() {
+        if self.ownership.claims().reconciliation.is_starting() || !self.cluster.has_quorum() {
             // While starting, this node may still have to yield the slots to a peer that has not replied (W5). Without
             // a quorum, it may have to forfeit them (Q3).
             let refused = ClaimResponse::Refused { known: self.cluster.identity().next_version(), owner: None };

@@ -1,0 +1,119 @@
+//! Which slots this node holds, has lost or has released. These questions and marks need no other node's name, and
+//! change no slot's phase.
+
+use std::collections::BTreeMap;
+
+use super::{
+    phases::SlotPhase,
+    slots::SlotStates,
+    state::SlotRole,
+    table::{CLAIM_WAIT, HANDOFF_TIME},
+};
+use crate::{
+    Moment, Version,
+    placement::{Slot, SlotSet},
+};
+
+impl SlotStates {
+    /// Returns the slots that this node is active for, even if requests still wait for the stores.
+    pub(super) fn active(&self) -> SlotSet {
+        self.held.difference(&self.lost)
+    }
+
+    pub(crate) fn is_active_for_any(&self, slots: &SlotSet) -> bool {
+        !self.active().is_disjoint(slots)
+    }
+
+    pub(super) fn held_or_claimed(&self) -> SlotSet {
+        self.held.union(&self.claims.union_where(|_| true))
+    }
+
+    /// Returns whether any acquired slot is still waiting for the stores to be ready.
+    pub(crate) fn has_unready_slots(&self) -> bool {
+        !self.active().difference(&self.served).is_empty()
+    }
+
+    /// Returns whether peers hold slots that this node owns in its view and therefore has to claim back (C5).
+    pub(crate) fn has_slots_to_claim_back(&self) -> bool {
+        !self.taken.is_empty() || self.claims.iter().any(|(claim, _)| claim.request.is_polite)
+    }
+
+    /// Returns the slots that this node holds by the claims that it made when it started.
+    pub(crate) fn held_since_start(&self) -> SlotSet {
+        self.matching(&self.held, |entry| entry.is_first)
+    }
+
+    /// Returns the subset of `slots` that a previous owner recently released to this node.
+    pub(crate) fn acquired_by_release(&self, slots: &SlotSet) -> SlotSet {
+        self.matching(slots, |entry| entry.handoff().is_some())
+    }
+
+    /// Returns those of `slots` whose claims may follow no further redirect.
+    pub(crate) fn out_of_hops(&self, slots: &SlotSet) -> SlotSet {
+        self.matching(slots, |entry| entry.state.is_out_of_hops())
+    }
+
+    /// Keeps the claims of `slots` from timing out while their target is a member, even if it has refused them before.
+    pub(crate) fn wait_for_listed_holders(&mut self, slots: &SlotSet) {
+        self.change_all(slots, |_, entry| entry.is_first = false);
+    }
+
+    /// Returns the lost slots, grouped by the term under which this node was active for them.
+    pub(crate) fn lost_by_term(&self) -> BTreeMap<Version, SlotSet> {
+        let mut by_term: BTreeMap<Version, SlotSet> = BTreeMap::new();
+        for (entry, slots) in self.entries(&self.lost) {
+            let merged = by_term.entry(entry.acquired_term()).or_default();
+            *merged = merged.union(&slots);
+        }
+        by_term
+    }
+
+    /// Keeps the lost slots from being [resumed](super::table::ClaimTable::resume), as a peer may have served them.
+    pub(crate) fn forbid_resuming(&mut self) {
+        self.change_all(&self.lost.clone(), |_, entry| entry.resumable_until = Moment::default());
+    }
+
+    /// Returns the slots that this node has released within the time that a search for their holder takes.
+    pub(super) fn just_released(&self, now: Moment) -> SlotSet {
+        self.retained.union_where(|until| now + HANDOFF_TIME < *until + CLAIM_WAIT)
+    }
+
+    /// Returns the slots that this node has served and never released, but has given up regaining.
+    pub(crate) fn abandoned(&self) -> SlotSet {
+        self.matching(&Slot::all().collect(), |entry| {
+            entry.is_unreleased && matches!(entry.state.role(), SlotRole::GaveUp { to: None, .. })
+        })
+    }
+
+    /// Records that the membership registry had confirmed the node that released `slots` as their owner.
+    pub(crate) fn mark_release_proven(&mut self, slots: &SlotSet, now: Moment) {
+        self.change_all(slots, |_, entry| entry.proven_release_at = Some(now));
+    }
+
+    /// Records, just before this node loses `slots`, that no other node can be active for them before `until`.
+    pub(crate) fn set_proven_until(&mut self, slots: &SlotSet, until: Moment) {
+        self.change_all(slots, |_, entry| entry.proven_until = until);
+    }
+
+    /// Stops retaining entries for slots whose handoff window has ended.
+    ///
+    /// Returns the slots to purge and mark as purged before they can be claimed again, and the subset
+    /// that no peer has claimed. For that subset this node may hold the only copy.
+    pub(crate) fn expire_retained(&mut self, now: Moment) -> (SlotSet, SlotSet) {
+        let expired = self.retained.union_where(|until| *until <= now);
+        let mut forgotten = SlotSet::default();
+        self.change_all(&expired, |slots, entry| {
+            (entry.retained, entry.is_pushing, entry.delays_return) = (None, false, false);
+            if entry.phase() != SlotPhase::Active {
+                forgotten = forgotten.union(slots);
+                entry.pending_purges += 1;
+            }
+            // Keep the history of a slot that this node owns in its view: the time it was gained is still needed.
+            if !entry.is_mine && matches!(entry.state.role(), SlotRole::Released { .. }) {
+                entry.clear_history(now);
+            }
+        });
+        let unclaimed = forgotten.intersection(&self.lost);
+        (forgotten, unclaimed)
+    }
+}
