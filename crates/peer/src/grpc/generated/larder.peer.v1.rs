@@ -29,7 +29,7 @@ pub struct Frame {
     /// The IDs of cancelled chunked puts, announced in this frame or an earlier one. No more chunks follow for them, and
     /// their buffer space is available from the next frame on.
     #[prost(fixed64, repeated, tag = "8")]
-    pub given_up: ::prost::alloc::vec::Vec<u64>,
+    pub cancelled: ::prost::alloc::vec::Vec<u64>,
     /// Nanoseconds on the responder's monotonic clock, or 0 if unknown. The responder sends its current time. From those,
     /// the requester derives a time that is no later than its own sending, and the deadlines of its requests count from
     /// there. A request that was delayed past its deadline is thus rejected as `timed-out` (P8).
@@ -58,7 +58,7 @@ pub struct Hello {
     #[prost(string, tag = "5")]
     pub cluster: ::prost::alloc::string::String,
     /// Whether the sender keeps more than 15 tags of a value. If not, it gets such a value without tags and without a
-    /// lease, and its `ASKED_AS_BEFORE` and `ASKED_AS_ANOTHER` get `NotHeld` (T4).
+    /// lease, and its `RECEIVER_ROLE_BEFORE` and `RECEIVER_ROLE_ANOTHER` get `NotHeld` (T4).
     #[prost(bool, tag = "6")]
     pub keeps_many_tags: bool,
 }
@@ -120,7 +120,7 @@ pub mod request {
         #[prost(message, tag = "13")]
         Confirm(super::Confirm),
         #[prost(message, tag = "14")]
-        Recall(super::Recall),
+        Reconcile(super::Reconcile),
         #[prost(message, tag = "29")]
         GiveBack(super::GiveBack),
         #[prost(message, tag = "30")]
@@ -143,20 +143,20 @@ pub mod request {
         Marks(super::Marks),
         /// This operation and the next four apply to the request's group.
         #[prost(message, tag = "19")]
-        KeepRecords(super::KeepRecords),
+        ReplicateRecords(super::ReplicateRecords),
         #[prost(message, tag = "20")]
-        KeepPiece(super::KeepPiece),
+        ReplicatePiece(super::ReplicatePiece),
         #[prost(message, tag = "21")]
-        TellRecords(super::TellRecords),
+        FetchRecords(super::FetchRecords),
         #[prost(message, tag = "22")]
-        TellPiece(super::TellPiece),
+        FetchPiece(super::FetchPiece),
         #[prost(message, tag = "23")]
         ForgetRecords(super::ForgetRecords),
         /// Applies to all groups.
         #[prost(message, tag = "24")]
         AskCopies(super::AskCopies),
         #[prost(message, tag = "28")]
-        TakeBackRecord(super::TakeBackRecord),
+        RollBackRecord(super::RollBackRecord),
         #[prost(message, tag = "34")]
         AwaitRecovery(super::AwaitRecovery),
         /// For the three lock operations, the request's key is the lock name.
@@ -205,12 +205,12 @@ pub mod request {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Get {
     /// The role in which the receiver should serve the request.
-    #[prost(enumeration = "AskedAs", tag = "1")]
+    #[prost(enumeration = "ReceiverRole", tag = "1")]
     pub asked_as: i32,
     /// The maximum value size in bytes. A larger value fails with `too-large`.
     #[prost(uint64, tag = "2")]
     pub value_len_max: u64,
-    /// The term of the requester's claim on the key's slot. Set if and only if `asked_as` is `ASKED_AS_BEFORE`.
+    /// The term of the requester's claim on the key's slot. Set if and only if `asked_as` is `RECEIVER_ROLE_BEFORE`.
     #[prost(message, optional, tag = "3")]
     pub term: ::core::option::Option<Version>,
 }
@@ -368,13 +368,13 @@ pub struct Claim {
     pub term: ::core::option::Option<Version>,
     /// The last term in which this incarnation of the claimer served the slots, if any.
     #[prost(message, optional, tag = "2")]
-    pub acted: ::core::option::Option<Version>,
+    pub last_active_term: ::core::option::Option<Version>,
     /// The node that redirected the claimer here, or empty if there was no redirect.
     #[prost(string, tag = "3")]
-    pub sent_by: ::prost::alloc::string::String,
-    /// The claims that the redirecting node gave up. Set if and only if `sent_by` is set.
+    pub redirected_by: ::prost::alloc::string::String,
+    /// The claims that the redirecting node gave up. Set if and only if `redirected_by` is set.
     #[prost(message, optional, tag = "4")]
-    pub given_up: ::core::option::Option<GivenUp>,
+    pub waiver: ::core::option::Option<ClaimWaiver>,
     /// If set, claims only the slots that the receiver does not own in its own view (C5).
     #[prost(bool, tag = "5")]
     pub is_polite: bool,
@@ -384,7 +384,7 @@ pub struct Claim {
 }
 /// The claims that a node gives up when it redirects a claimer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GivenUp {
+pub struct ClaimWaiver {
     /// The node will not serve the slots under any claim up to this term, including claims made before a restart. Absent
     /// if there is no such claim.
     #[prost(message, optional, tag = "1")]
@@ -392,7 +392,7 @@ pub struct GivenUp {
     /// The last term in which this incarnation served the slots. If there is none, the field is absent or holds a zero
     /// timestamp with the node's incarnation.
     #[prost(message, optional, tag = "2")]
-    pub acted: ::core::option::Option<Version>,
+    pub last_active_term: ::core::option::Option<Version>,
 }
 /// Confirms that the claimer has stored the state that came with released slots (C2).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -407,14 +407,14 @@ pub struct Confirm {
 /// A reconciliation request. Asks which slots the receiver has served, and for how long the requester has been in its
 /// view without interruption (W5, A1).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Recall {
+pub struct Reconcile {
     /// Asks the receiver to reconcile in return. Set if the requester served slots that its view now assigns to the
     /// receiver, and no node has claimed them yet.
     #[prost(bool, tag = "1")]
-    pub has_yours: bool,
+    pub served_your_slots: bool,
     /// Set if the requester did not get its slots from another node and has not served any of them yet.
     #[prost(bool, tag = "2")]
-    pub begins: bool,
+    pub is_starting: bool,
 }
 /// Sent by another incarnation of the receiver, which served these slots until the member list gave its name to the
 /// receiver. The receiver confirms the message and claims the slots from the sender.
@@ -425,7 +425,7 @@ pub struct GiveBack {
     pub address: ::prost::alloc::string::String,
     /// The last term in which the sender served the slots. Required.
     #[prost(message, optional, tag = "2")]
-    pub acted: ::core::option::Option<Version>,
+    pub last_active_term: ::core::option::Option<Version>,
     /// The slots that no node has claimed from the sender yet.
     #[prost(bytes = "bytes", tag = "3")]
     pub slots: ::prost::bytes::Bytes,
@@ -586,7 +586,7 @@ pub struct Record {
     /// Orders the writes to this key. Required.
     #[prost(message, optional, tag = "2")]
     pub version: ::core::option::Option<Version>,
-    /// The value. Absent for a delete, or if the value is sent separately (see `long_len`).
+    /// The value. Absent for a delete, or if the value is sent separately (see `large_value_len`).
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
     /// The media type, or empty if unknown.
@@ -606,7 +606,7 @@ pub struct Record {
     pub written_ms: u64,
     /// If non-zero, the value has this many bytes and is sent separately in pieces. Used for values over 256 KiB.
     #[prost(uint64, tag = "9")]
-    pub long_len: u64,
+    pub large_value_len: u64,
     /// Replaces `tags` if there are more than 15. `ttl_ms` is then 0, so a node that doesn't know this field keeps and
     /// flushes the record, but never caches its value (T4).
     #[prost(uint32, repeated, tag = "10")]
@@ -640,7 +640,7 @@ pub struct Records {
     /// The members that did not reply when the sender tried to recover the same slots. Includes the sender if it released
     /// the slots before recovery finished, in which case it cannot tell which records are still pending.
     #[prost(string, repeated, tag = "3")]
-    pub unheard: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The version up to which the sender, or a node that reported to it, may have discarded the group's flush marks.
     /// Whether an older record without a mark was flushed is unknown. Absent if no marks were discarded or the horizon is
     /// not reported.
@@ -649,7 +649,7 @@ pub struct Records {
 }
 /// Identifies a record by key and version.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecordPlace {
+pub struct RecordId {
     /// 1 to 1024 bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
@@ -659,20 +659,20 @@ pub struct RecordPlace {
 }
 /// Replicates records and flush marks to the receiver, which responds once they are durable (B1, B5).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeepRecords {
+pub struct ReplicateRecords {
     /// An encoded `Records` message, so that the receiver can count its elements before decoding.
     #[prost(bytes = "bytes", tag = "1")]
     pub records: ::prost::bytes::Bytes,
 }
 /// A piece of a large value, sent ahead of its record.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeepPiece {
+pub struct ReplicatePiece {
     /// Required.
     #[prost(message, optional, tag = "1")]
-    pub record: ::core::option::Option<RecordPlace>,
+    pub record: ::core::option::Option<RecordId>,
     /// The byte offset within the value. Pieces are sent in order.
     #[prost(uint64, tag = "2")]
-    pub at: u64,
+    pub offset: u64,
     /// At most 256 KiB.
     #[prost(bytes = "bytes", tag = "3")]
     pub data: ::prost::bytes::Bytes,
@@ -680,26 +680,26 @@ pub struct KeepPiece {
 /// Fetches a page of the receiver's journal for slots that it has released. Records come first, then flush marks, each
 /// in sorted order (B4).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TellRecords {
+pub struct FetchRecords {
     /// The slots to recover.
     #[prost(bytes = "bytes", tag = "1")]
     pub slots: ::prost::bytes::Bytes,
     /// Continue after this record. Absent on the first page and once all records have been received.
     #[prost(message, optional, tag = "2")]
-    pub after_record: ::core::option::Option<RecordPlace>,
+    pub after_record: ::core::option::Option<RecordId>,
     /// Continue after the flush mark with this key. Empty if no mark has been received yet.
     #[prost(bytes = "bytes", tag = "3")]
     pub after_mark: ::prost::bytes::Bytes,
 }
-/// Fetches a piece of a large value whose record was returned in `RecordsTold`.
+/// Fetches a piece of a large value whose record was returned in `RecordsPage`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TellPiece {
+pub struct FetchPiece {
     /// Required.
     #[prost(message, optional, tag = "1")]
-    pub record: ::core::option::Option<RecordPlace>,
+    pub record: ::core::option::Option<RecordId>,
     /// The byte offset within the value.
     #[prost(uint64, tag = "2")]
-    pub at: u64,
+    pub offset: u64,
 }
 /// Reports that recovered records are safely stored. The receiver may delete its own, except for the replicas that it
 /// holds for the sender.
@@ -711,10 +711,10 @@ pub struct ForgetRecords {
 }
 /// Asks the receiver to delete a replica, because the sender failed to persist the record itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TakeBackRecord {
+pub struct RollBackRecord {
     /// Required.
     #[prost(message, optional, tag = "1")]
-    pub record: ::core::option::Option<RecordPlace>,
+    pub record: ::core::option::Option<RecordId>,
 }
 /// Asks whether the sender, which is draining, may leave. Succeeds once the receiver knows of the drain and has the
 /// records of all its slots, in every group. Rejected as `overloaded` if that takes more than half a second.
@@ -794,7 +794,7 @@ pub mod answer {
         /// Response to `Ping`.
         #[prost(message, tag = "6")]
         Pong(super::Ping),
-        /// Response to `Get` with `ASKED_AS_BEFORE` or `ASKED_AS_ANOTHER` if the key is not cached.
+        /// Response to `Get` with `RECEIVER_ROLE_BEFORE` or `RECEIVER_ROLE_ANOTHER` if the key is not cached.
         #[prost(message, tag = "7")]
         NotHeld(super::NotHeld),
         /// Response to `Claim`.
@@ -806,9 +806,9 @@ pub mod answer {
         /// Response to `Confirm`, `GiveBack` and `HandedOver`.
         #[prost(message, tag = "10")]
         Confirmed(super::Confirmed),
-        /// Response to `Recall`.
+        /// Response to `Reconcile`.
         #[prost(message, tag = "11")]
-        Recalled(super::Recalled),
+        Reconciled(super::Reconciled),
         /// Response to `Revoke`.
         #[prost(message, tag = "12")]
         Revoked(super::Revoked),
@@ -824,10 +824,10 @@ pub mod answer {
         /// Response to requests that store or delete records.
         #[prost(message, tag = "16")]
         RecordsDone(super::RecordsDone),
-        /// Response to `TellRecords`.
+        /// Response to `FetchRecords`.
         #[prost(message, tag = "17")]
-        RecordsTold(super::RecordsTold),
-        /// Response to `TellPiece`.
+        RecordsPage(super::RecordsPage),
+        /// Response to `FetchPiece`.
         #[prost(message, tag = "18")]
         RecordPiece(super::RecordPiece),
         /// Response to `AskCopies`.
@@ -935,16 +935,16 @@ pub struct NotHeld {}
 /// The response to a `Claim`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Claimed {
-    /// An encoded `Answers` message, so that the receiver can count its elements before decoding.
+    /// An encoded `ClaimResponses` message, so that the receiver can count its elements before decoding.
     #[prost(bytes = "bytes", tag = "1")]
-    pub answers: ::prost::bytes::Bytes,
-    /// An encoded `Carried` message. Empty if only cached entries move with the slots.
+    pub responses: ::prost::bytes::Bytes,
+    /// An encoded `ReleasedState` message. Empty if only cached entries move with the slots.
     #[prost(bytes = "bytes", tag = "2")]
     pub carried: ::prost::bytes::Bytes,
 }
 /// The state, other than cached entries, that moves to the new owner with released slots (C2).
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Carried {
+pub struct ReleasedState {
     /// Slots that may have outstanding leases on hot copies. May be empty.
     #[prost(bytes = "bytes", tag = "1")]
     pub leased: ::prost::bytes::Bytes,
@@ -956,10 +956,10 @@ pub struct Carried {
     pub guards: ::prost::alloc::vec::Vec<GroupKey>,
     /// Indeterminate writes and the results of idempotent writes, newest first. At most 4,096.
     #[prost(message, repeated, tag = "4")]
-    pub remembered: ::prost::alloc::vec::Vec<Remembered>,
+    pub write_outcomes: ::prost::alloc::vec::Vec<PastWrite>,
     /// Slots for which the previous owner had a proof of authority, as strong groups and locks require (C6). May be empty.
     #[prost(bytes = "bytes", tag = "5")]
-    pub vouched: ::prost::bytes::Bytes,
+    pub proven: ::prost::bytes::Bytes,
     /// An encoded `CarriedLocks` message, so that the receiver can count its elements before decoding. Absent if the
     /// previous owner runs a version without locks. The claimer then handles locks as if the claim had gone unanswered.
     #[prost(bytes = "bytes", optional, tag = "6")]
@@ -1019,7 +1019,7 @@ pub struct GroupKey {
 }
 /// The result of an idempotent write, or a note that a write was indeterminate.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Remembered {
+pub struct PastWrite {
     /// The key that was written.
     #[prost(message, optional, tag = "1")]
     pub of: ::core::option::Option<GroupKey>,
@@ -1102,7 +1102,7 @@ pub struct Raised {
 pub struct RecordsDone {}
 /// A page of records or flush marks. An empty page marks the end.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecordsTold {
+pub struct RecordsPage {
     /// An encoded `Records` message, so that the receiver can count its elements before decoding.
     #[prost(bytes = "bytes", tag = "1")]
     pub records: ::prost::bytes::Bytes,
@@ -1136,30 +1136,30 @@ pub struct Copies {
 }
 /// The outcomes of a claim, grouped by slots.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Answers {
+pub struct ClaimResponses {
     /// At most 1,024. A slot that is not listed was not processed and may be claimed again.
     #[prost(message, repeated, tag = "1")]
-    pub answers: ::prost::alloc::vec::Vec<ClaimAnswer>,
+    pub responses: ::prost::alloc::vec::Vec<ClaimResponse>,
 }
 /// The outcome of a claim for a subset of its slots. Unknown outcomes from newer nodes are ignored.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ClaimAnswer {
+pub struct ClaimResponse {
     /// The slots that this outcome applies to.
     #[prost(bytes = "bytes", tag = "1")]
     pub slots: ::prost::bytes::Bytes,
-    #[prost(oneof = "claim_answer::Says", tags = "2, 3, 4")]
-    pub says: ::core::option::Option<claim_answer::Says>,
+    #[prost(oneof = "claim_response::Decision", tags = "2, 3, 4")]
+    pub decision: ::core::option::Option<claim_response::Decision>,
 }
-/// Nested message and enum types in `ClaimAnswer`.
-pub mod claim_answer {
+/// Nested message and enum types in `ClaimResponse`.
+pub mod claim_response {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Says {
+    pub enum Decision {
         #[prost(message, tag = "2")]
         Released(super::Released),
         #[prost(message, tag = "3")]
         Refused(super::Refused),
         #[prost(message, tag = "4")]
-        Elsewhere(super::Elsewhere),
+        Redirect(super::Redirect),
     }
 }
 /// The responder no longer serves the slots.
@@ -1167,7 +1167,7 @@ pub mod claim_answer {
 pub struct Released {
     /// Whether this incarnation of the responder has served them.
     #[prost(bool, tag = "1")]
-    pub had: bool,
+    pub was_active: bool,
 }
 /// The responder rejects the claim, because it knows a later term or the claimer is not in its view.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1181,20 +1181,20 @@ pub struct Refused {
 }
 /// The responder does not serve the slots. It gives up any claim of its own and redirects the claimer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Elsewhere {
+pub struct Redirect {
     /// The name of the node to claim from next. Required.
     #[prost(string, tag = "1")]
     pub at: ::prost::alloc::string::String,
     /// The claims that the responder gives up. Required.
     #[prost(message, optional, tag = "2")]
-    pub given_up: ::core::option::Option<GivenUp>,
+    pub waiver: ::core::option::Option<ClaimWaiver>,
 }
 /// Acknowledges a `Confirm`, `GiveBack` or `HandedOver`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Confirmed {}
 /// The response to a reconciliation request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Recalled {
+pub struct Reconciled {
     /// How long the requester has been in the responder's view without interruption, in milliseconds. Absent if it is not
     /// a member.
     #[prost(uint64, optional, tag = "1")]
@@ -1209,8 +1209,8 @@ pub struct Recalled {
     /// The responder's incarnation.
     #[prost(uint32, tag = "4")]
     pub incarnation: u32,
-    /// If the request set `begins`, `slots` also includes slots that the responder is still claiming. This field lists
-    /// them. May be empty.
+    /// If the request set `is_starting`, `slots` also includes slots that the responder is still claiming. This field
+    /// lists them. May be empty.
     #[prost(bytes = "bytes", tag = "5")]
     pub claimed: ::prost::bytes::Bytes,
 }
@@ -1541,7 +1541,7 @@ pub struct NodeRun {
 /// The role in which a node serves a get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum AskedAs {
+pub enum ReceiverRole {
     /// The key's owner.
     Owner = 0,
     /// The stand-in, because the requester could not reach the owner.
@@ -1553,28 +1553,28 @@ pub enum AskedAs {
     /// A node that may have loaded the key under a different view. Returns only cached entries and never loads.
     Another = 4,
 }
-impl AskedAs {
+impl ReceiverRole {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
-            Self::Owner => "ASKED_AS_OWNER",
-            Self::StandIn => "ASKED_AS_STAND_IN",
-            Self::OwnerByStandIn => "ASKED_AS_OWNER_BY_STAND_IN",
-            Self::Before => "ASKED_AS_BEFORE",
-            Self::Another => "ASKED_AS_ANOTHER",
+            Self::Owner => "RECEIVER_ROLE_OWNER",
+            Self::StandIn => "RECEIVER_ROLE_STAND_IN",
+            Self::OwnerByStandIn => "RECEIVER_ROLE_OWNER_BY_STAND_IN",
+            Self::Before => "RECEIVER_ROLE_BEFORE",
+            Self::Another => "RECEIVER_ROLE_ANOTHER",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
-            "ASKED_AS_OWNER" => Some(Self::Owner),
-            "ASKED_AS_STAND_IN" => Some(Self::StandIn),
-            "ASKED_AS_OWNER_BY_STAND_IN" => Some(Self::OwnerByStandIn),
-            "ASKED_AS_BEFORE" => Some(Self::Before),
-            "ASKED_AS_ANOTHER" => Some(Self::Another),
+            "RECEIVER_ROLE_OWNER" => Some(Self::Owner),
+            "RECEIVER_ROLE_STAND_IN" => Some(Self::StandIn),
+            "RECEIVER_ROLE_OWNER_BY_STAND_IN" => Some(Self::OwnerByStandIn),
+            "RECEIVER_ROLE_BEFORE" => Some(Self::Before),
+            "RECEIVER_ROLE_ANOTHER" => Some(Self::Another),
             _ => None,
         }
     }

@@ -91,11 +91,11 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 
 pub(crate) fn encode_get(role: ReceiverRole, value_len_max: usize) -> proto::Get {
     let (asked_as, term) = match role {
-        ReceiverRole::Owner => (proto::AskedAs::Owner, None),
-        ReceiverRole::StandIn => (proto::AskedAs::StandIn, None),
-        ReceiverRole::OwnerByStandIn => (proto::AskedAs::OwnerByStandIn, None),
-        ReceiverRole::Before(term) => (proto::AskedAs::Before, Some(encode_version(term))),
-        ReceiverRole::Another => (proto::AskedAs::Another, None),
+        ReceiverRole::Owner => (proto::ReceiverRole::Owner, None),
+        ReceiverRole::StandIn => (proto::ReceiverRole::StandIn, None),
+        ReceiverRole::OwnerByStandIn => (proto::ReceiverRole::OwnerByStandIn, None),
+        ReceiverRole::Before(term) => (proto::ReceiverRole::Before, Some(encode_version(term))),
+        ReceiverRole::Another => (proto::ReceiverRole::Another, None),
     };
     proto::Get { asked_as: asked_as.into(), value_len_max: value_len_max as u64, term }
 }
@@ -107,12 +107,12 @@ pub(crate) fn millis_ceil(left: Duration) -> u64 {
 
 /// Returns `None` if the role is unknown to this version or lacks the required term.
 pub(crate) fn parse_role(get: &proto::Get) -> Option<ReceiverRole> {
-    Some(match proto::AskedAs::try_from(get.asked_as).ok()? {
-        proto::AskedAs::Owner => ReceiverRole::Owner,
-        proto::AskedAs::StandIn => ReceiverRole::StandIn,
-        proto::AskedAs::OwnerByStandIn => ReceiverRole::OwnerByStandIn,
-        proto::AskedAs::Before => ReceiverRole::Before(parse_version(get.term?)),
-        proto::AskedAs::Another => ReceiverRole::Another,
+    Some(match proto::ReceiverRole::try_from(get.asked_as).ok()? {
+        proto::ReceiverRole::Owner => ReceiverRole::Owner,
+        proto::ReceiverRole::StandIn => ReceiverRole::StandIn,
+        proto::ReceiverRole::OwnerByStandIn => ReceiverRole::OwnerByStandIn,
+        proto::ReceiverRole::Before => ReceiverRole::Before(parse_version(get.term?)),
+        proto::ReceiverRole::Another => ReceiverRole::Another,
     })
 }
 

@@ -162,7 +162,7 @@ impl Exchange {
             let (requests, others) = frame.requests.into_iter().partition(ignores_view);
             self.handle_frame(Frame { groups: frame.groups.clone(), requests, ..Frame::default() }, arrival)?;
             frame.requests = others;
-            if frame.requests.is_empty() && frame.chunks.is_empty() && frame.given_up.is_empty() {
+            if frame.requests.is_empty() && frame.chunks.is_empty() && frame.cancelled.is_empty() {
                 return Ok(());
             }
         }
@@ -207,7 +207,7 @@ impl Exchange {
             self.handle_chunk(&chunk)?;
         }
         // Handle cancellations last, because a write can be announced and cancelled in the same frame.
-        frame.given_up.into_iter().for_each(|id| self.partial.cancel(id));
+        frame.cancelled.into_iter().for_each(|id| self.partial.cancel(id));
         Ok(())
     }
 

@@ -493,7 +493,7 @@ impl Stream for FrameStream {
         }
         let mut frame = convert::empty_frame(&self.lane.identity);
         frame.chunks.extend(chunk);
-        frame.given_up = cancelled;
+        frame.cancelled = cancelled;
         frame.responder_time = self.lane.responder_clock.at(now.moment);
         if !requests.is_empty() {
             self.lane.batch_sizes.observe(requests.count());

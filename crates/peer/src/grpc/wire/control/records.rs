@@ -22,8 +22,8 @@ use crate::grpc::{
     },
 };
 
-pub(super) fn encode_record_id(id: &RecordId) -> proto::RecordPlace {
-    proto::RecordPlace { key: id.place.key.to_bytes(), version: Some(encode_version(id.version)) }
+pub(super) fn encode_record_id(id: &RecordId) -> proto::RecordId {
+    proto::RecordId { key: id.place.key.to_bytes(), version: Some(encode_version(id.version)) }
 }
 
 fn parse_id(key: &[u8], version: Option<proto::Version>, group: &Arc<str>) -> Result<RecordId, Error> {
@@ -31,8 +31,8 @@ fn parse_id(key: &[u8], version: Option<proto::Version>, group: &Arc<str>) -> Re
     Ok(RecordKey::new(group.clone(), Key::copy_from(key)?).at(parse_version(version)))
 }
 
-pub(super) fn parse_record_id(place: Option<proto::RecordPlace>, group: &Arc<str>) -> Result<RecordId, Error> {
-    let proto::RecordPlace { key, version } = place.ok_or_else(|| invalid("the record id is missing"))?;
+pub(super) fn parse_record_id(place: Option<proto::RecordId>, group: &Arc<str>) -> Result<RecordId, Error> {
+    let proto::RecordId { key, version } = place.ok_or_else(|| invalid("the record id is missing"))?;
     parse_id(&key, version, group)
 }
 
@@ -40,17 +40,17 @@ pub(super) fn parse_piece(data: Bytes) -> Result<Bytes, Error> {
     if data.len() <= PIECE_LEN { Ok(data) } else { Err(invalid("a piece of a value is too long")) }
 }
 
-pub(super) fn encode_fetch(slots: &SlotSet, after: &FetchCursor) -> proto::TellRecords {
+pub(super) fn encode_fetch(slots: &SlotSet, after: &FetchCursor) -> proto::FetchRecords {
     let (after_record, after_mark) = match after {
         FetchCursor::Start => (None, Bytes::new()),
         FetchCursor::Record(id) => (Some(encode_record_id(id)), Bytes::new()),
         FetchCursor::Mark(mark) => (None, mark.key.to_bytes()),
     };
-    proto::TellRecords { slots: encode_slots(slots), after_record, after_mark }
+    proto::FetchRecords { slots: encode_slots(slots), after_record, after_mark }
 }
 
-pub(super) fn parse_fetch(request: proto::TellRecords, group: &Arc<str>) -> Result<RecordsOp, Error> {
-    let proto::TellRecords { slots, after_record, after_mark } = request;
+pub(super) fn parse_fetch(request: proto::FetchRecords, group: &Arc<str>) -> Result<RecordsOp, Error> {
+    let proto::FetchRecords { slots, after_record, after_mark } = request;
     let after = match (after_record, &after_mark[..]) {
         (None, []) => FetchCursor::Start,
         (record @ Some(_), []) => FetchCursor::Record(parse_record_id(record, group)?),
@@ -65,16 +65,16 @@ pub(super) fn encode_page(
     marks: &[Mark],
     missing: &[Arc<str>],
     horizon: Version,
-) -> proto::RecordsTold {
+) -> proto::RecordsPage {
     let (total, records) = (records.len(), truncate_to_fit(records));
     // Flush marks are sent only after the last record.
     let marks = if records.len() < total { &[] } else { marks };
     let keys = records.iter().map(|sent| &sent.record.id.place).chain(marks.iter().map(|mark| &mark.place));
     let group = keys.map(|key| key.group.to_string()).next().unwrap_or_default();
-    proto::RecordsTold { records: encode_records(records, marks, missing, horizon), group }
+    proto::RecordsPage { records: encode_records(records, marks, missing, horizon), group }
 }
 
-pub(super) fn encode_records(records: &[SentRecord], marks: &[Mark], unheard: &[Arc<str>], horizon: Version) -> Bytes {
+pub(super) fn encode_records(records: &[SentRecord], marks: &[Mark], missing: &[Arc<str>], horizon: Version) -> Bytes {
     let mark = |mark: &Mark| proto::RecordMark {
         key: mark.place.key.to_bytes(),
         version: Some(encode_version(mark.version)),
@@ -83,7 +83,7 @@ pub(super) fn encode_records(records: &[SentRecord], marks: &[Mark], unheard: &[
     let records = proto::Records {
         records: records.iter().map(encode_record).collect(),
         marks: marks.iter().map(mark).collect(),
-        unheard: unheard.iter().map(|name| name.to_string()).collect(),
+        missing: missing.iter().map(|name| name.to_string()).collect(),
         horizon: (horizon > Version::ZERO).then(|| encode_version(horizon)),
     };
     records.encode_to_vec().into()
@@ -115,7 +115,7 @@ fn encode_record(SentRecord { record, large_value_len }: &SentRecord) -> proto::
         ttl_ms: ttl.map(millis),
         idempotency_key: idempotency_key.as_ref().map(|key| key.to_string()).unwrap_or_default(),
         written_ms: *written_ms,
-        long_len: *large_value_len,
+        large_value_len: *large_value_len,
         ..proto::Record::default()
     };
     // An older node must keep and flush the write, but a ttl of zero stops it from caching the value (T4).
@@ -131,8 +131,8 @@ type RecordBatch = (Vec<SentRecord>, Vec<Mark>, Vec<Arc<str>>, Version);
 
 pub(super) fn parse_records(records: Bytes, group: &Arc<str>) -> Result<RecordBatch, Error> {
     let records: proto::Records = parse_counted(records, 2 * RECORDS_MAX + MEMBERS_MAX)?;
-    let proto::Records { records, marks, unheard, horizon } = records;
-    if records.len() > RECORDS_MAX || marks.len() > RECORDS_MAX || unheard.len() > MEMBERS_MAX {
+    let proto::Records { records, marks, missing, horizon } = records;
+    if records.len() > RECORDS_MAX || marks.len() > RECORDS_MAX || missing.len() > MEMBERS_MAX {
         return Err(invalid("there are too many records"));
     }
     let mark = |mark: proto::RecordMark| {
@@ -142,25 +142,25 @@ pub(super) fn parse_records(records: Bytes, group: &Arc<str>) -> Result<RecordBa
     let records = records.into_iter().map(|record| parse_record(record, group)).collect::<Result<_, Error>>()?;
     let marks = marks.into_iter().map(mark).collect::<Result<_, Error>>()?;
     let horizon = horizon.map(parse_version).unwrap_or_default();
-    Ok((records, marks, unheard.into_iter().map(Arc::from).collect(), horizon))
+    Ok((records, marks, missing.into_iter().map(Arc::from).collect(), horizon))
 }
 
 fn parse_record(record: proto::Record, group: &Arc<str>) -> Result<SentRecord, Error> {
-    let proto::Record { key, version, value, content_type, idempotency_key, written_ms, long_len, .. } = record;
+    let proto::Record { key, version, value, content_type, idempotency_key, written_ms, large_value_len, .. } = record;
     let (tags, ttl_ms) = if record.many_tags.is_empty() {
         (record.tags, record.ttl_ms)
     } else {
         (record.many_tags, record.many_tags_ttl_ms)
     };
     let id = parse_id(&key, version, group)?;
-    if value.as_ref().is_some_and(|value| value.len() > PIECE_LEN || long_len > 0) {
+    if value.as_ref().is_some_and(|value| value.len() > PIECE_LEN || large_value_len > 0) {
         return Err(invalid("a record's value is too long, or comes twice"));
     }
     if idempotency_key.len() > IDEMPOTENCY_KEY_LEN_MAX {
         return Err(invalid("an idempotency key is too long"));
     }
     let change = match value {
-        None if long_len == 0 => Change::Delete,
+        None if large_value_len == 0 => Change::Delete,
         value => {
             let bytes = Bytes::copy_from_slice(&value.unwrap_or_default());
             Change::Put(convert::parse_value(bytes, content_type).with_tag_list(tags::parse(&tags)?))
@@ -169,5 +169,5 @@ fn parse_record(record: proto::Record, group: &Arc<str>) -> Result<SentRecord, E
     let idempotency_key = (!idempotency_key.is_empty()).then(|| idempotency_key.into());
     let ttl = ttl_ms.map(Duration::from_millis);
     let record = Record { idempotency_key, written_ms, ..Record::new(id, change) }.with_ttl(ttl);
-    Ok(SentRecord { record, large_value_len: long_len })
+    Ok(SentRecord { record, large_value_len })
 }

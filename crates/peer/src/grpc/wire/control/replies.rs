@@ -28,7 +28,7 @@ pub(super) fn encode(reply: SlotReply) -> Outcome {
         SlotReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation } => {
             let (member_for_ms, earlier_locks_ms) = (member_for.map(millis), earlier_locks.map(millis));
             let (slots, claimed) = (encode_slots(&slots), encode_optional_slots(&claimed));
-            Outcome::Recalled(proto::Recalled { member_for_ms, slots, claimed, earlier_locks_ms, incarnation })
+            Outcome::Reconciled(proto::Reconciled { member_for_ms, slots, claimed, earlier_locks_ms, incarnation })
         }
         SlotReply::Held { slots, in_transit } => Outcome::Held(proto::Held {
             slots: encode_optional_slots(&slots),
@@ -64,7 +64,7 @@ pub(super) fn encode(reply: SlotReply) -> Outcome {
         SlotReply::Report(json) => Outcome::Report(proto::Report { json }),
         SlotReply::Records(RecordsReply::Done) => Outcome::RecordsDone(proto::RecordsDone {}),
         SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon }) => {
-            Outcome::RecordsTold(records::encode_page(&records, &marks, &missing, horizon))
+            Outcome::RecordsPage(records::encode_page(&records, &marks, &missing, horizon))
         }
         SlotReply::Records(RecordsReply::Piece(data)) => Outcome::RecordPiece(proto::RecordPiece { data }),
         SlotReply::Copies { slots } => Outcome::Copies(proto::Copies { slots: encode_optional_slots(&slots) }),
@@ -82,7 +82,7 @@ pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Erro
             | SlotCall::TookOver { .. },
             Outcome::Confirmed(_),
         ) => SlotReply::Confirmed,
-        (SlotCall::Reconcile { .. }, Outcome::Recalled(reply)) => SlotReply::Reconciled {
+        (SlotCall::Reconcile { .. }, Outcome::Reconciled(reply)) => SlotReply::Reconciled {
             member_for: reply.member_for_ms.map(Duration::from_millis),
             slots: parse_slots(&reply.slots)?,
             claimed: parse_optional_slots(&reply.claimed)?,
@@ -129,7 +129,7 @@ pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Erro
         }
         (SlotCall::Report(_), Outcome::Report(reply)) => SlotReply::Report(reply.json),
         (SlotCall::Records(_), Outcome::RecordsDone(_)) => SlotReply::Records(RecordsReply::Done),
-        (SlotCall::Records(_), Outcome::RecordsTold(reply)) => {
+        (SlotCall::Records(_), Outcome::RecordsPage(reply)) => {
             let (records, marks, missing, horizon) = records::parse_records(reply.records, &reply.group.into())?;
             SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon })
         }

@@ -47,12 +47,12 @@ fn encode_op(call: &SlotCall) -> Op {
         SlotCall::Confirm { term, slots } => {
             Op::Confirm(proto::Confirm { term: Some(encode_version(*term)), slots: encode_slots(slots) })
         }
-        SlotCall::Reconcile { served_your_slots, is_starting } => {
-            Op::Recall(proto::Recall { has_yours: *served_your_slots, begins: *is_starting })
+        &SlotCall::Reconcile { served_your_slots, is_starting } => {
+            Op::Reconcile(proto::Reconcile { served_your_slots, is_starting })
         }
         SlotCall::GiveBack { address, last_active_term, slots } => {
-            let (address, acted) = (address.to_string(), Some(encode_version(*last_active_term)));
-            Op::GiveBack(proto::GiveBack { address, acted, slots: encode_slots(slots) })
+            let (address, last_active_term) = (address.to_string(), Some(encode_version(*last_active_term)));
+            Op::GiveBack(proto::GiveBack { address, last_active_term, slots: encode_slots(slots) })
         }
         SlotCall::Vouch { within, after } => {
             Op::Vouch(proto::Vouch { within_ms: millis_ceil(*within), after: after.map(consent::encode_position) })
@@ -119,16 +119,18 @@ fn encode_op(call: &SlotCall) -> Op {
 fn encode_records_op(op: &RecordsOp) -> Op {
     let record = |id| Some(records::encode_record_id(id));
     match op {
-        RecordsOp::Replicate { records, marks, horizon } => {
-            Op::KeepRecords(proto::KeepRecords { records: records::encode_records(records, marks, &[], *horizon) })
-        }
+        RecordsOp::Replicate { records, marks, horizon } => Op::ReplicateRecords(proto::ReplicateRecords {
+            records: records::encode_records(records, marks, &[], *horizon),
+        }),
         RecordsOp::Piece { id, offset, bytes } => {
-            Op::KeepPiece(proto::KeepPiece { record: record(id), at: *offset, data: bytes.clone() })
+            Op::ReplicatePiece(proto::ReplicatePiece { record: record(id), offset: *offset, data: bytes.clone() })
         }
-        RecordsOp::Fetch { slots, after } => Op::TellRecords(records::encode_fetch(slots, after)),
-        RecordsOp::FetchPiece { id, offset } => Op::TellPiece(proto::TellPiece { record: record(id), at: *offset }),
+        RecordsOp::Fetch { slots, after } => Op::FetchRecords(records::encode_fetch(slots, after)),
+        RecordsOp::FetchPiece { id, offset } => {
+            Op::FetchPiece(proto::FetchPiece { record: record(id), offset: *offset })
+        }
         RecordsOp::Forget { slots } => Op::ForgetRecords(proto::ForgetRecords { slots: encode_slots(slots) }),
-        RecordsOp::RollBack { id } => Op::TakeBackRecord(proto::TakeBackRecord { record: record(id) }),
+        RecordsOp::RollBack { id } => Op::RollBackRecord(proto::RollBackRecord { record: record(id) }),
         RecordsOp::AwaitRecovery { successors } => Op::AwaitRecovery(proto::AwaitRecovery { successors: *successors }),
     }
 }
@@ -144,11 +146,13 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline:
     Ok(match op {
         Op::Claim(op) => SlotCall::Claim(claims::parse_claim(op)?),
         Op::Confirm(op) => SlotCall::Confirm { term: parse_term(op.term)?, slots: parse_slots(&op.slots)? },
-        Op::Recall(op) => SlotCall::Reconcile { served_your_slots: op.has_yours, is_starting: op.begins },
+        Op::Reconcile(op) => {
+            SlotCall::Reconcile { served_your_slots: op.served_your_slots, is_starting: op.is_starting }
+        }
         Op::GiveBack(op) if op.address.is_empty() => return Err(invalid("the sender's address is missing")),
         Op::GiveBack(op) => SlotCall::GiveBack {
             address: op.address.into(),
-            last_active_term: parse_term(op.acted)?,
+            last_active_term: parse_term(op.last_active_term)?,
             slots: parse_slots(&op.slots)?,
         },
         Op::AskReport(op) => SlotCall::Report(Bytes::copy_from_slice(&op.json)),
@@ -215,18 +219,18 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline:
             let prefix = Bytes::copy_from_slice(&prefix);
             SlotCall::Scan(ScanRequest { group: group()?, view, position, prefix, count })
         }
-        Op::KeepRecords(op) => {
+        Op::ReplicateRecords(op) => {
             let (records, marks, _, horizon) = records::parse_records(op.records, &group()?)?;
             records_call(RecordsOp::Replicate { records, marks, horizon })?
         }
-        Op::KeepPiece(op) => {
+        Op::ReplicatePiece(op) => {
             let bytes = Bytes::copy_from_slice(&records::parse_piece(op.data)?);
-            records_call(RecordsOp::Piece { id: id(op.record)?, offset: op.at, bytes })?
+            records_call(RecordsOp::Piece { id: id(op.record)?, offset: op.offset, bytes })?
         }
-        Op::TellRecords(op) => records_call(records::parse_fetch(op, &group()?)?)?,
-        Op::TellPiece(op) => records_call(RecordsOp::FetchPiece { id: id(op.record)?, offset: op.at })?,
+        Op::FetchRecords(op) => records_call(records::parse_fetch(op, &group()?)?)?,
+        Op::FetchPiece(op) => records_call(RecordsOp::FetchPiece { id: id(op.record)?, offset: op.offset })?,
         Op::ForgetRecords(op) => records_call(RecordsOp::Forget { slots: parse_slots(&op.slots)? })?,
-        Op::TakeBackRecord(op) => records_call(RecordsOp::RollBack { id: id(op.record)? })?,
+        Op::RollBackRecord(op) => records_call(RecordsOp::RollBack { id: id(op.record)? })?,
         Op::AwaitRecovery(asked) => records_call(RecordsOp::AwaitRecovery { successors: asked.successors })?,
         Op::AskCopies(op) => SlotCall::Copies { view: op.view, dropped: parse_optional_slots(&op.dropped)? },
         Op::Get(_) | Op::Put(_) | Op::PutWithManyTags(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_) => {

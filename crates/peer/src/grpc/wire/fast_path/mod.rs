@@ -543,7 +543,7 @@ mod tests {
 
     use super::{gets::GetRef, *};
     use crate::grpc::{
-        proto::{Chunk, Failed, NotHeld, Ping, Push, Recall},
+        proto::{Chunk, Failed, NotHeld, Ping, Push, Reconcile},
         wire::codec::count_fields,
     };
 
@@ -590,7 +590,9 @@ mod tests {
         let op = prop_oneof![
             8 => any_get().prop_map(|get| Some(Op::Get(get))),
             1 => Just(Some(Op::Ping(Ping {}))),
-            1 => any::<(bool, bool)>().prop_map(|(has_yours, begins)| Some(Op::Recall(Recall { has_yours, begins }))),
+            1 => any::<(bool, bool)>().prop_map(|(served_your_slots, is_starting)| {
+                Some(Op::Reconcile(Reconcile { served_your_slots, is_starting }))
+            }),
             1 => any_version().prop_map(|term| {
                 Some(Op::Push(Push { term: Some(term), entries: "entries".into() }))
             }),
