@@ -13,7 +13,11 @@ pub mod accept;
 mod compat;
 pub mod grpc;
 pub mod http;
+mod redis_stats;
 pub mod security;
+
+#[doc(hidden)]
+pub use redis_stats::RedisStats;
 
 /// What only Larder's own crates use. It may change in any release.
 #[doc(hidden)]

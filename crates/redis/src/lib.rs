@@ -26,4 +26,6 @@ mod session;
 mod tests;
 mod wire;
 
-pub use server::{RedisConfig, RedisServer, RedisStats};
+#[doc(inline)]
+pub use larder_peer::RedisStats;
+pub use server::{RedisConfig, RedisServer};

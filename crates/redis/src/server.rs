@@ -12,6 +12,7 @@ use std::{
 use futures_util::{TryFutureExt, future::BoxFuture};
 use larder_core::{Group, Node, stats::Striped};
 use larder_peer::{
+    RedisStats,
     accept::{Accept, AcceptedConnection, accept_until},
     security::{Port, Security},
 };
@@ -44,22 +45,6 @@ impl Default for RedisConfig {
     fn default() -> Self {
         Self { groups: vec!["default".into()], prefixes: Vec::new(), connections_max: 10_000 }
     }
-}
-
-/// A snapshot of a server's counters.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct RedisStats {
-    /// The connections that are open.
-    pub connections: u64,
-    /// The connections that were refused at [`RedisConfig::connections_max`].
-    pub connections_refused: u64,
-    /// How often each command was received, by its name in lower case. Those never received are left out.
-    pub commands: Vec<(&'static str, u64)>,
-    /// The replies that were errors.
-    pub errors: u64,
-    /// The bytes of requests, transactions and unread replies, beyond the first 64 KiB of each connection.
-    pub buffered_bytes: u64,
 }
 
 /// Serves a node's groups to Redis clients. Cheap to clone.
@@ -110,13 +95,13 @@ impl RedisServer {
     pub fn stats(&self) -> RedisStats {
         let counters = &self.0.counters;
         let commands = COMMANDS.iter().zip(&counters.commands).map(|(command, count)| (command.name, count.sum()));
-        RedisStats {
-            connections: counters.connections.load(Ordering::Relaxed),
-            connections_refused: counters.refused.load(Ordering::Relaxed),
-            commands: commands.filter(|(_, count)| *count > 0).collect(),
-            errors: counters.errors.sum(),
-            buffered_bytes: counters.buffered_len.load(Ordering::Relaxed) as u64,
-        }
+        let mut stats = RedisStats::default();
+        stats.connections = counters.connections.load(Ordering::Relaxed);
+        stats.connections_refused = counters.refused.load(Ordering::Relaxed);
+        stats.commands = commands.filter(|(_, count)| *count > 0).collect();
+        stats.errors = counters.errors.sum();
+        stats.buffered_bytes = counters.buffered_len.load(Ordering::Relaxed) as u64;
+        stats
     }
 
     /// Boxed, so that the commands are compiled in this crate and not in the caller's.

@@ -43,7 +43,7 @@ use super::{
     text, unread_body,
 };
 use crate::{
-    metrics::{COMMIT, MetricSources, redis::RedisMetrics},
+    metrics::{COMMIT, MetricSources},
     readiness,
 };
 
@@ -59,7 +59,7 @@ pub struct NodeApi {
     security: Security,
     exporter: Exporter,
     commit: &'static str,
-    redis_source: OnceLock<Box<dyn Fn() -> RedisMetrics + Send + Sync>>,
+    redis_source: OnceLock<Box<dyn Fn() -> larder_peer::RedisStats + Send + Sync>>,
     problem_source: OnceLock<Weak<dyn ProblemSource>>,
 }
 
@@ -115,7 +115,7 @@ impl NodeApi {
     }
 
     /// Sets where the metrics of the Redis port come from. Only the first call counts.
-    pub fn set_redis_source(&self, source: impl Fn() -> RedisMetrics + Send + Sync + 'static) {
+    pub fn set_redis_source(&self, source: impl Fn() -> larder_peer::RedisStats + Send + Sync + 'static) {
         self.redis_source.get_or_init(|| Box::new(source));
     }
 

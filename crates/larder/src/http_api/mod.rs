@@ -32,9 +32,9 @@ pub use client_eof::ClientEof;
 pub use endpoints::node_info::ProblemSource;
 use http::{HeaderValue, header};
 pub use json::json;
+#[doc(hidden)]
+pub use larder_peer::RedisStats as RedisMetrics;
 pub use problem::{PROBLEMS, Problem, ProblemKind, help_page};
-
-pub use crate::metrics::redis::RedisMetrics;
 
 /// An HTTP response whose body is fully in memory.
 pub type Response = http::Response<Body>;

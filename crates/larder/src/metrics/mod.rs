@@ -8,7 +8,7 @@ mod families;
 mod process;
 #[cfg(feature = "metrics")]
 mod recorder;
-pub(crate) mod redis;
+mod redis;
 mod security;
 mod traces;
 mod writer;
@@ -101,7 +101,7 @@ pub(crate) struct MetricSources {
     /// The number of problems of each kind. Only a daemon looks for them.
     pub(crate) problems: Vec<(&'static str, u64)>,
     /// `None` without a Redis port.
-    pub(crate) redis: Option<redis::RedisMetrics>,
+    pub(crate) redis: Option<larder_peer::RedisStats>,
 }
 
 impl MetricSources {

@@ -2,23 +2,6 @@
 
 use super::{MetricFamily, MetricType};
 
-/// A copy of the Redis server's statistics, because the library does not depend on that crate.
-#[derive(Debug, Default)]
-#[non_exhaustive]
-#[cfg_attr(not(feature = "http-api"), expect(unreachable_pub, reason = "only the HTTP API exports it"))]
-pub struct RedisMetrics {
-    /// Open connections.
-    pub connections: u64,
-    /// Connections that were closed because too many were open.
-    pub connections_refused: u64,
-    /// Commands by name.
-    pub commands: Vec<(&'static str, u64)>,
-    /// Error replies.
-    pub errors: u64,
-    /// The memory of unfinished requests and unread replies.
-    pub buffered_bytes: u64,
-}
-
 pub(super) const FAMILIES: &[MetricFamily] = &[
     MetricFamily {
         name: "larder_redis_connections",

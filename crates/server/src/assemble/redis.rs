@@ -1,6 +1,5 @@
-//! Builds the daemon's Redis server, and reads its metrics.
+//! Builds the daemon's Redis server.
 
-use larder::http_api::RedisMetrics;
 use larder_core::Node;
 use larder_redis::{RedisConfig, RedisServer};
 
@@ -12,11 +11,4 @@ pub(super) fn server(node: Node, port: &RedisPortConfig) -> RedisServer {
     (config.groups, config.prefixes) = (port.databases().to_vec(), port.prefixes.clone());
     config.connections_max = HttpLimits::default().connections_max;
     RedisServer::new(node, config)
-}
-
-pub(super) fn metrics(server: &RedisServer) -> RedisMetrics {
-    let (stats, mut metrics) = (server.stats(), RedisMetrics::default());
-    (metrics.connections, metrics.connections_refused) = (stats.connections, stats.connections_refused);
-    (metrics.commands, metrics.errors, metrics.buffered_bytes) = (stats.commands, stats.errors, stats.buffered_bytes);
-    metrics
 }

@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
-use super::{Daemon, redis};
+use super::Daemon;
 use crate::http::{self, HttpLimits, Operations};
 
 impl Daemon {
@@ -40,7 +40,7 @@ impl Daemon {
         let admin = http::serve_secured(listeners.admin, port, handler_at, HttpLimits::default(), close_admin.wait());
         let redis = OptionFuture::from(self.redis.map(|(listener, server)| {
             let (measured, security, close) = (server.clone(), security.clone(), close_ports.wait());
-            api.set_redis_source(move || redis::metrics(&measured));
+            api.set_redis_source(move || measured.stats());
             async move { server.serve(listener, security, close).await }
         }));
         let port = (security.clone(), if listeners.peers.is_none() { Port::HttpWithNodes } else { Port::Http });

@@ -4,7 +4,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use larder::{
-    http_api::{NodeApi, RedisMetrics},
+    http_api::NodeApi,
     peer::security::{RemoteEnd, Security},
 };
 use larder_core::{GroupConfig, Locks, Node};
@@ -84,7 +84,7 @@ impl Api {
         self.access_log.set_threshold(threshold);
     }
 
-    pub(crate) fn set_redis_source(&self, source: impl Fn() -> RedisMetrics + Send + Sync + 'static) {
+    pub(crate) fn set_redis_source(&self, source: impl Fn() -> larder_redis::RedisStats + Send + Sync + 'static) {
         self.handlers.set_redis_source(source);
     }
 
