@@ -42,7 +42,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The requests that the link sends. After its hello, the script waits for all of them.
 const REQUESTS: [&str; 10] =
-    ["key 0", "key 1", "key 2", "key 3", "long 4", "long 5", "put", "delete", "claim", "recall"];
+    ["key 0", "key 1", "key 2", "key 3", "long 4", "long 5", "put", "delete", "claim", "reconcile"];
 
 /// Script IDs below this value are placeholders that index the requests in arrival order.
 const PLACEHOLDER_ID_MAX: u64 = 1_000;
@@ -103,7 +103,7 @@ async fn check_request(link: &Arc<dyn PeerClient>, name: &'static str, is_readab
             let written = link.write(PeerWrite { deadline, ..write(name, op) });
             drop(timeout(TIMEOUT + LATE_MAX, written).await.map_err(|_| format!("{name} does not end"))?);
         }
-        "claim" | "recall" => {
+        "claim" | "reconcile" => {
             let call = if name == "claim" {
                 SlotCall::Claim(claim())
             } else {

@@ -263,16 +263,16 @@ async fn nested_list_of_empty_elements_does_not_amplify_memory() {
     let bomb = async {
         let mut raw = peer.greet().await;
         let id = raw.frame().await.requests[0].id;
-        let claimed = proto::Claimed { answers: empty(limits::RESPONSE_FRAME_LEN_MAX), ..proto::Claimed::default() };
+        let claimed = proto::Claimed { responses: empty(limits::RESPONSE_FRAME_LEN_MAX), ..proto::Claimed::default() };
         raw.respond([Answer { id, outcome: Some(Outcome::Claimed(claimed)) }]);
         raw
     };
-    let recall = SlotRequest {
+    let reconcile = SlotRequest {
         from: "a".into(),
         incarnation: 1,
         call: SlotCall::Reconcile { served_your_slots: true, is_starting: true },
     };
-    let (reply, _raw) = tokio::join!(link.slots(recall, deadline()), bomb);
+    let (reply, _raw) = tokio::join!(link.slots(reconcile, deadline()), bomb);
     assert!(matches!(reply, Err(PeerError::Unreachable { sent: true, .. })), "{reply:?}");
     gauge.assert_below(32 * MIB);
 }

@@ -102,7 +102,7 @@ async fn cancelled_write_frees_its_buffer_space() {
     let put =
         |id, len: usize| request(id, "k", Op::Put(proto::Put { chunked_len: len as u64, ..proto::Put::default() }));
     // The caller cancelled the write while its frame was being built.
-    raw.send(&Frame { given_up: vec![1], ..frame(vec![put(1, PARTIAL_LEN_MAX)]) }.encode_to_vec());
+    raw.send(&Frame { cancelled: vec![1], ..frame(vec![put(1, PARTIAL_LEN_MAX)]) }.encode_to_vec());
     let chunk = Chunk { id: 2, data: vec![7; CHUNK_LEN].into() };
     let next = Frame { chunks: vec![chunk], ..frame(vec![put(2, CHUNK_LEN)]) };
     raw.send(&next.encode_to_vec());
@@ -127,7 +127,7 @@ async fn peer_is_notified_when_a_large_write_is_cancelled() {
     let (id, mut sent) = (first.requests[0].id, 0);
     loop {
         let next = timeout(TEST_TIMEOUT, raw.frame()).await.unwrap();
-        if next.given_up == [id] {
+        if next.cancelled == [id] {
             break;
         }
         sent += next.chunks.iter().map(|chunk| chunk.data.len()).sum::<usize>();

@@ -17,7 +17,7 @@ use larder_core::{
 };
 use larder_peer::grpc::{
     limits::CHUNK_LEN,
-    proto::{self, Answer, AskedAs, Request, answer::Outcome, request::Op},
+    proto::{self, Answer, Request, answer::Outcome, request::Op},
 };
 use prost::Message;
 
@@ -106,16 +106,16 @@ async fn only_a_current_requester_gets_a_lease_or_the_result_of_a_peek() {
     }
 
     let mut older = Raw::hello(address).await;
-    let get = |role: AskedAs| {
-        let term = (role == AskedAs::Before).then(proto::Version::default);
+    let get = |role: proto::ReceiverRole| {
+        let term = (role == proto::ReceiverRole::Before).then(proto::Version::default);
         Op::Get(proto::Get { asked_as: role.into(), value_len_max: 9, term })
     };
-    for role in [AskedAs::Before, AskedAs::Another] {
+    for role in [proto::ReceiverRole::Before, proto::ReceiverRole::Another] {
         assert!(matches!(ask_as_older_node(&mut older, "few", get(role)).await, Outcome::Found(_)));
         assert!(matches!(ask_as_older_node(&mut older, "many", get(role)).await, Outcome::NotHeld(_)));
     }
     for (key, lease_ms) in [("few", Some(1_000)), ("many", None)] {
-        let Outcome::Found(found) = ask_as_older_node(&mut older, key, get(AskedAs::Owner)).await else {
+        let Outcome::Found(found) = ask_as_older_node(&mut older, key, get(proto::ReceiverRole::Owner)).await else {
             panic!("{key}")
         };
         assert_eq!((found.value, found.lease_ms), (Some("v".into()), lease_ms));
@@ -145,7 +145,7 @@ async fn older_node_rejects_puts_skips_pushes_and_keeps_records_uncached() {
             assert_eq!(pushed.entries.len() + pushed.stale_entries.len(), usize::from(has_few));
             let Op::PushPiece(piece) = answer(&mut peer, unknown_operation()).await else { panic!("no piece") };
             assert_eq!(piece.entry.is_some(), has_few);
-            let Op::KeepRecords(kept) = answer(&mut peer, unknown_operation()).await else { panic!("no replica") };
+            let Op::ReplicateRecords(kept) = answer(&mut peer, unknown_operation()).await else { panic!("no replica") };
             let record = proto::Records::decode(kept.records).unwrap().records.remove(0);
             assert_eq!((record.value, record.ttl_ms), (Some("v".into()), Some(if has_few { 5_000 } else { 0 })));
         }

@@ -21,7 +21,7 @@ use larder_core::{
 };
 use larder_peer::grpc::{
     GrpcTransport, limits,
-    proto::{self, Answer, Frame, Request, answer::Outcome, claim_answer::Says, request::Op},
+    proto::{self, Answer, Frame, Request, answer::Outcome, claim_response::Decision, request::Op},
     serve,
 };
 use prost::Message;
@@ -86,23 +86,23 @@ async fn only_malformed_slot_requests_are_rejected() {
     let mut raw = Raw::hello(node(confirming_service()).await.0).await;
     let short = || slots().slice(1..);
     let long = || vec![0; 2_049].into();
-    let given_up = Some(proto::GivenUp::default());
+    let waiver = Some(proto::ClaimWaiver::default());
     let confirm = |slots| Op::Confirm(proto::Confirm { term: term(), slots });
     let bytes = |entries: &'static [u8]| Op::Push(proto::Push { term: term(), entries: entries.into() });
     let key = |len: usize| proto::Entry { key: vec![b'k'; len].into(), ..entry() };
     let value = |len: usize| proto::Entry { value: Some(vec![0; len].into()), ..entry() };
-    let back = || proto::GiveBack { address: "a:1".into(), acted: term(), slots: slots() };
+    let back = || proto::GiveBack { address: "a:1".into(), last_active_term: term(), slots: slots() };
     let refused = [
         Op::Claim(proto::Claim { slots: short(), ..claim() }),
         Op::Claim(proto::Claim { slots: long(), ..claim() }),
         Op::Claim(proto::Claim { slots: Bytes::new(), ..claim() }),
         Op::Claim(proto::Claim { term: None, ..claim() }),
-        Op::Claim(proto::Claim { sent_by: "c".into(), ..claim() }),
-        Op::Claim(proto::Claim { given_up, ..claim() }),
+        Op::Claim(proto::Claim { redirected_by: "c".into(), ..claim() }),
+        Op::Claim(proto::Claim { waiver, ..claim() }),
         confirm(short()),
         Op::Confirm(proto::Confirm { term: None, slots: slots() }),
         Op::GiveBack(proto::GiveBack { address: String::new(), ..back() }),
-        Op::GiveBack(proto::GiveBack { acted: None, ..back() }),
+        Op::GiveBack(proto::GiveBack { last_active_term: None, ..back() }),
         Op::GiveBack(proto::GiveBack { slots: short(), ..back() }),
         push(vec![entry(); PUSH_ENTRIES_MAX + 1]),
         push(vec![proto::Entry::default(); 100 * PUSH_ENTRIES_MAX]),
@@ -115,9 +115,9 @@ async fn only_malformed_slot_requests_are_rejected() {
     ];
     let accepted = [
         Op::Claim(claim()),
-        Op::Claim(proto::Claim { sent_by: "c".into(), given_up, ..claim() }),
+        Op::Claim(proto::Claim { redirected_by: "c".into(), waiver, ..claim() }),
         confirm(slots()),
-        Op::Recall(proto::Recall::default()),
+        Op::Reconcile(proto::Reconcile::default()),
         Op::GiveBack(back()),
         push(vec![]),
         push(vec![entry(); PUSH_ENTRIES_MAX]),
@@ -172,7 +172,7 @@ async fn only_malformed_slot_requests_are_rejected() {
 async fn a_peek_without_its_term_is_refused() {
     let mut raw = Raw::hello(node(confirming_service()).await.0).await;
     let peek = |term| {
-        let asked_as = proto::AskedAs::Before.into();
+        let asked_as = proto::ReceiverRole::Before.into();
         Op::Get(proto::Get { asked_as, value_len_max: 100, term })
     };
     let requests = [(1, None), (2, term())].map(|(id, term)| Request { key: "k".into(), ..request(id, peek(term)) });
@@ -212,9 +212,9 @@ async fn claim_with_outcome(outcome: Outcome) -> Result<SlotReply, PeerError> {
     reply
 }
 
-fn claimed_outcome(answers: Vec<proto::ClaimAnswer>) -> Outcome {
+fn claimed_outcome(responses: Vec<proto::ClaimResponse>) -> Outcome {
     Outcome::Claimed(proto::Claimed {
-        answers: proto::Answers { answers }.encode_to_vec().into(),
+        responses: proto::ClaimResponses { responses }.encode_to_vec().into(),
         ..proto::Claimed::default()
     })
 }
@@ -227,23 +227,23 @@ fn lock() -> proto::CarriedLock {
 /// Builds a claim response that carries the given locks.
 fn with_locks(held: Vec<proto::CarriedLock>) -> Outcome {
     let locks = proto::CarriedLocks { held, ..proto::CarriedLocks::default() };
-    let carried = proto::Carried { locks: Some(locks.encode_to_vec().into()), ..proto::Carried::default() };
+    let carried = proto::ReleasedState { locks: Some(locks.encode_to_vec().into()), ..proto::ReleasedState::default() };
     Outcome::Claimed(proto::Claimed { carried: carried.encode_to_vec().into(), ..proto::Claimed::default() })
 }
 
-fn claim_answer(says: Says) -> proto::ClaimAnswer {
-    proto::ClaimAnswer { slots: slots(), says: Some(says) }
+fn claim_answer(decision: Decision) -> proto::ClaimResponse {
+    proto::ClaimResponse { slots: slots(), decision: Some(decision) }
 }
 
 #[tokio::test]
 async fn malformed_response_fails_only_its_own_request() {
-    let released = || claim_answer(Says::Released(proto::Released { had: true }));
-    let elsewhere = |at: &str, given_up| claim_answer(Says::Elsewhere(proto::Elsewhere { at: at.into(), given_up }));
+    let released = || claim_answer(Decision::Released(proto::Released { was_active: true }));
+    let redirect = |at: &str, waiver| claim_answer(Decision::Redirect(proto::Redirect { at: at.into(), waiver }));
     let answers = [
-        claimed_outcome(vec![proto::ClaimAnswer { slots: slots().slice(1..), ..released() }]),
-        claimed_outcome(vec![released(), elsewhere("", Some(proto::GivenUp::default()))]),
-        claimed_outcome(vec![elsewhere("c", None)]),
-        claimed_outcome(vec![proto::ClaimAnswer::default(); 10_000]),
+        claimed_outcome(vec![proto::ClaimResponse { slots: slots().slice(1..), ..released() }]),
+        claimed_outcome(vec![released(), redirect("", Some(proto::ClaimWaiver::default()))]),
+        claimed_outcome(vec![redirect("c", None)]),
+        claimed_outcome(vec![proto::ClaimResponse::default(); 10_000]),
         with_locks(vec![proto::CarriedLock { fence: 0, ..lock() }]),
         with_locks(vec![proto::CarriedLock { fence: 1 << 53, ..lock() }]),
         with_locks(vec![proto::CarriedLock { left_ms: 60_001, ..lock() }]),
@@ -253,10 +253,10 @@ async fn malformed_response_fails_only_its_own_request() {
         with_locks(vec![proto::CarriedLock::default(); 100_000]),
         Outcome::LockAcquired(proto::LockAcquired::default()),
         Outcome::LockReleased(proto::LockReleased { was_held: true }),
-        Outcome::Claimed(proto::Claimed { answers: "no message".into(), ..proto::Claimed::default() }),
+        Outcome::Claimed(proto::Claimed { responses: "no message".into(), ..proto::Claimed::default() }),
         Outcome::Pushed(proto::Pushed::default()),
         Outcome::Confirmed(proto::Confirmed {}),
-        Outcome::Recalled(proto::Recalled { slots: slots(), ..proto::Recalled::default() }),
+        Outcome::Reconciled(proto::Reconciled { slots: slots(), ..proto::Reconciled::default() }),
         Outcome::Written(proto::Written::default()),
         Outcome::NotHeld(proto::NotHeld {}),
     ];
@@ -283,13 +283,13 @@ async fn missing_locks_field_differs_from_an_empty_lock_list() {
 
 #[tokio::test]
 async fn unknown_parts_of_a_claim_response_are_ignored() {
-    let released = claim_answer(Says::Released(proto::Released { had: true }));
-    let newer = proto::ClaimAnswer { slots: slots(), says: None };
-    let mut answers = proto::Answers { answers: vec![newer, released] }.encode_to_vec();
+    let released = claim_answer(Decision::Released(proto::Released { was_active: true }));
+    let newer = proto::ClaimResponse { slots: slots(), decision: None };
+    let mut answers = proto::ClaimResponses { responses: vec![newer, released] }.encode_to_vec();
     // Append a field that this version does not know.
     answers.extend([0x98, 0x06, 0x01]);
     let reply =
-        claim_with_outcome(Outcome::Claimed(proto::Claimed { answers: answers.into(), ..proto::Claimed::default() }))
+        claim_with_outcome(Outcome::Claimed(proto::Claimed { responses: answers.into(), ..proto::Claimed::default() }))
             .await
             .unwrap();
     let slots = SlotSet::from_bytes(&slots()).unwrap();
@@ -333,7 +333,7 @@ async fn start_node_counting_refreshes() -> (SocketAddr, watch::Receiver<usize>)
 async fn unknown_view_delays_gets_but_not_slot_requests() {
     let (node, mut refresh_count) = start_node_counting_refreshes().await;
     let ops = [Op::Claim(claim()), Op::Confirm(proto::Confirm { term: term(), slots: slots() })];
-    let others = [Op::Recall(proto::Recall::default()), push(vec![entry()])];
+    let others = [Op::Reconcile(proto::Reconcile::default()), push(vec![entry()])];
     let mut raw = Raw::hello(node).await;
     for (view, op) in (1_000..).zip(ops.into_iter().chain(others)) {
         raw.send(&Frame { view, ..frame(vec![get(1), request(2, op)]) }.encode_to_vec());
