@@ -51,8 +51,7 @@ impl Listing {
 
     /// Returns the items and facts that `current` lacks. Two paths are equal if they name the same item in `current`.
     pub(crate) fn missing_from(&self, current: &Self) -> Vec<String> {
-        let main_paths: BTreeMap<&str, &str> = current.aliases().collect();
-        let resolve = |text: &str| replace_paths(text, |path| main_paths.get(path).unwrap_or(&path).to_string());
+        let resolve = current.resolver();
         let mut missing = Vec::new();
         for (item, facts) in &self.0 {
             let Some(current_facts) = current.0.get(&resolve(item)) else {
@@ -68,11 +67,32 @@ impl Listing {
         missing
     }
 
+    /// Returns the facts that `baseline` lacks, although it may know their items under other paths of `current`.
+    pub(crate) fn added_to(&self, baseline: &Self, current: &Self) -> Vec<String> {
+        let resolve = current.resolver();
+        let normalize = |(item, fact): (&str, &str)| resolve(&format!("{item}: {}", fact.trim_start_matches("const ")));
+        let known_facts: BTreeSet<String> = baseline.facts().map(normalize).collect();
+        let known_paths: BTreeSet<&str> = baseline.aliases().map(|(alias, _)| alias).collect();
+        let added = self.facts().filter_map(|(item, fact)| match fact.strip_prefix(ALIAS) {
+            Some(path) => (!known_paths.contains(path) && !baseline.0.contains_key(path)).then(|| path.to_owned()),
+            None => (!known_facts.contains(&normalize((item, fact)))).then(|| format!("{item}: {fact}")),
+        });
+        added.collect()
+    }
+
+    /// Returns a function that replaces each alias in a text with the main path of its item.
+    fn resolver(&self) -> impl Fn(&str) -> String {
+        let main_paths: BTreeMap<&str, &str> = self.aliases().collect();
+        move |text| replace_paths(text, |path| main_paths.get(path).unwrap_or(&path).to_string())
+    }
+
     /// Returns each alias with the main path of its item.
     fn aliases(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().flat_map(|(item, facts)| {
-            facts.iter().filter_map(move |fact| Some((fact.strip_prefix(ALIAS)?, item.as_str())))
-        })
+        self.facts().filter_map(|(item, fact)| Some((fact.strip_prefix(ALIAS)?, item)))
+    }
+
+    fn facts(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().flat_map(|(item, facts)| facts.iter().map(move |fact| (item.as_str(), fact.as_str())))
     }
 }
 

@@ -1,8 +1,10 @@
 //! Compares the libraries' public API with the baseline in `xtask/api`, one file for each crate.
 //!
 //! Everything in the baseline must still exist, under the same path and with the same signature. An update records
-//! additions and renames, but never a removal: to accept one, delete its lines from the baseline first.
+//! additions and renames, but never a removal: to accept one, delete its lines from the baseline first. Nor does it
+//! record a new hidden item, which would be frozen although no user needs it.
 
+mod growth;
 mod listing;
 mod rustdoc;
 
@@ -12,7 +14,7 @@ use std::{
 };
 
 use listing::Listing;
-use rustdoc::CrateDoc;
+use rustdoc::{Api, CrateDoc};
 
 const CRATES: [&str; 8] = [
     "larder",
@@ -25,11 +27,9 @@ const CRATES: [&str; 8] = [
     "larder_server",
 ];
 
-/// The version of rustdoc's JSON that Rust 1.95 writes. Raise it together with xtask's `rust-version` and `public-api`.
-const FORMAT_VERSION: u64 = 57;
-
 /// Items that may change freely, by parent module: the feature `testing`, the messages between nodes, which only
-/// Larder's own crates send and serve, and the hidden parts that only the daemon or the simulator uses.
+/// Larder's own crates send and serve, and the hidden parts that only the daemon or the simulator uses. Add no
+/// more: new items belong in `internal`.
 const EXEMPT: &[(&str, &[&str])] = &[
     ("larder", &["lifecycle"]),
     (
@@ -80,11 +80,12 @@ const EXEMPT: &[(&str, &[&str])] = &[
     ("larder_peer::grpc", &["proto", "simulation"]),
 ];
 
+/// Returns whether `path` is in a crate's hidden module for the items that only our own crates need.
+fn is_internal(path: &str) -> bool {
+    path.split("::").nth(1) == Some("internal")
+}
+
 fn is_exempt(path: &str) -> bool {
-    // Each crate may have a hidden module for the items that only our own crates need.
-    if path.split("::").nth(1) == Some("internal") {
-        return true;
-    }
     EXEMPT.iter().any(|(module, names)| {
         let name = path.strip_prefix(&format!("{module}::")).and_then(|rest| rest.split("::").next());
         name.is_some_and(|name| names.contains(&name))
@@ -95,40 +96,60 @@ fn baseline_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("api/{name}.txt"))
 }
 
+/// Checks that `current` may replace `baseline`.
+fn check_changes(baseline: &str, current: &Api) -> Result<(), String> {
+    let baseline = Listing::parse(baseline);
+    let missing = baseline.missing_from(&current.all);
+    if !missing.is_empty() {
+        return Err(format!(
+            "These parts of the public API were removed or changed:\n{}\n\
+             Keep a former name in the crate's compat.rs. If the change is harmless or intended, edit or delete these \
+             lines in xtask/api and run `cargo xtask api --update`.",
+            missing.join("\n")
+        ));
+    }
+    let hidden = current.hidden.added_to(&baseline, &current.all);
+    if !hidden.is_empty() {
+        return Err(format!(
+            "These new parts of the API are hidden or name an internal type, but would have to work forever:\n{}\n\
+             If only Larder's own crates need one, export it only from the crate's hidden module `internal`, and write \
+             a method there as a free function. If users need it, document it and don't hide it.",
+            hidden.join("\n")
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that `baseline` lists all of a crate's API, so that no addition goes unreviewed.
+fn check_is_recorded(baseline: &str, current: &Api, name: &str) -> Result<(), String> {
+    if current.all.render(name) == baseline {
+        return Ok(());
+    }
+    Err(format!(
+        "The API of {name} differs from its baseline. If users need the additions, record them with \
+         `cargo xtask api --update`. Otherwise move them to the crate's hidden module `internal`."
+    ))
+}
+
 #[test]
 #[ignore = "run by `cargo xtask api`, with rustdoc's JSON"]
 fn public_api_is_compatible_with_the_baseline() {
     let is_update = env::var_os("UPDATE_API").is_some();
-    let mut docs = Vec::new();
-    for name in CRATES {
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("doc").join(format!("{name}.json"));
-        let json: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        let version = &json["format_version"];
-        if *version != FORMAT_VERSION {
-            let reason = format!("this rustdoc writes JSON format {version}, and the check reads {FORMAT_VERSION}");
-            assert!(!is_update, "The baseline was not updated: {reason}.");
-            println!("warning: the public API was not checked: {reason}.");
-            return;
-        }
-        docs.push(CrateDoc::new(&path, json));
-    }
-    let current = rustdoc::list(&docs);
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("doc");
+    let docs = CRATES.iter().map(|name| CrateDoc::read(&directory.join(format!("{name}.json"))));
+    let current = match docs.collect::<Result<Vec<_>, _>>() {
+        Ok(docs) => rustdoc::list(&docs),
+        Err(reason) if is_update => panic!("The baseline was not updated: {reason}."),
+        Err(reason) => return println!("warning: the public API was not checked: {reason}."),
+    };
     let baselines = CRATES.map(|name| fs::read_to_string(baseline_path(name)).unwrap());
 
-    let missing = Listing::parse(&baselines.concat()).missing_from(&current);
-    assert!(
-        missing.is_empty(),
-        "These parts of the public API were removed or changed:\n{}\n\
-         Keep a former name in the crate's compat.rs. If the change is harmless or intended, delete these lines from \
-         xtask/api and run `cargo xtask api --update`.",
-        missing.join("\n")
-    );
+    check_changes(&baselines.concat(), &current).unwrap_or_else(|message| panic!("{message}"));
     for (name, baseline) in CRATES.into_iter().zip(baselines) {
-        let text = current.render(name);
         if is_update {
-            fs::write(baseline_path(name), text).unwrap();
+            fs::write(baseline_path(name), current.all.render(name)).unwrap();
         } else {
-            assert!(text == baseline, "The API of {name} changed compatibly: run `cargo xtask api --update`.");
+            check_is_recorded(&baseline, &current, name).unwrap_or_else(|message| panic!("{message}"));
         }
     }
 }
