@@ -87,6 +87,7 @@ impl Clone for Node {
     }
 }
 
+#[doc(hidden)]
 impl Node {
     /// Returns a handle that does not keep the groups open. Groups and lock services store it to avoid a reference
     /// cycle.
@@ -181,7 +182,6 @@ impl Node {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if one of them has unflushed writes.
-    #[doc(hidden)]
     pub fn close_groups(&self, names: &[Arc<str>]) -> Result<(), Error> {
         let resources = self.resources();
         self.0.groups.close(names, |name| resources.iter().for_each(|kept| drop(kept.groups.write().remove(name))))
