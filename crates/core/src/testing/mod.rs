@@ -6,18 +6,24 @@
 
 pub mod clock;
 pub mod fake_locks;
+#[doc(hidden)]
 pub mod fake_peer;
+#[doc(hidden)]
 pub mod fake_records;
 pub mod fake_store;
+#[doc(hidden)]
 pub mod fuzz;
 pub mod loader;
 pub mod lock;
 pub mod membership;
+#[doc(hidden)]
 pub mod node;
 pub mod origin;
+#[doc(hidden)]
 pub mod peer;
 pub mod registry;
 mod slot_samples;
+#[doc(hidden)]
 pub mod slots;
 pub mod store;
 pub mod table;

@@ -58,6 +58,7 @@ pub trait RunningNode: Send + Sync {
 
 /// Generates the transport contract tests. `$bench` creates each test's [`TransportFixture`].
 #[macro_export]
+#[doc(hidden)]
 macro_rules! peer_transport_contract {
     ($bench:expr) => {
         $crate::contract_tests! { $crate::testing::peer, tokio::test, $bench,

@@ -42,6 +42,7 @@ use crate::{
 
 /// Generates the slot transport contract tests. `$bench` creates each test's [`TransportFixture`].
 #[macro_export]
+#[doc(hidden)]
 macro_rules! slots_transport_contract {
     ($bench:expr) => {
         $crate::contract_tests! { $crate::testing::slots, tokio::test, $bench,
