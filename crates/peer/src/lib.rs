@@ -1,4 +1,4 @@
-//! Transports between Larder nodes, implementing the traits in [`larder_core::peer`].
+//! The implementations of [`larder_core::Transport`], which carries the messages between Larder nodes.
 //!
 //! [`grpc`] batches requests and responses on a long-lived stream and is by far the faster transport. [`http`]
 //! implements the golang/groupcache protocol, so it also works with Go nodes. This crate only moves messages. The core
@@ -19,7 +19,7 @@ pub mod security;
 #[doc(hidden)]
 pub use redis_stats::RedisStats;
 
-/// What only Larder's own crates use. It may change in any release.
+/// Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::grpc::{endpoint::unfinished_work, link::exchange::UnfinishedWork, serve::serve_node_beside};

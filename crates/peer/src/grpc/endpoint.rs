@@ -66,12 +66,14 @@ impl PeerEndpoint {
 
     /// Creates an endpoint that answers peers with `service`.
     #[must_use]
+    #[doc(hidden)]
     pub fn new(service: Arc<dyn PeerService>, identity: Arc<NodeIdentity>) -> Self {
         Self::with_security(service, identity, Security::default())
     }
 
     /// Like [`new`](Self::new), but [`serve`](Self::serve) admits only the nodes that `security` accepts.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_security(service: Arc<dyn PeerService>, identity: Arc<NodeIdentity>, security: Security) -> Self {
         let ((is_closed, shutting_down), callers) = (watch::channel(false), watch::Sender::default());
         let work = UnfinishedWork::default();
@@ -122,18 +124,21 @@ impl PeerEndpoint {
     }
 
     /// Waits until no peer has a stream open through a program's server.
+    #[doc(hidden)]
     pub async fn wait_until_idle(&self) {
         self.0.mounted_streams.wait_until_idle().await;
     }
 
     /// Returns whether any node, including this one, has completed a handshake with the endpoint.
     #[must_use]
+    #[doc(hidden)]
     pub fn was_called(&self) -> bool {
         *self.0.callers.borrow() != Callers::Nobody
     }
 
     /// Returns whether another node has completed a handshake with the endpoint.
     #[must_use]
+    #[doc(hidden)]
     pub fn was_called_by_peer(&self) -> bool {
         *self.0.callers.borrow() == Callers::Peer
     }

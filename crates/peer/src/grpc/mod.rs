@@ -6,11 +6,11 @@
 //!
 //! - [`GrpcTransport`] creates links to peers. A link uses one to four *lanes*, depending on load. Each lane has one
 //!   connection, one task and its pending requests.
-//! - [`serve()`] serves peers. [`serve_node()`] also serves `larder.v1.Cache`, `larder.v1.Lock`, reflection and
+//! - `serve()` serves peers. `serve_node()` also serves `larder.v1.Cache`, `larder.v1.Lock`, reflection and
 //!   `grpc.health.v1` on the same listener. These are ordinary gRPC services, usable from generated clients in any
 //!   language.
 //! - [`PeerEndpoint`] serves peers in a program's own tonic, axum or hyper server.
-//! - [`proto`] contains the peer messages and [`api`] the client messages. [`status`] maps errors to gRPC statuses.
+//! - `proto` contains the peer messages and [`api`] the client messages. `status` maps errors to gRPC statuses.
 //!
 //! Request semantics, failover and backing off from failed peers belong to the core crate.
 
@@ -18,19 +18,25 @@ pub mod api;
 #[cfg(test)]
 mod doc_tables;
 pub(crate) mod endpoint;
+#[doc(hidden)]
 pub mod limits;
 pub(crate) mod link;
 pub(crate) mod serve;
+#[doc(hidden)]
 pub mod status;
 mod streams;
 mod wire;
 
 pub use endpoint::PeerEndpoint;
+pub use link::GrpcTransport;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub use link::simulation;
-pub use link::{GrpcTransport, MemberRefusal};
-pub use serve::{serve, serve_node, serve_node_with_security};
+#[doc(hidden)]
+pub use {
+    link::MemberRefusal,
+    serve::{serve, serve_node, serve_node_with_security},
+};
 
 /// Generated messages and service of the peer protocol.
 #[allow(
@@ -42,6 +48,7 @@ pub use serve::{serve, serve_node, serve_node_with_security};
     missing_docs,
     reason = "generated code"
 )]
+#[doc(hidden)]
 pub mod proto {
     include!("generated/larder.peer.v1.rs");
 }

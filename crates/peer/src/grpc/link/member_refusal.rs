@@ -74,6 +74,7 @@ impl GrpcTransport {
     /// These are the members whose lists lack the node's host. They are also those with which it disagrees about
     /// certificates, unless a running member accepts it, or it and the waiting members that trust it outnumber them. A
     /// member in `earlier` counts until it answers otherwise or is known to be down.
+    #[doc(hidden)]
     pub async fn find_refusing_members(
         &self,
         (identity, address): (&NodeIdentity, &str),
@@ -117,6 +118,7 @@ impl GrpcTransport {
     /// Completes the TLS handshake of each connection on `listener` and closes it. Run this while the node waits for
     /// [refusing members](Self::find_refusing_members), so that other starting nodes learn whether it trusts them.
     /// It also reloads the certificate files when they change, since that may end the wait.
+    #[doc(hidden)]
     pub async fn answer_while_waiting(&self, listener: Option<&TcpListener>) -> Infallible {
         sleep(QUEUE_TIME).await;
         tokio::select! {
