@@ -21,12 +21,12 @@ pub(crate) fn update() -> TaskResult {
     run(comparison().env("UPDATE_API", "1"))
 }
 
-/// Includes hidden items, because the former names of renamed items are hidden.
+/// Includes hidden items, which must keep working too. Only this run of rustdoc checks their links.
 fn write_json() -> TaskResult {
     run(cargo(["doc", "--no-deps", "--lib"])
         .args(WORKSPACE)
         .env("RUSTDOC", workspace::root().join("xtask/api/rustdoc"))
-        .env("RUSTDOCFLAGS", "-Z unstable-options --output-format json --document-hidden-items"))
+        .env("RUSTDOCFLAGS", "-Z unstable-options --output-format json --document-hidden-items -D warnings"))
 }
 
 fn comparison() -> Command {

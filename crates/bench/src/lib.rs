@@ -35,8 +35,11 @@ mod timetable;
 mod zipf;
 
 pub use distribution::{Distribution, DistributionError, Keys};
-pub use interleave::{Spread, interleave};
 pub use load::{CALLERS_MAX, Load, Outcome, Pace, Plan};
 pub use report::{Latency, Report};
-pub use scaled::Scaled;
 pub use zipf::Zipf;
+#[doc(hidden)]
+pub use {
+    interleave::{Spread, interleave},
+    scaled::Scaled,
+};

@@ -1,20 +1,22 @@
-//! The public modules that gather one subject from several layers. Former names of their items are hidden.
+//! The public modules that gather one subject from several layers. Rustdoc shows only what users need.
 
 pub mod behind {
     //! Write-behind: a write is acknowledged once it is in a journal, and is flushed to the origin later.
 
     #[doc(hidden)]
-    pub use self::RecordKey as Place;
     pub use crate::{
-        group::journal::{RecordStats, UNFLUSHED_PART},
+        group::journal::UNFLUSHED_PART,
         message::{
-            Appended, FetchCursor, Holder, Mark, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordKey,
-            RecordsCall, RecordsOp, RecordsReply, SentRecord, Settled, Settlement,
+            FetchCursor, JournalIds, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordKey as Place, RecordsCall, RecordsOp,
+            RecordsReply, SentRecord, Settled, Settlement,
         },
-        replication::{Records, Takeover},
+        replication::{TOO_OLD_TO_FLUSH_REASON, Takeover},
     };
-    #[doc(hidden)]
-    pub use crate::{message::JournalIds, replication::TOO_OLD_TO_FLUSH_REASON};
+    pub use crate::{
+        group::journal::RecordStats,
+        message::{Appended, Holder, Mark, Record, RecordId, RecordKey},
+        replication::Records,
+    };
 }
 
 pub mod changes {
@@ -25,6 +27,7 @@ pub mod changes {
     pub use crate::ports::change_feed::{ChangeFeed, Changed, Changes, SILENCE_MAX};
 }
 
+#[doc(hidden)]
 pub mod claim {
     //! The control messages between nodes, for implementations of a transport.
 
@@ -35,12 +38,14 @@ pub mod claim {
     };
 }
 
+#[doc(hidden)]
 pub mod edit {
     //! Atomic changes of one key, which [`Group::edit`](crate::Group::edit) runs at the key's owner.
 
     pub use crate::group::editor::{Draft, Editor};
 }
 
+#[doc(hidden)]
 pub mod loader {
     //! Reading from an origin.
 
@@ -66,12 +71,16 @@ pub mod lock {
     //! See Martin Kleppmann, "How to do distributed locking" (2016), and Gray and Cheriton, "Leases: an efficient
     //! fault-tolerant mechanism for distributed file cache consistency" (1989).
 
+    #[doc(hidden)]
+    pub use crate::{
+        locks::is_reserved_name,
+        message::{CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockReply},
+    };
     pub use crate::{
         locks::{
             Acquire, Acquired, DEFAULT_TTL, DEFAULT_WAIT, Delivery, FENCE_MAX, Grant, HeldLock, Hold, LOCK_TTL_MIN,
-            LOCK_WAIT_MAX, LockGuard, LockRequest, LockService, LockStats, Locks, is_reserved_name,
+            LOCK_WAIT_MAX, LockGuard, LockRequest, LockService, LockStats, Locks,
         },
-        message::{CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockReply},
         node::ClusterLocks,
         types::{LOCK_NAME_LEN_MAX, LOCK_TOKEN_LEN_MAX, LOCK_TTL_MAX, LockName, LockToken},
     };
@@ -87,17 +96,16 @@ pub mod membership {
 }
 
 pub mod peer {
-    //! The traits and messages for talking to other nodes, starting with [`PeerClient`].
+    //! The writes that a node sends to a key's owner, and their conditions.
 
     #[doc(hidden)]
     pub use self::{
         PeerResponse as PeerAnswer, ReceivedGet as PeerQuestion, ReceiverRole as AskedAs, ServeResult as Reply,
     };
+    pub use crate::message::{Condition, IDEMPOTENCY_KEY_LEN_MAX, WriteOp};
+    #[doc(hidden)]
     pub use crate::{
-        message::{
-            Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet,
-            ReceiverRole, WriteOp,
-        },
+        message::{PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole},
         ports::transport::{PeerClient, PeerService, Requester, SILENCE_MAX, SendDecision, ServeResult, Transport},
     };
 }
@@ -107,14 +115,14 @@ pub mod roll_call {
     pub use crate::{cluster::RollCall, message::RollEntry};
 }
 
+#[doc(hidden)]
 pub mod standing {
     //! What a node tells its peers about itself.
 
-    #[doc(hidden)]
-    pub use self::NodeIdentity as Standing;
-    pub use crate::identity::{NodeIdentity, READING_AHEAD_MS_MAX, WALL_APART_MS_MAX};
+    pub use crate::identity::{NodeIdentity, NodeIdentity as Standing, READING_AHEAD_MS_MAX, WALL_APART_MS_MAX};
 }
 
+#[doc(hidden)]
 pub mod update {
     //! Writing to an origin.
 
@@ -125,9 +133,9 @@ pub mod update {
 }
 
 pub mod version {
-    //! Versions, and the hybrid clock that issues them.
+    //! Versions, and the hybrid timestamps in them.
 
     #[doc(hidden)]
-    pub use self::HybridTime as Reading;
-    pub use crate::types::{HybridClock, HybridTime, ParseVersionError, Version};
+    pub use crate::types::{HybridClock, HybridTime as Reading};
+    pub use crate::types::{HybridTime, ParseVersionError, Version};
 }

@@ -1,18 +1,16 @@
 //! Larder's core logic. It opens no sockets or files and never reads the system clock.
 //!
-//! The main parts, in the order in which a request reaches them:
+//! Programs use it through the crate `larder`, and come here for two things:
 //!
-//! - [`Group::get`] is the read path. Start reading in [`group`].
-//! - [`store`] is the in-memory cache, bounded in bytes.
-//! - [`flight`] merges concurrent misses of a key into one load.
-//! - [`placement`] maps keys to slots and slots to owners; [`view`] holds the current members.
-//! - [`Node`] connects the groups to the cluster.
+//! - [`Group`] and [`Node`] have the less common operations, such as conditional writes, statistics and tracing.
+//! - Every external dependency is a trait that a program can implement: the origin ([`Loader`], [`Store`],
+//!   [`changes::ChangeFeed`]), the member list ([`Membership`]), locks ([`LockService`]) and time ([`Clock`]). The
+//!   `testing` feature provides fakes and contract test suites.
 //!
-//! Every external dependency is a trait: the origin ([`Loader`], [`Store`]), peers ([`PeerClient`], [`Transport`],
-//! [`PeerService`]), the member list ([`Membership`]), locks ([`LockService`]) and time ([`Clock`]). The `testing`
-//! feature provides a fake and a contract test suite for each.
+//! [`store`] and [`placement`] do not depend on the rest and can be used alone.
 //!
-//! [`store`], [`placement`] and [`flight`] do not depend on the rest and can be used alone.
+//! These pages leave out the parts that only Larder's own crates call. To read the code, start with `ARCHITECTURE.md`
+//! in the repository, and then with [`group`].
 
 // `println!` and `eprintln!` panic on a closed pipe or a full disk, which would kill the calling task. Log with
 // `tracing`.
@@ -21,6 +19,7 @@
 mod cluster;
 mod compat;
 mod facade;
+#[doc(hidden)]
 pub mod flight;
 pub mod group;
 mod identity;
@@ -43,30 +42,30 @@ pub mod trace;
 mod transfer;
 mod types;
 
-pub use cluster::{NodeConfig, Peer, PeerStats, Ring, View, health, view};
+pub use cluster::{Ring, View};
 pub use facade::*;
-pub use group::{
-    Answer, Group, GroupConfig, Outcome,
-    registry::{GROUPS_MAX, check_group_name, late_groups::GroupsExpected},
-};
-pub use identity::{NodeIdentity, clock_reserve as reserve};
+pub use group::{Answer, Group, GroupConfig, Outcome, registry::GROUPS_MAX};
 pub use locks::{LockGuard, LockService, Locks};
 pub use message::Change;
-pub use node::{KeyPlace, Node, QUESTION_LEN_MAX, REPORT_LEN_MAX, Reporter};
+pub use node::Node;
 pub use ports::{
     loader::{Found, LoadRequest, Loaded, Loader},
     membership::{Membership, Proof},
     origin_store::{Store, Update, UpdateError},
-    transport::{PeerClient, PeerService, Transport},
+    transport::Transport,
 };
 pub use store::value::{Value, directives::Reuse};
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub use support::simulation;
-pub use support::{Excerpt, bisection as halves};
-pub use types::{
-    Clock, Error, ErrorKind, HybridClock, KEY_LEN_MAX, Key, LoadError, Member, MemberState, Members, Moment, Version,
-    clock,
-};
+pub use types::{Clock, Error, ErrorKind, KEY_LEN_MAX, Key, LoadError, Member, MemberState, Members, Moment, Version};
 #[doc(hidden)]
-pub use {cluster::MemberEvent, identity::NodeIdentity as Standing, support::LogLimit};
+pub use {
+    cluster::{MemberEvent, NodeConfig, Peer, PeerStats, health, view},
+    group::registry::{check_group_name, late_groups::GroupsExpected},
+    identity::{NodeIdentity, NodeIdentity as Standing, clock_reserve as reserve},
+    node::{KeyPlace, QUESTION_LEN_MAX, REPORT_LEN_MAX, Reporter},
+    ports::transport::{PeerClient, PeerService},
+    support::{Excerpt, LogLimit, bisection as halves},
+    types::{HybridClock, clock},
+};

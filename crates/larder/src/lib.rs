@@ -105,7 +105,7 @@
 //! | test with a cluster in one process and paused time | `TestCluster` | `test-util` |
 //! | take a cluster-wide lock | [`Node::lock`] | |
 //!
-//! [`Error`] lists the ways a request can fail, and [`larder_core`] has a tour of the internals.
+//! [`Error`] lists the ways a request can fail, and [`larder_core`] has the less common operations.
 
 #![forbid(unsafe_code)]
 // Printing panics on a closed pipe or a full disk, which would kill one of the node's tasks. Log with `tracing`

@@ -1,8 +1,9 @@
 //! What Larder's crates share for calling other servers. It knows nothing of keys, groups or nodes.
 //!
-//! Each public module but [`causes`] and [`der`] is behind a feature of its name. The crate is internal: its API may
-//! change in any release.
+//! Each public module but `causes` and `der` is behind a feature of its name. The crate is internal: its API is hidden
+//! from rustdoc, and may change in any release.
 
+#![doc(hidden)]
 #![forbid(unsafe_code)]
 
 pub mod causes;

@@ -29,6 +29,7 @@ mod config_error;
 #[cfg(feature = "directory")]
 pub mod directory;
 #[cfg(feature = "journal")]
+#[doc(hidden)]
 pub mod flush;
 #[cfg(all(test, any(feature = "http", feature = "postgres")))]
 mod fuzz;

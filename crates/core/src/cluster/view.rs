@@ -97,6 +97,7 @@ impl View {
     }
 
     /// Returns the links to all other members.
+    #[doc(hidden)]
     pub fn peers(&self) -> impl Iterator<Item = &Arc<Peer>> {
         self.peers.iter().flatten()
     }
@@ -116,6 +117,7 @@ impl View {
 
     /// Returns the link to the peer with the given name.
     #[must_use]
+    #[doc(hidden)]
     pub fn peer(&self, name: &str) -> Option<&Arc<Peer>> {
         self.peers[self.members.position(name)?].as_ref()
     }

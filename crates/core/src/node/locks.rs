@@ -12,6 +12,7 @@ use crate::{
     types::LockName,
 };
 
+#[doc(hidden)]
 impl Node {
     /// Sets the lock service for groups with a [`load_lock`](crate::GroupConfig::load_lock). Only the first call has an
     /// effect.

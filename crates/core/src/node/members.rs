@@ -15,6 +15,7 @@ use crate::{
 /// The minimum interval between membership refreshes, because peers could report thousands of unknown views.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
+#[doc(hidden)]
 impl Node {
     /// Applies each member list from `membership` until it closes. Invalid lists are logged and skipped.
     ///
@@ -62,7 +63,6 @@ impl Node {
     }
 
     /// Passes the announcements of peers to `membership`. Call this before the node answers its peers.
-    #[doc(hidden)]
     pub fn pass_rolls_to(&self, membership: &Arc<dyn Membership>) {
         self.0.membership.get_or_init(|| Arc::downgrade(membership));
     }

@@ -105,6 +105,15 @@ pub struct KeyPlace {
 }
 
 impl Node {
+    /// Returns the node's name in the member list.
+    #[must_use]
+    pub fn name(&self) -> &Arc<str> {
+        self.0.cluster.name()
+    }
+}
+
+#[doc(hidden)]
+impl Node {
     /// Creates a node whose first view contains `members`.
     ///
     /// # Errors
@@ -181,12 +190,6 @@ impl Node {
     #[must_use]
     pub fn service(&self, protocol: Protocol) -> Arc<dyn PeerService> {
         Arc::new(NodePeerService { node: self.clone(), protocol })
-    }
-
-    /// Returns the node's name in the member list.
-    #[must_use]
-    pub fn name(&self) -> &Arc<str> {
-        self.0.cluster.name()
     }
 
     /// Returns the identity, clock and view digest that this node sends to its peers.

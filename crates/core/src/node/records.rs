@@ -11,6 +11,7 @@ use crate::{
     replication::{Records, Replication, Takeover},
 };
 
+#[doc(hidden)]
 impl Node {
     /// Sets the node's journal. Call this before opening a write-behind group, and poll
     /// [`keep_records`](Self::keep_records) from then on.

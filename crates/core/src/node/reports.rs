@@ -40,6 +40,7 @@ pub trait Reporter: Send + Sync + 'static {
     fn report(&self, question: Bytes) -> BoxFuture<'_, Result<Bytes, Error>>;
 }
 
+#[doc(hidden)]
 impl Node {
     /// Replaces the node's reporter. The reference is weak, so that the reporter can hold the node.
     pub fn set_reporter(&self, reporter: Weak<dyn Reporter>) {

@@ -12,6 +12,7 @@ pub fn is_receiving_first_entries(node: &Node) -> bool {
     node.0.receiver.is_receiving_first_entries()
 }
 
+#[doc(hidden)]
 impl Node {
     /// Returns whether no slot is moving to or from this node: it [has all its slots](Self::has_all_its_slots), and
     /// peers have claimed the slots that it lost.
@@ -100,7 +101,6 @@ impl Node {
 
     /// Claims no more slots. Call this after the handoff: a view from before the drain may still arrive, and the slots
     /// that it assigns to this node would leave with it (H3).
-    #[doc(hidden)]
     pub fn stop_claiming(&self) {
         self.0.driver.stop_claiming();
     }

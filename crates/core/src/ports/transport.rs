@@ -178,22 +178,25 @@ fn claims_unsupported() -> Error {
     Error::new(ErrorKind::Invalid, "this transport does not support slot handoff")
 }
 
-/// Creates links to members.
+/// Creates links to members. `larder-peer` has the implementations, since the messages may change in any release.
 pub trait Transport: Send + Sync + 'static {
     /// Returns the transport's name in metrics: `http` or `grpc`.
     fn name(&self) -> &'static str;
 
     /// Returns whether the transport supports [`PeerClient::slots`]. Without it, slots change owner as soon as the view
     /// does and start with a cold cache.
+    #[doc(hidden)]
     fn supports_claims(&self) -> bool {
         false
     }
 
     /// Sets the identity of the local node. Called before any link is created.
+    #[doc(hidden)]
     fn set_identity(&self, _node: Arc<NodeIdentity>) {}
 
     /// Performs a handshake with a member on a separate connection and stores the result in the local [`NodeIdentity`].
     /// Does nothing if the transport has no handshake.
+    #[doc(hidden)]
     fn greet(&self, _member: &Member) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -203,5 +206,6 @@ pub trait Transport: Send + Sync + 'static {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if the member's address is invalid.
+    #[doc(hidden)]
     fn link(&self, member: &Member) -> Result<Arc<dyn PeerClient>, Error>;
 }

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-/// A [`HybridClock`] timestamp: 48 bits of milliseconds since the Unix epoch and a 16-bit counter.
+/// A timestamp of a hybrid clock: 48 bits of milliseconds since the Unix epoch and a 16-bit counter.
 ///
 /// ```
 /// use larder_core::version::HybridTime;

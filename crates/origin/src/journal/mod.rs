@@ -32,18 +32,12 @@ use std::{
     time::Duration,
 };
 
-use larder_core::{
-    Clock, Key, Version,
-    behind::JournalIds,
-    placement::{Slot, SlotSet},
-    version::HybridTime,
-};
+use larder_core::{Clock, Version, behind::JournalIds, placement::SlotSet, version::HybridTime};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::{
     ops::{EncodedRecord, HorizonPolicy, JournalOp, OpOutcome},
-    record::table_keys,
     scan::OpenedJournal,
     tables::UncheckedGroups,
     writer::{JournalState, JournalWriter, QueuedOp, WriterMessage},
@@ -53,13 +47,19 @@ use crate::{blocking::BlockingPool, storage::Storage};
 
 pub use error::JournalError;
 pub use index::GroupStats;
-pub use inspect::{DAMAGED_ITEMS_MAX, DamagedItem, JournalItem, Report, inspect};
 pub use larder_core::behind::{Appended, Holder, Mark, Record, RecordId, RecordKey};
 pub use queries::PAGE_LEN_MAX;
-pub use record::{DeadLetter, RECORD_OVERHEAD, TEXT_LEN_MAX};
+pub use record::{DeadLetter, RECORD_OVERHEAD};
+#[doc(hidden)]
+pub use {
+    inspect::{DAMAGED_ITEMS_MAX, DamagedItem, JournalItem, Report, inspect},
+    queries::Scope,
+    record::TEXT_LEN_MAX,
+};
 
 /// How far ahead of the present a node may [reserve](Journal::reserve_clock) its clock. A restarted node's clock can
 /// run ahead by this much, so it must stay well below the 60 s that peers tolerate.
+#[doc(hidden)]
 pub const RESERVATION_LEAD_MAX: Duration = Duration::from_secs(10);
 
 /// The maximum number of operations waiting for a commit. Enough to fill several commits.
@@ -92,35 +92,6 @@ pub struct JournalConfig {
 impl Default for JournalConfig {
     fn default() -> Self {
         Self { bytes_max: 1 << 30, marks_max: 1_000_000, mark_age_max: Duration::from_secs(24 * 60 * 60) }
-    }
-}
-
-/// Selects the part of the journal to read.
-#[derive(Clone, Debug)]
-pub enum Scope {
-    /// The whole journal.
-    All,
-    /// All keys of one group.
-    Group(Arc<str>),
-    /// All keys in one slot of a group.
-    Slot(Arc<str>, Slot),
-    /// A single key of a group.
-    Key(RecordKey),
-}
-
-impl Scope {
-    /// Returns the scope of a single key.
-    pub fn key(group: impl Into<Arc<str>>, key: Key) -> Self {
-        Self::Key(RecordKey::new(group, key))
-    }
-
-    fn prefix(&self) -> Vec<u8> {
-        match self {
-            Self::All => Vec::new(),
-            Self::Group(group) => table_keys::group(group),
-            Self::Slot(group, slot) => table_keys::slot(group, *slot),
-            Self::Key(place) => table_keys::key(place),
-        }
     }
 }
 
@@ -266,6 +237,47 @@ impl Journal {
         }
     }
 
+    /// Permanently removes a dead letter.
+    ///
+    /// # Errors
+    ///
+    /// [`JournalError::Invalid`] if there is no such dead letter.
+    pub async fn drop_dead_letter(&self, id: u64) -> Result<(), JournalError> {
+        self.submit(JournalOp::DropDeadLetter(id)).await.map(drop)
+    }
+
+    /// Returns the journal's counters and current size.
+    #[must_use]
+    pub fn stats(&self) -> JournalStats {
+        let shared = &*self.shared;
+        let index = shared.index.lock();
+        JournalStats {
+            commits: shared.commits.load(Relaxed),
+            operations: shared.operations.load(Relaxed),
+            records_written: shared.records.load(Relaxed),
+            bytes_written: shared.bytes.load(Relaxed),
+            waiting: shared.waiting.load(Relaxed),
+            held: index.total_stats(),
+            bytes: index.bytes,
+        }
+    }
+
+    /// Returns the statistics of one group.
+    #[must_use]
+    pub fn group_stats(&self, group: &str) -> GroupStats {
+        self.shared.index.lock().group_stats(group)
+    }
+
+    /// Returns the fatal error that stopped all writes, if any. The node must report it and be restarted.
+    #[must_use]
+    pub fn failure(&self) -> Option<JournalError> {
+        self.shared.failure.lock().clone()
+    }
+}
+
+/// The operations of the write-behind machinery.
+#[doc(hidden)]
+impl Journal {
     /// Appends a record and returns once it is durable.
     ///
     /// # Errors
@@ -376,15 +388,6 @@ impl Journal {
     pub async fn drop_records_if_held(&self, records: Vec<(RecordId, Holder)>) -> Result<usize, JournalError> {
         let records = records.into_iter().map(|(id, holder)| (id, Some(holder))).collect();
         Ok(self.submit(JournalOp::Drop(records)).await?.affected)
-    }
-
-    /// Permanently removes a dead letter.
-    ///
-    /// # Errors
-    ///
-    /// [`JournalError::Invalid`] if there is no such dead letter.
-    pub async fn drop_dead_letter(&self, id: u64) -> Result<(), JournalError> {
-        self.submit(JournalOp::DropDeadLetter(id)).await.map(drop)
     }
 
     /// Reserves timestamps up to the given one, so that [`clock_floor`](Self::clock_floor) is at least that high after
@@ -499,34 +502,6 @@ impl Journal {
     /// Returns the version of the record that precedes `id` for the same key.
     pub(crate) fn version_before(&self, id: &RecordId) -> Option<Version> {
         self.shared.index.lock().version_before(id)
-    }
-
-    /// Returns the journal's counters and current size.
-    #[must_use]
-    pub fn stats(&self) -> JournalStats {
-        let shared = &*self.shared;
-        let index = shared.index.lock();
-        JournalStats {
-            commits: shared.commits.load(Relaxed),
-            operations: shared.operations.load(Relaxed),
-            records_written: shared.records.load(Relaxed),
-            bytes_written: shared.bytes.load(Relaxed),
-            waiting: shared.waiting.load(Relaxed),
-            held: index.total_stats(),
-            bytes: index.bytes,
-        }
-    }
-
-    /// Returns the statistics of one group.
-    #[must_use]
-    pub fn group_stats(&self, group: &str) -> GroupStats {
-        self.shared.index.lock().group_stats(group)
-    }
-
-    /// Returns the fatal error that stopped all writes, if any. The node must report it and be restarted.
-    #[must_use]
-    pub fn failure(&self) -> Option<JournalError> {
-        self.shared.failure.lock().clone()
     }
 
     async fn submit(&self, op: JournalOp) -> Result<OpOutcome, JournalError> {

@@ -2,12 +2,15 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use larder_core::placement::{Slot, SlotSet};
+use larder_core::{
+    Key,
+    placement::{Slot, SlotSet},
+};
 use redb::{ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    DeadLetter, Journal, JournalError, Mark, Record, RecordId, RecordKey, Scope,
+    DeadLetter, Journal, JournalError, Mark, Record, RecordId, RecordKey,
     database::JournalDatabase,
     record::{self, Corruption, table_keys},
     tables,
@@ -22,6 +25,84 @@ const PAGE_BYTES_MAX: usize = 8 << 20;
 /// How long a reader waits while the journal is compacted or reopened on a full disk. A large journal takes seconds.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Selects the part of the journal to read.
+#[derive(Clone, Debug)]
+pub enum Scope {
+    /// The whole journal.
+    All,
+    /// All keys of one group.
+    Group(Arc<str>),
+    /// All keys in one slot of a group.
+    Slot(Arc<str>, Slot),
+    /// A single key of a group.
+    Key(RecordKey),
+}
+
+impl Scope {
+    /// Returns the scope of a single key.
+    pub fn key(group: impl Into<Arc<str>>, key: Key) -> Self {
+        Self::Key(RecordKey::new(group, key))
+    }
+
+    fn prefix(&self) -> Vec<u8> {
+        match self {
+            Self::All => Vec::new(),
+            Self::Group(group) => table_keys::group(group),
+            Self::Slot(group, slot) => table_keys::slot(group, *slot),
+            Self::Key(place) => table_keys::key(place),
+        }
+    }
+}
+
+impl Journal {
+    /// Returns a page of dead letters with IDs above `after`, limited by `len_max` and [`PAGE_LEN_MAX`], and to a few
+    /// megabytes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`JournalError::Damaged`] if the data is corrupt, or [`JournalError::Busy`] if recovery from a full disk
+    /// takes more than a few seconds.
+    pub async fn dead_letters(&self, after: u64, len_max: usize) -> Result<Vec<DeadLetter>, JournalError> {
+        let Some(first) = after.checked_add(1) else { return Ok(Vec::new()) };
+        self.read(move |snapshot| {
+            let table = snapshot.table(tables::DEAD_LETTERS)?;
+            let (mut found, mut bytes) = (Vec::new(), 0);
+            for entry in table.range(first..).map_err(|error| snapshot.read_error(error))? {
+                let (id, stored) = entry.map_err(|error| snapshot.read_error(error))?;
+                let id = id.value();
+                found.push(snapshot.check_decoded(
+                    &format_args!("dead letter {id}"),
+                    record::decode_dead_letter(id, stored.value()),
+                )?);
+                bytes += stored.value().len();
+                if found.len() >= len_max.min(PAGE_LEN_MAX) || bytes >= PAGE_BYTES_MAX {
+                    break;
+                }
+            }
+            Ok(found)
+        })
+        .await
+    }
+
+    /// Returns the dead letter with the given ID.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`dead_letters`](Self::dead_letters).
+    pub async fn dead_letter(&self, id: u64) -> Result<Option<DeadLetter>, JournalError> {
+        self.read(move |snapshot| {
+            let stored = snapshot.table(tables::DEAD_LETTERS)?.get(id).map_err(|error| snapshot.read_error(error))?;
+            let decode = |stored: &[u8]| record::decode_dead_letter(id, stored);
+            stored
+                .map(|stored| snapshot.check_decoded(&format_args!("dead letter {id}"), decode(stored.value())))
+                .transpose()
+        })
+        .await
+    }
+}
+
+/// The queries of the write-behind machinery.
+#[doc(hidden)]
 impl Journal {
     /// Returns the record with the given ID.
     ///
@@ -144,50 +225,6 @@ impl Journal {
     ) -> Result<Vec<Mark>, JournalError> {
         let after = after.map(|place| table_keys::key(&place));
         self.read_page(tables::MARKS, scope, after, len_max, "a mark", record::decode_mark).await
-    }
-
-    /// Returns a page of dead letters with IDs above `after`, limited by `len_max` and [`PAGE_LEN_MAX`], and to a few
-    /// megabytes.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`record`](Self::record).
-    pub async fn dead_letters(&self, after: u64, len_max: usize) -> Result<Vec<DeadLetter>, JournalError> {
-        let Some(first) = after.checked_add(1) else { return Ok(Vec::new()) };
-        self.read(move |snapshot| {
-            let table = snapshot.table(tables::DEAD_LETTERS)?;
-            let (mut found, mut bytes) = (Vec::new(), 0);
-            for entry in table.range(first..).map_err(|error| snapshot.read_error(error))? {
-                let (id, stored) = entry.map_err(|error| snapshot.read_error(error))?;
-                let id = id.value();
-                found.push(snapshot.check_decoded(
-                    &format_args!("dead letter {id}"),
-                    record::decode_dead_letter(id, stored.value()),
-                )?);
-                bytes += stored.value().len();
-                if found.len() >= len_max.min(PAGE_LEN_MAX) || bytes >= PAGE_BYTES_MAX {
-                    break;
-                }
-            }
-            Ok(found)
-        })
-        .await
-    }
-
-    /// Returns the dead letter with the given ID.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`record`](Self::record).
-    pub async fn dead_letter(&self, id: u64) -> Result<Option<DeadLetter>, JournalError> {
-        self.read(move |snapshot| {
-            let stored = snapshot.table(tables::DEAD_LETTERS)?.get(id).map_err(|error| snapshot.read_error(error))?;
-            let decode = |stored: &[u8]| record::decode_dead_letter(id, stored);
-            stored
-                .map(|stored| snapshot.check_decoded(&format_args!("dead letter {id}"), decode(stored.value())))
-                .transpose()
-        })
-        .await
     }
 
     async fn read<T: Send + 'static>(
