@@ -39,3 +39,9 @@ impl Clock for SystemClock {
         u64::try_from(time.tv_sec).map_or(0, |secs| secs * 1_000 + time.tv_nsec.cast_unsigned() / 1_000_000)
     }
 }
+
+/// Returns the whole milliseconds of `time`, saturating at `u64::MAX`.
+#[cfg(any(feature = "http-api", feature = "tower"))]
+pub(crate) fn millis(time: std::time::Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

@@ -9,6 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use larder_net::headers::{CacheControl, age, list};
 
 use super::CacheLayer;
+use crate::clock::millis;
 
 /// The statuses that may be cached without an explicit lifetime (RFC 9110, section 15.1), except for 206.
 const CACHEABLE_STATUSES: [u16; 11] = [200, 203, 204, 300, 301, 308, 404, 405, 410, 414, 501];
@@ -174,10 +175,6 @@ fn cache_control(headers: &HeaderMap) -> CacheControl {
 fn date_ms(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     let date = httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok()?;
     date.duration_since(UNIX_EPOCH).ok().map(millis)
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

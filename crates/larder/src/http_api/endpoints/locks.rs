@@ -20,14 +20,17 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::http_api::{
-    Response,
-    api::no_content,
-    body::{Body, BodyLimit, RequestBody, UploadLimiter},
-    client_eof::ClientEof,
-    json::{Millis, json, json_response, parse},
-    problem::{Problem, ProblemKind},
-    route,
+use crate::{
+    clock::millis,
+    http_api::{
+        Response,
+        api::no_content,
+        body::{Body, BodyLimit, RequestBody, UploadLimiter},
+        client_eof::ClientEof,
+        json::{Millis, json, json_response, parse},
+        problem::{Problem, ProblemKind},
+        route,
+    },
 };
 
 /// The maximum request body size, ample for a token and a few fields.
@@ -199,10 +202,6 @@ fn parse_token(token: String) -> Result<LockToken, Problem> {
 fn lock_lost() -> Problem {
     let detail = "The lock expired, was released, or was never held with this token: stop the protected work and acquire it again.";
     Problem::new(ProblemKind::LockLost, detail)
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -1,11 +1,13 @@
 //! JSON responses that describe a node's groups, the cluster's members and a key's owner.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use larder_core::{Group, KeyPlace, Node, stats::Source, store::Policy};
 use larder_peer::security::Caller;
 use serde_json::{Value, json};
+
+use crate::clock::millis;
 
 /// The part of a daemon that knows what is wrong. An embedded node has none.
 pub trait ProblemSource: Send + Sync {
@@ -23,7 +25,6 @@ pub(crate) fn groups(groups: &[Group]) -> Value {
 
 fn group(group: &Group) -> Value {
     let (config, stats, store) = (group.config(), group.stats(), group.store_stats());
-    let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let loads = |source| stats.loads.of(source).sum();
     json!({
         "name": **group.name(),
@@ -31,15 +32,15 @@ fn group(group: &Group) -> Value {
             "has_origin": group.has_origin(),
             "capacity_bytes": config.capacity_bytes,
             "policy": policy(config.policy),
-            "ttl_ms": config.ttl.map(ms),
+            "ttl_ms": config.ttl.map(millis),
             "ttl_jitter": config.ttl_jitter,
-            "negative_ttl_ms": ms(config.negative_ttl),
-            "stale_while_revalidate_ms": ms(config.stale_while_revalidate),
-            "stale_if_error_ms": ms(config.stale_if_error),
+            "negative_ttl_ms": millis(config.negative_ttl),
+            "stale_while_revalidate_ms": millis(config.stale_while_revalidate),
+            "stale_if_error_ms": millis(config.stale_if_error),
             "refresh_ahead": config.refresh_ahead,
-            "soft_timeout_ms": ms(config.soft_timeout),
-            "hard_timeout_ms": ms(config.hard_timeout),
-            "hot_lease_ms": ms(config.hot_lease),
+            "soft_timeout_ms": millis(config.soft_timeout),
+            "hard_timeout_ms": millis(config.hard_timeout),
+            "hot_lease_ms": millis(config.hot_lease),
             "max_value_bytes": config.value_len_max,
             "origin_concurrency": config.origin_concurrency,
             "origin_budget": config.origin_budget,
