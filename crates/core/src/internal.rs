@@ -13,5 +13,5 @@ pub use crate::{
     ports::{loader::KeySpelling, origin_store::Applied},
     store::handoff::EvictionRank,
     support::NodeRuntime,
-    types::{causes_of, http_status_and_title, with_remote_causes},
+    types::{causes_of, has_successor, http_status_and_title, is_listed_as_serving, with_remote_causes},
 };

@@ -16,7 +16,7 @@ use crate::{
     ErrorKind, View,
     message::{PeerError, RecordsOp},
     support::CRC_64,
-    types::CONCURRENT_CALLS_MAX,
+    types::{CONCURRENT_CALLS_MAX, is_listed_as_serving},
 };
 
 /// How long the draining node waits for a member's reply.
@@ -61,7 +61,7 @@ impl Replication {
         loop {
             let view = self.cluster.view();
             // Peers may have claimed the slots before this node's own view shows the drain.
-            if takes_keys(&view, self.cluster.name()) && !self.ownership.unclaimed().is_empty() {
+            if is_listed_as_serving(view.members(), self.cluster.name()) && !self.ownership.unclaimed().is_empty() {
                 return;
             }
             let successors = successors_digest(&view, self.cluster.name());
@@ -86,11 +86,6 @@ impl Replication {
             Err(_) => true,
         }
     }
-}
-
-pub(super) fn takes_keys(view: &View, name: &str) -> bool {
-    let members = view.members();
-    members.position(name).is_some_and(|index| members[index].takes_keys())
 }
 
 /// Returns a digest of the members that `leaver` has to wait for. A peer with another digest may have passed slots that

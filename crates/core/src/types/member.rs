@@ -191,3 +191,16 @@ impl std::ops::Deref for Members {
         &self.list
     }
 }
+
+/// Returns whether the member `name` takes keys.
+#[must_use]
+pub fn is_listed_as_serving(members: &Members, name: &str) -> bool {
+    members.position(name).is_some_and(|index| members[index].takes_keys())
+}
+
+/// Returns whether another member may take the slots of `leaver`. A joining member counts: it holds replicas too, may
+/// start to serve at any moment, and may be the only one that can save the values.
+#[must_use]
+pub fn has_successor(members: &Members, leaver: &str) -> bool {
+    members.iter().any(|member| member.weight > 0 && member.state != MemberState::Draining && *member.name != *leaver)
+}

@@ -24,6 +24,6 @@ pub use self::{
     http_status::http_status_and_title,
     key::{KEY_LEN_MAX, Key},
     lock::{LOCK_NAME_LEN_MAX, LOCK_TOKEN_LEN_MAX, LOCK_TTL_MAX, LockName, LockToken},
-    member::{LOOK_TIME_MAX, MEMBERS_MAX, Member, MemberState, Members},
+    member::{LOOK_TIME_MAX, MEMBERS_MAX, Member, MemberState, Members, has_successor, is_listed_as_serving},
     version::{HybridClock, HybridTime, ParseVersionError, Version},
 };

@@ -7,7 +7,10 @@ use futures_util::{
     future::{join, join_all},
 };
 use larder_core::{
-    Group, Member, MemberState, Membership, Node, behind::Records, internal::StoppingNode, placement::Slot,
+    Group, Member, MemberState, Membership, Node,
+    behind::Records,
+    internal::{StoppingNode, has_successor, is_listed_as_serving},
+    placement::Slot,
 };
 use tokio::{
     sync::Notify,
@@ -15,7 +18,7 @@ use tokio::{
 };
 
 use super::{
-    is_listed_as_serving, leave,
+    leave,
     quorum_guard::{ClusterOutlook, QuorumGuard},
 };
 
@@ -227,11 +230,7 @@ impl Drain<'_> {
 
     /// Returns whether another member may take this node's slots.
     fn has_successor(&self) -> bool {
-        // A joining member holds replicas too, and may start to serve at any moment.
-        let is_successor = |member: &Member| {
-            member.weight > 0 && member.state != MemberState::Draining && member.name != *self.node.name()
-        };
-        !self.membership.is_fixed() && self.node.view().members().iter().any(is_successor)
+        !self.membership.is_fixed() && has_successor(self.node.view().members(), self.node.name())
     }
 
     /// Logs the slots and values that the handoff has not moved.

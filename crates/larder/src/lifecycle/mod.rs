@@ -11,13 +11,8 @@ mod tests;
 
 pub use drain::{Drain, DrainBudget, warn_of_dead_letters};
 pub use join::{Join, announce_serving, announced_over_link};
-use larder_core::{Members, Membership};
+use larder_core::Membership;
 use tokio::time::{Instant, timeout_at};
-
-/// Returns whether the member `name` takes keys.
-pub(crate) fn is_listed_as_serving(members: &Members, name: &str) -> bool {
-    members.position(name).is_some_and(|index| members[index].takes_keys())
-}
 
 /// Removes this node from the member list, and gives up at `until`.
 pub(crate) async fn leave(membership: &dyn Membership, until: Instant) {

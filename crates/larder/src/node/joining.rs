@@ -10,7 +10,7 @@ use std::{
 
 use larder_core::{
     Error, ErrorKind, GroupsExpected, MemberState, Members, NodeIdentity,
-    internal::{is_receiving_first_entries, runtime_of},
+    internal::{is_listed_as_serving, is_receiving_first_entries, runtime_of},
 };
 use larder_peer::grpc::PeerEndpoint;
 use tokio::{
@@ -26,7 +26,7 @@ use super::{
     settings::ClusterSettings,
     shutdown::LEAVE_TIME_MAX,
 };
-use crate::lifecycle::{Join, announce_serving, announced_over_link, is_listed_as_serving};
+use crate::lifecycle::{Join, announce_serving, announced_over_link};
 
 /// How long a node stays a joining member for lack of a group. Once it is listed as serving, peers' requests wait as
 /// long for further groups. Previous owners retry their pushes for the same time.

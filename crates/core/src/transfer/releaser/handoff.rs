@@ -9,11 +9,12 @@ use tokio::{
 
 use super::Releaser;
 use crate::{
-    Excerpt, Group, Member, MemberState,
+    Excerpt, Group,
     group::{OutgoingEntry, PushFailure},
     message::{PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_TIMEOUT, PeerError, SlotCall},
     ownership::{HANDOFF_TIME, Handoff},
     placement::SlotSet,
+    types::has_successor,
 };
 
 /// How long pushes are retried without any success. With typical membership leases, a node that is paused for longer
@@ -184,11 +185,7 @@ impl Releaser {
 
     /// Waits until this node has no slots or entries left to pass on, or no peer is left to take them.
     pub(crate) async fn handed_over(&self) {
-        // A joining member is about to serve, and may be the only one that can save the values.
-        let is_successor = |member: &Member| {
-            member.weight > 0 && member.state != MemberState::Draining && member.name != *self.cluster.name()
-        };
-        let has_others = || self.cluster.view().members().iter().any(is_successor);
+        let has_others = || has_successor(self.cluster.view().members(), self.cluster.name());
         self.ownership.wait_until(|ownership| !has_others() || !ownership.has_slots_to_hand_over()).await;
     }
 }
