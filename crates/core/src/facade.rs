@@ -3,6 +3,11 @@
 pub mod behind {
     //! Write-behind: a write is acknowledged once it is in a journal, and is flushed to the origin later.
 
+    pub use crate::{
+        group::journal::RecordStats,
+        message::{Appended, Holder, Mark, Record, RecordId, RecordKey},
+        replication::Records,
+    };
     #[doc(hidden)]
     pub use crate::{
         group::journal::UNFLUSHED_PART,
@@ -11,11 +16,6 @@ pub mod behind {
             RecordsReply, SentRecord, Settled, Settlement,
         },
         replication::{TOO_OLD_TO_FLUSH_REASON, Takeover},
-    };
-    pub use crate::{
-        group::journal::RecordStats,
-        message::{Appended, Holder, Mark, Record, RecordId, RecordKey},
-        replication::Records,
     };
 }
 
@@ -32,9 +32,9 @@ pub mod claim {
     //! The control messages between nodes, for implementations of a transport.
 
     pub use crate::message::{
-        CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, Consent, EditCall, GUARDS_MAX, MARKS_MAX, PUSH_ENTRIES_MAX,
-        PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, ScanReply, ScanRequest,
-        SlotCall, SlotReply, SlotRequest, SlotsClaim,
+        CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, Consent, ControlCall, ControlMessage, ControlReply, EditCall,
+        GUARDS_MAX, MARKS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry, REMEMBERED_MAX,
+        ReleasedState, ScanReply, ScanRequest, SlotsClaim,
     };
 }
 

@@ -2,7 +2,7 @@
 
 use larder_core::{
     Member, Version,
-    claim::{ClaimResponse, SlotCall, SlotReply, SlotRequest, SlotsClaim},
+    claim::{ClaimResponse, ControlCall, ControlMessage, ControlReply, SlotsClaim},
     placement::Slot,
     stats::Protocol,
     version::HybridTime,
@@ -31,13 +31,13 @@ pub(crate) fn all_slots(count: usize) -> usize {
         is_polite: false,
         slots: Slot::all().collect(),
     };
-    let mut request = Some(SlotRequest { from: "b".into(), incarnation: 2, call: SlotCall::Claim(claim) });
+    let mut request = Some(ControlMessage { from: "b".into(), incarnation: 2, call: ControlCall::Claim(claim) });
     let mut reply = None;
     count_instructions(&mut || {
         let request = request.take().expect("it is sent once");
-        reply = Some(setup.runtime.block_on(service.slots(request)));
+        reply = Some(setup.runtime.block_on(service.control(request)));
     });
-    let Some(Ok(SlotReply::Claimed(answers, _))) = reply else { panic!("a claim was not answered") };
+    let Some(Ok(ControlReply::Claimed(answers, _))) = reply else { panic!("a claim was not answered") };
     assert!(
         matches!(answers.as_slice(), [(slots, ClaimResponse::Released { was_active: true })] if slots.len() == Slot::all().len())
     );

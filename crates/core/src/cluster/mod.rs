@@ -43,7 +43,7 @@ pub(crate) use self::{
 use self::{contact::PeerContact, known_members::KnownMembers, witness::QuorumWitness};
 use crate::{
     Clock, Error, ErrorKind, Member, Members, Moment, NodeIdentity, Transport, Version,
-    message::{PeerError, RecordsCall, RecordsOp, RecordsReply, SlotCall, SlotReply, SlotRequest},
+    message::{ControlCall, ControlMessage, ControlReply, PeerError, RecordsCall, RecordsOp, RecordsReply},
     stats::Counter,
     support::{NodeRuntime, Rule, is_enabled},
     types::HybridTime,
@@ -448,15 +448,20 @@ impl Cluster {
     }
 
     /// Sends a control message to a current or recently departed member, and waits for the reply.
-    pub(crate) async fn call_peer(&self, to: &str, call: SlotCall, deadline: Instant) -> Result<SlotReply, PeerError> {
+    pub(crate) async fn call_peer(
+        &self,
+        to: &str,
+        call: ControlCall,
+        deadline: Instant,
+    ) -> Result<ControlReply, PeerError> {
         let Some(peer) = self.link_to(to) else {
             return Err(PeerError::not_sent(format!("node {to:?} is not a member")));
         };
-        peer.send_slot_request(self.slot_request(call), deadline).await
+        peer.send_control_message(self.control_message(call), deadline).await
     }
 
-    pub(crate) fn slot_request(&self, call: SlotCall) -> SlotRequest {
-        SlotRequest { from: self.name().clone(), incarnation: self.identity().incarnation(), call }
+    pub(crate) fn control_message(&self, call: ControlCall) -> ControlMessage {
+        ControlMessage { from: self.name().clone(), incarnation: self.identity().incarnation(), call }
     }
 
     /// Greets the members whose HTTP address is unknown.
@@ -501,9 +506,9 @@ impl Cluster {
         op: RecordsOp,
         deadline: Instant,
     ) -> Result<RecordsReply, PeerError> {
-        let call = SlotCall::Records(RecordsCall { group: group.clone(), op });
+        let call = ControlCall::Records(RecordsCall { group: group.clone(), op });
         match self.call_peer(to, call, deadline).await? {
-            SlotReply::Records(reply) => Ok(reply),
+            ControlReply::Records(reply) => Ok(reply),
             _ => Err(PeerError::interrupted("unexpected reply type")),
         }
     }

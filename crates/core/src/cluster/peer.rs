@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     Clock, ErrorKind, Member, Moment, PeerClient, Version,
-    message::{PeerError, PeerGet, PeerResponse, PeerWrite, SlotReply, SlotRequest},
+    message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite},
     ports::transport::{Requester, SendDecision, oneshot_requester},
     stats::{Histogram, RequestResult, Results, Sizes, SizesSnapshot},
     trace::{OpenSpan, SpanKind, TraceHeaders},
@@ -143,19 +143,19 @@ impl Peer {
     }
 
     /// Sends an edit. Unlike other control messages, it counts as a write for the peer's health and statistics.
-    pub(crate) async fn edit(self: &Arc<Self>, request: SlotRequest, deadline: Instant) -> Result<Bytes, PeerError> {
+    pub(crate) async fn edit(self: &Arc<Self>, request: ControlMessage, deadline: Instant) -> Result<Bytes, PeerError> {
         let Ok(Ok(_permit)) = timeout_at(deadline, self.edits.acquire()).await else {
             return Err(PeerError::not_sent("the deadline passed before it could be sent"));
         };
         let mut admitted = self.clone().admit(WRITE_SPAN)?;
         admitted.sent = Some(self.now());
-        let reply = self.client.slots(request, deadline).await;
+        let reply = self.client.control(request, deadline).await;
         // A transport may refuse an edit without sending it, which says nothing about the peer.
         if !matches!(&reply, Err(PeerError::Remote(error)) if error.is_invalid() || error.is_too_large()) {
             admitted.finish(reply.as_ref().err(), self.now());
         }
         match reply.map_err(decode_refusal)? {
-            SlotReply::Edit(results) => Ok(results),
+            ControlReply::Edit(results) => Ok(results),
             _ => Err(PeerError::interrupted("the response does not match the request")),
         }
     }
@@ -196,13 +196,13 @@ impl Peer {
         }
     }
 
-    /// Sends a slot request. Ignores the backoff, because claimers handle their own retries.
-    pub(crate) async fn send_slot_request(
+    /// Sends a control message. Ignores the backoff, because claimers handle their own retries.
+    pub(crate) async fn send_control_message(
         &self,
-        request: SlotRequest,
+        request: ControlMessage,
         deadline: Instant,
-    ) -> Result<SlotReply, PeerError> {
-        self.client.slots(request, deadline).await
+    ) -> Result<ControlReply, PeerError> {
+        self.client.control(request, deadline).await
     }
 
     #[inline]

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     Error, ErrorKind, Key,
     cluster::{Cluster, KeyRoute, no_owner_error},
-    message::{Condition, EDIT_RESULTS_LEN_MAX, EditCall, PeerError, PeerWrite, SlotCall, TIMEOUT_MAX, WriteOp},
+    message::{Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, PeerError, PeerWrite, TIMEOUT_MAX, WriteOp},
     placement::Slot,
     stats::Protocol,
     store::Tier,
@@ -141,7 +141,7 @@ impl EditPath {
                 return self.edit_as_owner(editor, call, slot, usize::MAX).await.map(Some).map_err(PeerError::Remote);
             }
         };
-        match owner.edit(self.cluster.slot_request(SlotCall::Edit(call.clone())), call.deadline).await {
+        match owner.edit(self.cluster.control_message(ControlCall::Edit(call.clone())), call.deadline).await {
             // Nothing was written. If the error is the editor's own, it comes up again on this node.
             Err(PeerError::Remote(error)) if error.is_invalid() || error.is_too_large() => Ok(None),
             results => results.map(Some),

@@ -29,7 +29,7 @@ use super::{cache::LocalCache, host::GroupHost};
 use crate::{
     Error, ErrorKind, Peer, View,
     cluster::Cluster,
-    message::{MARKS_MAX, PeerError, SlotCall, SlotReply, TIMEOUT_MAX},
+    message::{ControlCall, ControlReply, MARKS_MAX, PeerError, TIMEOUT_MAX},
     ownership::Authority,
     store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag},
     types::HybridTime,
@@ -150,18 +150,18 @@ impl GroupMarks {
             if is_first { deadline - deadline.saturating_duration_since(Instant::now()) / 2 } else { deadline };
         let (view, started_at) = (self.cluster.view(), self.cache.now());
         let observe = |reply| match reply {
-            SlotReply::Clock { reading } => self.cluster.identity().observe(reading).is_ok(),
+            ControlReply::Clock { reading } => self.cluster.identity().observe(reading).is_ok(),
             _ => false,
         };
-        let clocks = self.broadcast(&view, clock_deadline, || SlotCall::Clock, observe).await;
+        let clocks = self.broadcast(&view, clock_deadline, || ControlCall::Clock, observe).await;
         if !is_first && clocks.is_err() {
             return clocks;
         }
         // This timestamp is later than the start of every load so far, on any member.
         let to = self.cluster.next_version().reading();
         self.raise_locally(marks.iter().map(|mark| (*mark, to)));
-        let call = || SlotCall::Raise { group: self.cache.name().clone(), marks: marks.to_vec(), to };
-        let raise = || self.broadcast(&view, deadline, call, |reply| matches!(reply, SlotReply::Raised { .. }));
+        let call = || ControlCall::Raise { group: self.cache.name().clone(), marks: marks.to_vec(), to };
+        let raise = || self.broadcast(&view, deadline, call, |reply| matches!(reply, ControlReply::Raised { .. }));
         let mut raised = raise().await;
         if let Some((removed, left)) = self.removed_owner() {
             sleep(left.min(deadline.saturating_duration_since(Instant::now()))).await;
@@ -217,8 +217,8 @@ impl GroupMarks {
         &self,
         view: &View,
         deadline: Instant,
-        call: impl Fn() -> SlotCall,
-        accept: impl Fn(SlotReply) -> bool,
+        call: impl Fn() -> ControlCall,
+        accept: impl Fn(ControlReply) -> bool,
     ) -> Result<(), UnresponsiveMember> {
         let members = view.peer_names();
         let replies = stream::iter(members).map(|member| {
@@ -309,10 +309,10 @@ impl GroupMarks {
     }
 
     /// Merges a page of a peer's marks and returns a page of this node's.
-    pub(crate) fn exchange(&self, marks: &[(Mark, HybridTime)], page: Option<u16>) -> Result<SlotReply, Error> {
+    pub(crate) fn exchange(&self, marks: &[(Mark, HybridTime)], page: Option<u16>) -> Result<ControlReply, Error> {
         self.merge(marks)?;
         let (marks, next_page) = page.map_or_else(|| (self.marks_by_number(), None), |first| self.mark_page(first));
-        Ok(SlotReply::Marks { marks, next_page })
+        Ok(ControlReply::Marks { marks, next_page })
     }
 
     /// Returns whether the group has learned of the invalidations on the other members. A joining node must not serve
@@ -326,9 +326,9 @@ impl GroupMarks {
         let (mut ours, mut theirs) = (0, 0);
         while ours < TAG_COUNT || theirs < TAG_COUNT {
             let (marks, our_next_page) = self.mark_page(ours);
-            let call = SlotCall::Marks { group: self.cache.name().clone(), marks, page: Some(theirs) };
+            let call = ControlCall::Marks { group: self.cache.name().clone(), marks, page: Some(theirs) };
             match self.cluster.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
-                Ok(SlotReply::Marks { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
+                Ok(ControlReply::Marks { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
                     if self.merge(&marks).is_err() {
                         return false;
                     }

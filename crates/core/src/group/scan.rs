@@ -20,7 +20,7 @@ use super::{cache::LocalCache, errors::unreachable_error, marks::FAN_OUT_MAX, pa
 use crate::{
     Error, ErrorKind, KEY_LEN_MAX, Key, View,
     cluster::{Cluster, no_owner_error},
-    message::{PeerError, ScanReply, ScanRequest, SlotCall, SlotReply, TIMEOUT_MAX},
+    message::{ControlCall, ControlReply, PeerError, ScanReply, ScanRequest, TIMEOUT_MAX},
     ownership::SlotGate,
     store::SCAN_POSITION_BITS,
     support::CRC_64,
@@ -143,13 +143,13 @@ impl KeyScanner {
             Err(PeerError::TimedOut)
         } else if cluster.view().peer(owner).is_none() && owner == &**cluster.name() {
             let served = timeout_at(deadline, self.serve_scan(&request)).await;
-            served.map_or(Err(PeerError::TimedOut), |served| served.map(SlotReply::Scan).map_err(PeerError::Remote))
+            served.map_or(Err(PeerError::TimedOut), |served| served.map(ControlReply::Scan).map_err(PeerError::Remote))
         } else {
-            cluster.call_peer(owner, SlotCall::Scan(request), deadline).await
+            cluster.call_peer(owner, ControlCall::Scan(request), deadline).await
         };
         let failure = |reason: &str| format!("node {owner:?} can't list its keys: {reason}");
         match reply {
-            Ok(SlotReply::Scan(reply)) => Ok((reply.next != Some(position)).then_some(reply)),
+            Ok(ControlReply::Scan(reply)) => Ok((reply.next != Some(position)).then_some(reply)),
             Ok(_) => Err(unreachable_error(&failure("the response does not match the request"))),
             Err(PeerError::TimedOut) => Err(Error::timed_out(&format!("node {owner:?} was asked for its keys"))),
             Err(PeerError::Remote(error)) if error.is_invalid() => {

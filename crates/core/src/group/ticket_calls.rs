@@ -17,7 +17,7 @@ use super::{
 use crate::{
     Error, ErrorKind, Key, Version,
     cluster::{Cluster, KeyRoute, no_owner_error},
-    message::{Condition, PeerError, PeerWrite, SlotCall, SlotReply, TIMEOUT_MAX, TicketCall, TicketOp, WriteOp},
+    message::{Condition, ControlCall, ControlReply, PeerError, PeerWrite, TIMEOUT_MAX, TicketCall, TicketOp, WriteOp},
     placement::Slot,
 };
 
@@ -95,9 +95,9 @@ impl TicketCalls {
             KeyRoute::NoOwner => return Err(PeerError::Remote(no_owner_error())),
             KeyRoute::Remote(peer) => peer,
         };
-        let call = SlotCall::Ticket(TicketCall { group: self.cache.name().clone(), key: key.clone(), op });
+        let call = ControlCall::Ticket(TicketCall { group: self.cache.name().clone(), key: key.clone(), op });
         match self.cluster.call_peer(&peer.member().name, call, deadline).await? {
-            SlotReply::Ticket(granted) => Ok(granted),
+            ControlReply::Ticket(granted) => Ok(granted),
             _ => Err(PeerError::interrupted("the response does not match the request")),
         }
     }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::{lock::CarriedLocks, request::PeerMeta};
 use crate::{Key, Value, Version, placement::SlotSet, store::EvictionRank};
 
-/// The maximum number of entries in one [`SlotCall::Push`](super::SlotCall::Push).
+/// The maximum number of entries in one [`ControlCall::Push`](super::ControlCall::Push).
 pub const PUSH_ENTRIES_MAX: usize = 512;
 
 /// A push is sent once it holds this many bytes of keys and values, about 2 ms on a gigabit link.

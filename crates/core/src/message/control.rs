@@ -18,23 +18,23 @@ use crate::{
     types::HybridTime,
 };
 
-/// The maximum number of marks in one [`SlotCall::Marks`], which fits the group's and one for each tag number.
+/// The maximum number of marks in one [`ControlCall::Marks`], which fits the group's and one for each tag number.
 pub const MARKS_MAX: usize = TAG_COUNT as usize + 1;
 
 /// A control message and its sender.
 #[derive(Clone, Debug)]
-pub struct SlotRequest {
+pub struct ControlMessage {
     /// The sender's name.
     pub from: Arc<str>,
     /// Distinguishes this run of the sender from earlier ones.
     pub incarnation: u32,
     /// The requested operation.
-    pub call: SlotCall,
+    pub call: ControlCall,
 }
 
 /// The operation that a control message requests.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum SlotCall {
+pub enum ControlCall {
     /// Asks the receiver to release slots to the sender (C1).
     Claim(SlotsClaim),
     /// Confirms that the claimer stored the state sent with a release, so the receiver can discard it (C2).
@@ -175,15 +175,15 @@ pub enum SlotCall {
     },
 }
 
-/// The reply to a [`SlotCall`].
+/// The reply to a [`ControlCall`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum SlotReply {
+pub enum ControlReply {
     /// The response for each subset of the claimed slots, and the state that moves with the released ones.
     Claimed(Vec<(SlotSet, ClaimResponse)>, ReleasedState),
-    /// Acknowledges [`SlotCall::Confirm`], [`SlotCall::HandedOver`], [`SlotCall::GiveBack`] or
-    /// [`SlotCall::TookOver`].
+    /// Acknowledges [`ControlCall::Confirm`], [`ControlCall::HandedOver`], [`ControlCall::GiveBack`] or
+    /// [`ControlCall::TookOver`].
     Confirmed,
-    /// The reply to [`SlotCall::Held`].
+    /// The reply to [`ControlCall::Held`].
     Held {
         /// Slots that the responder serves or served and has not released.
         slots: SlotSet,
@@ -205,26 +205,26 @@ pub enum SlotReply {
         /// The responder's incarnation, or 0 if it is not reported.
         incarnation: u32,
     },
-    /// The reply to [`SlotCall::Push`] and [`SlotCall::PushPiece`].
+    /// The reply to [`ControlCall::Push`] and [`ControlCall::PushPiece`].
     Pushed {
         /// Whether the responder accepts more entries of this handoff.
         wants_more: bool,
     },
     /// Confirms that the hot copy was dropped.
     Revoked,
-    /// The reply to [`SlotCall::Clock`].
+    /// The reply to [`ControlCall::Clock`].
     Clock {
         /// A timestamp later than any that the responder has issued or seen, and not behind its wall clock.
         reading: HybridTime,
     },
-    /// The reply to [`SlotCall::Raise`].
+    /// The reply to [`ControlCall::Raise`].
     Raised {
         /// The highest mark that was already at or above the requested timestamp and so did not change, or zero.
         known: HybridTime,
     },
     /// The result of a lock operation.
     Lock(LockReply),
-    /// The reply to [`SlotCall::Marks`].
+    /// The reply to [`ControlCall::Marks`].
     Marks {
         /// The responder's marks, at most [`MARKS_MAX`].
         marks: Vec<(Mark, HybridTime)>,
@@ -236,23 +236,23 @@ pub enum SlotReply {
     Ticket(Option<Version>),
     /// The receiver lists the sender.
     Vouched(Testimony),
-    /// The reply to [`SlotCall::TakeOver`].
+    /// The reply to [`ControlCall::TakeOver`].
     Consent(Consent),
     /// The results of an edit that has taken effect.
     Edit(Bytes),
-    /// The reply to [`SlotCall::Scan`].
+    /// The reply to [`ControlCall::Scan`].
     Scan(ScanReply),
-    /// The reply to [`SlotCall::Report`].
+    /// The reply to [`ControlCall::Report`].
     Report(Bytes),
-    /// The reply to [`SlotCall::Roll`].
+    /// The reply to [`ControlCall::Roll`].
     Roll(Vec<RollEntry>),
-    /// The reply to [`SlotCall::Feed`].
+    /// The reply to [`ControlCall::Feed`].
     Feed(FeedStatus),
-    /// The reply to [`SlotCall::Journals`].
+    /// The reply to [`ControlCall::Journals`].
     Journals(JournalIds),
-    /// The reply to [`SlotCall::LockSlots`]. It has all slots unless the responder knows that the cluster is new.
+    /// The reply to [`ControlCall::LockSlots`]. It has all slots unless the responder knows that the cluster is new.
     LockSlots(SlotSet),
-    /// The reply to [`SlotCall::Stopping`].
+    /// The reply to [`ControlCall::Stopping`].
     Stopping {
         /// Whether the responder has been told to stop.
         is_stopping: bool,
@@ -261,7 +261,7 @@ pub enum SlotReply {
     },
     /// The result of an operation on write-behind records.
     Records(RecordsReply),
-    /// The reply to [`SlotCall::Copies`].
+    /// The reply to [`ControlCall::Copies`].
     Copies {
         /// The slots for which the requester has a replica of every record.
         slots: SlotSet,

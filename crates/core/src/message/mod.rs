@@ -18,8 +18,8 @@ pub use self::{
         PastWrite, PushedEntry, PushedPiece, REMEMBERED_MAX, ReleasedState, SlotsClaim,
     },
     control::{
-        Consent, Coverage, FeedStatus, LogPosition, MARKS_MAX, RollEntry, SlotCall, SlotReply, SlotRequest, Testimony,
-        TicketCall, TicketOp,
+        Consent, ControlCall, ControlMessage, ControlReply, Coverage, FeedStatus, LogPosition, MARKS_MAX, RollEntry,
+        Testimony, TicketCall, TicketOp,
     },
     edit::EditCall,
     lock::{CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockReply},

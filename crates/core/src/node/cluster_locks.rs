@@ -21,7 +21,7 @@ use crate::{
     Error, ErrorKind, LockService, Moment,
     cluster::{KeyRoute, no_owner_error},
     locks::{Acquired, Grant, Hold, LockRequest, slot_of},
-    message::{Granted, LockCall, LockReply, PeerError, SlotCall, SlotReply},
+    message::{ControlCall, ControlReply, Granted, LockCall, LockReply, PeerError},
     types::{LockName, LockToken},
 };
 
@@ -138,10 +138,14 @@ impl ClusterLocks {
             KeyRoute::NoOwner => Err(no_owner_error()),
             KeyRoute::Remote(owner) => {
                 let name = owner.member().name.clone();
-                let response =
-                    self.node.0.cluster.call_peer(&name, SlotCall::Lock(call), now + remaining + REPLY_TIME_MAX).await;
+                let response = self
+                    .node
+                    .0
+                    .cluster
+                    .call_peer(&name, ControlCall::Lock(call), now + remaining + REPLY_TIME_MAX)
+                    .await;
                 match response {
-                    Ok(SlotReply::Lock(reply)) => Ok(reply),
+                    Ok(ControlReply::Lock(reply)) => Ok(reply),
                     Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
                     Ok(_) | Err(PeerError::Unreachable { .. } | PeerError::TimedOut) => {
                         let message = format!("node {name:?}, which manages the lock, can't be reached: try again");

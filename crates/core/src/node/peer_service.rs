@@ -10,7 +10,8 @@ use crate::{
     Error, ErrorKind, Group, PeerService, Version,
     group::TIMEOUT_MAX,
     message::{
-        ClaimResponse, PeerResponse, PeerWrite, ReceivedGet, RecordsOp, ReleasedState, SlotCall, SlotReply, SlotRequest,
+        ClaimResponse, ControlCall, ControlMessage, ControlReply, PeerResponse, PeerWrite, ReceivedGet, RecordsOp,
+        ReleasedState,
     },
     placement::SlotSet,
     ports::transport::ServeResult,
@@ -58,8 +59,8 @@ impl NodePeerService {
         &self,
         from: &str,
         incarnation: u32,
-        call: &SlotCall,
-    ) -> Option<Result<SlotReply, Error>> {
+        call: &ControlCall,
+    ) -> Option<Result<ControlReply, Error>> {
         let view = self.node.0.cluster.peek_view();
         let is_wrong_incarnation =
             view.members().position(from).is_some_and(|index| !view.members()[index].matches_incarnation(incarnation));
@@ -67,13 +68,15 @@ impl NodePeerService {
             return None;
         }
         match call {
-            SlotCall::Claim(claim) => {
+            ControlCall::Claim(claim) => {
                 let refused = ClaimResponse::Refused { known: self.node.0.cluster.next_version(), owner: None };
-                Some(Ok(SlotReply::Claimed(vec![(claim.slots.clone(), refused)], ReleasedState::default())))
+                Some(Ok(ControlReply::Claimed(vec![(claim.slots.clone(), refused)], ReleasedState::default())))
             }
-            SlotCall::Copies { .. } => Some(Ok(SlotReply::Copies { slots: SlotSet::default() })),
+            ControlCall::Copies { .. } => Some(Ok(ControlReply::Copies { slots: SlotSet::default() })),
             // Replicas are stored by owner name, so the wrong incarnation must not modify them.
-            SlotCall::Records(call) if !matches!(call.op, RecordsOp::Fetch { .. } | RecordsOp::FetchPiece { .. }) => {
+            ControlCall::Records(call)
+                if !matches!(call.op, RecordsOp::Fetch { .. } | RecordsOp::FetchPiece { .. }) =>
+            {
                 let message = format!("another run of node {from:?} is the member: records from this run are rejected");
                 Some(Err(Error::new(ErrorKind::OwnerUnreachable, message)))
             }
@@ -130,96 +133,98 @@ impl PeerService for NodePeerService {
         })
     }
 
-    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+    fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
         Box::pin(async move {
-            let (node, SlotRequest { from, incarnation, call }) = (&self.node, request);
+            let (node, ControlMessage { from, incarnation, call }) = (&self.node, request);
             if let Some(rejection) = self.reject_wrong_incarnation(&from, incarnation, &call) {
                 return rejection;
             }
             Ok(match call {
-                SlotCall::Claim(claim) => {
+                ControlCall::Claim(claim) => {
                     let (responses, carried) = node.0.releaser.handle_claim(&from, &claim);
-                    SlotReply::Claimed(responses, carried)
+                    ControlReply::Claimed(responses, carried)
                 }
-                SlotCall::Confirm { term, slots } => {
+                ControlCall::Confirm { term, slots } => {
                     node.0.releaser.handle_confirm(&from, term, &slots);
-                    SlotReply::Confirmed
+                    ControlReply::Confirmed
                 }
-                SlotCall::Reconcile { served_your_slots, is_starting } => {
+                ControlCall::Reconcile { served_your_slots, is_starting } => {
                     node.0.reconciler.handle_reconcile_request(&from, incarnation, served_your_slots, is_starting)
                 }
-                SlotCall::GiveBack { address, last_active_term, slots } => {
+                ControlCall::GiveBack { address, last_active_term, slots } => {
                     node.0.reconciler.handle_give_back(&from, &address, last_active_term, slots).await?;
-                    SlotReply::Confirmed
+                    ControlReply::Confirmed
                 }
-                SlotCall::Vouch { within, after } => {
-                    SlotReply::Vouched(node.0.quorum.handle_vouch((from, incarnation), within, after)?)
+                ControlCall::Vouch { within, after } => {
+                    ControlReply::Vouched(node.0.quorum.handle_vouch((from, incarnation), within, after)?)
                 }
-                SlotCall::TakeOver { slots, within } => {
-                    SlotReply::Consent(node.0.quorum.handle_takeover(&slots, within).await)
+                ControlCall::TakeOver { slots, within } => {
+                    ControlReply::Consent(node.0.quorum.handle_takeover(&slots, within).await)
                 }
-                SlotCall::Held => {
+                ControlCall::Held => {
                     let (slots, in_transit) = node.0.ownership.claims().held_and_in_transit(node.0.cluster.now());
-                    SlotReply::Held { slots, in_transit }
+                    ControlReply::Held { slots, in_transit }
                 }
-                SlotCall::TookOver { view, slots } => {
+                ControlCall::TookOver { view, slots } => {
                     node.0.reconciler.handle_takeover(view, &slots)?;
-                    SlotReply::Confirmed
+                    ControlReply::Confirmed
                 }
-                SlotCall::HandedOver { term, slots, is_complete } => {
+                ControlCall::HandedOver { term, slots, is_complete } => {
                     node.0.receiver.handle_end(&from, term, &slots, is_complete)?
                 }
-                SlotCall::Push { term, group, entries } => {
+                ControlCall::Push { term, group, entries } => {
                     node.0.receiver.handle_push((&from, term, &group), entries).await?
                 }
-                SlotCall::PushPiece { term, group, piece } => {
+                ControlCall::PushPiece { term, group, piece } => {
                     node.0.receiver.handle_piece((&from, term, &group), *piece).await?
                 }
-                SlotCall::Revoke { group, key } => {
+                ControlCall::Revoke { group, key } => {
                     node.group(&group)?.hot_copies().handle_revoke(&key);
-                    SlotReply::Revoked
+                    ControlReply::Revoked
                 }
-                SlotCall::Ticket(call) => {
+                ControlCall::Ticket(call) => {
                     // The call carries no deadline, but the transport ends it at the caller's.
                     let group = self.group_once_open(&call.group, Instant::now() + TIMEOUT_MAX).await?;
-                    SlotReply::Ticket(group.paths().ticket_calls.serve_ticket_call(&call.key, call.op).await?)
+                    ControlReply::Ticket(group.paths().ticket_calls.serve_ticket_call(&call.key, call.op).await?)
                 }
-                SlotCall::Edit(call) => {
+                ControlCall::Edit(call) => {
                     let group = self.group_once_open(&call.group, call.deadline).await?;
-                    SlotReply::Edit(group.paths().edits.serve_edit(&call, self.protocol).await?)
+                    ControlReply::Edit(group.paths().edits.serve_edit(&call, self.protocol).await?)
                 }
-                SlotCall::Scan(request) => {
+                ControlCall::Scan(request) => {
                     let group = self.group_once_open(&request.group, Instant::now() + TIMEOUT_MAX).await?;
-                    SlotReply::Scan(group.paths().scanner.serve_scan(&request).await?)
+                    ControlReply::Scan(group.paths().scanner.serve_scan(&request).await?)
                 }
-                SlotCall::Lock(call) => SlotReply::Lock(node.0.locks.handle_lock_call(from, call).await?),
+                ControlCall::Lock(call) => ControlReply::Lock(node.0.locks.handle_lock_call(from, call).await?),
                 // Take a fresh timestamp. Copies of peers' values are stamped with the wall clock, which may be ahead
                 // of every version that this node has issued or seen.
-                SlotCall::Clock => SlotReply::Clock { reading: node.0.cluster.next_version().reading() },
-                SlotCall::Raise { group, marks, to } => {
-                    SlotReply::Raised { known: node.group(&group)?.marks().confirm_invalidation(&marks, to)? }
+                ControlCall::Clock => ControlReply::Clock { reading: node.0.cluster.next_version().reading() },
+                ControlCall::Raise { group, marks, to } => {
+                    ControlReply::Raised { known: node.group(&group)?.marks().confirm_invalidation(&marks, to)? }
                 }
-                SlotCall::Marks { group, marks, page } => {
+                ControlCall::Marks { group, marks, page } => {
                     // The sender may not be a member yet. Note it before replying, so that any later invalidation waits
                     // for it to join.
                     node.0.cluster.note_marks_fetched_by(&from);
                     node.group(&group)?.marks().exchange(&marks, page)?
                 }
-                SlotCall::Copies { view, dropped } => {
+                ControlCall::Copies { view, dropped } => {
                     let server = node.0.write_behind.get().map(|replication| replication.server());
                     let covered = server.map(|server| server.handle_coverage_poll(&from, view, &dropped));
-                    SlotReply::Copies { slots: covered.unwrap_or_default() }
+                    ControlReply::Copies { slots: covered.unwrap_or_default() }
                 }
-                SlotCall::Roll(entries) => SlotReply::Roll(node.handle_roll(entries)?),
-                SlotCall::Feed { group } => SlotReply::Feed(node.group(&group)?.paths().feed.status()),
+                ControlCall::Roll(entries) => ControlReply::Roll(node.handle_roll(entries)?),
+                ControlCall::Feed { group } => ControlReply::Feed(node.group(&group)?.paths().feed.status()),
                 // Not `Invalid`, so that the peer asks again. A reload may give this node a journal.
-                SlotCall::Journals => {
-                    SlotReply::Journals(node.replication(ErrorKind::UnknownGroup)?.report_journal_ids().await?)
+                ControlCall::Journals => {
+                    ControlReply::Journals(node.replication(ErrorKind::UnknownGroup)?.report_journal_ids().await?)
                 }
-                SlotCall::LockSlots => SlotReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation)),
-                SlotCall::Stopping => node.handle_stop_notice(from),
-                SlotCall::Report(question) => SlotReply::Report(node.handle_report_call(question).await?),
-                SlotCall::Records(call) => SlotReply::Records(
+                ControlCall::LockSlots => {
+                    ControlReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation))
+                }
+                ControlCall::Stopping => node.handle_stop_notice(from),
+                ControlCall::Report(question) => ControlReply::Report(node.handle_report_call(question).await?),
+                ControlCall::Records(call) => ControlReply::Records(
                     node.replication(ErrorKind::Invalid)?.server().handle_records_call(&from, call).await?,
                 ),
             })

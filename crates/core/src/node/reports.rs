@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::Node;
 use crate::{
     Error, ErrorKind,
-    message::{PeerError, SlotCall, SlotReply, SlotRequest},
+    message::{ControlCall, ControlMessage, ControlReply, PeerError},
 };
 
 /// The maximum size of a question in bytes, enough for the longest key in any escaped form.
@@ -57,9 +57,9 @@ impl Node {
         let peer = self.0.cluster.peek_view().peer(member).cloned();
         let peer = peer.ok_or_else(|| PeerError::not_sent(format!("node {member:?} is not a member")))?;
         let (from, incarnation) = (Arc::clone(self.name()), self.identity().incarnation());
-        let request = SlotRequest { from, incarnation, call: SlotCall::Report(question) };
-        match peer.send_slot_request(request, deadline).await? {
-            SlotReply::Report(reply) => check_len(reply, REPORT_LEN_MAX).map_err(PeerError::Remote),
+        let request = ControlMessage { from, incarnation, call: ControlCall::Report(question) };
+        match peer.send_control_message(request, deadline).await? {
+            ControlReply::Report(reply) => check_len(reply, REPORT_LEN_MAX).map_err(PeerError::Remote),
             _ => Err(PeerError::interrupted("the response does not match the request")),
         }
     }

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Node;
-use crate::message::{PeerError, SlotCall, SlotReply};
+use crate::message::{ControlCall, ControlReply, PeerError};
 
 /// How long a peer has to say whether it is stopping. It has as long to vouch.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,11 +33,11 @@ pub(super) struct StopNotices {
 }
 
 impl Node {
-    /// Answers [`SlotCall::Stopping`].
-    pub(super) fn handle_stop_notice(&self, from: Arc<str>) -> SlotReply {
+    /// Answers [`ControlCall::Stopping`].
+    pub(super) fn handle_stop_notice(&self, from: Arc<str>) -> ControlReply {
         self.note_stopping(from, true);
         let is_stopping = self.0.stops.is_stopping.load(Ordering::SeqCst);
-        SlotReply::Stopping { is_stopping, is_warming_up: self.0.receiver.is_receiving_first_entries() }
+        ControlReply::Stopping { is_stopping, is_warming_up: self.0.receiver.is_receiving_first_entries() }
     }
 
     fn note_stopping(&self, peer: Arc<str>, is_stopping: bool) {
@@ -73,11 +73,11 @@ impl<'a> StoppingNode<'a> {
 
     /// Tells `peer` that this node is stopping. Returns the peer's own plan, or `None` if it does not answer.
     pub async fn ask(&self, peer: &Arc<str>) -> Option<PeerPlan> {
-        let reply = self.0.0.cluster.call_peer(peer, SlotCall::Stopping, Instant::now() + REPLY_TIMEOUT).await;
+        let reply = self.0.0.cluster.call_peer(peer, ControlCall::Stopping, Instant::now() + REPLY_TIMEOUT).await;
         let plan = match reply {
-            Ok(SlotReply::Stopping { is_stopping: true, .. }) => PeerPlan::Stops,
-            Ok(SlotReply::Stopping { is_warming_up: true, .. }) => PeerPlan::WarmsUp,
-            Ok(SlotReply::Stopping { .. }) => PeerPlan::Stays,
+            Ok(ControlReply::Stopping { is_stopping: true, .. }) => PeerPlan::Stops,
+            Ok(ControlReply::Stopping { is_warming_up: true, .. }) => PeerPlan::WarmsUp,
+            Ok(ControlReply::Stopping { .. }) => PeerPlan::Stays,
             // An older build does not know the question, and announces its drain at once.
             Err(PeerError::Remote(error)) if error.is_invalid() => PeerPlan::Stays,
             Ok(_) | Err(_) => return None,

@@ -12,7 +12,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use crate::{
     Error, ErrorKind, Member, NodeIdentity, Version,
-    message::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, SlotReply, SlotRequest},
+    message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
     stats::Sizes,
     trace::TraceHeaders,
     types::Now,
@@ -88,8 +88,8 @@ pub trait PeerService: Send + Sync + 'static {
     /// Executes a write that a peer forwarded. Returns the same result as [`PeerClient::write`].
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>>;
 
-    /// Handles a slot request, such as a claim. The reply variant matches the request.
-    fn slots(&self, _request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+    /// Handles a control message, such as a claim. The reply variant matches the request.
+    fn control(&self, _request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
         Box::pin(ready(Err(claims_unsupported())))
     }
 }
@@ -109,8 +109,8 @@ pub trait PeerClient: Send + Sync + 'static {
     /// versions.
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>>;
 
-    /// Sends a slot request and returns the matching reply. Requires [`Transport::supports_claims`].
-    fn slots(&self, _request: SlotRequest, _deadline: Instant) -> BoxFuture<'_, Result<SlotReply, PeerError>> {
+    /// Sends a control message and returns the matching reply. Requires [`Transport::supports_claims`].
+    fn control(&self, _request: ControlMessage, _deadline: Instant) -> BoxFuture<'_, Result<ControlReply, PeerError>> {
         Box::pin(ready(Err(PeerError::Remote(claims_unsupported()))))
     }
 
@@ -183,7 +183,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Returns the transport's name in metrics: `http` or `grpc`.
     fn name(&self) -> &'static str;
 
-    /// Returns whether the transport supports [`PeerClient::slots`]. Without it, slots change owner as soon as the view
+    /// Returns whether the transport supports [`PeerClient::control`]. Without it, slots move as soon as the view
     /// does and start with a cold cache.
     #[doc(hidden)]
     fn supports_claims(&self) -> bool {

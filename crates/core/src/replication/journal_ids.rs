@@ -17,7 +17,7 @@ use super::Replication;
 use crate::{
     Error, ErrorKind, Peer, Version, View,
     cluster::Cluster,
-    message::{JournalIds, PeerError, SlotCall, SlotReply},
+    message::{ControlCall, ControlReply, JournalIds, PeerError},
     replication::Records,
     types::{CONCURRENT_CALLS_MAX, MEMBERS_MAX},
 };
@@ -105,10 +105,10 @@ impl Replication {
     async fn ask_for_journal_ids(&self, peer: Arc<Peer>) {
         let ids = match self
             .cluster
-            .call_peer(&peer.member().name, SlotCall::Journals, Instant::now() + CALL_TIMEOUT)
+            .call_peer(&peer.member().name, ControlCall::Journals, Instant::now() + CALL_TIMEOUT)
             .await
         {
-            Ok(SlotReply::Journals(ids)) => Some(ids),
+            Ok(ControlReply::Journals(ids)) => Some(ids),
             // The peer is of an older build, or its journal stores no IDs.
             Err(PeerError::Remote(error)) if error.is_invalid() => None,
             _ => return,
@@ -117,7 +117,7 @@ impl Replication {
         self.tracker.changed.send_replace(());
     }
 
-    /// Answers [`SlotCall::Journals`].
+    /// Answers [`ControlCall::Journals`].
     pub(crate) async fn report_journal_ids(&self) -> Result<JournalIds, Error> {
         if self.tracker.records.ids().is_none() {
             self.save_journal_ids().await?;

@@ -6,8 +6,8 @@ use super::peer::sample_version;
 use crate::{
     Change, Key, MemberState, Value, Version,
     message::{
-        FetchCursor, LockCall, LogPosition, Mark as RecordMark, PIECE_LEN, PUSH_LEN, PeerMeta, PushedEntry,
-        PushedPiece, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RollEntry, SentRecord, SlotCall,
+        ControlCall, FetchCursor, LockCall, LogPosition, Mark as RecordMark, PIECE_LEN, PUSH_LEN, PeerMeta,
+        PushedEntry, PushedPiece, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RollEntry, SentRecord,
         SlotsClaim, TicketCall, TicketOp,
     },
     placement::{Slot, SlotSet},
@@ -46,17 +46,17 @@ pub(super) fn sample_token() -> LockToken {
     LockToken::new("0f3a-._").expect("valid token")
 }
 
-/// Returns one slot call of each kind.
-pub(super) fn sample_calls() -> [SlotCall; 28] {
+/// Returns one control call of each kind.
+pub(super) fn sample_calls() -> [ControlCall; 28] {
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
-        SlotCall::Claim(claim(sample_slots())),
-        SlotCall::Confirm { term: sample_version(), slots: sample_slots() },
-        SlotCall::Reconcile { served_your_slots: true, is_starting: true },
-        SlotCall::Held,
-        SlotCall::TookOver { view: u64::MAX, slots: sample_slots() },
-        SlotCall::HandedOver { term: sample_version(), slots: sample_slots(), is_complete: true },
-        SlotCall::PushPiece {
+        ControlCall::Claim(claim(sample_slots())),
+        ControlCall::Confirm { term: sample_version(), slots: sample_slots() },
+        ControlCall::Reconcile { served_your_slots: true, is_starting: true },
+        ControlCall::Held,
+        ControlCall::TookOver { view: u64::MAX, slots: sample_slots() },
+        ControlCall::HandedOver { term: sample_version(), slots: sample_slots(), is_complete: true },
+        ControlCall::PushPiece {
             term: sample_version(),
             group: "users".into(),
             piece: Box::new(PushedPiece {
@@ -65,46 +65,46 @@ pub(super) fn sample_calls() -> [SlotCall; 28] {
                 value_len: 3 * PUSH_LEN,
             }),
         },
-        SlotCall::GiveBack {
+        ControlCall::GiveBack {
             address: "10.0.0.1:5274".into(),
             last_active_term: sample_version(),
             slots: sample_slots(),
         },
-        SlotCall::Push {
+        ControlCall::Push {
             term: sample_version(),
             group: "users".into(),
             entries: vec![entry("k", Some("v".into()), None)],
         },
-        SlotCall::Revoke { group: "users".into(), key: make_key(b"k\xff/") },
-        SlotCall::Clock,
-        SlotCall::Raise { group: "users".into(), marks: vec![Mark::All], to: sample_version().reading() },
-        SlotCall::Marks { group: "users".into(), marks: sample_marks(), page: Some(0) },
+        ControlCall::Revoke { group: "users".into(), key: make_key(b"k\xff/") },
+        ControlCall::Clock,
+        ControlCall::Raise { group: "users".into(), marks: vec![Mark::All], to: sample_version().reading() },
+        ControlCall::Marks { group: "users".into(), marks: sample_marks(), page: Some(0) },
         records_call(RecordsOp::Forget { slots: sample_slots() }),
-        SlotCall::Copies { view: u64::MAX, dropped: sample_slots() },
-        SlotCall::Lock(LockCall::Acquire { name: sample_lock_name(), token: sample_token(), ttl, wait }),
-        SlotCall::Lock(LockCall::Renew { name: sample_lock_name(), token: sample_token() }),
-        SlotCall::Lock(LockCall::Release { name: sample_lock_name(), token: sample_token() }),
+        ControlCall::Copies { view: u64::MAX, dropped: sample_slots() },
+        ControlCall::Lock(LockCall::Acquire { name: sample_lock_name(), token: sample_token(), ttl, wait }),
+        ControlCall::Lock(LockCall::Renew { name: sample_lock_name(), token: sample_token() }),
+        ControlCall::Lock(LockCall::Release { name: sample_lock_name(), token: sample_token() }),
         ticket_call(TicketOp::Acquire { fill_time: ttl, wait }),
         ticket_call(TicketOp::Abandon(sample_version())),
-        SlotCall::Report("{}".into()),
-        SlotCall::Roll(
+        ControlCall::Report("{}".into()),
+        ControlCall::Roll(
             [None, Some(MemberState::Serving)].map(|state| RollEntry { name: "a".into(), number: 7, state }).into(),
         ),
-        SlotCall::Feed { group: "g".into() },
-        SlotCall::Journals,
-        SlotCall::LockSlots,
-        SlotCall::Stopping,
-        SlotCall::Vouch { within: Duration::from_secs(7), after: Some(LogPosition { id: 5, number: 6 }) },
-        SlotCall::TakeOver { slots: sample_slots(), within: Duration::from_secs(3) },
+        ControlCall::Feed { group: "g".into() },
+        ControlCall::Journals,
+        ControlCall::LockSlots,
+        ControlCall::Stopping,
+        ControlCall::Vouch { within: Duration::from_secs(7), after: Some(LogPosition { id: 5, number: 6 }) },
+        ControlCall::TakeOver { slots: sample_slots(), within: Duration::from_secs(3) },
     ]
 }
 
-fn ticket_call(op: TicketOp) -> SlotCall {
-    SlotCall::Ticket(TicketCall { group: "users".into(), key: make_key(b"k\xff/"), op })
+fn ticket_call(op: TicketOp) -> ControlCall {
+    ControlCall::Ticket(TicketCall { group: "users".into(), key: make_key(b"k\xff/"), op })
 }
 
-fn records_call(op: RecordsOp) -> SlotCall {
-    SlotCall::Records(RecordsCall { group: "users".into(), op })
+fn records_call(op: RecordsOp) -> ControlCall {
+    ControlCall::Records(RecordsCall { group: "users".into(), op })
 }
 
 fn sample_record_key() -> RecordKey {
@@ -130,7 +130,7 @@ pub(super) fn sample_flush_marks() -> Vec<RecordMark> {
 }
 
 /// Returns write-behind calls of every kind.
-pub(super) fn sample_records_calls() -> Vec<SlotCall> {
+pub(super) fn sample_records_calls() -> Vec<ControlCall> {
     let (id, many) = (sample_record_key().at(sample_version()), vec![sample_flush_marks()[0].clone(); RECORDS_MAX]);
     let piece = vec![b'x'; PIECE_LEN];
     let tells = [FetchCursor::Start, FetchCursor::Record(id.clone()), FetchCursor::Mark(sample_record_key())]

@@ -30,10 +30,10 @@ use crate::{
     Error, ErrorKind, Member, MemberState, Members, PeerClient, PeerService, Value, Version,
     locks::FENCE_MAX,
     message::{
-        CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, FeedStatus, Granted, JournalIds, LockCall, LockReply,
-        LogPosition, PIECE_LEN, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PeerError, PeerGet,
-        PeerResponse, PeerWrite, ReceivedGet, ReceiverRole, RecordsReply, ReleasedState, RollEntry, ScanReply,
-        SlotCall, SlotReply, SlotRequest, SlotsClaim, WriteOp,
+        CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, ControlCall, ControlMessage, ControlReply, FeedStatus,
+        Granted, JournalIds, LockCall, LockReply, LogPosition, PIECE_LEN, PUSH_ENTRIES_MAX, PUSH_LEN,
+        PUSH_VALUE_LEN_MAX, PastWrite, PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole,
+        RecordsReply, ReleasedState, RollEntry, ScanReply, SlotsClaim, WriteOp,
     },
     placement::{Slot, SlotSet},
     store::{Mark, TAG_COUNT, Tag},
@@ -46,14 +46,14 @@ use crate::{
 macro_rules! slots_transport_contract {
     ($bench:expr) => {
         $crate::contract_tests! { $crate::testing::slots, tokio::test, $bench,
-            slot_calls_arrive_unchanged
+            control_calls_arrive_unchanged
             largest_push_arrives_intact
             slot_replies_arrive_unchanged
-            slot_call_errors_are_preserved
+            control_call_errors_are_preserved
             #[ignore = "needs an idle machine"]
-            slot_calls_to_an_unresponsive_node_time_out
-            slot_calls_are_delivered_at_most_once
-            slot_calls_to_a_stopped_node_fail_as_not_sent
+            control_calls_to_an_unresponsive_node_time_out
+            control_calls_are_delivered_at_most_once
+            control_calls_to_a_stopped_node_fail_as_not_sent
             a_peek_arrives_with_its_term
             not_held_and_not_owner_responses_arrive_unchanged
             invalidation_keeps_its_guard_flag_and_idempotency_key
@@ -61,13 +61,13 @@ macro_rules! slots_transport_contract {
     };
 }
 
-/// A peer service that handles slot calls with a closure.
-pub struct SlotCallHandler<F>(pub F);
+/// A peer service that handles control calls with a closure.
+pub struct ControlCallHandler<F>(pub F);
 
-impl<F, Fut> PeerService for SlotCallHandler<F>
+impl<F, Fut> PeerService for ControlCallHandler<F>
 where
-    F: Fn(SlotRequest) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = Result<SlotReply, Error>> + Send + 'static,
+    F: Fn(ControlMessage) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<ControlReply, Error>> + Send + 'static,
 {
     fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
         EchoNode.serve_get(request)
@@ -77,54 +77,56 @@ where
         EchoNode.write(write)
     }
 
-    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+    fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
         Box::pin((self.0)(request))
     }
 }
 
-/// Records each slot call and returns a reply of the matching type.
+/// Records each control call and returns a reply of the matching type.
 #[derive(Default)]
-struct SlotCallRecorder(Mutex<Vec<SlotRequest>>);
+struct ControlCallRecorder(Mutex<Vec<ControlMessage>>);
 
-impl SlotCallRecorder {
+impl ControlCallRecorder {
     fn service(self: &Arc<Self>) -> impl PeerService + use<> {
         let recorder = self.clone();
-        SlotCallHandler(move |request: SlotRequest| {
+        ControlCallHandler(move |request: ControlMessage| {
             let reply = match request.call {
-                SlotCall::Claim(_) => SlotReply::Claimed(Vec::new(), ReleasedState::default()),
-                SlotCall::Confirm { .. }
-                | SlotCall::GiveBack { .. }
-                | SlotCall::HandedOver { .. }
-                | SlotCall::TookOver { .. } => SlotReply::Confirmed,
-                SlotCall::Held => SlotReply::Held { slots: SlotSet::default(), in_transit: sample_slots() },
-                SlotCall::Reconcile { .. } => SlotReply::Reconciled {
+                ControlCall::Claim(_) => ControlReply::Claimed(Vec::new(), ReleasedState::default()),
+                ControlCall::Confirm { .. }
+                | ControlCall::GiveBack { .. }
+                | ControlCall::HandedOver { .. }
+                | ControlCall::TookOver { .. } => ControlReply::Confirmed,
+                ControlCall::Held => ControlReply::Held { slots: SlotSet::default(), in_transit: sample_slots() },
+                ControlCall::Reconcile { .. } => ControlReply::Reconciled {
                     claimed: SlotSet::default(),
                     member_for: None,
                     slots: SlotSet::default(),
                     earlier_locks: None,
                     incarnation: 0,
                 },
-                SlotCall::Push { .. } | SlotCall::PushPiece { .. } => SlotReply::Pushed { wants_more: true },
-                SlotCall::Revoke { .. } => SlotReply::Revoked,
-                SlotCall::Clock => SlotReply::Clock { reading: sample_version().reading() },
-                SlotCall::Raise { .. } => SlotReply::Raised { known: HybridTime::default() },
-                SlotCall::Marks { .. } => SlotReply::Marks { marks: Vec::new(), next_page: None },
-                SlotCall::Vouch { .. } => SlotReply::Vouched(Default::default()),
-                SlotCall::TakeOver { .. } => SlotReply::Consent(Default::default()),
-                SlotCall::Ticket(_) => SlotReply::Ticket(None),
-                SlotCall::Edit(ref call) => SlotReply::Edit(call.steps.clone()),
-                SlotCall::Scan(_) => SlotReply::Scan(ScanReply::default()),
-                SlotCall::Report(_) => SlotReply::Report("{}".into()),
-                SlotCall::Records(_) => SlotReply::Records(RecordsReply::Done),
-                SlotCall::Roll(ref entries) => SlotReply::Roll(entries.clone()),
-                SlotCall::Feed { .. } => SlotReply::Feed(FeedStatus::default()),
-                SlotCall::Journals => SlotReply::Journals(JournalIds { own: sample_version(), members: [].into() }),
-                SlotCall::LockSlots => SlotReply::LockSlots(sample_slots()),
-                SlotCall::Stopping => SlotReply::Stopping { is_stopping: false, is_warming_up: true },
-                SlotCall::Copies { .. } => SlotReply::Copies { slots: SlotSet::default() },
-                SlotCall::Lock(LockCall::Acquire { .. }) => SlotReply::Lock(LockReply::Acquired(None)),
-                SlotCall::Lock(LockCall::Renew { .. }) => SlotReply::Lock(LockReply::Renewed(None)),
-                SlotCall::Lock(LockCall::Release { .. }) => SlotReply::Lock(LockReply::Released(false)),
+                ControlCall::Push { .. } | ControlCall::PushPiece { .. } => ControlReply::Pushed { wants_more: true },
+                ControlCall::Revoke { .. } => ControlReply::Revoked,
+                ControlCall::Clock => ControlReply::Clock { reading: sample_version().reading() },
+                ControlCall::Raise { .. } => ControlReply::Raised { known: HybridTime::default() },
+                ControlCall::Marks { .. } => ControlReply::Marks { marks: Vec::new(), next_page: None },
+                ControlCall::Vouch { .. } => ControlReply::Vouched(Default::default()),
+                ControlCall::TakeOver { .. } => ControlReply::Consent(Default::default()),
+                ControlCall::Ticket(_) => ControlReply::Ticket(None),
+                ControlCall::Edit(ref call) => ControlReply::Edit(call.steps.clone()),
+                ControlCall::Scan(_) => ControlReply::Scan(ScanReply::default()),
+                ControlCall::Report(_) => ControlReply::Report("{}".into()),
+                ControlCall::Records(_) => ControlReply::Records(RecordsReply::Done),
+                ControlCall::Roll(ref entries) => ControlReply::Roll(entries.clone()),
+                ControlCall::Feed { .. } => ControlReply::Feed(FeedStatus::default()),
+                ControlCall::Journals => {
+                    ControlReply::Journals(JournalIds { own: sample_version(), members: [].into() })
+                }
+                ControlCall::LockSlots => ControlReply::LockSlots(sample_slots()),
+                ControlCall::Stopping => ControlReply::Stopping { is_stopping: false, is_warming_up: true },
+                ControlCall::Copies { .. } => ControlReply::Copies { slots: SlotSet::default() },
+                ControlCall::Lock(LockCall::Acquire { .. }) => ControlReply::Lock(LockReply::Acquired(None)),
+                ControlCall::Lock(LockCall::Renew { .. }) => ControlReply::Lock(LockReply::Renewed(None)),
+                ControlCall::Lock(LockCall::Release { .. }) => ControlReply::Lock(LockReply::Released(false)),
             };
             recorder.0.lock().push(request);
             ready(Ok(reply))
@@ -132,18 +134,18 @@ impl SlotCallRecorder {
     }
 }
 
-fn request_from_a(call: SlotCall) -> SlotRequest {
-    SlotRequest { from: "a".into(), incarnation: 1, call }
+fn request_from_a(call: ControlCall) -> ControlMessage {
+    ControlMessage { from: "a".into(), incarnation: 1, call }
 }
 
-async fn send_call(link: &Arc<dyn PeerClient>, call: SlotCall) -> Result<SlotReply, PeerError> {
-    link.slots(request_from_a(call), deadline()).await
+async fn send_call(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<ControlReply, PeerError> {
+    link.control(request_from_a(call), deadline()).await
 }
 
-/// Every slot call arrives with all its fields and its sender's identity.
-pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
+/// Every control call arrives with all its fields and its sender's identity.
+pub async fn control_calls_arrive_unchanged(fixture: &impl TransportFixture) {
     assert!(fixture.transport().supports_claims());
-    let recorder = Arc::new(SlotCallRecorder::default());
+    let recorder = Arc::new(ControlCallRecorder::default());
     let (_node, link) = start_and_connect(fixture, recorder.service()).await;
     let earlier: Version = "0193a5c8e00000000000002a".parse().expect("24 hexadecimal digits");
     let gave_up = |until, last_active_term| Some(("c d/ü".into(), ClaimWaiver { until, last_active_term }));
@@ -152,9 +154,9 @@ pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
         let back = SlotsClaim { last_active_term: earlier, is_polite: true, ..plain.clone() };
         let sent = SlotsClaim { redirected_by: gave_up(sample_version(), earlier), ..plain.clone() };
         let zeroed = SlotsClaim { redirected_by: gave_up(Version::ZERO, Version::ZERO), ..plain.clone() };
-        [plain, back, sent, zeroed].map(SlotCall::Claim)
+        [plain, back, sent, zeroed].map(ControlCall::Claim)
     });
-    let confirms = sample_slot_sets().map(|slots| SlotCall::Confirm { term: sample_version(), slots });
+    let confirms = sample_slot_sets().map(|slots| ControlCall::Confirm { term: sample_version(), slots });
     let json = Value::from("{}").with_content_type("application/json");
     let entries = vec![
         entry("plain", Some(Value::from("v")), None),
@@ -168,18 +170,21 @@ pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
         ),
         entry("known again", Some(json.with_validator("\"e-1\"")), Some(Duration::ZERO)),
     ];
-    let pushes =
-        [Vec::new(), entries].map(|entries| SlotCall::Push { term: sample_version(), group: "users".into(), entries });
+    let pushes = [Vec::new(), entries].map(|entries| ControlCall::Push {
+        term: sample_version(),
+        group: "users".into(),
+        entries,
+    });
     let all: Vec<(Mark, HybridTime)> = std::iter::once(Mark::All)
         .chain((0..TAG_COUNT).filter_map(Tag::new).map(Mark::Tag))
         .map(|mark| (mark, sample_version().reading()))
         .collect();
-    let raise = SlotCall::Raise {
+    let raise = ControlCall::Raise {
         group: "users".into(),
         marks: all.iter().map(|(mark, _)| *mark).collect(),
         to: sample_version().reading(),
     };
-    let marks = [Vec::new(), all].map(|marks| SlotCall::Marks { group: "users".into(), marks, page: None });
+    let marks = [Vec::new(), all].map(|marks| ControlCall::Marks { group: "users".into(), marks, page: None });
     for call in claims
         .chain(confirms)
         .chain(pushes)
@@ -196,7 +201,7 @@ pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
 
 /// A push of the maximum size fits in one message. Unlike large values, pushes are not chunked.
 pub async fn largest_push_arrives_intact(fixture: &impl TransportFixture) {
-    let recorder = Arc::new(SlotCallRecorder::default());
+    let recorder = Arc::new(ControlCallRecorder::default());
     let (_node, link) = start_and_connect(fixture, recorder.service()).await;
     let value = |len: usize| Some(Value::new(vec![b'v'; len]).with_content_type("application/octet-stream"));
     let each = PUSH_LEN / PUSH_ENTRIES_MAX;
@@ -204,18 +209,18 @@ pub async fn largest_push_arrives_intact(fixture: &impl TransportFixture) {
     let long = PUSH_VALUE_LEN_MAX;
     let few = (0..=PUSH_LEN / long).map(|number| entry(&format!("{number:1024}"), value(long), None)).collect();
     for entries in [many, few] {
-        let call = SlotCall::Push { term: sample_version(), group: "g".into(), entries };
-        assert_eq!(send_call(&link, call.clone()).await.expect("a reply"), SlotReply::Pushed { wants_more: true });
+        let call = ControlCall::Push { term: sample_version(), group: "g".into(), entries };
+        assert_eq!(send_call(&link, call.clone()).await.expect("a reply"), ControlReply::Pushed { wants_more: true });
         let received = recorder.0.lock().pop().expect("the call arrived").call;
         assert!(received == call, "the push changed in transit");
     }
 }
 
-/// Replies to every kind of slot call arrive with all their fields.
+/// Replies to every kind of control call arrive with all their fields.
 pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
-    let expected = Arc::new(Mutex::new(SlotReply::Confirmed));
+    let expected = Arc::new(Mutex::new(ControlReply::Confirmed));
     let tells = expected.clone();
-    let (_node, link) = start_and_connect(fixture, SlotCallHandler(move |_| ready(Ok(tells.lock().clone())))).await;
+    let (_node, link) = start_and_connect(fixture, ControlCallHandler(move |_| ready(Ok(tells.lock().clone())))).await;
     let [
         claim,
         confirm,
@@ -249,7 +254,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
     let vouched = |coverage| {
         let position = |id| LogPosition { id, number: 2 };
         let (position, absent) = (Some(position(u64::MAX)), vec![("c".into(), position(3))]);
-        SlotReply::Vouched(crate::message::Testimony { consented: sample_slots(), coverage, position, absent })
+        ControlReply::Vouched(crate::message::Testimony { consented: sample_slots(), coverage, position, absent })
     };
     let vouched_for = vec![("b".into(), 9)];
     let consent = crate::message::Consent { incarnation: 7, in_use: sample_slots(), vouched_for, is_complete: true };
@@ -299,69 +304,73 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
     };
     let no_locks = ReleasedState { locks: Some(CarriedLocks::default()), ..ReleasedState::default() };
     let granted = Granted { fence: FENCE_MAX, ttl: Duration::from_secs(60) };
-    let recalled = |member_for: Option<_>, slots: SlotSet| SlotReply::Reconciled {
+    let recalled = |member_for: Option<_>, slots: SlotSet| ControlReply::Reconciled {
         claimed: slots.iter().step_by(2).collect(),
         member_for,
         slots,
         earlier_locks: member_for,
         incarnation: u32::MAX,
     };
-    let page_with_horizon =
-        |horizon, records, marks, missing| SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon });
+    let page_with_horizon = |horizon, records, marks, missing| {
+        ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon })
+    };
     let page = |records, marks, missing| page_with_horizon(Version::ZERO, records, marks, missing);
     let ids = JournalIds { own: sample_version(), members: [("b".into(), sample_version())].into() };
     let replies = [
-        (&claim, SlotReply::Claimed(Vec::new(), ReleasedState::default())),
-        (&roll, SlotReply::Roll(vec![RollEntry { name: "b".into(), number: 0, state: Some(MemberState::Draining) }])),
-        (&feed, SlotReply::Feed(FeedStatus { is_candidate: true, lag: Some(Duration::from_secs(5)) })),
-        (&journals, SlotReply::Journals(ids)),
-        (&lock_slots, SlotReply::LockSlots(sample_slots())),
-        (&stopping, SlotReply::Stopping { is_stopping: true, is_warming_up: false }),
-        (&claim, SlotReply::Claimed(outcomes.clone(), ReleasedState::default())),
-        (&claim, SlotReply::Claimed(outcomes.clone(), no_locks)),
-        (&claim, SlotReply::Claimed(outcomes, carried)),
-        (&claim, SlotReply::Claimed(many, ReleasedState::default())),
-        (&confirm, SlotReply::Confirmed),
-        (&back, SlotReply::Confirmed),
+        (&claim, ControlReply::Claimed(Vec::new(), ReleasedState::default())),
+        (
+            &roll,
+            ControlReply::Roll(vec![RollEntry { name: "b".into(), number: 0, state: Some(MemberState::Draining) }]),
+        ),
+        (&feed, ControlReply::Feed(FeedStatus { is_candidate: true, lag: Some(Duration::from_secs(5)) })),
+        (&journals, ControlReply::Journals(ids)),
+        (&lock_slots, ControlReply::LockSlots(sample_slots())),
+        (&stopping, ControlReply::Stopping { is_stopping: true, is_warming_up: false }),
+        (&claim, ControlReply::Claimed(outcomes.clone(), ReleasedState::default())),
+        (&claim, ControlReply::Claimed(outcomes.clone(), no_locks)),
+        (&claim, ControlReply::Claimed(outcomes, carried)),
+        (&claim, ControlReply::Claimed(many, ReleasedState::default())),
+        (&confirm, ControlReply::Confirmed),
+        (&back, ControlReply::Confirmed),
         (&recall, recalled(None, SlotSet::default())),
         (&recall, recalled(Some(Duration::ZERO), sample_slots())),
         (&recall, recalled(Some(Duration::from_millis(86_400_001)), Slot::all().collect())),
-        (&push, SlotReply::Pushed { wants_more: true }),
-        (&push, SlotReply::Pushed { wants_more: false }),
-        (&push_piece, SlotReply::Pushed { wants_more: true }),
-        (&revoke, SlotReply::Revoked),
-        (&clock, SlotReply::Clock { reading: sample_version().reading() }),
-        (&clock, SlotReply::Clock { reading: HybridTime::default() }),
-        (&raise, SlotReply::Raised { known: sample_version().reading() }),
-        (&marks, SlotReply::Marks { marks: Vec::new(), next_page: None }),
-        (&marks, SlotReply::Marks { marks: sample_marks(), next_page: Some(9) }),
-        (&records, SlotReply::Records(RecordsReply::Done)),
+        (&push, ControlReply::Pushed { wants_more: true }),
+        (&push, ControlReply::Pushed { wants_more: false }),
+        (&push_piece, ControlReply::Pushed { wants_more: true }),
+        (&revoke, ControlReply::Revoked),
+        (&clock, ControlReply::Clock { reading: sample_version().reading() }),
+        (&clock, ControlReply::Clock { reading: HybridTime::default() }),
+        (&raise, ControlReply::Raised { known: sample_version().reading() }),
+        (&marks, ControlReply::Marks { marks: Vec::new(), next_page: None }),
+        (&marks, ControlReply::Marks { marks: sample_marks(), next_page: Some(9) }),
+        (&records, ControlReply::Records(RecordsReply::Done)),
         (&records, page(Vec::new(), Vec::new(), Vec::new())),
         (&records, page(sample_records(), Vec::new(), vec!["c d/ü".into()])),
         (&records, page(Vec::new(), sample_flush_marks(), Vec::new())),
         (&records, page_with_horizon(sample_version(), Vec::new(), Vec::new(), Vec::new())),
-        (&records, SlotReply::Records(RecordsReply::Piece(vec![b'x'; PIECE_LEN].into()))),
-        (&copies, SlotReply::Copies { slots: SlotSet::default() }),
-        (&copies, SlotReply::Copies { slots: sample_slots() }),
-        (&held, SlotReply::Held { slots: SlotSet::default(), in_transit: sample_slots() }),
-        (&held, SlotReply::Held { slots: sample_slots(), in_transit: SlotSet::default() }),
-        (&vouch, SlotReply::Vouched(Default::default())),
+        (&records, ControlReply::Records(RecordsReply::Piece(vec![b'x'; PIECE_LEN].into()))),
+        (&copies, ControlReply::Copies { slots: SlotSet::default() }),
+        (&copies, ControlReply::Copies { slots: sample_slots() }),
+        (&held, ControlReply::Held { slots: SlotSet::default(), in_transit: sample_slots() }),
+        (&held, ControlReply::Held { slots: sample_slots(), in_transit: SlotSet::default() }),
+        (&vouch, ControlReply::Vouched(Default::default())),
         (&vouch, vouched(crate::message::Coverage::Memory)),
         (&vouch, vouched(crate::message::Coverage::Log)),
         (&vouch, vouched(crate::message::Coverage::Partial)),
-        (&take_over, SlotReply::Consent(consent)),
-        (&handed_over, SlotReply::Confirmed),
-        (&took_over, SlotReply::Confirmed),
-        (&report, SlotReply::Report(vec![b' '; crate::REPORT_LEN_MAX].into())),
-        (&acquire, SlotReply::Lock(LockReply::Acquired(None))),
-        (&acquire, SlotReply::Lock(LockReply::Acquired(Some(granted)))),
-        (&renew, SlotReply::Lock(LockReply::Renewed(None))),
-        (&renew, SlotReply::Lock(LockReply::Renewed(Some(Duration::from_millis(100))))),
-        (&release, SlotReply::Lock(LockReply::Released(true))),
-        (&release, SlotReply::Lock(LockReply::Released(false))),
-        (&acquire_ticket, SlotReply::Ticket(Some(sample_version()))),
-        (&acquire_ticket, SlotReply::Ticket(None)),
-        (&abandon_ticket, SlotReply::Ticket(None)),
+        (&take_over, ControlReply::Consent(consent)),
+        (&handed_over, ControlReply::Confirmed),
+        (&took_over, ControlReply::Confirmed),
+        (&report, ControlReply::Report(vec![b' '; crate::REPORT_LEN_MAX].into())),
+        (&acquire, ControlReply::Lock(LockReply::Acquired(None))),
+        (&acquire, ControlReply::Lock(LockReply::Acquired(Some(granted)))),
+        (&renew, ControlReply::Lock(LockReply::Renewed(None))),
+        (&renew, ControlReply::Lock(LockReply::Renewed(Some(Duration::from_millis(100))))),
+        (&release, ControlReply::Lock(LockReply::Released(true))),
+        (&release, ControlReply::Lock(LockReply::Released(false))),
+        (&acquire_ticket, ControlReply::Ticket(Some(sample_version()))),
+        (&acquire_ticket, ControlReply::Ticket(None)),
+        (&abandon_ticket, ControlReply::Ticket(None)),
     ];
     for (call, reply) in replies {
         *expected.lock() = reply.clone();
@@ -369,10 +378,10 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
     }
 }
 
-/// An error from a slot call keeps its kind, message and retry delay.
-pub async fn slot_call_errors_are_preserved(fixture: &impl TransportFixture) {
+/// An error from a control call keeps its kind, message and retry delay.
+pub async fn control_call_errors_are_preserved(fixture: &impl TransportFixture) {
     let fails = |_| ready(Err(Error::new(ErrorKind::Overloaded, "later").with_retry_after(Duration::from_secs(1))));
-    let (_node, link) = start_and_connect(fixture, SlotCallHandler(fails)).await;
+    let (_node, link) = start_and_connect(fixture, ControlCallHandler(fails)).await;
     for call in sample_calls() {
         let error = expect_remote_error(send_call(&link, call).await);
         assert_eq!((error.kind(), error.message()), (ErrorKind::Overloaded, "later"));
@@ -380,12 +389,12 @@ pub async fn slot_call_errors_are_preserved(fixture: &impl TransportFixture) {
     }
 }
 
-/// A slot call to an unresponsive node times out at its deadline.
-pub async fn slot_calls_to_an_unresponsive_node_time_out(fixture: &impl TransportFixture) {
-    let (_node, link) = start_and_connect(fixture, SlotCallHandler(|_| pending())).await;
+/// A control call to an unresponsive node times out at its deadline.
+pub async fn control_calls_to_an_unresponsive_node_time_out(fixture: &impl TransportFixture) {
+    let (_node, link) = start_and_connect(fixture, ControlCallHandler(|_| pending())).await;
     for call in sample_calls() {
         let start = Instant::now();
-        let reply = timeout(TEST_TIMEOUT, link.slots(request_from_a(call), start + SHORT_TIMEOUT))
+        let reply = timeout(TEST_TIMEOUT, link.control(request_from_a(call), start + SHORT_TIMEOUT))
             .await
             .expect("it ends by its deadline");
         assert!(matches!(reply, Err(PeerError::TimedOut)), "{reply:?}");
@@ -393,12 +402,12 @@ pub async fn slot_calls_to_an_unresponsive_node_time_out(fixture: &impl Transpor
     }
 }
 
-/// The transport never retries a slot call after a disconnect. Only the caller knows whether it is still valid.
-pub async fn slot_calls_are_delivered_at_most_once(fixture: &impl TransportFixture) {
+/// The transport never retries a control call after a disconnect. Only the caller knows whether it is still valid.
+pub async fn control_calls_are_delivered_at_most_once(fixture: &impl TransportFixture) {
     for call in sample_calls() {
         let (arrived, call_count) = (Arc::new(Notify::new()), Arc::new(AtomicUsize::new(0)));
         let (server_arrived, recorder) = (arrived.clone(), call_count.clone());
-        let silent = SlotCallHandler(move |_| {
+        let silent = ControlCallHandler(move |_| {
             recorder.fetch_add(1, Ordering::SeqCst);
             server_arrived.notify_one();
             pending()
@@ -416,9 +425,9 @@ pub async fn slot_calls_are_delivered_at_most_once(fixture: &impl TransportFixtu
     }
 }
 
-/// A slot call to a stopped node fails with an error that says it was not sent.
-pub async fn slot_calls_to_a_stopped_node_fail_as_not_sent(fixture: &impl TransportFixture) {
-    let (node, link) = start_and_connect(fixture, Arc::new(SlotCallRecorder::default()).service()).await;
+/// A control call to a stopped node fails with an error that says it was not sent.
+pub async fn control_calls_to_a_stopped_node_fail_as_not_sent(fixture: &impl TransportFixture) {
+    let (node, link) = start_and_connect(fixture, Arc::new(ControlCallRecorder::default()).service()).await;
     link.probe(deadline()).await.expect("the node is reachable");
     node.stop().await;
     for call in sample_calls() {

@@ -11,7 +11,7 @@ use crate::{
     Member, MemberState, Membership, Proof,
     cluster::Cluster,
     group::GroupRegistry,
-    message::{SlotCall, SlotReply},
+    message::{ControlCall, ControlReply},
     ownership::{AcceptedProof, Authority},
     placement::{Slot, SlotSet},
     support::spawn_blocking,
@@ -161,7 +161,7 @@ impl ProofFollower {
                 .cluster
                 .call_peer(
                     &name,
-                    SlotCall::Reconcile { served_your_slots: false, is_starting: false },
+                    ControlCall::Reconcile { served_your_slots: false, is_starting: false },
                     Instant::now() + RECONCILE_TIMEOUT,
                 )
                 .await;
@@ -171,7 +171,7 @@ impl ProofFollower {
         let mut replies = stream::iter(peers).map(query).buffer_unordered(CONCURRENT_CALLS_MAX);
         let mut is_known = true;
         while let Some((name, reply)) = replies.next().await {
-            let Ok(SlotReply::Reconciled { member_for, slots, .. }) = reply else {
+            let Ok(ControlReply::Reconciled { member_for, slots, .. }) = reply else {
                 is_known = false;
                 continue;
             };

@@ -18,7 +18,7 @@ use super::{NodeState, log_positions::LogPositions};
 use crate::{
     Error, ErrorKind, Moment,
     cluster::{NodeRun, QUORUM_TTL},
-    message::{Consent, Coverage, LogPosition, PeerError, SlotCall, SlotReply, Testimony},
+    message::{Consent, ControlCall, ControlReply, Coverage, LogPosition, PeerError, Testimony},
     ownership::CLAIM_WAIT,
     placement::{Slot, SlotSet},
 };
@@ -99,9 +99,9 @@ impl Quorum {
     /// Returns the testimonies of the peers that vouch, as they arrive.
     fn ask_to_vouch(&self, within: Duration, deadline: Instant) -> impl Stream<Item = (Arc<str>, Testimony)> {
         let ask = |peer: Arc<str>| async move {
-            let call = SlotCall::Vouch { within, after: self.positions.lock().of(&peer) };
+            let call = ControlCall::Vouch { within, after: self.positions.lock().of(&peer) };
             match self.node.cluster.call_peer(&peer, call, deadline).await {
-                Ok(SlotReply::Vouched(testimony)) => Some((peer, testimony)),
+                Ok(ControlReply::Vouched(testimony)) => Some((peer, testimony)),
                 Err(error) if is_from_older_build(&error) => Some((peer, Testimony::default())),
                 Ok(_) | Err(_) => None,
             }
@@ -148,7 +148,8 @@ impl Quorum {
         let (within, deadline) = (QUORUM_TTL + groups.hot_lease().max(CLAIM_WAIT), Instant::now() + CLAIM_WAIT);
         let own = self.consent(slots.clone(), SlotSet::default(), within);
         let ask = |peer: Arc<str>| async move {
-            let reply = cluster.call_peer(&peer, SlotCall::TakeOver { slots: slots.clone(), within }, deadline).await;
+            let reply =
+                cluster.call_peer(&peer, ControlCall::TakeOver { slots: slots.clone(), within }, deadline).await;
             (Instant::now() <= deadline).then_some((peer, reply))
         };
         let (own, replies) = join(own, join_all(self.peers().into_iter().map(ask))).await;
@@ -156,7 +157,7 @@ impl Quorum {
         tally.add(cluster.name().clone(), own);
         for (peer, reply) in replies.into_iter().flatten() {
             match reply {
-                Ok(SlotReply::Consent(consent)) => tally.add(peer, consent),
+                Ok(ControlReply::Consent(consent)) => tally.add(peer, consent),
                 Err(error) if is_from_older_build(&error) => tally.witnesses += 1,
                 Ok(_) | Err(_) => {}
             }
@@ -172,7 +173,7 @@ impl Quorum {
         free
     }
 
-    /// Answers [`SlotCall::Vouch`].
+    /// Answers [`ControlCall::Vouch`].
     pub(crate) fn handle_vouch(
         &self,
         (from, incarnation): NodeRun,
@@ -188,7 +189,7 @@ impl Quorum {
         Ok(Testimony { absent: self.positions.lock().absent(), ..testimony })
     }
 
-    /// Answers [`SlotCall::TakeOver`].
+    /// Answers [`ControlCall::TakeOver`].
     pub(crate) async fn handle_takeover(&self, slots: &SlotSet, within: Duration) -> Consent {
         let in_use = self.node.ownership.claims().renounce_unless_in_use(slots, self.node.cluster.now());
         self.consent(slots.difference(&in_use), in_use, within).await

@@ -16,7 +16,7 @@ use crate::{
     Error, ErrorKind, Group, Version,
     cluster::Cluster,
     group::{GroupRegistry, PushSource},
-    message::{PushedEntry, PushedPiece, SlotReply},
+    message::{ControlReply, PushedEntry, PushedPiece},
     ownership::{SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
 };
@@ -57,18 +57,18 @@ impl HandoffReceiver {
         &self,
         (from, term, group): (&str, Version, &Arc<str>),
         entries: Vec<PushedEntry>,
-    ) -> Result<SlotReply, Error> {
+    ) -> Result<ControlReply, Error> {
         let (group, source) = self.begin_push(from, term, group).await?;
-        Ok(SlotReply::Pushed { wants_more: group.handoff().handle_push(source, entries).await? })
+        Ok(ControlReply::Pushed { wants_more: group.handoff().handle_push(source, entries).await? })
     }
 
     pub(crate) async fn handle_piece(
         &self,
         (from, term, group): (&str, Version, &Arc<str>),
         piece: PushedPiece,
-    ) -> Result<SlotReply, Error> {
+    ) -> Result<ControlReply, Error> {
         let (group, source) = self.begin_push(from, term, group).await?;
-        Ok(SlotReply::Pushed { wants_more: group.handoff().handle_piece(source, piece).await? })
+        Ok(ControlReply::Pushed { wants_more: group.handoff().handle_piece(source, piece).await? })
     }
 
     async fn begin_push<'a>(
@@ -90,14 +90,14 @@ impl HandoffReceiver {
         term: Version,
         slots: &SlotSet,
         is_complete: bool,
-    ) -> Result<SlotReply, Error> {
+    ) -> Result<ControlReply, Error> {
         let is_early = !self.ownership.claims().awaiting_response(slots, from, term).is_empty();
         self.ownership.claims().end_handoff(slots, term, is_complete);
         self.groups.all().iter().for_each(|group| group.handoff().report_losses());
         if is_early {
             return Err(Error::new(ErrorKind::OwnerUnreachable, "the release has not arrived yet: try again"));
         }
-        Ok(SlotReply::Confirmed)
+        Ok(ControlReply::Confirmed)
     }
 
     /// Waits until no member is pushing entries of `slots` to this node, or no push has come for `silence_max`.

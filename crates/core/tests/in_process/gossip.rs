@@ -20,7 +20,7 @@ struct RunningNode {
 
 pub(crate) struct Gossip {
     cluster: Cluster,
-    /// The most that a busy node adds to the delay of each announcement, slot call and reply, in milliseconds.
+    /// The most that a busy node adds to the delay of each announcement, control call and reply, in milliseconds.
     stall_ms_max: u64,
     rng: RefCell<fastrand::Rng>,
     announced: RefCell<Announcements>,

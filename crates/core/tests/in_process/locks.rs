@@ -7,7 +7,7 @@ use std::{
 
 use larder_core::{
     Clock, ErrorKind, LockService, Locks, MemberState,
-    claim::SlotCall,
+    claim::ControlCall,
     lock::{Acquired, ClusterLocks, Grant, LOCK_TTL_MAX, LOCK_WAIT_MAX, LockName, LockRequest},
     peer::Condition,
     testing::lock::LockBackend,
@@ -326,7 +326,7 @@ async fn node_added_to_a_static_list_waits_out_the_locks_of_a_silent_member() {
     let first = locks.acquire(1, &name, 60, 5).await.unwrap().unwrap();
     let granted = Instant::now();
     locks.cluster.set_views(&[1], &[0, 1]);
-    MessageFilter::install(cluster, 1, |call| matches!(call, SlotCall::Claim(_)));
+    MessageFilter::install(cluster, 1, |call| matches!(call, ControlCall::Claim(_)));
     cluster.reconnect(0);
     cluster.spawn_claims(0);
     assert_no_second_holder(&locks, &name, &first, granted).await;
@@ -348,7 +348,7 @@ async fn restarted_member_waits_out_its_locks_even_if_it_declares_none() {
 async fn removed_owner_waits_out_its_own_lock_when_it_is_listed_again() {
     let locks = LockCluster::fresh(2, 0).await;
     let name = locks.lock_owned_by(0);
-    let claims = MessageFilter::install(&locks.cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
+    let claims = MessageFilter::install(&locks.cluster, 0, |call| matches!(call, ControlCall::Claim(_)));
     locks.cluster.set_views(&[1], &[1]);
     sleep(QUIET_PERIOD / 2).await;
     let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
@@ -363,7 +363,7 @@ async fn removed_owner_waits_out_its_own_lock_when_it_is_listed_again() {
 async fn successor_waits_out_a_lock_that_was_released_to_its_delayed_claim() {
     let locks = LockCluster::fresh(2, 0).await;
     let name = locks.lock_owned_by(0);
-    let claims = MessageFilter::install(&locks.cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
+    let claims = MessageFilter::install(&locks.cluster, 0, |call| matches!(call, ControlCall::Claim(_)));
     locks.cluster.set_views(&[1], &[1]);
     sleep(QUIET_PERIOD).await;
     let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
@@ -397,8 +397,8 @@ async fn first_start_does_not_excuse_the_wait_when_the_claimer_of_a_slot_is_remo
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
-fn is_confirmation(call: &SlotCall) -> bool {
-    matches!(call, SlotCall::Confirm { .. })
+fn is_confirmation(call: &ControlCall) -> bool {
+    matches!(call, ControlCall::Confirm { .. })
 }
 
 /// The previous owner must not replay its release to the new incarnation, because the old incarnation may have granted
@@ -455,7 +455,7 @@ async fn with_lock_unknown_to_the_holder(locks: &LockCluster) -> (String, Grant,
     serve_only(locks, &[1], 2, 1);
     sleep(QUIET_PERIOD).await;
     let grant = locks.acquire(1, &name, 60, 0).await.unwrap().unwrap();
-    let is_direct = |call: &SlotCall| matches!(call, SlotCall::Claim(claim) if claim.redirected_by.is_none());
+    let is_direct = |call: &ControlCall| matches!(call, ControlCall::Claim(claim) if claim.redirected_by.is_none());
     let claims = MessageFilter::install(&locks.cluster, 2, is_direct);
     serve_only(locks, &[0, 2], 3, 0);
     serve_only(locks, &[1], 3, 1);

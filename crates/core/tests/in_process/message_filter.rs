@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use larder_core::{
     PeerService, Version,
     behind::RecordsReply,
-    claim::{SlotCall, SlotReply, SlotRequest},
+    claim::{ControlCall, ControlMessage, ControlReply},
     peer::{PeerResponse, PeerWrite, ReceivedGet},
 };
 use parking_lot::Mutex;
@@ -17,20 +17,20 @@ use tokio::sync::oneshot;
 
 use super::*;
 
-/// Wraps a node's service and withholds all gets and selected slot calls. Their senders never get a response.
+/// Wraps a node's service and withholds all gets and selected control calls. Their senders never get a response.
 pub(crate) struct MessageFilter {
     service: Arc<dyn PeerService>,
-    should_withhold: fn(&SlotCall) -> bool,
+    should_withhold: fn(&ControlCall) -> bool,
     is_disabled: AtomicBool,
     call_count: AtomicUsize,
-    withheld: Mutex<Vec<SlotRequest>>,
+    withheld: Mutex<Vec<ControlMessage>>,
     next_page: Mutex<Option<oneshot::Receiver<()>>>,
     /// The longest stall in milliseconds, and the source of the stalls.
     stalls: Mutex<Option<(u64, fastrand::Rng)>>,
 }
 
 impl MessageFilter {
-    pub(crate) fn install(cluster: &Cluster, index: usize, should_withhold: fn(&SlotCall) -> bool) -> Arc<Self> {
+    pub(crate) fn install(cluster: &Cluster, index: usize, should_withhold: fn(&ControlCall) -> bool) -> Arc<Self> {
         let service = cluster.nodes[index].service(Protocol::Grpc);
         let this = Arc::new(Self {
             service,
@@ -50,7 +50,7 @@ impl MessageFilter {
         self.is_disabled.store(true, Ordering::Relaxed);
     }
 
-    /// Lets all further messages through, but delays each slot call and its reply, so that they overtake each other.
+    /// Lets all further messages through, but delays each control call and its reply, so that they overtake each other.
     pub(crate) fn stall(&self, ms_max: u64, rng: fastrand::Rng) {
         self.disable();
         *self.stalls.lock() = Some((ms_max, rng));
@@ -70,13 +70,13 @@ impl MessageFilter {
         sender
     }
 
-    async fn forward(&self, request: SlotRequest) -> Result<SlotReply, Error> {
+    async fn forward(&self, request: ControlMessage) -> Result<ControlReply, Error> {
         self.wait_out_stall().await;
-        let reply = self.service.slots(request).await;
+        let reply = self.service.control(request).await;
         self.wait_out_stall().await;
         let reply = reply?;
         let has_records =
-            matches!(&reply, SlotReply::Records(RecordsReply::Page { records, .. }) if !records.is_empty());
+            matches!(&reply, ControlReply::Records(RecordsReply::Page { records, .. }) if !records.is_empty());
         let held = self.next_page.lock().take_if(|_| has_records);
         if let Some(held) = held {
             let _released = held.await;
@@ -84,12 +84,12 @@ impl MessageFilter {
         Ok(reply)
     }
 
-    /// Returns the number of slot calls sent to the node, including withheld ones.
+    /// Returns the number of control calls sent to the node, including withheld ones.
     pub(crate) fn call_count(&self) -> usize {
         self.call_count.load(Ordering::Relaxed)
     }
 
-    /// Delivers the withheld slot calls to the node.
+    /// Delivers the withheld control calls to the node.
     pub(crate) async fn deliver(&self) {
         self.try_to_deliver().await.unwrap();
     }
@@ -99,7 +99,7 @@ impl MessageFilter {
         let withheld = std::mem::take(&mut *self.withheld.lock());
         assert!(!withheld.is_empty());
         for request in withheld {
-            self.service.slots(request).await?;
+            self.service.control(request).await?;
         }
         Ok(())
     }
@@ -114,7 +114,7 @@ impl PeerService for MessageFilter {
         self.service.write(request)
     }
 
-    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+    fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
         self.call_count.fetch_add(1, Ordering::Relaxed);
         if self.is_disabled.load(Ordering::Relaxed) || !(self.should_withhold)(&request.call) {
             return Box::pin(self.forward(request));

@@ -23,7 +23,7 @@ use tokio::{
 use self::roll::MemberRoll;
 use crate::{
     Error, Member, MemberState, Members, Membership, NodeIdentity, PeerClient, Transport,
-    message::{PeerError, RollEntry, SlotCall, SlotReply, SlotRequest},
+    message::{ControlCall, ControlMessage, ControlReply, PeerError, RollEntry},
     types::CONCURRENT_CALLS_MAX,
 };
 
@@ -172,9 +172,9 @@ impl RollCaller {
 
     async fn call(&self, peer: Member) -> bool {
         let (from, incarnation) = (self.identity.name().clone(), self.identity.incarnation());
-        let request = SlotRequest { from, incarnation, call: SlotCall::Roll(self.roll.lock().entries()) };
-        match async { self.link_to(&peer)?.slots(request, Instant::now() + CALL_TIMEOUT).await }.await {
-            Ok(SlotReply::Roll(entries)) => {
+        let request = ControlMessage { from, incarnation, call: ControlCall::Roll(self.roll.lock().entries()) };
+        match async { self.link_to(&peer)?.control(request, Instant::now() + CALL_TIMEOUT).await }.await {
+            Ok(ControlReply::Roll(entries)) => {
                 self.update(|roll| {
                     roll.note_answer(&peer.name, false);
                     roll.merge(entries);

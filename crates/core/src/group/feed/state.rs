@@ -17,7 +17,7 @@ use super::invalidation_queue::InvalidationQueue;
 use crate::{
     cluster::Cluster,
     group::{cache::LocalCache, marks::GroupMarks, parts::GroupParts, write::WritePath},
-    message::{FeedStatus, SlotCall, SlotReply},
+    message::{ControlCall, ControlReply, FeedStatus},
     ports::change_feed::SILENCE_MAX,
     types::CONCURRENT_CALLS_MAX,
 };
@@ -140,9 +140,9 @@ impl FeedState {
     }
 
     pub(super) async fn peer_status(&self, peer: Arc<str>) -> FeedStatus {
-        let call = SlotCall::Feed { group: self.cache.name().clone() };
+        let call = ControlCall::Feed { group: self.cache.name().clone() };
         match self.cluster.call_peer(&peer, call, Instant::now() + CALL_TIMEOUT).await {
-            Ok(SlotReply::Feed(status)) => status,
+            Ok(ControlReply::Feed(status)) => status,
             // The peer is down, lacks the group, or is of a build that elects its listeners.
             _ => FeedStatus::default(),
         }

@@ -9,8 +9,8 @@ use crate::{
     cluster::Cluster,
     group::{cache::LocalCache, host::GroupHost, limits::ROUTE_TRIES_MAX},
     message::{
-        PUSH_LEN, PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PeerError, PeerMeta, PeerResponse, PushedEntry, PushedPiece,
-        ReceiverRole, SlotCall, SlotReply,
+        ControlCall, ControlReply, PUSH_LEN, PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PeerError, PeerMeta, PeerResponse,
+        PushedEntry, PushedPiece, ReceiverRole,
     },
     ownership::SlotOwnership,
     placement::SlotSet,
@@ -134,7 +134,7 @@ impl EntrySender {
     ) -> Result<(), PushFailure> {
         let group = || self.cache.name().clone();
         let call = async |call| match self.cluster.call_peer(to, call, Instant::now() + timeout).await? {
-            SlotReply::Pushed { wants_more } => Ok::<_, PeerError>(wants_more),
+            ControlReply::Pushed { wants_more } => Ok::<_, PeerError>(wants_more),
             _ => Ok(false),
         };
         let bring_up_to_date = |entry: &mut PushedEntry| {
@@ -145,7 +145,7 @@ impl EntrySender {
         let large = entries.first().and_then(|entry| Some((entry, entry.value.as_ref().filter(|it| is_large(it))?)));
         let Some((entry, value)) = large else {
             entries.iter_mut().for_each(bring_up_to_date);
-            let is_accepted = call(SlotCall::Push { term, group: group(), entries }).await?;
+            let is_accepted = call(ControlCall::Push { term, group: group(), entries }).await?;
             return if is_accepted { Ok(()) } else { Err(PushFailure::Declined) };
         };
         let (bytes, value_len) = (value.to_bytes(), value.len());
@@ -154,7 +154,7 @@ impl EntrySender {
             let mut piece =
                 PushedPiece { entry: PushedEntry { value: Some(piece), ..entry.clone() }, offset, value_len };
             bring_up_to_date(&mut piece.entry);
-            match call(SlotCall::PushPiece { term, group: group(), piece: Box::new(piece) }).await {
+            match call(ControlCall::PushPiece { term, group: group(), piece: Box::new(piece) }).await {
                 Ok(true) => {}
                 Ok(false) => return Err(PushFailure::Declined),
                 Err(PeerError::Remote(error)) if error.is_invalid() => return self.make_old_node_pull(to, entry).await,

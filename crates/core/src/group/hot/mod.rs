@@ -21,7 +21,7 @@ use super::{
 use crate::{
     Error, Key, Moment,
     cluster::Cluster,
-    message::{PeerMeta, PeerResponse, ReceivedGet, ReceiverRole, ReleasedState, SlotCall, SlotReply},
+    message::{ControlCall, ControlReply, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole, ReleasedState},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
     store::{HOT_SHARE, Inserted, Meta, Tier},
@@ -194,8 +194,8 @@ impl HotCopies {
                 if left.is_zero() {
                     return false;
                 }
-                let call = SlotCall::Revoke { group: self.cache.name().clone(), key: key.clone() };
-                if let Ok(SlotReply::Revoked) =
+                let call = ControlCall::Revoke { group: self.cache.name().clone(), key: key.clone() };
+                if let Ok(ControlReply::Revoked) =
                     self.cluster.call_peer(&holder, call, Instant::now() + REVOKE_TIMEOUT.min(left)).await
                 {
                     return true;

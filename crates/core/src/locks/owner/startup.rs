@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::LockOwner;
 use crate::{
     Moment,
-    message::{SlotCall, SlotReply},
+    message::{ControlCall, ControlReply},
     placement::{Slot, SlotSet},
     types::{CONCURRENT_CALLS_MAX, QUIET_PERIOD},
 };
@@ -108,7 +108,7 @@ impl LockOwner {
         earlier.is_first_start && self.has_original_members(&earlier)
     }
 
-    /// Answers [`SlotCall::LockSlots`].
+    /// Answers [`ControlCall::LockSlots`].
     pub(crate) fn slots_with_possible_locks(&self, requester: &Arc<str>, incarnation: u32) -> SlotSet {
         if self.cluster.peek_view().peer(requester).is_none() {
             return Slot::all().collect();
@@ -134,11 +134,14 @@ impl LockOwner {
         let (view, asked_at, deadline) = (self.cluster.view(), self.cluster.now(), Instant::now() + SURVEY_TIME);
         let mut unused = self.ownership.unclaimed().difference(&self.used_slots());
         let peers = view.peer_names();
-        let ask = |peer: Arc<str>| async move { self.cluster.call_peer(&peer, SlotCall::LockSlots, deadline).await };
+        let ask = |peer: Arc<str>| async move { self.cluster.call_peer(&peer, ControlCall::LockSlots, deadline).await };
         let mut replies = stream::iter(peers).map(ask).buffer_unordered(CONCURRENT_CALLS_MAX);
         while let Some(reply) = replies.next().await {
-            unused =
-                if let Ok(SlotReply::LockSlots(used)) = reply { unused.difference(&used) } else { SlotSet::default() };
+            unused = if let Ok(ControlReply::LockSlots(used)) = reply {
+                unused.difference(&used)
+            } else {
+                SlotSet::default()
+            };
         }
         *last_survey = Some(Instant::now());
         if self.is_in_first_run() && self.cluster.peek_view().number() == view.number() {

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::{CLAIM_BACKOFF_MIN, Claimer};
 use crate::{
     Moment,
-    message::{PeerError, SlotCall, SlotReply},
+    message::{ControlCall, ControlReply, PeerError},
     ownership::{CLAIM_WAIT, HANDOFF_TIME, PurgeExemptions},
     placement::SlotSet,
     support::{Rule, is_enabled},
@@ -54,8 +54,9 @@ impl Claimer {
         let (view, deadline) = (self.cluster.view(), Instant::now() + CLAIM_WAIT);
         let members = view.peers().map(|peer| peer.member().name.clone());
         let members: Vec<Arc<str>> = members.filter(|name| !skipped(name) && is_enabled(Rule::W5Search)).collect();
-        let query =
-            |member: Arc<str>| async move { (self.cluster.call_peer(&member, SlotCall::Held, deadline).await, member) };
+        let query = |member: Arc<str>| async move {
+            (self.cluster.call_peer(&member, ControlCall::Held, deadline).await, member)
+        };
         let mut replies = stream::iter(members).map(query).buffer_unordered(SEARCH_CONCURRENCY_MAX);
         let (mut missing, mut trails, mut is_complete) = (slots.clone(), Vec::new(), true);
         while !missing.is_empty()
@@ -63,7 +64,7 @@ impl Claimer {
         {
             // Older releases reject the question.
             is_complete &= !matches!(reply, Err(PeerError::Unreachable { .. } | PeerError::TimedOut));
-            let Ok(SlotReply::Held { slots: held, in_transit }) = reply else { continue };
+            let Ok(ControlReply::Held { slots: held, in_transit }) = reply else { continue };
             let now = self.cluster.now();
             if self.cluster.was_partitioned_from(&member) && !self.cluster.needs_quorum() {
                 self.ownership.slots().distrust(&held.union(&in_transit).intersection(&missing), now);

@@ -14,7 +14,7 @@ use crate::{
     cluster::{Cluster, ContactFailure},
     group::GroupRegistry,
     locks::LockOwner,
-    message::{ClaimResponse, ClaimWaiver, PeerError, ReleasedState, SlotCall, SlotReply, SlotsClaim},
+    message::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PeerError, ReleasedState, SlotsClaim},
     ownership::{Authority, ClaimProgress, HANDOFF_HOLD_MAX, PurgeExemptions, SlotOwnership, SlotPhase},
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
@@ -62,12 +62,12 @@ impl Claimer {
         let (term, count, asked_at) = (claim.term, claim.slots.len(), self.cluster.now());
         // In this order, the proof is of no later view.
         let (proof_expiry, view) = (self.authority.proof_expiry(), self.cluster.view());
-        match self.cluster.call_peer(&to, SlotCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await {
+        match self.cluster.call_peer(&to, ControlCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await {
             // After a pause, the release would pass for a fresh one (C6). A retry gets it again.
             Ok(_) if self.authority.uses_proofs() && self.cluster.now().since(asked_at) > 2 * CLAIM_TIMEOUT => {
                 ClaimAttempt::Unanswered
             }
-            Ok(SlotReply::Claimed(answers, carried)) => {
+            Ok(ControlReply::Claimed(answers, carried)) => {
                 self.cluster.known_members().set_claim_failure(&to, None);
                 if self
                     .cluster
@@ -240,7 +240,7 @@ impl Claimer {
     async fn confirm_release(self: Arc<Self>, from: Arc<str>, term: Version, slots: SlotSet) {
         for _ in 0..CONFIRM_TRIES_MAX {
             let (confirm, deadline) =
-                (SlotCall::Confirm { term, slots: slots.clone() }, Instant::now() + CLAIM_TIMEOUT);
+                (ControlCall::Confirm { term, slots: slots.clone() }, Instant::now() + CLAIM_TIMEOUT);
             if self.cluster.call_peer(&from, confirm, deadline).await.is_ok() {
                 return;
             }

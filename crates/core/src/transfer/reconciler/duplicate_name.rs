@@ -20,7 +20,7 @@ use super::Reconciler;
 use crate::{
     Error, ErrorKind, Version,
     cluster::ContactFailure,
-    message::{PeerError, SlotCall},
+    message::{ControlCall, PeerError},
     placement::SlotSet,
 };
 
@@ -40,7 +40,7 @@ impl Reconciler {
         }
         let lost = self.ownership.slots().lost_by_term();
         for (last_active_term, slots) in lost {
-            let call = SlotCall::GiveBack { address: address.clone(), last_active_term, slots };
+            let call = ControlCall::GiveBack { address: address.clone(), last_active_term, slots };
             match self.cluster.call_peer(self.cluster.name(), call, Instant::now() + GIVE_BACK_TIMEOUT).await {
                 Ok(_) => {}
                 // Older Larder versions do not support this call.

@@ -20,7 +20,7 @@ use crate::{
     cluster::{Cluster, ContactFailure, REPORT_TTL},
     group::GroupRegistry,
     locks::LockOwner,
-    message::{PeerError, SlotCall, SlotReply},
+    message::{ControlCall, ControlReply, PeerError},
     ownership::{Authority, PurgeExemptions, ReconcileOutcome, SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     replication::WriteBehind,
@@ -209,9 +209,9 @@ impl Reconciler {
         let served_your_slots = self.cluster.known_members().needs_overlap_notice(&from)
             && self.ownership.lost().union(&abandoned()).iter().any(is_theirs);
         let is_starting = self.ownership.claims().reconciliation.is_starting();
-        let call = SlotCall::Reconcile { served_your_slots, is_starting };
+        let call = ControlCall::Reconcile { served_your_slots, is_starting };
         match self.cluster.call_peer(&from, call, Instant::now() + wait).await {
-            Ok(SlotReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }) => {
+            Ok(ControlReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }) => {
                 self.locks.record_earlier_locks(&from, incarnation, earlier_locks);
                 if served_your_slots {
                     self.cluster.known_members().mark_overlap_notice_sent(&from);
@@ -236,7 +236,7 @@ impl Reconciler {
         incarnation: u32,
         served_our_slots: bool,
         is_starting: bool,
-    ) -> SlotReply {
+    ) -> ControlReply {
         let now = self.cluster.now();
         self.cluster.known_members().record_reconcile_request(from, incarnation, served_our_slots);
         // The name is untrusted input, so only schedule work for members.
@@ -261,7 +261,7 @@ impl Reconciler {
         let earlier_locks = if is_member { self.locks.earlier_locks_left(from, incarnation) } else { None };
         let member_for = self.cluster.known_members().member_for(from, incarnation, self.cluster.now());
         let incarnation = self.cluster.identity().incarnation();
-        SlotReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }
+        ControlReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }
     }
 
     /// Blocks requests until `members` have said which slots they served (W5). Fetches that are already running may

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::Reconciler;
 use crate::{
     Error, ErrorKind, View,
-    message::{PeerError, SlotCall},
+    message::{ControlCall, PeerError},
     ownership::{CLAIM_WAIT, PurgeExemptions},
     placement::SlotSet,
     types::CONCURRENT_CALLS_MAX,
@@ -63,7 +63,7 @@ impl Reconciler {
     /// Sends `slots` to all members, including this node. Returns whether all of them are settled under `view`.
     async fn tell_members(self: &Arc<Self>, view: &View, slots: &SlotSet) -> bool {
         let tell = |member: Arc<str>| async move {
-            let call = SlotCall::TookOver { view: view.digest(), slots: slots.clone() };
+            let call = ControlCall::TookOver { view: view.digest(), slots: slots.clone() };
             match self.cluster.call_peer(&member, call, Instant::now() + REPLY_TIMEOUT).await {
                 Ok(_) => true,
                 // Older releases reject the call.

@@ -11,7 +11,7 @@ use super::Releaser;
 use crate::{
     Excerpt, Group,
     group::{OutgoingEntry, PushFailure},
-    message::{PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_TIMEOUT, PeerError, SlotCall},
+    message::{ControlCall, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_TIMEOUT, PeerError},
     ownership::{HANDOFF_TIME, Handoff},
     placement::SlotSet,
     types::has_successor,
@@ -169,7 +169,7 @@ impl Releaser {
         self.ownership.claims().allow_return(&slots, term, self.cluster.now());
         self.ownership.claims().end_push(&slots, term);
         for _ in 0..END_TRIES_MAX {
-            let call = SlotCall::HandedOver { term, slots: slots.clone(), is_complete };
+            let call = ControlCall::HandedOver { term, slots: slots.clone(), is_complete };
             match self.cluster.call_peer(&to, call, Instant::now() + PUSH_TIMEOUT / 2).await {
                 Ok(_) => return,
                 // The oldest builds don't know this call.

@@ -42,7 +42,7 @@ async fn second_death_goes_unnoticed_if_the_slot_moves_during_a_recovery() {
     serve_only(&fixture, &[0, 1, 2, 3], &[owner, holder]).await;
     fixture.put(owner, "k", "new").await.unwrap();
     fixture.kill(owner);
-    let asks_for_key = |call: &SlotCall| matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Fetch { slots, .. }, .. }) if slots.contains(slot("k")));
+    let asks_for_key = |call: &ControlCall| matches!(call, ControlCall::Records(RecordsCall { op: RecordsOp::Fetch { slots, .. }, .. }) if slots.contains(slot("k")));
     let filters = [holder, successor].map(|index| MessageFilter::install(cluster, index, asks_for_key));
     let view = members_with_states(cluster, &[(holder, MemberState::Joining), (heir, MemberState::Joining)]);
     cluster.change_views(&alive, &Members::new(alive.map(|index| view[index].clone())).unwrap());

@@ -4,7 +4,7 @@
 mod behind;
 mod splits;
 
-use larder_core::{ErrorKind, claim::SlotCall};
+use larder_core::{ErrorKind, claim::ControlCall};
 use tokio::time::sleep;
 
 use crate::{

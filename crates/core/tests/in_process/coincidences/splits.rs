@@ -73,7 +73,7 @@ async fn lock_of_a_cut_off_node_is_forgotten_after_a_delayed_claim() {
             )
         };
         mesh.cut_off(0);
-        let delayed = MessageFilter::install(cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
+        let delayed = MessageFilter::install(cluster, 0, |call| matches!(call, ControlCall::Claim(_)));
         mesh.networks[1..].iter().for_each(|network| network.add("n0", delayed.clone()));
         cluster.set_views(&[1, 2], &[1, 2]);
         sleep(Duration::from_millis(800)).await;

@@ -4,7 +4,7 @@
 use larder_core::{
     ErrorKind, MemberState,
     behind::{RecordsCall, RecordsOp},
-    claim::{SlotCall, SlotRequest},
+    claim::{ControlCall, ControlMessage},
     testing::fake_records::FakeRecords,
 };
 use tokio::time::{Instant, advance, sleep, sleep_until};
@@ -29,11 +29,11 @@ impl WriteBehindCluster {
     /// unreachable owner.
     async fn drop_replicas(&self, index: usize, sender: usize, key: &str) {
         let op = RecordsOp::Forget { slots: std::iter::once(slot(key)).collect() };
-        let call = SlotCall::Records(RecordsCall { group: "g".into(), op });
+        let call = ControlCall::Records(RecordsCall { group: "g".into(), op });
         let from = self.cluster.nodes[sender].name().clone();
         self.cluster.nodes[index]
             .service(Protocol::Grpc)
-            .slots(SlotRequest { from, incarnation: 1, call })
+            .control(ControlMessage { from, incarnation: 1, call })
             .await
             .unwrap();
     }

@@ -2,7 +2,7 @@
 //! returns.
 
 use larder_core::{
-    claim::{ClaimResponse, PUSH_VALUE_LEN_MAX, SlotCall, SlotReply, SlotRequest, SlotsClaim},
+    claim::{ClaimResponse, ControlCall, ControlMessage, ControlReply, PUSH_VALUE_LEN_MAX, SlotsClaim},
     peer::Condition,
     placement::SlotSet,
 };
@@ -147,16 +147,16 @@ async fn old_incarnation_is_not_mistaken_for_its_successor() {
     let is_claim_granted = async |incarnation: u32| {
         let (term, last_active_term) = (cluster.nodes[0].identity().next_version(), larder_core::Version::ZERO);
         let claim = SlotsClaim { term, last_active_term, redirected_by: None, is_polite: false, slots: slots.clone() };
-        let request = SlotRequest { from: "n0".into(), incarnation, call: SlotCall::Claim(claim) };
-        let Ok(SlotReply::Claimed(answers, _)) = other.slots(request).await else { panic!("a claim is answered") };
+        let request = ControlMessage { from: "n0".into(), incarnation, call: ControlCall::Claim(claim) };
+        let Ok(ControlReply::Claimed(answers, _)) = other.control(request).await else { panic!("a claim is answered") };
         answers.into_iter().all(|(_, answer)| matches!(answer, ClaimResponse::Released { .. }))
     };
     assert!(!is_claim_granted(1).await, "the first incarnation is not a member");
     assert!(is_claim_granted(SECOND_INCARNATION).await);
     let member_for = async |incarnation: u32| {
-        let call = SlotCall::Reconcile { served_your_slots: false, is_starting: false };
-        match other.slots(SlotRequest { from: "n0".into(), incarnation, call }).await {
-            Ok(SlotReply::Reconciled { member_for, .. }) => member_for,
+        let call = ControlCall::Reconcile { served_your_slots: false, is_starting: false };
+        match other.control(ControlMessage { from: "n0".into(), incarnation, call }).await {
+            Ok(ControlReply::Reconciled { member_for, .. }) => member_for,
             _ => panic!("expected a reconciliation reply"),
         }
     };

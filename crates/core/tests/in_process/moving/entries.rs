@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::future::BoxFuture;
 use larder_core::{
     Found, LoadError, LoadRequest, Loaded,
-    claim::{PUSH_LEN, SlotCall},
+    claim::{ControlCall, PUSH_LEN},
     store::Policy,
     testing::origin::FakeOriginMode,
 };
@@ -55,7 +55,7 @@ async fn restart_in_turn(cluster: &Cluster) {
 
 /// Withholds all pushes from node 1.
 fn withhold_pushes(cluster: &Cluster) -> Arc<MessageFilter> {
-    MessageFilter::install(cluster, 1, |call| matches!(call, SlotCall::Push { .. }))
+    MessageFilter::install(cluster, 1, |call| matches!(call, ControlCall::Push { .. }))
 }
 
 #[tokio::test(start_paused = true)]
@@ -322,7 +322,7 @@ async fn slots_return_at_once_from_a_node_that_lacks_another_group() {
 async fn push_that_failed_is_retried_after_a_long_scan() {
     let network = FakeNetwork::with_claims().with_latency(SECOND / 10);
     let cluster = Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None);
-    let stalled = MessageFilter::install(&cluster, 1, |call| matches!(call, SlotCall::PushPiece { .. }));
+    let stalled = MessageFilter::install(&cluster, 1, |call| matches!(call, ControlCall::PushPiece { .. }));
     let cluster = start_with_joiner(cluster).await;
     cluster.settle_with_states(&[]).await;
     let keys: Vec<_> = keys("k", 750).into_iter().filter(|key| cluster.owner(key) == 0).collect();

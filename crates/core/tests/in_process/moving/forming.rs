@@ -1,7 +1,7 @@
 //! Tests of cluster formation and merging. A node must reconcile with every peer that may have served its slots before
 //! it serves them (W5).
 
-use larder_core::{MemberState, claim::SlotCall};
+use larder_core::{MemberState, claim::ControlCall};
 use tokio::time::sleep;
 
 use crate::{
@@ -217,7 +217,7 @@ async fn slot_in_transit_on_the_other_side_is_reclaimed_when_a_partition_heals()
     [1, 2].into_iter().for_each(|index| change(index, without_first(view(|other| other < 2))));
     sleep(Duration::from_secs(5)).await;
     cluster.put(1, &key, "new").await.unwrap();
-    let claims = MessageFilter::install(&cluster, 1, |call| matches!(call, SlotCall::Claim(_)));
+    let claims = MessageFilter::install(&cluster, 1, |call| matches!(call, ControlCall::Claim(_)));
     [1, 2].into_iter().for_each(|index| change(index, without_first(view(|_| true))));
     sleep(10 * LATENCY).await;
     claims.deliver().await;
@@ -239,7 +239,7 @@ async fn removed_owner_does_not_take_back_a_value_that_is_older_than_its_write()
         cluster.settle().await;
         let key = keys(60).find(|key| cluster.owner(key) == 0).unwrap();
         cluster.put(0, &key, "old").await.unwrap();
-        let calls = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
+        let calls = MessageFilter::install(&cluster, 0, |call| matches!(call, ControlCall::Claim(_)));
         let others = members(&names(NODE_COUNT)[1..]);
         cluster.nodes[1..].iter().for_each(|node| node.change_view(others.clone()).unwrap());
         sleep(Duration::from_secs(5)).await;
@@ -265,7 +265,7 @@ async fn removed_owner_passes_its_distrust_on_with_a_redirect() {
     let (before, joined) = (view(|index| index < 2), Cluster::without_origin(NODE_COUNT));
     let key = keys(60).find(|key| cluster.owner(key) == 0 && joined.owner(key) == 2).unwrap();
     cluster.put(0, &key, "old").await.unwrap();
-    let claims = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
+    let claims = MessageFilter::install(&cluster, 0, |call| matches!(call, ControlCall::Claim(_)));
     let others = Members::new(before.iter().skip(1).cloned()).unwrap();
     cluster.nodes[1].change_view(others.clone()).unwrap();
     sleep(Duration::from_secs(5)).await;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use larder_core::{ErrorKind, MemberState, Moment, Value, claim::SlotCall, peer::Condition};
+use larder_core::{ErrorKind, MemberState, Moment, Value, claim::ControlCall, peer::Condition};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -382,7 +382,7 @@ async fn entries_follow_a_slot_that_moves_again_during_handoff() {
         let cluster = Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None);
         // Delay the pushes for longer than a slot waits for its entries.
         let relay = MessageFilter::install(&cluster, 1, |call| {
-            matches!(call, SlotCall::Push { .. } | SlotCall::PushPiece { .. })
+            matches!(call, ControlCall::Push { .. } | ControlCall::PushPiece { .. })
         });
         let cluster = start_with_states(cluster, &[(1, MemberState::Joining), (2, MemberState::Joining)]).await;
         let value = |key: &str| Value::from(key.repeat(value_len / key.len()).into_bytes());
@@ -507,7 +507,7 @@ async fn slots_returned_during_handoff_lose_no_entries_and_accept_writes() {
     for key in keys() {
         put(&key).await.unwrap();
     }
-    let joiner = MessageFilter::install(&cluster, 1, |call| matches!(call, SlotCall::Push { .. }));
+    let joiner = MessageFilter::install(&cluster, 1, |call| matches!(call, ControlCall::Push { .. }));
     cluster.settle_with_states(&[]).await;
     let moved = keys().into_iter().find(|key| cluster.owner(key) == 1).unwrap();
     cluster.set_states(&[(1, MemberState::Draining)]);
@@ -644,7 +644,7 @@ async fn push_that_spans_the_end_of_the_window_does_not_undo_a_delete() {
         let key = keys().into_iter().find(|key| cluster.owner(key) == 1).unwrap();
         let cluster = start_with_joiner(cluster).await;
         cluster.put(0, &key, "old").await.unwrap();
-        let pushes = MessageFilter::install(&cluster, 1, |call| matches!(call, SlotCall::Push { .. }));
+        let pushes = MessageFilter::install(&cluster, 1, |call| matches!(call, ControlCall::Push { .. }));
         cluster.change_all_views(&members(&names));
         sleep(Duration::from_millis(100)).await;
         let within_window = clock.now();

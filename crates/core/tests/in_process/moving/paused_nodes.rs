@@ -6,7 +6,7 @@ use std::{
     thread,
 };
 
-use larder_core::{MemberState, Moment, claim::SlotCall, peer::Condition};
+use larder_core::{MemberState, Moment, claim::ControlCall, peer::Condition};
 use tokio::time::{advance, sleep, timeout};
 
 use crate::{
@@ -297,7 +297,7 @@ async fn entry_read_before_its_slot_returned_is_not_served_afterwards() {
     let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
     let cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, |_| clock.clone());
     let cluster = start_with_joiner(cluster).await;
-    let pushes = MessageFilter::install(&cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
+    let pushes = MessageFilter::install(&cluster, 2, |call| matches!(call, ControlCall::Push { .. }));
     let key = steal_key(&cluster).await;
     let (group, asked) = (cluster.groups[0].clone(), key.clone());
     let get = thread::Builder::new().name("suspended".into()).spawn(move || group.get_now(asked.as_bytes())).unwrap();

@@ -1,6 +1,6 @@
 //! Tests of partitions that heal while slots move again, so that the two sides do not meet by reconciling (W5).
 
-use larder_core::{MemberState::Draining, claim::SlotCall};
+use larder_core::{MemberState::Draining, claim::ControlCall};
 use tokio::time::sleep;
 
 use crate::{
@@ -40,7 +40,7 @@ async fn assert_new_everywhere(cluster: &Cluster, key: &str) {
 /// Replaces node 0 without its knowledge. Its successor loads "old", and then node 0 acknowledges "new".
 async fn with_write_on_a_replaced_owner(node_count: usize) -> (Cluster, String, Arc<MessageFilter>) {
     let (cluster, key) = with_old_value(node_count, &FakeTable::new()).await;
-    let claims = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
+    let claims = MessageFilter::install(&cluster, 0, |call| matches!(call, ControlCall::Claim(_)));
     let others: Vec<usize> = (1..node_count).collect();
     set_view(&cluster, &others, &others, None);
     sleep(SETTLE_WAIT).await;
@@ -86,7 +86,7 @@ async fn successor_recovers_the_records_of_an_owner_that_gives_up_contesting_the
     let (cluster, owner, successor) = (&fixture.cluster, fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
     fixture.table.set("k", "old");
     let claims =
-        MessageFilter::install(cluster, owner, |call| matches!(call, SlotCall::Claim(_) | SlotCall::Records(_)));
+        MessageFilter::install(cluster, owner, |call| matches!(call, ControlCall::Claim(_) | ControlCall::Records(_)));
     set_view(cluster, &[successor], &[successor], None);
     sleep(4 * SETTLE_WAIT).await;
     fixture.wait_for_value(successor, "k", Some("old")).await;
@@ -120,7 +120,7 @@ async fn owner_drops_its_value_if_the_view_of_its_successor_flaps_during_a_long_
 #[tokio::test(start_paused = true)]
 async fn third_node_drops_a_value_that_it_got_from_an_owner_that_drained_while_a_partition_healed() {
     let (cluster, key) = with_old_value(3, &FakeTable::new()).await;
-    let claims = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Claim(_)));
+    let claims = MessageFilter::install(&cluster, 0, |call| matches!(call, ControlCall::Claim(_)));
     set_view(&cluster, &[0, 2], &[0, 2], None);
     set_view(&cluster, &[1], &[1], None);
     sleep(SETTLE_WAIT).await;

@@ -195,8 +195,8 @@ async fn lone_member_is_not_skipped_if_its_slots_move_on_before_their_recovery_s
     for key in &keys {
         lone.put(key, Value::from("new"), None, Condition::Always, TIMEOUT).await.unwrap();
     }
-    let is_late = |it: &SlotCall| matches!(it, SlotCall::Records(call) if &*call.group == "late");
-    let filters = [(0, is_late as fn(&SlotCall) -> bool), (1, is_replica), (2, is_replica)]
+    let is_late = |it: &ControlCall| matches!(it, ControlCall::Records(call) if &*call.group == "late");
+    let filters = [(0, is_late as fn(&ControlCall) -> bool), (1, is_replica), (2, is_replica)]
         .map(|(index, withholds)| MessageFilter::install(&fixture.cluster, index, withholds));
     serve_only(&fixture, &[0, 1], &[1]).await;
     start(1);

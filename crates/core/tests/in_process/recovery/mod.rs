@@ -9,7 +9,7 @@ mod static_restarts;
 use larder_core::{
     Change, ErrorKind, MemberState, Value, Version,
     behind::{FetchCursor, Holder, Record, Records, RecordsCall, RecordsOp, RecordsReply, SentRecord},
-    claim::{SlotCall, SlotReply, SlotRequest},
+    claim::{ControlCall, ControlMessage, ControlReply},
     group::WriteOptions,
     peer::{Condition, WriteOp},
     testing::fake_records::FakeRecords,
@@ -251,7 +251,7 @@ async fn pending_record_returns_to_an_owner_that_missed_a_confirmation() {
     let (fixture, all @ [owner, ..]) = with_pending_write().await;
     fixture.disks[owner].clear_flush_queue();
     fixture.advance_horizon(&all).await;
-    let confirmations = MessageFilter::install(&fixture.cluster, owner, |it| matches!(it, SlotCall::Confirm { .. }));
+    let confirmations = MessageFilter::install(&fixture.cluster, owner, |it| matches!(it, ControlCall::Confirm { .. }));
     drain(&fixture, Some(owner)).await;
     confirmations.disable();
     sleep(FAILOVER_WAIT).await;
@@ -259,20 +259,20 @@ async fn pending_record_returns_to_an_owner_that_missed_a_confirmation() {
     assert_eq!((fixture.get(owner, "k").await, fixture.dead_letters()), (some("old"), Vec::new()));
 }
 
-fn is_records(call: &SlotCall) -> bool {
-    matches!(call, SlotCall::Records(_))
+fn is_records(call: &ControlCall) -> bool {
+    matches!(call, ControlCall::Records(_))
 }
 
-fn is_replica(call: &SlotCall) -> bool {
-    matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }))
+fn is_replica(call: &ControlCall) -> bool {
+    matches!(call, ControlCall::Records(RecordsCall { op: RecordsOp::Replicate { .. }, .. }))
 }
 
-fn is_fetch(call: &SlotCall) -> bool {
-    matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Fetch { .. }, .. }))
+fn is_fetch(call: &ControlCall) -> bool {
+    matches!(call, ControlCall::Records(RecordsCall { op: RecordsOp::Fetch { .. }, .. }))
 }
 
-pub(crate) fn is_forget(call: &SlotCall) -> bool {
-    matches!(call, SlotCall::Records(RecordsCall { op: RecordsOp::Forget { .. }, .. }))
+pub(crate) fn is_forget(call: &ControlCall) -> bool {
+    matches!(call, ControlCall::Records(RecordsCall { op: RecordsOp::Forget { .. }, .. }))
 }
 
 async fn send_replica(fixture: &WriteBehindCluster, from: usize, to: usize, record: Record) {
@@ -280,10 +280,10 @@ async fn send_replica(fixture: &WriteBehindCluster, from: usize, to: usize, reco
     send(fixture, from, to, RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO }).await;
 }
 
-async fn send(fixture: &WriteBehindCluster, from: usize, to: usize, op: RecordsOp) -> SlotReply {
-    let call = SlotCall::Records(RecordsCall { group: "g".into(), op });
-    let request = SlotRequest { from: fixture.cluster.nodes[from].name().clone(), incarnation: 1, call };
-    fixture.cluster.nodes[to].service(Protocol::Grpc).slots(request).await.unwrap()
+async fn send(fixture: &WriteBehindCluster, from: usize, to: usize, op: RecordsOp) -> ControlReply {
+    let call = ControlCall::Records(RecordsCall { group: "g".into(), op });
+    let request = ControlMessage { from: fixture.cluster.nodes[from].name().clone(), incarnation: 1, call };
+    fixture.cluster.nodes[to].service(Protocol::Grpc).control(request).await.unwrap()
 }
 
 /// The draining owner's transfer to the next stand-in is slower than the new owner's recovery and replication.

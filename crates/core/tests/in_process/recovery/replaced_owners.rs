@@ -57,7 +57,7 @@ async fn replaced_owners_entries_stay_distrusted_when_the_claimers_view_flaps() 
     for is_redirected in [false, true] {
         let (mut fixture, all @ [owner, stand_in, third]) = with_replaced_owner().await;
         resume(&mut fixture, owner);
-        let claims = MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Claim(_)));
+        let claims = MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, ControlCall::Claim(_)));
         serve_only(&fixture, &all, &[stand_in, third]).await;
         // The successor found the replaced owner itself. The third node learns of it from the successor.
         let (claimer, interim) = if is_redirected { (third, owner) } else { (stand_in, third) };
@@ -82,7 +82,7 @@ async fn replaced_owner_does_not_confirm_old_records_to_a_redirected_claimer() {
     let claims = MessageFilter::install(
         &fixture.cluster,
         owner,
-        |call| matches!(call, SlotCall::Claim(claim) if claim.redirected_by.is_none()),
+        |call| matches!(call, ControlCall::Claim(claim) if claim.redirected_by.is_none()),
     );
     serve_only(&fixture, &all, &[stand_in, third]).await;
     serve_only(&fixture, &all, &[third]).await;
@@ -97,7 +97,7 @@ async fn replaced_owner_does_not_confirm_old_records_to_a_redirected_claimer() {
 async fn distrust_of_a_replaced_owner_does_not_fall_on_the_node_that_took_over_from_it() {
     let (mut fixture, all @ [owner, stand_in, third]) = with_replaced_owner().await;
     resume(&mut fixture, owner);
-    let claims = MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Claim(_)));
+    let claims = MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, ControlCall::Claim(_)));
     serve_only(&fixture, &all, &[stand_in, third]).await;
     serve_only(&fixture, &all, &[third]).await;
     claims.disable();
@@ -121,7 +121,7 @@ async fn claimer_that_is_redirected_to_a_replaced_owner_waits_out_its_successors
     fixture.put(successor, "k", "old").await.unwrap();
     make_hot(&fixture.cluster, "k", &[reader]).await;
     resume(&mut fixture, owner);
-    let is_direct = |call: &SlotCall| matches!(call, SlotCall::Claim(claim) if claim.redirected_by.is_none());
+    let is_direct = |call: &ControlCall| matches!(call, ControlCall::Claim(claim) if claim.redirected_by.is_none());
     MessageFilter::install(&fixture.cluster, owner, is_direct);
     serve_only(&fixture, &all, &[successor]).await;
     serve_only(&fixture, &all, &[claimer]).await;
@@ -158,6 +158,6 @@ async fn previous_owner_does_not_vouch_for_the_late_replica_of_a_replaced_node()
     send_replica(&fixture, owner, stand_in, fixture.records(owner, "k").remove(0)).await;
     let fetch = RecordsOp::Fetch { slots: std::iter::once(slot("k")).collect(), after: FetchCursor::Start };
     let reply = send(&fixture, third, stand_in, fetch).await;
-    let SlotReply::Records(RecordsReply::Page { records, missing, .. }) = reply else { panic!("{reply:?}") };
+    let ControlReply::Records(RecordsReply::Page { records, missing, .. }) = reply else { panic!("{reply:?}") };
     assert_eq!((records.len(), missing), (1, vec![fixture.cluster.nodes[stand_in].name().clone()]));
 }

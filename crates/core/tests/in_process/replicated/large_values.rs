@@ -1,7 +1,7 @@
 //! Values that do not fit in one message travel in pieces.
 
 use futures_util::future::join_all;
-use larder_core::claim::{SlotCall, SlotRequest};
+use larder_core::claim::{ControlCall, ControlMessage};
 
 use super::*;
 
@@ -69,9 +69,9 @@ async fn transfer_does_not_disturb_a_write_that_is_still_sending_its_value() {
     // As after a restart, the stand-in reports that it may have lost all its replicas.
     let report = async {
         let (owner, stand_in) = (&behind.cluster.nodes[owner], &behind.cluster.nodes[stand_in]);
-        let call = SlotCall::Copies { view: owner.view().digest(), dropped: Slot::all().collect() };
-        let request = SlotRequest { from: stand_in.name().clone(), incarnation: 1, call };
-        owner.service(Protocol::Grpc).slots(request).await.unwrap();
+        let call = ControlCall::Copies { view: owner.view().digest(), dropped: Slot::all().collect() };
+        let request = ControlMessage { from: stand_in.name().clone(), incarnation: 1, call };
+        owner.service(Protocol::Grpc).control(request).await.unwrap();
     };
     tokio::join!(put, report).0.unwrap();
 }

@@ -1,6 +1,6 @@
 //! A write is on two disks before it is acknowledged, and so is its flush mark (B1, B5).
 
-use larder_core::claim::SlotCall;
+use larder_core::claim::ControlCall;
 
 use super::*;
 use crate::message_filter::MessageFilter;
@@ -97,7 +97,7 @@ async fn entry_that_arrives_after_its_record_stays_cached() {
     let behind = three_nodes().await;
     let (owner, stand_in) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"));
     behind.put(owner, "k", "v").await.unwrap();
-    let pushes = MessageFilter::install(&behind.cluster, stand_in, |call| matches!(call, SlotCall::Push { .. }));
+    let pushes = MessageFilter::install(&behind.cluster, stand_in, |call| matches!(call, ControlCall::Push { .. }));
     behind.cluster.settle_with_states(&[(owner, MemberState::Draining)]).await;
     sleep(Duration::from_secs(1)).await;
     behind.flush_all(&[stand_in]).await;

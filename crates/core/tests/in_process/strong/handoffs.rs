@@ -118,10 +118,10 @@ impl PeerService for DropFirstClaimReply {
         self.service.write(request)
     }
 
-    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
-        let is_claim = matches!(request.call, SlotCall::Claim(_));
+    fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
+        let is_claim = matches!(request.call, ControlCall::Claim(_));
         Box::pin(async move {
-            let reply = self.service.slots(request).await;
+            let reply = self.service.control(request).await;
             let gets_lost = is_claim && !self.has_dropped.swap(true, Ordering::Relaxed);
             if gets_lost { Err(Error::new(ErrorKind::TimedOut, "lost")) } else { reply }
         })
@@ -183,7 +183,7 @@ async fn move_key_without_its_push() -> (StrongCluster, String, Arc<MessageFilte
     let (mut strong, key) = with_moving_value("v").await;
     strong.prove_on_refresh();
     strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
-    let pushes = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
+    let pushes = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, ControlCall::Push { .. }));
     strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
     (strong, key, pushes)
 }
@@ -228,9 +228,9 @@ async fn key_stays_missing_if_a_peek_overtakes_its_push() {
     let (strong, key, pushes) = move_key_without_its_push().await;
     let nodes = &strong.cluster.nodes;
     let to = nodes[0].identity().next_version().reading();
-    let call = SlotCall::Raise { group: "g".into(), marks: vec![Mark::All], to };
-    let raise = SlotRequest { from: nodes[1].name().clone(), incarnation: 2, call };
-    nodes[0].service(Protocol::Grpc).slots(raise).await.unwrap();
+    let call = ControlCall::Raise { group: "g".into(), marks: vec![Mark::All], to };
+    let raise = ControlMessage { from: nodes[1].name().clone(), incarnation: 2, call };
+    nodes[0].service(Protocol::Grpc).control(raise).await.unwrap();
     assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
     pushes.deliver().await;
     assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use larder_core::{
     ErrorKind, Found, LoadError, LoadRequest, Loaded, LockService, MemberState, Membership, Outcome, PeerService,
     Proof, Value, Version,
-    claim::{SlotCall, SlotReply, SlotRequest},
+    claim::{ControlCall, ControlMessage, ControlReply},
     group::{Consistency, WriteOptions},
     lock::{Acquired, ClusterLocks, LockName, LockRequest},
     peer::{Condition, PeerResponse, PeerWrite, ReceivedGet, WriteOp},

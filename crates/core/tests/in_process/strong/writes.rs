@@ -253,7 +253,7 @@ async fn slow_write_is_indeterminate_if_its_slot_moves_on_without_a_release() {
     let put = group.put(&key, Value::from("new"), None, Condition::IfAbsent, 3 * LEASE_TTL);
     let (written, ()) = tokio::join!(put, async {
         table.wait_for_writes(1).await;
-        let claims = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, SlotCall::Claim(_)));
+        let claims = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, ControlCall::Claim(_)));
         strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1]).await;
         // Too long for the node to resume the slot.
         sleep(Duration::from_secs(2)).await;

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::join_all};
 use larder_core::{
     ErrorKind, Key,
-    claim::SlotCall,
+    claim::ControlCall,
     edit::{Draft, Editor},
-    testing::slots::SlotCallHandler,
+    testing::slots::ControlCallHandler,
 };
 use tokio::time::{Instant, sleep};
 
@@ -108,7 +108,7 @@ async fn new_owner_edits_a_value_that_was_not_pushed_yet() {
     for key in &keys[10..] {
         make_hot(&cluster, key, &[3]).await;
     }
-    MessageFilter::install(&cluster, 3, |call| matches!(call, SlotCall::Push { .. }));
+    MessageFilter::install(&cluster, 3, |call| matches!(call, ControlCall::Push { .. }));
     cluster.set_states(&[]);
     let moved: Vec<_> = keys.iter().filter(|key| cluster.owner(key) == 3).collect();
     assert!(keys[10..].contains(moved.last().unwrap()), "the new owner had a hot copy of a key");
@@ -162,7 +162,7 @@ async fn updated_value_does_not_outlive_an_overlapping_invalidation() {
     let (cluster, key) = start(&GroupConfig::default()).await;
     let value = Value::from("7").with_tag_list(super::marks::many_tags_ending_in("t"));
     cluster.groups[0].put(&key, value, None, Condition::Always, TIMEOUT).await.unwrap();
-    let filter = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Raise { .. }));
+    let filter = MessageFilter::install(&cluster, 0, |call| matches!(call, ControlCall::Raise { .. }));
     let group = cluster.groups[1].clone();
     tokio::spawn(async move { group.invalidate_tags(&["t"], TIMEOUT).await });
     sleep(50 * LATENCY).await;
@@ -178,12 +178,12 @@ async fn edit_whose_reply_is_lost_is_not_repeated() {
     let lose_reply = move |request| {
         let (owner, network) = (owner.clone(), network.clone());
         async move {
-            owner.slots(request).await?;
+            owner.control(request).await?;
             network.break_connections("n0");
             std::future::pending().await
         }
     };
-    cluster.network.add("n0", Arc::new(SlotCallHandler(lose_reply)));
+    cluster.network.add("n0", Arc::new(ControlCallHandler(lose_reply)));
     assert_eq!(increment(&cluster, 1, &key).await.unwrap_err().kind(), ErrorKind::Indeterminate);
     assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "1");
 }
@@ -243,7 +243,7 @@ async fn edit_with_results_too_large_for_a_reply_is_applied_once() {
 #[tokio::test(start_paused = true)]
 async fn edits_beyond_their_share_of_a_link_wait() {
     let (cluster, key) = start(&GroupConfig::default()).await;
-    let filter = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Edit(_)));
+    let filter = MessageFilter::install(&cluster, 0, |call| matches!(call, ControlCall::Edit(_)));
     let free_link = async {
         sleep(10 * LATENCY).await;
         filter.disable();

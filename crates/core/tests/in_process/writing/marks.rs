@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     ErrorKind, Found, LoadError, LoadRequest, Loaded, MemberState, Moment, Outcome, Value,
-    claim::{SlotCall, SlotReply, SlotRequest},
+    claim::{ControlCall, ControlMessage, ControlReply},
     group::MARKS_AT_ONCE_MAX,
     peer::Condition,
     store::{Mark, Tag, TagList, Tier},
@@ -265,7 +265,7 @@ async fn hot_copy_leased_during_invalidation_is_dropped_despite_clock_skew() {
     cluster.groups[2].invalidate_tags(&["other"], TIMEOUT).await.unwrap();
     put(&cluster, &key, &["t"]).await;
     make_hot(&cluster, &key, &[3]).await;
-    let owner = MessageFilter::install(&cluster, 0, |call| matches!(call, SlotCall::Raise { .. }));
+    let owner = MessageFilter::install(&cluster, 0, |call| matches!(call, ControlCall::Raise { .. }));
     let grant_lease = async {
         sleep(LEASE / 2).await;
         owner.disable();
@@ -477,8 +477,8 @@ async fn invalidation_waits_for_a_joining_node() {
     // The joining node fetches node 0's marks before it appears in node 0's view.
     cluster.nodes[0].change_view(members(&rest)).unwrap();
     let service = cluster.nodes[0].service(Protocol::Grpc);
-    let call = SlotCall::Marks { group: "g".into(), marks: Vec::new(), page: Some(0) };
-    service.slots(SlotRequest { from: "n2".into(), incarnation: 3, call }).await.unwrap();
+    let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: Some(0) };
+    service.control(ControlMessage { from: "n2".into(), incarnation: 3, call }).await.unwrap();
     let group = cluster.groups[0].clone();
     let invalidation = tokio::spawn(async move { group.invalidate_all(TIMEOUT).await });
     sleep(Duration::from_secs(1)).await;
@@ -500,9 +500,9 @@ async fn invalidation_does_not_wait_for_a_leaving_node_that_greeted_a_joiner() {
 async fn invalidation_does_not_wait_for_a_node_that_has_joined_and_left() {
     let cluster = cluster_with_joiner(2, true, &GroupConfig::default()).await;
     cluster.set_views(&[0], &[0, 1]);
-    let call = SlotCall::Marks { group: "g".into(), marks: Vec::new(), page: Some(0) };
-    let request = SlotRequest { from: "n2".into(), incarnation: 3, call };
-    cluster.nodes[0].service(Protocol::Grpc).slots(request).await.unwrap();
+    let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: Some(0) };
+    let request = ControlMessage { from: "n2".into(), incarnation: 3, call };
+    cluster.nodes[0].service(Protocol::Grpc).control(request).await.unwrap();
     cluster.nodes[0].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
     cluster.set_views(&[0], &[0, 1]);
     cluster.groups[0].invalidate_all(LEASE).await.unwrap();
@@ -516,14 +516,14 @@ async fn entry_in_transit_from_the_previous_owner_is_not_served_after_its_invali
     let moves = |key: &String| cluster.owner(key) == 0 && joined.owner(key) == 2;
     let key = (0..).map(|number| format!("k{number}")).find(moves).unwrap();
     put(&cluster, &key, &["t"]).await;
-    let _pushes = MessageFilter::install(&cluster, 2, |call| matches!(call, SlotCall::Push { .. }));
+    let _pushes = MessageFilter::install(&cluster, 2, |call| matches!(call, ControlCall::Push { .. }));
     cluster.set_states(&[]);
     sleep(Duration::from_millis(100)).await;
     let to = cluster.nodes[2].identity().next_version().reading();
     let raise = async |index: usize| {
-        let call = SlotCall::Raise { group: "g".into(), marks: vec![Mark::Tag(Tag::of(b"t"))], to };
-        let request = SlotRequest { from: cluster.nodes[1].name().clone(), incarnation: 2, call };
-        cluster.nodes[index].service(Protocol::Grpc).slots(request).await.unwrap();
+        let call = ControlCall::Raise { group: "g".into(), marks: vec![Mark::Tag(Tag::of(b"t"))], to };
+        let request = ControlMessage { from: cluster.nodes[1].name().clone(), incarnation: 2, call };
+        cluster.nodes[index].service(Protocol::Grpc).control(request).await.unwrap();
     };
     raise(2).await;
     cluster.network.hold_responses("n0");
@@ -555,10 +555,10 @@ async fn invalidations_of_other_tags_remove_nothing_even_after_an_exchange_of_ma
     }
 
     let marks_from = async |page| {
-        let call = SlotCall::Marks { group: "g".into(), marks: Vec::new(), page };
-        let request = SlotRequest { from: cluster.nodes[0].name().clone(), incarnation: 1, call };
-        match restarted.service(larder_core::stats::Protocol::Grpc).slots(request).await.unwrap() {
-            SlotReply::Marks { marks, next_page } => (marks.len(), next_page),
+        let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page };
+        let request = ControlMessage { from: cluster.nodes[0].name().clone(), incarnation: 1, call };
+        match restarted.service(larder_core::stats::Protocol::Grpc).control(request).await.unwrap() {
+            ControlReply::Marks { marks, next_page } => (marks.len(), next_page),
             other => panic!("{other:?}"),
         }
     };

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use larder_core::{
     ErrorKind, Key, MemberState, Store, Update, UpdateError, Value, Version,
     behind::Holder,
-    claim::SlotCall,
+    claim::ControlCall,
     group::WriteOptions,
     peer::{Condition, PeerWrite, WriteOp},
     testing::table::FakeWriteMode,
@@ -419,7 +419,7 @@ async fn idempotent_write_whose_slot_left_and_returned_keeps_its_record() {
     // The write waits for a lease whose holder does not confirm its end.
     let holder = cluster.third_node("k");
     make_hot(cluster, "k", &[holder]).await;
-    let filter = MessageFilter::install(cluster, holder, |call| matches!(call, SlotCall::Revoke { .. }));
+    let filter = MessageFilter::install(cluster, holder, |call| matches!(call, ControlCall::Revoke { .. }));
     let put = spawn_put_once(&cluster.groups[owner], "k", Condition::Always);
     for states in [&[(owner, MemberState::Draining)][..], &[]] {
         run_ready_tasks().await;
@@ -613,7 +613,7 @@ async fn guard_moves_with_a_redirect() {
     table.pause_writes();
     let first = spawn_put_once(&cluster.groups[0], &key, Condition::IfAbsent);
     table.wait_for_writes(1).await;
-    let claims = MessageFilter::install(&cluster, 2, |call| matches!(call, SlotCall::Claim(_)));
+    let claims = MessageFilter::install(&cluster, 2, |call| matches!(call, ControlCall::Claim(_)));
     for states in [&[][..], &[joining]] {
         cluster.nodes[0].change_view(members_with_states(&cluster, states)).unwrap();
     }
@@ -658,7 +658,7 @@ async fn value_loaded_during_a_late_claim_expires_after_a_lease_even_if_the_cloc
     let (old_owner, joiner) = (cluster.owner(&key), cluster.nodes[2].identity());
     table.set(&key, "old");
     joiner.observe(HybridTime::from_bits((joiner.wall_ms() + 8_000) << 16)).unwrap();
-    let _claims = MessageFilter::install(&cluster, old_owner, |call| matches!(call, SlotCall::Claim(_)));
+    let _claims = MessageFilter::install(&cluster, old_owner, |call| matches!(call, ControlCall::Claim(_)));
     cluster.nodes[2].change_view(members_with_states(&cluster, &[])).unwrap();
     assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "old");
     cluster.spawn_put(old_owner, &key, "new").await.unwrap().unwrap();

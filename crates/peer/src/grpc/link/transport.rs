@@ -15,7 +15,7 @@ use http::{
 };
 use larder_core::{
     Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
-    claim::{SlotReply, SlotRequest},
+    claim::{ControlMessage, ControlReply},
     peer::{PeerError, PeerWrite, Requester, WriteOp},
     stats::Sizes,
 };
@@ -260,7 +260,7 @@ impl PeerClient for GrpcLink {
     }
 
     /// The sender's name and incarnation are not transmitted, because the peer knows them from the handshake.
-    fn slots(&self, request: SlotRequest, deadline: Instant) -> BoxFuture<'_, Result<SlotReply, PeerError>> {
+    fn control(&self, request: ControlMessage, deadline: Instant) -> BoxFuture<'_, Result<ControlReply, PeerError>> {
         let send =
             move |encoded| self.send_request(deadline, |sender| RequestKind::Control(Some(Box::new(encoded)), sender));
         Box::pin(async move { control::call(request.call, &send).await })

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use larder_core::{
     Error, PeerClient, PeerService, Version,
-    claim::{SlotReply, SlotRequest},
+    claim::{ControlMessage, ControlReply},
     peer::{PeerResponse, PeerWrite, ReceivedGet, ServeResult},
     testing::peer::{found, get_request},
 };
@@ -65,10 +65,10 @@ impl PeerService for FakeService {
         })
     }
 
-    fn slots(&self, _: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+    fn control(&self, _: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
         Box::pin(async {
             tokio::task::yield_now().await;
-            Ok(SlotReply::Confirmed)
+            Ok(ControlReply::Confirmed)
         })
     }
 

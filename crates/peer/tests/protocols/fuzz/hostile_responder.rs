@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use larder_core::{
     PeerClient, Version,
-    claim::{SlotCall, SlotRequest, SlotsClaim},
+    claim::{ControlCall, ControlMessage, SlotsClaim},
     peer::{PeerGet, PeerResponse, PeerWrite, WriteOp},
     placement::SlotSet,
     testing::peer::{get_request, write},
@@ -105,11 +105,11 @@ async fn check_request(link: &Arc<dyn PeerClient>, name: &'static str, is_readab
         }
         "claim" | "reconcile" => {
             let call = if name == "claim" {
-                SlotCall::Claim(claim())
+                ControlCall::Claim(claim())
             } else {
-                SlotCall::Reconcile { served_your_slots: false, is_starting: false }
+                ControlCall::Reconcile { served_your_slots: false, is_starting: false }
             };
-            let reply = link.slots(SlotRequest { from: "a".into(), incarnation: 1, call }, deadline);
+            let reply = link.control(ControlMessage { from: "a".into(), incarnation: 1, call }, deadline);
             drop(timeout(TIMEOUT + LATE_MAX, reply).await.map_err(|_| format!("{name} does not end"))?);
         }
         key => {

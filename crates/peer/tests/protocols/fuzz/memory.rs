@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, ErrorKind, PeerService, Version,
-    claim::{SlotCall, SlotRequest},
+    claim::{ControlCall, ControlMessage},
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, SendDecision, WriteOp},
     testing::peer::{deadline, found, get_request, get_with_send_hook, write},
 };
@@ -267,12 +267,12 @@ async fn nested_list_of_empty_elements_does_not_amplify_memory() {
         raw.respond([Answer { id, outcome: Some(Outcome::Claimed(claimed)) }]);
         raw
     };
-    let reconcile = SlotRequest {
+    let reconcile = ControlMessage {
         from: "a".into(),
         incarnation: 1,
-        call: SlotCall::Reconcile { served_your_slots: true, is_starting: true },
+        call: ControlCall::Reconcile { served_your_slots: true, is_starting: true },
     };
-    let (reply, _raw) = tokio::join!(link.slots(reconcile, deadline()), bomb);
+    let (reply, _raw) = tokio::join!(link.control(reconcile, deadline()), bomb);
     assert!(matches!(reply, Err(PeerError::Unreachable { sent: true, .. })), "{reply:?}");
     gauge.assert_below(32 * MIB);
 }

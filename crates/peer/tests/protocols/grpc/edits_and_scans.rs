@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use larder_core::{
     Key, PeerClient,
-    claim::{EditCall, ScanReply, ScanRequest, SlotCall, SlotReply, SlotRequest},
+    claim::{ControlCall, ControlMessage, ControlReply, EditCall, ScanReply, ScanRequest},
     peer::PeerError,
-    testing::slots::SlotCallHandler,
+    testing::slots::ControlCallHandler,
 };
 use larder_peer::grpc::limits;
 use tokio::{sync::Barrier, time::Instant};
@@ -21,22 +21,22 @@ fn edit(steps: Bytes, deadline: Instant) -> EditCall {
     EditCall { group: "g".into(), key: Key::new(&b"k\xff"[..]).unwrap(), editor: "e".into(), steps, deadline }
 }
 
-async fn send(link: &dyn PeerClient, call: SlotCall, deadline: Instant) -> Result<SlotReply, PeerError> {
-    link.slots(SlotRequest { from: "a".into(), incarnation: 1, call }, deadline).await
+async fn send(link: &dyn PeerClient, call: ControlCall, deadline: Instant) -> Result<ControlReply, PeerError> {
+    link.control(ControlMessage { from: "a".into(), incarnation: 1, call }, deadline).await
 }
 
 #[tokio::test]
 async fn edit_arrives_with_its_deadline_unless_it_is_too_large() {
-    let echo = |request: SlotRequest| {
-        let SlotCall::Edit(call) = request.call else { panic!("{request:?}") };
+    let echo = |request: ControlMessage| {
+        let ControlCall::Edit(call) = request.call else { panic!("{request:?}") };
         assert_eq!(call, edit(call.steps.clone(), call.deadline));
         assert!((Instant::now()..Instant::now() + TIMEOUT).contains(&call.deadline));
-        ready(Ok(SlotReply::Edit(call.steps)))
+        ready(Ok(ControlReply::Edit(call.steps)))
     };
-    let (link, deadline) = (link(node(Arc::new(SlotCallHandler(echo))).await.0), Instant::now() + TIMEOUT);
-    let send = |steps| send(&*link, SlotCall::Edit(edit(steps, deadline)), deadline);
+    let (link, deadline) = (link(node(Arc::new(ControlCallHandler(echo))).await.0), Instant::now() + TIMEOUT);
+    let send = |steps| send(&*link, ControlCall::Edit(edit(steps, deadline)), deadline);
     for steps in [Bytes::new(), Bytes::from_static(b"\0\xff")] {
-        assert_eq!(send(steps.clone()).await.unwrap(), SlotReply::Edit(steps));
+        assert_eq!(send(steps.clone()).await.unwrap(), ControlReply::Edit(steps));
     }
     let refused = send(vec![0; limits::SLOTS_LEN_MAX].into()).await;
     assert!(matches!(refused, Err(PeerError::Remote(error)) if error.is_too_large()));
@@ -51,12 +51,13 @@ async fn results_of_edits_are_delivered_even_beyond_the_response_budget() {
         let (barrier, results) = (barrier.clone(), results.clone());
         async move {
             barrier.wait().await;
-            Ok(SlotReply::Edit(results))
+            Ok(ControlReply::Edit(results))
         }
     };
-    let (link, deadline) = (link(node(Arc::new(SlotCallHandler(finish_together))).await.0), Instant::now() + TIMEOUT);
+    let (link, deadline) =
+        (link(node(Arc::new(ControlCallHandler(finish_together))).await.0), Instant::now() + TIMEOUT);
     for reply in
-        join_all((0..count).map(|_| send(&*link, SlotCall::Edit(edit(Bytes::new(), deadline)), deadline))).await
+        join_all((0..count).map(|_| send(&*link, ControlCall::Edit(edit(Bytes::new(), deadline)), deadline))).await
     {
         reply.unwrap();
     }
@@ -65,16 +66,16 @@ async fn results_of_edits_are_delivered_even_beyond_the_response_budget() {
 #[tokio::test]
 async fn scan_and_its_pages_arrive_unchanged() {
     let call = || {
-        SlotCall::Scan(ScanRequest { group: "g".into(), view: u64::MAX, position: 7, prefix: "p:".into(), count: 9 })
+        ControlCall::Scan(ScanRequest { group: "g".into(), view: u64::MAX, position: 7, prefix: "p:".into(), count: 9 })
     };
     let keys = ["a", "b"].map(|key| Key::new(key).unwrap()).into();
     for page in [ScanReply::default(), ScanReply { keys, matched: 2, examined: 5, next: Some(0) }] {
-        let expected = SlotReply::Scan(page.clone());
-        let reply = move |request: SlotRequest| {
+        let expected = ControlReply::Scan(page.clone());
+        let reply = move |request: ControlMessage| {
             assert_eq!(request.call, call());
-            ready(Ok(SlotReply::Scan(page.clone())))
+            ready(Ok(ControlReply::Scan(page.clone())))
         };
-        let link = link(node(Arc::new(SlotCallHandler(reply))).await.0);
+        let link = link(node(Arc::new(ControlCallHandler(reply))).await.0);
         assert_eq!(send(&*link, call(), Instant::now() + TIMEOUT).await.unwrap(), expected);
     }
 }

@@ -5,7 +5,7 @@ use std::{future::ready, sync::Arc, time::Duration};
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, PeerService, Value, Version,
-    claim::{SlotReply, SlotRequest},
+    claim::{ControlMessage, ControlReply},
     peer::{PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
     placement::SlotSet,
     testing::peer::{EchoNode, found, write},
@@ -30,7 +30,7 @@ const EIGHT_MIB: usize = 8 << 20;
 const CACHED_VALUE_LEN: usize = 4 * 1024;
 
 /// A service that responds asynchronously for the keys `loaded` and `huge`, and immediately for all others. It accepts
-/// every write and slot request.
+/// every write and control message.
 struct MostlyCachedService;
 
 impl PeerService for MostlyCachedService {
@@ -51,8 +51,8 @@ impl PeerService for MostlyCachedService {
         Box::pin(ready(Ok(None)))
     }
 
-    fn slots(&self, _: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
-        Box::pin(ready(Ok(SlotReply::Confirmed)))
+    fn control(&self, _: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
+        Box::pin(ready(Ok(ControlReply::Confirmed)))
     }
 }
 

@@ -5,13 +5,13 @@ use std::{future::ready, sync::Arc, time::Duration};
 use larder_core::{
     Change, Key, PeerClient, Value, Version,
     behind::{Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
-    claim::{PushedEntry, SlotCall, SlotReply, SlotRequest},
+    claim::{ControlCall, ControlMessage, ControlReply, PushedEntry},
     internal::PushedPiece,
     peer::{PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole, WriteOp},
     store::TagList,
     testing::{
         peer::{GetHandler, WriteHandler, deadline, get_request, write},
-        slots::SlotCallHandler,
+        slots::ControlCallHandler,
     },
     version::HybridTime,
 };
@@ -39,7 +39,7 @@ fn leased(count: usize) -> PeerResponse {
 }
 
 /// Returns a push, a piece of a push and a replica, each of one value with `count` tags.
-fn control_calls(count: usize) -> [SlotCall; 3] {
+fn control_calls(count: usize) -> [ControlCall; 3] {
     let (key, term, value) = (Key::new("k").unwrap(), Version::new(HybridTime::from_bits(7), 1), tagged(count));
     let record = Record::new(RecordKey::new("g", key.clone()).at(term), Change::Put(value.clone()));
     let records = vec![SentRecord { record: record.with_ttl(Some(Duration::from_secs(5))), large_value_len: 0 }];
@@ -47,14 +47,14 @@ fn control_calls(count: usize) -> [SlotCall; 3] {
     let piece = Box::new(PushedPiece { entry: entry.clone(), offset: 0, value_len: 1 });
     let op = RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO };
     [
-        SlotCall::Push { term, group: "g".into(), entries: vec![entry] },
-        SlotCall::PushPiece { term, group: "g".into(), piece },
-        SlotCall::Records(RecordsCall { group: "g".into(), op }),
+        ControlCall::Push { term, group: "g".into(), entries: vec![entry] },
+        ControlCall::PushPiece { term, group: "g".into(), piece },
+        ControlCall::Records(RecordsCall { group: "g".into(), op }),
     ]
 }
 
-async fn send(link: &Arc<dyn PeerClient>, call: SlotCall) -> Result<SlotReply, PeerError> {
-    link.slots(SlotRequest { from: "a".into(), incarnation: 1, call }, deadline()).await
+async fn send(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<ControlReply, PeerError> {
+    link.control(ControlMessage { from: "a".into(), incarnation: 1, call }, deadline()).await
 }
 
 /// Has `peer` answer its next request with `outcome`, and returns the request's operation.
@@ -86,11 +86,11 @@ async fn puts_and_control_messages_carry_all_tags() {
     }
     for call in control_calls(TagList::LEN_MAX) {
         let expected = call.clone();
-        let receiver = SlotCallHandler(move |request: SlotRequest| {
+        let receiver = ControlCallHandler(move |request: ControlMessage| {
             assert_eq!(request.call, expected);
             ready(Ok(match expected {
-                SlotCall::Records(_) => SlotReply::Records(RecordsReply::Done),
-                _ => SlotReply::Pushed { wants_more: true },
+                ControlCall::Records(_) => ControlReply::Records(RecordsReply::Done),
+                _ => ControlReply::Pushed { wants_more: true },
             }))
         });
         send(&link(node(Arc::new(receiver)).await.0), call).await.unwrap();

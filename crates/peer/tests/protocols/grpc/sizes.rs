@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, join_all, ready};
 use larder_core::{
     Change, Error, ErrorKind, KEY_LEN_MAX, Key, PeerClient, PeerService, Value, Version,
     behind::{FetchCursor, Mark, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
-    claim::{PushedEntry, SlotCall, SlotReply, SlotRequest},
+    claim::{ControlCall, ControlMessage, ControlReply, PushedEntry},
     peer::{PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
     placement::SlotSet,
     testing::peer::{EchoNode, deadline, found, get_request, write},
@@ -137,25 +137,25 @@ impl PeerService for StoringService {
         Box::pin(ready(Ok(None)))
     }
 
-    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+    fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
         let reply = match request.call {
-            SlotCall::Push { entries, .. } => {
+            ControlCall::Push { entries, .. } => {
                 self.entries.lock().extend(entries.into_iter().map(|entry| entry.key));
-                SlotReply::Pushed { wants_more: true }
+                ControlReply::Pushed { wants_more: true }
             }
-            SlotCall::Records(RecordsCall { op: RecordsOp::Replicate { records, marks, .. }, .. }) => {
+            ControlCall::Records(RecordsCall { op: RecordsOp::Replicate { records, marks, .. }, .. }) => {
                 self.records.lock().extend(records);
                 self.marks.lock().extend(marks);
-                SlotReply::Records(RecordsReply::Done)
+                ControlReply::Records(RecordsReply::Done)
             }
-            SlotCall::Records(RecordsCall { op: RecordsOp::Fetch { after, .. }, .. }) => {
+            ControlCall::Records(RecordsCall { op: RecordsOp::Fetch { after, .. }, .. }) => {
                 let records = self.records.lock().clone();
                 let is_after = |sent: &SentRecord| match &after {
                     FetchCursor::Record(id) => sent.record.id.place.key > id.place.key,
                     _ => true,
                 };
                 let (records, marks, missing) = (records.into_iter().filter(is_after).collect(), vec![], vec![]);
-                SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon: Version::ZERO })
+                ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon: Version::ZERO })
             }
             other => panic!("{other:?}"),
         };
@@ -172,8 +172,8 @@ fn value_with_type_len(len: usize) -> Value {
     Value::from("v").with_content_type("t".repeat(len))
 }
 
-async fn send_slot_call(link: &Arc<dyn PeerClient>, call: SlotCall) -> Result<SlotReply, PeerError> {
-    link.slots(SlotRequest { from: "a".into(), incarnation: 1, call }, deadline()).await
+async fn send_control_call(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<ControlReply, PeerError> {
+    link.control(ControlMessage { from: "a".into(), incarnation: 1, call }, deadline()).await
 }
 
 #[tokio::test]
@@ -186,8 +186,8 @@ async fn push_is_split_into_parts_and_skips_an_oversized_entry() {
         PushedEntry { key, value: Some(value_with_type_len(len)), meta, stale_for: Duration::ZERO, rank: None }
     };
     let entries = keys().into_iter().map(entry).collect();
-    let push = SlotCall::Push { term: Version::ZERO, group: "g".into(), entries };
-    assert_eq!(send_slot_call(&link(address), push).await.unwrap(), SlotReply::Pushed { wants_more: true });
+    let push = ControlCall::Push { term: Version::ZERO, group: "g".into(), entries };
+    assert_eq!(send_control_call(&link(address), push).await.unwrap(), ControlReply::Pushed { wants_more: true });
     let mut expected = keys();
     expected.retain(|key| key.as_bytes() != b"key 300");
     assert_eq!(*service.entries.lock(), expected);
@@ -198,20 +198,20 @@ async fn records_with_long_content_types_are_stored_and_fetched_in_parts() {
     let service = Arc::new(StoringService::default());
     let (address, _node) = node(service.clone()).await;
     let link = link(address);
-    let about = |about| SlotCall::Records(RecordsCall { group: "g".into(), op: about });
+    let about = |about| ControlCall::Records(RecordsCall { group: "g".into(), op: about });
     let record = |key: Key| {
         let record = Record::new(RecordKey::new("g", key).at(Version::ZERO), Change::Put(value_with_type_len(30_000)));
         SentRecord { record, large_value_len: 0 }
     };
     let records: Vec<SentRecord> = keys().into_iter().map(record).collect();
     let keep = RecordsOp::Replicate { records: records.clone(), marks: Vec::new(), horizon: Version::ZERO };
-    assert_eq!(send_slot_call(&link, about(keep)).await.unwrap(), SlotReply::Records(RecordsReply::Done));
+    assert_eq!(send_control_call(&link, about(keep)).await.unwrap(), ControlReply::Records(RecordsReply::Done));
     assert!(*service.records.lock() == records);
     let (mut received, mut after) = (Vec::new(), FetchCursor::Start);
     loop {
         let fetch = RecordsOp::Fetch { slots: SlotSet::default(), after };
-        let reply = send_slot_call(&link, about(fetch)).await.unwrap();
-        let SlotReply::Records(RecordsReply::Page { records, .. }) = reply else { panic!("{reply:?}") };
+        let reply = send_control_call(&link, about(fetch)).await.unwrap();
+        let ControlReply::Records(RecordsReply::Page { records, .. }) = reply else { panic!("{reply:?}") };
         let Some(last) = records.last() else { break };
         after = FetchCursor::Record(last.record.id.clone());
         received.extend(records);
@@ -227,7 +227,7 @@ async fn flush_marks_with_long_keys_are_stored_in_parts() {
     let marks: Vec<Mark> =
         (0..RECORDS_MAX).map(|number| Mark::new(RecordKey::new("g", key(number)), Version::ZERO)).collect();
     let op = RecordsOp::Replicate { records: Vec::new(), marks: marks.clone(), horizon: Version::ZERO };
-    let reply = send_slot_call(&link(address), SlotCall::Records(RecordsCall { group: "g".into(), op })).await;
-    assert_eq!(reply.unwrap(), SlotReply::Records(RecordsReply::Done));
+    let reply = send_control_call(&link(address), ControlCall::Records(RecordsCall { group: "g".into(), op })).await;
+    assert_eq!(reply.unwrap(), ControlReply::Records(RecordsReply::Done));
     assert!(*service.marks.lock() == marks);
 }

@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, Member, Members, Membership, PeerService, Version,
     claim::{
-        ClaimResponse, PUSH_ENTRIES_MAX, PUSH_VALUE_LEN_MAX, ReleasedState, SlotCall, SlotReply, SlotRequest,
+        ClaimResponse, ControlCall, ControlMessage, ControlReply, PUSH_ENTRIES_MAX, PUSH_VALUE_LEN_MAX, ReleasedState,
         SlotsClaim,
     },
     lock::{CarriedLocks, LockCall, LockName, LockReply, LockToken},
@@ -16,7 +16,7 @@ use larder_core::{
     testing::{
         node::node_config,
         peer::{deadline, found, get_request},
-        slots::SlotCallHandler,
+        slots::ControlCallHandler,
     },
 };
 use larder_peer::grpc::{
@@ -34,9 +34,9 @@ use crate::{
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns a service that confirms every slot request.
+/// Returns a service that confirms every control message.
 fn confirming_service() -> Arc<dyn PeerService> {
-    Arc::new(SlotCallHandler(|_: SlotRequest| ready(Ok(SlotReply::Confirmed))))
+    Arc::new(ControlCallHandler(|_: ControlMessage| ready(Ok(ControlReply::Confirmed))))
 }
 
 fn slots() -> Bytes {
@@ -82,7 +82,7 @@ async fn receive_responses(raw: &mut Raw, count: usize) -> Vec<Outcome> {
 }
 
 #[tokio::test]
-async fn only_malformed_slot_requests_are_rejected() {
+async fn only_malformed_control_messages_are_rejected() {
     let mut raw = Raw::hello(node(confirming_service()).await.0).await;
     let short = || slots().slice(1..);
     let long = || vec![0; 2_049].into();
@@ -184,7 +184,7 @@ async fn a_peek_without_its_term_is_refused() {
 
 /// Sends a claim and a get to a peer that responds to the claim with `outcome`. Checks that the get succeeds and
 /// returns the claim's result.
-async fn claim_with_outcome(outcome: Outcome) -> Result<SlotReply, PeerError> {
+async fn claim_with_outcome(outcome: Outcome) -> Result<ControlReply, PeerError> {
     let mut other = RawNode::start().await;
     let link = link(other.address);
     let node = async {
@@ -205,8 +205,8 @@ async fn claim_with_outcome(outcome: Outcome) -> Result<SlotReply, PeerError> {
         is_polite: false,
         slots: SlotSet::default(),
     };
-    let request = SlotRequest { from: "a".into(), incarnation: 1, call: SlotCall::Claim(claim) };
-    let ask = async { tokio::join!(link.slots(request, deadline()), link.get(get_request("k"))) };
+    let request = ControlMessage { from: "a".into(), incarnation: 1, call: ControlCall::Claim(claim) };
+    let ask = async { tokio::join!(link.control(request, deadline()), link.get(get_request("k"))) };
     let (_raw, (reply, value)) = tokio::join!(node, ask);
     assert_eq!(value.unwrap(), found("v"));
     reply
@@ -270,7 +270,7 @@ async fn malformed_response_fails_only_its_own_request() {
 #[tokio::test]
 async fn missing_locks_field_differs_from_an_empty_lock_list() {
     let convert = |reply| match reply {
-        Ok(SlotReply::Claimed(_, carried)) => carried.locks,
+        Ok(ControlReply::Claimed(_, carried)) => carried.locks,
         reply => panic!("{reply:?}"),
     };
     assert_eq!(convert(claim_with_outcome(claimed_outcome(Vec::new())).await), None);
@@ -295,7 +295,7 @@ async fn unknown_parts_of_a_claim_response_are_ignored() {
     let slots = SlotSet::from_bytes(&slots()).unwrap();
     assert_eq!(
         reply,
-        SlotReply::Claimed(vec![(slots, ClaimResponse::Released { was_active: true })], ReleasedState::default())
+        ControlReply::Claimed(vec![(slots, ClaimResponse::Released { was_active: true })], ReleasedState::default())
     );
 }
 
@@ -330,7 +330,7 @@ async fn start_node_counting_refreshes() -> (SocketAddr, watch::Receiver<usize>)
 }
 
 #[tokio::test]
-async fn unknown_view_delays_gets_but_not_slot_requests() {
+async fn unknown_view_delays_gets_but_not_control_messages() {
     let (node, mut refresh_count) = start_node_counting_refreshes().await;
     let ops = [Op::Claim(claim()), Op::Confirm(proto::Confirm { term: term(), slots: slots() })];
     let others = [Op::Reconcile(proto::Reconcile::default()), push(vec![entry()])];
@@ -342,7 +342,7 @@ async fn unknown_view_delays_gets_but_not_slot_requests() {
             assert_eq!(ids, [id]);
         }
     }
-    // A slot request still triggers a refresh.
+    // A control message still triggers a refresh.
     let before = *refresh_count.borrow();
     raw.send(&Frame { view: 2_000, ..frame(vec![request(1, Op::Claim(claim()))]) }.encode_to_vec());
     assert!(matches!(receive_responses(&mut raw, 1).await[..], [Outcome::Confirmed(_)]));
@@ -351,12 +351,12 @@ async fn unknown_view_delays_gets_but_not_slot_requests() {
 
 /// Returns a service whose lock acquisitions wait forever. It counts them in `waiters`.
 fn contended_lock(waiters: watch::Sender<u32>) -> Arc<dyn PeerService> {
-    Arc::new(SlotCallHandler(move |request: SlotRequest| -> BoxFuture<'static, Result<SlotReply, Error>> {
-        if let SlotCall::Lock(LockCall::Acquire { .. }) = request.call {
+    Arc::new(ControlCallHandler(move |request: ControlMessage| -> BoxFuture<'static, Result<ControlReply, Error>> {
+        if let ControlCall::Lock(LockCall::Acquire { .. }) = request.call {
             waiters.send_modify(|waiters| *waiters += 1);
             return Box::pin(std::future::pending());
         }
-        Box::pin(ready(Ok(SlotReply::Lock(LockReply::Released(true)))))
+        Box::pin(ready(Ok(ControlReply::Lock(LockReply::Released(true)))))
     }))
 }
 
@@ -365,8 +365,9 @@ async fn more_lock_waiters_than_streams_do_not_block_the_release() {
     let (counter, mut waiters) = watch::channel(0);
     let link = link(node(contended_lock(counter)).await.0);
     let (name, token) = (LockName::new("l").unwrap(), LockToken::new("t").unwrap());
-    let send =
-        |call| link.slots(SlotRequest { from: "a".into(), incarnation: 1, call: SlotCall::Lock(call) }, deadline());
+    let send = |call| {
+        link.control(ControlMessage { from: "a".into(), incarnation: 1, call: ControlCall::Lock(call) }, deadline())
+    };
     let acquire = LockCall::Acquire { name: name.clone(), token: token.clone(), ttl: TEST_TIMEOUT, wait: TEST_TIMEOUT };
     let count = 2 * limits::STREAMS_MAX;
     let release = async {
@@ -375,6 +376,6 @@ async fn more_lock_waiters_than_streams_do_not_block_the_release() {
     };
     tokio::select! {
         _ = join_all((0..count).map(|_| send(acquire.clone()))) => panic!("only {} waiters arrived", *waiters.borrow()),
-        reply = release => assert_eq!(reply.unwrap(), SlotReply::Lock(LockReply::Released(true))),
+        reply = release => assert_eq!(reply.unwrap(), ControlReply::Lock(LockReply::Released(true))),
     }
 }

@@ -17,7 +17,9 @@ use super::NODES;
 use crate::{
     Change, Error, LoadError, LoadRequest, Loaded, Loader, Member, NodeIdentity, PeerClient, PeerService, Store,
     Transport, Update, UpdateError, Value, Version,
-    message::{PeerError, PeerResponse, PeerWrite, ReceivedGet, SlotCall, SlotReply, SlotRequest, TicketOp, WriteOp},
+    message::{
+        ControlCall, ControlMessage, ControlReply, PeerError, PeerResponse, PeerWrite, ReceivedGet, TicketOp, WriteOp,
+    },
     ports::transport::{Requester, SendDecision},
 };
 
@@ -354,13 +356,13 @@ impl PeerClient for WireLink {
         Box::pin(self.exchange(deadline, Some(format!("write {op}")), WireStepKind::Request, serve, summary))
     }
 
-    fn slots(&self, request: SlotRequest, deadline: Instant) -> BoxFuture<'_, Result<SlotReply, PeerError>> {
+    fn control(&self, request: ControlMessage, deadline: Instant) -> BoxFuture<'_, Result<ControlReply, PeerError>> {
         let text = match &request.call {
-            SlotCall::Claim(claim) => Some(format!("claim {:?} {}", claim.term, claim.is_polite)),
-            SlotCall::Confirm { term, .. } => Some(format!("confirm {term:?}")),
-            SlotCall::Revoke { .. } => Some("revoke".to_owned()),
-            SlotCall::Raise { .. } => Some("raise".to_owned()),
-            SlotCall::Ticket(call) => Some(match call.op {
+            ControlCall::Claim(claim) => Some(format!("claim {:?} {}", claim.term, claim.is_polite)),
+            ControlCall::Confirm { term, .. } => Some(format!("confirm {term:?}")),
+            ControlCall::Revoke { .. } => Some("revoke".to_owned()),
+            ControlCall::Raise { .. } => Some("raise".to_owned()),
+            ControlCall::Ticket(call) => Some(match call.op {
                 TicketOp::Reject(_) => unreachable!("these clients can read every value"),
                 TicketOp::Acquire { .. } => "acquire".to_owned(),
                 TicketOp::Abandon(id) => format!("abandon {id:?}"),
@@ -368,16 +370,16 @@ impl PeerClient for WireLink {
             // The timing of other calls does not affect the invariants, so they are not intercepted.
             _ => None,
         };
-        let serve = move |service: Arc<dyn PeerService>| -> ServiceFuture<SlotReply> {
+        let serve = move |service: Arc<dyn PeerService>| -> ServiceFuture<ControlReply> {
             let request = request.clone();
-            Box::pin(async move { service.slots(request).await })
+            Box::pin(async move { service.control(request).await })
         };
-        let summary = |summary: &Result<SlotReply, PeerError>| match summary {
-            Ok(SlotReply::Claimed(answers, carried)) => {
+        let summary = |summary: &Result<ControlReply, PeerError>| match summary {
+            Ok(ControlReply::Claimed(answers, carried)) => {
                 let answers: Vec<_> = answers.iter().map(|(_, answer)| answer).collect();
                 format!("{answers:?} {} {}", carried.guards.len(), !carried.leases_left.is_zero())
             }
-            Ok(SlotReply::Ticket(reply)) => format!("{reply:?}"),
+            Ok(ControlReply::Ticket(reply)) => format!("{reply:?}"),
             Ok(_) => "done".to_owned(),
             Err(error) => describe_error(error),
         };

@@ -5,7 +5,9 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use larder_core::{
     Error, Key,
-    claim::{ClaimResponse, ClaimWaiver, GUARDS_MAX, PastWrite, REMEMBERED_MAX, ReleasedState, SlotReply, SlotsClaim},
+    claim::{
+        ClaimResponse, ClaimWaiver, ControlReply, GUARDS_MAX, PastWrite, REMEMBERED_MAX, ReleasedState, SlotsClaim,
+    },
     lock::CARRIED_LOCKS_MAX,
     peer::IDEMPOTENCY_KEY_LEN_MAX,
     placement::SlotSet,
@@ -56,10 +58,10 @@ pub(super) fn encode_claimed(responses: Vec<(SlotSet, ClaimResponse)>, released:
     }
 }
 
-pub(super) fn parse_claimed(claimed: proto::Claimed) -> Result<SlotReply, Error> {
+pub(super) fn parse_claimed(claimed: proto::Claimed) -> Result<ControlReply, Error> {
     let proto::ClaimResponses { responses } = parse_counted(claimed.responses, CLAIM_ANSWERS_MAX)?;
     let responses = responses.into_iter().filter_map(|response| parse_claim_outcome(response).transpose());
-    Ok(SlotReply::Claimed(responses.collect::<Result<_, Error>>()?, parse_carried(claimed.carried)?))
+    Ok(ControlReply::Claimed(responses.collect::<Result<_, Error>>()?, parse_carried(claimed.carried)?))
 }
 
 fn encode_claim_outcome((slots, response): (SlotSet, ClaimResponse)) -> proto::ClaimResponse {

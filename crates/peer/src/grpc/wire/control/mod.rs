@@ -27,7 +27,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use larder_core::{
     Error, PeerService,
-    claim::{SlotCall, SlotReply, SlotRequest},
+    claim::{ControlCall, ControlMessage, ControlReply},
     peer::PeerError,
 };
 use tokio::time::Instant;
@@ -47,7 +47,7 @@ pub(crate) struct ControlRequest {
 }
 
 /// Sends a control message with `send` and returns the peer's reply. An oversized batch is sent in parts, in order.
-pub(crate) async fn call<F>(call: SlotCall, send: &impl Fn(ControlRequest) -> F) -> Result<SlotReply, PeerError>
+pub(crate) async fn call<F>(call: ControlCall, send: &impl Fn(ControlRequest) -> F) -> Result<ControlReply, PeerError>
 where
     F: Future<Output = Result<Box<Outcome>, PeerError>>,
 {
@@ -77,7 +77,7 @@ pub(crate) fn serve(
     deadline: Instant,
 ) -> Result<impl Future<Output = Result<Outcome, Error>>, Error> {
     let call = requests::parse(request, deadline)?;
-    Ok(async move { service.slots(SlotRequest { from, incarnation, call }).await.map(replies::encode) })
+    Ok(async move { service.control(ControlMessage { from, incarnation, call }).await.map(replies::encode) })
 }
 
 #[inline]

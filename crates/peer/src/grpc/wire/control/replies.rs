@@ -6,7 +6,7 @@ use larder_core::{
     Error,
     behind::RecordsReply,
     changes::FeedStatus,
-    claim::{SlotCall, SlotReply},
+    claim::{ControlCall, ControlReply},
     lock::{Granted, LockCall, LockReply},
     version::HybridTime,
 };
@@ -21,123 +21,127 @@ use crate::grpc::{
     wire::convert::{encode_version, millis, millis_ceil, parse_version},
 };
 
-pub(super) fn encode(reply: SlotReply) -> Outcome {
+pub(super) fn encode(reply: ControlReply) -> Outcome {
     match reply {
-        SlotReply::Claimed(responses, released) => Outcome::Claimed(claims::encode_claimed(responses, &released)),
-        SlotReply::Confirmed => Outcome::Confirmed(proto::Confirmed {}),
-        SlotReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation } => {
+        ControlReply::Claimed(responses, released) => Outcome::Claimed(claims::encode_claimed(responses, &released)),
+        ControlReply::Confirmed => Outcome::Confirmed(proto::Confirmed {}),
+        ControlReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation } => {
             let (member_for_ms, earlier_locks_ms) = (member_for.map(millis), earlier_locks.map(millis));
             let (slots, claimed) = (encode_slots(&slots), encode_optional_slots(&claimed));
             Outcome::Reconciled(proto::Reconciled { member_for_ms, slots, claimed, earlier_locks_ms, incarnation })
         }
-        SlotReply::Held { slots, in_transit } => Outcome::Held(proto::Held {
+        ControlReply::Held { slots, in_transit } => Outcome::Held(proto::Held {
             slots: encode_optional_slots(&slots),
             in_transit: encode_optional_slots(&in_transit),
         }),
-        SlotReply::Pushed { wants_more } => Outcome::Pushed(proto::Pushed { wants_more }),
-        SlotReply::Revoked => Outcome::Revoked(proto::Revoked {}),
-        SlotReply::Clock { reading } => Outcome::Clock(proto::Clock { reading: reading.to_bits() }),
-        SlotReply::Raised { known } => Outcome::Raised(proto::Raised { known: known.to_bits() }),
-        SlotReply::Marks { marks, next_page } => Outcome::Marks(marks::encode(&marks, next_page)),
-        SlotReply::Lock(LockReply::Acquired(granted)) => {
+        ControlReply::Pushed { wants_more } => Outcome::Pushed(proto::Pushed { wants_more }),
+        ControlReply::Revoked => Outcome::Revoked(proto::Revoked {}),
+        ControlReply::Clock { reading } => Outcome::Clock(proto::Clock { reading: reading.to_bits() }),
+        ControlReply::Raised { known } => Outcome::Raised(proto::Raised { known: known.to_bits() }),
+        ControlReply::Marks { marks, next_page } => Outcome::Marks(marks::encode(&marks, next_page)),
+        ControlReply::Lock(LockReply::Acquired(granted)) => {
             let granted = granted.map(|Granted { fence, ttl }| proto::GrantedLock { fence, ttl_ms: millis(ttl) });
             Outcome::LockAcquired(proto::LockAcquired { granted })
         }
-        SlotReply::Lock(LockReply::Renewed(ttl)) => {
+        ControlReply::Lock(LockReply::Renewed(ttl)) => {
             Outcome::LockRenewed(proto::LockRenewed { ttl_ms: ttl.map(millis) })
         }
-        SlotReply::Lock(LockReply::Released(was_held)) => Outcome::LockReleased(proto::LockReleased { was_held }),
-        SlotReply::Ticket(id) => Outcome::Ticket(proto::Ticket { id: id.map(encode_version) }),
-        SlotReply::Vouched(testimony) => Outcome::Vouched(consent::encode_testimony(testimony)),
-        SlotReply::Consent(reply) => Outcome::Consent(consent::encode(reply)),
-        SlotReply::Edit(results) => Outcome::Edited(proto::Edited { results }),
-        SlotReply::Scan(page) => Outcome::Scanned(scans::encode_page(page)),
-        SlotReply::Roll(entries) => Outcome::Roll(members::encode_roll(&entries)),
-        SlotReply::Feed(FeedStatus { is_candidate, lag }) => {
+        ControlReply::Lock(LockReply::Released(was_held)) => Outcome::LockReleased(proto::LockReleased { was_held }),
+        ControlReply::Ticket(id) => Outcome::Ticket(proto::Ticket { id: id.map(encode_version) }),
+        ControlReply::Vouched(testimony) => Outcome::Vouched(consent::encode_testimony(testimony)),
+        ControlReply::Consent(reply) => Outcome::Consent(consent::encode(reply)),
+        ControlReply::Edit(results) => Outcome::Edited(proto::Edited { results }),
+        ControlReply::Scan(page) => Outcome::Scanned(scans::encode_page(page)),
+        ControlReply::Roll(entries) => Outcome::Roll(members::encode_roll(&entries)),
+        ControlReply::Feed(FeedStatus { is_candidate, lag }) => {
             Outcome::Feed(proto::Feed { is_candidate, lag_ms: lag.map(millis_ceil) })
         }
-        SlotReply::Journals(ids) => Outcome::Journals(members::encode_journals(&ids)),
-        SlotReply::LockSlots(slots) => Outcome::LockSlots(proto::LockSlots { slots: encode_optional_slots(&slots) }),
-        SlotReply::Stopping { is_stopping, is_warming_up } => {
+        ControlReply::Journals(ids) => Outcome::Journals(members::encode_journals(&ids)),
+        ControlReply::LockSlots(slots) => Outcome::LockSlots(proto::LockSlots { slots: encode_optional_slots(&slots) }),
+        ControlReply::Stopping { is_stopping, is_warming_up } => {
             Outcome::Stopping(proto::Stopping { is_stopping, is_warming_up })
         }
-        SlotReply::Report(json) => Outcome::Report(proto::Report { json }),
-        SlotReply::Records(RecordsReply::Done) => Outcome::RecordsDone(proto::RecordsDone {}),
-        SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon }) => {
+        ControlReply::Report(json) => Outcome::Report(proto::Report { json }),
+        ControlReply::Records(RecordsReply::Done) => Outcome::RecordsDone(proto::RecordsDone {}),
+        ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon }) => {
             Outcome::RecordsPage(records::encode_page(&records, &marks, &missing, horizon))
         }
-        SlotReply::Records(RecordsReply::Piece(data)) => Outcome::RecordPiece(proto::RecordPiece { data }),
-        SlotReply::Copies { slots } => Outcome::Copies(proto::Copies { slots: encode_optional_slots(&slots) }),
+        ControlReply::Records(RecordsReply::Piece(data)) => Outcome::RecordPiece(proto::RecordPiece { data }),
+        ControlReply::Copies { slots } => Outcome::Copies(proto::Copies { slots: encode_optional_slots(&slots) }),
     }
 }
 
 /// Validates a reply, which must have the type that `call` expects.
-pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Error> {
+pub(super) fn parse(call: &ControlCall, outcome: Outcome) -> Result<ControlReply, Error> {
     Ok(match (call, outcome) {
-        (SlotCall::Claim(_), Outcome::Claimed(reply)) => claims::parse_claimed(reply)?,
+        (ControlCall::Claim(_), Outcome::Claimed(reply)) => claims::parse_claimed(reply)?,
         (
-            SlotCall::Confirm { .. }
-            | SlotCall::GiveBack { .. }
-            | SlotCall::HandedOver { .. }
-            | SlotCall::TookOver { .. },
+            ControlCall::Confirm { .. }
+            | ControlCall::GiveBack { .. }
+            | ControlCall::HandedOver { .. }
+            | ControlCall::TookOver { .. },
             Outcome::Confirmed(_),
-        ) => SlotReply::Confirmed,
-        (SlotCall::Reconcile { .. }, Outcome::Reconciled(reply)) => SlotReply::Reconciled {
+        ) => ControlReply::Confirmed,
+        (ControlCall::Reconcile { .. }, Outcome::Reconciled(reply)) => ControlReply::Reconciled {
             member_for: reply.member_for_ms.map(Duration::from_millis),
             slots: parse_slots(&reply.slots)?,
             claimed: parse_optional_slots(&reply.claimed)?,
             earlier_locks: reply.earlier_locks_ms.map(Duration::from_millis),
             incarnation: reply.incarnation,
         },
-        (SlotCall::Held, Outcome::Held(reply)) => SlotReply::Held {
+        (ControlCall::Held, Outcome::Held(reply)) => ControlReply::Held {
             slots: parse_optional_slots(&reply.slots)?,
             in_transit: parse_optional_slots(&reply.in_transit)?,
         },
-        (SlotCall::Push { .. } | SlotCall::PushPiece { .. }, Outcome::Pushed(reply)) => {
-            SlotReply::Pushed { wants_more: reply.wants_more }
+        (ControlCall::Push { .. } | ControlCall::PushPiece { .. }, Outcome::Pushed(reply)) => {
+            ControlReply::Pushed { wants_more: reply.wants_more }
         }
-        (SlotCall::Revoke { .. }, Outcome::Revoked(_)) => SlotReply::Revoked,
-        (SlotCall::Clock, Outcome::Clock(reply)) => SlotReply::Clock { reading: HybridTime::from_bits(reply.reading) },
-        (SlotCall::Raise { .. }, Outcome::Raised(reply)) => {
-            SlotReply::Raised { known: HybridTime::from_bits(reply.known) }
+        (ControlCall::Revoke { .. }, Outcome::Revoked(_)) => ControlReply::Revoked,
+        (ControlCall::Clock, Outcome::Clock(reply)) => {
+            ControlReply::Clock { reading: HybridTime::from_bits(reply.reading) }
         }
-        (SlotCall::Marks { .. }, Outcome::Marks(reply)) => {
-            SlotReply::Marks { marks: marks::parse(&reply)?, next_page: marks::parse_page(&reply)? }
+        (ControlCall::Raise { .. }, Outcome::Raised(reply)) => {
+            ControlReply::Raised { known: HybridTime::from_bits(reply.known) }
         }
-        (SlotCall::Lock(LockCall::Acquire { .. }), Outcome::LockAcquired(reply)) => {
-            SlotReply::Lock(LockReply::Acquired(reply.granted.map(locks::parse_granted).transpose()?))
+        (ControlCall::Marks { .. }, Outcome::Marks(reply)) => {
+            ControlReply::Marks { marks: marks::parse(&reply)?, next_page: marks::parse_page(&reply)? }
         }
-        (SlotCall::Lock(LockCall::Renew { .. }), Outcome::LockRenewed(reply)) => {
-            SlotReply::Lock(LockReply::Renewed(reply.ttl_ms.map(locks::parse_ttl).transpose()?))
+        (ControlCall::Lock(LockCall::Acquire { .. }), Outcome::LockAcquired(reply)) => {
+            ControlReply::Lock(LockReply::Acquired(reply.granted.map(locks::parse_granted).transpose()?))
         }
-        (SlotCall::Lock(LockCall::Release { .. }), Outcome::LockReleased(reply)) => {
-            SlotReply::Lock(LockReply::Released(reply.was_held))
+        (ControlCall::Lock(LockCall::Renew { .. }), Outcome::LockRenewed(reply)) => {
+            ControlReply::Lock(LockReply::Renewed(reply.ttl_ms.map(locks::parse_ttl).transpose()?))
         }
-        (SlotCall::Ticket(_), Outcome::Ticket(reply)) => SlotReply::Ticket(reply.id.map(parse_version)),
-        (SlotCall::Vouch { .. }, Outcome::Vouched(reply)) => SlotReply::Vouched(consent::parse_testimony(reply)?),
-        (SlotCall::TakeOver { .. }, Outcome::Consent(reply)) => SlotReply::Consent(consent::parse(reply)?),
-        (SlotCall::Edit(_), Outcome::Edited(reply)) => SlotReply::Edit(reply.results),
-        (SlotCall::Scan(_), Outcome::Scanned(reply)) => SlotReply::Scan(scans::parse_page(reply)?),
-        (SlotCall::Roll(_), Outcome::Roll(reply)) => SlotReply::Roll(members::parse_roll(reply)?),
-        (SlotCall::Feed { .. }, Outcome::Feed(proto::Feed { is_candidate, lag_ms })) => {
-            SlotReply::Feed(FeedStatus { is_candidate, lag: lag_ms.map(Duration::from_millis) })
+        (ControlCall::Lock(LockCall::Release { .. }), Outcome::LockReleased(reply)) => {
+            ControlReply::Lock(LockReply::Released(reply.was_held))
         }
-        (SlotCall::Journals, Outcome::Journals(reply)) => SlotReply::Journals(members::parse_journals(reply)?),
-        (SlotCall::LockSlots, Outcome::LockSlots(reply)) => SlotReply::LockSlots(parse_optional_slots(&reply.slots)?),
-        (SlotCall::Stopping, Outcome::Stopping(proto::Stopping { is_stopping, is_warming_up })) => {
-            SlotReply::Stopping { is_stopping, is_warming_up }
+        (ControlCall::Ticket(_), Outcome::Ticket(reply)) => ControlReply::Ticket(reply.id.map(parse_version)),
+        (ControlCall::Vouch { .. }, Outcome::Vouched(reply)) => ControlReply::Vouched(consent::parse_testimony(reply)?),
+        (ControlCall::TakeOver { .. }, Outcome::Consent(reply)) => ControlReply::Consent(consent::parse(reply)?),
+        (ControlCall::Edit(_), Outcome::Edited(reply)) => ControlReply::Edit(reply.results),
+        (ControlCall::Scan(_), Outcome::Scanned(reply)) => ControlReply::Scan(scans::parse_page(reply)?),
+        (ControlCall::Roll(_), Outcome::Roll(reply)) => ControlReply::Roll(members::parse_roll(reply)?),
+        (ControlCall::Feed { .. }, Outcome::Feed(proto::Feed { is_candidate, lag_ms })) => {
+            ControlReply::Feed(FeedStatus { is_candidate, lag: lag_ms.map(Duration::from_millis) })
         }
-        (SlotCall::Report(_), Outcome::Report(reply)) => SlotReply::Report(reply.json),
-        (SlotCall::Records(_), Outcome::RecordsDone(_)) => SlotReply::Records(RecordsReply::Done),
-        (SlotCall::Records(_), Outcome::RecordsPage(reply)) => {
+        (ControlCall::Journals, Outcome::Journals(reply)) => ControlReply::Journals(members::parse_journals(reply)?),
+        (ControlCall::LockSlots, Outcome::LockSlots(reply)) => {
+            ControlReply::LockSlots(parse_optional_slots(&reply.slots)?)
+        }
+        (ControlCall::Stopping, Outcome::Stopping(proto::Stopping { is_stopping, is_warming_up })) => {
+            ControlReply::Stopping { is_stopping, is_warming_up }
+        }
+        (ControlCall::Report(_), Outcome::Report(reply)) => ControlReply::Report(reply.json),
+        (ControlCall::Records(_), Outcome::RecordsDone(_)) => ControlReply::Records(RecordsReply::Done),
+        (ControlCall::Records(_), Outcome::RecordsPage(reply)) => {
             let (records, marks, missing, horizon) = records::parse_records(reply.records, &reply.group.into())?;
-            SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon })
+            ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon })
         }
-        (SlotCall::Records(_), Outcome::RecordPiece(reply)) => {
-            SlotReply::Records(RecordsReply::Piece(records::parse_piece(reply.data)?))
+        (ControlCall::Records(_), Outcome::RecordPiece(reply)) => {
+            ControlReply::Records(RecordsReply::Piece(records::parse_piece(reply.data)?))
         }
-        (SlotCall::Copies { .. }, Outcome::Copies(reply)) => {
-            SlotReply::Copies { slots: parse_optional_slots(&reply.slots)? }
+        (ControlCall::Copies { .. }, Outcome::Copies(reply)) => {
+            ControlReply::Copies { slots: parse_optional_slots(&reply.slots)? }
         }
         _ => return Err(invalid("the response does not match the request")),
     })

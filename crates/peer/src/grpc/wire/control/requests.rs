@@ -6,7 +6,7 @@ use bytes::Bytes;
 use larder_core::{
     Error, Key,
     behind::{RecordsCall, RecordsOp},
-    claim::{EditCall, ScanRequest, SlotCall},
+    claim::{ControlCall, EditCall, ScanRequest},
     group::{TicketCall, TicketOp, check_fill_time},
     lock::{LockCall, LockName, LockRequest, LockToken},
     version::HybridTime,
@@ -23,94 +23,94 @@ use crate::grpc::{
     wire::convert::{encode_version, millis, millis_ceil, parse_version},
 };
 
-pub(super) fn encode(call: &SlotCall) -> ControlRequest {
+pub(super) fn encode(call: &ControlCall) -> ControlRequest {
     let (group, key) = match call {
-        SlotCall::Push { group, .. }
-        | SlotCall::PushPiece { group, .. }
-        | SlotCall::Raise { group, .. }
-        | SlotCall::Marks { group, .. }
-        | SlotCall::Feed { group }
-        | SlotCall::Scan(ScanRequest { group, .. })
-        | SlotCall::Records(RecordsCall { group, .. }) => (Some(group), Bytes::new()),
-        SlotCall::Revoke { group, key }
-        | SlotCall::Edit(EditCall { group, key, .. })
-        | SlotCall::Ticket(TicketCall { group, key, .. }) => (Some(group), key.to_bytes()),
-        SlotCall::Lock(call) => (None, Bytes::copy_from_slice(call.name().as_bytes())),
+        ControlCall::Push { group, .. }
+        | ControlCall::PushPiece { group, .. }
+        | ControlCall::Raise { group, .. }
+        | ControlCall::Marks { group, .. }
+        | ControlCall::Feed { group }
+        | ControlCall::Scan(ScanRequest { group, .. })
+        | ControlCall::Records(RecordsCall { group, .. }) => (Some(group), Bytes::new()),
+        ControlCall::Revoke { group, key }
+        | ControlCall::Edit(EditCall { group, key, .. })
+        | ControlCall::Ticket(TicketCall { group, key, .. }) => (Some(group), key.to_bytes()),
+        ControlCall::Lock(call) => (None, Bytes::copy_from_slice(call.name().as_bytes())),
         _ => (None, Bytes::new()),
     };
     ControlRequest { group: group.cloned(), key, op: encode_op(call) }
 }
 
-fn encode_op(call: &SlotCall) -> Op {
+fn encode_op(call: &ControlCall) -> Op {
     match call {
-        SlotCall::Claim(claim) => Op::Claim(claims::encode_claim(claim)),
-        SlotCall::Confirm { term, slots } => {
+        ControlCall::Claim(claim) => Op::Claim(claims::encode_claim(claim)),
+        ControlCall::Confirm { term, slots } => {
             Op::Confirm(proto::Confirm { term: Some(encode_version(*term)), slots: encode_slots(slots) })
         }
-        &SlotCall::Reconcile { served_your_slots, is_starting } => {
+        &ControlCall::Reconcile { served_your_slots, is_starting } => {
             Op::Reconcile(proto::Reconcile { served_your_slots, is_starting })
         }
-        SlotCall::GiveBack { address, last_active_term, slots } => {
+        ControlCall::GiveBack { address, last_active_term, slots } => {
             let (address, last_active_term) = (address.to_string(), Some(encode_version(*last_active_term)));
             Op::GiveBack(proto::GiveBack { address, last_active_term, slots: encode_slots(slots) })
         }
-        SlotCall::Vouch { within, after } => {
+        ControlCall::Vouch { within, after } => {
             Op::Vouch(proto::Vouch { within_ms: millis_ceil(*within), after: after.map(consent::encode_position) })
         }
-        SlotCall::TakeOver { slots, within } => {
+        ControlCall::TakeOver { slots, within } => {
             Op::TakeOver(proto::TakeOver { slots: encode_slots(slots), within_ms: millis_ceil(*within) })
         }
-        SlotCall::Held => Op::AskHeld(proto::AskHeld {}),
-        SlotCall::TookOver { view, slots } => {
+        ControlCall::Held => Op::AskHeld(proto::AskHeld {}),
+        ControlCall::TookOver { view, slots } => {
             Op::TookOver(proto::TookOver { view: *view, slots: encode_optional_slots(slots) })
         }
-        SlotCall::HandedOver { term, slots, is_complete } => Op::HandedOver(proto::HandedOver {
+        ControlCall::HandedOver { term, slots, is_complete } => Op::HandedOver(proto::HandedOver {
             term: Some(encode_version(*term)),
             slots: encode_slots(slots),
             is_complete: *is_complete,
         }),
-        SlotCall::PushPiece { term, piece, .. } => Op::PushPiece(Box::new(entries::encode_piece(*term, piece))),
-        SlotCall::Push { term, entries, .. } => {
+        ControlCall::PushPiece { term, piece, .. } => Op::PushPiece(Box::new(entries::encode_piece(*term, piece))),
+        ControlCall::Push { term, entries, .. } => {
             Op::Push(proto::Push { term: Some(encode_version(*term)), entries: entries::encode(entries) })
         }
-        SlotCall::Revoke { .. } => Op::Revoke(proto::Revoke {}),
-        SlotCall::Clock => Op::Clock(proto::AskClock {}),
-        SlotCall::Raise { marks, to, .. } => {
+        ControlCall::Revoke { .. } => Op::Revoke(proto::Revoke {}),
+        ControlCall::Clock => Op::Clock(proto::AskClock {}),
+        ControlCall::Raise { marks, to, .. } => {
             let (marks, fingerprints) = marks::encode_list(marks.iter().copied());
             Op::Raise(proto::Raise { marks, fingerprints, to: to.to_bits() })
         }
-        SlotCall::Marks { marks, page, .. } => Op::Marks(marks::encode(marks, *page)),
-        SlotCall::Lock(LockCall::Acquire { token, ttl, wait, .. }) => {
+        ControlCall::Marks { marks, page, .. } => Op::Marks(marks::encode(marks, *page)),
+        ControlCall::Lock(LockCall::Acquire { token, ttl, wait, .. }) => {
             let (ttl_ms, wait_ms) = (millis(*ttl), millis(*wait));
             Op::AcquireLock(proto::AcquireLock { token: token.as_str().into(), ttl_ms, wait_ms })
         }
-        SlotCall::Lock(LockCall::Renew { token, .. }) => {
+        ControlCall::Lock(LockCall::Renew { token, .. }) => {
             Op::RenewLock(proto::RenewLock { token: token.as_str().into() })
         }
-        SlotCall::Lock(LockCall::Release { token, .. }) => {
+        ControlCall::Lock(LockCall::Release { token, .. }) => {
             Op::ReleaseLock(proto::ReleaseLock { token: token.as_str().into() })
         }
-        SlotCall::Ticket(TicketCall { op: TicketOp::Acquire { fill_time, wait }, .. }) => {
+        ControlCall::Ticket(TicketCall { op: TicketOp::Acquire { fill_time, wait }, .. }) => {
             Op::AcquireTicket(proto::AcquireTicket { fill_ms: millis(*fill_time), wait_ms: millis_ceil(*wait) })
         }
-        SlotCall::Ticket(TicketCall { op: TicketOp::Reject(version), .. }) => {
+        ControlCall::Ticket(TicketCall { op: TicketOp::Reject(version), .. }) => {
             Op::RejectValue(proto::RejectValue { version: Some(encode_version(*version)) })
         }
-        SlotCall::Ticket(TicketCall { op: TicketOp::Abandon(id), .. }) => {
+        ControlCall::Ticket(TicketCall { op: TicketOp::Abandon(id), .. }) => {
             Op::AbandonTicket(proto::AbandonTicket { id: Some(encode_version(*id)) })
         }
-        SlotCall::Edit(call) => Op::Edit(proto::Edit { editor: call.editor.to_string(), steps: call.steps.clone() }),
-        SlotCall::Scan(ScanRequest { view, position, prefix, count, .. }) => {
+        ControlCall::Edit(call) => Op::Edit(proto::Edit { editor: call.editor.to_string(), steps: call.steps.clone() }),
+        ControlCall::Scan(ScanRequest { view, position, prefix, count, .. }) => {
             Op::Scan(proto::Scan { view: *view, position: *position, prefix: prefix.clone(), count: *count })
         }
-        SlotCall::Roll(entries) => Op::Roll(members::encode_roll(entries)),
-        SlotCall::Feed { .. } => Op::AskFeed(proto::AskFeed {}),
-        SlotCall::Journals => Op::AskJournals(proto::AskJournals {}),
-        SlotCall::LockSlots => Op::AskLockSlots(proto::AskLockSlots {}),
-        SlotCall::Stopping => Op::AskStopping(proto::AskStopping {}),
-        SlotCall::Report(json) => Op::AskReport(proto::Report { json: json.clone() }),
-        SlotCall::Records(call) => encode_records_op(&call.op),
-        SlotCall::Copies { view, dropped } => {
+        ControlCall::Roll(entries) => Op::Roll(members::encode_roll(entries)),
+        ControlCall::Feed { .. } => Op::AskFeed(proto::AskFeed {}),
+        ControlCall::Journals => Op::AskJournals(proto::AskJournals {}),
+        ControlCall::LockSlots => Op::AskLockSlots(proto::AskLockSlots {}),
+        ControlCall::Stopping => Op::AskStopping(proto::AskStopping {}),
+        ControlCall::Report(json) => Op::AskReport(proto::Report { json: json.clone() }),
+        ControlCall::Records(call) => encode_records_op(&call.op),
+        ControlCall::Copies { view, dropped } => {
             Op::AskCopies(proto::AskCopies { view: *view, dropped: encode_optional_slots(dropped) })
         }
     }
@@ -136,68 +136,73 @@ fn encode_records_op(op: &RecordsOp) -> Op {
 }
 
 /// Validates a request and copies its data out of the frame.
-pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline: Instant) -> Result<SlotCall, Error> {
+pub(super) fn parse(
+    ControlRequest { group, key, op }: ControlRequest,
+    deadline: Instant,
+) -> Result<ControlCall, Error> {
     let group = || group.clone().ok_or_else(|| invalid("the request has no group"));
     let name = || LockName::new(Bytes::copy_from_slice(&key));
     let id = |record| records::parse_record_id(record, &group()?);
-    let records_call = |op| group().map(|group| SlotCall::Records(RecordsCall { group, op }));
+    let records_call = |op| group().map(|group| ControlCall::Records(RecordsCall { group, op }));
     let ticket_call =
-        |op| Ok::<_, Error>(SlotCall::Ticket(TicketCall { group: group()?, key: Key::copy_from(&key)?, op }));
+        |op| Ok::<_, Error>(ControlCall::Ticket(TicketCall { group: group()?, key: Key::copy_from(&key)?, op }));
     Ok(match op {
-        Op::Claim(op) => SlotCall::Claim(claims::parse_claim(op)?),
-        Op::Confirm(op) => SlotCall::Confirm { term: parse_term(op.term)?, slots: parse_slots(&op.slots)? },
+        Op::Claim(op) => ControlCall::Claim(claims::parse_claim(op)?),
+        Op::Confirm(op) => ControlCall::Confirm { term: parse_term(op.term)?, slots: parse_slots(&op.slots)? },
         Op::Reconcile(op) => {
-            SlotCall::Reconcile { served_your_slots: op.served_your_slots, is_starting: op.is_starting }
+            ControlCall::Reconcile { served_your_slots: op.served_your_slots, is_starting: op.is_starting }
         }
         Op::GiveBack(op) if op.address.is_empty() => return Err(invalid("the sender's address is missing")),
-        Op::GiveBack(op) => SlotCall::GiveBack {
+        Op::GiveBack(op) => ControlCall::GiveBack {
             address: op.address.into(),
             last_active_term: parse_term(op.last_active_term)?,
             slots: parse_slots(&op.slots)?,
         },
-        Op::AskReport(op) => SlotCall::Report(Bytes::copy_from_slice(&op.json)),
-        Op::Roll(op) => SlotCall::Roll(members::parse_roll(op)?),
-        Op::AskFeed(_) => SlotCall::Feed { group: group()? },
-        Op::AskJournals(_) => SlotCall::Journals,
-        Op::AskLockSlots(_) => SlotCall::LockSlots,
-        Op::AskStopping(_) => SlotCall::Stopping,
-        Op::Vouch(op) => SlotCall::Vouch {
+        Op::AskReport(op) => ControlCall::Report(Bytes::copy_from_slice(&op.json)),
+        Op::Roll(op) => ControlCall::Roll(members::parse_roll(op)?),
+        Op::AskFeed(_) => ControlCall::Feed { group: group()? },
+        Op::AskJournals(_) => ControlCall::Journals,
+        Op::AskLockSlots(_) => ControlCall::LockSlots,
+        Op::AskStopping(_) => ControlCall::Stopping,
+        Op::Vouch(op) => ControlCall::Vouch {
             within: Duration::from_millis(op.within_ms),
             after: op.after.map(consent::parse_position),
         },
         Op::TakeOver(op) => {
-            SlotCall::TakeOver { slots: parse_slots(&op.slots)?, within: Duration::from_millis(op.within_ms) }
+            ControlCall::TakeOver { slots: parse_slots(&op.slots)?, within: Duration::from_millis(op.within_ms) }
         }
-        Op::AskHeld(_) => SlotCall::Held,
-        Op::TookOver(op) => SlotCall::TookOver { view: op.view, slots: parse_optional_slots(&op.slots)? },
-        Op::HandedOver(op) => SlotCall::HandedOver {
+        Op::AskHeld(_) => ControlCall::Held,
+        Op::TookOver(op) => ControlCall::TookOver { view: op.view, slots: parse_optional_slots(&op.slots)? },
+        Op::HandedOver(op) => ControlCall::HandedOver {
             term: parse_term(op.term)?,
             slots: parse_slots(&op.slots)?,
             is_complete: op.is_complete,
         },
-        Op::PushPiece(op) => SlotCall::PushPiece {
+        Op::PushPiece(op) => ControlCall::PushPiece {
             term: parse_term(op.term)?,
             group: group()?,
             piece: Box::new(entries::parse_piece(*op)?),
         },
         Op::Push(op) => {
-            SlotCall::Push { term: parse_term(op.term)?, group: group()?, entries: entries::parse(op.entries)? }
+            ControlCall::Push { term: parse_term(op.term)?, group: group()?, entries: entries::parse(op.entries)? }
         }
-        Op::Revoke(_) => SlotCall::Revoke { group: group()?, key: Key::copy_from(&key)? },
-        Op::Clock(_) => SlotCall::Clock,
-        Op::Raise(op) => SlotCall::Raise {
+        Op::Revoke(_) => ControlCall::Revoke { group: group()?, key: Key::copy_from(&key)? },
+        Op::Clock(_) => ControlCall::Clock,
+        Op::Raise(op) => ControlCall::Raise {
             group: group()?,
             marks: marks::parse_list(&op.marks, &op.fingerprints)?,
             to: HybridTime::from_bits(op.to),
         },
-        Op::Marks(op) => SlotCall::Marks { group: group()?, marks: marks::parse(&op)?, page: marks::parse_page(&op)? },
+        Op::Marks(op) => {
+            ControlCall::Marks { group: group()?, marks: marks::parse(&op)?, page: marks::parse_page(&op)? }
+        }
         Op::AcquireLock(op) => {
             let (name, ttl, wait) = (name()?, Duration::from_millis(op.ttl_ms), Duration::from_millis(op.wait_ms));
             LockRequest::new(name.clone(), ttl, wait)?;
-            SlotCall::Lock(LockCall::Acquire { name, token: LockToken::new(op.token)?, ttl, wait })
+            ControlCall::Lock(LockCall::Acquire { name, token: LockToken::new(op.token)?, ttl, wait })
         }
-        Op::RenewLock(op) => SlotCall::Lock(LockCall::Renew { name: name()?, token: LockToken::new(op.token)? }),
-        Op::ReleaseLock(op) => SlotCall::Lock(LockCall::Release { name: name()?, token: LockToken::new(op.token)? }),
+        Op::RenewLock(op) => ControlCall::Lock(LockCall::Renew { name: name()?, token: LockToken::new(op.token)? }),
+        Op::ReleaseLock(op) => ControlCall::Lock(LockCall::Release { name: name()?, token: LockToken::new(op.token)? }),
         Op::AcquireTicket(op) => {
             let (fill_time, wait) = (Duration::from_millis(op.fill_ms), Duration::from_millis(op.wait_ms));
             check_fill_time(fill_time)?;
@@ -213,11 +218,11 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline:
         }
         Op::Edit(op) => {
             let (editor, steps) = (op.editor.into(), Bytes::copy_from_slice(&op.steps));
-            SlotCall::Edit(EditCall { group: group()?, key: Key::copy_from(&key)?, editor, steps, deadline })
+            ControlCall::Edit(EditCall { group: group()?, key: Key::copy_from(&key)?, editor, steps, deadline })
         }
         Op::Scan(proto::Scan { view, position, prefix, count }) => {
             let prefix = Bytes::copy_from_slice(&prefix);
-            SlotCall::Scan(ScanRequest { group: group()?, view, position, prefix, count })
+            ControlCall::Scan(ScanRequest { group: group()?, view, position, prefix, count })
         }
         Op::ReplicateRecords(op) => {
             let (records, marks, _, horizon) = records::parse_records(op.records, &group()?)?;
@@ -232,7 +237,7 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest, deadline:
         Op::ForgetRecords(op) => records_call(RecordsOp::Forget { slots: parse_slots(&op.slots)? })?,
         Op::RollBackRecord(op) => records_call(RecordsOp::RollBack { id: id(op.record)? })?,
         Op::AwaitRecovery(asked) => records_call(RecordsOp::AwaitRecovery { successors: asked.successors })?,
-        Op::AskCopies(op) => SlotCall::Copies { view: op.view, dropped: parse_optional_slots(&op.dropped)? },
+        Op::AskCopies(op) => ControlCall::Copies { view: op.view, dropped: parse_optional_slots(&op.dropped)? },
         Op::Get(_) | Op::Put(_) | Op::PutWithManyTags(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_) => {
             return Err(invalid("expected a control message"));
         }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use larder_core::{
     Change, Error, ErrorKind, Key, Member, Members, Value, Version,
     behind::{FetchCursor, Mark as FlushMark, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
-    claim::{ClaimResponse, ClaimWaiver, PastWrite, PushedEntry, ReleasedState, SlotCall, SlotReply, SlotsClaim},
+    claim::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PastWrite, PushedEntry, ReleasedState, SlotsClaim},
     lock::{CarriedLock, CarriedLocks, Granted, LockCall, LockName, LockReply, LockToken},
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole, WriteOp},
     placement::{Slot, SlotSet},
@@ -19,15 +19,16 @@ use larder_core::{
 pub(super) enum Case {
     Get(ReceiverRole, PeerResponse),
     Write(WriteOp, Condition, Version),
-    Control(Box<(SlotCall, SlotReply)>),
-    Rejected(SlotCall, Error),
+    Control(Box<(ControlCall, ControlReply)>),
+    Rejected(ControlCall, Error),
 }
 
 pub(super) const IDEMPOTENCY_KEY: &str = "0f3a";
 
 pub(super) fn all() -> Vec<Case> {
     let control = [claims(), marks(), locks(), records()].concat().into_iter().map(Box::new).map(Case::Control);
-    let rejected = Case::Rejected(SlotCall::Clock, Error::new(ErrorKind::Overloaded, "later").with_retry_after(ms(7)));
+    let rejected =
+        Case::Rejected(ControlCall::Clock, Error::new(ErrorKind::Overloaded, "later").with_retry_after(ms(7)));
     gets_and_writes().into_iter().chain(control).chain([rejected]).collect()
 }
 
@@ -45,7 +46,7 @@ fn gets_and_writes() -> Vec<Case> {
     ]
 }
 
-fn claims() -> Vec<(SlotCall, SlotReply)> {
+fn claims() -> Vec<(ControlCall, ControlReply)> {
     let (term, waiver) = (version(4), ClaimWaiver { until: version(3), last_active_term: version(2) });
     let redirected_by = Some(("c".into(), waiver));
     let claim = SlotsClaim { term, last_active_term: version(1), redirected_by, is_polite: true, slots: slots(1) };
@@ -54,7 +55,7 @@ fn claims() -> Vec<(SlotCall, SlotReply)> {
         (slots(3), ClaimResponse::Refused { known: version(5), owner: None }),
         (slots(4), ClaimResponse::Redirect { at: "d".into(), waiver }),
     ];
-    let reconciled = SlotReply::Reconciled {
+    let reconciled = ControlReply::Reconciled {
         member_for: Some(ms(8)),
         slots: slots(5),
         claimed: SlotSet::default(),
@@ -69,10 +70,13 @@ fn claims() -> Vec<(SlotCall, SlotReply)> {
         rank: None,
     });
     vec![
-        (SlotCall::Claim(claim), SlotReply::Claimed(responses, released_state())),
-        (SlotCall::Confirm { term, slots: slots(2) }, SlotReply::Confirmed),
-        (SlotCall::Reconcile { served_your_slots: true, is_starting: false }, reconciled),
-        (SlotCall::Push { term, group: group(), entries: entries.into() }, SlotReply::Pushed { wants_more: true }),
+        (ControlCall::Claim(claim), ControlReply::Claimed(responses, released_state())),
+        (ControlCall::Confirm { term, slots: slots(2) }, ControlReply::Confirmed),
+        (ControlCall::Reconcile { served_your_slots: true, is_starting: false }, reconciled),
+        (
+            ControlCall::Push { term, group: group(), entries: entries.into() },
+            ControlReply::Pushed { wants_more: true },
+        ),
     ]
 }
 
@@ -98,23 +102,23 @@ fn released_state() -> ReleasedState {
     }
 }
 
-fn marks() -> Vec<(SlotCall, SlotReply)> {
+fn marks() -> Vec<(ControlCall, ControlReply)> {
     let (tag, time) = (Mark::Tag(shoes()), |number| version(number).reading());
     vec![
-        (SlotCall::Revoke { group: group(), key: key() }, SlotReply::Revoked),
-        (SlotCall::Clock, SlotReply::Clock { reading: time(1) }),
+        (ControlCall::Revoke { group: group(), key: key() }, ControlReply::Revoked),
+        (ControlCall::Clock, ControlReply::Clock { reading: time(1) }),
         (
-            SlotCall::Raise { group: group(), marks: vec![Mark::All, tag], to: time(2) },
-            SlotReply::Raised { known: time(3) },
+            ControlCall::Raise { group: group(), marks: vec![Mark::All, tag], to: time(2) },
+            ControlReply::Raised { known: time(3) },
         ),
         (
-            SlotCall::Marks { group: group(), marks: vec![(tag, time(4))], page: None },
-            SlotReply::Marks { marks: vec![(Mark::All, time(5)), (tag, time(6))], next_page: None },
+            ControlCall::Marks { group: group(), marks: vec![(tag, time(4))], page: None },
+            ControlReply::Marks { marks: vec![(Mark::All, time(5)), (tag, time(6))], next_page: None },
         ),
     ]
 }
 
-fn locks() -> Vec<(SlotCall, SlotReply)> {
+fn locks() -> Vec<(ControlCall, ControlReply)> {
     let acquire = LockCall::Acquire { name: lock_name(), token: token(), ttl: ms(500), wait: ms(300) };
     let renew = LockCall::Renew { name: lock_name(), token: token() };
     let cases = [
@@ -124,10 +128,10 @@ fn locks() -> Vec<(SlotCall, SlotReply)> {
         (renew, LockReply::Renewed(None)),
         (LockCall::Release { name: lock_name(), token: token() }, LockReply::Released(true)),
     ];
-    cases.map(|(call, reply)| (SlotCall::Lock(call), SlotReply::Lock(reply))).into()
+    cases.map(|(call, reply)| (ControlCall::Lock(call), ControlReply::Lock(reply))).into()
 }
 
-fn records() -> Vec<(SlotCall, SlotReply)> {
+fn records() -> Vec<(ControlCall, ControlReply)> {
     let record_key = || RecordKey::new(group(), key());
     let id = || record_key().at(version(1));
     let record = |change| Record { written_ms: 7, ..Record::new(id(), change) };
@@ -150,9 +154,9 @@ fn records() -> Vec<(SlotCall, SlotReply)> {
         (RecordsOp::Forget { slots: slots(2) }, RecordsReply::Done),
         (RecordsOp::RollBack { id: id() }, RecordsReply::Done),
     ];
-    let cases =
-        cases.map(|(op, reply)| (SlotCall::Records(RecordsCall { group: group(), op }), SlotReply::Records(reply)));
-    let copies = (SlotCall::Copies { view: 77, dropped: slots(3) }, SlotReply::Copies { slots: slots(4) });
+    let cases = cases
+        .map(|(op, reply)| (ControlCall::Records(RecordsCall { group: group(), op }), ControlReply::Records(reply)));
+    let copies = (ControlCall::Copies { view: 77, dropped: slots(3) }, ControlReply::Copies { slots: slots(4) });
     cases.into_iter().chain([copies]).collect()
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use larder_core::{
     Error, PeerClient, PeerService, Version,
-    claim::{SlotCall, SlotReply, SlotRequest},
+    claim::{ControlCall, ControlMessage, ControlReply},
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
     testing::peer::{deadline, get_request, write},
 };
@@ -107,13 +107,13 @@ async fn requests_match_the_recording_and_old_responses_are_understood() {
 #[tokio::test]
 async fn call_that_an_old_node_does_not_know_fails_as_invalid() {
     let recording = Recording::read();
-    let send = async |link| send_control(&link, SlotCall::Held).await;
+    let send = async |link| send_control(&link, ControlCall::Held).await;
     let (_, reply) = recording.respond(&recording.unknown_operation.response, send).await;
     assert!(matches!(&reply, Err(PeerError::Remote(error)) if error.is_invalid()), "{reply:?}");
 }
 
-async fn send_control(link: &Arc<dyn PeerClient>, call: SlotCall) -> Result<SlotReply, PeerError> {
-    link.slots(SlotRequest { from: "a".into(), incarnation: 1, call }, deadline()).await
+async fn send_control(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<ControlReply, PeerError> {
+    link.control(ControlMessage { from: "a".into(), incarnation: 1, call }, deadline()).await
 }
 
 impl Case {
@@ -153,7 +153,7 @@ impl PeerService for Case {
         Box::pin(ready(Ok(Some(*version))))
     }
 
-    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+    fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
         let (call, reply) = match self {
             Self::Control(pair) => (&pair.0, Ok(pair.1.clone())),
             Self::Rejected(call, error) => (call, Err(error.clone())),
