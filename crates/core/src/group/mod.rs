@@ -116,7 +116,7 @@ mod write;
 mod write_state;
 
 #[doc(hidden)]
-pub use self::{answer::IsReadable, insight::FailedRequests};
+pub use self::{answer::IsReadable, insight::FailedRequests, issuer::check_fill_time, scan::ScanPage};
 pub use self::{
     answer::{Answer, Outcome},
     config::{Consistency, GroupConfig, HOT_LEASE_MAX, LoadLock},
@@ -124,10 +124,9 @@ pub use self::{
     fill::{Fill, FillTicket},
     handle::Group,
     insight::{CurvePoint, HOT_KEYS_MAX, HotKey, MissRatioCurve},
-    issuer::{FILL_TIME_MAX, check_fill_time},
+    issuer::FILL_TIME_MAX,
     limits::{GET_MANY_MAX, GET_MANY_VALUES_LEN_MAX, TIMEOUT_DEFAULT},
     marks::MARKS_AT_ONCE_MAX,
-    scan::ScanPage,
     write::{INVALIDATE_MANY_MAX, WriteOptions},
 };
 pub(crate) use self::{
@@ -139,4 +138,6 @@ pub(crate) use self::{
     parts::GroupWriteMode,
     registry::{GroupRegistry, unknown_group_error},
 };
-pub use crate::message::{TIMEOUT_MAX, TicketCall, TicketOp};
+pub use crate::message::TIMEOUT_MAX;
+#[doc(hidden)]
+pub use crate::message::{TicketCall, TicketOp};

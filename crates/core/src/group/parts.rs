@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::{
     admission::{GroupAdmission, LoadCompleter},
     cache::LocalCache,
+    config::GroupSettings,
     handoff::GroupHandoff,
     host::{GroupHost, NodeHandle},
     hot::HotCopies,

@@ -24,7 +24,7 @@ pub(super) use self::{
 };
 use super::{
     answer::{Answer, FetchedValue},
-    config::Consistency,
+    config::{Consistency, GroupSettings},
     events::EventSource,
     fetch::FlightResult,
     host::GroupHost,

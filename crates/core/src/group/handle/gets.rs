@@ -84,6 +84,7 @@ impl Group {
 
     /// Returns this node's entry for `key`, even one that it may not serve. Unlike a get, this counts nothing, loads
     /// nothing and leaves the eviction order as it is.
+    #[doc(hidden)]
     #[must_use]
     pub fn inspect(&self, key: &[u8]) -> Option<Hit> {
         self.0.parts.cache.store().peek(key, self.0.parts.cache.now())
@@ -93,6 +94,7 @@ impl Group {
     /// in batches if the loader supports it.
     ///
     /// Requests are never forwarded, except by a stand-in that can reach the owner (G3).
+    #[doc(hidden)]
     #[must_use]
     pub fn serve_all(&self, requests: Vec<ReceivedGet>, protocol: Protocol) -> Vec<ServeResult> {
         self.0.paths.server.serve_all(requests, protocol)
@@ -104,6 +106,7 @@ impl Group {
     /// # Errors
     ///
     /// Fails like [`get`](Self::get). The [`Error`] should be returned to the requester.
+    #[doc(hidden)]
     pub async fn serve(&self, request: ReceivedGet, protocol: Protocol) -> Result<PeerResponse, Error> {
         self.0.paths.server.serve(request, protocol).await
     }
@@ -207,6 +210,7 @@ impl Group {
     ///   [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) if an owner does not answer. `cursor` stays valid.
     /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if an owner runs an older version, or the peer transport is
     ///   HTTP.
+    #[doc(hidden)]
     pub async fn scan(&self, cursor: u64, prefix: &[u8], count: usize, timeout: Duration) -> Result<ScanPage, Error> {
         self.0.parts.cluster.runtime().run(|| self.0.paths.scanner.scan(cursor, prefix, count, timeout)).await
     }
@@ -216,6 +220,7 @@ impl Group {
     /// # Errors
     ///
     /// As for [`scan`](Self::scan). It also times out if a handoff does not end in time.
+    #[doc(hidden)]
     pub async fn count_keys(&self, timeout: Duration) -> Result<u64, Error> {
         self.0.parts.cluster.runtime().run(|| self.0.paths.scanner.count_keys(timeout)).await
     }

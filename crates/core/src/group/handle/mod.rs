@@ -8,7 +8,7 @@ use std::{any::Any, fmt, sync::Arc, time::Duration};
 
 use super::{
     cache::LocalCache,
-    config::GroupConfig,
+    config::{GroupConfig, GroupSettings},
     edit::EditPath,
     feed::FeedState,
     fill::FillPath,
@@ -160,6 +160,7 @@ impl Group {
     }
 
     /// Returns whether the group uses strong consistency.
+    #[doc(hidden)]
     #[must_use]
     pub fn is_strong(&self) -> bool {
         self.0.parts.cache.is_strong()
@@ -167,12 +168,14 @@ impl Group {
 
     /// Returns the timeout for a request that has none of its own: [`TIMEOUT_DEFAULT`](crate::group::TIMEOUT_DEFAULT),
     /// or enough for a longer `hard_timeout`, up to [`TIMEOUT_MAX`](crate::group::TIMEOUT_MAX).
+    #[doc(hidden)]
     #[must_use]
     pub fn default_timeout(&self) -> Duration {
         self.0.parts.default_timeout
     }
 
     /// Returns whether the group has an origin.
+    #[doc(hidden)]
     #[must_use]
     pub fn has_origin(&self) -> bool {
         self.0.parts.cache.has_origin()
@@ -186,18 +189,21 @@ impl Group {
     }
 
     /// Returns whether puts and deletes are written to the origin before they are acknowledged.
+    #[doc(hidden)]
     #[must_use]
     pub fn writes_through(&self) -> bool {
         self.0.parts.origin.is_writable()
     }
 
     /// Returns whether puts and deletes are journaled first and flushed to the origin later.
+    #[doc(hidden)]
     #[must_use]
     pub fn writes_behind(&self) -> bool {
         self.0.parts.cache.writes_behind()
     }
 
     /// Scans up to `entries_max` entries and frees the expired ones. Returns how many were removed.
+    #[doc(hidden)]
     pub fn sweep(&self, entries_max: usize) -> usize {
         let now = self.0.parts.cache.now();
         self.0.parts.cache.tickets().sweep(now);

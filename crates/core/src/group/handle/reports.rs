@@ -26,6 +26,7 @@ impl Group {
     }
 
     /// Returns the number of origin requests in flight.
+    #[doc(hidden)]
     #[must_use]
     pub fn origin_in_flight(&self) -> usize {
         self.0.parts.origin.get().map_or(0, Origin::in_flight)
@@ -33,6 +34,7 @@ impl Group {
 
     /// Returns whether this node is subscribed to the origin's change feed, or `None` unless it
     /// [follows](Self::follow_feed) one. Two nodes of a healthy cluster are subscribed.
+    #[doc(hidden)]
     #[must_use]
     pub fn is_feed_connected(&self) -> Option<bool> {
         self.0.paths.feed.is_connected()
@@ -88,6 +90,7 @@ impl Group {
     }
 
     /// Counts the cached values that a caller on this node could not decode.
+    #[doc(hidden)]
     #[must_use]
     pub fn undecodable_values(&self) -> &Counter {
         &self.0.parts.counters.undecodable

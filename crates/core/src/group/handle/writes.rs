@@ -104,6 +104,7 @@ impl Group {
     /// # Errors
     ///
     /// As for [`put`](Self::put); [`ErrorKind::OwnerUnreachable`] also if this node isn't the owner.
+    #[doc(hidden)]
     pub async fn serve_write(&self, write: PeerWrite, protocol: Protocol) -> Result<Version, Error> {
         self.0.paths.writes.serve_write(write, protocol).await
     }
@@ -115,6 +116,7 @@ impl Group {
     ///
     /// As for [`put`](Self::put), or the editor's own. [`ErrorKind::Invalid`] if the group has an origin or this node
     /// lacks the editor. Only after [`ErrorKind::Indeterminate`] may the key have changed.
+    #[doc(hidden)]
     pub async fn edit(&self, key: &Key, editor: &str, steps: Bytes, timeout: Duration) -> Result<Bytes, Error> {
         self.0.paths.edits.edit(key, editor, steps, timeout).await
     }
@@ -124,7 +126,7 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// As for [`edit`](Self::edit), and [`ErrorKind::Invalid`] if the value is no counter or the sum overflows.
+    /// As for [`set_ttl`](Self::set_ttl), and [`ErrorKind::Invalid`] if the value is no counter or the sum overflows.
     pub async fn increment(
         &self,
         key: &Key,
@@ -140,7 +142,7 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// As for [`edit`](Self::edit).
+    /// As for [`put`](Self::put), and [`ErrorKind::Invalid`] if the group has an origin.
     pub async fn set_ttl(&self, key: &Key, ttl: Option<Duration>, timeout: Duration) -> Result<bool, Error> {
         Ok(SetTtl::has_found(&self.edit(key, SetTtl.name(), SetTtl::steps(ttl), timeout).await?))
     }
@@ -194,6 +196,7 @@ impl Group {
     ///
     /// If this node was paused, it also checks here whether a peer has taken over its keys (A1). So choose the writes
     /// to flush only after acquiring the permit. A node gets none without a quorum, or once it has stopped.
+    #[doc(hidden)]
     pub fn origin_turn(&self) -> BoxFuture<'static, Box<dyn Any + Send>> {
         self.0.paths.flushes.origin_turn()
     }
@@ -204,6 +207,7 @@ impl Group {
     /// # Errors
     ///
     /// Returns an [`Error`] if the outcomes did not reach enough disks. The caller must report them again.
+    #[doc(hidden)]
     pub async fn flushed(&self, settlements: Vec<Settlement>) -> Result<(), Error> {
         self.0.paths.flushes.settle(settlements).await
     }

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::RwLock;
 
 use self::{late_groups::LateGroups, weak::WeakGroup};
-use super::handle::Group;
+use super::{config::GroupSettings, handle::Group};
 use crate::{
     Error, ErrorKind, Moment,
     cluster::Cluster,
