@@ -8,17 +8,17 @@
 
 use std::{
     fs,
-    io::{BufRead, BufReader, Read, Write},
+    io::{Read, Write},
     net::{SocketAddr, TcpStream},
     path::Path,
-    process::{Command, Stdio},
+    process::Command,
     sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
 use larder_bench::Scaled;
-use larder_testkit::child::KillOnDrop;
+use larder_testkit::daemon::{Daemon, FREE_PORTS, larder};
 use rustix::process::{Resource, Rlimit, getrlimit, nice, setrlimit};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned,
@@ -57,7 +57,7 @@ fn pin_thread(core: &str) {
 
 fn measure(layout: &str, clients_core: Option<&str>) {
     let dir = tempfile::tempdir().unwrap();
-    let daemon = Daemon::start(dir.path());
+    let daemon = TlsNode::start(dir.path());
     let mut prober = daemon.connect();
     let put = daemon.request("PUT", &format!("Content-Length: {}\r\n\r\n{VALUE}", VALUE.len()));
     exchange(&mut prober, &put, "\r\n\r\n");
@@ -120,32 +120,26 @@ fn exchange(stream: &mut (impl Read + Write), request: &str, end: &str) {
     }
 }
 
-/// A `larder serve` process with a certificate and a token, killed on drop.
-struct Daemon {
-    _process: KillOnDrop,
+/// A daemon with a certificate and a token, and what its clients need.
+struct TlsNode {
+    _daemon: Daemon,
     address: SocketAddr,
     tls: Arc<ClientConfig>,
     token: String,
 }
 
-impl Daemon {
+impl TlsNode {
     fn start(dir: &Path) -> Self {
-        let larder = |line: &str| {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_larder"));
-            command.args(line.split(' ')).current_dir(dir);
-            command
-        };
+        let output = |line: &str| larder().args(line.split(' ')).current_dir(dir).output().unwrap().stdout;
         let commands = ["cert ca", "cert node a --host 127.0.0.1", "cert token web --may read,write"];
-        fs::write(dir.join("a.toml"), commands.map(|line| larder(line).output().unwrap().stdout).concat()).unwrap();
+        let config = FREE_PORTS.to_owned() + str::from_utf8(&commands.map(output).concat()).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(dir.join("ca.pem")).unwrap()).unwrap();
         let tls = Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
         let token = fs::read_to_string(dir.join("web.token")).unwrap().trim().to_owned();
-        let serve = "serve --config a.toml --log error --listen 127.0.0.1:0 --peer 127.0.0.1:0 --admin 127.0.0.1:0";
-        let mut process = larder(serve).stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let address = lines.find_map(|line| line.ok()?.split_once("https://")?.1.parse().ok());
-        Self { _process: KillOnDrop(process), address: address.unwrap(), tls, token }
+        let daemon = Daemon::serve(&mut larder(), &config, &["--log", "error"]).listening();
+        let daemon = tokio::runtime::Runtime::new().unwrap().block_on(daemon);
+        Self { address: daemon.client_address, _daemon: daemon, tls, token }
     }
 
     fn request(&self, method: &str, rest: &str) -> String {

@@ -1,6 +1,6 @@
 //! Compares Larder's lock backends with using the same services directly through `etcdctl lock` and `redis-cli`.
 //!
-//! Run `cargo xtask bench locks`, or `cargo bench --package larder-server --bench locks -- SERVICE…` to choose among
+//! Run `cargo xtask bench locks`, or `cargo xtask bench locks SERVICE…` to choose among
 //! `cluster`, `etcd`, `consul` and `redis`. A "turn" is one acquire followed immediately by a release. All variants use
 //! the same server and number of contenders. They run interleaved, and the results combine all rounds. Variants marked
 //! `*` spawn a process per turn, which dominates their time.
@@ -9,7 +9,6 @@
 
 use std::{
     env,
-    io::{BufRead, BufReader},
     process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -25,11 +24,11 @@ use larder::{
 };
 use larder_bench::Scaled;
 use larder_testkit::{
-    child::KillOnDrop,
+    daemon::{Daemon, FREE_PORTS, larder},
     needs::is_available,
+    poll::poll_until,
     servers::{ConsulServer, EtcdServer, RedisServer, Server},
 };
-use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 const ROUNDS: Scaled<usize> = Scaled::new(5, 1);
@@ -66,36 +65,36 @@ fn main() {
     }
 }
 
-fn cluster(_runtime: &Runtime) {
-    let daemon = Daemon::start("");
-    compare("cluster, one node", &[daemon.cli_variant()]);
+fn cluster(runtime: &Runtime) {
+    let daemon = start_daemon(runtime, "");
+    compare("cluster, one node", &[cli_variant(&daemon)]);
 }
 
 fn etcd(runtime: &Runtime) {
     let server = EtcdServer::start();
     let url = server.url();
-    let daemon = Daemon::start(&format!("locks = \"etcd\"\netcd = [{url:?}]"));
+    let daemon = start_daemon(runtime, &format!("locks = \"etcd\"\netcd = [{url:?}]"));
     let service = EtcdLocks::new(EtcdConfig::new([url.clone()]), SystemClock, 1).unwrap();
     let etcdctl = move || {
         let mut command = Command::new("etcdctl");
         run_to_completion(command.env("ETCDCTL_API", "3").args(["--endpoints", &url, "lock", "plain", "true"]));
     };
     let plain = Variant { name: "etcdctl lock *", cycle: Box::new(etcdctl) };
-    compare("etcd", &[library_variant(runtime, Locks::new(service, SystemClock)), daemon.cli_variant(), plain]);
+    compare("etcd", &[library_variant(runtime, Locks::new(service, SystemClock)), cli_variant(&daemon), plain]);
 }
 
 fn consul(runtime: &Runtime) {
     let server = ConsulServer::start();
     let url = server.url();
-    let daemon = Daemon::start(&format!("locks = \"consul\"\nconsul = {url:?}"));
+    let daemon = start_daemon(runtime, &format!("locks = \"consul\"\nconsul = {url:?}"));
     let service = ConsulLocks::new(ConsulConfig::new(url), CONSUL_SESSION_TTL_MIN, SystemClock, 1).unwrap();
-    compare("Consul", &[library_variant(runtime, Locks::new(service, SystemClock)), daemon.cli_variant()]);
+    compare("Consul", &[library_variant(runtime, Locks::new(service, SystemClock)), cli_variant(&daemon)]);
 }
 
 fn redis(runtime: &Runtime) {
     let server = RedisServer::start();
     let url = server.url();
-    let daemon = Daemon::start(&format!("locks = \"redis\"\nredis = {url:?}"));
+    let daemon = start_daemon(runtime, &format!("locks = \"redis\"\nredis = {url:?}"));
     let _guard = runtime.enter();
     let service = RedisLocks::new(RedisConfig::new(url), SystemClock, 1).unwrap();
     let cli = format!("redis-cli -h {} -p {}", server.address().ip(), server.address().port());
@@ -109,7 +108,7 @@ fn redis(runtime: &Runtime) {
     };
     compare(
         "Redis, each write synced",
-        &[library_variant(runtime, Locks::new(service, SystemClock)), daemon.cli_variant(), plain],
+        &[library_variant(runtime, Locks::new(service, SystemClock)), cli_variant(&daemon), plain],
     );
 }
 
@@ -124,46 +123,24 @@ fn library_variant(runtime: &Runtime, locks: Locks) -> Variant<'_> {
     Variant { name: "guards", cycle: Box::new(cycle) }
 }
 
-/// A daemon configured with one of the lock backends.
-struct Daemon {
-    _child: KillOnDrop,
-    clients: String,
-    _dir: TempDir,
+/// Starts a daemon with the given `[cluster]` settings, and waits until its lock backend grants locks.
+fn start_daemon(runtime: &Runtime, cluster: &str) -> Daemon {
+    runtime.block_on(async {
+        let daemon = Daemon::start(&format!("{FREE_PORTS}data_dir = 'data'\n[cluster]\n{cluster}")).await;
+        poll_until(START_TIME_MAX, "the first lock", async || lock(&daemon, "0s").status().unwrap().success()).await;
+        daemon
+    })
 }
 
-impl Daemon {
-    fn start(cluster: &str) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_larder"));
-        command.args(["serve", "--listen", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
-        for line in cluster.lines() {
-            command.args(["--set", &format!("cluster.{}", line.replace(" = ", "="))]);
-        }
-        let dir = tempfile::tempdir().unwrap();
-        command.args(["--set", &format!("node.data_dir={}", dir.path().display())]);
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let clients =
-            lines.map(Result::unwrap).find_map(|line| Some(line.trim().strip_prefix("clients")?.trim().to_owned()));
-        let daemon = Self { _child: KillOnDrop(child), clients: clients.unwrap(), _dir: dir };
-        // The lock backend may still be starting.
-        let deadline = Instant::now() + START_TIME_MAX;
-        while !daemon.lock(&["--wait", "0s"]).status().unwrap().success() {
-            assert!(Instant::now() < deadline, "timed out acquiring the first lock");
-            thread::sleep(Duration::from_millis(50));
-        }
-        daemon
-    }
+fn lock(daemon: &Daemon, wait: &str) -> Command {
+    let mut command = larder();
+    command.args(["lock", NAME, "--node", &daemon.client_address.to_string(), "--wait", wait, "--", "true"]);
+    command.stderr(Stdio::null());
+    command
+}
 
-    fn lock(&self, flags: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_larder"));
-        command.args(["lock", NAME, "--node", &self.clients]).args(flags).args(["--", "true"]);
-        command.stdin(Stdio::null()).stderr(Stdio::null());
-        command
-    }
-
-    fn cli_variant(&self) -> Variant<'_> {
-        Variant { name: "larder lock *", cycle: Box::new(|| run_to_completion(&mut self.lock(&["--wait", "60s"]))) }
-    }
+fn cli_variant(daemon: &Daemon) -> Variant<'_> {
+    Variant { name: "larder lock *", cycle: Box::new(|| run_to_completion(&mut lock(daemon, "60s"))) }
 }
 
 fn run_to_completion(command: &mut Command) {

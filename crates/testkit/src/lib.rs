@@ -1,4 +1,5 @@
-//! What the tests and benchmarks of several crates share: real servers, a faulty network, certificates and clients.
+//! What the tests and benchmarks of several crates share: daemons, real servers, a faulty network, certificates and
+//! clients.
 //!
 //! This crate is not published. The fakes and contract suites of the core's own traits are in
 //! [`larder_core::testing`], where the core's unit tests and implementors of those traits can use them.
@@ -9,6 +10,7 @@
 pub mod certificates;
 pub mod child;
 pub mod clock;
+pub mod daemon;
 pub mod env;
 pub mod http;
 pub mod isolation;

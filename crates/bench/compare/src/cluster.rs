@@ -1,11 +1,17 @@
 //! A cluster of processes with changing membership: either Larder daemons that gossip, or golang/groupcache nodes with
 //! explicit peer lists.
 
-use std::{net::SocketAddr, path::Path, process::Command};
+use std::{
+    fs,
+    net::SocketAddr,
+    path::Path,
+    process::{Command, Stdio},
+};
 
 use larder_bench::Scaled;
 use larder_core::placement::GroupcacheRing;
 use larder_testkit::{
+    daemon::{Daemon, command_for},
     http::{
         client::{self, GROUP, get},
         moves::owners,
@@ -13,12 +19,11 @@ use larder_testkit::{
     },
     servers::go,
 };
-use rustix::process::Signal;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use crate::{
-    clock::wait_until,
+    clock::{WAIT_MAX, wait_until},
     process::{BenchResult, Process},
 };
 
@@ -56,15 +61,37 @@ struct Node {
     client_address: SocketAddr,
     /// A daemon's gossip address, or a Go node's URL.
     address: String,
-    /// Go nodes have none.
-    admin_address: Option<SocketAddr>,
-    process: Process,
+    process: NodeProcess,
 }
 
+enum NodeProcess {
+    Daemon(Daemon),
+    Go(Process),
+}
+
+impl Node {
+    fn daemon(&self) -> Option<&Daemon> {
+        match &self.process {
+            NodeProcess::Daemon(daemon) => Some(daemon),
+            NodeProcess::Go(_) => None,
+        }
+    }
+
+    fn process_id(&self) -> u32 {
+        match &self.process {
+            NodeProcess::Daemon(daemon) => daemon.pid().as_raw_nonzero().get().cast_unsigned(),
+            NodeProcess::Go(process) => process.id(),
+        }
+    }
+}
+
+/// Dropping a node kills it. A [`Daemon`] does so by itself.
 impl Drop for Node {
     fn drop(&mut self) {
-        // If the kill fails, the process has exited already or will when its stdin closes.
-        let _killed = self.process.kill();
+        if let NodeProcess::Go(process) = &mut self.process {
+            // If the kill fails, the process has exited already or will when its stdin closes.
+            let _killed = process.kill();
+        }
     }
 }
 
@@ -92,24 +119,17 @@ impl<'a> Cluster<'a> {
     }
 
     pub(crate) fn process_ids(&self) -> Vec<u32> {
-        self.nodes.iter().map(|node| node.process.id()).collect()
+        self.nodes.iter().map(Node::process_id).collect()
     }
 
     /// Waits until every daemon has claimed its slots.
-    pub(crate) fn wait_until_ready(&self) -> BenchResult<()> {
-        let is_ready = |admin: SocketAddr| {
-            self.runtime.block_on(client::send_request(admin, get("/readyz"))).is_ok_and(|it| it.status == 200)
-        };
-        wait_until("the nodes to be ready", || self.nodes.iter().filter_map(|node| node.admin_address).all(is_ready))
+    pub(crate) fn wait_until_ready(&self) {
+        self.nodes.iter().filter_map(Node::daemon).for_each(|daemon| self.runtime.block_on(daemon.wait_until_ready()));
     }
 
     /// Returns the sum of a metric over its labels, on the oldest node.
     pub(crate) fn metric(&self, name: &str) -> BenchResult<f64> {
-        let admin = self.nodes[0].admin_address.ok_or("only daemons have metrics")?;
-        let page = self.runtime.block_on(client::send_request(admin, get("/metrics"))).map_err(|it| it.to_string())?;
-        let samples =
-            page.text().lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' '));
-        Ok(samples.map(|(_, value)| value.parse::<f64>()).sum::<Result<f64, _>>()?)
+        Ok(self.runtime.block_on(self.nodes[0].daemon().ok_or("only daemons have metrics")?.metric(name)) as f64)
     }
 
     /// Returns the function that maps a key to its request path.
@@ -135,9 +155,8 @@ impl<'a> Cluster<'a> {
 
     /// Kills the last node.
     pub(crate) fn crash(&mut self, traffic: &Traffic) -> BenchResult<()> {
-        let mut node = self.nodes.pop().ok_or("no node is left")?;
-        node.process.kill()?;
-        traffic.remove_node(node.client_address);
+        let address = self.nodes.pop().ok_or("no node is left")?.client_address;
+        traffic.remove_node(address);
         self.sync_members()
     }
 
@@ -187,18 +206,18 @@ impl<'a> Cluster<'a> {
         mut node: Node,
         turn_away: impl FnOnce(SocketAddr) -> BenchResult<()>,
     ) -> BenchResult<()> {
-        match self.kind {
-            ClusterKind::Larder { .. } => {
-                node.process.stop(Signal::TERM)?;
+        match &mut node.process {
+            NodeProcess::Daemon(daemon) => {
+                self.runtime.block_on(daemon.stop_within(WAIT_MAX));
                 turn_away(node.client_address)?;
                 self.sync_members()
             }
             // A Go node can't announce its departure. Update its peers, then the clients, and kill it once its requests
             // have finished.
-            ClusterKind::Groupcache => {
+            NodeProcess::Go(process) => {
                 self.sync_members()?;
                 turn_away(node.client_address)?;
-                node.process.kill()
+                process.kill()
             }
         }
     }
@@ -214,14 +233,16 @@ impl<'a> Cluster<'a> {
                 let mut process = Process::start(command.args(["-origin", &self.origin, "-listen", listen]))?;
                 let address = process.read_line()?;
                 let client_address = address.trim_start_matches("http://").parse()?;
-                Ok(Node { name: name.to_owned(), client_address, address, admin_address: None, process })
+                Ok(Node { name: name.to_owned(), client_address, address, process: NodeProcess::Go(process) })
             }
         }
     }
 
     fn start_daemon(&self, name: &str, listen: &str, warms: bool) -> BenchResult<Node> {
         let any = "127.0.0.1:0";
-        let mut command = Command::new(self.larder);
+        // The daemon runs in a directory of its own.
+        let larder = fs::canonicalize(self.larder).map_err(|error| format!("{}: {error}", self.larder.display()))?;
+        let mut command = command_for(&larder);
         command.args(["serve", "--listen", listen, "--peer", any, "--admin", any]).env("LARDER_LOG", "error");
         let url = format!("{}{{key}}", self.origin);
         for (key, value) in [
@@ -240,22 +261,9 @@ impl<'a> Cluster<'a> {
         for other in &self.nodes {
             command.args(["--join", &other.address]);
         }
-        let mut process = Process::start(&mut command)?;
-        let (mut client_address, mut address) = (None, None);
-        let admin_address = loop {
-            let line = process.read_line()?;
-            let Some((listener, at)) = line.trim().split_once(' ') else { continue };
-            let at = at.trim().trim_start_matches("http://");
-            match listener {
-                "clients" => client_address = Some(at.parse()?),
-                "gossip" => address = Some(at.to_owned()),
-                // The admin address is printed last.
-                "admin" => break Some(at.parse()?),
-                _ => {}
-            }
-        };
-        let (client_address, address) = (client_address.ok_or("no clients")?, address.ok_or("no gossip")?);
-        Ok(Node { name: name.to_owned(), client_address, address, admin_address, process })
+        let daemon = self.runtime.block_on(Daemon::spawn(&mut command, Some(Stdio::inherit())).listening());
+        let (client_address, address) = (daemon.client_address, daemon.gossip_address.ok_or("no gossip")?.to_string());
+        Ok(Node { name: name.to_owned(), client_address, address, process: NodeProcess::Daemon(daemon) })
     }
 
     /// Brings every node's member list up to date: waits for daemons to converge, or sends Go nodes the list.
@@ -266,7 +274,9 @@ impl<'a> Cluster<'a> {
                 let list = self.nodes.iter().map(|node| node.address.as_str()).collect::<Vec<_>>().join(" ");
                 // Update the newest node first, because it only serves once it has a list.
                 for node in self.nodes.iter_mut().rev() {
-                    node.process.request(&list)?;
+                    if let NodeProcess::Go(process) = &mut node.process {
+                        process.request(&list)?;
+                    }
                 }
             }
         }

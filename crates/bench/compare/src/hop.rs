@@ -140,7 +140,7 @@ impl Bench<'_> {
         let kind = ClusterKind::Larder { warms: true };
         let cluster =
             Cluster::start(kind, &self.options.larder, NODE_SIZE, self.runtime, self.origin.url(), nodes.into())?;
-        cluster.wait_until_ready()?;
+        cluster.wait_until_ready();
         self.check_values(cluster.client_addresses()[0], &self.keys)?;
         Ok(cluster)
     }

@@ -2,19 +2,19 @@
 
 use std::{
     net::SocketAddr,
-    ops::{Index, IndexMut},
+    ops::{Deref, DerefMut},
     path::Path,
 };
 
 use futures_util::future::join_all;
 use larder_testkit::{
+    daemon::Daemon,
     http::client::{GROUP, get},
     loopback::ReservedPort,
 };
 
 use crate::{
-    gossip::{gossip_config, wait_for_members},
-    process::Daemon,
+    gossip::{gossip_config, wait_for_members, wait_until_settled},
     support::gossip_relays::GossipRelays,
 };
 
@@ -46,15 +46,20 @@ macro_rules! over_each_transport {
 }
 pub(crate) use over_each_transport;
 
-/// Daemons named `a`, `b`, `c` and so on.
+/// Daemons named `a`, `b`, `c` and so on, which keep their addresses across restarts.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Daemon>,
-    configs: Vec<String>,
-    ports: Vec<ReservedPort>,
-    /// The client ports of static gRPC nodes, which tests still call after a node has stopped.
-    _client_ports: Vec<ReservedPort>,
+    pub(crate) configs: Vec<String>,
+    /// The ports of static nodes, which tests still call after a node has stopped.
+    ports: Vec<NodePorts>,
     /// The gossip relays, if the cluster uses gossip.
     pub(crate) relays: Option<GossipRelays>,
+}
+
+struct NodePorts {
+    member: ReservedPort,
+    client: ReservedPort,
+    admin: ReservedPort,
 }
 
 impl Cluster {
@@ -67,7 +72,7 @@ impl Cluster {
     /// Starts `len` nodes, each with its own data directory under `data`.
     pub(crate) async fn with_data(transport: TransportKind, len: usize, groups: &str, data: &Path) -> Self {
         let list = &"abcdefgh"[..len];
-        Self::start_static(transport, &vec![list; len], groups, Some(data), &[]).await
+        Self::configure_static(transport, &vec![list; len], "", groups, Some(data)).launch(&[]).await
     }
 
     /// Starts one node per entry of `lists`. Each entry is that node's member list, one letter per member.
@@ -77,53 +82,61 @@ impl Cluster {
 
     /// Like `with_member_lists`, and passes `flags` on the first start.
     pub(crate) async fn with_flags(transport: TransportKind, lists: &[&str], groups: &str, flags: &[&str]) -> Self {
-        Self::start_static(transport, lists, groups, None, flags).await
+        Self::configure_static(transport, lists, "", groups, None).launch(flags).await
     }
 
-    /// Like `with_flags`, and gives each node its own data directory under `data`.
-    pub(crate) async fn start_static(
+    /// Starts `len` gossip nodes, each with its own data directory under `data`, and waits until their views agree.
+    pub(crate) async fn with_gossip(len: usize, groups: &str, data: &Path) -> Self {
+        let cluster = Self::configure_gossip(len, groups, data).await.launch(&[]).await;
+        cluster.wait_for_view(&Vec::from_iter(0..len)).await;
+        wait_until_settled(&Vec::from_iter(&cluster.nodes)).await;
+        cluster
+    }
+
+    /// Configures static nodes without starting them. `node` holds extra lines for the `[node]` section.
+    pub(crate) fn configure_static(
         transport: TransportKind,
         lists: &[&str],
+        node: &str,
         groups: &str,
         data: Option<&Path>,
-        flags: &[&str],
     ) -> Self {
-        let ports: Vec<ReservedPort> = lists.iter().map(|_| ReservedPort::reserve()).collect();
-        let client_ports: Vec<ReservedPort> = lists.iter().map(|_| ReservedPort::reserve()).collect();
+        let reserve = ReservedPort::reserve;
+        let ports =
+            Vec::from_iter(lists.iter().map(|_| NodePorts { member: reserve(), client: reserve(), admin: reserve() }));
         let config = |(index, list): (usize, &&str)| {
-            let (name, address, members) = (name(index), ports[index].address(), members_line(&ports, list));
+            let NodePorts { member, client, admin } = &ports[index];
+            let (name, member, admin, members) =
+                (name(index), member.address(), admin.address(), members_line(&ports, list));
             let listeners = match transport {
-                TransportKind::Grpc => format!("listen = \"{}\"\npeer = \"{address}\"", client_ports[index].address()),
-                TransportKind::Http => format!("listen = \"{address}\"\npeer = \"127.0.0.1:0\"\ntransport = \"http\""),
+                TransportKind::Grpc => format!("listen = \"{}\"\npeer = \"{member}\"", client.address()),
+                TransportKind::Http => format!("listen = \"{member}\"\npeer = \"127.0.0.1:0\"\ntransport = \"http\""),
             };
             let data = data.map(|data| format!("data_dir = {:?}\n", data.join(name.to_string()))).unwrap_or_default();
             format!(
-                "[node]\nname = \"{name}\"\nadmin = \"127.0.0.1:0\"\n{data}{listeners}\n\
+                "[node]\nname = \"{name}\"\nadmin = \"{admin}\"\n{data}{node}{listeners}\n\
                  [cluster]\ndiscovery = \"static\"\n{members}\n{groups}"
             )
         };
-        let configs: Vec<String> = lists.iter().enumerate().map(config).collect();
-        let nodes = join_all(configs.iter().map(|config| Daemon::start_with_flags(config, flags))).await;
-        Self { nodes, configs, ports, _client_ports: client_ports, relays: None }
+        Self { nodes: Vec::new(), configs: lists.iter().enumerate().map(config).collect(), ports, relays: None }
     }
 
-    /// Starts `len` gossip nodes, each with its own data directory under `data`, and waits until their views agree. A
-    /// node keeps its gossip address across restarts.
-    pub(crate) async fn with_gossip(len: usize, groups: &str, data: &Path) -> Self {
+    /// Configures gossip nodes without starting them.
+    pub(crate) async fn configure_gossip(len: usize, groups: &str, data: &Path) -> Self {
         let relays = GossipRelays::start(u8::try_from(len).unwrap()).await;
         let seeds: Vec<SocketAddr> = (0..len).map(|index| relays.advertised(index)).collect();
         let config = |index| {
-            let (name, host) = (name(index).to_string(), relays.advertised(index).ip());
-            let listeners = format!("advertise = \"{host}\"\nlisten = \"{host}:0\"\npeer = \"{host}:0\"");
-            let node = format!("{listeners}\ndata_dir = {:?}", data.join(&name));
+            let name = name(index).to_string();
+            let node = format!("{}\ndata_dir = {:?}", relays.listeners(index), data.join(&name));
             gossip_config(&name, &node, &relays.bind_address(index).to_string(), &seeds, groups)
         };
-        let configs: Vec<String> = (0..len).map(config).collect();
-        let nodes = join_all(configs.iter().map(|config| Daemon::start(config))).await;
-        let cluster = Self { nodes, configs, ports: Vec::new(), _client_ports: Vec::new(), relays: Some(relays) };
-        cluster.wait_for_view(&(0..len).collect::<Vec<_>>()).await;
-        crate::gossip::wait_until_settled(&cluster.nodes.iter().collect::<Vec<_>>()).await;
-        cluster
+        Self { nodes: Vec::new(), configs: (0..len).map(config).collect(), ports: Vec::new(), relays: Some(relays) }
+    }
+
+    /// Starts all nodes together with `flags`, and waits until they are ready.
+    pub(crate) async fn launch(mut self, flags: &[&str]) -> Self {
+        self.nodes = join_all(self.configs.iter().map(|config| Daemon::start_with_flags(config, flags))).await;
+        self
     }
 
     /// Waits until the view of each given node contains exactly the given nodes.
@@ -200,24 +213,24 @@ impl Cluster {
     }
 }
 
-impl Index<usize> for Cluster {
-    type Output = Daemon;
+impl Deref for Cluster {
+    type Target = [Daemon];
 
-    fn index(&self, index: usize) -> &Daemon {
-        &self.nodes[index]
+    fn deref(&self) -> &[Daemon] {
+        &self.nodes
     }
 }
 
-impl IndexMut<usize> for Cluster {
-    fn index_mut(&mut self, index: usize) -> &mut Daemon {
-        &mut self.nodes[index]
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut [Daemon] {
+        &mut self.nodes
     }
 }
 
-/// Formats the `members_line` line of a configuration file.
-fn members_line(ports: &[ReservedPort], list: &str) -> String {
+/// Formats the `members` line of a configuration file.
+fn members_line(ports: &[NodePorts], list: &str) -> String {
     let members = list.bytes().map(|letter| {
-        let address = ports[usize::from(letter - b'a')].address();
+        let address = ports[usize::from(letter - b'a')].member.address();
         format!("{}={address}", char::from(letter))
     });
     format!("members = {:?}", members.collect::<Vec<_>>())

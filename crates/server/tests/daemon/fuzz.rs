@@ -6,14 +6,11 @@
 use std::{net::SocketAddr, time::Duration};
 
 use fastrand::Rng;
-use larder_testkit::http::client::get;
+use larder_testkit::{daemon::Daemon, http::client::get};
 
-use crate::{
-    process::Daemon,
-    support::{
-        malformed_requests::{Script, generate_script, run_rounds},
-        raw_response::RawResponse,
-    },
+use crate::support::{
+    malformed_requests::{Script, generate_script, run_rounds},
+    raw_response::RawResponse,
 };
 
 const ROUNDS: u64 = 600;

@@ -3,9 +3,11 @@
 use std::{net::SocketAddr, time::Duration};
 
 use larder_testkit::{
+    daemon::{Daemon, larder},
     http::{
         client::{get, get_key, origin_value, within},
         origin::Origin,
+        traffic::Traffic,
     },
     loopback::ReservedPort,
     poll::{POLL_INTERVAL, poll_until},
@@ -14,16 +16,15 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    process::{Daemon, larder},
-    support::{background_gets::BackgroundGets, gossip_relays::GossipRelays},
-};
+use crate::support::gossip_relays::GossipRelays;
 
 /// How long a membership change may take to spread on a busy machine.
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long it may take all nodes to detect a crash.
 const CRASH_TIME_MAX: Duration = Duration::from_secs(5);
+
+pub(crate) const NAMES: [&str; 3] = ["a", "b", "c"];
 
 const KEYS_LEN: usize = 60;
 
@@ -39,6 +40,16 @@ async fn join(name: &str, others: &[&Daemon], origin: &Origin) -> Daemon {
 pub(crate) async fn join_with(name: &str, others: &[&Daemon], groups: &str) -> Daemon {
     let seeds: Vec<SocketAddr> = others.iter().map(|other| other.gossip_address.unwrap()).collect();
     Daemon::start(&gossip_config(name, EPHEMERAL_LISTENERS, "127.0.0.1:0", &seeds, groups)).await
+}
+
+/// Starts the nodes `a`, `b` and `c` in turn, and waits until their views agree and their slots are claimed.
+pub(crate) async fn start_three_nodes(groups: &str) -> [Daemon; 3] {
+    let a = join_with("a", &[], groups).await;
+    let b = join_with("b", &[&a], groups).await;
+    let c = join_with("c", &[&a], groups).await;
+    wait_for_members(&[&a, &b, &c], &NAMES).await;
+    wait_until_settled(&[&a, &b, &c]).await;
+    [a, b, c]
 }
 
 /// Starts the first node of a new cluster.
@@ -138,11 +149,7 @@ pub(crate) async fn get_all_keys(nodes: &[&Daemon]) -> usize {
 #[tokio::test]
 async fn gossip_nodes_share_the_keys_and_rebalance_on_join() {
     let origin = Origin::start().await;
-    let a = join("a", &[], &origin).await;
-    let b = join("b", &[&a], &origin).await;
-    let c = join("c", &[&a], &origin).await;
-    wait_for_members(&[&a, &b, &c], &["a", "b", "c"]).await;
-    wait_until_settled(&[&a, &b, &c]).await;
+    let [a, b, c] = start_three_nodes(&origin.group("")).await;
     assert_eq!(get_all_keys(&[&a, &b, &c]).await, 0);
     assert!(keys().all(|key| origin.loads(key) == 1), "each key has one owner");
     // Join through a different seed than the others did.
@@ -157,10 +164,7 @@ async fn gossip_nodes_share_the_keys_and_rebalance_on_join() {
 #[ignore = "needs an idle machine"]
 async fn killed_node_is_removed_from_all_views_and_no_get_fails() {
     let origin = Origin::start().await;
-    let a = join("a", &[], &origin).await;
-    let b = join("b", &[&a], &origin).await;
-    let mut c = join("c", &[&a], &origin).await;
-    wait_for_members(&[&a, &b, &c], &["a", "b", "c"]).await;
+    let [a, b, mut c] = start_three_nodes(&origin.group("")).await;
     get_all_keys(&[&a, &b, &c]).await;
     c.kill();
     let nodes = [&a, &b];
@@ -187,26 +191,6 @@ async fn terminated_node_announces_its_departure() {
     );
     assert_eq!(b.exit_code().await, Some(0));
     assert_eq!(get_all_keys(&[&a]).await, 0);
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine"]
-async fn short_pause_is_tolerated_and_node_rejoins_after_a_long_one() {
-    let origin = Origin::start().await;
-    let a = join("a", &[], &origin).await;
-    let b = join("b", &[&a], &origin).await;
-    wait_for_members(&[&a, &b], &["a", "b"]).await;
-    let changes = a.metric("larder_view_changes_total").await;
-    b.signal(Signal::STOP);
-    // The duration of the simulated pause.
-    sleep(Duration::from_secs(2)).await;
-    b.signal(Signal::CONT);
-    wait_for_members(&[&a, &b], &["a", "b"]).await;
-    assert_eq!(a.metric("larder_view_changes_total").await, changes);
-    b.signal(Signal::STOP);
-    wait_for_members(&[&a], &["a"]).await;
-    b.signal(Signal::CONT);
-    wait_for_members(&[&a, &b], &["a", "b"]).await;
 }
 
 #[tokio::test]
@@ -253,15 +237,14 @@ async fn both_sides_of_a_partition_serve_and_converge_after_healing() {
     let relays = GossipRelays::start(4).await;
     let mut nodes = Vec::new();
     for (index, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
-        let host = relays.advertised(index).ip();
-        let node = format!("advertise = \"{host}\"\nlisten = \"{host}:0\"\npeer = \"{host}:0\"");
         let seeds = [0, 2].map(|index| relays.advertised(index));
-        nodes.push(start(name, &node, &relays.bind_address(index).to_string(), &seeds, &origin.group("")).await);
+        let gossip = relays.bind_address(index).to_string();
+        nodes.push(start(name, &relays.listeners(index), &gossip, &seeds, &origin.group("")).await);
     }
     let all: Vec<&Daemon> = nodes.iter().collect();
     wait_for_members(&all, &["a", "b", "c", "d"]).await;
     assert_eq!(get_all_keys(&all).await, 0);
-    let load = BackgroundGets::start(&all, keys());
+    let load = Traffic::with_new_keys(&all, keys(), &origin);
     let (one, other) = all.split_at(2);
     relays.partition();
     tokio::join!(wait_for_members(one, &["a", "b"]), wait_for_members(other, &["c", "d"]));
@@ -271,6 +254,6 @@ async fn both_sides_of_a_partition_serve_and_converge_after_healing() {
     let healed = wait_for_members(&all, &["a", "b", "c", "d"]).await;
     assert!(healed <= HEAL_TIME_MAX, "it took {healed:?}");
     assert_eq!(get_all_keys(&all).await, 0);
-    let report = load.finish().await;
-    assert!(report.failed.is_empty() && report.keys.len() > 100, "{:?} of {}", report.failed, report.keys.len());
+    load.stop().await.assert_undisturbed();
+    assert!(origin.loads_by_key().len() > 100, "too few keys were requested");
 }

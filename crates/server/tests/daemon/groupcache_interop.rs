@@ -1,6 +1,7 @@
 //! Daemons that share a hash ring with golang/groupcache nodes.
 
 use larder_testkit::{
+    daemon::Daemon,
     http::{
         client::{GROUP, get, get_key, origin_value},
         origin::Origin,
@@ -8,8 +9,6 @@ use larder_testkit::{
     loopback::ReservedPort,
     servers::go::GoNode,
 };
-
-use crate::process::Daemon;
 
 /// Two Go nodes and some daemons that share an origin.
 struct MixedCluster {

@@ -4,7 +4,6 @@
 
 mod behind;
 mod changes;
-mod churn;
 mod cluster;
 mod commands;
 mod console;
@@ -20,9 +19,10 @@ mod members;
 mod monitoring;
 mod openapi;
 mod operating;
-mod process;
+mod paused_node;
 mod redis;
 mod redis_port;
+mod redis_programs;
 mod registries;
 mod requests;
 mod rollouts;

@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use larder_testkit::http::{
-    client::{delete_key, get, get_key, origin_value, put_key, within},
-    origin::Origin,
+use larder_testkit::{
+    daemon::Daemon,
+    http::{
+        client::{delete_key, get, get_key, origin_value, put_key, within},
+        origin::Origin,
+    },
 };
 
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
-    process::Daemon,
     support::concurrent_gets::ConcurrentGets,
 };
 

@@ -5,16 +5,14 @@ use std::time::Duration;
 use http::Method;
 use larder_testkit::{
     certificates::SelfSigned,
+    daemon::{Daemon, FREE_PORTS},
     http::client::{get_key, put_key, request, within},
     poll::poll_until,
     servers::{RedisServer, Server},
 };
 use tokio::time::sleep;
 
-use crate::{
-    cluster::{Cluster, TransportKind},
-    process::{Daemon, FREE_PORTS},
-};
+use crate::cluster::{Cluster, TransportKind};
 
 /// Far below the group's ttl, and enough for a busy machine.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,16 +1,18 @@
 //! Redis clients of real daemons. The commands themselves are tested in `larder-redis`.
 
 use futures_util::future::join_all;
-use larder_testkit::http::{
-    client::{get, origin_value},
-    origin::Origin,
+use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS},
+    http::{
+        client::{get, origin_value},
+        origin::Origin,
+    },
 };
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{
     cluster::{Cluster, TransportKind},
-    process::{Daemon, FREE_PORTS},
     support::{
         concurrent_gets::{ConcurrentGets, wait_for_earlier_requests},
         redis_client::{REDIS_PORT, RedisClient},

@@ -12,21 +12,25 @@ use larder::{
     core::Membership,
 };
 use larder_testkit::{
+    daemon::Daemon,
     env::env_number,
     http::{
         client::{GROUP, get, get_key, put_key, within},
         origin::Origin,
+        traffic::{Traffic, TrafficReport},
     },
     poll::poll_every,
+    proxy::Proxy,
     servers::{ConsulServer, EtcdServer, Server},
 };
 use rustix::process::Signal;
 use tokio::time::sleep;
 
 use crate::{
-    gossip::{CONVERGENCE_TIMEOUT, get_all_keys, keys, wait_for_members, wait_for_members_within, wait_until_settled},
-    process::Daemon,
-    support::background_gets::{BackgroundGets, GetReport},
+    gossip::{
+        CONVERGENCE_TIMEOUT, NAMES, get_all_keys, keys, wait_for_members, wait_for_members_within, wait_until_settled,
+    },
+    support::gossip_relays::GossipRelays,
 };
 
 /// Short, but longer than the stalls of a busy machine.
@@ -52,7 +56,7 @@ const RESYNC_TIME_MAX: Duration = Duration::from_secs(45);
 /// How long stand-ins cache their loads. Covers most outages in these tests.
 const STAND_IN_TTL: Duration = Duration::from_secs(60);
 
-pub(crate) fn outage_duration() -> Duration {
+fn outage_duration() -> Duration {
     env_number("LARDER_OUTAGE_SECONDS").map_or(OUTAGE, Duration::from_secs)
 }
 
@@ -110,16 +114,24 @@ pub(crate) async fn start(name: &str, cluster: &str, groups: &str) -> Daemon {
 }
 
 async fn start_with_lease_ttl(name: &str, lease_ttl: Duration, cluster: &str, groups: &str) -> Daemon {
-    start_at("listen = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"", name, lease_ttl, cluster, groups).await
+    start_at("listen = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"", name, lease_ttl, cluster, groups, &[]).await
 }
 
-/// Starts a node with explicit listener settings.
-pub(crate) async fn start_at(listeners: &str, name: &str, lease_ttl: Duration, cluster: &str, groups: &str) -> Daemon {
-    start_at_with_flags(listeners, name, lease_ttl, cluster, groups, &[]).await
+/// Starts a node that can be cut off. Returns it with the proxies in front of its peer port and of the registry.
+pub(crate) async fn start_proxied<R: Registry>(
+    registry: &R,
+    hosts: &GossipRelays,
+    index: usize,
+    groups: &str,
+    flags: &[&str],
+) -> (Daemon, [Proxy; 2]) {
+    let (listeners, to_node) = hosts.proxied_listeners(index).await;
+    let to_registry = Proxy::before(registry.address()).await;
+    let cluster = R::discovery_settings_at(&format!("http://{}", to_registry.address));
+    (start_at(&listeners, NAMES[index], LEASE_TTL, &cluster, groups, flags).await, [to_node, to_registry])
 }
 
-/// Like `start_at`, with extra command-line flags.
-pub(crate) async fn start_at_with_flags(
+async fn start_at(
     listeners: &str,
     name: &str,
     lease_ttl: Duration,
@@ -161,14 +173,9 @@ async fn wait_until_listed(registry: &impl Registry, names: &str) {
     within(RESYNC_TIME_MAX, "the entries", listed).await.unwrap();
 }
 
-/// Returns the load count of each key that was not loaded exactly once.
-fn unexpected_load_counts(origin: &Origin, report: &GetReport) -> HashMap<String, usize> {
-    let mut loads: HashMap<String, usize> = report.keys.iter().map(|key| (key.clone(), 0)).collect();
-    for target in origin.request_paths() {
-        *loads.entry(target.trim_start_matches('/').to_owned()).or_default() += 1;
-    }
-    loads.retain(|_, loads| *loads != 1);
-    loads
+/// Returns the load count of each key that was loaded more than once.
+fn reloaded_keys(origin: &Origin) -> HashMap<String, usize> {
+    origin.loads_by_key().into_iter().filter(|(_, loads)| *loads > 1).collect()
 }
 
 async fn owner(node: &Daemon, key: &str) -> String {
@@ -183,11 +190,11 @@ async fn view_changes(nodes: &[&Daemon; 3]) -> [u64; 3] {
 
 /// Asserts that a registry fault caused no failed or slow gets, extra loads or view changes. `changes` holds each
 /// node's view change count before the fault.
-async fn assert_unaffected(nodes: &[&Daemon; 3], changes: [u64; 3], origin: &Origin, report: &GetReport) {
-    assert!(report.failed.is_empty(), "{:?}", report.failed);
-    assert!(report.keys.len() > 100, "only {} keys were requested", report.keys.len());
+async fn assert_unaffected(nodes: &[&Daemon; 3], changes: [u64; 3], origin: &Origin, report: &TrafficReport) {
+    report.assert_undisturbed();
+    assert!(origin.loads_by_key().len() > 100, "too few keys were requested");
     assert!(report.slowest < Duration::from_secs(2), "a get took {:?}", report.slowest);
-    let unexpected = unexpected_load_counts(origin, report);
+    let unexpected = reloaded_keys(origin);
     assert!(unexpected.is_empty(), "{unexpected:?}");
     assert_eq!(view_changes(nodes).await, changes, "no view changed");
 }
@@ -269,12 +276,11 @@ async fn strong_group_is_served_only_with_a_proof_of_authority(mut registry: imp
 async fn crashed_node_is_removed_when_its_lease_expires(registry: impl Registry) {
     let origin = Origin::start().await;
     let [a, b, mut c] = start_three_nodes(&registry.discovery_settings(), &origin).await;
-    let load = BackgroundGets::start(&[&a, &b], keys());
+    let load = Traffic::with_new_keys(&[&a, &b], keys(), &origin);
     c.kill();
     let removal_time = wait_for_members(&[&a, &b], &["a", "b"]).await;
     assert!(removal_time <= CRASH_TIME_MAX, "it took {removal_time:?}");
-    let report = load.finish().await;
-    assert!(report.failed.is_empty(), "{:?}", report.failed);
+    load.stop().await.assert_undisturbed();
 }
 
 async fn departing_node_is_removed_before_its_lease_expires(registry: impl Registry) {
@@ -296,7 +302,7 @@ async fn gets_continue_while_the_registry_is_down_or_paused(mut registry: impl R
     let nodes = start_three_nodes(&cluster, &origin).await;
     let nodes = nodes.each_ref();
     let changes = view_changes(&nodes).await;
-    let load = BackgroundGets::start(&nodes, keys());
+    let load = Traffic::with_new_keys(&nodes, keys(), &origin);
     registry.stop();
     sleep(outage_duration()).await;
     registry.restart();
@@ -305,7 +311,7 @@ async fn gets_continue_while_the_registry_is_down_or_paused(mut registry: impl R
     sleep(outage_duration()).await;
     registry.resume();
     wait_until_listed(&registry, "abc").await;
-    assert_unaffected(&nodes, changes, &origin, &load.finish().await).await;
+    assert_unaffected(&nodes, changes, &origin, &load.stop().await).await;
     let d = join("d", &cluster, &origin).await;
     // The agent may again have expired the other nodes' entries because of its pause.
     wait_for_members_within(RESYNC_TIME_MAX, &[nodes[0], nodes[1], nodes[2], &d], &["a", "b", "c", "d"]).await;
@@ -315,7 +321,7 @@ async fn check_crash_during_outage(mut registry: impl Registry) {
     let origin = Origin::start().await;
     let [a, b, mut c] = start_three_nodes(&registry.discovery_settings(), &origin).await;
     registry.kill();
-    let load = BackgroundGets::start(&[&a, &b], keys());
+    let load = Traffic::with_new_keys(&[&a, &b], keys(), &origin);
     c.kill();
     sleep(outage_duration()).await;
     // On a busy machine the background gets may not have come to every key yet.
@@ -333,9 +339,8 @@ async fn check_crash_during_outage(mut registry: impl Registry) {
     registry.restart();
     // No member is removed until the registry has resynced.
     wait_for_members_within(RESYNC_TIME_MAX, &[&a, &b], &["a", "b"]).await;
-    let report = load.finish().await;
-    assert!(report.failed.is_empty(), "{:?}", report.failed);
-    for (key, loads) in unexpected_load_counts(&origin, &report) {
+    load.stop().await.assert_undisturbed();
+    for (key, loads) in reloaded_keys(&origin) {
         // A key is reloaded by its new owner, and by each node that saw the new view before that owner did.
         let is_new = key.starts_with("new");
         assert!(if is_new { loads <= 2 } else { dead.contains(&key) && loads <= 4 }, "{key} was loaded {loads} times");
@@ -353,7 +358,7 @@ async fn etcd_leader_loss_and_compaction_do_not_affect_the_cluster() {
     let nodes = start_three_nodes(&cluster, &origin).await;
     let nodes = nodes.each_ref();
     let changes = view_changes(&nodes).await;
-    let load = BackgroundGets::start(&nodes, keys());
+    let load = Traffic::with_new_keys(&nodes, keys(), &origin);
     let leader = servers.iter().position(EtcdServer::is_leader).unwrap();
     servers[leader].kill();
     sleep(outage_duration()).await;
@@ -362,7 +367,7 @@ async fn etcd_leader_loss_and_compaction_do_not_affect_the_cluster() {
     let revision = serde_json::from_str::<serde_json::Value>(&put).unwrap()["header"]["revision"].to_string();
     let _compacted = other.ctl(&["compaction", &revision]);
     wait_until_listed(other, "abc").await;
-    assert_unaffected(&nodes, changes, &origin, &load.finish().await).await;
+    assert_unaffected(&nodes, changes, &origin, &load.stop().await).await;
     let d = join("d", &cluster, &origin).await;
     wait_for_members(&[nodes[0], nodes[1], nodes[2], &d], &["a", "b", "c", "d"]).await;
 }

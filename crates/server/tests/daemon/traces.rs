@@ -5,6 +5,7 @@ use std::{process::Stdio, time::Duration};
 use http::Method;
 use larder::peer::grpc::api::{GetRequest, cache_client::CacheClient};
 use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS},
     http::{
         channel::Channel,
         client::{GROUP, get_key, key_path, request, within},
@@ -18,10 +19,7 @@ use tokio::{
     process::{Child, ChildStdout, Command},
 };
 
-use crate::{
-    cluster::{Cluster, TransportKind, over_each_transport},
-    process::{Daemon, FREE_PORTS},
-};
+use crate::cluster::{Cluster, TransportKind, over_each_transport};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const CLIENT_SPAN: &str = "00f067aa0ba902b7";

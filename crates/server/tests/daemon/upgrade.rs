@@ -16,8 +16,8 @@ use std::{
 use futures_util::future::join_all;
 use http::Method;
 use larder_testkit::{
+    daemon::{Daemon, binary, command_for},
     http::client::{HttpResponse, request, send_request, within},
-    loopback::ReservedPort,
     poll::POLL_INTERVAL,
 };
 use rustix::process::Signal;
@@ -29,16 +29,11 @@ use tokio::{
 };
 
 use crate::{
-    gossip::{gossip_config, wait_for_members, wait_until_settled},
+    cluster::{Cluster, TransportKind},
+    gossip::{NAMES, wait_for_members, wait_until_settled},
     locks::services::{acquire_request, parse_grant, renew_request},
-    process::Daemon,
-    support::{
-        gossip_relays::GossipRelays,
-        sink::{Sink, SinkMode},
-    },
+    support::sink::{Sink, SinkMode},
 };
-
-const NAMES: [&str; 3] = ["a", "b", "c"];
 
 /// The size of each batch of keys or locks: enough that each node owns some.
 const BATCH_LEN: usize = 24;
@@ -57,25 +52,25 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 #[tokio::test]
 #[ignore = "run by `cargo xtask upgrade`, with an old binary"]
 async fn gossip_cluster_loses_no_more_in_an_upgrade_than_in_a_restart() {
-    compare_with_control(&Discovery::Gossip(GossipRelays::start(3).await), Signal::TERM).await;
+    compare_with_control(Discovery::Gossip, Signal::TERM).await;
 }
 
 #[tokio::test]
 #[ignore = "run by `cargo xtask upgrade`, with an old binary"]
 async fn static_cluster_loses_no_more_in_an_upgrade_than_in_a_restart() {
-    compare_with_control(&Discovery::Static(NAMES.map(|_| ReservedPort::reserve())), Signal::TERM).await;
+    compare_with_control(Discovery::Static, Signal::TERM).await;
 }
 
 #[tokio::test]
 #[ignore = "run by `cargo xtask upgrade`, with an old binary"]
 async fn killed_nodes_lose_no_more_in_an_upgrade_than_in_a_restart() {
-    compare_with_control(&Discovery::Static(NAMES.map(|_| ReservedPort::reserve())), Signal::KILL).await;
+    compare_with_control(Discovery::Static, Signal::KILL).await;
 }
 
-async fn compare_with_control(discovery: &Discovery, stop: Signal) {
+async fn compare_with_control(discovery: Discovery, stop: Signal) {
     let old = PathBuf::from(env::var_os("LARDER_OLD_BINARY").expect("LARDER_OLD_BINARY names the old binary"));
     let control = restart_all(discovery, stop, &old, &old).await;
-    let upgrade = restart_all(discovery, stop, &old, Path::new(env!("CARGO_BIN_EXE_larder"))).await;
+    let upgrade = restart_all(discovery, stop, &old, &binary()).await;
     for (what, control, upgrade) in
         [("entries without an origin", control.entries, upgrade.entries), ("locks", control.locks, upgrade.locks)]
     {
@@ -85,15 +80,18 @@ async fn compare_with_control(discovery: &Discovery, stop: Signal) {
 }
 
 /// Starts a cluster of `from` and restarts each node as `to`.
-async fn restart_all(discovery: &Discovery, stop: Signal, from: &Path, to: &Path) -> Losses {
+async fn restart_all(discovery: Discovery, stop: Signal, from: &Path, to: &Path) -> Losses {
     let storage = Storage::start().await;
-    let configs = [0, 1, 2].map(|index| discovery.config(index, &storage));
+    let (groups, data) = (storage.groups(), storage.data.path());
+    let Cluster { configs, .. } = &match discovery {
+        Discovery::Gossip => Cluster::configure_gossip(3, &groups, data).await,
+        Discovery::Static => Cluster::configure_static(TransportKind::Grpc, &["abc"; 3], "", &groups, Some(data)),
+    };
     let mut nodes = Vec::new();
     // Old builds may refuse locks for a minute if gossip merges three nodes at once.
-    for together in configs.chunks(if matches!(discovery, Discovery::Gossip(_)) { 1 } else { 3 }) {
-        nodes.extend(
-            join_all(together.iter().map(|config| Daemon::start_binary(from, config, &["--first-start"]))).await,
-        );
+    for together in configs.chunks(if matches!(discovery, Discovery::Gossip) { 1 } else { 3 }) {
+        let start = |config: &String| Daemon::serve(&mut command_for(from), config, &["--first-start"]).ready();
+        nodes.extend(join_all(together.iter().map(start)).await);
         wait_until_settled(&Vec::from_iter(&nodes)).await;
     }
     let mut clients = Workload::default();
@@ -109,7 +107,7 @@ async fn restart_all(discovery: &Discovery, stop: Signal, from: &Path, to: &Path
         let restart = async {
             nodes[index].signal(stop);
             within(RECOVERY_TIMEOUT, "the exit", nodes[index].exit_code()).await;
-            nodes[index] = Daemon::start_binary(to, &configs[index], &[]).await;
+            nodes[index] = Daemon::serve(&mut command_for(to), &configs[index], &[]).ready().await;
             settle(&nodes).await
         };
         addresses = clients.write_during(&addresses, name, restart).await;
@@ -130,32 +128,10 @@ async fn settle(nodes: &[Daemon]) -> Vec<SocketAddr> {
     nodes.iter().map(|node| node.client_address).collect()
 }
 
+#[derive(Clone, Copy)]
 enum Discovery {
-    Gossip(GossipRelays),
-    Static([ReservedPort; 3]),
-}
-
-impl Discovery {
-    fn config(&self, index: usize, storage: &Storage) -> String {
-        let (name, groups) = (NAMES[index], storage.groups());
-        let data = format!("data_dir = {:?}", storage.data.path().join(name));
-        match self {
-            Self::Gossip(relays) => {
-                let seeds = [0, 1, 2].map(|index| relays.advertised(index));
-                let host = seeds[index].ip();
-                let node = format!("advertise = '{host}'\nlisten = '{host}:0'\npeer = '{host}:0'\n{data}");
-                gossip_config(name, &node, &relays.bind_address(index).to_string(), &seeds, &groups)
-            }
-            Self::Static(ports) => {
-                let members = [0, 1, 2].map(|index| format!("{}={}", NAMES[index], ports[index].address()));
-                let peer = ports[index].address();
-                format!(
-                    "[node]\nname = '{name}'\nadmin = '127.0.0.1:0'\nlisten = '127.0.0.1:0'\npeer = '{peer}'\n{data}\n\
-                     [cluster]\ndiscovery = 'static'\nmembers = {members:?}\n{groups}"
-                )
-            }
-        }
-    }
+    Gossip,
+    Static,
 }
 
 /// The origins and data directories, which outlive the nodes.

@@ -25,6 +25,7 @@ const REQUEST_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// - `late` responds after [`LATE_KEY_DELAY`].
 /// - `sized/N/` returns N bytes.
 /// - `says/X/` adds `Cache-Control: X`, and `says/X/missing` does so to a 404.
+#[derive(Clone)]
 pub struct Origin {
     address: SocketAddr,
     state: Arc<OriginState>,

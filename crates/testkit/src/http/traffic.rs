@@ -21,10 +21,10 @@ use tokio::{
 };
 
 use super::{
-    client::{Connection, get, origin_value},
+    client::{Connection, get, key_path, origin_value},
     origin::Origin,
 };
-use crate::poll::POLL_INTERVAL;
+use crate::{daemon::Daemon, poll::POLL_INTERVAL};
 
 /// A failed get is retried once, on another node.
 const ATTEMPTS_MAX: usize = 2;
@@ -32,9 +32,14 @@ const ATTEMPTS_MAX: usize = 2;
 /// Longer than a node's default request timeout of ten seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The pace of [`Traffic::with_new_keys`]. A busy machine keeps up with it, and a disruption of 100 ms still meets gets.
+const NEW_KEYS_PAUSE: Duration = Duration::from_millis(3);
+
 /// The keys, concurrency and pace of the traffic.
 pub struct TrafficPlan {
     pub keys: Vec<String>,
+    /// Whether a new key follows each of `keys`, and every key goes to all nodes in turn instead of a random one.
+    pub adds_new_keys: bool,
     pub callers: usize,
     /// The minimum interval between one caller's gets.
     pub pause: Duration,
@@ -74,6 +79,14 @@ pub struct TrafficReport {
     pub windows: Vec<WindowCounts>,
 }
 
+impl TrafficReport {
+    /// Asserts that every get succeeded at its first attempt.
+    #[track_caller]
+    pub fn assert_undisturbed(&self) {
+        assert!(self.unreached == 0 && self.refused.is_empty(), "{} unreached; {:?}", self.unreached, self.refused);
+    }
+}
+
 /// A set of running clients, which stop when this is dropped.
 pub struct Traffic {
     shared: Arc<TrafficState>,
@@ -98,7 +111,7 @@ enum AttemptError {
 
 impl Traffic {
     /// Starts clients that cycle through the keys, using the nodes at the given addresses.
-    pub fn start(plan: TrafficPlan, addresses: impl IntoIterator<Item = SocketAddr>, origin: &Arc<Origin>) -> Self {
+    pub fn start(plan: TrafficPlan, addresses: impl IntoIterator<Item = SocketAddr>, origin: &Origin) -> Self {
         let shared = Arc::new(TrafficState {
             completed: (0..plan.callers).map(|_| AtomicUsize::new(0)).collect(),
             plan,
@@ -113,6 +126,19 @@ impl Traffic {
         }
         tasks.spawn(record_windows(shared.clone(), origin.clone()));
         Self { shared, tasks }
+    }
+
+    /// Starts one client that alternates between the `cached` keys and new ones, whose names start with `new`.
+    pub fn with_new_keys(nodes: &[&Daemon], cached: impl IntoIterator<Item = String>, origin: &Origin) -> Self {
+        let plan = TrafficPlan {
+            keys: Vec::from_iter(cached),
+            adds_new_keys: true,
+            callers: 1,
+            pause: NEW_KEYS_PAUSE,
+            path: |key| key_path(key),
+            window: Duration::from_millis(100),
+        };
+        Self::start(plan, nodes.iter().map(|node| node.client_address), origin)
     }
 
     /// Adds a node to the clients' address list.
@@ -155,16 +181,21 @@ impl Traffic {
 
 async fn run_caller(shared: Arc<TrafficState>, caller: usize) {
     let mut random = Rng::with_seed(caller as u64);
-    let TrafficPlan { keys, pause, .. } = &shared.plan;
+    let TrafficPlan { keys, adds_new_keys, pause, .. } = &shared.plan;
     let mut connections = HashMap::new();
     let mut ticker = interval(*pause);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !shared.stopped.load(Relaxed) {
         ticker.tick().await;
         let number = shared.started.fetch_add(1, Relaxed);
-        let first = random.usize(..);
+        let round = number / shared.addresses.lock().len();
+        let (key, first) = match adds_new_keys {
+            false => (&keys[number % keys.len()], random.usize(..)),
+            true if round.is_multiple_of(2) => (&keys[round / 2 % keys.len()], number),
+            true => (&format!("new{round}"), number),
+        };
         let start = Instant::now();
-        shared.get(&keys[number % keys.len()], first, &mut connections).await;
+        shared.get(key, first, &mut connections).await;
         shared.completed[caller].fetch_add(1, Relaxed);
         let mut report = shared.report.lock();
         report.gets += 1;
@@ -173,7 +204,7 @@ async fn run_caller(shared: Arc<TrafficState>, caller: usize) {
 }
 
 /// Records the number of gets and loads in each window.
-async fn record_windows(shared: Arc<TrafficState>, origin: Arc<Origin>) {
+async fn record_windows(shared: Arc<TrafficState>, origin: Origin) {
     let mut ticker = interval(shared.plan.window);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticker.tick().await;

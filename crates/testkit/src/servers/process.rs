@@ -43,6 +43,10 @@ pub trait Server: Send + 'static {
     #[doc(hidden)]
     fn process_mut(&mut self) -> &mut Process;
 
+    fn pid(&self) -> Pid {
+        self.process().pid()
+    }
+
     /// Stops the server gracefully with SIGTERM.
     fn stop(&mut self) {
         self.process_mut().terminate(Signal::TERM);

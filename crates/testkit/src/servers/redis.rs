@@ -12,11 +12,14 @@ use larder_core::testing::loader::SECRET;
 use super::process::{DATA_DIR, Process, Server};
 use crate::loopback::ReservedPort;
 
+const PROGRAM: &str = "redis-server";
+
 const SENTINEL_ARGS: [&str; 2] = ["sentinel.conf", "--sentinel"];
 
 /// A Redis process that listens on a Unix socket and on 127.0.0.1, the IP that it announces to other servers.
 #[derive(Debug)]
 pub struct RedisServer {
+    program: &'static str,
     process: Process,
     /// Keeps other tests off the server's ports, also while it is stopped. Clients connect to the first.
     ports: Vec<ReservedPort>,
@@ -28,24 +31,29 @@ pub struct RedisServer {
 impl RedisServer {
     /// Starts a server without a password. It syncs every write, so a crash loses no data.
     pub fn start() -> Self {
-        Self::start_in(Process::new(), "", &["--save", "", "--appendonly", "yes", "--appendfsync", "always"])
+        Self::start_in(PROGRAM, Process::new(), "", &["--save", "", "--appendonly", "yes", "--appendfsync", "always"])
     }
 
     /// Starts a server that requires [`SECRET`] and saves nothing, with further command-line arguments.
     pub fn with_password(args: &[&str]) -> Self {
-        Self::start_in(Process::new(), SECRET, &[&["--save", "", "--masterauth", SECRET], args].concat())
+        Self::start_in(PROGRAM, Process::new(), SECRET, &[&["--save", "", "--masterauth", SECRET], args].concat())
+    }
+
+    /// Starts `program`, such as `valkey-server`, without a password. It saves nothing.
+    pub fn without_persistence(program: &'static str) -> Self {
+        Self::start_in(program, Process::new(), "", &["--save", ""])
     }
 
     /// Starts a Sentinel that requires [`SECRET`].
     pub fn sentinel(config: &str) -> Self {
         let process = Process::new();
         fs::write(process.directory().join(SENTINEL_ARGS[0]), config).unwrap();
-        Self::start_in(process, SECRET, &SENTINEL_ARGS)
+        Self::start_in(PROGRAM, process, SECRET, &SENTINEL_ARGS)
     }
 
-    fn start_in(process: Process, password: &'static str, args: &[&str]) -> Self {
+    fn start_in(program: &'static str, process: Process, password: &'static str, args: &[&str]) -> Self {
         let args = args.iter().map(ToString::to_string).collect();
-        let mut server = Self { process, ports: vec![ReservedPort::reserve()], password, args };
+        let mut server = Self { program, process, ports: vec![ReservedPort::reserve()], password, args };
         server.restart();
         server
     }
@@ -124,7 +132,7 @@ impl Server for RedisServer {
 
     fn restart(&mut self) {
         fs::create_dir_all(self.process.directory().join(DATA_DIR)).expect("the directory can be created");
-        let mut command = Command::new("redis-server");
+        let mut command = Command::new(self.program);
         command.args(&self.args).args(["--bind", "127.0.0.1", "--port", &self.address().port().to_string()]);
         command.args(["--dir", DATA_DIR, "--requirepass", self.password, "--unixsocket"]).arg(self.socket());
         let ready = if self.args == SENTINEL_ARGS { "Sentinel ID is" } else { "eady to accept connections" };

@@ -3,7 +3,7 @@
 //! Each node is a child process. The origin and the clients run in this process. The clients cycle through all keys at
 //! a steady rate, using all nodes. Every load of a key after its first counts as excess.
 
-use std::{collections::HashSet, error::Error, fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::HashSet, error::Error, fmt, path::PathBuf, time::Duration};
 
 use clap::ValueEnum;
 use larder_bench::Scaled;
@@ -151,11 +151,18 @@ fn measure(
     // This thread manages the nodes, while the clients run on a worker thread.
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let _entered = runtime.enter();
-    let origin = Arc::new(runtime.block_on(Origin::start()));
+    let origin = runtime.block_on(Origin::start());
     let mut cluster = Cluster::start(kind, &options.larder, NodeSize::Default, &runtime, origin.url(), nodes)?;
     let keys: Vec<String> = (0..options.keys).map(|number| format!("key{number}")).collect();
     let start = |pause: Duration| {
-        let plan = TrafficPlan { keys: keys.clone(), callers: CALLERS, pause, path: cluster.path(), window: WINDOW };
+        let plan = TrafficPlan {
+            keys: keys.clone(),
+            adds_new_keys: false,
+            callers: CALLERS,
+            pause,
+            path: cluster.path(),
+            window: WINDOW,
+        };
         Traffic::start(plan, cluster.client_addresses(), &origin)
     };
     load_all(&runtime, start(Duration::from_millis(1)))?;

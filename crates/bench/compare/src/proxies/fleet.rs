@@ -50,7 +50,7 @@ impl<'a> Fleet<'a> {
             System::Peers(kind) => {
                 let size = NodeSize::OneWorker { capacity_bytes };
                 let cluster = Cluster::start(kind, &options.larder, size, runtime, origin.url(), NODES as usize)?;
-                cluster.wait_until_ready()?;
+                cluster.wait_until_ready();
                 Ok(Self::Peers(cluster))
             }
             System::Nginx { hashed } => {
@@ -75,7 +75,7 @@ impl<'a> Fleet<'a> {
             Self::Peers(cluster) => {
                 // Wait once more, for the gets that peers have forwarded to the node.
                 cluster.restart_oldest(|_| clients.switch_to(remaining))?;
-                cluster.wait_until_ready()?;
+                cluster.wait_until_ready();
             }
             Self::Proxies { nodes, .. } => {
                 nodes[0].restart()?;

@@ -9,6 +9,7 @@ use larder::{
     origin::journal::{Mark, Record, RecordKey},
 };
 use larder_testkit::{
+    daemon::{Daemon, run_larder},
     http::client::{HttpResponse, get_key, request, send_request},
     poll::poll_until,
 };
@@ -17,7 +18,6 @@ use serde_json::json;
 use crate::{
     cluster::{Cluster, TransportKind},
     operating::data_dir::{config, open_journal, open_journal_in},
-    process::{Daemon, run_larder},
     support::sink::Sink,
 };
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use larder_testkit::http::client::within;
+use larder_testkit::{daemon::Daemon, http::client::within};
 use rustix::process::Signal;
 
 use crate::{
@@ -12,7 +12,6 @@ use crate::{
         three_nodes::{has_all, put_with_retry},
     },
     cluster::Cluster,
-    process::Daemon,
     support::sink::{Sink, SinkMode},
 };
 

@@ -5,13 +5,12 @@
 
 use std::{fs, path::Path, process::Command};
 
-use larder_testkit::http::client::{get_key, put_key};
-
-use crate::{
-    commands::real_nodes::run,
-    process::{Daemon, config_with_data},
-    support::sink::Sink,
+use larder_testkit::{
+    daemon::{Daemon, config_with_data},
+    http::client::{get_key, put_key},
 };
+
+use crate::{commands::real_nodes::run, support::sink::Sink};
 
 /// The environment variable that holds the flag file's path.
 const FLAG_FILE_ENV: &str = "LARDER_TEST_SYNCS_FAIL";

@@ -10,16 +10,14 @@ use std::{
 };
 
 use larder_testkit::{
+    daemon::{Daemon, config_with_data},
     http::client::{HttpResponse, get_key, put_key},
     poll::poll_until,
 };
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 use tempfile::TempDir;
 
-use crate::{
-    process::{Daemon, config_with_data},
-    support::sink::{Sink, SinkMode, wait_for_metric},
-};
+use crate::support::sink::{Sink, SinkMode, wait_for_metric};
 
 /// Small, but enough for a journal with a few writes.
 const DISK_LEN: &CStr = c"size=8m";

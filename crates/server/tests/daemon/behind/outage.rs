@@ -14,16 +14,14 @@ use std::{
 
 use futures_util::future::join_all;
 use larder_testkit::{
+    daemon::{Daemon, config_with_data},
     env::env_number,
     http::client::{Connection, put_key, within},
     poll::POLL_INTERVAL,
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    process::{Daemon, config_with_data},
-    support::sink::{Sink, SinkMode, wait_for_metric},
-};
+use crate::support::sink::{Sink, SinkMode, wait_for_metric};
 
 /// The default minimum length of the outage. Longer outages increase the flush backoff.
 const OUTAGE: Duration = Duration::from_secs(1);

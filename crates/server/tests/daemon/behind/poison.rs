@@ -10,13 +10,15 @@ use larder::{
     core::version::HybridTime,
     origin::journal::{Record, RecordKey},
 };
-use larder_testkit::http::client::GROUP;
+use larder_testkit::{
+    daemon::{Daemon, config_with_data},
+    http::client::GROUP,
+};
 use rusqlite::Connection;
 use tempfile::TempDir;
 
 use crate::{
     operating::data_dir::open_journal,
-    process::{Daemon, config_with_data},
     support::sink::{Sink, wait_for_metric},
 };
 

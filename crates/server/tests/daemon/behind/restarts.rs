@@ -2,18 +2,13 @@
 //!
 //! Set `LARDER_TORTURE_ROUNDS` to test every restart order of three nodes.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    fs,
-    path::Path,
-    sync::Arc,
-};
+use std::{collections::HashMap, sync::Arc};
 
 use futures_util::future::join_all;
-use larder::origin::journal::{self, JournalItem};
 use larder_testkit::{
+    daemon::Daemon,
     http::client::{get_key, put_key, within},
-    poll::{POLL_INTERVAL, poll_until},
+    poll::POLL_INTERVAL,
 };
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -22,7 +17,6 @@ use crate::{
     behind::three_nodes::{get_with_retry, has_all, put_with_retry, run_takeover},
     cluster::{Cluster, TransportKind},
     gossip::CONVERGENCE_TIMEOUT,
-    process::Daemon,
     support::sink::{Sink, SinkMode},
 };
 
@@ -39,19 +33,15 @@ fn keys() -> Vec<String> {
     (0..KEYS).map(|number| format!("k{number}")).collect()
 }
 
-async fn start_cluster(discovery: DiscoveryMode, len: usize, sink: &Sink, dir: &Path) -> Cluster {
-    let groups = sink.group("write_delay = '10ms'");
-    match discovery {
-        DiscoveryMode::Static => Cluster::with_data(TransportKind::Grpc, len, &groups, dir).await,
-        DiscoveryMode::Gossip => Cluster::with_gossip(len, &groups, dir).await,
-    }
-}
-
 /// Starts a write-behind cluster whose origin is failing.
 pub(super) async fn start_with_failing_origin(discovery: DiscoveryMode, len: usize) -> (Cluster, Arc<Sink>, TempDir) {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
     sink.set_mode(SinkMode::Failing);
-    let cluster = start_cluster(discovery, len, &sink, dir.path()).await;
+    let groups = sink.group("write_delay = '10ms'");
+    let cluster = match discovery {
+        DiscoveryMode::Static => Cluster::with_data(TransportKind::Grpc, len, &groups, dir.path()).await,
+        DiscoveryMode::Gossip => Cluster::with_gossip(len, &groups, dir.path()).await,
+    };
     (cluster, sink, dir)
 }
 
@@ -87,32 +77,6 @@ async fn write_flushed_then_unflushed(nodes: &[&Daemon], sink: &Sink, keys: &[St
     sink.wait_for_rows("the older values", has_all(keys, old)).await;
     sink.set_mode(SinkMode::Failing);
     put_all(nodes, keys, new).await;
-}
-
-/// Under static membership, a node never takes over another node's slots.
-#[tokio::test]
-async fn first_static_node_to_restart_serves_its_own_keys_but_rejects_writes() {
-    let (mut cluster, sink, _dir) = start_with_failing_origin(DiscoveryMode::Static, 2).await;
-    let (mine, theirs) = (cluster.keys_owned_by(0, "a", 6).await, cluster.keys_owned_by(1, "b", 6).await);
-    let all = [mine.clone(), theirs.clone()].concat();
-    write_flushed_then_unflushed(&[&cluster[0], &cluster[1]], &sink, &all, "old", "new").await;
-    (0..2).for_each(|node| cluster[node].kill());
-    sink.set_mode(SinkMode::Healthy);
-    cluster.restart_unready(0).await;
-    assert_serves_only(&cluster[0], &all, "new").await;
-    for key in &mine {
-        assert_eq!(get_with_retry(&cluster[0], key).await, "new");
-    }
-    assert_eq!(assert_serves_only(&cluster[0], &all, "new").await, mine.len());
-    let refused = cluster[0].send(put_key(&mine[0], "alone")).await;
-    assert_eq!(refused.problem(), (503, "owner-unreachable".to_owned()), "there is no second disk");
-    cluster.restart_unready(1).await;
-    for key in &all {
-        assert_eq!(get_with_retry(&cluster[0], key).await, "new");
-        assert_eq!(get_with_retry(&cluster[1], key).await, "new");
-    }
-    sink.wait_for_rows("all that was acknowledged", has_all(&all, "new")).await;
-    sink.assert_in_order();
 }
 
 /// The other node accepted writes in the meantime, so a restarted node must wait for the members of its last view (B6).
@@ -251,105 +215,4 @@ async fn check_loss_of_one_node(discovery: DiscoveryMode) {
 #[ignore = "needs an idle machine"]
 async fn takeover_restores_service_after_a_node_is_lost_permanently() {
     tokio::join!(check_loss_of_one_node(DiscoveryMode::Static), check_loss_of_one_node(DiscoveryMode::Gossip));
-}
-
-/// Returns the `keys` that have no record in the journal of the running node whose directory is `data_dir`.
-fn missing_from_journal(data_dir: &Path, keys: &[String]) -> BTreeSet<String> {
-    // The node locks its journal, so inspect a copy. Two equal reads show that no commit tore the copy.
-    let read = || fs::read(journal::path_in(data_dir)).unwrap();
-    let bytes = std::iter::repeat_with(read).find(|bytes| *bytes == read()).unwrap();
-    let copy = tempfile::tempdir().unwrap();
-    let path = journal::path_in(copy.path());
-    fs::write(&path, bytes).unwrap();
-    let mut missing: BTreeSet<String> = keys.iter().cloned().collect();
-    let report = journal::inspect(&path, |item| {
-        if let JournalItem::Record(record) = item {
-            missing.remove(std::str::from_utf8(record.id.place.key.as_bytes()).unwrap());
-        }
-    });
-    assert_eq!(report.unwrap().bad, []);
-    missing
-}
-
-/// Kills two of three nodes permanently. Records stored only on those two are lost.
-async fn check_loss_of_two_nodes(discovery: DiscoveryMode) {
-    let (mut cluster, sink, dir) = start_with_failing_origin(discovery, 3).await;
-    let (keys, survivor_dir) = (keys(), dir.path().join("a"));
-    let placements = join_all(keys.iter().map(|key| cluster.owner_and_stand_in(key))).await;
-    let keys_where = |predicate: fn(&(usize, usize)) -> bool| {
-        let matching = keys.iter().zip(&placements).filter(|(_, placements)| predicate(placements));
-        matching.map(|(key, _)| key.clone()).collect::<Vec<_>>()
-    };
-    let (own, gained) = (keys_where(|(owner, _)| *owner == 0), keys_where(|(owner, _)| *owner != 0));
-    let may_be_lost = BTreeSet::from_iter(keys_where(|(owner, stand_in)| *owner != 0 && *stand_in != 0));
-    put_all(&[&cluster[0], &cluster[1], &cluster[2]], &keys, "v").await;
-    // If the stand-in started late or answers slowly, the owner stores the replica on the third node (B1). The stand-in
-    // then gets its own only after the write is acknowledged.
-    poll_until(CONVERGENCE_TIMEOUT, "replicating to the stand-in", async || {
-        missing_from_journal(&survivor_dir, &keys).is_subset(&may_be_lost)
-    })
-    .await;
-    (1..3).for_each(|node| cluster[node].kill());
-    update_static_members(&mut cluster, discovery, "a");
-    cluster.wait_for_view(&[0]).await;
-    for key in &own {
-        assert_eq!(get_with_retry(&cluster[0], key).await, "v");
-        put_with_retry(&cluster[0], key, "w").await;
-    }
-    assert_eq!(get_available(&cluster[0], &gained).await.len(), 0);
-    let only_on_lost_nodes = missing_from_journal(&survivor_dir, &keys);
-    sink.set_mode(SinkMode::Healthy);
-    let loss_reports = take_over_until_served(&cluster[0], &keys).await;
-    assert!(
-        !loss_reports.is_empty() && loss_reports.iter().all(|report| report.contains("stored only on b, c are")),
-        "{loss_reports:?}"
-    );
-    let mut lost = BTreeSet::new();
-    for (key, response) in get_available(&cluster[0], &keys).await {
-        match response.as_deref() {
-            Some(value) => assert_eq!(value, if own.contains(&key) { "w" } else { "v" }, "{key}"),
-            None => _ = lost.insert(key),
-        }
-    }
-    assert_eq!(lost, only_on_lost_nodes);
-    assert!(lost.is_subset(&may_be_lost), "{lost:?} of {may_be_lost:?}");
-    put_all(&[&cluster[0]], &keys, "x").await;
-    sink.wait_for_rows("what was written after that", has_all(&keys, "x")).await;
-    sink.assert_in_order();
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine"]
-async fn takeover_loses_only_records_whose_two_copies_are_both_lost() {
-    tokio::join!(check_loss_of_two_nodes(DiscoveryMode::Static), check_loss_of_two_nodes(DiscoveryMode::Gossip));
-}
-
-/// A paused owner's flush reaches the origin after its successor has flushed a newer value.
-#[tokio::test]
-#[ignore = "needs an idle machine"]
-async fn fencing_origin_rejects_a_late_flush_from_a_paused_node() {
-    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start_with_fencing().await);
-    let cluster = start_cluster(DiscoveryMode::Gossip, 3, &sink, dir.path()).await;
-    let mut late = sink.park_next_write();
-    let (owner, _) = cluster.owner_and_stand_in("k").await;
-    let survivors: Vec<usize> = (0..3).filter(|index| *index != owner).collect();
-    put_with_retry(&cluster[survivors[0]], "k", "old").await;
-    late.wait_for_arrival().await;
-    cluster[owner].signal(Signal::STOP);
-    cluster.wait_for_view(&survivors).await;
-    put_with_retry(&cluster[survivors[0]], "k", "new").await;
-    sink.wait_for_rows("the successor's write", |rows| rows.get("k").is_some_and(|value| value == "new")).await;
-    late.resume();
-    poll_until(CONVERGENCE_TIMEOUT, "rejecting the late flush", async || sink.fenced_writes() > 0).await;
-    cluster[owner].signal(Signal::CONT);
-    cluster.wait_for_view(&[0, 1, 2]).await;
-    for node in &cluster.nodes {
-        assert_eq!(get_with_retry(node, "k").await, "new");
-    }
-    poll_until(CONVERGENCE_TIMEOUT, "flushing the backlog", async || {
-        cluster.metric("larder_write_behind_pending").await == 0
-    })
-    .await;
-    assert_eq!(sink.row("k").as_deref(), Some("new"));
-    sink.assert_in_order();
 }

@@ -2,12 +2,14 @@
 
 use std::{collections::HashMap, path::Path, time::Duration};
 
-use larder_testkit::http::client::{delete_key, get_key, put_key, within};
+use larder_testkit::{
+    daemon::{Daemon, config_with_data},
+    http::client::{delete_key, get_key, put_key, within},
+};
 use tokio::time::interval;
 
 use crate::{
     operating::{lifecycle::SHUTDOWN_TIMEOUT, reload::wait_for_log},
-    process::{Daemon, config_with_data},
     support::sink::{Sink, SinkMode, wait_for_metric},
 };
 

@@ -1,18 +1,15 @@
-//! Write-behind on three nodes: each write is stored on two disks and survives node crashes.
+//! Requests that wait out a write-behind cluster's recovery, and `larder takeover`.
 
 use std::{collections::HashMap, process::Output, time::Duration};
 
 use larder_testkit::{
+    daemon::{Daemon, run_larder},
     http::client::{get_key, put_key},
     poll::POLL_INTERVAL,
 };
 use tokio::time::Instant;
 
-use crate::{
-    behind::restarts::{DiscoveryMode, start_with_failing_origin},
-    process::{Daemon, run_larder},
-    support::sink::SinkMode,
-};
+use crate::behind::restarts::{DiscoveryMode, start_with_failing_origin};
 
 /// How long to retry a request before failing the test.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -51,28 +48,6 @@ pub(crate) async fn run_takeover(node: &Daemon) -> Output {
 pub(crate) fn has_all(keys: &[String], value: &str) -> impl Fn(&HashMap<String, String>) -> bool {
     let (keys, value) = (keys.to_vec(), value.to_owned());
     move |rows| keys.iter().all(|key| rows.get(key) == Some(&value))
-}
-
-/// A record is on two disks before it is acknowledged (B1), and a slot is served only after its records are recovered
-/// (B4).
-#[tokio::test]
-async fn acknowledged_write_reaches_the_origin_after_its_owner_is_killed() {
-    let (mut cluster, sink, _dir) = start_with_failing_origin(DiscoveryMode::Static, 3).await;
-    let keys = cluster.keys_owned_by(1, "k", 5).await;
-    for key in &keys {
-        put_with_retry(&cluster[0], key, "v").await;
-    }
-    cluster[1].kill();
-    // The other nodes may have an incomplete set of records, and the origin has none.
-    let response = cluster[0].send(get_key(&keys[0])).await;
-    assert!(response.status == 503 || (response.status, response.text()) == (200, "v"), "{response:?}");
-    cluster.restart_unready(1).await;
-    for key in &keys {
-        assert_eq!(get_with_retry(&cluster[0], key).await, "v");
-    }
-    sink.set_mode(SinkMode::Healthy);
-    sink.wait_for_rows("what the dead node acknowledged", has_all(&keys, "v")).await;
-    sink.assert_in_order();
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use std::{
 };
 
 use larder_testkit::{
+    daemon::{Daemon, larder, output_of},
     http::{
         client::{GROUP, get, get_key, within},
         origin::Origin,
@@ -17,10 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt, net::TcpListener};
 
-use crate::{
-    cluster::{Cluster, TransportKind},
-    process::{Daemon, larder, output_of},
-};
+use crate::cluster::{Cluster, TransportKind};
 
 /// A generous timeout for a benchmark to start or finish.
 const BENCH_TIMEOUT: Duration = Duration::from_secs(60);

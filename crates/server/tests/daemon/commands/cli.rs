@@ -10,9 +10,11 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use larder_testkit::{child::KillOnDrop, loopback::ReservedPort};
-
-use crate::process::{FREE_PORTS, larder, write_config};
+use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS, larder, write_config},
+    http::client::get,
+    loopback::ReservedPort,
+};
 
 /// A request received by a fake node.
 #[derive(Debug, PartialEq, Eq)]
@@ -563,54 +565,38 @@ fn check_warns_about_a_missing_redis_certificate() {
     assert!(stderr.contains("serve would not start: cluster.redis_ca: /no/ca.pem can't be read"), "{stderr}");
 }
 
-/// A `larder serve` process that is killed on drop.
-struct ServerProcess {
-    _process: KillOnDrop,
-    client_address: String,
-}
-
-impl ServerProcess {
-    fn start(config: &str) -> Self {
-        let (_dir, path) = write_config(config);
-        let mut command = larder();
-        command.args(["serve", "--log", "error", "--config", &path]).stdout(Stdio::piped());
-        let mut process = command.spawn().unwrap();
-        let lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let clients =
-            lines.map(Result::unwrap).find_map(|line| Some(line.trim().strip_prefix("clients")?.trim().to_owned()));
-        Self { _process: KillOnDrop(process), client_address: clients.unwrap() }
-    }
-}
-
-#[test]
-fn set_gives_the_value_its_own_ttl() {
-    let serving = ServerProcess::start(&format!("{FREE_PORTS}[groups.plain]\nttl = '1h'\nttl_jitter = 0.0"));
+#[tokio::test]
+async fn set_gives_the_value_its_own_ttl() {
+    let serving = Daemon::start(&format!("{FREE_PORTS}[groups.plain]\nttl = '1h'\nttl_jitter = 0.0")).await;
     let set = |ttl: &[&str]| {
-        larder().args(["set", "plain", "k", "v", "--node", &serving.client_address]).args(ttl).output().unwrap()
+        larder()
+            .args(["set", "plain", "k", "v", "--node", &serving.client_address.to_string()])
+            .args(ttl)
+            .output()
+            .unwrap()
     };
     for (ttl, minutes) in [(&["--ttl", "10m"][..], 5..=10), (&[], 55..=60)] {
         assert_prints(&set(ttl), "");
-        let mut socket = std::net::TcpStream::connect(serving.client_address.trim_start_matches("http://")).unwrap();
-        socket.write_all(b"GET /v1/groups/plain/keys/k HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").unwrap();
-        let response = std::io::read_to_string(socket).unwrap().to_lowercase();
-        let left_ms = response.lines().find_map(|line| line.strip_prefix("larder-ttl-ms: ")).unwrap();
-        assert!(minutes.contains(&(left_ms.parse::<u64>().unwrap() / 60_000)), "{response}");
+        let response = serving.send(get("/v1/groups/plain/keys/k")).await;
+        let left_ms: u64 = response.header("larder-ttl-ms").parse().unwrap();
+        assert!(minutes.contains(&(left_ms / 60_000)), "{response:?}");
     }
     assert_eq!(set(&["--ttl", "0s"]).status.code(), Some(2));
 }
 
-#[test]
-fn not_found_advice_depends_on_whether_the_group_has_an_origin() {
+#[tokio::test]
+async fn not_found_advice_depends_on_whether_the_group_has_an_origin() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().display();
     let groups = format!("[groups.plain]\n[groups.files.origin]\nkind = 'directory'\npath = '{dir}'");
-    let serving = ServerProcess::start(&format!("{FREE_PORTS}data_dir = '{dir}'\n{groups}"));
+    let serving = Daemon::start(&format!("{FREE_PORTS}data_dir = '{dir}'\n{groups}")).await;
     let advice = [
         ("plain", "check the key, or put a value there with `larder set`, as it may have expired or been evicted"),
         ("files", "check the key, or add it at the group's origin, which does not have it"),
     ];
     for (group, advice) in advice {
-        let output = larder().args(["get", group, "a\u{7}b", "--node", &serving.client_address]).output().unwrap();
+        let output =
+            larder().args(["get", group, "a\u{7}b", "--node", &serving.client_address.to_string()]).output().unwrap();
         assert_fails(&output, 3, &format!("larder: {group}/a\\u{{7}}b was not found: {advice}\n"));
     }
 }

@@ -2,9 +2,10 @@
 
 use std::process::{Command, Output};
 
-use larder_testkit::http::{client::get_key, origin::Origin};
-
-use crate::process::{Daemon, FREE_PORTS, larder, run_larder, write_config};
+use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS, larder, run_larder, write_config},
+    http::{client::get_key, origin::Origin},
+};
 
 const TOKEN: &str = "a-long-enough-secret";
 

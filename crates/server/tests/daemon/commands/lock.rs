@@ -5,6 +5,7 @@ use std::{fs, os::fd::OwnedFd, path::Path, process::Stdio, time::Duration};
 
 use larder_testkit::{
     child::KillOnDrop,
+    daemon::{Daemon, larder, run_larder},
     http::client::within,
     loopback::ReservedPort,
     poll::POLL_INTERVAL,
@@ -18,11 +19,8 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{
-    locks::services::{
-        LOCK_TIMEOUT, LockServer, acquire_request, by_each_lock_server, parse_grant, release_request, start_nodes,
-    },
-    process::{Daemon, larder, run_larder},
+use crate::locks::services::{
+    LOCK_TIMEOUT, LockServer, acquire_request, by_each_lock_server, parse_grant, release_request, start_nodes,
 };
 
 /// A running `larder lock`, killed on drop. Its script needs no cleanup, because all test scripts terminate on their

@@ -6,6 +6,7 @@ use std::{
 };
 
 use larder_testkit::{
+    daemon::{Daemon, larder, output_of},
     http::{
         client::{get_key, origin_value},
         origin::Origin,
@@ -14,10 +15,7 @@ use larder_testkit::{
     poll::poll_until,
 };
 
-use crate::{
-    cluster::{Cluster, TransportKind},
-    process::{Daemon, larder, output_of},
-};
+use crate::cluster::{Cluster, TransportKind};
 
 /// Enough time for a node to detect a change, even on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(30);

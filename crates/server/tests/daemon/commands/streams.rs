@@ -2,10 +2,12 @@
 
 use std::{fs::File, process::Command};
 
-use larder_testkit::http::client::{get_key, put_key};
+use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS, larder, output_of},
+    http::client::{get_key, put_key},
+};
 
 use super::real_nodes::run;
-use crate::process::{Daemon, FREE_PORTS, larder, output_of};
 
 #[tokio::test]
 async fn set_reads_no_more_than_the_group_takes() {

@@ -13,6 +13,7 @@ use larder::{
     origin::journal::{Record, RecordKey},
 };
 use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS, larder, output_of, run_larder},
     http::client::{Connection, GROUP, HttpResponse, get_key, put_key, request, send_request},
     poll::poll_until,
 };
@@ -22,7 +23,6 @@ use serde_json::{Value, json};
 use crate::{
     cluster::{Cluster, TransportKind},
     operating::data_dir::open_journal_in,
-    process::{Daemon, FREE_PORTS, larder, output_of, run_larder},
 };
 
 /// Far longer than anything here takes on a busy machine.

@@ -3,15 +3,13 @@
 use futures_util::{FutureExt, future::join_all};
 use larder_testkit::{
     certificates::{Authority, YEAR},
+    daemon::config_with_data,
     poll::poll_every,
     servers::{RedisServer, Server},
 };
 
 use super::*;
-use crate::{
-    process::config_with_data,
-    support::sink::{Sink, SinkMode},
-};
+use crate::support::sink::{Sink, SinkMode};
 
 pub(super) const NAMED_WITHIN: Duration = Duration::from_secs(10);
 

@@ -5,6 +5,7 @@ use std::process::Command;
 use larder_testkit::{
     certificates::YEAR,
     child::KillOnDrop,
+    daemon::output_of,
     http::client::{get, send_request},
     loopback::ReservedPort,
     poll::poll_every,
@@ -16,10 +17,7 @@ use super::{
     api_server::{ApiServer, assert_selects, list, named, text},
     pods::Pod,
 };
-use crate::{
-    monitoring::{read_from_repository, repository_path, run},
-    process::output_of,
-};
+use crate::monitoring::{read_from_repository, repository_path, run};
 
 /// The number of values that must survive a rollout. Their group has no origin.
 const KEYS: usize = 100;

@@ -2,15 +2,16 @@
 
 use std::{io::ErrorKind, os::unix::net::UnixDatagram, path::PathBuf};
 
-use larder_testkit::{loopback::free_addresses, poll::poll_until};
+use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS, larder},
+    loopback::free_addresses,
+    poll::poll_until,
+};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::PATIENCE;
-use crate::{
-    process::{Daemon, FREE_PORTS, larder, write_config},
-    rollouts::dns::NameServer,
-};
+use crate::rollouts::dns::NameServer;
 
 const RELOADED: &str = "the configuration was reloaded";
 
@@ -46,8 +47,7 @@ impl NotifySocket {
     }
 
     pub(crate) async fn start_node(&self, config: &str) -> Daemon {
-        let (dir, path) = write_config(config);
-        Daemon::start_command(dir, larder().args(["serve", "--config", &path]).env("NOTIFY_SOCKET", self.path())).await
+        Daemon::serve(larder().env("NOTIFY_SOCKET", self.path()), config, &[]).listening().await
     }
 }
 

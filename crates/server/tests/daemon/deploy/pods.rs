@@ -12,7 +12,12 @@ use std::{
     time::Duration,
 };
 
-use larder_testkit::{http::client::within, loopback::own_address, poll::poll_every};
+use larder_testkit::{
+    daemon::{Daemon, output_of},
+    http::client::within,
+    loopback::own_address,
+    poll::poll_every,
+};
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 use serde_json::Value;
 
@@ -21,10 +26,7 @@ use super::{
     api_server::{ApiServer, assert_selects, list, named, text},
     sandbox::{Sandbox, terminate},
 };
-use crate::{
-    monitoring::run,
-    process::{Daemon, output_of},
-};
+use crate::monitoring::run;
 
 pub(super) struct Pod {
     pub(super) name: String,

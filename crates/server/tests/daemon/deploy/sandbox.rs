@@ -2,9 +2,8 @@
 
 use std::{collections::BTreeMap, ffi::OsString, fs, path::Path, process::Command};
 
+use larder_testkit::daemon::Daemon;
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::process::Daemon;
 
 /// The mounts and variables for bubblewrap. The machine's libraries, `/bin`, processes and network stay visible.
 #[derive(Default)]
@@ -37,7 +36,7 @@ impl Sandbox {
 
     /// Starts a daemon, and waits until it is listening.
     pub(super) async fn start(&self, line: &str) -> Daemon {
-        Daemon::start_command(tempfile::tempdir().unwrap(), &mut self.command(line)).await
+        Daemon::spawn(&mut self.command(line), None).listening().await
     }
 }
 

@@ -4,9 +4,10 @@ use std::fs;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use larder_testkit::http::client::{Connection, get_key, put_key};
-
-use crate::process::{Daemon, FREE_PORTS};
+use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS},
+    http::client::{Connection, get_key, put_key},
+};
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;

@@ -19,6 +19,7 @@ use http::{Method, Request};
 use http_body_util::Full;
 use larder_sim::check::{OpKind, Operation, Outcome, Version, WriteId};
 use larder_testkit::{
+    daemon::Daemon,
     http::client::{Connection, HttpResponse, RequestError, request},
     poll::POLL_INTERVAL,
 };
@@ -86,8 +87,8 @@ struct ClientPoolState {
 }
 
 impl ClientPool {
-    pub(crate) fn new(addresses: Vec<(String, SocketAddr)>, seed: u64) -> Self {
-        let (history, addresses) = (History::new(), Mutex::new(addresses));
+    pub(crate) fn new(nodes: &[Daemon], seed: u64) -> Self {
+        let (history, addresses) = (History::new(), Mutex::new(addresses_of(nodes)));
         let shared =
             Arc::new(ClientPoolState { history, addresses, ids: AtomicU64::new(1), stopped: AtomicBool::new(false) });
         Self { shared, tasks: JoinSet::new(), clients: 0, rng: Rng::with_seed(seed) }
@@ -113,8 +114,12 @@ impl ClientPool {
         &self.shared.history
     }
 
-    /// Replaces the list of nodes that the clients use.
-    pub(crate) fn set_nodes(&self, addresses: Vec<(String, SocketAddr)>) {
+    /// Makes the clients use all `nodes` but the one at the index `except`.
+    pub(crate) fn set_nodes(&self, nodes: &[Daemon], except: Option<usize>) {
+        let mut addresses = addresses_of(nodes);
+        if let Some(index) = except {
+            addresses.remove(index);
+        }
         *self.shared.addresses.lock() = addresses;
     }
 
@@ -135,6 +140,11 @@ impl ClientPool {
         }
         shared.history.clone()
     }
+}
+
+/// Returns the name and client address of each node. The nodes are named `a`, `b` and so on.
+fn addresses_of(nodes: &[Daemon]) -> Vec<(String, SocketAddr)> {
+    ('a'..).zip(nodes).map(|(name, node)| (name.to_string(), node.client_address)).collect()
 }
 
 struct RecordingClient {

@@ -3,32 +3,27 @@
 //! The groups write through to an origin with fencing, because a node that is paused mid-write may resume long after
 //! its keys have moved (see `docs/concepts/consistency.md`).
 
-use std::{net::SocketAddr, time::Duration};
+use std::time::Duration;
 
 use fastrand::Rng;
 use larder_sim::check::{Allowances, linearizability};
 use larder_testkit::{
-    http::client::within,
-    proxy::{Mode, Proxy},
+    daemon::Daemon,
+    proxy::Mode,
     servers::{ConsulServer, EtcdServer},
 };
 use rustix::process::Signal;
-use tokio::{
-    net::TcpListener,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{
     clients::{ClientAction, ClientPool, ClientSpec},
     ledger::Ledger,
     record::History,
-    torture::{LEAVE_TIME_MAX, REQUESTS_BETWEEN_FAULTS, keys, seed, test_deadline},
+    torture::{REQUESTS_BETWEEN_FAULTS, keys, seed, test_deadline},
 };
 use crate::{
-    churn::fleet::Fleet,
-    gossip::wait_for_members,
-    process::Daemon,
-    registries::{LEASE_TTL, Registry, by_each_registry, start_at},
+    gossip::{NAMES, wait_for_members, wait_until_settled},
+    registries::{LEASE_TTL, Registry, by_each_registry, start, start_proxied},
     support::gossip_relays::GossipRelays,
 };
 
@@ -37,6 +32,9 @@ const KEYS_LEN: usize = 12;
 
 /// The number of node and registry fault kinds that the test cycles through.
 const FAULT_KINDS: usize = 5;
+
+/// How long a node may take to leave.
+const LEAVE_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The minimum number of acknowledged writes for a test to be meaningful.
 const WRITES_MIN: usize = 100;
@@ -53,35 +51,42 @@ fn groups(ledger: &Ledger) -> String {
 
 async fn history_is_linearizable_under_node_and_registry_faults(mut registry: impl Registry) {
     let ledger = Ledger::start(seed()).await;
-    let mut fleet = Fleet::start_with_registry(registry.discovery_settings(), &["a", "b", "c"], &groups(&ledger)).await;
-    let (clients, deadline, mut rng) = (start_clients(fleet.addresses()), test_deadline(), Rng::with_seed(seed()));
+    let (cluster, groups) = (registry.discovery_settings(), groups(&ledger));
+    let join = async |name| start(name, &cluster, &groups).await;
+    let mut nodes = vec![join("a").await, join("b").await, join("c").await];
+    wait_for_members(&Vec::from_iter(&nodes), &NAMES).await;
+    wait_until_settled(&Vec::from_iter(&nodes)).await;
+    let (clients, deadline, mut rng) = (start_clients(&nodes), test_deadline(), Rng::with_seed(seed()));
     clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     let mut kinds: Vec<usize> = (0..FAULT_KINDS).collect();
     rng.shuffle(&mut kinds);
     for kind in kinds.into_iter().cycle() {
-        let name = *rng.choice(&["a", "b", "c"]).unwrap();
+        let index = rng.usize(..NAMES.len());
         match kind {
             0 => {
-                fleet.get(name).signal(Signal::STOP);
+                nodes[index].signal(Signal::STOP);
                 // Pause for between half a lease, which goes unnoticed, and four leases, by which time the node's keys
                 // have moved.
                 sleep(LEASE_TTL.mul_f64(0.5 + 3.5 * rng.f64())).await;
-                fleet.get(name).signal(Signal::CONT);
+                nodes[index].signal(Signal::CONT);
             }
             1 => {
-                fleet.remove(name).kill();
-                clients.set_nodes(fleet.addresses());
-                fleet.wait_for_view().await;
-                fleet.add(name).await;
+                nodes[index].kill();
+                clients.set_nodes(&nodes, Some(index));
+                let (mut others, mut names) = (Vec::from_iter(&nodes), NAMES.to_vec());
+                others.remove(index);
+                let name = names.remove(index);
+                wait_for_members(&others, &names).await;
+                nodes[index] = join(name).await;
             }
             2 => {
-                fleet.add("d").await;
-                clients.set_nodes(fleet.addresses());
+                nodes.push(join("d").await);
+                wait_for_members(&Vec::from_iter(&nodes), &["a", "b", "c", "d"]).await;
+                clients.set_nodes(&nodes, None);
                 clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
-                let drained = fleet.remove("d");
-                clients.set_nodes(fleet.addresses());
-                drained.signal(Signal::TERM);
-                assert_eq!(within(LEAVE_TIME_MAX, "shutdown", drained.exit_code()).await, Some(0));
+                let drained = nodes.pop().unwrap();
+                clients.set_nodes(&nodes, None);
+                drained.stop_within(LEAVE_TIME_MAX).await;
             }
             3 => {
                 registry.pause();
@@ -95,8 +100,8 @@ async fn history_is_linearizable_under_node_and_registry_faults(mut registry: im
                 registry.restart();
             }
         }
-        fleet.wait_for_view().await;
-        clients.set_nodes(fleet.addresses());
+        wait_for_members(&Vec::from_iter(&nodes), &NAMES).await;
+        clients.set_nodes(&nodes, None);
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
         if Instant::now() > deadline {
             break;
@@ -106,24 +111,18 @@ async fn history_is_linearizable_under_node_and_registry_faults(mut registry: im
 }
 
 /// Clients can reach a node that is partitioned from its peers and the registry.
-async fn partitioned_node_serves_no_stale_values<R: Registry>(registry: R) {
+async fn partitioned_node_serves_no_stale_values(registry: impl Registry) {
     let ledger = Ledger::start(seed()).await;
     let hosts = GossipRelays::start(3).await;
     let (mut nodes, mut proxies) = (Vec::new(), Vec::new());
-    for (index, name) in ["a", "b", "c"].into_iter().enumerate() {
-        let (advertised, real) = (hosts.advertised(index).ip(), hosts.bind_address(index).ip());
-        let listener = TcpListener::bind((advertised, 0)).await.unwrap();
-        let peer = SocketAddr::new(real, listener.local_addr().unwrap().port());
-        let listeners = format!("advertise = \"{advertised}\"\nlisten = \"{real}:0\"\npeer = \"{peer}\"");
-        let to_registry = Proxy::before(registry.address()).await;
-        let cluster = R::discovery_settings_at(&format!("http://{}", to_registry.address));
-        proxies.push([Proxy::at(listener, peer), to_registry]);
-        nodes.push(start_at(&listeners, name, LEASE_TTL, &cluster, &groups(&ledger)).await);
+    for index in 0..NAMES.len() {
+        let (node, its_proxies) = start_proxied(&registry, &hosts, index, &groups(&ledger), &[]).await;
+        nodes.push(node);
+        proxies.push(its_proxies);
     }
     let all: Vec<&Daemon> = nodes.iter().collect();
-    wait_for_members(&all, &["a", "b", "c"]).await;
-    let addresses = ["a", "b", "c"].iter().zip(&nodes).map(|(name, node)| ((*name).to_owned(), node.client_address));
-    let (clients, deadline, mut rng) = (start_clients(addresses.collect()), test_deadline(), Rng::with_seed(seed()));
+    wait_for_members(&all, &NAMES).await;
+    let (clients, deadline, mut rng) = (start_clients(&nodes), test_deadline(), Rng::with_seed(seed()));
     clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     loop {
         let partitioned = rng.choice(&proxies).unwrap();
@@ -132,7 +131,7 @@ async fn partitioned_node_serves_no_stale_values<R: Registry>(registry: R) {
         sleep(4 * LEASE_TTL).await;
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
         partitioned.iter().for_each(|proxy| proxy.set(Mode::Pass));
-        wait_for_members(&all, &["a", "b", "c"]).await;
+        wait_for_members(&all, &NAMES).await;
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
         if Instant::now() > deadline {
             break;
@@ -142,8 +141,8 @@ async fn partitioned_node_serves_no_stale_values<R: Registry>(registry: R) {
 }
 
 /// Starts readers, writers and compare-and-set clients.
-fn start_clients(addresses: Vec<(String, SocketAddr)>) -> ClientPool {
-    let mut clients = ClientPool::new(addresses, seed());
+fn start_clients(nodes: &[Daemon]) -> ClientPool {
+    let mut clients = ClientPool::new(nodes, seed());
     for (action, per_node, pause_ms) in
         [(ClientAction::Get, 2, 20), (ClientAction::Write, 1, 60), (ClientAction::CompareAndSet, 1, 60)]
     {

@@ -1,25 +1,22 @@
-//! Runs readers and writers at every node while nodes pause, join, leave and crash, and links fail.
+//! Runs readers and writers at every node while nodes pause and links fail.
 //!
 //! The workload mixes hot keys with leased copies, cold keys, keys that exceed their group's capacity, compare-and-set
 //! keys, and keys that change at the origin. An origin change counts as acknowledged once its key is invalidated.
 //!
 //! `LARDER_TORTURE_SECONDS` sets the minimum duration of each test, and `LARDER_TORTURE_SEED` the random seed.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use fastrand::Rng;
 use futures_util::future::join_all;
 use larder_sim::check::{Allowances, OpKind, Operation, Outcome, Period, freshness, linearizability};
 use larder_testkit::{
+    daemon::Daemon,
     env::env_number,
-    http::client::within,
     proxy::{Mode, Proxy},
 };
 use rustix::process::Signal;
-use tokio::{
-    net::TcpListener,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{
     clients::{ClientAction, ClientPool, ClientSpec},
@@ -27,9 +24,7 @@ use super::{
     record::History,
 };
 use crate::{
-    churn::fleet::Fleet,
-    gossip::{start, wait_for_members},
-    process::Daemon,
+    gossip::{NAMES, start, start_three_nodes, wait_for_members},
     support::gossip_relays::GossipRelays,
 };
 
@@ -37,9 +32,6 @@ const DEFAULT_DURATION_SECS: u64 = 5;
 
 /// The default `hot_lease`, which all groups here use.
 const HOT_LEASE: Duration = Duration::from_secs(1);
-
-/// How long a node may take to leave.
-pub(super) const LEAVE_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The minimum number of requests between two faults, and per test.
 pub(super) const REQUESTS_BETWEEN_FAULTS: usize = 500;
@@ -70,8 +62,8 @@ pub(super) fn keys(kind: &str, len: usize) -> Vec<Arc<str>> {
 }
 
 /// Starts readers and writers for every kind of key.
-fn start_clients(addresses: Vec<(String, SocketAddr)>, ledger: &Arc<Ledger>) -> ClientPool {
-    let mut clients = ClientPool::new(addresses, seed());
+fn start_clients(nodes: &[Daemon], ledger: &Arc<Ledger>) -> ClientPool {
+    let mut clients = ClientPool::new(nodes, seed());
     let (hot, cold, small) = (keys("hot", 8), keys("cold", 300), keys("small", 400));
     let (count, users) = (keys("count", 3), keys("users", 24));
     for key in &users {
@@ -150,16 +142,12 @@ async fn hot_hits(node: &Daemon, group: &str) -> u64 {
     metrics.sample(&format!("larder_hits_total{{group=\"{group}\",tier=\"hot\"}}")).try_into().unwrap()
 }
 
-async fn start_three_nodes(ledger: &Ledger) -> Fleet {
-    Fleet::start(&["a", "b", "c"], &groups(ledger)).await
-}
-
 #[tokio::test]
 #[ignore = "needs an idle machine"]
 async fn no_stale_reads_without_faults() {
     let ledger = Arc::new(Ledger::start(seed()).await);
-    let fleet = start_three_nodes(&ledger).await;
-    let (clients, deadline) = (start_clients(fleet.addresses(), &ledger), test_deadline());
+    let nodes = start_three_nodes(&groups(&ledger)).await;
+    let (clients, deadline) = (start_clients(&nodes, &ledger), test_deadline());
     while Instant::now() < deadline {
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     }
@@ -171,7 +159,7 @@ async fn no_stale_reads_without_faults() {
                 .unwrap_or_else(|it| panic!("{key}: {}", it.report(&operations)));
         }
     }
-    for node in fleet.iter() {
+    for node in &nodes {
         for group in ["plain", "users"] {
             assert!(hot_hits(node, group).await > 0, "{group}: no hot copies were used");
         }
@@ -182,18 +170,17 @@ async fn no_stale_reads_without_faults() {
 #[ignore = "needs an idle machine"]
 async fn no_stale_reads_when_a_node_pauses_for_three_leases() {
     let ledger = Arc::new(Ledger::start(seed()).await);
-    let fleet = start_three_nodes(&ledger).await;
-    let (clients, deadline, mut rng) =
-        (start_clients(fleet.addresses(), &ledger), test_deadline(), Rng::with_seed(seed()));
+    let nodes = start_three_nodes(&groups(&ledger)).await;
+    let (clients, deadline, mut rng) = (start_clients(&nodes, &ledger), test_deadline(), Rng::with_seed(seed()));
     clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     let from = clients.history().now();
     loop {
-        let name = *rng.choice(&["a", "b", "c"]).unwrap();
-        fleet.get(name).signal(Signal::STOP);
+        let paused = rng.choice(&nodes).unwrap();
+        paused.signal(Signal::STOP);
         // The duration of the simulated pause.
         sleep(3 * HOT_LEASE).await;
-        fleet.get(name).signal(Signal::CONT);
-        fleet.wait_for_view().await;
+        paused.signal(Signal::CONT);
+        wait_for_members(&nodes.each_ref(), &NAMES).await;
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
         if Instant::now() > deadline {
             break;
@@ -205,52 +192,16 @@ async fn no_stale_reads_when_a_node_pauses_for_three_leases() {
     assert_fresh(&history, &Faults { losses: Some(ALWAYS), outages: Some(from..until) });
 }
 
-#[tokio::test]
-#[ignore = "needs an idle machine"]
-async fn no_stale_reads_when_nodes_join_drain_and_crash() {
-    let ledger = Arc::new(Ledger::start(seed()).await);
-    let mut fleet = start_three_nodes(&ledger).await;
-    let (clients, deadline) = (start_clients(fleet.addresses(), &ledger), test_deadline());
-    clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
-    let from = clients.history().now();
-    loop {
-        fleet.add("d").await;
-        clients.set_nodes(fleet.addresses());
-        clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
-        fleet.remove("c").kill();
-        clients.set_nodes(fleet.addresses());
-        fleet.wait_for_view().await;
-        fleet.add("c").await;
-        clients.set_nodes(fleet.addresses());
-        clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
-        let drained = fleet.remove("d");
-        clients.set_nodes(fleet.addresses());
-        drained.signal(Signal::TERM);
-        assert_eq!(within(LEAVE_TIME_MAX, "shutdown", drained.exit_code()).await, Some(0));
-        fleet.wait_for_view().await;
-        clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
-        if Instant::now() > deadline {
-            break;
-        }
-    }
-    let until = clients.history().now();
-    let history = clients.finish().await;
-    assert_fresh(&history, &Faults { losses: Some(ALWAYS), outages: Some(from..until) });
-}
-
 /// Starts three nodes, each behind a proxy.
 async fn start_proxied_nodes(groups: &str) -> (GossipRelays, Vec<Daemon>, Vec<Proxy>) {
     let relays = GossipRelays::start(3).await;
     let (mut nodes, mut proxies) = (Vec::new(), Vec::new());
-    for (index, name) in ["a", "b", "c"].into_iter().enumerate() {
-        let (advertised, real) = (relays.advertised(index).ip(), relays.bind_address(index).ip());
-        let listener = TcpListener::bind((advertised, 0)).await.unwrap();
-        let peer = SocketAddr::new(real, listener.local_addr().unwrap().port());
-        let node = format!("advertise = \"{advertised}\"\nlisten = \"{real}:0\"\npeer = \"{peer}\"");
-        proxies.push(Proxy::at(listener, peer));
+    for (index, name) in NAMES.into_iter().enumerate() {
+        let (node, proxy) = relays.proxied_listeners(index).await;
+        proxies.push(proxy);
         nodes.push(start(name, &node, &relays.bind_address(index).to_string(), &[relays.advertised(0)], groups).await);
     }
-    wait_for_members(&nodes.iter().collect::<Vec<_>>(), &["a", "b", "c"]).await;
+    wait_for_members(&nodes.iter().collect::<Vec<_>>(), &NAMES).await;
     (relays, nodes, proxies)
 }
 
@@ -260,11 +211,9 @@ async fn start_proxied_nodes(groups: &str) -> (GossipRelays, Vec<Daemon>, Vec<Pr
 async fn no_stale_reads_when_links_stall_drop_data_or_break() {
     let ledger = Arc::new(Ledger::start(seed()).await);
     let (_relays, nodes, proxies) = start_proxied_nodes(&groups(&ledger)).await;
-    let addresses =
-        ["a", "b", "c"].iter().zip(&nodes).map(|(name, node)| ((*name).to_owned(), node.client_address)).collect();
     let view_changes = async || join_all(nodes.iter().map(|node| node.metric("larder_view_changes_total"))).await;
     let before = view_changes().await;
-    let (clients, deadline, mut rng) = (start_clients(addresses, &ledger), test_deadline(), Rng::with_seed(seed()));
+    let (clients, deadline, mut rng) = (start_clients(&nodes, &ledger), test_deadline(), Rng::with_seed(seed()));
     clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     while Instant::now() < deadline {
         let proxy = rng.choice(&proxies).unwrap();

@@ -4,10 +4,10 @@ use std::{fs, time::Duration};
 
 use futures_util::future::join_all;
 use larder_testkit::{
-    http::client::{HttpResponse, get, within},
+    daemon::{Daemon, FREE_PORTS},
+    http::client::{HttpResponse, get},
     poll::poll_until,
 };
-use rustix::process::Signal;
 use tokio::time::Instant;
 
 use crate::{
@@ -18,7 +18,6 @@ use crate::{
         LOCK_TIMEOUT, acquire_request, check_contention, check_tokens_at_every_node, parse_grant, release_request,
         renew_request, wait_until_granting,
     },
-    process::{Daemon, FREE_PORTS},
 };
 
 /// Longer than any of these tests takes.
@@ -101,8 +100,7 @@ async fn locks_move_with_their_slots_on_join_and_leave() {
     };
     renew_all(&b).await;
     assert_all_held(&c).await;
-    c.signal(Signal::TERM);
-    assert_eq!(within(LOCK_TIMEOUT, "shutdown", c.exit_code()).await, Some(0));
+    c.stop_within(LOCK_TIMEOUT).await;
     wait_for_members(&[&a, &b], &["a", "b"]).await;
     renew_all(&a).await;
     assert_all_held(&b).await;
@@ -130,8 +128,7 @@ async fn single_node_grants_immediately_but_not_twice_after_a_crash() {
     let (token, next) = parse_grant(&node.send(acquire_request("job", TTL, Duration::ZERO)).await);
     assert!(next > fence, "{next} after {fence}");
     assert_eq!(node.send(release_request("job", &token)).await.status, 204);
-    node.signal(Signal::TERM);
-    assert_eq!(within(LOCK_TIMEOUT, "shutdown", node.exit_code()).await, Some(0));
+    node.stop_within(LOCK_TIMEOUT).await;
     assert!(!node.file(marker_file).exists(), "nobody holds a lock that it granted");
 }
 
@@ -145,8 +142,7 @@ async fn single_node_that_stops_gracefully_waits_only_for_its_held_locks() {
         let node = Daemon::start(&config).await;
         let sent_at = Instant::now();
         parse_grant(&node.send(acquire_request("job", SHORT_TTL, Duration::ZERO)).await);
-        node.signal(Signal::TERM);
-        assert_eq!(within(LOCK_TIMEOUT, "shutdown", node.exit_code()).await, Some(0));
+        node.stop_within(LOCK_TIMEOUT).await;
         let node = node.kill_and_restart(&config).await;
         let is_granted = async || node.send(acquire_request("job", TTL, Duration::ZERO)).await.status == 200;
         poll_until(TTL / 2, "a grant", is_granted).await;

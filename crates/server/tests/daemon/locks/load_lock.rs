@@ -1,6 +1,7 @@
 //! Load locks deduplicate loads even while nodes disagree about key ownership.
 
 use larder_testkit::{
+    daemon::Daemon,
     http::{
         client::{get_key, within},
         origin::Origin,
@@ -12,7 +13,6 @@ use larder_testkit::{
 use crate::{
     cluster::{Cluster, TransportKind},
     locks::services::{LOCK_TIMEOUT, LockServer, by_each_lock_server, wait_until_granting},
-    process::Daemon,
     support::concurrent_gets::ConcurrentGets,
 };
 

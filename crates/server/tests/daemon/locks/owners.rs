@@ -1,29 +1,26 @@
 //! Cluster locks across owner crashes, partitions, full restarts and handoffs. A lock must not be granted again before
 //! it expires, and must become available afterwards.
 //!
-//! When the previous grants are unknown, that takes a minute. Only `cargo xtask outages` waits that long. Other runs
-//! just check that no lock is granted early.
+//! When the previous grants are unknown, that takes a minute. Only `cargo xtask torture outages` runs the tests that wait
+//! that long. The core's `in_process/locks.rs` checks the same waits with paused time.
 
-use std::{future::Future, net::SocketAddr, time::Duration};
+use std::{future::Future, time::Duration};
 
 use futures_util::future::join_all;
 use larder_testkit::{
+    daemon::Daemon,
     http::client::{get, within},
     poll::{POLL_INTERVAL, poll_until},
     proxy::{Mode, Proxy},
     servers::{ConsulServer, EtcdServer},
 };
-use tokio::{
-    net::TcpListener,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use crate::{
     cluster::{Cluster, TransportKind},
     gossip::{gossip_config, join_with, start_first_node, wait_for_members},
     locks::services::{acquire_request, parse_grant, release_request, renew_request, wait_until_granting},
-    process::Daemon,
-    registries::{LEASE_TTL, Registry, by_each_registry, outage_duration, start_at_with_flags},
+    registries::{Registry, by_each_registry, start_proxied},
     support::gossip_relays::GossipRelays,
 };
 
@@ -40,11 +37,6 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Enough locks that each of three nodes owns some.
 const LOCKS_LEN: usize = 24;
-
-/// Returns whether this run is allowed to wait out the quiet period.
-fn is_long_run() -> bool {
-    outage_duration() >= QUIET_PERIOD
-}
 
 /// A lock that the test has acquired.
 pub(crate) struct AcquiredLock {
@@ -176,6 +168,7 @@ async fn with_renewals<T>(node: &Daemon, locks: &mut [AcquiredLock], work: impl 
 }
 
 #[tokio::test]
+#[ignore = "run by `cargo xtask torture outages`"]
 async fn killed_owners_locks_are_regranted_only_after_expiry() {
     let a = start_first_node("a").await;
     let b = join_with("b", &[&a], "").await;
@@ -200,9 +193,6 @@ async fn killed_owners_locks_are_regranted_only_after_expiry() {
         assert_eq!(lock.renew(&a).await, 503, "nobody knows whether {} is held", lock.name);
         assert_no_authority(&b, &lock.name).await;
     }
-    if !is_long_run() {
-        return;
-    }
     let next = join_all(lost.iter().map(|lock| acquire_with_retry(&b, &lock.name, TTL)));
     let next = with_renewals(&a, &mut others, next).await;
     for (lock, (mut next, granted_at)) in lost.iter_mut().zip(next) {
@@ -213,15 +203,13 @@ async fn killed_owners_locks_are_regranted_only_after_expiry() {
 }
 
 #[tokio::test]
+#[ignore = "run by `cargo xtask torture outages`"]
 async fn locks_are_regranted_only_after_expiry_following_a_full_restart() {
     let mut cluster = Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &["--first-start"]).await;
     let locks = acquire_all(&cluster[0]).await;
     cluster.kill_and_restart_all().await;
     for node in &cluster.nodes {
         assert_none_granted(node, locks.iter().map(|lock| &lock.name)).await;
-    }
-    if !is_long_run() {
-        return;
     }
     let next = join_all(locks.iter().map(|lock| acquire_with_retry(&cluster[1], &lock.name, TTL))).await;
     for (lock, (next, granted_at)) in locks.iter().zip(&next) {
@@ -268,7 +256,7 @@ async fn start_partitionable_pair() -> (GossipRelays, [Proxy; 2], [Daemon; 2]) {
     let relays = GossipRelays::start(2).await;
     let (mut proxies, mut nodes) = (Vec::new(), Vec::new());
     for (index, name) in ["a", "b"].into_iter().enumerate() {
-        let (listeners, proxy) = proxied_listeners(&relays, index).await;
+        let (listeners, proxy) = relays.proxied_listeners(index).await;
         proxies.push(proxy);
         let config =
             gossip_config(name, &listeners, &relays.bind_address(index).to_string(), &[relays.advertised(0)], "");
@@ -278,16 +266,8 @@ async fn start_partitionable_pair() -> (GossipRelays, [Proxy; 2], [Daemon; 2]) {
     (relays, proxies.try_into().unwrap_or_else(two), nodes.try_into().unwrap_or_else(|_| unreachable!("there are two")))
 }
 
-/// Puts a proxy in front of a node's peer port. Returns the node's listener settings and the proxy.
-async fn proxied_listeners(relays: &GossipRelays, index: usize) -> (String, Proxy) {
-    let (advertised, real) = (relays.advertised(index).ip(), relays.bind_address(index).ip());
-    let listener = TcpListener::bind((advertised, 0)).await.unwrap();
-    let peer = SocketAddr::new(real, listener.local_addr().unwrap().port());
-    let listeners = format!("advertise = \"{advertised}\"\nlisten = \"{real}:0\"\npeer = \"{peer}\"");
-    (listeners, Proxy::at(listener, peer))
-}
-
 #[tokio::test]
+#[ignore = "run by `cargo xtask torture outages`"]
 async fn partitioned_owner_keeps_granting_and_other_side_uses_higher_fences() {
     let (relays, proxies, [a, b]) = start_partitionable_pair().await;
     wait_for_members(&[&a, &b], &["a", "b"]).await;
@@ -313,35 +293,24 @@ async fn partitioned_owner_keeps_granting_and_other_side_uses_higher_fences() {
         locks.push(next);
     }
     let mut later = Vec::new();
-    if is_long_run() {
-        for (owner, other, locks) in &mut sides {
-            let names: Vec<String> = locks.iter().map(|lock| lock.name.clone()).collect();
-            let next = join_all(names.iter().map(|name| acquire_with_retry(other, name, TTL)));
-            // Each lock now has a holder on both sides of the partition.
-            let next = with_renewals(owner, locks, next).await;
-            later.extend(next.into_iter().map(|(next, _)| next));
-        }
-        // Even simultaneous grants on the two sides get different fencing tokens.
-        let new: Vec<String> = (0..LOCKS_LEN).map(|number| format!("new/{number}")).collect();
-        let both = new
-            .iter()
-            .map(async |name| tokio::join!(acquire_with_retry(&a, name, TTL), acquire_with_retry(&b, name, TTL)));
-        for ((one, _), (other, _)) in join_all(both).await {
-            assert_ne!(one.fence, other.fence, "{}", one.name);
-        }
+    for (owner, other, locks) in &mut sides {
+        let names: Vec<String> = locks.iter().map(|lock| lock.name.clone()).collect();
+        let next = join_all(names.iter().map(|name| acquire_with_retry(other, name, TTL)));
+        // Each lock now has a holder on both sides of the partition.
+        let next = with_renewals(owner, locks, next).await;
+        later.extend(next.into_iter().map(|(next, _)| next));
+    }
+    // Even simultaneous grants on the two sides get different fencing tokens.
+    let new: Vec<String> = (0..LOCKS_LEN).map(|number| format!("new/{number}")).collect();
+    let both =
+        new.iter().map(async |name| tokio::join!(acquire_with_retry(&a, name, TTL), acquire_with_retry(&b, name, TTL)));
+    for ((one, _), (other, _)) in join_all(both).await {
+        assert_ne!(one.fence, other.fence, "{}", one.name);
     }
     proxies.iter().for_each(|proxy| proxy.set(Mode::Pass));
     relays.heal();
     wait_for_members(&[&a, &b], &["a", "b"]).await;
-    let first = a_locks.into_iter().chain(b_locks);
-    if !is_long_run() {
-        for mut lock in first {
-            lock.wait_until_renewed(&[&a, &b]).await;
-            assert_none_granted(&a, [&lock.name].into_iter()).await;
-        }
-        return;
-    }
-    for mut lock in first {
+    for mut lock in a_locks.into_iter().chain(b_locks) {
         let mut next = later.remove(later.iter().position(|next| next.name == lock.name).unwrap());
         assert!(next.fence > lock.fence, "{}: {} after {}", lock.name, next.fence, lock.fence);
         lock.wait_until_lost(&[&a, &b]).await;
@@ -356,19 +325,32 @@ async fn partitioned_owner_keeps_granting_and_other_side_uses_higher_fences() {
 
 by_each_registry!(owner_without_proof_grants_nothing_and_its_successor_waits);
 
+async fn owner_without_proof_grants_nothing_and_its_successor_waits(registry: impl Registry) {
+    check_owner_without_proof(registry, false).await;
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask torture outages`"]
+async fn successor_of_an_owner_without_proof_grants_after_expiry_by_etcd() {
+    check_owner_without_proof(EtcdServer::start(), true).await;
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask torture outages`"]
+async fn successor_of_an_owner_without_proof_grants_after_expiry_by_consul() {
+    check_owner_without_proof(ConsulServer::start(), true).await;
+}
+
 /// Clients can reach a lock owner that is partitioned from both its peer and the registry.
-async fn owner_without_proof_grants_nothing_and_its_successor_waits<R: Registry>(registry: R) {
+async fn check_owner_without_proof(registry: impl Registry, waits_for_grants: bool) {
     let hosts = GossipRelays::start(2).await;
-    let (mut nodes, mut relays) = (Vec::new(), Vec::new());
-    for (index, name) in ["a", "b"].into_iter().enumerate() {
-        let (listeners, proxy) = proxied_listeners(&hosts, index).await;
-        let to_registry = Proxy::before(registry.address()).await;
-        let cluster = R::discovery_settings_at(&format!("http://{}", to_registry.address));
-        relays.push((proxy, to_registry));
-        let node = start_at_with_flags(&listeners, name, LEASE_TTL, &cluster, "", &["--first-start"]).await;
+    let (mut nodes, mut proxies) = (Vec::new(), Vec::new());
+    for index in 0..2 {
+        let (node, its_proxies) = start_proxied(&registry, &hosts, index, "", &["--first-start"]).await;
         // Wait for the node's proof of authority. Without one, the next node would not trust its lock handoff.
         wait_until_granting(&node).await;
         nodes.push(node);
+        proxies.push(its_proxies);
     }
     let (a, b) = (&nodes[0], &nodes[1]);
     wait_for_members(&[a, b], &["a", "b"]).await;
@@ -377,7 +359,7 @@ async fn owner_without_proof_grants_nothing_and_its_successor_waits<R: Registry>
     assert!(!a_locks.is_empty() && !b_locks.is_empty());
     assert_eq!(b.send(release_request(&freed.name, &freed.token)).await.status, 204);
 
-    let set = |mode| [&relays[0].0, &relays[0].1, &relays[1].0].into_iter().for_each(|proxy| proxy.set(mode));
+    let set = |mode| proxies[0].iter().chain([&proxies[1][0]]).for_each(|proxy| proxy.set(mode));
     set(Mode::Stall);
     poll_until(REGRANT_TIMEOUT, "expiry of the last proof", async || a_locks[0].renew(a).await == 503).await;
     for lock in &mut a_locks {
@@ -397,7 +379,7 @@ async fn owner_without_proof_grants_nothing_and_its_successor_waits<R: Registry>
         assert_eq!(lock.renew(b).await, 200, "{}", lock.name);
     }
     let mut later = Vec::new();
-    if is_long_run() {
+    if waits_for_grants {
         let next = join_all(a_locks.iter().map(|lock| acquire_with_retry(b, &lock.name, TTL)));
         for (lock, (next, granted_at)) in a_locks.iter().zip(with_renewals(b, &mut b_locks, next).await) {
             lock.assert_followed_by(&next, TTL, granted_at);

@@ -14,6 +14,7 @@ use http::{Method, Request};
 use http_body_util::Full;
 use larder::peer::grpc::api::{AcquireRequest, ReleaseRequest, RenewRequest, lock_client::LockClient};
 use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS},
     http::{
         channel::Channel,
         client::{Connection, HttpResponse, RequestError, request, within},
@@ -24,10 +25,7 @@ use larder_testkit::{
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::{
-    locks::owners::{acquire, acquire_with_retry},
-    process::{Daemon, FREE_PORTS},
-};
+use crate::locks::owners::{acquire, acquire_with_retry};
 
 /// Longer than any lock operation, even on a busy machine.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(60);

@@ -18,7 +18,7 @@ use super::{
     dashboard, files,
     prometheus::{PATIENCE, Prometheus, QUERY_INTERVAL},
     rule_names, run,
-    watched_cluster::{GROUPS, WatchedCluster},
+    watched_cluster::{GROUPS, WatchedCluster, issue_certificate},
     workload::{KeyFaults, Workload},
 };
 use crate::support::sink::{SinkMode, wait_for_metric};
@@ -39,7 +39,7 @@ async fn each_alert_fires_for_its_fault_alone_and_every_panel_has_data() {
     watch.expect_silence(&cluster).await;
 
     fail_each_group(&cluster, &workload, &mut watch).await;
-    misconfigure(&cluster, &mut watch).await;
+    misconfigure(&mut cluster, &mut watch).await;
     assert_counts_agree(&cluster, &prometheus, workload.stop().await).await;
     check_scrape(&cluster).await;
 
@@ -86,10 +86,10 @@ async fn fail_each_group(cluster: &WatchedCluster, workload: &Workload, watch: &
 }
 
 /// Causes the faults that an operator or a client brings about.
-async fn misconfigure(cluster: &WatchedCluster, watch: &mut AlertWatch<'_>) {
+async fn misconfigure(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
     assert_eq!(cluster.nodes[0].send(put_key("poison", "x")).await.status, 204);
-    cluster.issue_certificate("3d");
-    cluster.set_members(2, &["a", "c"]).await;
+    issue_certificate(cluster.secrets(), "3d");
+    cluster.set_members(2, "ac").await;
     cluster.nodes[2].rewrite_config("no configuration");
     assert_eq!(cluster.nodes[2].post_admin("/v1/reload").await.status, 400);
     let alerts = [
@@ -102,9 +102,9 @@ async fn misconfigure(cluster: &WatchedCluster, watch: &mut AlertWatch<'_>) {
     ];
     watch.expect_firing(cluster, &alerts).await;
 
-    cluster.set_members(2, &["a", "b", "c"]).await;
-    cluster.issue_certificate("1y");
-    for node in &cluster.nodes {
+    cluster.set_members(2, "abc").await;
+    issue_certificate(cluster.secrets(), "1y");
+    for node in cluster.nodes.iter() {
         for letter in node.get_admin("/v1/dead-letters").await.json()["dead_letters"].as_array().unwrap() {
             let drop = request(Method::DELETE, &format!("/v1/dead-letters/{}", letter["id"]), &[], "");
             assert_eq!(send_request(node.admin_address, drop).await.unwrap().status, 204);
@@ -129,14 +129,14 @@ async fn lose_a_node(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
 
     cluster.nodes[2].kill();
     watch.expect_firing(cluster, &["LarderNodeDown c"]).await;
-    cluster.restart(2).await;
+    cluster.nodes.restart(2).await;
     watch.expect_silence(cluster).await;
 }
 
 /// Leaves node `a` with slots whose unflushed writes may be only on the other two.
 async fn remove_two_lost_nodes(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
     cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
-    cluster.set_members(0, &["a"]).await;
+    cluster.set_members(0, "a").await;
     watch.expect_firing(cluster, &["LarderNodeDown b", "LarderNodeDown c", "LarderRecoveryWaiting a"]).await;
 }
 
@@ -148,7 +148,7 @@ async fn assert_counts_agree(cluster: &WatchedCluster, prometheus: &Prometheus, 
     let agreeing = prometheus.query(&format!("{all} == {hits} + {stale} + {misses}")).await;
     assert_eq!(agreeing.len(), cluster.nodes.len() * GROUPS.len(), "{agreeing:?}");
 
-    for node in &cluster.nodes {
+    for node in cluster.nodes.iter() {
         wait_for_metric(node, "larder_write_behind_pending", 0).await;
         wait_for_metric(node, "larder_origin_in_flight", 0).await;
     }

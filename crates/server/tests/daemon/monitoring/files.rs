@@ -5,10 +5,12 @@ use std::{collections::BTreeSet, io::Read, process::Command};
 use flate2::read::GzDecoder;
 use http::Method;
 use larder::http_api::describe_metrics;
-use larder_testkit::http::client::{get_key, put_key, request, send_request};
+use larder_testkit::{
+    daemon::{Daemon, larder},
+    http::client::{get_key, put_key, request, send_request},
+};
 
 use super::{between, read_from_repository, repository_path, rule_names, run};
-use crate::process::{Daemon, larder};
 
 /// Labels whose values come from the configuration or the build, or are Redis commands or bounds of buckets.
 const OPEN_LABELS: [&str; 8] = ["group", "command", "peer", "member", "token", "version", "commit", "le"];

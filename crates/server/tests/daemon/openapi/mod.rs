@@ -2,9 +2,10 @@
 
 use std::{fs, process::Command};
 
-use larder_testkit::http::client::get;
-
-use crate::process::{Daemon, FREE_PORTS, output_of};
+use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS, output_of},
+    http::client::get,
+};
 
 const KEY_PATH: &str = "/v1/groups/{group}/keys/{key}";
 const TOKEN: &str = "the-secret-of-schemathesis";
@@ -20,7 +21,7 @@ async fn description_needs_no_token() {
 }
 
 #[tokio::test]
-#[ignore = "run by `cargo xtask openapi`"]
+#[ignore = "run by `cargo xtask suites openapi`"]
 async fn schemathesis_finds_no_disagreement() {
     // OpenAPI can't say that these headers exclude each other, so each run leaves out one side.
     check_without(["Larder-Fill", "Idempotency-Key"], &[]).await;

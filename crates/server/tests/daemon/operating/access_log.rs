@@ -1,10 +1,11 @@
 //! The access log of a running daemon.
 
 use http::Method;
-use larder_testkit::http::client::{get_key, put_key, request};
+use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS},
+    http::client::{get_key, put_key, request},
+};
 use serde_json::Value;
-
-use crate::process::{Daemon, FREE_PORTS};
 
 #[tokio::test]
 async fn access_log_follows_reloads_and_holds_no_token() {

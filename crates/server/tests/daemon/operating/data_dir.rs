@@ -10,13 +10,15 @@ use larder::{
     },
 };
 use larder_core::{Clock, version::HybridTime};
-use larder_testkit::http::client::put_key;
+use larder_testkit::{
+    daemon::{Daemon, config_with_data},
+    http::client::put_key,
+};
 
 use crate::{
     cluster::{Cluster, TransportKind},
     locks::services::{LOCK_TIMEOUT, acquire_request, parse_grant, wait_until_granting},
     operating::lifecycle::run_failing_serve,
-    process::{Daemon, config_with_data},
 };
 
 /// Enough locks that each of two nodes owns some.
@@ -141,8 +143,9 @@ async fn fences_keep_increasing_after_the_wall_clock_is_set_back() {
     let mut fences = [(ahead_ms - FENCE_EPOCH_MS) * 4_096 - 1; LOCKS_LEN];
     for _ in 0..3 {
         // `--first-start` skips the wait for locks granted before the restart.
-        let cluster =
-            Cluster::start_static(TransportKind::Grpc, &["ab"; 2], "", Some(dir.path()), &["--first-start"]).await;
+        let cluster = Cluster::configure_static(TransportKind::Grpc, &["ab"; 2], "", "", Some(dir.path()))
+            .launch(&["--first-start"])
+            .await;
         wait_until_granting(&cluster[0]).await;
         for (number, last) in fences.iter_mut().enumerate() {
             let response =

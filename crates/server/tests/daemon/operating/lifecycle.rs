@@ -5,6 +5,7 @@ use std::{net::TcpStream, process::Output, time::Duration};
 use http::Method;
 use larder_core::peer::SILENCE_MAX;
 use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS, binary, command_for, run_larder, write_config},
     http::{
         client::{Connection, get, get_key, origin_value, put_key, request, within},
         origin::Origin,
@@ -22,7 +23,6 @@ use tokio::{
 use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
     gossip::CONVERGENCE_TIMEOUT,
-    process::{Daemon, FREE_PORTS, run_larder, write_config},
     registries::Registry,
 };
 
@@ -327,8 +327,7 @@ async fn requests_exceeding_drain_timeout_are_aborted() {
     let running = tokio::spawn(async move { connection.send(get_key("key")).await });
     origin.wait_for_requests(1).await;
     let start = Instant::now();
-    daemon.signal(Signal::TERM);
-    assert_eq!(within(SHUTDOWN_TIMEOUT, "shutdown", daemon.exit_code()).await, Some(0));
+    daemon.stop_within(SHUTDOWN_TIMEOUT).await;
     let elapsed = start.elapsed();
     assert!(elapsed > Duration::from_millis(650) && elapsed < Duration::from_secs(3), "{elapsed:?}");
     assert!(running.await.unwrap().is_err());
@@ -363,7 +362,9 @@ async fn second_signal_exits_immediately() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn crowd_that_connects_to_a_stalled_node_with_few_descriptors_is_served() {
-    let daemon = Daemon::start_with_file_limit(128, &format!("{FREE_PORTS}[groups.g]")).await;
+    let mut limited = command_for("sh".as_ref());
+    limited.args(["-c", "ulimit -Sn 128 && exec \"$@\"", "sh"]).arg(binary());
+    let daemon = Daemon::serve(&mut limited, &format!("{FREE_PORTS}[groups.g]"), &[]).ready().await;
     daemon.signal(Signal::STOP);
     let mut connections = Vec::new();
     for _ in 0..400 {

@@ -2,14 +2,13 @@
 
 use std::{fs::File, io, process::Stdio};
 
-use larder_testkit::http::client::{get_key, put_key, within};
-use rustix::process::Signal;
+use larder_testkit::{
+    daemon::{Daemon, larder, write_config},
+    http::client::{get_key, put_key},
+};
 use tokio::net::unix::pipe::Sender;
 
-use crate::{
-    gossip::{CONVERGENCE_TIMEOUT, gossip_config, wait_for_members},
-    process::Daemon,
-};
+use crate::gossip::{CONVERGENCE_TIMEOUT, gossip_config, wait_for_members};
 
 const GROUPS: &str = "[groups.g]";
 
@@ -18,16 +17,15 @@ async fn check_node_lifecycle(stderr: impl Into<Stdio>) {
     let listeners = "listen = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"";
     let other = Daemon::start(&gossip_config("a", listeners, "127.0.0.1:0", &[], GROUPS)).await;
     let seeds = [other.gossip_address.unwrap()];
-    let config = gossip_config("b", listeners, "127.0.0.1:0", &seeds, GROUPS);
-    let node = Daemon::start_logging_to(stderr, &config).await;
+    let (_dir, path) = write_config(&gossip_config("b", listeners, "127.0.0.1:0", &seeds, GROUPS));
+    let node = Daemon::spawn(larder().args(["serve", "--config", &path]), Some(stderr.into())).ready().await;
     wait_for_members(&[&node, &other], &["a", "b"]).await;
     for number in 0..20 {
         let key = format!("key{number}");
         assert_eq!(node.send(put_key(&key, "value")).await.status, 204);
         assert_eq!(other.send(get_key(&key)).await.text(), "value");
     }
-    node.signal(Signal::TERM);
-    assert_eq!(within(CONVERGENCE_TIMEOUT, "shutdown", node.exit_code()).await, Some(0));
+    node.stop_within(CONVERGENCE_TIMEOUT).await;
 }
 
 #[tokio::test]

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use larder_testkit::http::{
-    client::{Connection, get_key, put_key},
-    origin::Origin,
+use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS},
+    http::{
+        client::{Connection, get_key, put_key},
+        origin::Origin,
+    },
 };
 use tokio::time::Instant;
-
-use crate::process::{Daemon, FREE_PORTS};
 
 const MIB: usize = 1 << 20;
 const CAPACITY: usize = 64 * MIB;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS},
     http::client::{get, put_key, send_request, within},
     loopback::free_addresses,
     poll::poll_until,
@@ -13,7 +14,6 @@ use crate::{
     gossip::CONVERGENCE_TIMEOUT,
     locks::services::acquire_request,
     operating::reload::wait_for_log,
-    process::{Daemon, FREE_PORTS},
     support::sink::{Sink, wait_for_metric},
 };
 

@@ -2,6 +2,7 @@
 
 use http::Method;
 use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS, run_larder, write_config},
     http::client::{get_key, put_key, request},
     loopback::ReservedPort,
     poll::poll_until,
@@ -12,7 +13,6 @@ use crate::{
     cluster::Cluster,
     deploy::notifications::NotifySocket,
     gossip::{CONVERGENCE_TIMEOUT, keys, wait_until_settled},
-    process::{Daemon, FREE_PORTS, run_larder, write_config},
 };
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 use http::Method;
 use larder_testkit::{
+    daemon::{Daemon, FREE_PORTS},
     http::{
         client::{GROUP, get, get_key, origin_value, put_key, request, within},
         origin::Origin,
@@ -15,7 +16,6 @@ use crate::{
     cluster::{Cluster, TransportKind, over_each_transport},
     gossip::{CONVERGENCE_TIMEOUT, get_all_keys, keys, wait_for_members},
     operating::lifecycle::SHUTDOWN_TIMEOUT,
-    process::{Daemon, FREE_PORTS},
     support::sink::{Sink, SinkMode, wait_for_metric},
 };
 

@@ -4,6 +4,7 @@ use std::{fs, os::unix::fs::symlink, time::Duration};
 
 use larder_testkit::{
     certificates::Authority,
+    daemon::{Daemon, FREE_PORTS},
     http::client::{get_key, within},
     loopback::free_address,
     servers::{ConsulServer, EtcdServer, RedisServer, Server},
@@ -19,7 +20,6 @@ use crate::{
     gossip::CONVERGENCE_TIMEOUT,
     locks::services::{LockServer, acquire_request, wait_until_granting},
     operating::reload::wait_for_log,
-    process::{Daemon, FREE_PORTS},
     support::sink::Sink,
 };
 

@@ -11,10 +11,13 @@ use larder::peer::grpc::{
     },
     status::ERROR,
 };
-use larder_testkit::http::{
-    channel::Channel,
-    client::{GROUP, get_key, key_path, origin_value, put_key, request, within},
-    origin::Origin,
+use larder_testkit::{
+    daemon::Daemon,
+    http::{
+        channel::Channel,
+        client::{GROUP, get_key, key_path, origin_value, put_key, request, within},
+        origin::Origin,
+    },
 };
 use rustix::process::Signal;
 use tonic::{Code, Request, Status};
@@ -24,10 +27,7 @@ use tonic_reflection::pb::v1::{
     server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
 };
 
-use crate::{
-    cluster::{Cluster, TransportKind},
-    process::Daemon,
-};
+use crate::cluster::{Cluster, TransportKind};
 
 /// Longer than any unblocked operation in these tests.
 const TIME_MAX: Duration = Duration::from_secs(5);

@@ -2,16 +2,16 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::Method;
-use larder_testkit::http::{
-    client::{GROUP, HttpResponse, get, get_key, key_path, origin_value, request},
-    origin::{LATE_KEY_DELAY, Origin},
+use larder_testkit::{
+    daemon::Daemon,
+    http::{
+        client::{GROUP, HttpResponse, get, get_key, key_path, origin_value, request},
+        origin::{LATE_KEY_DELAY, Origin},
+    },
 };
 use serde_json::json;
 
-use crate::{
-    cluster::{Cluster, TransportKind, over_each_transport},
-    process::Daemon,
-};
+use crate::cluster::{Cluster, TransportKind, over_each_transport};
 
 async fn get_many(node: &Daemon, body: serde_json::Value) -> HttpResponse {
     let path = format!("/v1/groups/{GROUP}/get-many");

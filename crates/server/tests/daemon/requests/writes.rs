@@ -1,15 +1,15 @@
 //! Writes through any node are visible at every node.
 
 use http::Method;
-use larder_testkit::http::{
-    client::{Connection, HttpResponse, delete_key, get_key, key_path, put_key, request},
-    origin::Origin,
+use larder_testkit::{
+    daemon::Daemon,
+    http::{
+        client::{Connection, HttpResponse, delete_key, get_key, key_path, put_key, request},
+        origin::Origin,
+    },
 };
 
-use crate::{
-    cluster::{Cluster, TransportKind, over_each_transport},
-    process::Daemon,
-};
+use crate::cluster::{Cluster, TransportKind, over_each_transport};
 
 const GROUP_WITHOUT_ORIGIN: &str = "[groups.g]\nmax_value = '1MiB'";
 

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use http::{Method, Request};
 use http_body_util::Full;
 use larder_testkit::{
+    daemon::Daemon,
     http::client::{HttpResponse, get, request},
     poll::POLL_INTERVAL,
 };
@@ -23,7 +24,6 @@ use super::{
 };
 use crate::{
     locks::services::{acquire_request, parse_grant, release_request, renew_request},
-    process::Daemon,
     support::sink::SinkMode,
 };
 

@@ -11,12 +11,12 @@ use std::{
 
 use futures_util::future::join_all;
 use larder_testkit::{
+    daemon::Daemon,
     http::client::{get, send_request, within},
     loopback::free_addresses,
     poll::POLL_INTERVAL,
     servers::{EtcdServer, Server},
 };
-use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
@@ -27,7 +27,6 @@ use crate::{
         reload::wait_for_log,
         secrets::{MountedSecret, ROTATED},
     },
-    process::Daemon,
     support::sink::Sink,
 };
 
@@ -170,8 +169,7 @@ impl Deployment {
     pub(super) async fn stop(&self, volumes: &[usize]) {
         join_all(volumes.iter().map(async |volume| {
             let node = self.nodes.borrow()[volume].0.clone();
-            node.signal(Signal::TERM);
-            assert_eq!(within(CONVERGENCE_TIMEOUT, "the exit", node.exit_code()).await, Some(0));
+            node.stop_within(CONVERGENCE_TIMEOUT).await;
             self.nodes.borrow_mut().remove(volume);
             self.withdrawn.borrow_mut().remove(volume);
             if let Registry::Dns(dns) = &self.registry {

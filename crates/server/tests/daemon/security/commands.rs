@@ -2,8 +2,9 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, process::Output};
 
+use larder_testkit::daemon::larder;
+
 use super::*;
-use crate::process::larder;
 
 fn run(dir: &Path, line: &str, variables: &[(&str, &str)]) -> Output {
     larder().args(line.split(' ')).envs(variables.iter().copied()).current_dir(dir).output().unwrap()

@@ -16,6 +16,7 @@ use http::{Method, Request};
 use http_body_util::Full;
 use larder_testkit::{
     certificates::{Authority, YEAR},
+    daemon::{Daemon, larder},
     http::client::{Connection, HttpResponse, RequestError, get, request, within},
     poll::poll_until,
 };
@@ -25,8 +26,6 @@ use rustls::{
 };
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-
-use crate::process::Daemon;
 
 /// Far longer than anything here takes on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -95,7 +94,7 @@ impl Client {
 
     /// Starts a daemon and waits until it is ready.
     async fn start(&self, config: &str) -> Daemon {
-        let node = Daemon::start_unready_with_flags(config, &["--first-start"]).await;
+        let node = Daemon::serve(&mut larder(), config, &["--first-start"]).listening().await;
         self.wait_until_ready(&node).await;
         node
     }

@@ -6,12 +6,11 @@ use larder_testkit::http::{
     client::{get_key, origin_value},
     origin::Origin,
 };
-use rustix::process::Signal;
 use tokio::sync::RwLock;
 
 use super::*;
+use crate::gossip::NAMES;
 
-const NAMES: [&str; 3] = ["a", "b", "c"];
 const OLD_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const NEW_KEY: &str = "HyAhIiMkJSYnKCkqKywtLi8wMTIzNDU2Nzg5Ojs8PT4=";
 
@@ -26,7 +25,7 @@ struct RunningNode {
 }
 
 /// The nodes that receive requests, as a load balancer knows them.
-struct Fleet {
+struct TlsRollout {
     nodes: RwLock<Vec<RunningNode>>,
     authority: Authority,
     origin: Origin,
@@ -35,7 +34,7 @@ struct Fleet {
 /// The security of one step: the lines of `[security]` beside the files, if there is TLS, and the gossip keys.
 type Stage<'a> = (Option<&'a str>, &'a [&'a str]);
 
-impl Fleet {
+impl TlsRollout {
     fn config(&self, name: &str, seeds: &[String], (extra, keys): Stage<'_>) -> String {
         let keys = if keys.is_empty() { String::new() } else { format!("gossip_key = {keys:?}") };
         let security = extra.map(|extra| security(&self.authority, name, extra)).unwrap_or_default();
@@ -50,8 +49,7 @@ impl Fleet {
     async fn restart(&self, name: &'static str, stage: Stage<'_>, client: &Client) {
         let old = self.nodes.write().await.extract_if(.., |node| node.name == name).next();
         if let Some(RunningNode { daemon, .. }) = old {
-            daemon.signal(Signal::TERM);
-            assert_eq!(daemon.exit_code().await, Some(0));
+            daemon.stop_within(PATIENCE).await;
         }
         let gossip_address = |node: &RunningNode| node.daemon.gossip_address.unwrap().to_string();
         let seeds: Vec<String> = self.nodes.read().await.iter().map(gossip_address).collect();
@@ -116,14 +114,14 @@ impl Fleet {
 #[tokio::test]
 #[ignore = "needs an idle machine"]
 async fn plain_cluster_moves_to_tls_and_to_new_keys_without_a_failed_request() {
-    let fleet = Fleet { nodes: RwLock::default(), authority: Authority::new(), origin: Origin::start().await };
-    let (old, new) = (&fleet.authority, Authority::new());
+    let rollout = TlsRollout { nodes: RwLock::default(), authority: Authority::new(), origin: Origin::start().await };
+    let (old, new) = (&rollout.authority, Authority::new());
     let (tls, only_old) = (Client::trusting(&[&old.ca(), &new.ca()]), Client::trusting(&[&old.ca()]));
     for name in NAMES {
         old.issue(name, &[LOCALHOST], YEAR);
-        fleet.restart(name, (None, &[]), &Client::PLAIN).await;
+        rollout.restart(name, (None, &[]), &Client::PLAIN).await;
     }
-    let first = fleet.nodes.read().await[0].daemon.client_address;
+    let first = rollout.nodes.read().await[0].daemon.client_address;
     for key in 0..KEPT_KEYS {
         let put = request(Method::PUT, &format!("/v1/groups/kept/keys/{key}"), &[], key.to_string());
         assert_eq!(Client::PLAIN.send(first, put).await.status, 204);
@@ -132,41 +130,41 @@ async fn plain_cluster_moves_to_tls_and_to_new_keys_without_a_failed_request() {
     let is_done = Cell::new(false);
     let steps = async {
         let changing = Some("insecure = true");
-        fleet.restart_all((changing, &["none", OLD_KEY]), &Client::PLAIN).await;
-        fleet.reload_all((changing, &[OLD_KEY, "none"])).await;
+        rollout.restart_all((changing, &["none", OLD_KEY]), &Client::PLAIN).await;
+        rollout.reload_all((changing, &[OLD_KEY, "none"])).await;
         {
-            let nodes = fleet.nodes.read().await;
+            let nodes = rollout.nodes.read().await;
             assert_eq!(nodes[0].daemon.send(get_key("k")).await.status, 200, "a token is optional so far");
             let plain_calls = "larder_insecure_uses_total{kind=\"plain_call\"}";
             assert!(tls.metric(&nodes[0].daemon, plain_calls).await > 0, "the first had plain peers");
             assert_eq!(tls.metric(&nodes[2].daemon, plain_calls).await, 0, "the last had none");
         }
-        fleet.restart_all((Some(""), &[OLD_KEY]), &tls).await;
+        rollout.restart_all((Some(""), &[OLD_KEY]), &tls).await;
 
         {
-            let RunningNode { name, daemon, seeds, .. } = &fleet.nodes.read().await[0];
-            let report = tls.reload(daemon, &fleet.config(name, seeds, (Some(""), &[NEW_KEY]))).await;
+            let RunningNode { name, daemon, seeds, .. } = &rollout.nodes.read().await[0];
+            let report = tls.reload(daemon, &rollout.config(name, seeds, (Some(""), &[NEW_KEY]))).await;
             assert_eq!(report["needs_restart"][0], "cluster.gossip_key", "the peers don't know this key yet");
         }
 
         // Each reload also reads the certificate files, so each step is complete before the next.
         let (old_pem, new_pem) = (fs::read(old.ca()).unwrap(), fs::read(new.ca()).unwrap());
         fs::write(old.ca(), [&old_pem[..], &new_pem].concat()).unwrap();
-        fleet.reload_all((Some(""), &[OLD_KEY, NEW_KEY])).await;
+        rollout.reload_all((Some(""), &[OLD_KEY, NEW_KEY])).await;
         for file in NAMES.into_iter().flat_map(|name| new.issue(name, &[LOCALHOST], YEAR)) {
             fs::copy(&file, old.dir().join(file.file_name().unwrap())).unwrap();
         }
-        fleet.reload_all((Some(""), &[NEW_KEY, OLD_KEY])).await;
+        rollout.reload_all((Some(""), &[NEW_KEY, OLD_KEY])).await;
         fs::write(old.ca(), new_pem).unwrap();
-        fleet.reload_all((Some(""), &[NEW_KEY])).await;
+        rollout.reload_all((Some(""), &[NEW_KEY])).await;
         // This node has never known the old authority or the old key.
-        fleet.restart("a", (Some(""), &[NEW_KEY]), &tls).await;
-        fleet.check_kept().await;
+        rollout.restart("a", (Some(""), &[NEW_KEY]), &tls).await;
+        rollout.check_kept().await;
         is_done.set(true);
     };
-    let (gets, ()) = tokio::join!(fleet.load(&is_done), Box::pin(steps));
+    let (gets, ()) = tokio::join!(rollout.load(&is_done), Box::pin(steps));
     assert!(gets > 100, "{gets}");
-    for RunningNode { daemon, .. } in fleet.nodes.read().await.iter() {
+    for RunningNode { daemon, .. } in rollout.nodes.read().await.iter() {
         assert!(only_old.connect(daemon.client_address).await.is_err());
         assert_eq!(daemon.send(get_key("k")).await.status, 400);
     }

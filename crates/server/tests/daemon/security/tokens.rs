@@ -49,7 +49,8 @@ async fn limited_token_reaches_no_other_group_by_any_route() {
 
     // Without a certificate nothing proves a node, so a standalone node accepts no caller as one.
     let peer = node.peer_address.unwrap().to_string();
-    let bench = crate::process::larder().args(["bench", "--group", "private", "--peer", &peer]).output().unwrap();
+    let bench =
+        larder_testkit::daemon::larder().args(["bench", "--group", "private", "--peer", &peer]).output().unwrap();
     assert!(String::from_utf8_lossy(&bench.stderr).contains("only nodes may send this request"), "{bench:?}");
 }
 

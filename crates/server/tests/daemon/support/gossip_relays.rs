@@ -8,7 +8,11 @@ use std::{
     },
 };
 
-use tokio::{net::UdpSocket, task::JoinSet};
+use larder_testkit::proxy::Proxy;
+use tokio::{
+    net::{TcpListener, UdpSocket},
+    task::JoinSet,
+};
 
 /// The maximum size of a UDP datagram.
 const DATAGRAM_LEN_MAX: usize = 65_535;
@@ -59,6 +63,20 @@ impl GossipRelays {
     /// Returns the address at which peers reach the node.
     pub(crate) fn advertised(&self, index: usize) -> SocketAddr {
         self.nodes[index].socket.local_addr().unwrap()
+    }
+
+    /// Returns the `[node]` settings that put the node's other listeners on its advertised host.
+    pub(crate) fn listeners(&self, index: usize) -> String {
+        let host = self.advertised(index).ip();
+        format!("advertise = '{host}'\nlisten = '{host}:0'\npeer = '{host}:0'")
+    }
+
+    /// Puts a proxy in front of the node's peer port. Returns the node's `[node]` settings and the proxy.
+    pub(crate) async fn proxied_listeners(&self, index: usize) -> (String, Proxy) {
+        let (advertised, real) = (self.advertised(index).ip(), self.bind_address(index).ip());
+        let listener = TcpListener::bind((advertised, 0)).await.unwrap();
+        let peer = SocketAddr::new(real, listener.local_addr().unwrap().port());
+        (format!("advertise = '{advertised}'\nlisten = '{real}:0'\npeer = '{peer}'"), Proxy::at(listener, peer))
     }
 
     /// Starts dropping all datagrams between the two halves.

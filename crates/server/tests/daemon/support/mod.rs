@@ -1,6 +1,5 @@
 //! Clients, origins and relays that the tests share.
 
-pub(super) mod background_gets;
 pub(super) mod concurrent_gets;
 pub(super) mod gossip_relays;
 pub(super) mod malformed_requests;

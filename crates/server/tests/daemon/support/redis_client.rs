@@ -1,11 +1,10 @@
 //! A client for a daemon's Redis port that shows replies as text.
 
+use larder_testkit::daemon::Daemon;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     net::TcpStream,
 };
-
-use crate::process::Daemon;
 
 /// The table that opens the Redis port.
 pub(crate) const REDIS_PORT: &str = "[redis]\nlisten = '127.0.0.1:0'\n";

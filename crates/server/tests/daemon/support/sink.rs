@@ -17,6 +17,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use larder_testkit::{
+    daemon::Daemon,
     http::{
         client::{GROUP, within},
         server::status,
@@ -25,13 +26,7 @@ use larder_testkit::{
 };
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
-use tokio::{
-    net::TcpListener,
-    sync::{oneshot, watch},
-    time::sleep,
-};
-
-use crate::process::Daemon;
+use tokio::{net::TcpListener, sync::watch, time::sleep};
 
 /// How long to wait for an expected write. A failed flush is retried within 30 s.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -108,26 +103,6 @@ pub(crate) struct Sink {
     rng: Mutex<fastrand::Rng>,
     /// If set, a request needs this `Authorization`.
     token: Mutex<Option<String>>,
-    /// If set, the next write signals its arrival on the sender, then waits on the receiver.
-    next_write_gate: Mutex<Option<(oneshot::Sender<()>, oneshot::Receiver<()>)>>,
-}
-
-/// A handle to a write that the origin holds back.
-pub(crate) struct ParkedWrite {
-    arrived: oneshot::Receiver<()>,
-    resume: oneshot::Sender<()>,
-}
-
-impl ParkedWrite {
-    /// Waits until the write reaches the origin.
-    pub(crate) async fn wait_for_arrival(&mut self) {
-        within(FLUSH_TIMEOUT, "a change", &mut self.arrived).await.unwrap();
-    }
-
-    /// Lets the origin process the write.
-    pub(crate) fn resume(self) {
-        self.resume.send(()).unwrap();
-    }
 }
 
 impl Sink {
@@ -144,7 +119,7 @@ impl Sink {
     async fn serve(newest: Option<Mutex<HashMap<String, String>>>) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (applied, rows, counters, open_connections, fenced_writes, next_write_gate) = Default::default();
+        let (applied, rows, counters, open_connections, fenced_writes) = Default::default();
         let (mode, rng) = (watch::Sender::new(SinkMode::default()), Mutex::new(fastrand::Rng::with_seed(1)));
         let sink = Arc::new(Self {
             address,
@@ -156,7 +131,6 @@ impl Sink {
             newest,
             fenced_writes,
             rng,
-            next_write_gate,
             token: Mutex::default(),
         });
         let serving = sink.clone();
@@ -204,13 +178,6 @@ impl Sink {
     pub(crate) async fn wait_until_disconnected(&self) {
         let mut open = self.open_connections.subscribe();
         within(FLUSH_TIMEOUT, "closing all connections", open.wait_for(|open| *open == 0)).await.unwrap();
-    }
-
-    /// Holds back the next write until the returned handle resumes it.
-    pub(crate) fn park_next_write(&self) -> ParkedWrite {
-        let ((arrived_tx, arrived), (resume, wait)) = (oneshot::channel(), oneshot::channel());
-        *self.next_write_gate.lock() = Some((arrived_tx, wait));
-        ParkedWrite { arrived, resume }
     }
 
     /// Returns the number of writes rejected as outdated.
@@ -301,12 +268,6 @@ impl Sink {
             Method::PUT => Some(String::from_utf8(body.to_bytes().to_vec()).unwrap()),
             _ => None,
         };
-        let next_write_gate = self.next_write_gate.lock().take();
-        if let Some((arrived_tx, wait)) = next_write_gate {
-            // These fail only if the test has dropped its handle.
-            let _sent = arrived_tx.send(());
-            let _done = wait.await;
-        }
         let version = head.headers["larder-version"].to_str().unwrap().to_owned();
         let mut newest = self.newest.as_ref().map(Mutex::lock);
         if let Some(newest) = &mut newest {

@@ -3,15 +3,17 @@
 use std::{collections::HashSet, time::Duration};
 
 use futures_util::future::join_all;
-use larder_testkit::http::{
-    client::{Connection, get, get_key, put_key, within},
-    moves::{moved_keys, owners},
+use larder_testkit::{
+    daemon::Daemon,
+    http::{
+        client::{Connection, get, get_key, put_key, within},
+        moves::{moved_keys, owners},
+    },
 };
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep_until};
 
-use super::fleet::Fleet;
-use crate::process::Daemon;
+use crate::gossip::{NAMES, start_three_nodes, wait_for_members};
 
 /// How long a node is paused: several times the failure detector's timeout.
 const PAUSE: Duration = Duration::from_secs(10);
@@ -44,20 +46,19 @@ async fn connect(node: &Daemon, len: usize) -> Vec<Connection> {
 #[tokio::test]
 #[ignore = "needs an idle machine"]
 async fn resumed_node_does_not_serve_from_its_stale_view() {
-    let mut fleet = Fleet::start(&["a", "b", "c"], "[groups.g]").await;
-    let keys = moving_keys(&["a", "b", "c"], &["a", "b"]);
+    let [a, b, paused] = &start_three_nodes("[groups.g]").await;
+    let keys = moving_keys(&NAMES, &["a", "b"]);
     let put = async |node: &Daemon, value: &'static str| {
         for key in &keys {
             assert_eq!(node.send(put_key(key, value)).await.status, 204, "{value}");
         }
     };
-    put(fleet.get("a"), "old").await;
-    let connections = connect(fleet.get("c"), keys.len()).await;
-    let paused = fleet.remove("c");
+    put(a, "old").await;
+    let connections = connect(paused, keys.len()).await;
     paused.signal(Signal::STOP);
     let start = Instant::now();
-    fleet.wait_for_view().await;
-    put(fleet.get("a"), "new").await;
+    wait_for_members(&[a, b], &["a", "b"]).await;
+    put(a, "new").await;
     // These requests queue in the paused node's sockets, so it reads them as soon as it resumes.
     let (read, written) = keys.split_at(keys.len() / 2);
     let requests = read.iter().map(get_key).chain(written.iter().map(|key| put_key(key, "late")));
@@ -75,9 +76,8 @@ async fn resumed_node_does_not_serve_from_its_stale_view() {
         assert!(response.status == 503 || is_late || response.text() == "new", "{key}: {response:?}");
         expected.push((key, if is_late { "late" } else { "new" }));
     }
-    fleet.insert("c", paused);
-    fleet.wait_for_view().await;
-    for node in fleet.iter() {
+    wait_for_members(&[a, b, paused], &NAMES).await;
+    for node in [a, b, paused] {
         for (key, value) in &expected {
             assert_eq!(node.send(get_key(key)).await.text(), *value, "{key} at {}", node.client_address);
         }

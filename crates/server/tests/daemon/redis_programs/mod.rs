@@ -1,0 +1,20 @@
+//! Points other people's programs at the Redis port of real daemons.
+
+mod benchmark;
+mod suites;
+
+use larder_testkit::daemon::{Daemon, FREE_PORTS};
+
+use crate::cluster::{Cluster, TransportKind};
+
+/// Opens the databases 0 and 1. Each node has one worker, as Redis has one thread.
+const FLAGS: [&str; 4] =
+    ["--log=error", "--redis=127.0.0.1:0", "--set=node.workers=1", "--set=groups.default.capacity=1GiB"];
+
+async fn start_single_node() -> Daemon {
+    Daemon::start_with_flags(FREE_PORTS, &FLAGS).await
+}
+
+async fn start_three_nodes() -> Cluster {
+    Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &FLAGS).await
+}
