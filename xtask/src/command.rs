@@ -13,7 +13,10 @@ use std::{
 
 use serde::Deserialize;
 
-use crate::{TaskResult, workspace};
+use crate::{
+    TaskResult,
+    workspace::{self, Target},
+};
 
 /// Returns a command for the cargo that started xtask, so that all steps use the same toolchain.
 pub(crate) fn cargo<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>) -> Command {
@@ -54,15 +57,9 @@ pub(crate) const OPTIMIZED: [&str; 8] = [
 /// A program that cargo has built.
 #[derive(Deserialize)]
 pub(crate) struct Artifact {
-    pub(crate) target: ArtifactTarget,
+    pub(crate) target: Target,
     pub(crate) profile: ArtifactProfile,
     pub(crate) executable: PathBuf,
-}
-
-#[derive(Deserialize)]
-pub(crate) struct ArtifactTarget {
-    pub(crate) name: String,
-    pub(crate) kind: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -159,8 +156,8 @@ mod tests {
 
     #[test]
     fn only_executables_are_taken_from_cargos_messages() {
-        let messages = r#"{"target":{"kind":["lib"],"name":"larder"},"profile":{"test":false},"executable":null}
-{"target":{"kind":["bench"],"name":"http"},"profile":{"test":true},"executable":"/t/http-1"}
+        let messages = r#"{"target":{"kind":["lib"],"name":"larder","src_path":"lib.rs"},"profile":{"test":false},"executable":null}
+{"target":{"kind":["bench"],"name":"http","src_path":"http.rs"},"profile":{"test":true},"executable":"/t/http-1"}
 {"reason":"build-finished","success":true}"#;
         assert_eq!(Vec::from_iter(parse_artifacts(messages).map(|built| built.target.name)), ["http"]);
     }

@@ -27,7 +27,7 @@ pub(crate) struct Prerequisite {
     used_by: &'static str,
 }
 
-pub(crate) const WRK: Prerequisite = Prerequisite {
+const WRK: Prerequisite = Prerequisite {
     name: "wrk",
     probe: "command -v wrk",
     debian_packages: &["wrk"],

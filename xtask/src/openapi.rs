@@ -1,12 +1,8 @@
-//! `openapi`: lets schemathesis compare a daemon with its `/openapi.json`.
+//! `suites openapi`: lets schemathesis compare a daemon with its `/openapi.json`.
 
 use std::process::Command;
 
-use crate::{
-    TaskResult,
-    command::{WORKSPACE, cargo, run},
-    workspace,
-};
+use crate::{TaskResult, command::run, suite::tests_in, workspace};
 
 /// Hypothesis is pinned too, because it turns the seed into requests.
 const PACKAGES: [&str; 2] = ["schemathesis==4.32.5", "hypothesis==6.179.0"];
@@ -16,5 +12,5 @@ pub(crate) fn check() -> TaskResult {
     run(Command::new("python3").args(["-m", "venv"]).arg(&venv))
         .map_err(|error| format!("{error} Install Python with its venv module (python3-venv)."))?;
     run(Command::new(venv.join("bin/pip")).args(["install", "--quiet"]).args(PACKAGES))?;
-    run(cargo(["test", "--test", "daemon"]).args(WORKSPACE).args(["--", "openapi::", "--ignored", "--nocapture"]))
+    run(&mut tests_in("openapi::", &[]))
 }

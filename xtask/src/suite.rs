@@ -104,6 +104,13 @@ pub(crate) fn daemon_tests() -> TaskResult<Command> {
     Ok(command)
 }
 
+/// Returns a command that runs the ignored tests in one module of the daemon's tests, one at a time.
+pub(crate) fn tests_in(module: &str, options: &[&str]) -> Command {
+    let mut tests = cargo(["test", "--test", "daemon"]);
+    tests.args(WORKSPACE).args(options).args(["--", module, "--ignored", "--nocapture", "--test-threads=1"]);
+    tests
+}
+
 /// Runs the tests of `level`, except the doc tests.
 pub(crate) fn run_tests(level: Level, without: &SkipList) -> TaskResult {
     let SetApart { skipped, mut while_idle } = SetApart::find(&[], level, without)?;

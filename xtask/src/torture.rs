@@ -1,6 +1,12 @@
-//! `torture` and `outages`: cluster tests that run longer than `test` allows.
+//! `torture` and `torture outages`: cluster tests that run longer than `test` allows.
 
-use crate::{TaskResult, command::run, fuzz::parse_seconds_and_seed, suite::daemon_tests};
+use crate::{
+    TaskResult,
+    command::run,
+    fuzz::parse_seconds_and_seed,
+    needs::SkipList,
+    suite::{daemon_tests, tests_in},
+};
 
 const DEFAULT_TORTURE_SECONDS: u64 = 240;
 
@@ -42,12 +48,17 @@ pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
     torture(&["behind::torture::", "behind::restarts::three_nodes", "--test-threads=3"])
 }
 
-/// Runs long outages of registries, origins and lock owners. Accepts `[--seconds N]`. With a minute or more, the tests
-/// also wait for locks to become available again.
+/// Runs long outages of registries, origins and lock owners. Accepts `[--seconds N]`. The tests of lock owners
+/// always wait a minute, until the locks are granted again.
 pub(crate) fn outages(arguments: &[&str]) -> TaskResult {
     let (seconds, _) = parse_seconds_and_seed(arguments)?;
     let mut command = daemon_tests()?;
-    command.args(["registries::", "outage::", "locks::owners::", "--nocapture", "--test-threads=1"]);
+    command.args(["registries::", "outage::", "--nocapture", "--test-threads=1"]);
     command.env("LARDER_OUTAGE_SECONDS", seconds.unwrap_or(OUTAGE_SECONDS).to_string());
-    run(&mut command)
+    run(&mut command)?;
+    let (mut locks, without) = (tests_in("locks::owners::", &[]), SkipList::from_env());
+    for registry in ["etcd", "consul"].into_iter().filter(|name| without.has_name(name)) {
+        locks.arg(format!("--skip=by_{registry}"));
+    }
+    run(&mut locks)
 }

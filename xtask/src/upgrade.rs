@@ -5,6 +5,7 @@ use std::{env, fs, path::PathBuf, process::Command};
 use crate::{
     TaskResult,
     command::{cargo, run},
+    suite::tests_in,
     workspace,
 };
 
@@ -27,13 +28,6 @@ pub(crate) fn upgrade() -> TaskResult {
 /// Optimizes the core. Five unoptimized daemons on two CPUs stall for a second at a time, and take that for a pause.
 pub(crate) fn rollouts() -> TaskResult {
     run(&mut tests_in("rollouts::", &["--config=profile.dev.package.larder-core.opt-level=1"]))
-}
-
-/// Returns a command that runs the ignored tests in one module of the daemon's tests, one at a time.
-pub(crate) fn tests_in(module: &str, options: &[&str]) -> Command {
-    let mut tests = cargo(["test", "--workspace", "--all-features", "--locked", "--test", "daemon"]);
-    tests.args(options).args(["--", module, "--ignored", "--nocapture", "--test-threads=1"]);
-    tests
 }
 
 /// Builds `commit` under `target/`. The extracted files have the commit's time, so later runs rebuild nothing.

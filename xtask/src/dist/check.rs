@@ -7,7 +7,7 @@ use crate::{
     TaskResult,
     command::{WORKSPACE, cargo, run, succeeds},
     needs::{self, Prerequisite},
-    upgrade::tests_in,
+    suite::tests_in,
     workspace,
 };
 

@@ -1,0 +1,40 @@
+//! `suites redis` and `compare redis`: start the daemon's tests that point other people's programs at the Redis port.
+
+use std::{fs, process::Command};
+
+use crate::{
+    TaskResult,
+    command::{cargo, run},
+    dist::build_daemon,
+    suite::tests_in,
+};
+
+/// Makes the test kit start this daemon instead of the one that cargo builds with the tests.
+const BINARY_ENV: &str = "LARDER_TEST_BINARY";
+
+/// Accepts `[--binary FILE]`.
+pub(crate) fn suites(arguments: &[&str]) -> TaskResult {
+    run(&mut with_binary("redis_programs::suites::", arguments)?)
+}
+
+/// Accepts `[--binary FILE]`, and otherwise measures a release build.
+pub(crate) fn benchmark(arguments: &[&str]) -> TaskResult {
+    let mut tests = with_binary("redis_programs::benchmark::", arguments)?;
+    if arguments.is_empty() {
+        let mut build = cargo(["build", "--locked", "--package", "larder-server", "--release"]);
+        tests.env(BINARY_ENV, build_daemon(&mut build)?);
+    }
+    run(&mut tests)
+}
+
+fn with_binary(module: &str, arguments: &[&str]) -> TaskResult<Command> {
+    let mut tests = tests_in(module, &[]);
+    match arguments {
+        [] => &mut tests,
+        ["--binary", file] => {
+            tests.env(BINARY_ENV, fs::canonicalize(file).map_err(|error| format!("{file} can't be run: {error}."))?)
+        }
+        _ => return Err(format!("`{}`: give --binary and a file, or nothing.", arguments.join(" ")).into()),
+    };
+    Ok(tests)
+}
