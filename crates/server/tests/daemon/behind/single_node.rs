@@ -6,7 +6,6 @@ use larder_testkit::{
     daemon::{Daemon, config_with_data},
     http::client::{delete_key, get_key, put_key, within},
 };
-use tokio::time::interval;
 
 use crate::{
     operating::{lifecycle::SHUTDOWN_TIMEOUT, reload::wait_for_log},
@@ -59,29 +58,6 @@ async fn acknowledged_writes_survive_a_crash_and_reach_the_origin() {
     assert_eq!(daemon.metric("larder_write_behind_oldest_seconds").await, 0);
     assert_eq!(daemon.send(get_key("k0")).await.text(), "newer");
     sink.assert_in_order();
-}
-
-/// Uses the default `write_delay`.
-#[tokio::test]
-#[ignore = "needs an idle machine"]
-async fn writes_to_a_key_are_coalesced_and_the_newest_is_flushed() {
-    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
-    let daemon = Daemon::start(&config(dir.path(), &sink, "")).await;
-    let mut ticks = interval(Duration::from_millis(10));
-    let writes = 200;
-    for number in 0..writes {
-        // A hundred writes a second.
-        ticks.tick().await;
-        put(&daemon, "k", number.to_string()).await;
-    }
-    sink.wait_for_rows("the newest", |rows| rows.get("k").is_some_and(|value| *value == (writes - 1).to_string()))
-        .await;
-    let applied = sink.applied_writes().len();
-    eprintln!("{applied} origin writes for {writes} writes to one key at 100/s");
-    assert!(applied < writes / 2, "{applied} writes of the origin for {writes} that were acknowledged");
-    sink.assert_in_order();
-    assert_eq!(daemon.send(delete_key("k")).await.status, 204);
-    sink.wait_for_rows("the delete", |rows| rows.is_empty()).await;
 }
 
 #[tokio::test]

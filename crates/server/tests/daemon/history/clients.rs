@@ -63,6 +63,7 @@ pub(crate) struct ClientSpec {
 #[derive(Clone)]
 pub(crate) enum ClientAction {
     Get,
+    Put,
     /// Puts, with occasional deletes.
     Write,
     /// Gets a key, then puts it if its version is unchanged.
@@ -161,6 +162,7 @@ impl RecordingClient {
             let key = self.rng.choice(&self.spec.keys).unwrap().clone();
             match self.spec.action.clone() {
                 ClientAction::Get => drop(self.get(&key).await),
+                ClientAction::Put => self.write(&key, OpKind::Put(self.new_id())).await,
                 ClientAction::Write => {
                     let id = self.new_id();
                     let op = if self.rng.u64(..DELETE_ONE_IN) == 0 { OpKind::Delete } else { OpKind::Put(id) };

@@ -4,8 +4,8 @@
 //! ([`record`]). The simulator's checkers verify the result. Unlike the simulator, these tests have real threads,
 //! transports and membership.
 
-mod clients;
+pub(super) mod clients;
 mod ledger;
 mod record;
 mod strong;
-mod torture;
+pub(super) mod torture;

@@ -30,6 +30,11 @@ impl History {
         self.operations.lock().len()
     }
 
+    /// Counts the acknowledged writes that ended after the first `len` operations.
+    pub(crate) fn acknowledged_since(&self, len: usize) -> usize {
+        self.operations.lock()[len..].iter().filter(|(_, operation)| operation.is_acknowledged()).count()
+    }
+
     /// Groups the operations by key, sorted by start time.
     pub(crate) fn by_key(&self) -> BTreeMap<Arc<str>, Vec<Operation>> {
         let mut keys: BTreeMap<Arc<str>, Vec<Operation>> = BTreeMap::new();

@@ -41,7 +41,7 @@ const LINK_FAULT_TIME_MAX: Duration = Duration::from_secs(2);
 
 const ALWAYS: Period = Duration::ZERO..Duration::MAX;
 
-pub(super) fn seed() -> u64 {
+pub(crate) fn seed() -> u64 {
     env_number("LARDER_TORTURE_SEED").unwrap_or(1)
 }
 
@@ -57,7 +57,7 @@ fn groups(ledger: &Ledger) -> String {
     )
 }
 
-pub(super) fn keys(kind: &str, len: usize) -> Vec<Arc<str>> {
+pub(crate) fn keys(kind: &str, len: usize) -> Vec<Arc<str>> {
     (0..len).map(|number| format!("{kind}-{number}").into()).collect()
 }
 

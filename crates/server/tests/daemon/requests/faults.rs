@@ -69,8 +69,6 @@ over_each_transport!(
     slow_origin_does_not_trigger_failover,
     #[ignore = "needs an idle machine"]
     get_times_out_on_schedule_while_the_origin_hangs,
-    #[ignore = "needs an idle machine"]
-    last_surviving_node_serves_all_keys,
 );
 
 async fn all_waiters_get_the_value_if_the_owner_is_killed_mid_load(transport: TransportKind) {
@@ -180,21 +178,5 @@ async fn get_times_out_on_schedule_while_the_origin_hangs(transport: TransportKi
         assert_eq!(cluster[node].send(request).await.problem(), (504, "timed-out".to_owned()));
         let elapsed = start.elapsed();
         assert!(elapsed > Duration::from_millis(290) && elapsed < Duration::from_millis(900), "{elapsed:?}");
-    }
-}
-
-async fn last_surviving_node_serves_all_keys(transport: TransportKind) {
-    let origin = Origin::start().await;
-    let mut cluster = Cluster::start(transport, 3, &origin.group("")).await;
-    let mut keys = Vec::new();
-    for owner in 0..3 {
-        keys.extend(cluster.keys_owned_by(owner, "key", 10).await);
-    }
-    cluster[1].kill();
-    cluster[2].kill();
-    let elapsed = get_all(&cluster, 0, &keys).await;
-    assert!(elapsed < FAILOVER_TIME_MAX, "{elapsed:?}");
-    for key in &keys {
-        assert_eq!(origin.loads(key), 1);
     }
 }
