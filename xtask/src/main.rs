@@ -5,6 +5,7 @@
 
 mod api;
 mod bench;
+mod clients;
 mod command;
 mod compare;
 mod count;
@@ -14,10 +15,8 @@ mod features;
 mod fuzz;
 mod needs;
 mod older_debian;
-mod openapi;
 mod package;
 mod readme;
-mod redis;
 mod sanitize;
 mod smoke;
 mod steps;
@@ -130,14 +129,18 @@ fn main() -> ExitCode {
         ["bench"] => Steps::new().step("benchmarks", bench::list).finish(),
         ["bench", name, arguments @ ..] => Steps::new().step("bench", || bench::measure(name, arguments)).finish(),
         ["docs"] => Steps::new().step("docs", write_docs).finish(),
-        ["compare", "redis", arguments @ ..] => Steps::new().step("bench", || redis::benchmark(arguments)).finish(),
+        ["compare", "redis", arguments @ ..] => {
+            Steps::new().step("bench", || clients::redis_benchmark(arguments)).finish()
+        }
         ["compare", arguments @ ..] => compare::compare(arguments),
         ["protos"] => Steps::new().step("protos", write_protos).finish(),
         ["count", arguments @ ..] => Steps::new().step("count", || count::count(arguments)).finish(),
         ["fuzz", "peer", arguments @ ..] => Steps::new().step("fuzz", || fuzz::peer(arguments)).finish(),
         ["fuzz", "parsers", arguments @ ..] => Steps::new().step("fuzz", || fuzz::parsers(arguments)).finish(),
-        ["suites", "openapi"] => Steps::new().step("OpenAPI", openapi::check).finish(),
-        ["suites", "redis", arguments @ ..] => Steps::new().step("suites", || redis::suites(arguments)).finish(),
+        ["suites", "openapi"] => Steps::new().step("OpenAPI", clients::openapi).finish(),
+        ["suites", "redis", arguments @ ..] => {
+            Steps::new().step("suites", || clients::redis_suites(arguments)).finish()
+        }
         ["sanitize"] => Steps::new().step("sanitize", sanitize::sanitize).finish(),
         ["sim", arguments @ ..] => Steps::new().step("sim", || simulate(arguments)).finish(),
         ["torture", "outages", arguments @ ..] => Steps::new().step("outages", || torture::outages(arguments)).finish(),

@@ -2,6 +2,7 @@
 
 use std::{
     env, fs,
+    io::{self, Write},
     net::SocketAddr,
     os::fd::OwnedFd,
     path::{Path, PathBuf},
@@ -295,7 +296,8 @@ impl Drop for Daemon {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("── the daemon at {} said ──\n{}", self.client_address, self.stderr());
+            // Ignore errors: there is nowhere else to report them.
+            let _shown = writeln!(io::stderr(), "── the daemon at {} said ──\n{}", self.client_address, self.stderr());
         }
     }
 }
