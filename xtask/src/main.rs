@@ -83,7 +83,9 @@ Before a release
 ";
 
 /// The old names of merged commands, each with its new one. Scripts may still use them, but the help leaves them out.
-const ALIASES: [(&[&str], &[&str]); 5] = [
+const ALIASES: [(&[&str], &[&str]); 7] = [
+    (&["bench", "group"], &["compare", "store"]),
+    (&["bench", "writes"], &["compare", "peer"]),
     (&["bench", "http"], &["compare", "hop"]),
     (&["openapi"], &["suites", "openapi"]),
     (&["outages"], &["torture", "outages"]),

@@ -6,7 +6,7 @@ pub mod behind {
     pub use crate::{
         group::journal::RecordStats,
         message::{Appended, Holder, Mark, Record, RecordId, RecordKey},
-        replication::Records,
+        replication::{Records, Takeover},
     };
     #[doc(hidden)]
     pub use crate::{
@@ -15,7 +15,7 @@ pub mod behind {
             FetchCursor, JournalIds, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordKey as Place, RecordsCall, RecordsOp,
             RecordsReply, SentRecord, Settled, Settlement,
         },
-        replication::{TOO_OLD_TO_FLUSH_REASON, Takeover},
+        replication::TOO_OLD_TO_FLUSH_REASON,
     };
 }
 

@@ -11,6 +11,22 @@ use crate::{
     replication::{Records, Replication, Takeover},
 };
 
+impl Node {
+    /// Forces recovery to finish without the members that have not responded, and returns a summary (B4, B6).
+    ///
+    /// Acknowledged writes stored only on those members are given up, so use this only if they will not come back.
+    pub fn take_over_records(&self) -> Takeover {
+        self.0.write_behind.get().map(|replication| replication.force_takeover()).unwrap_or_default()
+    }
+
+    /// Returns the slots that wait for a recovery, and the members that [a takeover](Self::take_over_records) would give
+    /// up on.
+    #[must_use]
+    pub fn pending_takeover(&self) -> Takeover {
+        self.0.write_behind.get().map(|replication| replication.pending_takeover()).unwrap_or_default()
+    }
+}
+
 #[doc(hidden)]
 impl Node {
     /// Sets the node's journal. Call this before opening a write-behind group, and poll
@@ -80,20 +96,6 @@ impl Node {
             replication.records().open(&group, group.paths().flushes.metered_store(store), write_delay);
             Ok(group)
         })
-    }
-
-    /// Forces recovery to finish without the members that have not responded, and returns a summary (B4, B6).
-    ///
-    /// Acknowledged writes stored only on those members are given up, so use this only if they will not come back.
-    pub fn take_over_records(&self) -> Takeover {
-        self.0.write_behind.get().map(|replication| replication.force_takeover()).unwrap_or_default()
-    }
-
-    /// Returns the slots that wait for a recovery, and the members that [a takeover](Self::take_over_records) would give
-    /// up on.
-    #[must_use]
-    pub fn pending_takeover(&self) -> Takeover {
-        self.0.write_behind.get().map(|replication| replication.pending_takeover()).unwrap_or_default()
     }
 
     /// Runs write-behind maintenance: recovers the records of newly active slots and keeps each record on two disks.

@@ -13,6 +13,7 @@ use larder_core::{
 };
 
 use self::command_line::command_line;
+#[doc(hidden)]
 pub use crate::compat::cli::{CheckArgs, Cli, Command, DeadLettersCommand};
 use crate::{
     commands::{self, NodeUrl, VALUE_LEN_MAX},

@@ -16,7 +16,6 @@ use crate::{
 };
 
 /// A distributed read-through cache: one load of a key serves every caller on every node.
-#[doc(hidden)]
 #[derive(Parser, Debug)]
 #[command(name = "larder", version, after_help = EXIT_CODES)]
 pub struct Cli {
@@ -26,7 +25,6 @@ pub struct Cli {
 }
 
 /// The subcommands of `larder`.
-#[doc(hidden)]
 #[derive(Subcommand, Debug)]
 pub enum Command {
     /// Runs a node until it is stopped.
@@ -62,7 +60,6 @@ pub enum Command {
 }
 
 /// Arguments of `larder check`.
-#[doc(hidden)]
 #[derive(Args, Debug)]
 pub struct CheckArgs {
     /// The configuration file.
@@ -74,7 +71,6 @@ pub struct CheckArgs {
 }
 
 /// The subcommands of `larder dead-letters`.
-#[doc(hidden)]
 #[derive(Subcommand, Debug)]
 pub enum DeadLettersCommand {
     /// Lists the dead letters, oldest first.

@@ -17,7 +17,6 @@ pub use crate::config::{
 };
 
 /// The frozen keys of a configuration. Parsing fails if other keys are set, because they would be lost.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Debug)]
 pub struct Config {
     pub node: NodeConfig,
@@ -26,7 +25,6 @@ pub struct Config {
     pub groups: BTreeMap<String, GroupConfig>,
 }
 
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Debug)]
 pub struct SecurityConfig {
     pub insecure: bool,
@@ -99,7 +97,6 @@ impl Config {
 }
 
 /// A whole configuration, of which programs can read the frozen keys, the certificates and the tokens.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Debug)]
 pub struct DaemonConfig {
     config: Config,

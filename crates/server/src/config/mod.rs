@@ -57,6 +57,7 @@ pub use values::formats::{GossipKey, MemberConfig};
 pub(crate) use values::path::expand_home;
 pub(crate) use values::units::{DurationError, parse_duration};
 
+#[doc(hidden)]
 pub use crate::compat::config::*;
 
 /// The maximum file size, enough for a thousand groups with every key set.

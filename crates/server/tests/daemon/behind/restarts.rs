@@ -79,6 +79,32 @@ async fn write_flushed_then_unflushed(nodes: &[&Daemon], sink: &Sink, keys: &[St
     put_all(nodes, keys, new).await;
 }
 
+/// Under static membership, a node never takes over another node's slots.
+#[tokio::test]
+async fn first_static_node_to_restart_serves_its_own_keys_but_rejects_writes() {
+    let (mut cluster, sink, _dir) = start_with_failing_origin(DiscoveryMode::Static, 2).await;
+    let (mine, theirs) = (cluster.keys_owned_by(0, "a", 6).await, cluster.keys_owned_by(1, "b", 6).await);
+    let all = [mine.clone(), theirs.clone()].concat();
+    write_flushed_then_unflushed(&[&cluster[0], &cluster[1]], &sink, &all, "old", "new").await;
+    (0..2).for_each(|node| cluster[node].kill());
+    sink.set_mode(SinkMode::Healthy);
+    cluster.restart_unready(0).await;
+    assert_serves_only(&cluster[0], &all, "new").await;
+    for key in &mine {
+        assert_eq!(get_with_retry(&cluster[0], key).await, "new");
+    }
+    assert_eq!(assert_serves_only(&cluster[0], &all, "new").await, mine.len());
+    let refused = cluster[0].send(put_key(&mine[0], "alone")).await;
+    assert_eq!(refused.problem(), (503, "owner-unreachable".to_owned()), "there is no second disk");
+    cluster.restart_unready(1).await;
+    for key in &all {
+        assert_eq!(get_with_retry(&cluster[0], key).await, "new");
+        assert_eq!(get_with_retry(&cluster[1], key).await, "new");
+    }
+    sink.wait_for_rows("all that was acknowledged", has_all(&all, "new")).await;
+    sink.assert_in_order();
+}
+
 /// The other node accepted writes in the meantime, so a restarted node must wait for the members of its last view (B6).
 #[tokio::test]
 #[ignore = "needs an idle machine"]

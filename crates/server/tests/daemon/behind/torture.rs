@@ -222,7 +222,15 @@ impl BehindTorture {
             |it: &Operation| pauses.iter().any(|(node, time)| it.node == *node && time.contains(&it.began));
         for (key, mut operations) in history.by_key() {
             operations.retain(|it| it.op != OpKind::Get || !was_paused(it));
-            operations.push(read_of_row(applied.iter().rfind(|write| write.key == *key), history.now()));
+            let row = read_of_row(applied.iter().rfind(|write| write.key == *key), history.now());
+            // The check below lets a write of unknown outcome apply late, which could hide the loss of a newer one.
+            for operation in &operations {
+                if let Outcome::Acknowledged(version) = operation.outcome {
+                    let is_reached = matches!(row.outcome, Outcome::Found(_, last) if version.unwrap() <= last);
+                    assert!(is_reached, "{key}, seed {}: the origin lacks {}", seed(), operation.summary);
+                }
+            }
+            operations.push(row);
             if let Err(violation) = freshness::check(&operations, &allowances) {
                 panic!("{key}, seed {}: {}", seed(), violation.report(&operations));
             }

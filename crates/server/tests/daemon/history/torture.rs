@@ -1,4 +1,4 @@
-//! Runs readers and writers at every node while nodes pause and links fail.
+//! Runs readers and writers at every node while nodes pause, join, leave and crash, and links fail.
 //!
 //! The workload mixes hot keys with leased copies, cold keys, keys that exceed their group's capacity, compare-and-set
 //! keys, and keys that change at the origin. An origin change counts as acknowledged once its key is invalidated.
@@ -24,7 +24,7 @@ use super::{
     record::History,
 };
 use crate::{
-    gossip::{NAMES, start, start_three_nodes, wait_for_members},
+    gossip::{CONVERGENCE_TIMEOUT, NAMES, join_with, start, start_three_nodes, wait_for_members},
     support::gossip_relays::GossipRelays,
 };
 
@@ -190,6 +190,37 @@ async fn no_stale_reads_when_a_node_pauses_for_three_leases() {
     let history = clients.finish().await;
     // The paused node may have been removed from the view, losing its entries, and stand-ins served its keys meanwhile.
     assert_fresh(&history, &Faults { losses: Some(ALWAYS), outages: Some(from..until) });
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn no_stale_reads_when_nodes_join_drain_and_crash() {
+    let ledger = Arc::new(Ledger::start(seed()).await);
+    let mut nodes = Vec::from(start_three_nodes(&groups(&ledger)).await);
+    let (clients, deadline) = (start_clients(&nodes, &ledger), test_deadline());
+    let serve_with = async |nodes: &[Daemon], names: &[&str]| {
+        clients.set_nodes(nodes, None);
+        wait_for_members(&Vec::from_iter(nodes), names).await;
+        clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
+    };
+    serve_with(&nodes, &NAMES).await;
+    let from = clients.history().now();
+    loop {
+        nodes.push(join_with("d", &[&nodes[0]], &groups(&ledger)).await);
+        serve_with(&nodes, &["a", "b", "c", "d"]).await;
+        nodes.remove(2).kill();
+        serve_with(&nodes, &["a", "b", "d"]).await;
+        nodes.insert(2, join_with("c", &[&nodes[0]], &groups(&ledger)).await);
+        serve_with(&nodes, &["a", "b", "c", "d"]).await;
+        clients.set_nodes(&nodes, Some(3));
+        nodes.remove(3).stop_within(CONVERGENCE_TIMEOUT).await;
+        serve_with(&nodes, &NAMES).await;
+        if Instant::now() > deadline {
+            break;
+        }
+    }
+    let until = clients.history().now();
+    assert_fresh(&clients.finish().await, &Faults { losses: Some(ALWAYS), outages: Some(from..until) });
 }
 
 /// Starts three nodes, each behind a proxy.
