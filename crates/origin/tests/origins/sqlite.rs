@@ -158,16 +158,6 @@ async fn equivalent_keys_give_the_same_result_alone_and_in_a_batch() {
     }
 }
 
-#[tokio::test]
-async fn value_over_the_sqlite_length_limit_is_too_large() {
-    let database = Database::users();
-    database.writer.execute("UPDATE users SET body = zeroblob(100000000) WHERE id = 7", []).unwrap();
-    let origin = database.open(SELECT).unwrap();
-    let error = load(&origin, "7").await.unwrap_err();
-    assert!(error.downcast_ref::<Error>().unwrap().is_too_large(), "{error}");
-    assert_eq!(load(&origin, "42").await.unwrap(), Loaded::value("Ada"));
-}
-
 /// The huge value aborts the whole batch query, so the group must load the other keys separately.
 #[tokio::test]
 async fn row_over_the_sqlite_length_limit_fails_only_its_own_get() {
