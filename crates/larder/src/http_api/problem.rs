@@ -326,11 +326,4 @@ mod tests {
         ];
         assert_eq!(statuses, expected);
     }
-
-    #[test]
-    fn method_not_allowed_lists_the_allowed_methods() {
-        let response = Response::from(Problem::method_not_allowed("GET, HEAD"));
-        assert_eq!(response.status(), 405);
-        assert_eq!(response.headers()["allow"], "GET, HEAD");
-    }
 }

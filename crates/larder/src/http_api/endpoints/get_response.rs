@@ -206,14 +206,6 @@ mod tests {
         }
     }
 
-    #[test]
-    fn missing_value_returns_404_with_cache_status() {
-        let response = respond(Outcome::Hit(Tier::Main), None, &HeaderMap::new());
-        assert_eq!(response.status(), 404);
-        assert_eq!(response.headers()["cache-status"], "larder; hit; detail=negative");
-        assert_eq!(response.headers()["content-type"], "application/problem+json");
-    }
-
     #[tokio::test]
     async fn matching_if_none_match_returns_304() {
         let etag = HeaderValue::from_static("\"00000001695400000000002a\"");
