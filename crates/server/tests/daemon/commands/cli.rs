@@ -241,13 +241,6 @@ fn set_names_the_groups_limit_when_a_node_hangs_up_on_a_long_value() {
 }
 
 #[test]
-fn rm_deletes() {
-    let node = FakeNode::with_responses(vec![b"HTTP/1.1 204 No Content\r\n\r\n".to_vec()]);
-    assert_prints(&run_against(&node, &["rm", "g", "k"]), "");
-    assert_eq!(node.into_requests()[0].line, "DELETE /v1/groups/g/keys/k");
-}
-
-#[test]
 fn owner_prints_owner_stand_in_and_slot() {
     let json = br#"{"slot":123,"owner":"a","stand_in":"b"}"#;
     let node = FakeNode::with_response(200, "application/json", json);

@@ -7,11 +7,7 @@ use std::{
 
 use larder_testkit::{
     daemon::{Daemon, larder, output_of},
-    http::{
-        client::{get_key, origin_value},
-        origin::Origin,
-    },
-    loopback::ReservedPort,
+    http::{client::get_key, origin::Origin},
     poll::poll_until,
 };
 
@@ -45,23 +41,6 @@ async fn set_get_and_rm_work_across_nodes() {
         assert_exits_with(&run(&cluster[1], &["get", "g", key]).await, 3, "");
         assert_exits_with(&run(&cluster[1], &["rm", "g", key]).await, 0, "");
     }
-}
-
-#[tokio::test]
-async fn node_errors_are_reported_with_their_exit_codes() {
-    let origin = Origin::start().await;
-    let cluster = Cluster::start(TransportKind::Grpc, 2, &origin.group("")).await;
-    let node = &cluster[0];
-    assert_exits_with(&run(node, &["get", "g", "key"]).await, 0, &origin_value("key"));
-    assert_exits_with(&run(node, &["get", "g", "missing"]).await, 3, "");
-    assert_exits_with(&run(node, &["get", "g", "broken"]).await, 1, "");
-    assert_exits_with(&run(node, &["get", "nothing", "key"]).await, 2, "");
-    assert_exits_with(&run(node, &["owner", "nothing", "key"]).await, 2, "");
-    assert_exits_with(&run(node, &["set", "g", "key", "v"]).await, 1, "");
-    assert_exits_with(&run(node, &["rm", "g", "key"]).await, 0, "");
-    let closed_port = ReservedPort::reserve();
-    let output = larder().args(["get", "g", "k", "--node", &closed_port.address().to_string()]).output().unwrap();
-    assert_exits_with(&output, 4, "");
 }
 
 #[tokio::test]

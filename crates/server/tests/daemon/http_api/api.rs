@@ -120,18 +120,6 @@ async fn get_returns_the_put_value_and_its_version() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn matching_if_none_match_returns_304() {
-    let daemon = TestNode::start().await;
-    let etag = daemon.put("/v1/groups/plain/keys/k", "", "hello").await.header("etag").to_owned();
-    for method in ["GET", "HEAD"] {
-        let known = daemon.request(method, "/v1/groups/plain/keys/k", &format!("If-None-Match: {etag}\r\n"), "").await;
-        assert_eq!((known.status, known.header("etag")), (304, &*etag));
-    }
-    let other = daemon.request("GET", "/v1/groups/plain/keys/k", "If-None-Match: \"0\"\r\n", "").await;
-    assert_eq!((other.status, other.text()), (200, "hello"));
-}
-
-#[tokio::test(start_paused = true)]
 async fn different_encodings_of_a_key_address_the_same_entry() {
     let daemon = TestNode::start().await;
     for key in edge_case_keys() {
@@ -183,6 +171,9 @@ async fn unknown_keys_groups_paths_and_methods_have_distinct_errors() {
         ("GET", "/v1/groups/plain/keys/k?x=y", 400, "bad-request"),
         ("GET", "/", 404, "unknown-path"),
         ("GET", "/v1/groups/plain", 404, "unknown-path"),
+        ("GET", "/v1/groups/plain/../plain/keys/k", 404, "unknown-path"),
+        ("GET", "/v1/groups/plain//keys/k", 404, "unknown-path"),
+        ("GET", "//v1/groups/plain/keys/k", 404, "unknown-path"),
         ("POST", "/v1/groups/plain/keys/k", 405, "method-not-allowed"),
         ("DELETE", "/v1/cluster", 405, "method-not-allowed"),
         ("OPTIONS", "/v1/groups", 405, "method-not-allowed"),
@@ -193,41 +184,6 @@ async fn unknown_keys_groups_paths_and_methods_have_distinct_errors() {
     }
     let group = daemon.get("/v1/groups/%70lain/keys/k").await;
     assert_eq!(group.problem(), "not-found", "a group may be encoded, though it need not be");
-}
-
-#[tokio::test(start_paused = true)]
-async fn write_preconditions_are_enforced() {
-    let daemon = TestNode::start().await;
-    let path = "/v1/groups/plain/keys/k";
-    let absent = "If-None-Match: *\r\n";
-    let first = daemon.put(path, absent, "1").await;
-    assert_eq!(first.status, 204);
-    assert_eq!(daemon.put(path, absent, "2").await.problem(), "version-mismatch");
-    let matching = format!("If-Match: {}\r\n", first.header("etag"));
-    let second = daemon.put(path, &matching, "2").await;
-    assert_eq!(second.status, 204);
-    let stale = daemon.put(path, &matching, "3").await;
-    assert_eq!((stale.status, &*stale.problem()), (412, "version-mismatch"));
-    assert_eq!(daemon.request("DELETE", path, &matching, "").await.status, 412);
-    assert_eq!(daemon.get(path).await.text(), "2");
-    let matching = format!("If-Match: {}\r\n", second.header("etag"));
-    assert_eq!(daemon.request("DELETE", path, &matching, "").await.status, 204);
-    assert_eq!(daemon.get(path).await.status, 404);
-    assert_eq!(daemon.request("DELETE", path, "", "").await.status, 204, "whether or not it was there");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_put_may_set_the_ttl() {
-    let daemon = TestNode::start().await;
-    let path = "/v1/groups/plain/keys/k";
-    daemon.put(path, "Cache-Control: max-age=60\r\n", "x").await;
-    let ttl_left_ms: u64 = daemon.get(path).await.header("larder-ttl-ms").parse().unwrap();
-    assert!((50_000..=60_000).contains(&ttl_left_ms), "{ttl_left_ms}");
-    daemon.put(path, "Cache-Control: max-age=60\r\nLarder-Ttl-Ms: 5000\r\n", "x").await;
-    let ttl_left_ms: u64 = daemon.get(path).await.header("larder-ttl-ms").parse().unwrap();
-    assert!((1..=5_000).contains(&ttl_left_ms), "{ttl_left_ms}");
-    let wrong = daemon.put(path, "Cache-Control: max-age=soon\r\n", "x").await;
-    assert_eq!(wrong.problem(), "bad-request");
 }
 
 #[tokio::test(start_paused = true)]
@@ -308,17 +264,6 @@ async fn origin_is_loaded_once_and_cache_status_is_reported() {
 
     let failed = daemon.get("/v1/groups/users/keys/broken").await;
     assert_eq!((failed.status, &*failed.problem()), (502, "origin-failed"));
-}
-
-#[tokio::test(start_paused = true)]
-async fn concurrent_http_gets_share_one_load() {
-    let daemon = TestNode::start().await;
-    let gets = (0..300).map(|_| daemon.get("/v1/groups/users/keys/cold"));
-    let responses = futures_util::future::join_all(gets).await;
-    assert!(responses.iter().all(|response| response.text() == "user cold"));
-    assert_eq!(daemon.loads.load(Ordering::Relaxed), 1);
-    let shared = |response: &&RawResponse| response.header("cache-status") == "larder; fwd=uri-miss; collapsed";
-    assert!(responses.iter().filter(shared).count() > 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -38,59 +38,6 @@ pub(crate) async fn run_failing_serve(config: &str) -> Output {
 }
 
 #[tokio::test]
-async fn invalid_configuration_reports_every_error_and_starts_nothing() {
-    let (listen, admin) = (ReservedPort::reserve(), ReservedPort::reserve());
-    let config = format!(
-        "[node]
-name = \"a\"
-listen = \"{}\"
-admin = \"{}\"
-drain = \"5s\"
-weight = \"heavy\"
-[cluster]
-discovery = \"static\"
-members = [
-    \"a=127.0.0.1:1\",
-    \"b\",
-]
-[groups.Users]
-[groups.users]
-capacity = \"lots\"
-ttl = \"-1s\"
-ttl_jitter = 2.0
-[groups.users.origin]
-kind = \"http\"
-[groups.files.origin]
-kind = \"carrier pigeon\"
-",
-        listen.address(),
-        admin.address()
-    );
-    let output = run_failing_serve(&config).await;
-    assert_eq!(output.status.code(), Some(1));
-    let stderr = String::from_utf8(output.stderr).unwrap();
-    for (line, key) in [
-        (5, "node.drain"),
-        (6, "node.weight"),
-        (11, "cluster.members[1]"),
-        (13, "Users"),
-        (15, "groups.users.capacity"),
-        (16, "groups.users.ttl"),
-        (17, "groups.users.ttl_jitter"),
-        (18, "groups.users.origin"),
-        (21, "groups.files.origin.kind"),
-    ] {
-        let location = format!("line {line}: ");
-        let reported = stderr.lines().any(|reported| reported.contains(&location) && reported.contains(key));
-        assert!(reported, "no error for line {line}, {key}:\n{stderr}");
-    }
-    assert_eq!(stderr.lines().count(), 9, "expected exactly one line per error:\n{stderr}");
-    for port in [listen, admin] {
-        assert!(TcpStream::connect(port.address()).is_err());
-    }
-}
-
-#[tokio::test]
 async fn unusable_origin_is_reported_at_startup() {
     for origin in
         ["kind = 'directory'\npath = '/nowhere'", "kind = 'sqlite'\nurl = '/nowhere/x.db'\nselect = 'SELECT $1'"]

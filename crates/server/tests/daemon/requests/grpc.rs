@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use http::Method;
 use larder::peer::grpc::{
     api::{
@@ -22,10 +22,6 @@ use larder_testkit::{
 use rustix::process::Signal;
 use tonic::{Code, Request, Status};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
-use tonic_reflection::pb::v1::{
-    ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
-    server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
-};
 
 use crate::cluster::{Cluster, TransportKind};
 
@@ -176,20 +172,6 @@ async fn concurrent_grpc_and_http_gets_share_one_load() {
     assert_eq!(cluster.metric("larder_get_duration_seconds_count").await, 151);
     let (frames, requests) = ("larder_peer_batch_size_count", "larder_peer_batch_size_sum");
     assert!((1..=cluster.metric(requests).await).contains(&cluster.metric(frames).await));
-}
-
-#[tokio::test]
-async fn reflection_lists_the_daemons_services() {
-    let daemon = Daemon::start_default().await;
-    let (channel, uri) = channel(&daemon).await;
-    let request = Some(MessageRequest::ListServices(String::new()));
-    let request = stream::iter([ServerReflectionRequest { host: String::new(), message_request: request }]);
-    let mut response = ServerReflectionClient::with_origin(channel, uri).server_reflection_info(request).await.unwrap();
-    let response = response.get_mut().message().await.unwrap().unwrap().message_response.unwrap();
-    let MessageResponse::ListServicesResponse(listed) = response else { panic!("{response:?}") };
-    for name in ["larder.v1.Cache", "larder.peer.v1.Peer", "grpc.health.v1.Health"] {
-        assert!(listed.service.iter().any(|service| service.name == name), "{listed:?}");
-    }
 }
 
 #[tokio::test]

@@ -47,7 +47,6 @@ over_each_transport!(
     key_reaches_the_origin_unchanged_from_every_node,
     written_key_is_readable_under_every_encoding,
     a_key_has_1_to_1024_bytes,
-    invalid_key_paths_are_rejected_without_redirects,
 );
 
 async fn key_reaches_the_origin_unchanged_from_every_node(transport: TransportKind) {
@@ -101,24 +100,4 @@ async fn a_key_has_1_to_1024_bytes(transport: TransportKind) {
         assert_eq!(node.send(get_key("")).await.problem(), (400, "bad-request".to_owned()));
     }
     assert_eq!((origin.loads(&longest), origin.request_paths().len()), (1, 1));
-}
-
-async fn invalid_key_paths_are_rejected_without_redirects(transport: TransportKind) {
-    let origin = Origin::start().await;
-    let cluster = Cluster::start(transport, 2, &origin.group("")).await;
-    for (path, problem) in [
-        (path("a%2"), (400, "bad-request")),
-        (path("%zz"), (400, "bad-request")),
-        (path("a?b"), (400, "bad-request")),
-        ("/v1/groups/none/keys/a".to_owned(), (404, "unknown-group")),
-        (format!("/v1/groups/{GROUP}/../{GROUP}/keys/a"), (404, "unknown-path")),
-        (format!("/v1/groups/{GROUP}//keys/a"), (404, "unknown-path")),
-        (format!("//v1/groups/{GROUP}/keys/a"), (404, "unknown-path")),
-    ] {
-        for node in &cluster.nodes {
-            let (status, slug) = node.send(get(&path)).await.problem();
-            assert_eq!((status, slug.as_str()), problem, "{path}");
-        }
-    }
-    assert!(origin.request_paths().is_empty());
 }
