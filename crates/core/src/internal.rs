@@ -1,16 +1,18 @@
 //! Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 
 pub use crate::{
-    cluster::CONSENT_LOG_LEN_MAX,
+    cluster::{CONSENT_LOG_LEN_MAX, DepartureCause},
     group::{answer::is_private, config::GroupSettings},
     message::{Coverage, LogPosition, PushedPiece, Testimony},
     node::{
         groups::{OriginWrites, open_group, update_group_settings},
-        log_consents, runtime_of,
+        log_consents,
+        members::departure_cause,
+        runtime_of,
         slots::is_receiving_first_entries,
         stopping::{PeerPlan, StoppingNode},
     },
-    ports::{loader::KeySpelling, origin_store::Applied},
+    ports::{loader::KeySpelling, origin_store::Applied, transport::LinkStatus},
     store::handoff::EvictionRank,
     support::NodeRuntime,
     types::{causes_of, has_successor, http_status_and_title, is_listed_as_serving, with_remote_causes},

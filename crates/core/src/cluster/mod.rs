@@ -3,6 +3,7 @@
 
 mod consent_log;
 mod contact;
+mod departures;
 pub mod health;
 mod known_members;
 mod member_events;
@@ -28,6 +29,7 @@ use tokio::time::{Instant, timeout};
 
 pub use self::{
     consent_log::CONSENT_LOG_LEN_MAX,
+    departures::DepartureCause,
     member_events::MemberEvent,
     peer::{Peer, PeerStats},
     roll_call::RollCall,
@@ -40,7 +42,7 @@ pub(crate) use self::{
     view::{KeyRoute, no_owner_error},
     witness::NodeRun,
 };
-use self::{contact::PeerContact, known_members::KnownMembers, witness::QuorumWitness};
+use self::{contact::PeerContact, departures::DepartureLog, known_members::KnownMembers, witness::QuorumWitness};
 use crate::{
     Clock, Error, ErrorKind, Member, Members, Moment, NodeIdentity, Transport, Version,
     message::{ControlCall, ControlMessage, ControlReply, PeerError, RecordsCall, RecordsOp, RecordsReply},
@@ -111,6 +113,7 @@ pub(crate) struct Cluster {
     is_isolated: AtomicBool,
     /// The number of members that have left or restarted.
     departures: Counter,
+    pub(crate) departure_log: DepartureLog,
     /// When this incarnation started; peers may still hold leases from the previous one. [`Moment::NEVER`] if there
     /// were no peers.
     started_at: Moment,
@@ -151,6 +154,7 @@ impl Cluster {
             witness: QuorumWitness::new(now),
             is_isolated: AtomicBool::new(false),
             departures: Counter::default(),
+            departure_log: DepartureLog::default(),
             started_at: if has_peers { now } else { Moment::NEVER },
             last_greeting: tokio::sync::Mutex::default(),
             rng: Mutex::new(rng),
@@ -350,6 +354,7 @@ impl Cluster {
         };
         for member in old.members().iter().filter(|member| !is_unchanged(member)) {
             self.departures.add(1);
+            self.departure_log.record(member, old, new);
             on_removal(member);
         }
         self.known_members.record_departures(old, new, now);

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     Clock, ErrorKind, Member, Moment, PeerClient, Version,
     message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite},
-    ports::transport::{Requester, SendDecision, oneshot_requester},
+    ports::transport::{LinkStatus, Requester, SendDecision, oneshot_requester},
     stats::{Histogram, RequestResult, Results, Sizes, SizesSnapshot},
     trace::{OpenSpan, SpanKind, TraceHeaders},
     types::Now,
@@ -99,6 +99,13 @@ impl Peer {
     #[must_use]
     pub fn unreached_for(&self) -> Option<Duration> {
         self.health.away_since().map(|since| since.elapsed())
+    }
+
+    /// Returns whether the last attempt to connect, for any kind of request, was refused or reached another incarnation.
+    /// That is evidence that the process is gone, but no proof: a firewall may reject the port, and a draining node
+    /// closes it before it leaves.
+    pub(crate) fn refuses_connections(&self) -> bool {
+        self.client.status().is_some_and(|status| *status.borrow() == LinkStatus::Refused)
     }
 
     /// Returns whether this link matches the name, address and incarnation of `member`.

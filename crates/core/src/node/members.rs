@@ -9,11 +9,19 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Node;
 use crate::{
-    Error, ErrorKind, Members, Membership, View, message::RollEntry, support::spawn_blocking, types::LOOK_TIME_MAX,
+    Error, ErrorKind, Member, Members, Membership, View, cluster::DepartureCause, message::RollEntry,
+    support::spawn_blocking, types::LOOK_TIME_MAX,
 };
 
 /// The minimum interval between membership refreshes, because peers could report thousands of unknown views.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+/// Returns why the process `member`, as an earlier view listed it, has left the view of `node` or was replaced in it.
+/// Unlike a comparison of two views, this misses no drain in between.
+#[must_use]
+pub fn departure_cause(node: &Node, member: &Member) -> Option<DepartureCause> {
+    node.0.cluster.departure_log.cause(member)
+}
 
 #[doc(hidden)]
 impl Node {

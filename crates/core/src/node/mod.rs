@@ -4,7 +4,7 @@ mod cluster_locks;
 mod consents;
 pub(crate) mod groups;
 mod locks;
-mod members;
+pub(crate) mod members;
 mod peer_service;
 mod records;
 mod reports;

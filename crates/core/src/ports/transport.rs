@@ -8,7 +8,10 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::{oneshot, watch},
+    time::Instant,
+};
 
 use crate::{
     Error, ErrorKind, Member, NodeIdentity, Version,
@@ -97,6 +100,18 @@ pub trait PeerService: Send + Sync + 'static {
 /// How long a peer may stay unresponsive before the link gives up and fails all pending requests.
 pub const SILENCE_MAX: Duration = Duration::from_millis(1_500);
 
+/// What last happened to a link's connections.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum LinkStatus {
+    /// The last attempt to connect succeeded, or none was made.
+    #[default]
+    Open,
+    /// A connection broke, or an attempt to connect failed for a reason that says nothing about the peer's process.
+    Broken,
+    /// The last attempt to connect was refused, or reached another incarnation than the member's.
+    Refused,
+}
+
 /// A link to one other node.
 ///
 /// Every call completes by its deadline. While a response is slow the link pings the peer, and it fails the call early
@@ -116,6 +131,11 @@ pub trait PeerClient: Send + Sync + 'static {
 
     /// Checks whether the peer is alive. Any response counts.
     fn probe(&self, deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>>;
+
+    /// Returns the link's status and its changes, or `None` if the transport does not track it.
+    fn status(&self) -> Option<watch::Receiver<LinkStatus>> {
+        None
+    }
 
     /// Returns the distribution of request batch sizes, or `None` if the transport does not batch.
     fn batch_sizes(&self) -> Option<&Sizes> {

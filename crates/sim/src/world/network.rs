@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::{FutureExt, StreamExt, stream};
 use larder_peer::grpc::{
     PeerEndpoint,
-    simulation::{ByteStream, serve},
+    simulation::{ByteStream, REFUSAL, serve},
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -31,18 +31,22 @@ type BoundPort = (watch::Receiver<Option<PeerEndpoint>>, Handle);
 
 impl World {
     /// Binds a port. As in the kernel's queue, its connections wait until the returned sender gets an endpoint.
+    /// Dropping the sender closes the port.
     pub(super) fn listen(&self, address: Arc<str>) -> watch::Sender<Option<PeerEndpoint>> {
         let (port, endpoint) = watch::channel(None);
         self.listeners.0.lock().insert(address, (endpoint, Handle::current()));
         port
     }
 
-    /// Connects the current node to `address`, and returns the responses. They end at once if no process listens there.
+    /// Connects the current node to `address`, and returns the responses. They are a refusal if no process listens there.
     pub(crate) fn connect(self: &Arc<Self>, address: &str, requests: ByteStream) -> ByteStream {
         let (client, server) = (self.current_node(), number_of(address));
         let (send_requests, requests) = self.pipe(client, server, requests);
-        let Some((mut port, runtime)) = self.listeners.0.lock().get(address).cloned() else {
-            return self.pipe(server, client, stream::empty().boxed()).1;
+        let listener = self.listeners.0.lock().get(address).cloned();
+        let Some((mut port, runtime)) = listener.filter(|(port, _)| port.has_changed().is_ok()) else {
+            let (refuse, refusal) = self.pipe(server, client, stream::iter([REFUSAL.into()]).boxed());
+            self.outside.spawn(refuse);
+            return refusal;
         };
         let accepted = async move {
             let endpoint = port.wait_for(Option::is_some).await.ok().and_then(|endpoint| endpoint.clone());

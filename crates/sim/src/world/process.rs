@@ -92,6 +92,7 @@ impl Process {
         let close_ports = |until| async move {
             world.open_nodes.lock()[self.node] = None;
             let unfinished = unfinished_work(&endpoint).hold();
+            drop(port);
             endpoint.close();
             let clients = async {
                 let _idle = world.requests_in_flight[self.node].write().await;

@@ -40,6 +40,8 @@ pub(super) struct DialError {
 pub(super) enum DialCause {
     /// Nothing listens at the address.
     Down,
+    /// Another incarnation than the member's listens at the address.
+    Replaced,
     /// The peer trusts this node's certificate, but does not take it for a node's.
     Forbidden,
     /// This node does not accept the peer's certificate.
@@ -66,12 +68,17 @@ impl PeerConnection {
     /// # Errors
     ///
     /// Returns the reason why the handshake failed.
-    pub(super) async fn receive_hello(&mut self, identity: &NodeIdentity, member: &Member) -> Result<u64, String> {
+    pub(super) async fn receive_hello(&mut self, identity: &NodeIdentity, member: &Member) -> Result<u64, DialError> {
         let first = self.frames.message().await.and_then(|first| first.map(RawFrame::decode).transpose());
         let first = first.map_err(|status| format!("the peer refused: {}", status.message()))?;
         let first = first.ok_or_else(|| "the peer closed the exchange before its hello".to_owned())?;
-        convert::check_member(&first, member)?;
-        convert::check_hello(identity, &first).map(|_| first.responder_time).map_err(|error| error.to_string())
+        convert::check_member(&first, member).map_err(|reason| {
+            // Without an incarnation, a wrong name more likely means a wrong address in the member list.
+            let is_replaced =
+                first.hello.as_ref().is_some_and(|hello| ![0, hello.incarnation].contains(&member.incarnation));
+            DialError { reason, cause: if is_replaced { DialCause::Replaced } else { DialCause::Other } }
+        })?;
+        convert::check_hello(identity, &first).map(|_| first.responder_time).map_err(|error| error.to_string().into())
     }
 }
 
@@ -108,8 +115,8 @@ where
     S: stream::Stream<Item = Bytes> + Send + 'static,
 {
     #[cfg(feature = "simulation")]
-    if let Some(connect) = super::simulation::CONNECT.with_borrow(Clone::clone) {
-        let frames = super::simulation::dial(&*connect, address, outgoing);
+    if super::simulation::CONNECT.with_borrow(Option::is_some) {
+        let frames = super::simulation::dial(address, outgoing).await?;
         return Ok(PeerConnection { frames, _tasks: ConnectionTasks::default() });
     }
     let stream = security.connect(address, HttpVersion::Two).await.map_err(|error| DialError {

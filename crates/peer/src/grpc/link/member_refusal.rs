@@ -167,7 +167,7 @@ async fn ask(member: &Member, uri: &Uri, identity: &NodeIdentity, security: &Sec
         DialCause::Down => Reception::Down,
         DialCause::Forbidden => Reception::Forbidden(reason),
         DialCause::Untrusted => Reception::Untrusted(reason),
-        DialCause::Other => match probe_twice(security, &member.address).await {
+        DialCause::Other | DialCause::Replaced => match probe_twice(security, &member.address).await {
             Trust::Mutual => Reception::Waiting,
             Trust::Lacking(reason) => Reception::Untrusted(reason),
             Trust::Unknown if security.insists_on_tls() => {

@@ -7,12 +7,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, Stream, StreamExt, stream::BoxStream};
+use futures_util::{
+    FutureExt, Stream, StreamExt,
+    stream::{self, BoxStream},
+};
 use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::{body::Frame, service::Service};
 use tonic::{Status, Streaming, body::Body, codec::EncodeBody};
 
+use super::dial::{DialCause, DialError};
 use crate::grpc::{
     PeerEndpoint, limits,
     wire::codec::{RawDecoder, RawEncoder, RawFrame},
@@ -20,6 +24,9 @@ use crate::grpc::{
 
 /// One direction of a connection.
 pub type ByteStream = BoxStream<'static, Bytes>;
+
+/// The response of a host on which no process listens at the address.
+pub const REFUSAL: &[u8] = b"refused";
 
 type SimulatedDial = dyn Fn(&str, ByteStream) -> ByteStream;
 
@@ -46,14 +53,19 @@ pub fn serve(endpoint: PeerEndpoint, requests: ByteStream) -> ByteStream {
     responses.flatten_stream().boxed()
 }
 
-pub(super) fn dial(
-    connect: &SimulatedDial,
+pub(super) async fn dial(
     address: &str,
     frames: impl Stream<Item = Bytes> + Send + 'static,
-) -> Streaming<RawFrame> {
+) -> Result<Streaming<RawFrame>, DialError> {
     let requests = Body::new(EncodeBody::new_client(RawEncoder, frames.map(Ok), None, None));
-    let responses = to_body(connect(address, to_bytes(requests)));
-    Streaming::new_response(RawDecoder, responses, StatusCode::OK, None, Some(limits::RESPONSE_FRAME_LEN_MAX))
+    let responses = CONNECT.with_borrow(Clone::clone).map(|connect| connect(address, to_bytes(requests)));
+    let mut responses = responses.unwrap_or_else(|| stream::empty().boxed());
+    let first = responses.next().await;
+    if first.as_deref() == Some(REFUSAL) {
+        return Err(DialError { reason: "the connection was refused".to_owned(), cause: DialCause::Down });
+    }
+    let responses = to_body(stream::iter(first).chain(responses).boxed());
+    Ok(Streaming::new_response(RawDecoder, responses, StatusCode::OK, None, Some(limits::RESPONSE_FRAME_LEN_MAX)))
 }
 
 fn to_body(bytes: ByteStream) -> Body {

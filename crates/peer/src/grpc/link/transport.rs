@@ -16,11 +16,12 @@ use http::{
 use larder_core::{
     Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
     claim::{ControlMessage, ControlReply},
+    internal::LinkStatus,
     peer::{PeerError, PeerWrite, Requester, WriteOp},
     stats::Sizes,
 };
 use tokio::{
-    sync::oneshot,
+    sync::{oneshot, watch},
     time::{Instant, timeout},
 };
 
@@ -144,7 +145,7 @@ impl Transport for GrpcTransport {
             ));
         };
         let uri = parse_address(&member.address)?;
-        let batch_sizes = Arc::default();
+        let (batch_sizes, status) = (Arc::default(), watch::Sender::default());
         let lane = |number| {
             Lane::new(
                 member.clone(),
@@ -152,10 +153,16 @@ impl Transport for GrpcTransport {
                 identity.clone(),
                 self.security.clone(),
                 Arc::clone(&batch_sizes),
+                status.clone(),
                 number,
             )
         };
-        Ok(Arc::new(GrpcLink { lanes: std::array::from_fn(lane), active_lanes: AtomicUsize::new(1), batch_sizes }))
+        Ok(Arc::new(GrpcLink {
+            lanes: std::array::from_fn(lane),
+            active_lanes: AtomicUsize::new(1),
+            batch_sizes,
+            status,
+        }))
     }
 }
 
@@ -177,6 +184,7 @@ struct GrpcLink {
     /// The number of lanes in use, counted from the start of `lanes`.
     active_lanes: AtomicUsize,
     batch_sizes: Arc<Sizes>,
+    status: watch::Sender<LinkStatus>,
 }
 
 impl GrpcLink {
@@ -268,6 +276,10 @@ impl PeerClient for GrpcLink {
 
     fn probe(&self, deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>> {
         Box::pin(self.send_request(deadline, |sender| RequestKind::Ping(Some(sender))))
+    }
+
+    fn status(&self) -> Option<watch::Receiver<LinkStatus>> {
+        Some(self.status.subscribe())
     }
 
     fn batch_sizes(&self) -> Option<&Sizes> {

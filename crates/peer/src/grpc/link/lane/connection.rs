@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::BytesMut;
+use larder_core::internal::LinkStatus;
 use prost::Message;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -13,7 +14,7 @@ use super::{FrameStream, Lane, inbox::LanePhase, pending::LinkFailure};
 use crate::grpc::{
     limits,
     link::{
-        dial::{PeerConnection, dial},
+        dial::{DialCause, DialError, PeerConnection, dial},
         transit::READING_INTERVAL,
     },
     wire::convert,
@@ -31,18 +32,33 @@ impl Lane {
     /// Connects to the peer, and reconnects while there are requests to send.
     pub(super) async fn stay_connected(self: &Arc<Self>) {
         loop {
-            let disconnect = match timeout(limits::CONNECT_TIMEOUT, self.connect()).await {
-                Ok(Ok(connection)) => self.run_exchange(connection).await,
-                Ok(Err(reason)) => Disconnect::Failed(LinkFailure::new(reason)),
-                Err(_) => Disconnect::Failed(LinkFailure::new("the handshake timed out")),
+            let (disconnect, status) = match timeout(limits::CONNECT_TIMEOUT, self.connect()).await {
+                Ok(Ok(connection)) => {
+                    self.report(LinkStatus::Open);
+                    (self.run_exchange(connection).await, LinkStatus::Broken)
+                }
+                Ok(Err(DialError { reason, cause })) => {
+                    let is_refused = matches!(cause, DialCause::Down | DialCause::Replaced);
+                    (
+                        Disconnect::Failed(LinkFailure::new(reason)),
+                        if is_refused { LinkStatus::Refused } else { LinkStatus::Broken },
+                    )
+                }
+                Err(_) => (Disconnect::Failed(LinkFailure::new("the handshake timed out")), LinkStatus::Broken),
             };
+            // Report first, so that the caller of a request that fails can see why.
+            self.report(status);
             if !self.handle_disconnect(disconnect) {
                 return;
             }
         }
     }
 
-    async fn connect(self: &Arc<Self>) -> Result<PeerConnection, String> {
+    fn report(&self, new: LinkStatus) {
+        self.status.send_if_modified(|status| std::mem::replace(status, new) != new);
+    }
+
+    async fn connect(self: &Arc<Self>) -> Result<PeerConnection, DialError> {
         let generation = {
             let mut table = self.table.lock();
             table.generation += 1;
@@ -51,8 +67,7 @@ impl Lane {
         let hello = convert::hello_frame(&self.identity).encode_to_vec().into();
         let buffer = BytesMut::new();
         let outgoing = FrameStream { lane: self.clone(), generation, hello: Some(hello), buffer, was_idle: false };
-        let mut connection =
-            dial(&self.member.address, &self.uri, &self.security, outgoing).await.map_err(|error| error.reason)?;
+        let mut connection = dial(&self.member.address, &self.uri, &self.security, outgoing).await?;
         let responder_time = connection.receive_hello(&self.identity, &self.member).await?;
         self.responder_clock.reset();
         self.responder_clock.observe(responder_time, self.identity.moment());

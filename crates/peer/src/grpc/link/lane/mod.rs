@@ -28,10 +28,10 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
 use http::Uri;
-use larder_core::{Member, NodeIdentity, clock::Now, peer::Requester, stats::Sizes};
+use larder_core::{Member, NodeIdentity, clock::Now, internal::LinkStatus, peer::Requester, stats::Sizes};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     task::yield_now,
     time::{Instant, sleep_until},
 };
@@ -66,6 +66,8 @@ pub(super) struct Lane {
     security: Security,
     /// A histogram of requests per frame, shared by all lanes of the link.
     batch_sizes: Arc<Sizes>,
+    /// Shared by all lanes of the link.
+    status: watch::Sender<LinkStatus>,
     responder_clock: ResponderClock,
     table: Mutex<LaneTable>,
     inbox: Mutex<Inbox>,
@@ -128,6 +130,7 @@ impl Lane {
         identity: Arc<NodeIdentity>,
         security: Security,
         batch_sizes: Arc<Sizes>,
+        status: watch::Sender<LinkStatus>,
         number: usize,
     ) -> Arc<Self> {
         let mut seed = DefaultHasher::new();
@@ -138,6 +141,7 @@ impl Lane {
             identity,
             security,
             batch_sizes,
+            status,
             responder_clock: ResponderClock::default(),
             table: Mutex::new(LaneTable {
                 pending: PendingRequests::default(),

@@ -1,0 +1,58 @@
+//! [`DepartureLog`]: the processes that have recently left this node's view, and why.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use parking_lot::Mutex;
+
+use super::View;
+use crate::{Member, MemberState};
+
+/// How many departures are remembered. Readers ask within seconds, in which far fewer members leave.
+const DEPARTURES_MAX: usize = 256;
+
+/// Why a member's process left the view, as far as this node can tell.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DepartureCause {
+    /// It had announced a drain, had not begun to serve, or was taken off a list that an operator keeps.
+    Orderly,
+    /// It was serving, and its port refused connections or another process took its place.
+    Gone,
+    /// It was serving, and nothing shows that its process has ended. It may be paused or cut off.
+    Silent,
+}
+
+struct Departure {
+    name: Arc<str>,
+    incarnation: u32,
+    cause: DepartureCause,
+}
+
+/// The latest departures, oldest first.
+#[derive(Default)]
+pub(crate) struct DepartureLog(Mutex<VecDeque<Departure>>);
+
+impl DepartureLog {
+    /// Records that the process `member` is in the `old` view, but not in the `new` one.
+    pub(super) fn record(&self, member: &Member, old: &View, new: &View) {
+        let is_replaced = new.members().iter().any(|it| it.name == member.name && it.address == member.address);
+        // A member without an incarnation never announces its state.
+        let cause = if member.state != MemberState::Serving || member.incarnation == 0 {
+            DepartureCause::Orderly
+        } else if is_replaced || old.peer(&member.name).is_some_and(|peer| peer.refuses_connections()) {
+            DepartureCause::Gone
+        } else {
+            DepartureCause::Silent
+        };
+        let mut log = self.0.lock();
+        if log.len() == DEPARTURES_MAX {
+            log.pop_front();
+        }
+        log.push_back(Departure { name: member.name.clone(), incarnation: member.incarnation, cause });
+    }
+
+    /// Returns why the process `member` last left the view, or `None` if it has not, or did so long ago.
+    pub(crate) fn cause(&self, member: &Member) -> Option<DepartureCause> {
+        let log = self.0.lock();
+        log.iter().rfind(|it| it.name == member.name && it.incarnation == member.incarnation).map(|it| it.cause)
+    }
+}
