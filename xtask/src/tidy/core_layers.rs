@@ -33,7 +33,7 @@ const GROUP_LAYERS: &[&[&str]] = &[
     &["alias", "answer", "config", "editor", "errors", "events", "fingerprint", "limits"],
     &["fetch", "host"],
     &["cache"],
-    &["journal", "marks", "origin_calls"],
+    &["copies", "journal", "marks", "origin_calls"],
     &["handoff", "insight"],
     &["write_state"],
     &["admission"],
@@ -49,6 +49,9 @@ const GROUP_LAYERS: &[&[&str]] = &[
 
 /// Tests are exempt, because they start whole nodes.
 pub(super) fn check_core_layers(workspace: &Workspace) -> Vec<Violation> {
+    if workspace.file(&format!("{CORE}lib.rs")).is_none() {
+        return Vec::new();
+    }
     let mut violations = check_layers(workspace, &[], "lib.rs", CORE_LAYERS);
     violations.extend(check_layers(workspace, &["group"], "mod.rs", GROUP_LAYERS));
     violations
