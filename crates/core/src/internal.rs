@@ -2,10 +2,13 @@
 
 pub use crate::{
     cluster::{CONSENT_LOG_LEN_MAX, DepartureCause},
-    group::{answer::is_private, config::GroupSettings},
-    message::{Coverage, LogPosition, PushedPiece, Testimony},
+    group::{answer::is_private, config::GroupSettings, copies::CopyStats},
+    message::{
+        BackupOp, BackupReply, BackupStatus, CopyLabel, CopyPage, CopyReceipt, CopyUpdate, Coverage, FoundCopies,
+        KnownCopy, LogPosition, PushedPiece, Testimony,
+    },
     node::{
-        groups::{OriginWrites, open_group, update_group_settings},
+        groups::{OriginWrites, copy_stats, open_group, update_group_settings},
         log_consents,
         members::departure_cause,
         runtime_of,

@@ -26,7 +26,16 @@ fn generate() -> Files {
     // The files of one package are compiled together, because they produce a single Rust file. The peer service has no
     // generated server, which would have to build a message struct for every response.
     // A piece is rare, and would enlarge every request.
-    let peer = codec("FrameCodec").build_server(false).boxed(".larder.peer.v1.Request.op.push_piece");
+    let large = [
+        "Request.op.push_piece",
+        "Request.op.begin_copy",
+        "Request.op.update_copy",
+        "Request.op.fetch_copy",
+        "Answer.outcome.copy_page",
+    ];
+    let peer = large
+        .iter()
+        .fold(codec("FrameCodec").build_server(false), |peer, field| peer.boxed(format!(".larder.peer.v1.{field}")));
     add(&mut files, PEER, peer, "proto", &peer_protos);
     add(&mut files, PEER, codec("CountedCodec"), "proto", &client_protos);
     add(&mut files, ETCD, tonic_prost_build::configure().build_server(false), "proto/etcd", &["etcd.proto"]);

@@ -9,6 +9,7 @@ mod known_members;
 mod member_events;
 mod peer;
 mod roll_call;
+mod runs;
 mod takeovers;
 pub mod view;
 mod witness;
@@ -42,7 +43,9 @@ pub(crate) use self::{
     view::{KeyRoute, no_owner_error},
     witness::NodeRun,
 };
-use self::{contact::PeerContact, departures::DepartureLog, known_members::KnownMembers, witness::QuorumWitness};
+use self::{
+    contact::PeerContact, departures::DepartureLog, known_members::KnownMembers, runs::RunLog, witness::QuorumWitness,
+};
 use crate::{
     Clock, Error, ErrorKind, Member, Members, Moment, NodeIdentity, Transport, Version,
     message::{ControlCall, ControlMessage, ControlReply, PeerError, RecordsCall, RecordsOp, RecordsReply},
@@ -101,6 +104,7 @@ pub(crate) struct Cluster {
     view_change_lock: Mutex<()>,
     view_changes: Counter,
     known_members: KnownMembers,
+    runs: RunLog,
     /// The address that this incarnation had when it was removed from the member list, if it ever was.
     former_address: Mutex<Option<Arc<str>>>,
     /// Links to non-members, by address.
@@ -147,6 +151,7 @@ impl Cluster {
             view_change_lock: Mutex::default(),
             view_changes: Counter::default(),
             known_members: KnownMembers::default(),
+            runs: RunLog::default(),
             former_address: Mutex::default(),
             non_member_links: Mutex::default(),
             contact,
@@ -217,6 +222,17 @@ impl Cluster {
 
     pub(crate) fn known_members(&self) -> &KnownMembers {
         &self.known_members
+    }
+
+    pub(crate) fn runs(&self) -> &RunLog {
+        &self.runs
+    }
+
+    /// Notes the incarnation that a peer has given, if the peer is a member.
+    pub(crate) fn hear_run(&self, name: &str, incarnation: u32) {
+        if let Some(peer) = self.peek_view().peer(name) {
+            self.runs.hear(peer.member(), incarnation, self.now());
+        }
     }
 
     #[inline]
@@ -355,6 +371,7 @@ impl Cluster {
         for member in old.members().iter().filter(|member| !is_unchanged(member)) {
             self.departures.add(1);
             self.departure_log.record(member, old, new);
+            self.runs.remove(member, now);
             on_removal(member);
         }
         self.known_members.record_departures(old, new, now);

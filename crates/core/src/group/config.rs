@@ -165,6 +165,8 @@ pub struct GroupSettings {
     pub is_negative_ttl_set: bool,
     /// Whether the log and the list of failures name the key of a failed load. Keys may be secret.
     pub names_failed_keys: bool,
+    /// Whether a second node keeps a copy of each value. Only for eventual groups without an origin.
+    pub keeps_copies: bool,
 }
 
 impl Deref for GroupSettings {
@@ -187,6 +189,7 @@ impl GroupSettings {
             ("hard_timeout", self.hard_timeout == new.hard_timeout),
             ("hot_lease", self.hot_lease == new.hot_lease),
             ("consistency", self.consistency == new.consistency),
+            ("copies", self.keeps_copies == new.keeps_copies),
             ("names_failed_keys", self.names_failed_keys == new.names_failed_keys),
         ];
         let changed = fixed.iter().find(|(_, same)| !same);

@@ -3,7 +3,11 @@
 //! The owner runs an [`Editor`] while the edit is at the front of the key's write queue, so concurrent edits take
 //! turns instead of conflicting. Core does not know what the steps mean.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -14,6 +18,7 @@ use super::{
     admission::GroupAdmission,
     answer::{Answer, Outcome},
     cache::LocalCache,
+    copies::GroupCopies,
     editor::{Draft, Editor, Editors},
     handoff::GroupHandoff,
     hot::HotCopies,
@@ -23,7 +28,7 @@ use super::{
     write::WritePath,
 };
 use crate::{
-    Error, ErrorKind, Key,
+    Error, ErrorKind, Key, Version,
     cluster::{Cluster, KeyRoute, no_owner_error},
     message::{Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, PeerError, PeerWrite, TIMEOUT_MAX, WriteOp},
     placement::Slot,
@@ -42,6 +47,7 @@ const EDIT_TRIES_MAX: u32 = 2_000;
 pub(crate) struct EditPath {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
+    copies: Option<Arc<GroupCopies>>,
     handoff: Arc<GroupHandoff>,
     admission: Arc<GroupAdmission>,
     hot_copies: Arc<HotCopies>,
@@ -62,6 +68,7 @@ impl EditPath {
         Self {
             cluster: parts.cluster.clone(),
             cache: parts.cache.clone(),
+            copies: parts.copies.clone(),
             handoff: parts.handoff.clone(),
             admission: parts.admission.clone(),
             hot_copies: parts.hot_copies.clone(),
@@ -155,18 +162,25 @@ impl EditPath {
         slot: Slot,
         results_len_max: usize,
     ) -> Result<Bytes, Error> {
-        let edit = self.retry_edit(call, || self.try_edit_as_owner(editor, call, slot, results_len_max));
+        let committed_in = OnceLock::new();
+        let edit = self.retry_edit(call, || self.try_edit_as_owner(editor, call, slot, results_len_max, &committed_in));
         // Nothing is awaited after the commit, so an edit that is cut short has had no effect.
-        timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())?
+        let results = timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())??;
+        if let (Some(copies), Some(term)) = (&self.copies, committed_in.get()) {
+            Box::pin(copies.confirm(&call.key, slot, *term, call.deadline)).await?;
+        }
+        Ok(results)
     }
 
-    /// Runs an edit from admission to commit. Returns `None` if it had no effect and must start over.
+    /// Runs an edit from admission to commit. Returns `None` if it had no effect and must start over. If the
+    /// change needs a copy, the slot's term goes into `committed_in`.
     async fn try_edit_as_owner(
         &self,
         editor: &dyn Editor,
         call: &EditCall,
         slot: Slot,
         results_len_max: usize,
+        committed_in: &OnceLock<Version>,
     ) -> Result<Option<Bytes>, Error> {
         // 1. Wait for the key's earlier writes. The operation is not known yet, and admission treats all changes alike.
         let (key, write) = (&call.key, call.to_write(WriteOp::Delete, Condition::Always));
@@ -199,9 +213,14 @@ impl EditPath {
         let write = PeerWrite { op, condition, ..write };
         self.writes.check_write(&write)?;
         self.hot_copies.end_leases(key, slot, Some(call.deadline)).await?;
+        let term = self.copies.as_ref().map(|copies| copies.term(slot));
         match self.writes.commit_to_store(&write, kept, locked, &|_| {}).await {
             Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
-            committed => self.writes.count_write(committed).and(results).map(Some),
+            committed => {
+                self.writes.count_write(committed)?;
+                term.into_iter().for_each(|term| _ = committed_in.get_or_init(|| term));
+                results.map(Some)
+            }
         }
     }
 

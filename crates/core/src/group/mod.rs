@@ -63,6 +63,7 @@
 //! | `GroupJournal` | `journal/` | unflushed write-behind records |
 //! | `GroupMarks` | `marks.rs` | invalidation of tags and of the whole group |
 //! | `RequestCounters`, `CurveCounters`, `GroupSpans` | `insight/` | reports for operators |
+//! | `GroupCopies` | `copies/` | a second copy of each value, in a group without an origin |
 //! | `GroupHandoff` | `handoff/` | entries that move with a slot, and tombstones |
 //! | `WriteState` | `write_state/` | inherited guards, idempotency results and uncacheable keys |
 //! | `GroupAdmission`, `LoadCompleter` | `admission/` | whether this node may answer for a slot |
@@ -85,6 +86,7 @@ mod alias;
 pub(crate) mod answer;
 mod cache;
 pub(crate) mod config;
+pub(crate) mod copies;
 mod edit;
 pub(crate) mod editor;
 mod errors;

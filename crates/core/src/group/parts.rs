@@ -6,6 +6,7 @@ use super::{
     admission::{GroupAdmission, LoadCompleter},
     cache::LocalCache,
     config::GroupSettings,
+    copies::GroupCopies,
     handoff::GroupHandoff,
     host::{GroupHost, NodeHandle},
     hot::HotCopies,
@@ -45,6 +46,8 @@ pub(super) struct GroupParts {
     pub(super) origin: Arc<OriginCalls>,
     pub(super) journal: Arc<GroupJournal>,
     pub(super) marks: Arc<GroupMarks>,
+    /// `None` unless the group keeps second copies.
+    pub(super) copies: Option<Arc<GroupCopies>>,
     pub(super) handoff: Arc<GroupHandoff>,
     pub(super) write_state: Arc<WriteState>,
     pub(super) admission: Arc<GroupAdmission>,
@@ -87,7 +90,8 @@ impl GroupParts {
         let origin = Arc::new(OriginCalls::new(host, &cache, origin));
         let journal = Arc::new(GroupJournal::new(host, &cache, replicas));
         let marks = Arc::new(GroupMarks::new(host, &cache));
-        let handoff = Arc::new(GroupHandoff::new(host, &cache, &journal));
+        let copies = cache.config().keeps_copies.then(|| Arc::new(GroupCopies::start(host, &cache)));
+        let handoff = Arc::new(GroupHandoff::new(host, &cache, &journal, copies.clone()));
         let write_state = Arc::new(WriteState::new(host, &cache, &journal, &handoff, writes_through));
         let admission = Arc::new(GroupAdmission::new(host, &cache, &journal, &marks, &handoff, &write_state));
         Self {
@@ -106,6 +110,7 @@ impl GroupParts {
             origin,
             journal,
             marks,
+            copies,
             handoff,
             write_state,
             admission,

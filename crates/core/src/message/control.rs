@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use super::{
+    backup::{BackupOp, BackupReply, BackupStatus},
     claim::{ClaimResponse, PushedEntry, PushedPiece, ReleasedState, SlotsClaim},
     edit::EditCall,
     lock::{LockCall, LockReply},
@@ -163,6 +164,15 @@ pub enum ControlCall {
     LockSlots,
     /// Says that the sender is stopping, and asks whether the receiver is too (H3).
     Stopping,
+    /// An operation on the second copies of a group's values (K1 to K4).
+    Backup {
+        /// The group's name.
+        group: Arc<str>,
+        /// The operation.
+        op: BackupOp,
+    },
+    /// Asks which groups have second copies, and whether those are complete.
+    BackupStatus,
     /// An operation on write-behind records.
     Records(RecordsCall),
     /// Asks an owner which of its slots have all their write-behind records replicated on the sender. If the owner
@@ -259,6 +269,10 @@ pub enum ControlReply {
         /// Whether the responder has just started and is still receiving its first entries.
         is_warming_up: bool,
     },
+    /// The reply to [`ControlCall::Backup`].
+    Backup(BackupReply),
+    /// The reply to [`ControlCall::BackupStatus`].
+    BackupStatus(BackupStatus),
     /// The result of an operation on write-behind records.
     Records(RecordsReply),
     /// The reply to [`ControlCall::Copies`].

@@ -2,6 +2,7 @@
 //!
 //! `request.rs` has gets and writes. Everything else is a *control message*, listed in `control.rs`.
 
+mod backup;
 mod claim;
 mod control;
 mod edit;
@@ -11,8 +12,10 @@ mod replication;
 mod request;
 mod scan;
 
-pub(crate) use self::{claim::PUSH_TIMEOUT, edit::EDIT_RESULTS_LEN_MAX};
 pub use self::{
+    backup::{
+        BackupOp, BackupReply, BackupStatus, CopyLabel, CopyPage, CopyReceipt, CopyUpdate, FoundCopies, KnownCopy,
+    },
     claim::{
         CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX,
         PastWrite, PushedEntry, PushedPiece, REMEMBERED_MAX, ReleasedState, SlotsClaim,
@@ -33,3 +36,4 @@ pub use self::{
     },
     scan::{ScanReply, ScanRequest},
 };
+pub(crate) use self::{claim::PUSH_TIMEOUT, edit::EDIT_RESULTS_LEN_MAX};

@@ -22,7 +22,11 @@ use super::{Node, NodeInner};
 use crate::{
     Error, ErrorKind, GroupsExpected, Loader, Locks, Store,
     group::{
-        Group, GroupConfig, GroupHost, GroupWriteMode, config::GroupSettings, editor::Editor, unknown_group_error,
+        Consistency, Group, GroupConfig, GroupHost, GroupWriteMode,
+        config::GroupSettings,
+        copies::{CopyStats, GroupCopies},
+        editor::Editor,
+        unknown_group_error,
     },
 };
 
@@ -73,6 +77,12 @@ pub fn open_group(
         }
     };
     node.open_group_with(name, settings, loader, mode)
+}
+
+/// Returns the state of a group's second copies, if it keeps any.
+#[must_use]
+pub fn copy_stats(group: &Group) -> Option<CopyStats> {
+    group.copies().map(GroupCopies::stats)
 }
 
 /// Like [`Group::set_config`], for all of a group's settings.
@@ -154,6 +164,13 @@ impl Node {
         writes: GroupWriteMode,
     ) -> Result<Group, Error> {
         let NodeInner { cluster, ownership, authority, gate, groups, tracer, .. } = &*self.0;
+        if config.keeps_copies && (loader.is_some() || config.consistency == Consistency::Strong) {
+            let message = "only a group without an origin and with eventual consistency can have 2 copies";
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        if config.keeps_copies && !cluster.can_broadcast_marks() {
+            return Err(Error::new(ErrorKind::Invalid, "2 copies need the gRPC peer transport and the ring of slots"));
+        }
         let create = |name, config| {
             let host = GroupHost {
                 cluster: cluster.clone(),

@@ -36,7 +36,8 @@ use crate::{
     support::NodeRuntime,
     trace::Tracer,
     transfer::{
-        ClaimDriver, Claimer, HandoffReceiver, NodeState, ProofFollower, Quorum, Reconciler, Releaser, ViewChanger,
+        ClaimDriver, Claimer, HandoffReceiver, NodeState, ProofFollower, Quorum, Reconciler, Releaser, Restorer,
+        ViewChanger,
     },
 };
 
@@ -80,6 +81,7 @@ struct NodeInner {
     releaser: Arc<Releaser>,
     receiver: Arc<HandoffReceiver>,
     reconciler: Arc<Reconciler>,
+    restorer: Arc<Restorer>,
     driver: Arc<ClaimDriver>,
     proofs: ProofFollower,
     quorum: Arc<Quorum>,
@@ -139,10 +141,11 @@ impl Node {
         let state = NodeState { cluster, ownership, authority, gate, locks, groups, write_behind: Arc::default() };
 
         let reconciler = Arc::new(Reconciler::new(&state));
-        let receiver = Arc::new(HandoffReceiver::new(&state));
+        let restorer = Arc::new(Restorer::new(&state));
+        let receiver = Arc::new(HandoffReceiver::new(&state, restorer.clone()));
         let releaser = Arc::new(Releaser::new(&state, receiver.clone()));
         let quorum = Arc::new(Quorum::new(&state));
-        let claimer = Arc::new(Claimer::new(&state, reconciler.clone(), quorum.clone()));
+        let claimer = Arc::new(Claimer::new(&state, reconciler.clone(), restorer.clone(), quorum.clone()));
         let views = Arc::new(ViewChanger::new(&state, reconciler.clone()));
         let driver = Arc::new(ClaimDriver::new(&state, reconciler.clone(), claimer, releaser.clone()));
         let proofs = ProofFollower::new(&state, reconciler.clone(), views.clone());
@@ -163,6 +166,7 @@ impl Node {
             releaser,
             receiver,
             reconciler,
+            restorer,
             driver,
             proofs,
             quorum,

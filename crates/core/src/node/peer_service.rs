@@ -149,6 +149,8 @@ impl PeerService for NodePeerService {
                     ControlReply::Confirmed
                 }
                 ControlCall::Reconcile { served_your_slots, is_starting } => {
+                    // Every run of a member sends this when it starts.
+                    node.0.cluster.hear_run(&from, incarnation);
                     node.0.reconciler.handle_reconcile_request(&from, incarnation, served_your_slots, is_starting)
                 }
                 ControlCall::GiveBack { address, last_active_term, slots } => {
@@ -222,6 +224,13 @@ impl PeerService for NodePeerService {
                 ControlCall::LockSlots => {
                     ControlReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation))
                 }
+                ControlCall::Backup { group, op } => {
+                    let group = node.group(&group)?;
+                    let copies =
+                        group.copies().ok_or_else(|| Error::new(ErrorKind::Invalid, "the group has no copies"))?;
+                    ControlReply::Backup(Box::pin(copies.holder().handle((from, incarnation), op)).await?)
+                }
+                ControlCall::BackupStatus => ControlReply::BackupStatus(node.0.restorer.status()),
                 ControlCall::Stopping => node.handle_stop_notice(from),
                 ControlCall::Report(question) => ControlReply::Report(node.handle_report_call(question).await?),
                 ControlCall::Records(call) => ControlReply::Records(

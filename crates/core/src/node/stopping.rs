@@ -120,6 +120,11 @@ impl<'a> StoppingNode<'a> {
         self.0.0.write_behind.get().map_or(0, |replication| replication.pending_writes())
     }
 
+    /// Waits until the slots and copies that this node has given up have copies again.
+    pub async fn wait_for_copies(&self) {
+        self.0.0.restorer.wait_for_copies().await;
+    }
+
     /// Waits until this node has the write-behind records of all slots that it holds or is about to receive.
     pub async fn wait_until_recovered(&self) {
         if let Some(replication) = self.0.0.write_behind.get() {

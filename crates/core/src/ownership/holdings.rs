@@ -14,6 +14,9 @@ use crate::{
     placement::{Slot, SlotSet},
 };
 
+/// Slots by the term in which this node has acquired them.
+pub(crate) type SlotsByTerm = BTreeMap<Version, SlotSet>;
+
 impl SlotStates {
     /// Returns the slots that this node is active for, even if requests still wait for the stores.
     pub(super) fn active(&self) -> SlotSet {
@@ -59,9 +62,31 @@ impl SlotStates {
     }
 
     /// Returns the lost slots, grouped by the term under which this node was active for them.
-    pub(crate) fn lost_by_term(&self) -> BTreeMap<Version, SlotSet> {
-        let mut by_term: BTreeMap<Version, SlotSet> = BTreeMap::new();
-        for (entry, slots) in self.entries(&self.lost) {
+    pub(crate) fn lost_by_term(&self) -> SlotsByTerm {
+        self.by_term(&self.lost)
+    }
+
+    /// Like [`lost_by_term`](Self::lost_by_term), for the slots that accept writes.
+    pub(crate) fn served_by_term(&self) -> SlotsByTerm {
+        self.by_term(&self.active().intersection(&self.served))
+    }
+
+    /// Returns those of `slots` that this node has held ever since it acquired them in `term`.
+    pub(crate) fn held_since(&self, slots: &SlotSet, term: Version) -> SlotSet {
+        self.matching(slots, |entry| entry.held_term().is_some() && entry.acquired_term() == term)
+    }
+
+    /// Returns whether the next owner has confirmed the release of a slot that this node acquired in `term`.
+    pub(crate) fn has_passed_on(&self, slot: Slot, term: Version) -> bool {
+        let entry = self.get(slot);
+        entry.acquired_term() == term
+            && matches!(entry.state.role(), SlotRole::Released { .. })
+            && !entry.state.is_in_transit()
+    }
+
+    pub(super) fn by_term(&self, slots: &SlotSet) -> SlotsByTerm {
+        let mut by_term: SlotsByTerm = BTreeMap::new();
+        for (entry, slots) in self.entries(slots) {
             let merged = by_term.entry(entry.acquired_term()).or_default();
             *merged = merged.union(&slots);
         }

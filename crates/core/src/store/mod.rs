@@ -561,7 +561,7 @@ impl MemoryStore {
     /// Reports each value that leaves the main tier to `listener` from now on, unless it is overwritten.
     pub(crate) fn listen(&self, listener: impl Fn(&[u8], EvictionReason) + Send + Sync + 'static) {
         let listener: RemovalListener = Arc::new(listener);
-        (0..self.shards.len()).for_each(|shard_index| self.lock(shard_index).set_listener(listener.clone()));
+        (0..self.shards.len()).for_each(|shard_index| self.lock(shard_index).add_listener(listener.clone()));
     }
 
     /// Returns the store's current size and eviction counts.

@@ -73,8 +73,8 @@ struct StoreShardState {
     limit: u64,
     eviction: ShardPolicy,
     writer: IndexWriter,
-    /// The listener has no state that the store relies on, so it does not affect unwind safety.
-    listener: Option<AssertUnwindSafe<RemovalListener>>,
+    /// The listeners have no state that the store relies on, so they do not affect unwind safety.
+    listeners: AssertUnwindSafe<Vec<RemovalListener>>,
     /// `None` unless the values can be loaded again.
     expired: Option<Box<ExpiredVersions>>,
 }
@@ -104,7 +104,7 @@ impl StoreShard {
             limit,
             eviction: ShardPolicy::new(policy, hasher),
             writer,
-            listener: None,
+            listeners: AssertUnwindSafe(Vec::new()),
             expired: None,
         };
         Self { index: CachePadded(index), state: CachePadded(Mutex::new(state)), sweep_alarm: SweepAlarm::new() }
@@ -155,8 +155,8 @@ impl LockedShard<'_> {
         self.state.limit = limit;
     }
 
-    pub(super) fn set_listener(&mut self, listener: RemovalListener) {
-        self.state.listener = Some(AssertUnwindSafe(listener));
+    pub(super) fn add_listener(&mut self, listener: RemovalListener) {
+        self.state.listeners.push(listener);
     }
 
     pub(super) fn remember_expired(&mut self, hasher: KeyHasher) {
@@ -383,10 +383,8 @@ impl LockedShard<'_> {
         if let Some(reason) = reason {
             tier.evictions.count(reason);
             let is_owned_value = || entry.tier() == Tier::Main && entry.has_value();
-            if let Some(AssertUnwindSafe(listener)) = &self.state.listener
-                && is_owned_value()
-            {
-                listener(entry.key(), reason);
+            if !self.state.listeners.is_empty() && is_owned_value() {
+                self.state.listeners.iter().for_each(|listener| listener(entry.key(), reason));
             }
             if matches!(reason, EvictionReason::Expired)
                 && is_owned_value()

@@ -75,6 +75,14 @@ rules! {
     B5Floor,
     /// After a restart, nothing is flushed or served until all members of the last view have responded.
     B6,
+    /// A write is acknowledged only once the holder of its copy has it.
+    K1,
+    /// A copy is used only if no member knows a later one.
+    K2,
+    /// A copy is used only if no node but its owner has been lost since the owner last relied on it.
+    K3,
+    /// A member that was asked for copies accepts no more updates from an earlier owner.
+    K4,
 }
 
 /// Returns whether a rule is enabled, which outside tests it always is.

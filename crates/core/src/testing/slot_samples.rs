@@ -6,7 +6,8 @@ use super::peer::sample_version;
 use crate::{
     Change, Key, MemberState, Value, Version,
     message::{
-        ControlCall, FetchCursor, LockCall, LogPosition, Mark as RecordMark, PIECE_LEN, PUSH_LEN, PeerMeta,
+        BackupOp, BackupReply, BackupStatus, ControlCall, ControlReply, CopyLabel, CopyPage, CopyReceipt, CopyUpdate,
+        FetchCursor, FoundCopies, KnownCopy, LockCall, LogPosition, Mark as RecordMark, PIECE_LEN, PUSH_LEN, PeerMeta,
         PushedEntry, PushedPiece, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RollEntry, SentRecord,
         SlotsClaim, TicketCall, TicketOp,
     },
@@ -47,7 +48,8 @@ pub(super) fn sample_token() -> LockToken {
 }
 
 /// Returns one control call of each kind.
-pub(super) fn sample_calls() -> [ControlCall; 28] {
+pub(super) fn sample_calls() -> [ControlCall; 33] {
+    let (label, backup) = (sample_label(), |op| ControlCall::Backup { group: "users".into(), op });
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
         ControlCall::Claim(claim(sample_slots())),
@@ -93,10 +95,41 @@ pub(super) fn sample_calls() -> [ControlCall; 28] {
         ControlCall::Feed { group: "g".into() },
         ControlCall::Journals,
         ControlCall::LockSlots,
+        backup(BackupOp::Begin { label, slots: sample_slots(), is_holder: true }),
+        backup(BackupOp::Update(CopyUpdate { label, number: 7, seen_clock: 8, refused_count: 9, page: sample_page() })),
+        backup(BackupOp::Find { term: sample_version(), slots: sample_slots() }),
+        backup(BackupOp::Fetch { label, slots: sample_slots(), position: 7 }),
+        ControlCall::BackupStatus,
         ControlCall::Stopping,
         ControlCall::Vouch { within: Duration::from_secs(7), after: Some(LogPosition { id: 5, number: 6 }) },
         ControlCall::TakeOver { slots: sample_slots(), within: Duration::from_secs(3) },
     ]
+}
+
+fn sample_label() -> CopyLabel {
+    CopyLabel { term: Version::ZERO, id: sample_version() }
+}
+
+fn sample_page() -> CopyPage {
+    let entries = vec![entry("k", Some("v".into()), None)];
+    CopyPage { entries, removed: vec![make_key(b"gone")], large: vec![make_key(b"large")] }
+}
+
+pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
+    let ControlCall::Backup { op, .. } = call else {
+        let groups = vec!["users".into(), "carts".into()];
+        return ControlReply::BackupStatus(BackupStatus { view: u64::MAX, groups, is_copying: true });
+    };
+    ControlReply::Backup(match op {
+        BackupOp::Begin { .. } | BackupOp::Update(_) => {
+            BackupReply::Receipt(CopyReceipt { refused: sample_slots(), clock: 7, is_trusted: true, has_gaps: true })
+        }
+        BackupOp::Find { .. } => {
+            let copy = KnownCopy { label: sample_label(), slots: sample_slots(), offered_for: Some("a".into()) };
+            BackupReply::Found(FoundCopies { incarnation: 7, copies: vec![copy], witnesses: vec![("b".into(), 8)] })
+        }
+        BackupOp::Fetch { .. } => BackupReply::Page(sample_page(), Some(7)),
+    })
 }
 
 fn ticket_call(op: TicketOp) -> ControlCall {

@@ -23,8 +23,8 @@ use super::peer::{
     expect_remote_error, get_request, sample_version, start_and_connect, write,
 };
 use super::slot_samples::{
-    claim, entry, make_key, sample_calls, sample_flush_marks, sample_lock_name, sample_marks, sample_records,
-    sample_records_calls, sample_slot_sets, sample_slots, sample_token,
+    claim, entry, make_key, sample_backup_reply, sample_calls, sample_flush_marks, sample_lock_name, sample_marks,
+    sample_records, sample_records_calls, sample_slot_sets, sample_slots, sample_token,
 };
 use crate::{
     Error, ErrorKind, Member, MemberState, Members, PeerClient, PeerService, Value, Version,
@@ -121,6 +121,7 @@ impl ControlCallRecorder {
                 ControlCall::Journals => {
                     ControlReply::Journals(JournalIds { own: sample_version(), members: [].into() })
                 }
+                ControlCall::Backup { .. } | ControlCall::BackupStatus => sample_backup_reply(&request.call),
                 ControlCall::LockSlots => ControlReply::LockSlots(sample_slots()),
                 ControlCall::Stopping => ControlReply::Stopping { is_stopping: false, is_warming_up: true },
                 ControlCall::Copies { .. } => ControlReply::Copies { slots: SlotSet::default() },
@@ -247,6 +248,11 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         feed,
         journals,
         lock_slots,
+        begin_copy,
+        _,
+        find_copies,
+        fetch_copy,
+        backup_status,
         stopping,
         vouch,
         take_over,
@@ -325,6 +331,10 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&feed, ControlReply::Feed(FeedStatus { is_candidate: true, lag: Some(Duration::from_secs(5)) })),
         (&journals, ControlReply::Journals(ids)),
         (&lock_slots, ControlReply::LockSlots(sample_slots())),
+        (&begin_copy, sample_backup_reply(&begin_copy)),
+        (&find_copies, sample_backup_reply(&find_copies)),
+        (&fetch_copy, sample_backup_reply(&fetch_copy)),
+        (&backup_status, sample_backup_reply(&backup_status)),
         (&stopping, ControlReply::Stopping { is_stopping: true, is_warming_up: false }),
         (&claim, ControlReply::Claimed(outcomes.clone(), ReleasedState::default())),
         (&claim, ControlReply::Claimed(outcomes.clone(), no_locks)),

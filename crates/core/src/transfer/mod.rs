@@ -9,6 +9,7 @@
 //! - [`Reconciler`] finds and repairs the slots that two nodes served during a pause or partition.
 //! - [`ClaimDriver`] is the background task that runs those three.
 //! - [`Quorum`] keeps two nodes from serving a slot in the first place, if `min_members` is set.
+//! - [`Restorer`] brings back the values of slots whose owner has crashed, if they have copies.
 //! - [`ProofFollower`] receives the registry's proofs.
 
 mod claimer;
@@ -19,6 +20,7 @@ mod quorum;
 mod receiver;
 mod reconciler;
 mod releaser;
+mod restorer;
 mod view_change;
 
 use std::sync::Arc;
@@ -27,7 +29,7 @@ use std::sync::Arc;
 pub(crate) use self::driver::CLAIM_BACK_INTERVAL;
 pub(crate) use self::{
     claimer::Claimer, driver::ClaimDriver, proofs::ProofFollower, quorum::Quorum, receiver::HandoffReceiver,
-    reconciler::Reconciler, releaser::Releaser, view_change::ViewChanger,
+    reconciler::Reconciler, releaser::Releaser, restorer::Restorer, view_change::ViewChanger,
 };
 use crate::{
     cluster::Cluster,

@@ -11,7 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::NodeState;
+use super::{NodeState, Restorer};
 use crate::{
     Error, ErrorKind, Group, Version,
     cluster::Cluster,
@@ -29,25 +29,30 @@ const PUSH_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// far less, and a static list may wait for an operator.
 const LISTING_WAIT: Duration = Duration::from_secs(3);
 
+/// How long a starting node waits for the cluster's copies. They take about as long as its own entries did.
+const COPIES_WAIT: Duration = Duration::from_secs(30);
+
 /// The new owner's side of a handoff.
 pub(crate) struct HandoffReceiver {
     cluster: Arc<Cluster>,
     ownership: Arc<SlotOwnership>,
     gate: Arc<SlotGate>,
     groups: Arc<GroupRegistry>,
+    restorer: Arc<Restorer>,
     /// When the last push arrived.
     pushed_at: Mutex<Option<Instant>>,
     has_first_entries: AtomicBool,
 }
 
 impl HandoffReceiver {
-    pub(crate) fn new(state: &NodeState) -> Self {
+    pub(crate) fn new(state: &NodeState, restorer: Arc<Restorer>) -> Self {
         let NodeState { cluster, ownership, gate, groups, .. } = state.clone();
         Self {
             cluster,
             ownership,
             gate,
             groups,
+            restorer,
             pushed_at: Mutex::default(),
             has_first_entries: AtomicBool::new(false),
         }
@@ -113,13 +118,14 @@ impl HandoffReceiver {
         }
     }
 
-    /// Returns whether this node has started, but lacks some of the slots or entries that its peers have for it.
+    /// Returns whether this node has started, but lacks some of the slots or entries that its peers have for it,
+    /// or the copies that its start has moved are incomplete.
     ///
     /// Later handoffs don't count. They reach all nodes at once when a member drains, and the nodes serve meanwhile.
     pub(crate) fn is_receiving_first_entries(&self) -> bool {
         self.cluster.uses_claims()
             && !self.has_first_entries.load(Ordering::Relaxed)
-            && !self.gate.has_all_entries(&self.cluster.view())
+            && (!self.gate.has_all_entries(&self.cluster.view()) || !self.groups.keeping_copies().is_empty())
     }
 
     /// Runs until [`is_receiving_first_entries`](Self::is_receiving_first_entries) is over for good.
@@ -131,6 +137,9 @@ impl HandoffReceiver {
         let _in_time = timeout(LISTING_WAIT, self.ownership.wait_until(has_slots)).await;
         self.ownership.wait_until(is_serving).await;
         self.wait_for_entries(&Slot::all().collect(), PUSH_SILENCE_MAX).await;
+        if timeout(COPIES_WAIT, self.restorer.wait_for_copies()).await.is_err() {
+            tracing::warn!("this node is ready although some slots still lack a copy");
+        }
         self.has_first_entries.store(true, Ordering::Relaxed);
     }
 }

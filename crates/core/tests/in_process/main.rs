@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail the test by panicking")]
 
 mod coincidences;
+mod copies;
 mod events;
 mod getting;
 mod gossip;

@@ -94,6 +94,12 @@ impl MessageFilter {
         self.try_to_deliver().await.unwrap();
     }
 
+    /// Delivers only the first withheld call, and returns the reply.
+    pub(crate) async fn deliver_first(&self) -> ControlReply {
+        let first = self.withheld.lock().remove(0);
+        self.service.control(first).await.unwrap()
+    }
+
     /// Like [`Self::deliver`], but stops at a call that the node refuses.
     pub(crate) async fn try_to_deliver(&self) -> Result<(), Error> {
         let withheld = std::mem::take(&mut *self.withheld.lock());

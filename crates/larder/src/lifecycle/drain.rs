@@ -169,6 +169,9 @@ impl Drain<'_> {
             self.node.stop_claiming();
             // Unflushed records reach a slot's new owner shortly after the slot itself.
             self.node.drain_records(Instant::now(), budget.end).await;
+            if timeout_at(budget.flush_by, stopping.wait_for_copies()).await.is_err() {
+                tracing::warn!("this node leaves although some slots still lack a copy: raise the drain timeout");
+            }
         };
         tokio::select! {
             biased;

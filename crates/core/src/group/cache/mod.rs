@@ -33,11 +33,11 @@ use crate::{
     Error, Key, Moment, View,
     cluster::Cluster,
     flight::Flights,
-    message::{PeerGet, ReceiverRole},
+    message::{PeerGet, PeerMeta, PushedEntry, ReceiverRole},
     ownership::PurgeExemptions,
     placement::{Slot, SlotSet},
     stats::{GroupStats, LoadErrorKind, Source},
-    store::{Hit, MemoryStore, StoreConfig, Tier},
+    store::{EvictionRank, Hit, MemoryStore, StoreConfig, Tier},
     support::{Rule, is_enabled},
     types::HybridTime,
 };
@@ -202,6 +202,20 @@ impl LocalCache {
 
     pub(super) fn fresh_entry(&self, key: &Key) -> Option<Hit> {
         self.peek_main(key).filter(|hit| self.now() < hit.meta().fresh_until)
+    }
+
+    /// Returns an entry as it travels to another node.
+    pub(super) fn describe(&self, hit: &Hit, rank: Option<EvictionRank>, now: Moment) -> Option<PushedEntry> {
+        let meta = hit.meta();
+        let ttl_left = (meta.fresh_until != Moment::NEVER).then(|| meta.fresh_until.since(now));
+        let (version, load_start) = (meta.version, meta.load_start);
+        Some(PushedEntry {
+            key: Key::copy_from(hit.key()).ok()?,
+            value: hit.clone().into_value(),
+            meta: PeerMeta { version, age: self.age_of(load_start), ttl_left, load_start },
+            stale_for: now.since(meta.fresh_until),
+            rank,
+        })
     }
 
     /// Returns the "not found" result of a group without an origin.

@@ -9,6 +9,7 @@ use std::{any::Any, fmt, sync::Arc, time::Duration};
 use super::{
     cache::LocalCache,
     config::{GroupConfig, GroupSettings},
+    copies::GroupCopies,
     edit::EditPath,
     feed::FeedState,
     fill::FillPath,
@@ -151,6 +152,10 @@ impl Group {
         &self.0.parts.hot_copies
     }
 
+    pub(crate) fn copies(&self) -> Option<&GroupCopies> {
+        self.0.parts.copies.as_deref()
+    }
+
     pub(crate) fn paths(&self) -> &GroupPaths {
         &self.0.paths
     }
@@ -209,6 +214,7 @@ impl Group {
         self.0.parts.cache.tickets().sweep(now);
         self.0.parts.counters.hot_keys.maintain(now);
         self.0.parts.curve.update(now);
+        self.copies().into_iter().for_each(|copies| copies.holder().sweep(now, entries_max));
         self.0.parts.cache.store().sweep(now, entries_max)
     }
 
@@ -227,6 +233,7 @@ impl Group {
     pub(crate) fn release_resources(&self) {
         self.0.parts.cache.detach_all_flights();
         self.0.parts.cache.clear_store();
+        self.copies().into_iter().for_each(GroupCopies::close);
         self.0.parts.journal.replicas().into_iter().for_each(|replicas| replicas.close_group(self.name()));
     }
 }

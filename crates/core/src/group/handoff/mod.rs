@@ -25,7 +25,10 @@ pub(crate) use self::{
     pushes::PushSource,
     sender::{OutgoingEntry, PushFailure},
 };
-use super::{answer::Answer, cache::LocalCache, errors::unreachable_error, host::GroupHost, journal::GroupJournal};
+use super::{
+    answer::Answer, cache::LocalCache, copies::GroupCopies, errors::unreachable_error, host::GroupHost,
+    journal::GroupJournal,
+};
 use crate::{
     Error, Key, Moment, Value, Version,
     cluster::Cluster,
@@ -82,6 +85,7 @@ pub(crate) struct GroupHandoff {
     gate: Arc<SlotGate>,
     cache: Arc<LocalCache>,
     journal: Arc<GroupJournal>,
+    copies: Option<Arc<GroupCopies>>,
     tombstones: Tombstones,
     sender: EntrySender,
     incoming_values: IncomingValues,
@@ -89,7 +93,12 @@ pub(crate) struct GroupHandoff {
 }
 
 impl GroupHandoff {
-    pub(super) fn new(host: &GroupHost, cache: &Arc<LocalCache>, journal: &Arc<GroupJournal>) -> Self {
+    pub(super) fn new(
+        host: &GroupHost,
+        cache: &Arc<LocalCache>,
+        journal: &Arc<GroupJournal>,
+        copies: Option<Arc<GroupCopies>>,
+    ) -> Self {
         Self {
             cluster: host.cluster.clone(),
             ownership: host.ownership.clone(),
@@ -97,6 +106,7 @@ impl GroupHandoff {
             gate: host.gate.clone(),
             cache: cache.clone(),
             journal: journal.clone(),
+            copies,
             tombstones: Tombstones::default(),
             sender: EntrySender::new(host, cache),
             incoming_values: IncomingValues::default(),
@@ -125,6 +135,12 @@ impl GroupHandoff {
     /// Looks up a key in the local store for the new owner, which claimed `slot` from this node under `term`.
     pub(super) fn serve_peek(self: &Arc<Self>, request: ReceivedGet, slot: Slot, term: Version) -> ServeResult {
         let now = self.cache.now();
+        // A value that is too large for a page of a copy is requested in the same way, with the copy's ID for a term.
+        if let Some(hit) = self.copies.as_ref().and_then(|copies| copies.holder().peek(term, &request.key)) {
+            return ServeResult::Now(Ok(
+                Answer::from_store(hit, now).into_peer_response(self.cluster.clock().wall_ms())
+            ));
+        }
         match (self.retained_entry(&request.key, slot, term), request.asker.clone()) {
             (Some(hit), _) if now < hit.meta().fresh_until => ServeResult::Now(Ok(self.peek_response(hit, now))),
             // A response can't say for how long a value has been stale. So push it first, and the new owner finds it
@@ -289,6 +305,7 @@ impl GroupHandoff {
         let provenance = if is_loaded { Provenance::Loaded } else { Provenance::Put };
         let stored =
             self.cache.store().insert_newer_as(key.as_bytes(), value.as_ref(), provenance, &meta, self.cache.now());
+        self.copies.iter().for_each(|copies| copies.note_change(key));
         matches!(stored, ConditionalInsert::Stored)
     }
 

@@ -5,12 +5,12 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use crate::{
-    ErrorKind, Key, Moment, Version,
+    ErrorKind, Moment, Version,
     cluster::Cluster,
     group::{cache::LocalCache, host::GroupHost, limits::ROUTE_TRIES_MAX},
     message::{
-        ControlCall, ControlReply, PUSH_LEN, PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PeerError, PeerMeta, PeerResponse,
-        PushedEntry, PushedPiece, ReceiverRole,
+        ControlCall, ControlReply, PUSH_LEN, PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PeerError, PeerResponse, PushedEntry,
+        PushedPiece, ReceiverRole,
     },
     ownership::SlotOwnership,
     placement::SlotSet,
@@ -98,7 +98,7 @@ impl EntrySender {
     /// are dropped here, because they would take the room of this node's own entries.
     pub(crate) async fn hand_off(&self, to: &str, term: Version, entries: &[OutgoingEntry]) -> Result<(), PushFailure> {
         let now = self.cache.now();
-        let pushed = entries.iter().filter_map(|entry| self.describe(entry, now)).collect();
+        let pushed = entries.iter().filter_map(|entry| self.cache.describe(&entry.hit, entry.rank, now)).collect();
         self.push(to, term, pushed, now, PUSH_TIMEOUT).await?;
         // A slot may have returned during the scan. The receiver then forwards its entries back to this node, whose
         // copies are the only ones.
@@ -108,19 +108,6 @@ impl EntrySender {
         }
         self.cache.stats().handoffs.of(Direction::Out).add(entries.len() as u64);
         Ok(())
-    }
-
-    fn describe(&self, OutgoingEntry { hit, rank }: &OutgoingEntry, now: Moment) -> Option<PushedEntry> {
-        let meta = hit.meta();
-        let ttl_left = (meta.fresh_until != Moment::NEVER).then(|| meta.fresh_until.since(now));
-        let (version, load_start) = (meta.version, meta.load_start);
-        Some(PushedEntry {
-            key: Key::copy_from(hit.key()).ok()?,
-            value: hit.clone().into_value(),
-            meta: PeerMeta { version, age: self.cache.age_of(load_start), ttl_left, load_start },
-            stale_for: now.since(meta.fresh_until),
-            rank: *rank,
-        })
     }
 
     /// Sends one batch or one large entry, whose ages and ttls count from `as_of`. `timeout` applies to each message.

@@ -153,6 +153,10 @@ impl GroupRegistry {
         !self.all().iter().all(Group::has_origin)
     }
 
+    pub(crate) fn keeping_copies(&self) -> Vec<Group> {
+        self.all().into_iter().filter(|group| group.copies().is_some()).collect()
+    }
+
     pub(crate) fn writing_behind(&self) -> Vec<Group> {
         self.table.read().write_behind.iter().filter_map(WeakGroup::upgrade).collect()
     }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     admission::GroupAdmission,
     cache::LocalCache,
+    copies::GroupCopies,
     errors::unreachable_error,
     handoff::GroupHandoff,
     host::NodeHandle,
@@ -86,6 +87,7 @@ pub(super) struct WritePath {
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,
     journal: Arc<GroupJournal>,
+    copies: Option<Arc<GroupCopies>>,
     handoff: Arc<GroupHandoff>,
     write_state: Arc<WriteState>,
     admission: Arc<GroupAdmission>,
@@ -104,6 +106,7 @@ impl WritePath {
             cache: parts.cache.clone(),
             origin: parts.origin.clone(),
             journal: parts.journal.clone(),
+            copies: parts.copies.clone(),
             handoff: parts.handoff.clone(),
             write_state: parts.write_state.clone(),
             admission: parts.admission.clone(),

@@ -21,6 +21,7 @@ use crate::{
             Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, OnSuccess, StorePermit, unproven_write_error,
         },
         alias,
+        copies::GroupCopies,
         editor::KeptMeta,
         errors::{capacity_error, version_mismatch_error},
         fingerprint::WriteFingerprint,
@@ -102,11 +103,29 @@ impl WritePath {
         if self.origin.may_be_alias(&write.key) {
             return self.write_alias(write, admitted).await;
         }
+        if let Some(copies) = &self.copies {
+            return self.count_write(Box::pin(self.write_with_copy(copies, write, admitted)).await);
+        }
         if let Some(result) = self.try_write_immediately(&write, admitted) {
             return self.count_write(result);
         }
         let result = self.spawn_queued_write(write, admitted).await;
         self.count_write(result)
+    }
+
+    /// Executes a write and waits for its copy (K1). The key is free meanwhile, so later writes need not wait.
+    async fn write_with_copy(
+        self: &Arc<Self>,
+        copies: &GroupCopies,
+        write: PeerWrite,
+        admitted: AdmittedWrite,
+    ) -> Result<Acknowledgement, Error> {
+        let (slot, term) = (admitted.slot(), copies.term(admitted.slot()));
+        let ack = match self.try_write_immediately(&write, admitted) {
+            Some(result) => result?,
+            None => self.spawn_queued_write(write.clone(), admitted).await?,
+        };
+        copies.confirm(&write.key, slot, term, write.deadline).await.map(|()| ack)
     }
 
     #[inline]
@@ -225,7 +244,10 @@ impl WritePath {
                 let condition = if has_asked { Condition::Always } else { write.condition };
                 self.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
                 let write = PeerWrite { condition, ..write.clone() };
-                return self.commit_to_store(&write, KeptMeta::default(), locked, &on_success).await;
+                let committed = self.commit_to_store(&write, KeptMeta::default(), locked, &on_success).await;
+                // The caller may have left, and then asks for no copy.
+                self.copies.iter().for_each(|copies| copies.note_change(key));
+                return committed;
             }
             let (commit, version, outcome) = self.write_to_origin(write, &locked).await?;
             if matches!(outcome, OriginOutcome::Unproven) {

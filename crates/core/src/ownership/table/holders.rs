@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::ClaimTable;
 use crate::{
     Moment, Version,
-    ownership::state::SlotRole,
+    ownership::{SlotsByTerm, state::SlotRole},
     placement::{Slot, SlotSet},
     types::QUIET_PERIOD,
 };
@@ -104,19 +104,42 @@ impl ClaimTable {
         })
     }
 
+    /// Holds writes and misses of newly active `slots` until [`end_restore`](Self::end_restore). Like a purge, this
+    /// also keeps the slots from moving on. Returns them by the term in which they were acquired.
+    pub(crate) fn begin_restore(&mut self, slots: &SlotSet) -> SlotsByTerm {
+        let slots = slots.intersection(&self.slots.active());
+        self.slots.change_all(&slots, |_, entry| {
+            entry.is_restoring = true;
+            entry.pending_purges += 1;
+        });
+        self.slots.by_term(&slots)
+    }
+
+    pub(crate) fn end_restore(&mut self, slots: &SlotSet) {
+        self.slots.change_all(slots, |_, entry| entry.is_restoring = false);
+        self.mark_purged(slots);
+        self.publish(slots);
+    }
+
     /// Stops waiting for a response to the claims for `slots` and makes them active.
     ///
     /// Returns the nodes that may still be serving them, each with its slots. A node's first claims are left out, or
-    /// every static cluster would distrust its slots after starting node by node.
-    pub(crate) fn activate_unanswered_claims(&mut self, slots: &SlotSet) -> Vec<(Arc<str>, SlotSet)> {
+    /// every static cluster would distrust its slots after starting node by node. If it `restores` them,
+    /// it also returns the result of [`begin_restore`](Self::begin_restore).
+    pub(crate) fn activate_unanswered_claims(
+        &mut self,
+        slots: &SlotSet,
+        restores: bool,
+    ) -> (Vec<(Arc<str>, SlotSet)>, SlotsByTerm) {
         let later = self.slots.claims.iter().filter(|(claim, _)| !claim.is_first);
         let asked: Vec<_> = later.map(|(claim, slots)| (self.nodes.name(claim.from), slots.clone())).collect();
         let activated = self.slots_with_claim_where(|_, _| true).intersection(slots);
         self.slots.change_all(&activated, |_, entry| {
             entry.state.take_over();
         });
+        let restoring = if restores { self.begin_restore(&activated) } else { SlotsByTerm::new() };
         self.publish(&activated);
         let taken = asked.into_iter().map(|(holder, slots)| (holder, slots.intersection(&activated)));
-        taken.filter(|(_, slots)| !slots.is_empty()).collect()
+        (taken.filter(|(_, slots)| !slots.is_empty()).collect(), restoring)
     }
 }

@@ -141,7 +141,9 @@ impl Claimer {
         }
         // Check again, since a response or a new view may have arrived during the search.
         let due = overdue.difference(&waiting).intersection(&self.overdue_claims());
-        let taken = ownership.claims().activate_unanswered_claims(&due);
+        let needs_restore = self.restorer.is_needed();
+        let (taken, restoring) = ownership.claims().activate_unanswered_claims(&due, needs_restore);
+        self.restorer.start(restoring);
         for (holder, slots) in taken {
             if !self.cluster.needs_quorum() {
                 self.cluster.known_members().record_takeover(&holder, &slots);

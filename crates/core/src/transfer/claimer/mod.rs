@@ -8,14 +8,14 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 use self::holders::HolderSearch;
-use super::{NodeState, Quorum, reconciler::Reconciler};
+use super::{NodeState, Quorum, Restorer, reconciler::Reconciler};
 use crate::{
     Excerpt, MemberState, Version,
     cluster::{Cluster, ContactFailure},
     group::GroupRegistry,
     locks::LockOwner,
     message::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PeerError, ReleasedState, SlotsClaim},
-    ownership::{Authority, ClaimProgress, HANDOFF_HOLD_MAX, PurgeExemptions, SlotOwnership, SlotPhase},
+    ownership::{Authority, ClaimProgress, HANDOFF_HOLD_MAX, PurgeExemptions, SlotOwnership, SlotPhase, SlotsByTerm},
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
 };
@@ -48,13 +48,19 @@ pub(crate) struct Claimer {
     locks: Arc<LockOwner>,
     groups: Arc<GroupRegistry>,
     reconciler: Arc<Reconciler>,
+    restorer: Arc<Restorer>,
     pub(super) quorum: Arc<Quorum>,
 }
 
 impl Claimer {
-    pub(crate) fn new(state: &NodeState, reconciler: Arc<Reconciler>, quorum: Arc<Quorum>) -> Self {
+    pub(crate) fn new(
+        state: &NodeState,
+        reconciler: Arc<Reconciler>,
+        restorer: Arc<Restorer>,
+        quorum: Arc<Quorum>,
+    ) -> Self {
         let NodeState { cluster, ownership, authority, locks, groups, .. } = state.clone();
-        Self { cluster, ownership, authority, locks, groups, reconciler, quorum }
+        Self { cluster, ownership, authority, locks, groups, reconciler, restorer, quorum }
     }
 
     /// Sends a claim and applies the response.
@@ -197,6 +203,13 @@ impl Claimer {
         // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
         let awaited = self.ownership.claims().awaiting_response(&answered, from, term);
         self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.write_state().inherit_guard(key));
+        let needs_restore = self.restorer.is_needed();
+        let (progress, restoring) = {
+            let mut claims = self.ownership.claims();
+            let progress = claims.handle_response(from, term, answers, fresh, now);
+            let unreleased = progress.activated.difference(&progress.served_by_responder);
+            (progress, if needs_restore { claims.begin_restore(&unreleased) } else { SlotsByTerm::new() })
+        };
         let ClaimProgress {
             activated,
             needs_reconciliation,
@@ -207,7 +220,7 @@ impl Claimer {
             superseded,
             deferred: leaves,
             is_refused,
-        } = self.ownership.claims().handle_response(from, term, answers, fresh, now);
+        } = progress;
         self.cancel_inherited_guards(&awaited.intersection(&released).difference(&activated), carried);
         if !leaves.is_empty() {
             tracing::info!(from = %Excerpt(&from), slots = leaves.len(), "the peer does not list this node as a member yet: leaving the slots with their current holder");
@@ -230,6 +243,7 @@ impl Claimer {
             self.groups.drop_slots_except(to_purge.clone(), kept).await;
             self.ownership.claims().mark_purged(&to_purge);
             self.ownership.claims().publish(&activated);
+            self.restorer.start(restoring);
             tokio::spawn(self.clone().confirm_release(from.clone(), term, activated));
         }
         if is_refused { ClaimAttempt::Refused } else { ClaimAttempt::Answered }

@@ -88,7 +88,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 56, 45, 46, 47, 48, 49"
+        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -199,6 +199,16 @@ pub mod request {
         /// Ignores the request's group and key.
         #[prost(message, tag = "49")]
         TakeOver(super::TakeOver),
+        #[prost(message, tag = "70")]
+        BeginCopy(::prost::alloc::boxed::Box<super::BeginCopy>),
+        #[prost(message, tag = "71")]
+        UpdateCopy(::prost::alloc::boxed::Box<super::UpdateCopy>),
+        #[prost(message, tag = "72")]
+        FindCopies(super::FindCopies),
+        #[prost(message, tag = "73")]
+        FetchCopy(::prost::alloc::boxed::Box<super::FetchCopy>),
+        #[prost(message, tag = "74")]
+        AskBackupStatus(super::AskBackupStatus),
     }
 }
 /// Requests the value of a key.
@@ -771,7 +781,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 31, 32, 33, 34"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 31, 32, 33, 34, 70, 71, 72, 73"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -878,6 +888,18 @@ pub mod answer {
         /// Response to `TakeOver`.
         #[prost(message, tag = "34")]
         Consent(super::Consent),
+        /// The response to `begin_copy` and `update_copy`.
+        #[prost(message, tag = "70")]
+        CopyReceipt(super::CopyReceipt),
+        /// The response to `find_copies`.
+        #[prost(message, tag = "71")]
+        FoundCopies(super::FoundCopies),
+        /// The response to `fetch_copy`.
+        #[prost(message, tag = "72")]
+        CopyPage(::prost::alloc::boxed::Box<super::CopyPage>),
+        /// The response to `ask_backup_status`.
+        #[prost(message, tag = "73")]
+        BackupStatus(super::BackupStatus),
     }
 }
 /// The result of a successful get: a value, or "not found".
@@ -1537,6 +1559,162 @@ pub struct NodeRun {
     /// The run's incarnation.
     #[prost(fixed32, tag = "2")]
     pub incarnation: u32,
+}
+/// Names a second copy of some slots of a group. Labels are ordered by `term` and then by `id`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyLabel {
+    /// At least the term in which the owner acquired the slots.
+    #[prost(message, optional, tag = "1")]
+    pub term: ::core::option::Option<Version>,
+    /// A version that the owner issued for this copy.
+    #[prost(message, optional, tag = "2")]
+    pub id: ::core::option::Option<Version>,
+}
+/// Tells a member of a new copy, so that it drops any older one of these slots (K2).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BeginCopy {
+    /// The new copy.
+    #[prost(message, optional, tag = "1")]
+    pub label: ::core::option::Option<CopyLabel>,
+    /// Its slots, as in `Claim`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub slots: ::prost::bytes::Bytes,
+    /// Whether the receiver is to hold the copy.
+    #[prost(bool, tag = "3")]
+    pub is_holder: bool,
+}
+/// Brings a copy that the receiver holds up to date (K1).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateCopy {
+    /// The copy.
+    #[prost(message, optional, tag = "1")]
+    pub label: ::core::option::Option<CopyLabel>,
+    /// Rises with each message. The receiver rejects a late one.
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+    /// The `clock` of the last receipt (K3).
+    #[prost(uint64, tag = "3")]
+    pub seen_clock: u64,
+    /// How many slots the last receipt has named as refused.
+    #[prost(uint32, tag = "4")]
+    pub refused_count: u32,
+    /// The changes, if any.
+    #[prost(message, optional, tag = "5")]
+    pub page: ::core::option::Option<CopyPage>,
+}
+/// The current state of some keys. The lists are encoded, so that the receiver can count their elements first.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyPage {
+    /// An encoded `Entries` message.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub entries: ::prost::bytes::Bytes,
+    /// An encoded `Keys` message with the keys that have no value.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub removed: ::prost::bytes::Bytes,
+    /// The same for the keys whose values don't fit. The receiver peeks at each, with the label's `id` for a term.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub large: ::prost::bytes::Bytes,
+    /// In the response to a fetch, where the next page starts. Absent after the last.
+    #[prost(uint32, optional, tag = "4")]
+    pub next: ::core::option::Option<u32>,
+}
+/// A member has recorded a label or applied an update.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyReceipt {
+    /// The slots that a later owner or copy has taken, as in `Claim`. Empty if the requester knows them all.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub refused: ::prost::bytes::Bytes,
+    /// The responder's monotonic time in nanoseconds.
+    #[prost(uint64, tag = "2")]
+    pub clock: u64,
+    /// Whether the responder would offer the copy if its owner crashed now.
+    #[prost(bool, tag = "3")]
+    pub is_trusted: bool,
+    /// Whether the responder has had no room for some values.
+    #[prost(bool, tag = "4")]
+    pub has_gaps: bool,
+}
+/// Asks for the latest copies of slots that the sender has taken over, and ends their updates by earlier owners (K4).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindCopies {
+    /// The term in which the sender has acquired the slots.
+    #[prost(message, optional, tag = "1")]
+    pub term: ::core::option::Option<Version>,
+    /// The slots, as in `Claim`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub slots: ::prost::bytes::Bytes,
+}
+/// What the responder knows of the copies of some slots.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FoundCopies {
+    /// The responder's incarnation.
+    #[prost(fixed32, tag = "1")]
+    pub incarnation: u32,
+    /// An encoded `KnownCopies` message.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub lists: ::prost::bytes::Bytes,
+}
+/// The lists of a `FoundCopies`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KnownCopies {
+    /// The latest copy of each slot that has had one.
+    #[prost(message, repeated, tag = "1")]
+    pub copies: ::prost::alloc::vec::Vec<KnownCopy>,
+    /// If a copy is offered, the members that the responder lists. Any of them may know a later one.
+    #[prost(message, repeated, tag = "2")]
+    pub witnesses: ::prost::alloc::vec::Vec<Witness>,
+}
+/// The latest copy of some slots.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KnownCopy {
+    /// The copy.
+    #[prost(message, optional, tag = "1")]
+    pub label: ::core::option::Option<CopyLabel>,
+    /// The numbers of the slots, each in 16 bits, little-endian.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub slots: ::prost::bytes::Bytes,
+    /// The name of the copy's owner, if the responder holds the copy and has no reason to doubt it.
+    #[prost(string, optional, tag = "3")]
+    pub offered_for: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// A run of a member.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Witness {
+    /// The member's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// 0 if it is unknown.
+    #[prost(fixed32, tag = "2")]
+    pub incarnation: u32,
+}
+/// Asks the holder of a copy for its next page.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FetchCopy {
+    /// The copy.
+    #[prost(message, optional, tag = "1")]
+    pub label: ::core::option::Option<CopyLabel>,
+    /// Some of its slots, as in `Claim`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub slots: ::prost::bytes::Bytes,
+    /// 0, or the `next` of the last page.
+    #[prost(uint32, tag = "3")]
+    pub position: u32,
+}
+/// Asks which groups have second copies, and whether those are complete.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskBackupStatus {}
+/// How far the responder has got with the copies of its slots.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupStatus {
+    /// The digest of the responder's view.
+    #[prost(fixed64, tag = "1")]
+    pub view: u64,
+    /// The names of its groups with copies, separated by spaces.
+    #[prost(string, tag = "2")]
+    pub groups: ::prost::alloc::string::String,
+    /// Whether some slots lack a copy that they are going to get.
+    #[prost(bool, tag = "3")]
+    pub is_copying: bool,
 }
 /// The role in which a node serves a get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

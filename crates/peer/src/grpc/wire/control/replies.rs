@@ -12,7 +12,7 @@ use larder_core::{
 };
 
 use super::{
-    claims, consent,
+    backups, claims, consent,
     fields::{encode_optional_slots, encode_slots, invalid, parse_optional_slots, parse_slots},
     locks, marks, members, records, scans,
 };
@@ -56,6 +56,8 @@ pub(super) fn encode(reply: ControlReply) -> Outcome {
         ControlReply::Feed(FeedStatus { is_candidate, lag }) => {
             Outcome::Feed(proto::Feed { is_candidate, lag_ms: lag.map(millis_ceil) })
         }
+        ControlReply::Backup(reply) => backups::encode_reply(reply),
+        ControlReply::BackupStatus(status) => Outcome::BackupStatus(backups::encode_status(status)),
         ControlReply::Journals(ids) => Outcome::Journals(members::encode_journals(&ids)),
         ControlReply::LockSlots(slots) => Outcome::LockSlots(proto::LockSlots { slots: encode_optional_slots(&slots) }),
         ControlReply::Stopping { is_stopping, is_warming_up } => {
@@ -123,6 +125,10 @@ pub(super) fn parse(call: &ControlCall, outcome: Outcome) -> Result<ControlReply
         (ControlCall::Roll(_), Outcome::Roll(reply)) => ControlReply::Roll(members::parse_roll(reply)?),
         (ControlCall::Feed { .. }, Outcome::Feed(proto::Feed { is_candidate, lag_ms })) => {
             ControlReply::Feed(FeedStatus { is_candidate, lag: lag_ms.map(Duration::from_millis) })
+        }
+        (ControlCall::Backup { op, .. }, outcome) => ControlReply::Backup(backups::parse_reply(op, outcome)?),
+        (ControlCall::BackupStatus, Outcome::BackupStatus(status)) => {
+            ControlReply::BackupStatus(backups::parse_status(status))
         }
         (ControlCall::Journals, Outcome::Journals(reply)) => ControlReply::Journals(members::parse_journals(reply)?),
         (ControlCall::LockSlots, Outcome::LockSlots(reply)) => {

@@ -14,7 +14,7 @@ use larder_core::{
 use tokio::time::Instant;
 
 use super::{
-    ControlRequest, claims, consent, entries,
+    ControlRequest, backups, claims, consent, entries,
     fields::{encode_optional_slots, encode_slots, invalid, parse_optional_slots, parse_slots, parse_term},
     marks, members, records,
 };
@@ -30,6 +30,7 @@ pub(super) fn encode(call: &ControlCall) -> ControlRequest {
         | ControlCall::Raise { group, .. }
         | ControlCall::Marks { group, .. }
         | ControlCall::Feed { group }
+        | ControlCall::Backup { group, .. }
         | ControlCall::Scan(ScanRequest { group, .. })
         | ControlCall::Records(RecordsCall { group, .. }) => (Some(group), Bytes::new()),
         ControlCall::Revoke { group, key }
@@ -105,6 +106,8 @@ fn encode_op(call: &ControlCall) -> Op {
         }
         ControlCall::Roll(entries) => Op::Roll(members::encode_roll(entries)),
         ControlCall::Feed { .. } => Op::AskFeed(proto::AskFeed {}),
+        ControlCall::Backup { op, .. } => backups::encode_op(op),
+        ControlCall::BackupStatus => Op::AskBackupStatus(proto::AskBackupStatus {}),
         ControlCall::Journals => Op::AskJournals(proto::AskJournals {}),
         ControlCall::LockSlots => Op::AskLockSlots(proto::AskLockSlots {}),
         ControlCall::Stopping => Op::AskStopping(proto::AskStopping {}),
@@ -161,6 +164,10 @@ pub(super) fn parse(
         Op::AskReport(op) => ControlCall::Report(Bytes::copy_from_slice(&op.json)),
         Op::Roll(op) => ControlCall::Roll(members::parse_roll(op)?),
         Op::AskFeed(_) => ControlCall::Feed { group: group()? },
+        op @ (Op::BeginCopy(_) | Op::UpdateCopy(_) | Op::FindCopies(_) | Op::FetchCopy(_)) => {
+            ControlCall::Backup { group: group()?, op: backups::parse_op(op)? }
+        }
+        Op::AskBackupStatus(_) => ControlCall::BackupStatus,
         Op::AskJournals(_) => ControlCall::Journals,
         Op::AskLockSlots(_) => ControlCall::LockSlots,
         Op::AskStopping(_) => ControlCall::Stopping,

@@ -1,0 +1,133 @@
+//! Reads keys into a [`CopyPage`], and stores what a page brings.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
+use tokio::time::Instant;
+
+use crate::{
+    Key, Moment, Peer, Value,
+    group::cache::LocalCache,
+    message::{
+        CopyLabel, CopyPage, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PeerError, PeerMeta, PeerResponse,
+        PushedEntry, ReceiverRole,
+    },
+    store::{Hit, Inserted, MemoryStore, Meta, Provenance, Tier},
+};
+
+/// The time for a page, which its receiver only has to store.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The slowest transfer of a large value that is waited for, in bytes per second.
+const TRANSFER_RATE_MIN: u64 = 4 << 20;
+
+/// A page ends once its large values have this many bytes, because its receiver has them all in memory at once.
+const LARGE_LEN: usize = 4 << 20;
+
+/// How many large values of a page are requested at once.
+const LARGE_CONCURRENCY_MAX: usize = 16;
+
+/// Returns the time for a page whose large values have `len` bytes.
+pub(super) fn page_timeout(len: usize) -> Duration {
+    PAGE_TIMEOUT + Duration::from_millis(len as u64 * 1_000 / TRANSFER_RATE_MIN)
+}
+
+/// Returns the key's entry if it has a fresh value.
+pub(super) fn fresh_value(store: &MemoryStore, key: &[u8], now: Moment) -> Option<Hit> {
+    let hit = store.peek(key, now)?;
+    (hit.meta().tier == Tier::Main && now < hit.meta().fresh_until && hit.bytes().is_some()).then_some(hit)
+}
+
+/// Fills a page with the current state of keys.
+pub(super) struct PageWriter<'a> {
+    cache: &'a LocalCache,
+    store: &'a MemoryStore,
+    now: Moment,
+    len: usize,
+    pub(super) large_len: usize,
+    pub(super) page: CopyPage,
+}
+
+impl<'a> PageWriter<'a> {
+    pub(super) fn new(cache: &'a LocalCache, store: &'a MemoryStore) -> Self {
+        Self { cache, store, now: cache.now(), len: 0, large_len: 0, page: CopyPage::default() }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.has_part(1)
+    }
+
+    pub(super) fn is_half_full(&self) -> bool {
+        self.has_part(2)
+    }
+
+    fn has_part(&self, part: usize) -> bool {
+        let count = self.page.entries.len() + self.page.removed.len() + self.page.large.len();
+        self.len * part >= PUSH_LEN || self.large_len * part >= LARGE_LEN || count * part >= PUSH_ENTRIES_MAX
+    }
+
+    /// Adds a key. A full page takes it too, but not its value.
+    pub(super) fn add(&mut self, key: &Key) {
+        let hit = fresh_value(self.store, key.as_bytes(), self.now);
+        let entry = hit.and_then(|hit| self.cache.describe(&hit, None, self.now));
+        let len = entry.as_ref().and_then(|entry| entry.value.as_ref()).map_or(0, len_with_metadata);
+        match entry {
+            None => self.page.removed.push(key.clone()),
+            Some(_) if len > PUSH_VALUE_LEN_MAX || self.is_full() => {
+                self.page.large.push(key.clone());
+                self.large_len += len;
+            }
+            Some(entry) => {
+                self.page.entries.push(entry);
+                self.len += len;
+            }
+        }
+        self.len += key.as_bytes().len();
+    }
+}
+
+fn len_with_metadata(value: &Value) -> usize {
+    let text = [value.marked_content_type(), value.validator()].into_iter().flatten().map(str::len).sum::<usize>();
+    value.len_with_tags() + value.header_lines().len() + text
+}
+
+/// Gets the `keys` of a page's large values from its `sender`. A key that has gone meanwhile yields no entry.
+pub(super) fn fetch_large<'a>(
+    cache: &'a LocalCache,
+    sender: Arc<Peer>,
+    label: CopyLabel,
+    keys: Vec<Key>,
+) -> BoxStream<'a, Result<(Key, Option<PushedEntry>), PeerError>> {
+    let fetch = move |key: Key| {
+        let sender = sender.clone();
+        async move {
+            let deadline = Instant::now() + page_timeout(cache.settings().value_len_max().max(LARGE_LEN));
+            match sender.get(cache.peer_request(&key, ReceiverRole::Before(label.id), deadline)).await {
+                Ok(PeerResponse::Found { value: value @ Some(_), meta: Some(meta), .. }) => {
+                    Ok((key.clone(), Some(PushedEntry { key, value, meta, stale_for: Duration::ZERO, rank: None })))
+                }
+                Ok(_) => Ok((key, None)),
+                Err(error) => Err(error),
+            }
+        }
+    };
+    stream::iter(keys).map(fetch).buffer_unordered(LARGE_CONCURRENCY_MAX).boxed()
+}
+
+/// Stores an entry of a page, and returns whether it fit. As in a handoff, its ttl counts from its arrival, so it never
+/// expires early.
+pub(super) fn store_entry(cache: &LocalCache, store: &MemoryStore, entry: &PushedEntry, now: Moment) -> bool {
+    let PushedEntry { key, value, meta: PeerMeta { version, ttl_left, load_start, .. }, .. } = entry;
+    let fresh_until = ttl_left.map_or(Moment::NEVER, |left| now + left);
+    let (slot, keep_until) = (cache.slot_of(key), cache.retained_until(fresh_until));
+    let meta = Meta { slot, tier: Tier::Main, version: *version, load_start: *load_start, fresh_until, keep_until };
+    let write = |value| store.write(key.as_bytes(), value, Provenance::Put, &meta, now) != Inserted::TooLarge;
+    let is_stored = value.as_ref().is_some_and(write);
+    if !is_stored {
+        store.remove(key.as_bytes());
+    }
+    is_stored
+}

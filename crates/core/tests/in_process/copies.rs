@@ -1,0 +1,293 @@
+//! Groups with a second copy of each value, through crashes, pauses, joins and drains (K1 to K4).
+
+use larder_core::{
+    ErrorKind, Key,
+    claim::{ControlCall, ControlReply},
+    internal::{BackupOp, BackupReply, CopyStats, GroupSettings, OriginWrites, copy_stats, open_group},
+    store::{Tag, Tags},
+};
+use tokio::time::{Instant, sleep};
+
+use crate::{message_filter::MessageFilter, *};
+
+/// Long enough for a takeover, even one that waits for a silent member.
+const FAILOVER_TIME: Duration = Duration::from_secs(15);
+
+fn open_with(node: &Node, config: GroupConfig) -> Result<Group, Error> {
+    let settings = GroupSettings { config, keeps_copies: true, ..GroupSettings::default() };
+    open_group(node, "g", settings, None, OriginWrites::None)
+}
+
+fn open(node: &Node) -> Result<Group, Error> {
+    open_with(node, GroupConfig::default())
+}
+
+async fn start_with(view: Members, open: impl Fn(&Node) -> Result<Group, Error>) -> Cluster {
+    let network = FakeNetwork::with_claims().with_latency(Duration::from_millis(1));
+    let mut cluster = Cluster::with_views(&network, &names(view.len()), FakeOrigin::new(1), |_| view.clone(), open);
+    cluster.settle().await;
+    sleep(GroupConfig::default().hot_lease).await;
+    cluster
+}
+
+async fn start(count: usize) -> Cluster {
+    let cluster = start_with(members(&names(count)), open).await;
+    cluster.wait_for_copies(0..count).await;
+    cluster
+}
+
+fn keys() -> impl Iterator<Item = String> {
+    (0..200).map(|number| format!("k{number}"))
+}
+
+impl Cluster {
+    fn copies(&self, index: usize) -> CopyStats {
+        copy_stats(&self.groups[index]).unwrap()
+    }
+
+    async fn wait_for_copies(&self, indexes: impl IntoIterator<Item = usize> + Clone) {
+        let has_copies = |index| self.copies(index).slots_without_copy == 0;
+        wait_until(FAILOVER_TIME, || indexes.clone().into_iter().all(has_copies)).await;
+    }
+
+    fn crash(&self, index: usize) {
+        self.network.kill(self.nodes[index].name());
+        self.claim_tasks[index].abort();
+        self.nodes[index].close_groups(&["g".into()]).unwrap();
+    }
+
+    /// Removes a member from the views of the `others`.
+    fn remove(&self, index: usize, others: &[usize]) {
+        let view = without(self.nodes[others[0]].view().members(), self.nodes[index].name());
+        self.change_views(others, &view);
+    }
+
+    async fn put_all(&self, index: usize, value: &str) {
+        for key in keys() {
+            self.put(index, &key, value).await.unwrap();
+        }
+    }
+
+    async fn read(&self, index: usize, key: &str) -> Option<String> {
+        let answer = self.groups[index].get(key, FAILOVER_TIME).await.unwrap();
+        answer.value.is_some().then(|| text(&answer).to_owned())
+    }
+
+    async fn assert_all(&self, index: usize, value: &str) {
+        for key in keys() {
+            assert_eq!(self.read(index, &key).await.as_deref(), Some(value), "{key}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_keeps_values_with_their_ttls_and_tags_and_brings_back_no_deleted_one() {
+    // In the second cluster, the next owner of half of the slots is in the same zone, and fetches them.
+    for zones in [["", "", "", ""], ["a", "a", "b", "b"]] {
+        let listed = names(4).into_iter().zip(zones);
+        let listed =
+            listed.map(|(name, zone)| Member { zone: zone.into(), ..Member::new(name.as_str(), name.as_str()) });
+        let cluster = start_with(Members::new(listed).unwrap(), open).await;
+        let (group, ttl) = (&cluster.groups[1], Duration::from_secs(60));
+        let value_of = |number: usize| {
+            let tags: Tags = [Tag::of(&[(number % 2) as u8])].into_iter().collect();
+            Value::new(vec![number as u8; if number.is_multiple_of(5) { 300_000 } else { 9 }]).with_tags(tags)
+        };
+        for (number, key) in keys().enumerate() {
+            group.put(&key, value_of(number), Some(ttl), Condition::Always, TIMEOUT).await.unwrap();
+            group.increment(&Key::new(format!("n{key}")).unwrap(), 2, None, TIMEOUT).await.unwrap();
+            cluster.put(1, &format!("d{key}"), "gone").await.unwrap();
+            group.delete(format!("d{key}"), Condition::Always, TIMEOUT).await.unwrap();
+        }
+        cluster.wait_for_copies(0..4).await;
+        let held = |index| cluster.copies(index).held_values;
+        assert_eq!((0..4).map(held).sum::<u64>(), 400);
+        if !zones[0].is_empty() {
+            let owned = |index: usize| cluster.groups[index].store_stats().main.items;
+            assert_eq!(held(2) + held(3), owned(0) + owned(1), "each zone holds the other's copies");
+        }
+        sleep(ttl / 2).await;
+        cluster.crash(0);
+        cluster.remove(0, &[1, 2, 3]);
+
+        for (number, key) in keys().enumerate() {
+            let answer = group.get(&key, TIMEOUT).await.unwrap();
+            assert_eq!(answer.value, Some(value_of(number)), "{key}");
+            assert!((20..30).contains(&answer.ttl_left.unwrap().as_secs()), "{key}: {:?}", answer.ttl_left);
+            assert_eq!(cluster.read(1, &format!("n{key}")).await.as_deref(), Some("2"));
+            assert_eq!(cluster.read(1, &format!("d{key}")).await, None);
+        }
+        group.invalidate_tags(&[[1_u8]], TIMEOUT).await.unwrap();
+        for (number, key) in keys().enumerate() {
+            assert_eq!(group.get(&key, TIMEOUT).await.unwrap().value.is_some(), number % 2 == 0, "{key}");
+        }
+        assert!((1..4).all(|index| cluster.copies(index).restored_values > 0 && cluster.copies(index).lost_slots == 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn values_survive_a_drain_a_join_and_one_crash_after_another() {
+    let cluster = start(4).await;
+    cluster.put_all(3, "v").await;
+    for states in [&[(0, MemberState::Draining)][..], &[]] {
+        cluster.settle_with_states(states).await;
+        cluster.wait_for_copies(0..4).await;
+    }
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!((0..4).map(|index| cluster.copies(index).held_values).sum::<u64>(), 200, "old copies are dropped");
+    for index in 0..3 {
+        cluster.wait_for_copies(index..4).await;
+        cluster.crash(index);
+        cluster.remove(index, &Vec::from_iter(index + 1..4));
+        cluster.assert_all(3, "v").await;
+    }
+    cluster.put_all(3, "alone").await;
+    wait_until(TIMEOUT, || cluster.copies(3).slots_without_holder == Slot::all().count()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_of_a_static_list_gets_its_values_back_when_it_restarts() {
+    let mut cluster = start(3).await;
+    cluster.put_all(1, "v").await;
+    cluster.crash(0);
+    // The copies on the dead node move to the other one.
+    for key in keys().filter(|key| cluster.owner(key) != 0) {
+        cluster.put(1, &key, "v").await.unwrap();
+    }
+    sleep(Duration::from_secs(40)).await;
+    let node = cluster.restart(0, members(&names(3)));
+    (cluster.groups[0], cluster.nodes[0]) = (open(&node).unwrap(), node.clone());
+    cluster.assert_all(0, "v").await;
+    cluster.wait_for_copies(0..3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_is_indeterminate_while_the_only_other_member_is_silent() {
+    let cluster = start(2).await;
+    let key = cluster.key_owned_by(0);
+    cluster.network.hold("n1");
+    assert_eq!(cluster.put(0, &key, "1").await.unwrap_err().kind(), ErrorKind::Indeterminate);
+    let increment = cluster.groups[0].increment(&Key::new(key.clone()).unwrap(), 1, None, TIMEOUT).await;
+    assert_eq!(increment.unwrap_err().kind(), ErrorKind::Indeterminate);
+    assert_eq!(cluster.read(0, &key).await.as_deref(), Some("2"));
+    assert!(cluster.copies(0).slots_without_copy > 0);
+
+    cluster.crash(1);
+    cluster.network.release("n1");
+    cluster.put(0, &key, "without a copy").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_go_on_beside_a_member_that_keeps_no_copies() {
+    let open = |node: &Node| match &**node.name() {
+        "n0" => open(node),
+        _ => node.open_group("g", GroupConfig::default(), None),
+    };
+    let cluster = start_with(members(&names(2)), open).await;
+    let started_at = Instant::now();
+    cluster.put_all(0, "v").await;
+    assert!(started_at.elapsed() < Duration::from_secs(1));
+    let stats = cluster.copies(0);
+    assert!(stats.slots_without_holder > 0 && stats.slots_without_holder == stats.slots_without_copy);
+}
+
+/// Leaves the key's stand-in with "old" in its copy, and the third node with "new" in a later one.
+async fn outdate_first_copy(cluster: &Cluster) -> [usize; 3] {
+    let roles @ [owner, stand_in, _] = cluster.roles("k");
+    cluster.put(owner, "k", "old").await.unwrap();
+    let is_from_owner = |call: &ControlCall| {
+        matches!(call, ControlCall::Backup { op: BackupOp::Begin { .. } | BackupOp::Update(_), .. })
+    };
+    MessageFilter::install(cluster, stand_in, is_from_owner);
+    cluster.groups[owner].put("k", "new".into(), None, Condition::Always, FAILOVER_TIME).await.unwrap();
+    roles
+}
+
+#[tokio::test(start_paused = true)]
+async fn latest_copy_is_restored_although_the_new_owner_holds_an_earlier_one() {
+    let cluster = start(3).await;
+    let [owner, stand_in, third] = outdate_first_copy(&cluster).await;
+    cluster.crash(owner);
+    cluster.remove(owner, &[stand_in, third]);
+    assert_eq!(cluster.read(stand_in, "k").await.as_deref(), Some("new"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn earlier_copy_is_not_restored_if_the_latest_is_lost_with_its_owner() {
+    for is_restarted in [false, true] {
+        let cluster = start(3).await;
+        let [owner, stand_in, third] = outdate_first_copy(&cluster).await;
+        cluster.crash(owner);
+        cluster.crash(third);
+        cluster.remove(owner, &[stand_in]);
+        let restarted = is_restarted.then(|| cluster.restart(third, cluster.nodes[stand_in].view().members().clone()));
+        let _group = restarted.as_ref().map(|node| open(node).unwrap());
+        if !is_restarted {
+            cluster.remove(third, &[stand_in]);
+        }
+        assert_eq!(cluster.read(stand_in, "k").await, None);
+        assert!(cluster.copies(stand_in).lost_slots > 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_owner_gets_no_write_confirmed_that_its_successor_has_missed() {
+    let listed = names(3).into_iter().zip(["a", "a", "b"]);
+    let listed = listed.map(|(name, zone)| Member { zone: zone.into(), ..Member::new(name.as_str(), name.as_str()) });
+    let cluster = start_with(Members::new(listed).unwrap(), open).await;
+    let key = keys().find(|key| cluster.roles(key) == [0, 1, 2]).unwrap();
+    cluster.put(0, &key, "old").await.unwrap();
+    cluster.wait_for_copies(0..3).await;
+    // The owner stands still with a write on its way. The holder does not hear of the successor's own copy.
+    let is_withheld = |call: &ControlCall| match call {
+        ControlCall::Backup { op: BackupOp::Update(update), .. } => !update.page.entries.is_empty(),
+        call => matches!(call, ControlCall::Backup { op: BackupOp::Begin { .. }, .. }),
+    };
+    let filter = MessageFilter::install(&cluster, 2, is_withheld);
+    let put = cluster.spawn_put(0, &key, "late");
+    sleep(Duration::from_millis(10)).await;
+    cluster.kill(0);
+    cluster.remove(0, &[1, 2]);
+    assert_eq!(cluster.read(1, &key).await.as_deref(), Some("old"));
+
+    let receipt = filter.deliver_first().await;
+    let ControlReply::Backup(BackupReply::Receipt(receipt)) = receipt else { panic!("{receipt:?}") };
+    assert!(receipt.refused.contains(Slot::of("g", key.as_bytes())));
+    assert_eq!(put.await.unwrap().unwrap_err().kind(), ErrorKind::Indeterminate);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_group_keeps_the_copies_of_the_values_that_are_read_within_its_capacity() {
+    const CAPACITY: u64 = 2 << 20;
+    let open = |node: &Node| open_with(node, GroupConfig { capacity_bytes: CAPACITY, ..GroupConfig::default() });
+    let cluster = start_with(members(&names(3)), open).await;
+    cluster.put_all(0, "read").await;
+    let filler = "x".repeat(2_000);
+    for round in 0..40 {
+        for number in 0..100 {
+            cluster.put(0, &format!("f{round}-{number}"), &filler).await.unwrap();
+        }
+        for key in keys() {
+            cluster.assert_read(cluster.owner(&key)..cluster.owner(&key) + 1, &key, "read").await;
+        }
+    }
+    cluster.wait_for_copies(0..3).await;
+    sleep(Duration::from_secs(1)).await;
+    for index in 0..3 {
+        let (own, held) = (cluster.groups[index].store_stats(), cluster.copies(index).held_bytes);
+        assert!(own.main.evictions.capacity > 0 && held > CAPACITY / 3, "{own:?}, {held}");
+        assert!(own.bytes() + held <= CAPACITY + CAPACITY / 64, "{own:?}, {held}");
+    }
+    let [owned, held] = [|it: &Group| it.store_stats().main.items, |it: &Group| copy_stats(it).unwrap().held_values]
+        .map(|count| cluster.groups.iter().map(count).sum::<u64>());
+    assert_eq!(owned, held);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_eventual_group_without_an_origin_can_have_copies() {
+    let cluster = Cluster::with_claims(1, &GroupConfig::default());
+    let settings = GroupSettings { keeps_copies: true, ..GroupSettings::default() };
+    let loader: Arc<dyn Loader> = Arc::new(FakeOrigin::new(1));
+    let refused = open_group(&cluster.nodes[0], "h", settings, Some(loader), OriginWrites::None).unwrap_err();
+    assert!(refused.is_invalid() && refused.message().contains("without an origin"), "{refused}");
+}
