@@ -1,5 +1,7 @@
 //! [`Config`] and [`DaemonConfig`]: the public views of [`Settings`].
 
+#![expect(missing_docs, reason = "the re-exports are hidden, and hiding the types would hide their auto traits")]
+
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
