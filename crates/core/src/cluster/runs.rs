@@ -33,7 +33,8 @@ impl RunLog {
     /// Records that the listed `member` has sent a message as `incarnation`.
     pub(super) fn hear(&self, member: &Member, incarnation: u32, now: Moment) {
         let mut runs = self.0.lock();
-        if member.matches_incarnation(incarnation)
+        if incarnation != 0
+            && member.matches_incarnation(incarnation)
             && let Some(earlier) = runs.current.insert(member.name.clone(), incarnation)
             && earlier != incarnation
         {

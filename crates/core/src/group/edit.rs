@@ -173,7 +173,7 @@ impl EditPath {
     }
 
     /// Runs an edit from admission to commit. Returns `None` if it had no effect and must start over. If the
-    /// change needs a copy, the slot's term goes into `committed_in`.
+    /// results have to wait for a copy, the slot's term goes into `committed_in`.
     async fn try_edit_as_owner(
         &self,
         editor: &dyn Editor,
@@ -204,7 +204,10 @@ impl EditPath {
         // 3. Without a change, the results hold if no other node has owned the key meanwhile.
         let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
         let Some(op) = draft.into_op().filter(|_| results.is_ok()) else {
+            // The retry of a removal finds nothing to do, and must not succeed while the holder still has the value.
+            let term = self.copies.as_ref().filter(|it| it.has_unconfirmed_writes(slot)).map(|it| it.term(slot));
             let has_kept_slot = self.admission.has_kept_slot(key, &locked).await;
+            term.into_iter().for_each(|term| _ = committed_in.get_or_init(|| term));
             return if has_kept_slot { results.map(Some) } else { Err(Error::not_owner()) };
         };
 

@@ -40,6 +40,8 @@ pub struct CopyUpdate {
     pub seen_clock: u64,
     /// How many slots the last receipt has named as refused.
     pub refused_count: u32,
+    /// The slots that the owner has given up since the last receipt. Their next owner may keep no copies.
+    pub ended: SlotSet,
     /// The changes.
     pub page: CopyPage,
 }
@@ -86,8 +88,8 @@ pub struct CopyReceipt {
     pub clock: u64,
     /// Whether the holder would offer the copy if the owner crashed now.
     pub is_trusted: bool,
-    /// Whether the holder has had no room for some values.
-    pub has_gaps: bool,
+    /// Rises whenever the holder has had no room for a value.
+    pub gap_count: u64,
 }
 
 /// The latest copy of some slots that a node knows of.

@@ -96,7 +96,14 @@ pub(super) fn sample_calls() -> [ControlCall; 33] {
         ControlCall::Journals,
         ControlCall::LockSlots,
         backup(BackupOp::Begin { label, slots: sample_slots(), is_holder: true }),
-        backup(BackupOp::Update(CopyUpdate { label, number: 7, seen_clock: 8, refused_count: 9, page: sample_page() })),
+        backup(BackupOp::Update(CopyUpdate {
+            label,
+            number: 7,
+            seen_clock: 8,
+            refused_count: 9,
+            ended: sample_slots(),
+            page: sample_page(),
+        })),
         backup(BackupOp::Find { term: sample_version(), slots: sample_slots() }),
         backup(BackupOp::Fetch { label, slots: sample_slots(), position: 7 }),
         ControlCall::BackupStatus,
@@ -122,7 +129,7 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
     };
     ControlReply::Backup(match op {
         BackupOp::Begin { .. } | BackupOp::Update(_) => {
-            BackupReply::Receipt(CopyReceipt { refused: sample_slots(), clock: 7, is_trusted: true, has_gaps: true })
+            BackupReply::Receipt(CopyReceipt { refused: sample_slots(), clock: 7, is_trusted: true, gap_count: 8 })
         }
         BackupOp::Find { .. } => {
             let copy = KnownCopy { label: sample_label(), slots: sample_slots(), offered_for: Some("a".into()) };

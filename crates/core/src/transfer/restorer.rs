@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const VIEW_WAIT: Duration = Duration::from_secs(2);
 
 /// How often a takeover waits for a group that has copies and is not open yet, each time as long as a push would.
-const OPEN_TRIES_MAX: u32 = 4;
+const OPEN_TRIES_MAX: u32 = 2;
 
 pub(crate) struct Restorer {
     cluster: Arc<Cluster>,

@@ -171,6 +171,11 @@ async fn write_is_indeterminate_while_the_only_other_member_is_silent() {
     assert_eq!(increment.unwrap_err().kind(), ErrorKind::Indeterminate);
     assert_eq!(cluster.read(0, &key).await.as_deref(), Some("2"));
     assert!(cluster.copies(0).slots_without_copy > 0);
+    // The second attempt finds nothing to remove.
+    for _ in 0..2 {
+        let removal = cluster.groups[0].set_ttl(&Key::new(key.clone()).unwrap(), Some(Duration::ZERO), TIMEOUT).await;
+        assert_eq!(removal.unwrap_err().kind(), ErrorKind::Indeterminate);
+    }
 
     cluster.crash(1);
     cluster.network.release("n1");
@@ -281,6 +286,35 @@ async fn full_group_keeps_the_copies_of_the_values_that_are_read_within_its_capa
     let [owned, held] = [|it: &Group| it.store_stats().main.items, |it: &Group| copy_stats(it).unwrap().held_values]
         .map(|count| cluster.groups.iter().map(count).sum::<u64>());
     assert_eq!(owned, held);
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_node_keeps_all_values_that_fit_its_capacity() {
+    let open = |node: &Node| open_with(node, GroupConfig { capacity_bytes: 2 << 20, ..GroupConfig::default() });
+    let (cluster, value) = (start_with(members(&names(2)), open).await, "x".repeat(8_000));
+    cluster.put_all(0, &value).await;
+    cluster.wait_for_copies(0..2).await;
+    sleep(Duration::from_secs(1)).await;
+    cluster.crash(0);
+    cluster.remove(0, &[1]);
+    cluster.assert_all(1, &value).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_ends_when_its_slot_goes_to_a_member_that_keeps_none() {
+    let open = |node: &Node| match &**node.name() {
+        "n2" => node.open_group("g", GroupConfig::default(), None),
+        _ => open(node),
+    };
+    let state_of = |name: &str| if name == "n2" { MemberState::Draining } else { MemberState::Serving };
+    let listed = names(3).into_iter().map(|name| Member { state: state_of(&name), ..Member::new(&*name, &*name) });
+    let cluster = start_with(Members::new(listed).unwrap(), open).await;
+    cluster.put_all(0, "v").await;
+    cluster.settle_with_states(&[]).await;
+    cluster.wait_for_copies(0..2).await;
+    sleep(Duration::from_secs(1)).await;
+    let held = cluster.copies(0).held_values + cluster.copies(1).held_values;
+    assert_eq!(held, keys().filter(|key| cluster.owner(key) != 2).count() as u64);
 }
 
 #[tokio::test(start_paused = true)]

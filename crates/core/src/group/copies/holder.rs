@@ -11,7 +11,9 @@ use crate::{
     Error, ErrorKind, Key, Moment, Peer, Version,
     cluster::{Cluster, NodeRun},
     group::{cache::LocalCache, errors::unreachable_error, host::GroupHost},
-    message::{BackupOp, BackupReply, CopyLabel, CopyPage, CopyReceipt, CopyUpdate, FoundCopies, KnownCopy},
+    message::{
+        BackupOp, BackupReply, CopyLabel, CopyPage, CopyReceipt, CopyUpdate, FoundCopies, KnownCopy, PushedEntry,
+    },
     placement::{Slot, SlotSet},
     store::{Hit, MemoryStore, StoreConfig, StoreStats},
     support::{Rule, is_enabled, spawn_blocking},
@@ -69,7 +71,7 @@ struct HeldCopy {
     last_number: u64,
     /// A time after which the owner has still relied on this copy.
     relied_on_at: Moment,
-    has_gaps: bool,
+    gap_count: u64,
 }
 
 impl CopyHolder {
@@ -152,7 +154,7 @@ impl CopyHolder {
                     last_number: 0,
                     // The owner acknowledges nothing under this label before it has the receipt.
                     relied_on_at: now,
-                    has_gaps: false,
+                    gap_count: 0,
                 });
             }
             (refused, outdated)
@@ -175,7 +177,7 @@ impl CopyHolder {
     }
 
     async fn update(&self, from: &str, update: CopyUpdate) -> Result<CopyReceipt, Error> {
-        let CopyUpdate { label, number, seen_clock, refused_count, page } = update;
+        let CopyUpdate { label, number, seen_clock, refused_count, ended, page } = update;
         let CopyPage { mut entries, mut removed, large } = page;
         if !large.is_empty() {
             let unreached = || unreachable_error("the holder of the copy can't get a large value from its owner");
@@ -189,13 +191,17 @@ impl CopyHolder {
         let (mut ledger, now) = (self.ledger.lock(), self.cache.now());
         ledger.look(now);
         let stalled_at = ledger.stalled_at;
-        let Some(copy) = ledger.held.get_mut(&label.id) else {
+        let CopyLedger { held, outdated, .. } = &mut *ledger;
+        let Some(copy) = held.get_mut(&label.id) else {
             return Ok(CopyReceipt { refused: Slot::all().collect(), ..CopyReceipt::default() });
         };
         if number <= copy.last_number {
             return Err(Error::timed_out("the update of a copy was on its way"));
         }
         copy.last_number = number;
+        if !ended.is_empty() {
+            *outdated = outdated.union(&copy.give_up(&ended));
+        }
         copy.relied_on_at = copy.relied_on_at.max(Moment::from_nanos(seen_clock).min(now));
         let accepts = |copy: &HeldCopy, key| {
             let slot = self.cache.slot_of(key);
@@ -205,7 +211,8 @@ impl CopyHolder {
             self.store.remove(key.as_bytes());
         }
         for entry in &entries {
-            copy.has_gaps |= accepts(copy, &entry.key) && !store_entry(&self.cache, &self.store, entry, now);
+            copy.gap_count +=
+                u64::from(accepts(copy, &entry.key) && !store_entry(&self.cache, &self.store, entry, now));
         }
         Ok(CopyReceipt {
             refused: if copy.refused.len() > refused_count as usize {
@@ -215,7 +222,7 @@ impl CopyHolder {
             },
             clock: now.as_nanos(),
             is_trusted: self.is_trusted(copy, stalled_at),
-            has_gaps: copy.has_gaps,
+            gap_count: copy.gap_count,
         })
     }
 
@@ -250,9 +257,11 @@ impl CopyHolder {
         latest.remove(&CopyLabel::NONE);
         let describe = |(label, slots): (CopyLabel, SlotSet)| {
             let held = ledger.held.get(&label.id).filter(|copy| self.is_trusted(copy, ledger.stalled_at));
-            KnownCopy { label, slots, offered_for: held.map(|copy| copy.owner.0.clone()) }
+            let offered = held.map(|copy| copy.slots.intersection(&slots)).unwrap_or_default();
+            [(slots.difference(&offered), None), (offered, held.map(|copy| copy.owner.0.clone()))]
+                .map(|(slots, offered_for)| KnownCopy { label, slots, offered_for })
         };
-        let copies: Vec<_> = latest.into_iter().map(describe).collect();
+        let copies: Vec<_> = latest.into_iter().flat_map(describe).filter(|copy| !copy.slots.is_empty()).collect();
         let (view, offers) = (self.cluster.view(), copies.iter().any(|copy| copy.offered_for.is_some()));
         let witnesses = view.members().iter().filter(|member| offers && member.weight > 0);
         let witnesses = witnesses.map(|member| (member.name.clone(), self.cluster.runs().incarnation_of(member)));
@@ -300,7 +309,7 @@ impl CopyHolder {
         let mut ledger = self.ledger.lock();
         ledger.look(now);
         if std::mem::replace(&mut ledger.evictions, stats.main.evictions.capacity) < stats.main.evictions.capacity {
-            ledger.held.values_mut().for_each(|copy| copy.has_gaps = true);
+            ledger.held.values_mut().for_each(|copy| copy.gap_count += 1);
         }
         // A purge that is under way may be that of the same slots.
         let Ok(purging) = self.purging.clone().try_lock_owned() else { return };
@@ -315,18 +324,13 @@ impl CopyHolder {
         };
         let outdated = ledger.take_outdated(is_useless);
         drop(ledger);
-        let (this, capacity) = (self.clone(), self.cache.config().capacity_bytes);
-        let own_share = capacity - stats.bytes().min(copy_capacity(capacity));
-        let last = *self.capacities.lock();
-        let is_resized = last.0 != capacity || last.1.abs_diff(own_share) > capacity / RESIZE_PARTS;
-        if outdated.is_empty() && !is_resized {
+        let this = self.clone();
+        if outdated.is_empty() && self.capacities.try_lock().is_none_or(|last| self.new_capacities(*last).is_none()) {
             return;
         }
         let work = spawn_blocking(move || {
             if outdated.is_empty() {
-                this.store.set_capacity(copy_capacity(capacity));
-                this.cache.store().set_capacity(own_share);
-                *this.capacities.lock() = (capacity, own_share);
+                this.resize();
             } else {
                 // The next call resizes, so that no value is evicted for the sake of these.
                 this.store.drop_slots(|slot| outdated.contains(slot));
@@ -338,6 +342,30 @@ impl CopyHolder {
                 tracing::error!("failed to make room for the copies of other nodes' values");
             }
         });
+    }
+
+    /// Returns the capacities of the group and of its own store, if they differ enough from the `last` ones.
+    fn new_capacities(&self, last: (u64, u64)) -> Option<(u64, u64)> {
+        let capacity = self.cache.config().capacity_bytes;
+        let own_share = capacity - self.store.stats().bytes().min(copy_capacity(capacity));
+        (last.0 != capacity || last.1.abs_diff(own_share) > capacity / RESIZE_PARTS).then_some((capacity, own_share))
+    }
+
+    fn resize(&self) {
+        let mut last = self.capacities.lock();
+        if let Some(new @ (capacity, own_share)) = self.new_capacities(*last) {
+            self.store.set_capacity(copy_capacity(capacity));
+            self.cache.store().set_capacity(own_share);
+            *last = new;
+        }
+    }
+
+    /// Gives the room of copies to the group's own store, which is about to take their values.
+    pub(super) fn hand_in(&self, entries: &[PushedEntry]) {
+        for entry in entries {
+            self.store.remove(entry.key.as_bytes());
+        }
+        self.resize();
     }
 
     /// Frees up to `entries_max` expired entries.
@@ -352,6 +380,15 @@ impl CopyHolder {
     pub(super) fn clear(&self) {
         self.ledger.lock().held.clear();
         self.store.clear();
+    }
+}
+
+impl HeldCopy {
+    /// Removes `slots` from the copy, and returns those that it had.
+    fn give_up(&mut self, slots: &SlotSet) -> SlotSet {
+        let given_up = self.slots.intersection(slots);
+        (self.slots, self.refused) = (self.slots.difference(&given_up), self.refused.union(&given_up));
+        given_up
     }
 }
 
@@ -370,10 +407,7 @@ impl CopyLedger {
         let raised = slots.difference(&refused);
         raised.for_each(|slot| self.labels[index(slot)] = label);
         for copy in self.held.values_mut().filter(|copy| copy.label != label) {
-            let replaced = copy.slots.intersection(&raised);
-            copy.refused = copy.refused.union(&replaced);
-            copy.slots = copy.slots.difference(&replaced);
-            self.outdated = self.outdated.union(&replaced);
+            self.outdated = self.outdated.union(&copy.give_up(&raised));
         }
         refused
     }

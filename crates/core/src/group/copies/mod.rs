@@ -20,14 +20,11 @@ mod stream;
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{
-    sync::oneshot,
-    time::{Instant, sleep, timeout_at},
-};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use self::{
     holder::CopyHolder,
-    outbox::{ChangedKey, CopyCause, CopyOutbox},
+    outbox::{ChangedKey, CopyCause, CopyOutbox, UnconfirmedWrites},
     sender::CopySender,
 };
 use super::{cache::LocalCache, host::GroupHost};
@@ -71,6 +68,7 @@ pub(crate) struct GroupCopies {
     cache: Arc<LocalCache>,
     outbox: Arc<CopyOutbox>,
     holder: Arc<CopyHolder>,
+    unconfirmed: Arc<UnconfirmedWrites>,
     restored_slots: Counter,
     restored_values: Counter,
     lost_slots: Counter,
@@ -96,6 +94,7 @@ impl GroupCopies {
             cache: cache.clone(),
             outbox,
             holder,
+            unconfirmed: Arc::default(),
             restored_slots: Counter::default(),
             restored_values: Counter::default(),
             lost_slots: Counter::default(),
@@ -109,6 +108,10 @@ impl GroupCopies {
     /// Returns what a write must know before it commits, in order to [confirm](Self::confirm) its copy afterwards.
     pub(super) fn term(&self, slot: Slot) -> Version {
         self.ownership.acquired_term(slot)
+    }
+
+    pub(super) fn has_unconfirmed_writes(&self, slot: Slot) -> bool {
+        self.unconfirmed.contains(slot)
     }
 
     /// Copies a key that has changed, without waiting.
@@ -127,8 +130,8 @@ impl GroupCopies {
         }
         let is_safe = async {
             loop {
-                let (done, is_done) = oneshot::channel();
-                self.outbox.push(ChangedKey { key: key.clone(), cause: CopyCause::Write { slot, term, done } });
+                let (done, is_done) = self.unconfirmed.add(slot, term);
+                self.outbox.push(ChangedKey { key: key.clone(), cause: CopyCause::Write(done) });
                 let is_copied = is_done.await.is_ok();
                 if self.term(slot) != term {
                     return false;

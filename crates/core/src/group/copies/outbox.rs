@@ -1,5 +1,10 @@
 //! [`CopyOutbox`]: what a group's requests share with the task that sends its copies.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, Ordering},
+};
+
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
@@ -19,12 +24,54 @@ pub(super) struct ChangedKey {
 }
 
 pub(super) enum CopyCause {
-    /// A write under `term` waits for the holder. Dropping `done` makes it try again.
-    Write { slot: Slot, term: Version, done: oneshot::Sender<()> },
+    Write(WaitingWrite),
     /// The copy is incomplete without the key.
     Fill,
     /// The key was evicted or invalidated, and its copy only takes room.
     Removal,
+}
+
+/// A write that waits for the holder. Dropping this makes it try again.
+pub(super) struct WaitingWrite {
+    pub(super) slot: Slot,
+    /// The term in which this node had acquired the slot.
+    pub(super) term: Version,
+    done: Option<oneshot::Sender<()>>,
+    unconfirmed: Arc<UnconfirmedWrites>,
+}
+
+impl WaitingWrite {
+    pub(super) fn confirm(mut self) {
+        // The writer may have given up.
+        let _unheard = self.done.take().map(|done| done.send(()));
+    }
+}
+
+impl Drop for WaitingWrite {
+    fn drop(&mut self) {
+        self.unconfirmed.0[usize::from(self.slot.number())].fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// Counts each slot's [`WaitingWrite`]s, which stay queued after their writers have given up.
+pub(super) struct UnconfirmedWrites(Box<[AtomicU32]>);
+
+impl Default for UnconfirmedWrites {
+    fn default() -> Self {
+        Self(Slot::all().map(|_| AtomicU32::new(0)).collect())
+    }
+}
+
+impl UnconfirmedWrites {
+    pub(super) fn add(self: &Arc<Self>, slot: Slot, term: Version) -> (WaitingWrite, oneshot::Receiver<()>) {
+        let (done, is_done) = oneshot::channel();
+        self.0[usize::from(slot.number())].fetch_add(1, Ordering::AcqRel);
+        (WaitingWrite { slot, term, done: Some(done), unconfirmed: self.clone() }, is_done)
+    }
+
+    pub(super) fn contains(&self, slot: Slot) -> bool {
+        self.0[usize::from(slot.number())].load(Ordering::Acquire) > 0
+    }
 }
 
 /// What the sender has achieved.

@@ -110,6 +110,19 @@ pub(super) fn fetch_large<'a>(
                     Ok((key.clone(), Some(PushedEntry { key, value, meta, stale_for: Duration::ZERO, rank: None })))
                 }
                 Ok(_) => Ok((key, None)),
+                // This must not hold up the other keys. An entry without a value counts as a gap.
+                Err(PeerError::Remote(error)) if error.is_too_large() => {
+                    let meta = PeerMeta {
+                        version: label.id,
+                        age: Duration::ZERO,
+                        ttl_left: None,
+                        load_start: label.id.reading(),
+                    };
+                    Ok((
+                        key.clone(),
+                        Some(PushedEntry { key, value: None, meta, stale_for: Duration::ZERO, rank: None }),
+                    ))
+                }
                 Err(error) => Err(error),
             }
         }

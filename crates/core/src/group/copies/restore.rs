@@ -140,7 +140,9 @@ impl GroupCopies {
             let (page, next) = self.holder.page(*label, slots, position).map_err(PeerError::Remote)?;
             let large = page.large.iter().filter_map(|key| self.holder.peek(label.id, key));
             let large = large.filter_map(|hit| self.cache.describe(&hit, None, self.cache.now()));
-            return Ok((page.entries.into_iter().chain(large).map(|entry| store(&entry)).sum(), next));
+            let entries: Vec<_> = page.entries.into_iter().chain(large).collect();
+            self.holder.hand_in(&entries);
+            return Ok((entries.iter().map(store).sum(), next));
         }
         let op = BackupOp::Fetch { label: *label, slots: slots.clone(), position };
         let BackupReply::Page(page, next) =
@@ -158,7 +160,7 @@ impl GroupCopies {
     }
 }
 
-/// Returns those of `slots` that have had a copy. For each, it also returns the latest copy with the name of its owner,
+/// Returns those of `slots` whose last copy was that of a run that has ended. For each, it also returns the latest copy with the name of its owner,
 /// if its holder offers it. An earlier copy won't do (K2):
 ///
 /// 1. The owner can't reach the holder, and begins a copy on another member.
@@ -171,18 +173,23 @@ fn latest_copies(replies: &FindReplies, slots: &SlotSet) -> (SlotSet, Vec<(Usabl
     if is_enabled(Rule::K2) {
         known.reverse();
     }
-    let (mut decided, mut offers) = (SlotSet::default(), Vec::new());
-    for (holder, KnownCopy { label, slots: copied, offered_for }) in known {
-        let slots = copied.intersection(slots).difference(&decided);
+    let (mut decided, mut copied, mut offers) = (SlotSet::default(), SlotSet::default(), Vec::new());
+    for (holder, KnownCopy { label, slots: known, offered_for }) in known {
+        let slots = known.intersection(slots).difference(&decided);
         decided = decided.union(&slots);
+        // A running owner has kept the slots or passed them on, and its later writes have gone the same way.
+        if replies.values().flatten().any(|found| found.incarnation == label.id.incarnation()) {
+            continue;
+        }
+        copied = copied.union(&slots);
         if let Some(owner) = offered_for.clone().filter(|_| !slots.is_empty()) {
             offers.push((UsableCopy { holder: holder.clone(), label: *label, slots }, owner));
         }
     }
-    (decided, offers)
+    (copied, offers)
 }
 
-/// Returns whether the copy's `owner` is gone, and every other run that could know a later copy has replied (K3).
+/// Returns whether every run but the copy's `owner` that could know a later copy has replied (K3).
 fn is_vouched_for(copy: &UsableCopy, owner: &Arc<str>, replies: &FindReplies) -> bool {
     let incarnation_of = |name: &Arc<str>| replies.get(name).map(|found| found.as_ref().map(|found| found.incarnation));
     let has_replied = |(name, incarnation): &(Arc<str>, u32)| {
@@ -190,7 +197,5 @@ fn is_vouched_for(copy: &UsableCopy, owner: &Arc<str>, replies: &FindReplies) ->
             || incarnation_of(name).is_some_and(|replied| replied.is_none_or(|it| [0, it].contains(incarnation)))
     };
     let witnesses = replies.get(&copy.holder).into_iter().flatten().flat_map(|found| &found.witnesses);
-    // A running owner has passed the slot on, and the writes that it has acknowledged since went that way too.
-    let is_gone = incarnation_of(owner).flatten() != Some(copy.label.id.incarnation());
-    is_gone && (witnesses.into_iter().all(has_replied) || !is_enabled(Rule::K3))
+    witnesses.into_iter().all(has_replied) || !is_enabled(Rule::K3)
 }

@@ -142,6 +142,8 @@ impl CopySender {
     fn plan(&mut self, now: Instant) {
         let (view, served) = (self.cluster.view(), self.ownership.slots().served_by_term());
         let all_served = served.values().fold(SlotSet::default(), |all, slots| all.union(slots));
+        let held = self.ownership.unclaimed();
+        self.streams.values_mut().for_each(|stream| stream.keep_only(&held));
         let routed = self.slots_where(|_| true);
         let refused =
             self.streams.values().fold(SlotSet::default(), |all, it| all.union(&it.refused.intersection(&it.slots)));
@@ -209,7 +211,7 @@ impl CopySender {
     /// Queues a key for its holder. A key without a stream is left to the scan of the next one.
     fn route(&mut self, changed: ChangedKey) {
         let id = match changed.cause {
-            CopyCause::Write { slot, term, .. } => self.stream_for_write(slot, term),
+            CopyCause::Write(ref write) => self.stream_for_write(write.slot, write.term),
             CopyCause::Fill | CopyCause::Removal => {
                 self.routes[usize::from(self.cache.slot_of(&changed.key).number())].map(|(id, _)| id)
             }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     group::cache::LocalCache,
-    message::{BackupOp, CopyLabel, CopyReceipt, CopyUpdate},
+    message::{BackupOp, CopyLabel, CopyReceipt, CopyUpdate, PUSH_ENTRIES_MAX},
     placement::SlotSet,
 };
 
@@ -24,6 +24,12 @@ const CONFIRM_DELAY: Duration = Duration::from_millis(10);
 /// The delay before a message that has failed twice is sent again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
+/// How many keys of a page go to fills and removals even if writes wait. Each write to a full cache causes a removal.
+const OTHERS_PER_PAGE: usize = PUSH_ENTRIES_MAX / 2;
+
+/// How long after a holder has had no room for some values they are all sent again.
+const REFILL_DELAY: Duration = Duration::from_secs(60);
+
 pub(super) struct CopyStream {
     pub(super) label: CopyLabel,
     /// `None` if no member can hold the copy. Writes are then acknowledged without one.
@@ -32,10 +38,13 @@ pub(super) struct CopyStream {
     pub(super) slots: SlotSet,
     /// The slots for which a member knows a later copy or owner.
     pub(super) refused: SlotSet,
+    /// The slots that this node has given up, and how many of them the holder has been told of or is being told of.
+    ended: SlotSet,
+    ended_told: usize,
+    ended_in_flight: usize,
     /// Whether the store has been searched for the keys that the copy began without.
     pub(super) is_scanned: bool,
     pub(super) failures: u32,
-    /// Writes go first, because callers wait for them.
     writes: VecDeque<ChangedKey>,
     others: VecDeque<ChangedKey>,
     /// How many keys with [`CopyCause::Fill`] are queued or in flight.
@@ -45,6 +54,9 @@ pub(super) struct CopyStream {
     /// The holder's last receipt, once it has confirmed the label.
     receipt: Option<CopyReceipt>,
     refused_count: u32,
+    /// The holder's count of gaps when the last scan began, and when to scan again if it has risen.
+    gaps_before_scan: u64,
+    refill_at: Option<Instant>,
     /// When to send a message even if no key has changed. After a failure, none is sent earlier.
     due_at: Instant,
 }
@@ -57,6 +69,9 @@ impl CopyStream {
             holder,
             slots,
             refused,
+            ended: SlotSet::default(),
+            ended_told: 0,
+            ended_in_flight: 0,
             failures: 0,
             writes: VecDeque::new(),
             others: VecDeque::new(),
@@ -65,23 +80,30 @@ impl CopyStream {
             number: 0,
             receipt: None,
             refused_count: 0,
+            gaps_before_scan: 0,
+            refill_at: None,
             due_at: Instant::now(),
         }
     }
 
     pub(super) fn push(&mut self, changed: ChangedKey) {
         match changed.cause {
-            CopyCause::Write { slot, .. } if self.refused.contains(slot) => {}
-            CopyCause::Write { done, .. } if self.holder.is_none() => {
-                // The writer may have given up.
-                let _unheard = done.send(());
-            }
+            CopyCause::Write(ref write) if self.refused.contains(write.slot) => {}
+            CopyCause::Write(write) if self.holder.is_none() => write.confirm(),
             _ if self.holder.is_none() => {}
-            CopyCause::Write { .. } => self.writes.push_back(changed),
+            CopyCause::Write(_) => self.writes.push_back(changed),
             CopyCause::Fill | CopyCause::Removal => {
                 self.fills += usize::from(matches!(changed.cause, CopyCause::Fill));
                 self.others.push_back(changed);
             }
+        }
+    }
+
+    /// Ends the copy of the slots that this node no longer holds. Its messages would otherwise keep vouching for them.
+    pub(super) fn keep_only(&mut self, held: &SlotSet) {
+        let ended = self.slots.difference(held);
+        if !ended.is_empty() {
+            (self.ended, self.refused) = (self.ended.union(&ended), self.refused.union(&ended));
         }
     }
 
@@ -90,7 +112,7 @@ impl CopyStream {
     }
 
     pub(super) fn has_writes(&self) -> bool {
-        let is_write = |changed: &ChangedKey| matches!(changed.cause, CopyCause::Write { .. });
+        let is_write = |changed: &ChangedKey| matches!(changed.cause, CopyCause::Write(_));
         !self.writes.is_empty() || self.in_flight.iter().flatten().any(is_write)
     }
 
@@ -112,12 +134,12 @@ impl CopyStream {
 
     /// Returns whether the holder has all values, and would offer them.
     pub(super) fn is_complete(&self) -> bool {
-        let is_sound = self.receipt.as_ref().is_some_and(|receipt| receipt.is_trusted && !receipt.has_gaps);
+        let is_sound = self.receipt.as_ref().is_some_and(|receipt| receipt.is_trusted) && self.can_complete();
         is_sound && self.is_scanned && self.fills == 0 && self.failures == 0
     }
 
     pub(super) fn can_complete(&self) -> bool {
-        self.holder.is_some() && !self.receipt.as_ref().is_some_and(|receipt| receipt.has_gaps)
+        self.holder.is_some() && self.refill_at.is_none()
     }
 
     /// Returns the next message and its timeout, if one is due. The keys' states are read now.
@@ -129,9 +151,11 @@ impl CopyStream {
             return Some((BackupOp::Begin { label, slots: self.slots.clone(), is_holder: true }, page_timeout(0)));
         };
         let mut writer = PageWriter::new(cache, cache.store());
-        while !writer.is_full()
-            && let Some(changed) = self.writes.pop_front().or_else(|| self.others.pop_front())
-        {
+        let mut others_first = self.others.len().min(OTHERS_PER_PAGE);
+        while !writer.is_full() {
+            let is_other = others_first > 0 && !writer.is_half_full() || self.writes.is_empty();
+            others_first = others_first.saturating_sub(1);
+            let Some(changed) = if is_other { &mut self.others } else { &mut self.writes }.pop_front() else { break };
             // A busy counter needs only its latest value.
             if sent.last().is_none_or(|last| last.key != changed.key) {
                 writer.add(&changed.key);
@@ -140,7 +164,9 @@ impl CopyStream {
         }
         self.number += 1;
         let (number, seen_clock, refused_count) = (self.number, receipt.clock, self.refused_count);
-        let update = CopyUpdate { label, number, seen_clock, refused_count, page: writer.page };
+        self.ended_in_flight = self.ended.len();
+        let ended = if self.ended_told < self.ended.len() { self.ended.clone() } else { SlotSet::default() };
+        let update = CopyUpdate { label, number, seen_clock, refused_count, ended, page: writer.page };
         Some((BackupOp::Update(update), page_timeout(writer.large_len)))
     }
 
@@ -152,13 +178,16 @@ impl CopyStream {
         }
         for ChangedKey { cause, .. } in self.in_flight.take().into_iter().flatten() {
             match cause {
-                CopyCause::Write { slot, done, .. } if !self.refused.contains(slot) => {
-                    // The writer may have given up.
-                    let _unheard = done.send(());
-                }
+                CopyCause::Write(write) if !self.refused.contains(write.slot) => write.confirm(),
                 CopyCause::Fill => self.fills -= 1,
-                CopyCause::Write { .. } | CopyCause::Removal => {}
+                CopyCause::Write(_) | CopyCause::Removal => {}
             }
+        }
+        self.ended_told = self.ended_in_flight;
+        if receipt.gap_count > self.gaps_before_scan
+            && *self.refill_at.get_or_insert_with(|| Instant::now() + REFILL_DELAY) <= Instant::now()
+        {
+            (self.gaps_before_scan, self.refill_at, self.is_scanned) = (receipt.gap_count, None, false);
         }
         // The next message shows the holder that this node has relied on the copy since the receipt.
         let is_urgent = !receipt.is_trusted && self.slots != self.refused.intersection(&self.slots);
@@ -169,7 +198,7 @@ impl CopyStream {
     /// Queues the keys of the message in flight again.
     pub(super) fn fail(&mut self) {
         for changed in self.in_flight.take().into_iter().flatten().rev() {
-            let is_write = matches!(changed.cause, CopyCause::Write { .. });
+            let is_write = matches!(changed.cause, CopyCause::Write(_));
             if is_write { &mut self.writes } else { &mut self.others }.push_front(changed);
         }
         self.failures += 1;

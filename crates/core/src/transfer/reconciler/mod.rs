@@ -212,6 +212,7 @@ impl Reconciler {
         let call = ControlCall::Reconcile { served_your_slots, is_starting };
         match self.cluster.call_peer(&from, call, Instant::now() + wait).await {
             Ok(ControlReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }) => {
+                self.cluster.hear_run(&from, incarnation);
                 self.locks.record_earlier_locks(&from, incarnation, earlier_locks);
                 if served_your_slots {
                     self.cluster.known_members().mark_overlap_notice_sent(&from);

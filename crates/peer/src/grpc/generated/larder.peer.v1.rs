@@ -1601,6 +1601,9 @@ pub struct UpdateCopy {
     /// The changes, if any.
     #[prost(message, optional, tag = "5")]
     pub page: ::core::option::Option<CopyPage>,
+    /// The slots that the sender has given up, as in `Claim`. Empty if the receiver knows them all.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub ended: ::prost::bytes::Bytes,
 }
 /// The current state of some keys. The lists are encoded, so that the receiver can count their elements first.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1630,9 +1633,9 @@ pub struct CopyReceipt {
     /// Whether the responder would offer the copy if its owner crashed now.
     #[prost(bool, tag = "3")]
     pub is_trusted: bool,
-    /// Whether the responder has had no room for some values.
-    #[prost(bool, tag = "4")]
-    pub has_gaps: bool,
+    /// Rises whenever the responder has had no room for a value.
+    #[prost(uint64, tag = "4")]
+    pub gap_count: u64,
 }
 /// Asks for the latest copies of slots that the sender has taken over, and ends their updates by earlier owners (K4).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -33,12 +33,13 @@ pub(super) fn encode_op(op: &BackupOp) -> Op {
             slots: encode_slots(slots),
             is_holder: *is_holder,
         })),
-        BackupOp::Update(CopyUpdate { label, number, seen_clock, refused_count, page }) => {
+        BackupOp::Update(CopyUpdate { label, number, seen_clock, refused_count, ended, page }) => {
             Op::UpdateCopy(Box::new(proto::UpdateCopy {
                 label: Some(encode_label(*label)),
                 number: *number,
                 seen_clock: *seen_clock,
                 refused_count: *refused_count,
+                ended: encode_optional_slots(ended),
                 page: Some(encode_page(page, None)),
             }))
         }
@@ -59,9 +60,10 @@ pub(super) fn parse_op(op: Op) -> Result<BackupOp, Error> {
             BackupOp::Begin { label: parse_label(op.label)?, slots: parse_slots(&op.slots)?, is_holder: op.is_holder }
         }
         Op::UpdateCopy(op) => {
-            let proto::UpdateCopy { label, number, seen_clock, refused_count, page } = *op;
+            let proto::UpdateCopy { label, number, seen_clock, refused_count, ended, page } = *op;
             let (label, page) = (parse_label(label)?, parse_page(page.unwrap_or_default())?);
-            BackupOp::Update(CopyUpdate { label, number, seen_clock, refused_count, page })
+            let ended = parse_optional_slots(&ended)?;
+            BackupOp::Update(CopyUpdate { label, number, seen_clock, refused_count, ended, page })
         }
         Op::FindCopies(op) => BackupOp::Find { term: parse_term(op.term)?, slots: parse_slots(&op.slots)? },
         Op::FetchCopy(op) => {
@@ -73,12 +75,12 @@ pub(super) fn parse_op(op: Op) -> Result<BackupOp, Error> {
 
 pub(super) fn encode_reply(reply: BackupReply) -> Outcome {
     match reply {
-        BackupReply::Receipt(CopyReceipt { refused, clock, is_trusted, has_gaps }) => {
+        BackupReply::Receipt(CopyReceipt { refused, clock, is_trusted, gap_count }) => {
             Outcome::CopyReceipt(proto::CopyReceipt {
                 refused: encode_optional_slots(&refused),
                 clock,
                 is_trusted,
-                has_gaps,
+                gap_count,
             })
         }
         BackupReply::Found(FoundCopies { incarnation, copies, witnesses }) => {
@@ -101,8 +103,8 @@ pub(super) fn encode_reply(reply: BackupReply) -> Outcome {
 pub(super) fn parse_reply(op: &BackupOp, outcome: Outcome) -> Result<BackupReply, Error> {
     Ok(match (op, outcome) {
         (BackupOp::Begin { .. } | BackupOp::Update(_), Outcome::CopyReceipt(receipt)) => {
-            let proto::CopyReceipt { refused, clock, is_trusted, has_gaps } = receipt;
-            BackupReply::Receipt(CopyReceipt { refused: parse_optional_slots(&refused)?, clock, is_trusted, has_gaps })
+            let proto::CopyReceipt { refused, clock, is_trusted, gap_count } = receipt;
+            BackupReply::Receipt(CopyReceipt { refused: parse_optional_slots(&refused)?, clock, is_trusted, gap_count })
         }
         (BackupOp::Find { .. }, Outcome::FoundCopies(proto::FoundCopies { incarnation, lists })) => {
             let proto::KnownCopies { copies, witnesses } = parse_counted(lists, usize::from(SLOT_COUNT) + MEMBERS_MAX)?;
