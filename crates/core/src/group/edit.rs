@@ -205,7 +205,7 @@ impl EditPath {
         let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
         let Some(op) = draft.into_op().filter(|_| results.is_ok()) else {
             // The retry of a removal finds nothing to do, and must not succeed while the holder still has the value.
-            let term = self.copies.as_ref().filter(|it| it.has_unconfirmed_writes(slot)).map(|it| it.term(slot));
+            let term = self.copies.as_ref().map(|copies| copies.term(slot));
             let has_kept_slot = self.admission.has_kept_slot(key, &locked).await;
             term.into_iter().for_each(|term| _ = committed_in.get_or_init(|| term));
             return if has_kept_slot { results.map(Some) } else { Err(Error::not_owner()) };

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::NodeState;
 use crate::{
-    Group,
+    Excerpt, Group,
     cluster::Cluster,
     group::GroupRegistry,
     message::{BackupStatus, ControlCall, ControlReply},
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const VIEW_WAIT: Duration = Duration::from_secs(2);
 
 /// How often a takeover waits for a group that has copies and is not open yet, each time as long as a push would.
-const OPEN_TRIES_MAX: u32 = 2;
+const OPEN_TRIES_MAX: u32 = 4;
 
 pub(crate) struct Restorer {
     cluster: Arc<Cluster>,
@@ -71,6 +71,7 @@ impl Restorer {
                         return;
                     }
                 }
+                tracing::warn!(group = %Excerpt(name), "the group is not open yet, so its copies are not restored");
             };
             join_all(names.iter().map(wait)).await;
         }

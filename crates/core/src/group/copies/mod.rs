@@ -20,11 +20,14 @@ mod stream;
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, timeout_at},
+};
 
 use self::{
     holder::CopyHolder,
-    outbox::{ChangedKey, CopyCause, CopyOutbox, UnconfirmedWrites},
+    outbox::{ChangedKey, CopyCause, CopyOutbox, WaitingWrite},
     sender::CopySender,
 };
 use super::{cache::LocalCache, host::GroupHost};
@@ -68,7 +71,6 @@ pub(crate) struct GroupCopies {
     cache: Arc<LocalCache>,
     outbox: Arc<CopyOutbox>,
     holder: Arc<CopyHolder>,
-    unconfirmed: Arc<UnconfirmedWrites>,
     restored_slots: Counter,
     restored_values: Counter,
     lost_slots: Counter,
@@ -94,7 +96,6 @@ impl GroupCopies {
             cache: cache.clone(),
             outbox,
             holder,
-            unconfirmed: Arc::default(),
             restored_slots: Counter::default(),
             restored_values: Counter::default(),
             lost_slots: Counter::default(),
@@ -108,10 +109,6 @@ impl GroupCopies {
     /// Returns what a write must know before it commits, in order to [confirm](Self::confirm) its copy afterwards.
     pub(super) fn term(&self, slot: Slot) -> Version {
         self.ownership.acquired_term(slot)
-    }
-
-    pub(super) fn has_unconfirmed_writes(&self, slot: Slot) -> bool {
-        self.unconfirmed.contains(slot)
     }
 
     /// Copies a key that has changed, without waiting.
@@ -130,8 +127,9 @@ impl GroupCopies {
         }
         let is_safe = async {
             loop {
-                let (done, is_done) = self.unconfirmed.add(slot, term);
-                self.outbox.push(ChangedKey { key: key.clone(), cause: CopyCause::Write(done) });
+                let (done, is_done) = oneshot::channel();
+                self.outbox
+                    .push(ChangedKey { key: key.clone(), cause: CopyCause::Write(WaitingWrite { slot, term, done }) });
                 let is_copied = is_done.await.is_ok();
                 if self.term(slot) != term {
                     return false;

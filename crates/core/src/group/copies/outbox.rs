@@ -1,10 +1,5 @@
 //! [`CopyOutbox`]: what a group's requests share with the task that sends its copies.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, Ordering},
-};
-
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
@@ -36,41 +31,13 @@ pub(super) struct WaitingWrite {
     pub(super) slot: Slot,
     /// The term in which this node had acquired the slot.
     pub(super) term: Version,
-    done: Option<oneshot::Sender<()>>,
-    unconfirmed: Arc<UnconfirmedWrites>,
+    pub(super) done: oneshot::Sender<()>,
 }
 
 impl WaitingWrite {
-    pub(super) fn confirm(mut self) {
+    pub(super) fn confirm(self) {
         // The writer may have given up.
-        let _unheard = self.done.take().map(|done| done.send(()));
-    }
-}
-
-impl Drop for WaitingWrite {
-    fn drop(&mut self) {
-        self.unconfirmed.0[usize::from(self.slot.number())].fetch_sub(1, Ordering::AcqRel);
-    }
-}
-
-/// Counts each slot's [`WaitingWrite`]s, which stay queued after their writers have given up.
-pub(super) struct UnconfirmedWrites(Box<[AtomicU32]>);
-
-impl Default for UnconfirmedWrites {
-    fn default() -> Self {
-        Self(Slot::all().map(|_| AtomicU32::new(0)).collect())
-    }
-}
-
-impl UnconfirmedWrites {
-    pub(super) fn add(self: &Arc<Self>, slot: Slot, term: Version) -> (WaitingWrite, oneshot::Receiver<()>) {
-        let (done, is_done) = oneshot::channel();
-        self.0[usize::from(slot.number())].fetch_add(1, Ordering::AcqRel);
-        (WaitingWrite { slot, term, done: Some(done), unconfirmed: self.clone() }, is_done)
-    }
-
-    pub(super) fn contains(&self, slot: Slot) -> bool {
-        self.0[usize::from(slot.number())].load(Ordering::Acquire) > 0
+        let _unheard = self.done.send(());
     }
 }
 

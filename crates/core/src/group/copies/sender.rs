@@ -142,7 +142,7 @@ impl CopySender {
     fn plan(&mut self, now: Instant) {
         let (view, served) = (self.cluster.view(), self.ownership.slots().served_by_term());
         let all_served = served.values().fold(SlotSet::default(), |all, slots| all.union(slots));
-        let held = self.ownership.unclaimed();
+        let held = self.ownership.not_passed_on();
         self.streams.values_mut().for_each(|stream| stream.keep_only(&held));
         let routed = self.slots_where(|_| true);
         let refused =

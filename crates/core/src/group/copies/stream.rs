@@ -50,6 +50,8 @@ pub(super) struct CopyStream {
     /// How many keys with [`CopyCause::Fill`] are queued or in flight.
     fills: usize,
     in_flight: Option<Vec<ChangedKey>>,
+    /// Whether large fills have left no room for a write in the last page.
+    has_skipped_writes: bool,
     number: u64,
     /// The holder's last receipt, once it has confirmed the label.
     receipt: Option<CopyReceipt>,
@@ -77,6 +79,7 @@ impl CopyStream {
             others: VecDeque::new(),
             fills: 0,
             in_flight: None,
+            has_skipped_writes: false,
             number: 0,
             receipt: None,
             refused_count: 0,
@@ -151,7 +154,8 @@ impl CopyStream {
             return Some((BackupOp::Begin { label, slots: self.slots.clone(), is_holder: true }, page_timeout(0)));
         };
         let mut writer = PageWriter::new(cache, cache.store());
-        let mut others_first = self.others.len().min(OTHERS_PER_PAGE);
+        let mut others_first = if self.has_skipped_writes { 0 } else { self.others.len().min(OTHERS_PER_PAGE) };
+        let waiting_writes = self.writes.len();
         while !writer.is_full() {
             let is_other = others_first > 0 && !writer.is_half_full() || self.writes.is_empty();
             others_first = others_first.saturating_sub(1);
@@ -162,6 +166,7 @@ impl CopyStream {
             }
             sent.push(changed);
         }
+        self.has_skipped_writes = waiting_writes > 0 && self.writes.len() == waiting_writes;
         self.number += 1;
         let (number, seen_clock, refused_count) = (self.number, receipt.clock, self.refused_count);
         self.ended_in_flight = self.ended.len();
