@@ -220,7 +220,8 @@ async fn no_stale_reads_when_nodes_join_drain_and_crash() {
         }
     }
     let until = clients.history().now();
-    assert_fresh(&clients.finish().await, &Faults { losses: Some(ALWAYS), outages: Some(from..until) });
+    let history = clients.finish().await;
+    assert_fresh(&history, &Faults { losses: Some(ALWAYS), outages: Some(from..until) });
 }
 
 /// Starts three nodes, each behind a proxy.
