@@ -1,7 +1,7 @@
 //! Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 
 pub use crate::{
-    cluster::{CONSENT_LOG_LEN_MAX, DepartureCause},
+    cluster::{CONSENT_LOG_LEN_MAX, DepartureCause, FAILOVER_WAIT_DEFAULT},
     group::{answer::is_private, config::GroupSettings, copies::CopyStats},
     message::{
         BackupOp, BackupReply, BackupStatus, CopyLabel, CopyPage, CopyReceipt, CopyUpdate, Coverage, FoundCopies,
@@ -10,7 +10,7 @@ pub use crate::{
     node::{
         groups::{OriginWrites, copy_stats, open_group, update_group_settings},
         log_consents,
-        members::departure_cause,
+        members::{departure_cause, set_failover_wait},
         runtime_of,
         slots::is_receiving_first_entries,
         stopping::{PeerPlan, StoppingNode},

@@ -1,11 +1,11 @@
 //! [`DepartureLog`]: the processes that have recently left this node's view, and why.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
 use super::View;
-use crate::{Member, MemberState};
+use crate::{Member, MemberState, Moment};
 
 /// How many departures are remembered. Readers ask within seconds, in which far fewer members leave.
 const DEPARTURES_MAX: usize = 256;
@@ -25,6 +25,8 @@ struct Departure {
     name: Arc<str>,
     incarnation: u32,
     cause: DepartureCause,
+    was_draining: bool,
+    at: Moment,
 }
 
 /// The latest departures, oldest first.
@@ -33,7 +35,7 @@ pub(crate) struct DepartureLog(Mutex<VecDeque<Departure>>);
 
 impl DepartureLog {
     /// Records that the process `member` is in the `old` view, but not in the `new` one.
-    pub(super) fn record(&self, member: &Member, old: &View, new: &View) {
+    pub(super) fn record(&self, member: &Member, old: &View, new: &View, at: Moment) {
         let is_replaced = new.members().iter().any(|it| it.name == member.name && it.address == member.address);
         // A member without an incarnation never announces its state.
         let cause = if member.state != MemberState::Serving || member.incarnation == 0 {
@@ -47,7 +49,23 @@ impl DepartureLog {
         if log.len() == DEPARTURES_MAX {
             log.pop_front();
         }
-        log.push_back(Departure { name: member.name.clone(), incarnation: member.incarnation, cause });
+        let was_draining = member.state == MemberState::Draining;
+        log.push_back(Departure {
+            name: member.name.clone(),
+            incarnation: member.incarnation,
+            cause,
+            was_draining,
+            at,
+        });
+    }
+
+    /// Returns the names of the processes that left less than `age` ago, each with whether it was draining. The list
+    /// is empty if some of them may have been forgotten.
+    pub(crate) fn within(&self, age: Duration, now: Moment) -> Vec<(Arc<str>, bool)> {
+        let log = self.0.lock();
+        let recent = log.iter().rev().take_while(|it| now < it.at + age);
+        let recent: Vec<_> = recent.map(|it| (it.name.clone(), it.was_draining)).collect();
+        if recent.len() < DEPARTURES_MAX { recent } else { Vec::new() }
     }
 
     /// Returns why the process `member` last left the view, or `None` if it has not, or did so long ago.

@@ -264,7 +264,7 @@ impl KnownMembers {
         update(&mut self.0.lock(), &peer.member().name, |record| record.departure = Some((now, peer.clone())));
     }
 
-    pub(super) fn link_to_departed(&self, name: &str) -> Option<Arc<Peer>> {
+    pub(crate) fn link_to_departed(&self, name: &str) -> Option<Arc<Peer>> {
         self.0.lock().get(name)?.departure.as_ref().map(|(_, peer)| peer.clone())
     }
 

@@ -4,6 +4,7 @@
 mod consent_log;
 mod contact;
 mod departures;
+mod failover;
 pub mod health;
 mod known_members;
 mod member_events;
@@ -31,6 +32,7 @@ use tokio::time::{Instant, timeout};
 pub use self::{
     consent_log::CONSENT_LOG_LEN_MAX,
     departures::DepartureCause,
+    failover::FAILOVER_WAIT_DEFAULT,
     member_events::MemberEvent,
     peer::{Peer, PeerStats},
     roll_call::RollCall,
@@ -39,15 +41,17 @@ pub use self::{
 pub(crate) use self::{
     consent_log::ConsentLog,
     contact::QUORUM_TTL,
+    failover::report_refusals,
     known_members::{ContactFailure, NewMembers, REPORT_TTL, ServingStatus},
     view::{KeyRoute, no_owner_error},
     witness::NodeRun,
 };
 use self::{
-    contact::PeerContact, departures::DepartureLog, known_members::KnownMembers, runs::RunLog, witness::QuorumWitness,
+    contact::PeerContact, departures::DepartureLog, failover::Failover, known_members::KnownMembers, runs::RunLog,
+    witness::QuorumWitness,
 };
 use crate::{
-    Clock, Error, ErrorKind, Member, Members, Moment, NodeIdentity, Transport, Version,
+    Clock, Error, ErrorKind, Member, MemberState, Members, Moment, NodeIdentity, Transport, Version,
     message::{ControlCall, ControlMessage, ControlReply, PeerError, RecordsCall, RecordsOp, RecordsReply},
     stats::Counter,
     support::{NodeRuntime, Rule, is_enabled},
@@ -118,6 +122,7 @@ pub(crate) struct Cluster {
     /// The number of members that have left or restarted.
     departures: Counter,
     pub(crate) departure_log: DepartureLog,
+    pub(crate) failover: Failover,
     /// When this incarnation started; peers may still hold leases from the previous one. [`Moment::NEVER`] if there
     /// were no peers.
     started_at: Moment,
@@ -160,6 +165,7 @@ impl Cluster {
             is_isolated: AtomicBool::new(false),
             departures: Counter::default(),
             departure_log: DepartureLog::default(),
+            failover: Failover::default(),
             started_at: if has_peers { now } else { Moment::NEVER },
             last_greeting: tokio::sync::Mutex::default(),
             rng: Mutex::new(rng),
@@ -357,6 +363,7 @@ impl Cluster {
         warn_of_two_quorums(self.min_members, old.members().len(), view.members().len());
         self.identity.set_view(view.digest(), view.members());
         self.view_changes.add(1);
+        self.failover.note_view_change();
     }
 
     /// Counts and remembers the members that a view change removed or restarted, and calls `on_removal` for each.
@@ -370,8 +377,11 @@ impl Cluster {
         };
         for member in old.members().iter().filter(|member| !is_unchanged(member)) {
             self.departures.add(1);
-            self.departure_log.record(member, old, new);
+            self.departure_log.record(member, old, new, now);
             self.runs.remove(member, now);
+            if member.state == MemberState::Serving {
+                self.failover.note_loss();
+            }
             on_removal(member);
         }
         self.known_members.record_departures(old, new, now);

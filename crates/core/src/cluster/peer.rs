@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::{
-    sync::{Mutex, Semaphore},
+    sync::{Mutex, Semaphore, watch},
     time::{Instant, sleep, timeout_at},
 };
 
@@ -51,6 +51,8 @@ pub struct Peer {
     member: Member,
     client: Arc<dyn PeerClient>,
     pub(super) health: Health,
+    /// When the membership began to check whether the process is gone, if its port still refuses connections.
+    pub(super) suspected_at: parking_lot::Mutex<Option<Instant>>,
     last_probe: Mutex<Option<(Instant, bool)>>,
     clock: Arc<dyn Clock>,
     contact: Arc<PeerContact>,
@@ -68,7 +70,8 @@ impl Peer {
     ) -> Self {
         let health = Health::named(member.name.clone(), seed);
         let (stats, edits) = (PeerStats::default(), Semaphore::new(EDITS_IN_FLIGHT_MAX));
-        Self { member, client, health, last_probe: Mutex::new(None), clock, contact, stats, edits }
+        let (suspected_at, last_probe) = (parking_lot::Mutex::default(), Mutex::default());
+        Self { member, client, health, suspected_at, last_probe, clock, contact, stats, edits }
     }
 
     /// Returns the member as it was when the link was made. Only the view has its current state and weight.
@@ -105,7 +108,18 @@ impl Peer {
     /// That is evidence that the process is gone, but no proof: a firewall may reject the port, and a draining node
     /// closes it before it leaves.
     pub(crate) fn refuses_connections(&self) -> bool {
-        self.client.status().is_some_and(|status| *status.borrow() == LinkStatus::Refused)
+        self.link_status().is_some_and(|status| *status.borrow() == LinkStatus::Refused)
+    }
+
+    pub(super) fn link_status(&self) -> Option<watch::Receiver<LinkStatus>> {
+        self.client.status()
+    }
+
+    /// Marks the peer as unreachable after a failed request, unless it answers a probe.
+    pub(super) async fn confirm_failure(&self) {
+        if !self.probe(Instant::now() + PROBE_TIMEOUT).await {
+            self.health.silent(Instant::now());
+        }
     }
 
     /// Returns whether this link matches the name, address and incarnation of `member`.

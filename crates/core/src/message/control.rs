@@ -65,6 +65,12 @@ pub enum ControlCall {
     },
     /// Asks which slots the receiver holds. A node sends this before it takes slots that nobody released to it (W5).
     Held,
+    /// Asks the receiver to drop all its hot copies, because an owner has died with leases outstanding (L3). The reply
+    /// is [`ControlReply::Confirmed`].
+    DropHotCopies {
+        /// The digest of the sender's view. The call fails unless the receiver has the same view.
+        view: u64,
+    },
     /// Reports slots that the sender took from a member that was unreachable and has returned. Both may have served
     /// them, so the receiver must not trust its entries and locks in them (W5).
     TookOver {

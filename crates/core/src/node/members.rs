@@ -9,8 +9,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Node;
 use crate::{
-    Error, ErrorKind, Member, Members, Membership, View, cluster::DepartureCause, message::RollEntry,
-    support::spawn_blocking, types::LOOK_TIME_MAX,
+    Error, ErrorKind, Member, Members, Membership, View,
+    cluster::{DepartureCause, report_refusals},
+    message::RollEntry,
+    support::spawn_blocking,
+    types::LOOK_TIME_MAX,
 };
 
 /// The minimum interval between membership refreshes, because peers could report thousands of unknown views.
@@ -23,11 +26,17 @@ pub fn departure_cause(node: &Node, member: &Member) -> Option<DepartureCause> {
     node.0.cluster.departure_log.cause(member)
 }
 
+/// Sets how long after an owner's failure its requests wait for a successor (W8). A new node lets none wait.
+pub fn set_failover_wait(node: &Node, wait: Duration) {
+    node.0.cluster.failover.set_wait(wait);
+}
+
 #[doc(hidden)]
 impl Node {
     /// Applies each member list from `membership` until it closes. Invalid lists are logged and skipped.
     ///
-    /// Also refreshes the membership whenever a peer reports a view that this node does not know (W1).
+    /// Also refreshes the membership whenever a peer reports a view that this node does not know (W1), and tells
+    /// it of peers that refuse connections (W7).
     pub async fn follow(self, membership: Arc<dyn Membership>) {
         let (proofs, proof_source) = (membership.authority(), membership.clone());
         let proving = async {
@@ -38,7 +47,8 @@ impl Node {
         };
         tokio::select! {
             () = proving => {}
-            () = self.clone().follow_members(membership) => {}
+            () = report_refusals(&self.0.cluster, &*membership) => {}
+            () = self.clone().follow_members(membership.clone()) => {}
         }
     }
 

@@ -180,6 +180,10 @@ impl PeerService for NodePeerService {
                 ControlCall::PushPiece { term, group, piece } => {
                     node.0.receiver.handle_piece((&from, term, &group), *piece).await?
                 }
+                ControlCall::DropHotCopies { view } => {
+                    node.0.driver.claimer().recall.drop_hot_copies(view)?;
+                    ControlReply::Confirmed
+                }
                 ControlCall::Revoke { group, key } => {
                     node.group(&group)?.hot_copies().handle_revoke(&key);
                     ControlReply::Revoked

@@ -5,7 +5,7 @@ use std::{future::ready, sync::Arc};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-use crate::{Error, MemberState, Members, Moment, message::RollEntry};
+use crate::{Error, Member, MemberState, Members, Moment, message::RollEntry};
 
 /// Time-limited proof of the member list, obtained by a linearizable read from the registry. A node needs one to serve
 /// strong groups (A2).
@@ -70,6 +70,14 @@ pub trait Membership: Send + Sync + 'static {
         Box::pin(ready(()))
     }
 
+    /// Reports that the port of `member` refuses connections, or that another incarnation answers there. That is no
+    /// proof that its process is gone, so confirm it before removing the member (W7). Must not block.
+    ///
+    /// Returns whether the member is being checked, and will be removed within moments if it is gone.
+    fn suspect(&self, _member: &Member) -> bool {
+        false
+    }
+
     /// Returns a receiver for proofs of authority, or `None` if this membership has none and so cannot support strong
     /// consistency.
     fn authority(&self) -> Option<watch::Receiver<Option<Proof>>> {
@@ -104,6 +112,10 @@ impl<M: Membership + ?Sized> Membership for Arc<M> {
 
     fn look(&self) -> BoxFuture<'_, ()> {
         (**self).look()
+    }
+
+    fn suspect(&self, member: &Member) -> bool {
+        (**self).suspect(member)
     }
 
     fn authority(&self) -> Option<watch::Receiver<Option<Proof>>> {

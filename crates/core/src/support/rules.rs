@@ -34,6 +34,8 @@ rules! {
     F2Moved,
     /// A lease holder counts the lease from when it sent the request.
     L1,
+    /// Before a dead owner's slots are taken over early, every member drops its hot copies.
+    L3,
     /// A node that lost a slot during a write notifies the new owner before it acknowledges.
     W3,
     /// A node that gains a slot first drops its entries for that slot.
@@ -46,6 +48,10 @@ rules! {
     C4Refused,
     /// A node asks all members before it serves a slot that was not released to it.
     W5Search,
+    /// A member whose port refuses connections is reported to the membership.
+    W7,
+    /// A request that has not reached its owner waits for the failover.
+    W8,
     /// A slot is not released while entries of a group without an origin are still arriving.
     H1Pin,
     /// A node keeps the entries that it is pushing, even if their slot is about to return.

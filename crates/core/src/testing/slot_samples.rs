@@ -48,7 +48,7 @@ pub(super) fn sample_token() -> LockToken {
 }
 
 /// Returns one control call of each kind.
-pub(super) fn sample_calls() -> [ControlCall; 33] {
+pub(super) fn sample_calls() -> [ControlCall; 34] {
     let (label, backup) = (sample_label(), |op| ControlCall::Backup { group: "users".into(), op });
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
@@ -57,6 +57,7 @@ pub(super) fn sample_calls() -> [ControlCall; 33] {
         ControlCall::Reconcile { served_your_slots: true, is_starting: true },
         ControlCall::Held,
         ControlCall::TookOver { view: u64::MAX, slots: sample_slots() },
+        ControlCall::DropHotCopies { view: u64::MAX },
         ControlCall::HandedOver { term: sample_version(), slots: sample_slots(), is_complete: true },
         ControlCall::PushPiece {
             term: sample_version(),

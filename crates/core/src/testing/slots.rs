@@ -95,6 +95,7 @@ impl ControlCallRecorder {
                 ControlCall::Confirm { .. }
                 | ControlCall::GiveBack { .. }
                 | ControlCall::HandedOver { .. }
+                | ControlCall::DropHotCopies { .. }
                 | ControlCall::TookOver { .. } => ControlReply::Confirmed,
                 ControlCall::Held => ControlReply::Held { slots: SlotSet::default(), in_transit: sample_slots() },
                 ControlCall::Reconcile { .. } => ControlReply::Reconciled {
@@ -228,6 +229,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         recall,
         held,
         took_over,
+        drop_hot_copies,
         handed_over,
         push_piece,
         back,
@@ -371,6 +373,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&take_over, ControlReply::Consent(consent)),
         (&handed_over, ControlReply::Confirmed),
         (&took_over, ControlReply::Confirmed),
+        (&drop_hot_copies, ControlReply::Confirmed),
         (&report, ControlReply::Report(vec![b' '; crate::REPORT_LEN_MAX].into())),
         (&acquire, ControlReply::Lock(LockReply::Acquired(None))),
         (&acquire, ControlReply::Lock(LockReply::Acquired(Some(granted)))),

@@ -5,7 +5,13 @@
 mod demand;
 mod leases;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
@@ -47,6 +53,10 @@ pub(crate) struct HotCopies {
     /// Tracks how often peers request each key, to decide which keys get hot copies.
     demand: HotKeySketch,
     leases: LeaseTable,
+    /// The latest expiry of any copy stored so far, in nanoseconds.
+    last_expiry: AtomicU64,
+    /// Copies that expire no later than this count as dropped. That spares a scan of the store.
+    dropped_until: AtomicU64,
 }
 
 impl HotCopies {
@@ -58,6 +68,8 @@ impl HotCopies {
             admission: admission.clone(),
             demand: HotKeySketch::default(),
             leases: LeaseTable::default(),
+            last_expiry: AtomicU64::new(0),
+            dropped_until: AtomicU64::new(0),
         }
     }
 
@@ -146,6 +158,7 @@ impl HotCopies {
         let load_start =
             reported.load_start_bound(HybridTime::before(load_start.wall_ms(), round_trip + CLOCK_ROUNDING));
         let meta = Meta { slot, tier: Tier::Hot, version: reported.version, load_start, fresh_until, keep_until };
+        self.last_expiry.fetch_max(keep_until.as_nanos(), Ordering::SeqCst);
         let stored = matches!(self.cache.store().insert(key.as_bytes(), value.clone(), meta), Inserted::Stored);
         FetchedValue { stored, ..fetched }
     }
@@ -217,6 +230,20 @@ impl HotCopies {
         } else {
             drop_copy();
         }
+    }
+
+    /// Stops serving every hot copy, including those still in flight (L3).
+    pub(crate) fn drop_all(&self) {
+        // In this order, a response either finds its request detached or has raised `last_expiry`.
+        self.cache.batched_gets().detach_all();
+        self.cache.remote_gets().detach_all(|_| true);
+        self.dropped_until.fetch_max(self.last_expiry.load(Ordering::SeqCst), Ordering::SeqCst);
+    }
+
+    /// Returns whether a stored copy is newer than the last [`Self::drop_all`].
+    #[inline]
+    pub(super) fn may_serve(&self, copy: &Meta) -> bool {
+        copy.keep_until.as_nanos() > self.dropped_until.load(Ordering::Acquire)
     }
 
     /// Adds the leases of `slots` to a release.

@@ -246,9 +246,9 @@ impl ReadPath {
             Tier::Main if self.admission.admit_hit(key, &hit.meta(), purges, time) => {}
             // Safe to serve: the owner revokes hot copies before it acknowledges a write, and the store drops them when
             // their lease ends.
-            Tier::Hot => return Some(Answer::from_store(hit, now)),
+            Tier::Hot if self.responses.hot_copies.may_serve(&hit.meta()) => return Some(Answer::from_store(hit, now)),
             // A value loaded on behalf of an unreachable owner is served only after the owner fails to answer again.
-            Tier::Main | Tier::StandIn => return None,
+            Tier::Main | Tier::Hot | Tier::StandIn => return None,
         }
         if now < hit.meta().fresh_until {
             if settings.refreshes_ahead() && self.cache.is_refresh_due(&hit, now) {

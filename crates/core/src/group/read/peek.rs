@@ -33,8 +33,25 @@ impl ReadPath {
             KeySpelling::Alias { canonical, .. } => canonical,
             KeySpelling::Canonical | KeySpelling::Unknown(_) => key,
         };
-        let answer = self.ask_for_cached(key.as_bytes(), Instant::now() + timeout.min(TIMEOUT_MAX)).await?;
-        Ok(answer.filter(|answer| !matches!(answer.outcome, Outcome::Stale { .. })))
+        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+        loop {
+            let error = match self.ask_for_cached(key.as_bytes(), deadline).await {
+                Ok(answer) => return Ok(answer.filter(|answer| !matches!(answer.outcome, Outcome::Stale { .. }))),
+                Err(error) if error.kind() == ErrorKind::OwnerUnreachable => error,
+                Err(error) => return Err(error),
+            };
+            let (failover, slot) = (&self.cluster.failover, self.cache.slot_of(&key));
+            let wait = || async {
+                match self.admission.locate_owner(slot, key.as_bytes()) {
+                    KeyRoute::Remote(owner) => failover.wait_for_owner(&owner, deadline).await,
+                    KeyRoute::Local => failover.wait_for_agreement(deadline).await,
+                    KeyRoute::NoOwner => false,
+                }
+            };
+            if !Box::pin(self.cluster.runtime().run(wait)).await {
+                return Err(error);
+            }
+        }
     }
 
     /// Returns the owner's [cached answer](Self::cached_answer).

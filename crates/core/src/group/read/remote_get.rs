@@ -10,7 +10,7 @@ use super::{
     response::{OwnerRequest, PeerGetResult, PeerResponses, ResponseTarget},
 };
 use crate::{
-    Error, Key, Moment, Peer,
+    Error, ErrorKind, Key, Moment, Peer,
     cluster::KeyRoute,
     flight::{Leader, Sealed},
     group::{
@@ -99,7 +99,8 @@ impl ReadPath {
         let locate_owner = || self.admission.locate_owner(slot, key.as_bytes());
         let mut reported = None;
         let tries_max = if self.can_rely_on_stand_in() { OWNER_TRIES_MAX } else { ROUTE_TRIES_MAX };
-        for attempt in 0..tries_max {
+        let mut attempt = 0;
+        while attempt < tries_max || self.wait_for_agreement(leader).await {
             let is_redirected = reported.is_some();
             let (asked, result) = match first.take().filter(|(_, result)| !timed_out_early(result, leader)) {
                 Some(first) => first,
@@ -123,11 +124,11 @@ impl ReadPath {
                 Ok(PeerResponse::NotOwner { to, .. }) => {
                     // Follow the first redirect immediately. After that, back off so that the views can converge.
                     reported = to.and_then(|to| self.cluster.view().peer(&to).cloned());
-                    if reported.is_none() || attempt > 0 {
+                    if attempt < tries_max && (reported.is_none() || attempt > 0) {
                         self.back_off(attempt).await;
                     }
                 }
-                Ok(PeerResponse::NotHeld) => self.back_off(attempt).await,
+                Ok(PeerResponse::NotHeld) => self.back_off(attempt.min(tries_max)).await,
                 Err(error) if error.is_unknown_group() => {
                     if self.can_rely_on_stand_in() {
                         break;
@@ -141,11 +142,47 @@ impl ReadPath {
                 Err(PeerError::Unreachable { .. }) if !is_redirected && has_new_owner() => {
                     return FlightResult::Reroute;
                 }
-                Err(PeerError::Unreachable { .. }) => return self.get_from_stand_in(leader, slot).await,
+                Err(PeerError::Unreachable { .. }) => match self.get_without_owner(leader, slot, &asked).await {
+                    Some(result) => return result,
+                    None => continue,
+                },
             }
+            attempt += 1;
         }
         // No node accepts the key as its owner, so try the stand-in.
         self.get_from_stand_in(leader, slot).await
+    }
+
+    /// Continues a get that `owner` has failed to answer. Returns `None` after a wait for the failover, when the owner
+    /// is to be looked up again (W8).
+    async fn get_without_owner(
+        self: &Arc<Self>,
+        leader: &Leader<FlightResult>,
+        slot: Slot,
+        owner: &Peer,
+    ) -> Option<FlightResult> {
+        // A later caller has not seen the owner fail (S1), and may have less time to wait.
+        leader.seal();
+        let (failover, deadline) = (&self.cluster.failover, latest_deadline(leader));
+        let has_stand_in = self.cache.has_origin() && !self.cache.is_strong();
+        let has_waited = if has_stand_in {
+            failover.wait_for_verdict(owner, deadline).await
+        } else {
+            failover.wait_for_owner(owner, deadline).await
+        };
+        if has_waited {
+            return None;
+        }
+        let result = self.get_from_stand_in(leader, slot).await;
+        // With write-behind, the stand-in refuses once its coverage has ended.
+        let is_refused = self.cache.writes_behind()
+            && matches!(&result, FlightResult::Failed(error) if error.kind() == ErrorKind::OwnerUnreachable);
+        (!is_refused || !failover.wait_for_owner(owner, deadline).await).then_some(result)
+    }
+
+    /// Returns whether a get that no node accepts has waited for the views to agree on a failover, and should try again.
+    async fn wait_for_agreement(&self, leader: &Leader<FlightResult>) -> bool {
+        !self.can_rely_on_stand_in() && self.cluster.failover.wait_for_agreement(latest_deadline(leader)).await
     }
 
     /// Returns whether a stand-in can normally serve this group. With write-behind it may lack unflushed records.

@@ -31,7 +31,7 @@ pub(super) struct PeerResponses {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     marks: Arc<GroupMarks>,
-    hot_copies: Arc<HotCopies>,
+    pub(super) hot_copies: Arc<HotCopies>,
 }
 
 impl PeerResponses {

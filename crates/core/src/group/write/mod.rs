@@ -42,7 +42,9 @@ const WRITE_BACKOFF: Duration = Duration::from_millis(25);
 /// The largest part of a backoff that jitter takes away.
 const WRITE_JITTER: f64 = 0.3;
 
-/// The maximum number of attempts per write. They span about two thirds of a second, enough for connected nodes to
+/// The maximum number of attempts per write, apart from those while it waits for a failover (W8).
+///
+/// They span about two thirds of a second, enough for connected nodes to
 /// agree on a view. They also outlast [a peer's backoff](crate::health::BACK_OFF_MAX), so that a write reaches an owner
 /// that has just come back.
 const WRITE_TRIES_MAX: u32 = 6;
@@ -215,6 +217,7 @@ impl WritePath {
                 }
                 result => result,
             };
+            let has_missed_owner = !is_refused && matches!(result, Err(PeerError::Unreachable { sent: false, .. }));
             is_refused = !is_refused
                 && tries + 1 < WRITE_TRIES_MAX
                 && matches!(&result, Err(PeerError::Remote(error)) if is_routing_error(error));
@@ -223,15 +226,41 @@ impl WritePath {
                 Err(error) if is_routing_error(&error) => error,
                 written => return written,
             };
+            let is_last_try = tries == WRITE_TRIES_MAX;
+            if (has_missed_owner || is_last_try) && self.wait_for_failover(key, slot, has_missed_owner, deadline).await
+            {
+                continue;
+            }
             // Report the owner's reason for refusing. The next member usually just says that it is not the owner.
             let error = owner_error.take().unwrap_or(error);
-            if tries == WRITE_TRIES_MAX || Instant::now() + backoff >= deadline {
+            if is_last_try || Instant::now() + backoff >= deadline {
                 return Err(error);
             }
             owner_error = (is_refused && !error.is_not_owner()).then_some(error);
             sleep(backoff.mul_f64(self.cluster.with_rng(|rng| 1.0 - WRITE_JITTER * rng.f64()))).await;
             (tries, backoff) = (tries + 1, backoff * 2);
         }
+    }
+
+    /// Waits after an attempt without effect, and returns whether to try again (W8). Boxed, so that its timers don't
+    /// enlarge every write's future.
+    #[cold]
+    fn wait_for_failover<'a>(
+        &'a self,
+        key: &'a Key,
+        slot: Slot,
+        has_missed_owner: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            match self.admission.locate_owner(slot, key.as_bytes()) {
+                KeyRoute::Remote(owner) if has_missed_owner => {
+                    self.cluster.failover.wait_for_owner(&owner, deadline).await
+                }
+                KeyRoute::Remote(_) | KeyRoute::Local => self.cluster.failover.wait_for_agreement(deadline).await,
+                KeyRoute::NoOwner => false,
+            }
+        })
     }
 
     async fn write_at(

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The maximum number of members queried concurrently.
-const SEARCH_CONCURRENCY_MAX: usize = 64;
+pub(super) const SEARCH_CONCURRENCY_MAX: usize = 64;
 
 /// How long to keep claiming from a node that responds but is not in this node's view. Views normally converge sooner.
 /// If they do not, both nodes serve the slot.
@@ -100,6 +100,7 @@ impl Claimer {
                 self.cluster.link_to(name).is_none() || self.cluster.known_members().claim_failure(name).is_some();
             // Wait longer for a node that still responds: it may be this node that was removed.
             let wait = if is_unresponsive { lease } else { lease.max(DISAGREEMENT_WAIT) };
+            let wait = if self.recall.has_ended_leases_of(name) { Duration::ZERO } else { wait };
             view.peer(name).is_none().then_some(wait)
         };
         self.ownership.claims().overdue(wait, lease, self.cluster.now())

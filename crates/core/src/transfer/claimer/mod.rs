@@ -2,12 +2,13 @@
 
 mod holders;
 mod inherit;
+mod recall;
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 
-use self::holders::HolderSearch;
+use self::{holders::HolderSearch, recall::LeaseRecall};
 use super::{NodeState, Quorum, Restorer, reconciler::Reconciler};
 use crate::{
     Excerpt, MemberState, Version,
@@ -50,6 +51,7 @@ pub(crate) struct Claimer {
     reconciler: Arc<Reconciler>,
     restorer: Arc<Restorer>,
     pub(super) quorum: Arc<Quorum>,
+    pub(crate) recall: Arc<LeaseRecall>,
 }
 
 impl Claimer {
@@ -60,7 +62,8 @@ impl Claimer {
         quorum: Arc<Quorum>,
     ) -> Self {
         let NodeState { cluster, ownership, authority, locks, groups, .. } = state.clone();
-        Self { cluster, ownership, authority, locks, groups, reconciler, restorer, quorum }
+        let recall = Arc::new(LeaseRecall::new(cluster.clone(), groups.clone()));
+        Self { cluster, ownership, authority, locks, groups, reconciler, restorer, quorum, recall }
     }
 
     /// Sends a claim and applies the response.

@@ -117,12 +117,16 @@ impl ClaimDriver {
         };
         background.spawn(self.releaser.receiver.clone().follow_start());
         let (mut claims_back_at, mut giving_up, mut announcing) = (None, JoinSet::new(), JoinSet::new());
+        let mut recalling = JoinSet::new();
         loop {
             let (now, may_claim) = (Instant::now(), self.may_claim());
             self.process_claim_timers();
             let (overdue, misdirected) = (self.claimer.overdue_claims(), self.claimer.claims_on_drained_members());
             if may_claim && giving_up.is_empty() && !(overdue.is_empty() && misdirected.is_empty()) {
                 giving_up.spawn(self.claimer.clone().take_over_overdue_slots(overdue, misdirected));
+            }
+            if recalling.is_empty() && self.ownership.claims().is_claiming() && self.claimer.recall.is_due() {
+                recalling.spawn(self.claimer.recall.clone().run());
             }
             if announcing.is_empty() && self.reconciler.has_takeovers_to_announce() {
                 announcing.spawn(self.reconciler.clone().announce_takeovers());
@@ -203,6 +207,7 @@ impl ClaimDriver {
                 Some(_) = background.join_next() => {}
                 Some(_) = fetching_marks.join_next() => {}
                 Some(_) = giving_up.join_next() => {}
+                Some(_) = recalling.join_next() => {}
                 Some(_) = announcing.join_next() => {}
                 Some(_) = reconciling.join_next() => reconcile_at = Instant::now() + RECONCILE_INTERVAL,
                 Some(sent) = claims_in_flight.join_next() => {
@@ -277,7 +282,6 @@ impl ClaimDriver {
         }
     }
 
-    #[cfg(test)]
     pub(crate) fn claimer(&self) -> &Arc<Claimer> {
         &self.claimer
     }

@@ -12,7 +12,7 @@ const GETS_UNTIL_HOT: usize = 40;
 
 const LEASE: Duration = Duration::from_secs(1);
 
-pub(super) fn is_hot(answer: &Answer) -> bool {
+pub(crate) fn is_hot(answer: &Answer) -> bool {
     answer.outcome == Outcome::Hit(Tier::Hot)
 }
 

@@ -88,7 +88,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74"
+        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 80, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -127,6 +127,8 @@ pub mod request {
         AskHeld(super::AskHeld),
         #[prost(message, tag = "35")]
         TookOver(super::TookOver),
+        #[prost(message, tag = "80")]
+        DropHotCopies(super::DropHotCopies),
         #[prost(message, tag = "31")]
         HandedOver(super::HandedOver),
         #[prost(message, tag = "9")]
@@ -443,6 +445,14 @@ pub struct GiveBack {
 /// Asks which slots the receiver holds. A node sends this before it serves slots that were not handed to it (W5).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AskHeld {}
+/// Asks the receiver to drop all its hot copies, because an owner has died with leases outstanding (L3). The response is
+/// `Confirmed`. Older releases reject the request, and the sender then waits for the leases to expire.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DropHotCopies {
+    /// The digest of the sender's view. The request fails unless the receiver has the same view.
+    #[prost(fixed64, tag = "1")]
+    pub view: u64,
+}
 /// Reports slots that the sender took from a member that was unreachable and has returned. Both may have served them, so
 /// the receiver must not trust its entries and locks in them (W5). The response is `Confirmed`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -81,6 +81,7 @@ pub(super) fn parse(call: &ControlCall, outcome: Outcome) -> Result<ControlReply
             ControlCall::Confirm { .. }
             | ControlCall::GiveBack { .. }
             | ControlCall::HandedOver { .. }
+            | ControlCall::DropHotCopies { .. }
             | ControlCall::TookOver { .. },
             Outcome::Confirmed(_),
         ) => ControlReply::Confirmed,

@@ -62,6 +62,7 @@ fn encode_op(call: &ControlCall) -> Op {
             Op::TakeOver(proto::TakeOver { slots: encode_slots(slots), within_ms: millis_ceil(*within) })
         }
         ControlCall::Held => Op::AskHeld(proto::AskHeld {}),
+        ControlCall::DropHotCopies { view } => Op::DropHotCopies(proto::DropHotCopies { view: *view }),
         ControlCall::TookOver { view, slots } => {
             Op::TookOver(proto::TookOver { view: *view, slots: encode_optional_slots(slots) })
         }
@@ -179,6 +180,7 @@ pub(super) fn parse(
             ControlCall::TakeOver { slots: parse_slots(&op.slots)?, within: Duration::from_millis(op.within_ms) }
         }
         Op::AskHeld(_) => ControlCall::Held,
+        Op::DropHotCopies(op) => ControlCall::DropHotCopies { view: op.view },
         Op::TookOver(op) => ControlCall::TookOver { view: op.view, slots: parse_optional_slots(&op.slots)? },
         Op::HandedOver(op) => ControlCall::HandedOver {
             term: parse_term(op.term)?,
