@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState, spawn_chitchat};
+use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
 use futures_util::future::BoxFuture;
 use larder_core::{Clock, Error, ErrorKind, Excerpt, Member, MemberState, Members, Membership};
 use parking_lot::Mutex;
@@ -23,13 +23,14 @@ use tokio::{
     net::UdpSocket,
     sync::{Notify, watch},
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use self::{
     cipher::DatagramCipher,
     metadata::GossipId,
-    roster::{NameStatus, Observation, Roster},
+    roster::{NameStatus, Roster},
+    rounds::{observe, watch_roster},
     saved_peers::SavedPeers,
     seeds::{contact_seeds, load_saved_peers, save_peers_on_change},
     socket::{EncryptedUdp, SendFilter, SocketCounters},
@@ -44,6 +45,7 @@ mod keys;
 mod metadata;
 mod replay_window;
 mod roster;
+mod rounds;
 mod saved_peers;
 mod screen;
 mod seeds;
@@ -54,6 +56,7 @@ mod thread;
 
 pub use address::best_address;
 pub use keys::{GossipKeys, KEY_LEN, KEYS_MAX};
+pub use roster::{TIMEOUT_DEFAULT, TIMEOUT_MAX, TIMEOUT_MIN};
 
 /// How often each node exchanges state with three peers.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(250);
@@ -69,9 +72,9 @@ const CONTACT_TIME_MAX: Duration = Duration::from_secs(2);
 /// a member has just crashed.
 const SETTLE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long a starting node waits to learn whether another live node has its name. If the name belongs to this node's
-/// own crashed process, this is long enough to declare that process dead.
-const NAME_CHECK_TIME_MAX: Duration = Duration::from_secs(5);
+/// How much longer than the timeout a starting node waits to learn whether another live node has its name. If the name
+/// belongs to this node's own crashed process, this is long enough to declare that process dead.
+const NAME_CHECK_MARGIN: Duration = Duration::from_secs(2);
 
 /// The number of peers contacted in an on-demand exchange.
 const EXCHANGE_FANOUT: usize = 3;
@@ -181,6 +184,8 @@ struct GossipState {
     has_seeds: bool,
     counters: Arc<SocketCounters>,
     roster: Mutex<(Roster, Instant)>,
+    /// Notified when the roster should be updated before the next round.
+    changed: Arc<Notify>,
     members: watch::Sender<Members>,
     /// Whether initial peer discovery has finished. The lock also serializes taking and giving up the node's name.
     has_joined: tokio::sync::Mutex<bool>,
@@ -307,6 +312,7 @@ impl Gossip {
             handle,
             has_seeds: seeds.iter().any(|seed| seed.parse() != Ok(advertise)),
             counters,
+            changed,
             members: watch::Sender::new(Members::default()),
             has_joined: tokio::sync::Mutex::new(false),
             lost_name: OnceLock::new(),
@@ -314,9 +320,15 @@ impl Gossip {
             rng: Mutex::new(fastrand::Rng::with_seed(seed)),
         });
         let mut tasks = JoinSet::new();
-        tasks.spawn(watch_roster(shared.clone(), changed));
+        tasks.spawn(watch_roster(shared.clone()));
         tasks.spawn(contact_seeds(shared.clone(), seeds));
         Ok(Self { shared, tasks, thread: None })
+    }
+
+    /// Sets how long a peer may be silent before this node removes it, within [`TIMEOUT_MIN`] and [`TIMEOUT_MAX`]. A
+    /// [suspected](Membership::suspect) peer gets a tenth of that time. Call this before announcing the node.
+    pub fn set_timeout(&self, timeout: Duration) {
+        self.shared.roster.lock().0.timeout = timeout.clamp(TIMEOUT_MIN, TIMEOUT_MAX);
     }
 
     /// Returns the gossip address that this node advertises.
@@ -372,7 +384,7 @@ fn chitchat_config(gossip_id: &GossipId, bound: SocketAddr) -> ChitchatConfig {
         // `Roster` decides which peers are alive. chitchat's own detector only affects which peers it contacts more
         // often. With a window of one sample, it suspects a silent peer at about the same time as `Roster` does.
         failure_detector_config: FailureDetectorConfig {
-            phi_threshold: roster::SILENCE_MAX.as_secs_f64() / GOSSIP_INTERVAL.as_secs_f64(),
+            phi_threshold: TIMEOUT_DEFAULT.as_secs_f64() / GOSSIP_INTERVAL.as_secs_f64(),
             sampling_window_size: 1,
             max_interval: GOSSIP_INTERVAL * 2,
             initial_interval: GOSSIP_INTERVAL,
@@ -407,6 +419,12 @@ impl Membership for Gossip {
             shared.refresh_members().await;
         });
         Box::pin(async { log_if_stopped(refreshed.await) })
+    }
+
+    fn suspect(&self, member: &Member) -> bool {
+        let is_suspected = self.shared.roster.lock().0.suspect(member);
+        self.shared.changed.notify_one();
+        is_suspected
     }
 }
 
@@ -512,7 +530,8 @@ impl GossipState {
             }
         };
         // By the timeout, a crashed process with this name would have been declared dead. So assume a live node has it.
-        timeout(NAME_CHECK_TIME_MAX, claimed).await.unwrap_or(false)
+        let time_max = self.roster.lock().0.timeout + NAME_CHECK_MARGIN;
+        timeout(time_max, claimed).await.unwrap_or(false)
     }
 
     /// Publishes this node's metadata and updates the local member list.
@@ -528,22 +547,6 @@ impl GossipState {
         for _ in 0..rounds {
             self.exchange_with_peers().await;
         }
-    }
-
-    /// Exchanges state with a few random live peers.
-    async fn exchange_with_peers(&self) {
-        let mut live = self.roster.lock().0.live_addresses();
-        self.rng.lock().shuffle(&mut live);
-        live.truncate(EXCHANGE_FANOUT);
-        let mut exchanges = self.counters.exchanges.subscribe();
-        let target = *exchanges.borrow_and_update() + live.len() as u64;
-        for address in live {
-            // Fails only if gossip has stopped, which cannot be fixed here.
-            let _best_effort = self.handle.gossip(address);
-        }
-        let completed = exchanges.wait_for(|exchanges| *exchanges >= target);
-        // A peer that has just crashed will not respond.
-        let _in_time = timeout(EXCHANGE_TIME_MAX, completed).await;
     }
 
     /// Updates the roster from chitchat's state and publishes the resulting member list.
@@ -565,33 +568,5 @@ impl GossipState {
             }
             Err(error) => tracing::error!(%error, "ignoring an invalid member list from gossip"),
         }
-    }
-}
-
-fn observe(state: &NodeState) -> Observation {
-    let id = state.chitchat_id();
-    let announcement = metadata::decode(&id.node_id, state.get(metadata::KEY));
-    let gossip_id =
-        GossipId { name: id.node_id.clone(), started_ms: id.generation_id, gossip_address: id.gossip_advertise_addr };
-    Observation { id: gossip_id, heartbeat: state.heartbeat().into(), announcement }
-}
-
-/// Refreshes the member list on every gossip round and whenever a node's metadata changes.
-async fn watch_roster(shared: Arc<GossipState>, changed: Arc<Notify>) {
-    let mut rounds = interval(GOSSIP_INTERVAL);
-    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let ended = shared.handle.termination_watcher();
-    tokio::pin!(ended);
-    loop {
-        tokio::select! {
-            _ = rounds.tick() => {}
-            () = changed.notified() => {}
-            ended = &mut ended => {
-                tracing::error!(?ended, "gossip has stopped and peers will remove this node: restart it");
-                return;
-            }
-        }
-        shared.refresh_members().await;
-        shared.resolve_name_conflict().await;
     }
 }

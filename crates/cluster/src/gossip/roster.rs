@@ -2,9 +2,13 @@
 //! elapsed time.
 //!
 //! Every node increments a heartbeat counter several times a second. An incarnation is declared dead when its counter
-//! has not advanced for [`SILENCE_MAX`], and is readmitted after it has advanced for [`READMIT_AFTER`]. The limit is
-//! fixed. chitchat's phi accrual detector (Hayashibara et al. 2004) scales with the mean gap between heartbeats, which
+//! has not advanced for the timeout, and is readmitted after it has advanced for [`READMIT_AFTER`]. The timeout does not
+//! adapt. chitchat's phi accrual detector (Hayashibara et al. 2004) scales with the mean gap between heartbeats, which
 //! would make detection time depend on cluster size.
+//!
+//! A peer whose port refuses connections is *suspected*, and gets only a tenth of the timeout (W7). Meanwhile this node
+//! contacts it directly, which advances the counter of a live process. A paused process still accepts connections, so
+//! it is never suspected.
 //!
 //! While this node is paused or starved of CPU, it receives no heartbeats. It must not conclude that all its peers are
 //! dead (compare local health in Lifeguard, Dadgar et al. 2018). So it declares a peer dead only after it has itself
@@ -20,12 +24,28 @@ use super::{
     metadata::{Announcement, GossipId},
 };
 
-/// How long a heartbeat may stall before the peer is declared dead, provided this node has [listened](LISTENING_TIME_MIN)
-/// long enough.
+/// How long a heartbeat may stall before the peer is declared dead, unless [another timeout](super::Gossip::set_timeout)
+/// is set.
 ///
 /// Heartbeats reach all nodes within four gossip rounds, even with 100 nodes. A two-second pause is therefore
 /// tolerated, and all nodes detect a crash within 4.5 s.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(3);
+pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
+
+/// The shortest timeout. With less, a few lost datagrams would remove a healthy peer.
+pub const TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
+/// The longest timeout. A silent member's keys can't be written until it is removed.
+pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// The timeout divided by this is how long the heartbeat of a suspected peer may stall.
+const SUSPECT_TIMEOUT_DIVISOR: u32 = 10;
+
+/// How often a suspected peer is contacted: four times within the default 300 ms, because datagrams may be lost.
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(75);
+
+/// The most time between two updates that counts against a suspected peer. For the rest, this node was too busy to
+/// contact the peer or to read its reply.
+const PROBE_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// How long a dead peer must send heartbeats before it is readmitted. Prevents flapping.
 pub(super) const READMIT_AFTER: Duration = Duration::from_secs(1);
@@ -61,6 +81,7 @@ pub(super) struct Roster {
     peers: BTreeMap<(Arc<str>, u64, SocketAddr), PeerStatus>,
     /// This node's own announcement.
     own: Announcement,
+    pub(super) timeout: Duration,
 }
 
 struct PeerStatus {
@@ -75,6 +96,16 @@ struct PeerStatus {
     /// How long this node has listened for the peer's next heartbeat. Reset when this node is paused.
     listened_for: Duration,
     liveness: PeerLiveness,
+    /// Set only while the peer is live.
+    suspicion: Option<Suspicion>,
+}
+
+struct Suspicion {
+    /// The peer's `known_for` when the suspicion arose.
+    since: Duration,
+    /// How long the peer has been contacted without a new heartbeat. `None` until the first update, whose elapsed time
+    /// precedes the suspicion.
+    unanswered_for: Option<Duration>,
 }
 
 enum PeerLiveness {
@@ -99,7 +130,7 @@ pub(super) enum NameStatus {
 impl Roster {
     /// Creates an empty roster.
     pub(super) fn new(me: GossipId) -> Self {
-        Self { me, peers: BTreeMap::new(), own: Announcement::Unknown }
+        Self { me, peers: BTreeMap::new(), own: Announcement::Unknown, timeout: TIMEOUT_DEFAULT }
     }
 
     /// Applies the current gossip state. `elapsed` is the time since the previous update.
@@ -113,7 +144,7 @@ impl Roster {
             let key = (id.name, id.started_ms, id.gossip_address);
             let other = match previous.remove(&key) {
                 Some(mut other) => {
-                    other.update(heartbeat, announcement, elapsed);
+                    other.update(heartbeat, announcement, elapsed, self.timeout);
                     other
                 }
                 None => PeerStatus {
@@ -124,6 +155,7 @@ impl Roster {
                     silent_for: Duration::ZERO,
                     listened_for: Duration::ZERO,
                     liveness: PeerLiveness::Unconfirmed,
+                    suspicion: None,
                 },
             };
             self.peers.insert(key, other);
@@ -155,6 +187,25 @@ impl Roster {
             }
         }
         best.into_values().map(|(_, member)| member.clone()).collect()
+    }
+
+    /// Suspects `member`, and returns whether it is a live peer. The incarnation must match, or a late report would
+    /// remove a restarted node.
+    pub(super) fn suspect(&mut self, member: &Member) -> bool {
+        let is_member = |other: &&mut PeerStatus| match (&other.announcement, &other.liveness) {
+            (Announcement::Member(it, _), PeerLiveness::Live) => {
+                it.name == member.name && it.incarnation == member.incarnation
+            }
+            _ => false,
+        };
+        let Some(other) = self.peers.values_mut().find(is_member) else { return false };
+        other.suspicion.get_or_insert(Suspicion { since: other.known_for, unanswered_for: None });
+        true
+    }
+
+    /// Returns the gossip addresses of the suspected peers.
+    pub(super) fn suspect_addresses(&self) -> Vec<SocketAddr> {
+        self.peers.iter().filter(|(_, other)| other.suspicion.is_some()).map(|((.., at), _)| *at).collect()
     }
 
     /// Returns the number of live peers.
@@ -197,7 +248,7 @@ impl Roster {
             Announcement::Unknown => true,
             Announcement::Left => false,
         };
-        self.peers.values().any(|other| other.silent_for < SILENCE_MAX && is_starting(other))
+        self.peers.values().any(|other| other.silent_for < self.timeout && is_starting(other))
     }
 
     /// Returns whether this node may use its name.
@@ -217,7 +268,7 @@ impl Roster {
                 }
                 (Announcement::Unknown, Some(_)) | (Announcement::Left, _) => false,
             };
-            if !has_priority || other.is_dead() {
+            if !has_priority || other.is_dead(self.timeout) {
                 continue;
             }
             if other.last_heartbeat_at.is_some_and(|last_heartbeat| last_heartbeat >= ALIVE_AFTER) {
@@ -322,7 +373,7 @@ impl NameClaim {
 }
 
 impl PeerStatus {
-    fn update(&mut self, heartbeat: u64, announcement: Announcement, elapsed: Duration) {
+    fn update(&mut self, heartbeat: u64, announcement: Announcement, elapsed: Duration, timeout: Duration) {
         let running = elapsed.min(RUNNING_TIME_MAX);
         self.announcement = announcement;
         self.known_for += running;
@@ -334,24 +385,34 @@ impl PeerStatus {
             self.last_heartbeat_at = Some(self.known_for);
             (self.silent_for, self.listened_for) = (Duration::ZERO, Duration::ZERO);
         }
+        // A dead peer's last heartbeats may still arrive through others. They delay the verdict, but only later ones
+        // end the suspicion.
+        self.suspicion.take_if(|suspicion| has_advanced && self.known_for >= suspicion.since + ALIVE_AFTER);
+        if let Some(Suspicion { unanswered_for, .. }) = &mut self.suspicion {
+            let before = unanswered_for.filter(|_| !has_advanced);
+            *unanswered_for = Some(before.map_or(Duration::ZERO, |time| time + elapsed.min(PROBE_TIME_MAX)));
+        }
         self.liveness = match self.liveness {
             PeerLiveness::Unconfirmed if self.last_heartbeat_at.is_some() => PeerLiveness::Live,
             PeerLiveness::Unconfirmed => PeerLiveness::Unconfirmed,
-            PeerLiveness::Live if self.has_timed_out() => PeerLiveness::Dead(Duration::ZERO),
+            PeerLiveness::Live if self.has_timed_out(timeout) => PeerLiveness::Dead(Duration::ZERO),
             PeerLiveness::Live => PeerLiveness::Live,
             PeerLiveness::Dead(_) if self.listened_for > READMIT_GAP_MAX => PeerLiveness::Dead(Duration::ZERO),
             PeerLiveness::Dead(progress) if has_advanced && progress + running >= READMIT_AFTER => PeerLiveness::Live,
             PeerLiveness::Dead(progress) => PeerLiveness::Dead(progress + running),
         };
+        self.suspicion.take_if(|_| !matches!(self.liveness, PeerLiveness::Live));
     }
 
     /// Returns whether the peer has been silent long enough to be declared dead.
-    fn has_timed_out(&self) -> bool {
-        self.silent_for > SILENCE_MAX && self.listened_for >= LISTENING_TIME_MIN
+    fn has_timed_out(&self, timeout: Duration) -> bool {
+        let unanswered_for = self.suspicion.as_ref().and_then(|suspicion| suspicion.unanswered_for);
+        self.silent_for > timeout && self.listened_for >= LISTENING_TIME_MIN
+            || unanswered_for.is_some_and(|time| time >= timeout / SUSPECT_TIMEOUT_DIVISOR)
     }
 
-    fn is_dead(&self) -> bool {
-        matches!(self.liveness, PeerLiveness::Dead(_)) || self.has_timed_out()
+    fn is_dead(&self, timeout: Duration) -> bool {
+        matches!(self.liveness, PeerLiveness::Dead(_)) || self.has_timed_out(timeout)
     }
 }
 
@@ -414,7 +475,7 @@ mod tests {
         let mut roster = roster();
         let other = gossip_id("b", 1, 2);
         beat(&mut roster, &[&other], 0..3);
-        let rounds = (SILENCE_MAX.as_millis() / ROUND.as_millis()) as usize;
+        let rounds = (TIMEOUT_DEFAULT.as_millis() / ROUND.as_millis()) as usize;
         for beats in 3..6 {
             for _ in 0..rounds {
                 roster.update([observation(&other, beats - 1)], ROUND);
@@ -489,8 +550,44 @@ mod tests {
                 silent += every;
                 roster.update([observation(&other, 9)], every);
             }
-            assert!(silent > SILENCE_MAX && silent <= Duration::from_millis(4_500), "{silent:?}, {late_ms} ms late");
+            assert!(
+                silent > TIMEOUT_DEFAULT && silent <= Duration::from_millis(4_500),
+                "{silent:?}, {late_ms} ms late"
+            );
         }
+    }
+
+    /// Returns after how many updates the peer is removed, if it is within 200. `heartbeat` gives its counter in each.
+    fn updates_until_removal(
+        timeout: Duration,
+        suspect: u32,
+        every: Duration,
+        heartbeat: fn(u64) -> u64,
+    ) -> Option<u64> {
+        let (mut roster, other) = (Roster { timeout, ..roster() }, gossip_id("b", 1, 2));
+        beat(&mut roster, &[&other], 0..3);
+        assert_eq!(roster.suspect(&Member { incarnation: suspect, ..Member::new("b", "b-2") }), suspect == 0);
+        (1..200).find(|&update| {
+            roster.update([observation(&other, 2 + heartbeat(update))], every);
+            !is_listed(&roster, "b-2")
+        })
+    }
+
+    #[test]
+    fn suspected_peer_gets_a_tenth_of_the_timeout() {
+        let (default, probe) = (TIMEOUT_DEFAULT, PROBE_INTERVAL);
+        assert_eq!(updates_until_removal(default, 0, probe, |_| 0), Some(5));
+        assert_eq!(updates_until_removal(default * 2, 0, probe, |_| 0), Some(9));
+        assert_eq!(updates_until_removal(default, 7, probe, |_| 0), Some(41), "another incarnation was suspected");
+        assert_eq!(updates_until_removal(default * 2, 7, probe, |_| 0), Some(81));
+        assert_eq!(
+            updates_until_removal(default, 0, probe, |update| u64::from(update >= 3)),
+            Some(7),
+            "a late heartbeat"
+        );
+        assert_eq!(updates_until_removal(default, 0, ROUND * 2, |_| 0), Some(4), "this node is starved");
+        assert_eq!(updates_until_removal(default, 0, probe, |update| update), None);
+        assert_eq!(updates_until_removal(default, 0, probe, |update| update.min(20)), Some(61), "it was cleared");
     }
 
     #[test]

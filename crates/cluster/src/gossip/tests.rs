@@ -248,7 +248,7 @@ async fn running_cluster_gains_and_changes_its_key_without_losing_a_member() {
         for step in [&[old, new][..], &[new, old], &[new]] {
             for keys in &keys {
                 keys.replace(step.iter().copied()).unwrap();
-                assert_stable(&all, roster::SILENCE_MAX * 2).await;
+                assert_stable(&all, TIMEOUT_DEFAULT * 2).await;
             }
         }
     }
@@ -490,4 +490,19 @@ fn gossip_continues_while_all_workers_are_busy() {
     drop(b);
     lists(1);
     drop(end);
+}
+
+#[tokio::test]
+async fn suspected_member_is_removed_at_once_only_if_it_is_gone() {
+    let (cluster, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (a, b) = (cluster.start_serving(&network, "a").await, cluster.start_serving(&network, "b").await);
+    let c = cluster.start_serving(&network, "c").await;
+    wait_for_members(&[&a, &b, &c], "a b c").await;
+    let suspect = || assert!([&a, &b].iter().all(|node| node.suspect(&Member::new("c", "c"))));
+    suspect();
+    assert_stable(&[&a, &b], TIMEOUT_DEFAULT).await;
+    network.partition(&[&a, &b], &[&c]);
+    suspect();
+    let time = wait_for_members(&[&a, &b], "a b").await;
+    assert!(time < Duration::from_millis(600), "{time:?}");
 }
