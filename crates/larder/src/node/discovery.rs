@@ -132,9 +132,11 @@ pub(super) async fn discover(settings: ClusterSettings, candidate: Candidate) ->
         }
         #[cfg(feature = "gossip")]
         Discovery::Gossip { socket, seeds } => {
+            super::gossip::check_timeout(settings.gossip_timeout)?;
             let gossip = CheckedGossip::check(socket, seeds, gossip_keys, is_insecure, &address).await?;
             let ((bound, me), (clock, seed)) = (bind(address).await?, candidate.clock_and_seed.clone());
             let (gossip, local) = gossip.start(me.clone(), clock, seed).await?;
+            gossip.set_timeout(settings.gossip_timeout);
             let (closed, gossip) = (gossip.thread_ended().boxed().shared(), Arc::new(gossip));
             let source = MemberSource::new(gossip.clone(), Registration::Own);
             let has_starting_peers = Arc::new(move || gossip.has_starting_peers());

@@ -1,9 +1,9 @@
 //! Checks the gossip settings of a node and starts gossiping.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use larder_cluster::gossip::{Gossip, GossipConfig, GossipKeys, KEY_LEN, best_address};
+use larder_cluster::gossip::{Gossip, GossipConfig, GossipKeys, KEY_LEN, TIMEOUT_MAX, TIMEOUT_MIN, best_address};
 use larder_core::{Clock, Error, Member};
 use tokio::net::{UdpSocket, lookup_host};
 
@@ -89,6 +89,13 @@ impl CheckedGossip {
         let config = GossipConfig { advertise, seeds, seed, ..GossipConfig::new(me, clock) };
         Ok((Gossip::start_with_keys(config, socket, keys, None).await?, local))
     }
+}
+
+pub(super) fn check_timeout(timeout: Duration) -> Result<(), Error> {
+    if (TIMEOUT_MIN..=TIMEOUT_MAX).contains(&timeout) {
+        return Ok(());
+    }
+    Err(invalid(format!(".gossip_timeout({timeout:?}) is out of range: give it {TIMEOUT_MIN:?} to {TIMEOUT_MAX:?}")))
 }
 
 /// Parses a raw or base64 key. The error does not quote the key, which may be almost right.

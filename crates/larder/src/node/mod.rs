@@ -421,6 +421,7 @@ impl NodeBuilder {
             larder_core::Node::with_min_members(config, membership.members().borrow().clone(), self.min_members)?;
         core.identity().name_cluster(self.cluster);
         core.pass_rolls_to(&membership);
+        larder_core::internal::set_failover_wait(&core, settings.failover_wait);
         if let Some(journal) = &journal {
             core.set_records(journal.clone(), membership.is_fixed())?;
         }

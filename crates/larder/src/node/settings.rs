@@ -31,6 +31,9 @@ pub(super) struct ClusterSettings {
     pub(super) advertise: Option<String>,
     pub(super) is_insecure: bool,
     pub(super) gossip_keys: Option<Vec<Vec<u8>>>,
+    #[cfg(feature = "gossip")]
+    pub(super) gossip_timeout: Duration,
+    pub(super) failover_wait: Duration,
     pub(super) join_timeout: Duration,
     pub(super) drain_timeout: Duration,
 }
@@ -43,6 +46,9 @@ impl Default for ClusterSettings {
             advertise: None,
             is_insecure: false,
             gossip_keys: None,
+            #[cfg(feature = "gossip")]
+            gossip_timeout: larder_cluster::gossip::TIMEOUT_DEFAULT,
+            failover_wait: larder_core::internal::FAILOVER_WAIT_DEFAULT,
             join_timeout: JOIN_TIMEOUT_DEFAULT,
             drain_timeout: DRAIN_TIMEOUT_DEFAULT,
         }
@@ -104,6 +110,26 @@ impl NodeBuilder {
     #[cfg(feature = "gossip")]
     pub fn gossip(self, bind: impl Display, seeds: impl IntoIterator<Item = impl Display>) -> Self {
         self.discover(Discovery::Gossip { socket: SocketSource::Address(bind.to_string()), seeds: to_strings(seeds) })
+    }
+
+    /// Sets how long a member may be silent before gossip removes it: 3 s by default, and from 2 s to 60 s. A member
+    /// whose port refuses connections gets a tenth of that time.
+    ///
+    /// Raise it on all nodes if long pauses or a lossy network remove healthy members, and raise
+    /// [`failover_wait`](Self::failover_wait) and [`join_timeout`](Self::join_timeout) by as much.
+    #[cfg(feature = "gossip")]
+    pub fn gossip_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.gossip_timeout = timeout;
+        self
+    }
+
+    /// Sets how long after an owner's failure its requests wait for another owner, within their own timeouts. The
+    /// default is 6 s. With zero they fail instead.
+    ///
+    /// A write that was already sent to the owner is never repeated.
+    pub fn failover_wait(mut self, wait: Duration) -> Self {
+        self.settings.failover_wait = wait;
+        self
     }
 
     /// Like [`gossip`](Self::gossip), with a socket that is already bound.

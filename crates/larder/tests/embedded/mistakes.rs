@@ -45,6 +45,7 @@ async fn incomplete_settings_name_the_missing_call() {
         (listening().gossip(ANY_PORT, NO_SEEDS).gossip_key("secret"), "takes 32 bytes"),
         (listening().members(list).gossip_key(key), "no effect without .gossip("),
         (listening().gossip(ANY_PORT, ["127.0.0.1"]), "is not a member's host:port"),
+        (listening().gossip(ANY_PORT, NO_SEEDS).gossip_timeout(Duration::ZERO), "give it 2s to 60s"),
         (named().min_members(0), "give it 1 or more"),
         (named().min_members(2), ".min_members(2) needs peers"),
         (listening().members(list).min_members(3), "more than .members(...) lists"),

@@ -95,7 +95,10 @@ impl ClusterClients {
                 let advertise = resolve_advertised(&node.advertised(bound), bound).await?;
                 let gossip = GossipConfig { advertise, seeds, seed, ..GossipConfig::new(me, Arc::new(SystemClock)) };
                 let dir = config.data_dir().or_else(|| node.data_dir.clone());
-                Arc::new(Gossip::start_with_keys(gossip, socket, gossip_keys.clone(), dir).await.map_err(to_failure)?)
+                let gossip =
+                    Gossip::start_with_keys(gossip, socket, gossip_keys.clone(), dir).await.map_err(to_failure)?;
+                gossip.set_timeout(cluster.gossip_timeout);
+                Arc::new(gossip)
             }
             Discovery::Etcd => {
                 let etcd = Etcd::new(etcd_config(cluster), me, SystemClock, seed).map_err(to_failure)?;

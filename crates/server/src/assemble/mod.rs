@@ -198,6 +198,7 @@ pub(crate) async fn build_daemon(
     let mut builder = larder::Node::builder().name(name).http(http).ring(config.cluster.ring);
     builder =
         builder.cluster(config.cluster.name.as_str()).incarnation(incarnation).min_members(config.cluster.min_members);
+    builder = builder.failover_wait(config.cluster.failover_wait);
     if let Some(dir) = config.data_dir().or_else(|| config.node.data_dir.clone()) {
         builder = builder.consent_dir(dir);
     }

@@ -87,7 +87,7 @@ impl Config {
         } else if settings.redis != kept.redis {
             "[redis]"
         } else if settings.node != kept.node || settings.cluster != kept.cluster {
-            "shutdown_delay, the access log, dns_server and min_members"
+            "shutdown_delay, the access log, dns_server, min_members, gossip_timeout and failover_wait"
         } else if settings.groups.values().zip(kept.groups.values()).any(loses_group_keys) {
             "all of these origins' keys"
         } else {

@@ -7,7 +7,7 @@
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use larder::cluster::{ETCD_ENDPOINTS_MAX, LEASE_TTL_MAX, LEASE_TTL_MIN, dns::DnsName};
+use larder::cluster::{ETCD_ENDPOINTS_MAX, LEASE_TTL_MAX, LEASE_TTL_MIN, dns::DnsName, gossip};
 use larder_core::{
     Ring,
     group::{Consistency, HOT_LEASE_MAX, LoadLock},
@@ -162,6 +162,12 @@ section! {
         /// How many nodes, including this one, must be in contact for it to serve. If that is
         /// [more than half](../operating/production.md#a-quorum), at most one side of a partition serves.
         min_members: usize = IntegerRange { min: 1_usize, max: MEMBERS_MAX }, Default("1");
+        /// With gossip, a member that is silent for this long is removed. One whose port refuses connections gets a
+        /// tenth of this time. Raise it on all nodes if pauses or a lossy network remove healthy members.
+        gossip_timeout: Duration = DurationRange { min: gossip::TIMEOUT_MIN, max: gossip::TIMEOUT_MAX }, Default("3s");
+        /// How long after an owner's failure its requests wait for another owner, within their own timeouts. With
+        /// `"0s"` they fail instead. Keep it 3 s above `gossip_timeout`, or above `lease_ttl`.
+        failover_wait: Duration = up_to(HOUR), Default("6s");
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use futures_util::future::join_all;
 use larder_testkit::{
     daemon::{Daemon, larder},
     http::{
-        client::{get, get_key, origin_value, within},
+        client::{get, get_key, origin_value, put_key, within},
         origin::Origin,
         traffic::Traffic,
     },
@@ -22,7 +23,7 @@ use crate::support::gossip_relays::GossipRelays;
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long it may take all nodes to detect a crash.
-const CRASH_TIME_MAX: Duration = Duration::from_secs(5);
+const CRASH_TIME_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -174,6 +175,20 @@ async fn killed_node_is_removed_from_all_views_and_no_get_fails() {
     // The killed node's name can be reused, even at another address.
     let c = join("c", &[&b], &origin).await;
     wait_for_members(&[&a, &b, &c], &["a", "b", "c"]).await;
+}
+
+/// Silence alone would take longer to remove the node than any request waits.
+#[tokio::test]
+async fn requests_for_a_killed_nodes_keys_wait_for_its_successor() {
+    let [a, b, mut c] = start_three_nodes("gossip_timeout = '20s'\n[groups.g]").await;
+    c.kill();
+    let keys: Vec<_> = keys().collect();
+    for response in join_all(keys.iter().map(|key| a.send(get_key(key)))).await {
+        assert_eq!(response.status, 404, "{response:?}");
+    }
+    for key in &keys {
+        assert_eq!(b.send(put_key(key, "v")).await.status, 204, "{key}");
+    }
 }
 
 #[tokio::test]
