@@ -1,6 +1,10 @@
 //! [`FakeGossip`]: heartbeats over the simulated network, with the timing of the real gossip.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use larder_core::{Error, Member, MemberState, Members, Membership};
@@ -25,6 +29,13 @@ const READMISSION_ROUNDS: u32 = 4;
 /// The rounds for which a starting node waits for its peers.
 const CONTACT_ROUNDS: u32 = 8;
 
+/// How often a suspected peer is contacted, and how many of those contacts in a row it may leave unanswered.
+const PROBE_INTERVAL: Duration = Duration::from_millis(75);
+const PROBES_MAX: u32 = 4;
+
+/// A heartbeat this long after a suspicion ends it.
+const ALIVE_AFTER: Duration = Duration::from_millis(1_500);
+
 /// The last process that gossiped on each host.
 #[derive(Default)]
 pub(super) struct GossipPorts(Mutex<BTreeMap<usize, (Arc<FakeGossip>, Handle)>>);
@@ -36,6 +47,9 @@ pub(super) struct FakeGossip {
     /// By incarnation, and so from the oldest to the newest.
     peers: Mutex<BTreeMap<u32, HeardPeer>>,
     members: watch::Sender<Members>,
+    /// The incarnations whose ports refuse connections, while they are being checked.
+    suspects: Mutex<BTreeSet<u32>>,
+    this: Weak<Self>,
 }
 
 /// What an incarnation has said about itself.
@@ -57,7 +71,15 @@ struct HeardPeer {
 impl FakeGossip {
     pub(super) fn start(world: Arc<World>, member: Member) -> Arc<Self> {
         let (node, own) = (number_of(&member.name), Mutex::new(Rumour { member, is_announced: false, heartbeat: 0 }));
-        let gossip = Arc::new(Self { world, node, own, peers: Mutex::default(), members: watch::Sender::default() });
+        let gossip = Arc::new_cyclic(|this| Self {
+            world,
+            node,
+            own,
+            peers: Mutex::default(),
+            members: watch::Sender::default(),
+            suspects: Mutex::default(),
+            this: this.clone(),
+        });
         gossip.world.gossip_ports.0.lock().insert(node, (gossip.clone(), Handle::current()));
         tokio::spawn(gossip.clone().run_rounds());
         gossip
@@ -78,6 +100,24 @@ impl FakeGossip {
             self.send(None, false);
             sleep(ROUND).await;
         }
+    }
+
+    /// Contacts a suspected peer until it is removed or has shown that it lives (W7).
+    async fn check_suspect(self: Arc<Self>, node: usize, incarnation: u32) {
+        let heard_at = || self.peers.lock().get(&incarnation).map(|peer| peer.heard_at);
+        let (cleared_at, mut unanswered) = (Instant::now() + ALIVE_AFTER, 0);
+        self.send(None, true);
+        while unanswered < PROBES_MAX && heard_at() < Some(cleared_at) {
+            let before = heard_at();
+            self.send(Some(node), true);
+            sleep(PROBE_INTERVAL).await;
+            unanswered = if heard_at() == before { unanswered + 1 } else { 0 };
+        }
+        if let Some(peer) = self.peers.lock().get_mut(&incarnation).filter(|_| unanswered == PROBES_MAX) {
+            peer.rounds_until_listed = Some(READMISSION_ROUNDS);
+        }
+        self.suspects.lock().remove(&incarnation);
+        self.publish();
     }
 
     fn send(&self, only_to: Option<usize>, wants_reply: bool) {
@@ -173,6 +213,14 @@ impl Membership for FakeGossip {
         self.own.lock().is_announced = false;
         self.publish();
         self.look()
+    }
+
+    fn suspect(&self, member: &Member) -> bool {
+        let is_live = self.peers.lock().get(&member.incarnation).is_some_and(|it| it.rounds_until_listed == Some(0));
+        if let Some(this) = self.this.upgrade().filter(|_| is_live && self.suspects.lock().insert(member.incarnation)) {
+            tokio::spawn(this.check_suspect(number_of(&member.name), member.incarnation));
+        }
+        is_live
     }
 
     fn look(&self) -> BoxFuture<'_, ()> {
