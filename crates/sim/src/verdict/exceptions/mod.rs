@@ -2,6 +2,7 @@
 //!
 //! Each method is one exception, and quotes it. Nothing else may excuse a failure.
 
+mod failover;
 mod losses;
 
 use std::{
@@ -101,7 +102,7 @@ impl<'a> Exceptions<'a> {
         }
         let has_origin = key.group.backing != Backing::None;
         Allowances {
-            staleness: if key.group.is_strong { Vec::new() } else { self.stale_gets(key.usage) },
+            staleness: if key.group.is_strong { Vec::new() } else { self.stale_gets(key) },
             losses: if has_origin { Vec::new() } else { self.lost_values(key) },
             splits: if key.group.is_strong { Vec::new() } else { self.two_sides() },
             has_origin,
@@ -161,6 +162,9 @@ impl<'a> Exceptions<'a> {
         let needs_all = key.marks.iter().any(|(at, _)| *at == index) || key.group.backing == Backing::Behind;
         let is_needed = |_, node| needs_all || request.node == format!("n{node}");
         let mut outages = self.cluster_failures(key, |fault| !has_stand_in || is_slow(fault), is_needed);
+        if !needs_all && key.usage != Usage::Lock {
+            self.shorten_to_failover(key, &request.node, &mut outages);
+        }
         if has_origin {
             let is_at_origin = key.usage == Usage::Register && key.group.backing == Backing::Through;
             let fails = |fault| fault == Fault::OriginDown || (fault == Fault::OriginLate && is_at_origin);
@@ -428,8 +432,8 @@ impl<'a> Exceptions<'a> {
     /// If "a link is down, an owner has just died, or views differ", then "a get is stale by at most `hot_lease`, plus
     /// the time until the nodes share a view again." With `min_members`, only the lease remains, and "2 s" more after a
     /// tag or group invalidation, which does not wait for a removed node.
-    fn stale_gets(&self, usage: Usage) -> Vec<(Period, Duration)> {
-        let until_lapse = if usage == Usage::Row { QUORUM_TTL } else { Duration::ZERO };
+    fn stale_gets(&self, key: &KeyHistory) -> Vec<(Period, Duration)> {
+        let until_lapse = if key.usage == Usage::Row { QUORUM_TTL } else { Duration::ZERO };
         let outages = self.periods_of(|fault| match fault {
             Fault::Crash { .. } => true,
             Fault::Drain { .. } => self.world.plan.discovery == Discovery::Static,
@@ -441,7 +445,9 @@ impl<'a> Exceptions<'a> {
             (period.clone(), if self.world.plan.min_members > 1 { until_lapse } else { period.end - period.start })
         });
         let with_lease = |(period, age): (Period, _)| (period.start..period.end + HOT_LEASE, age + HOT_LEASE + TICK);
-        outages.chain(disagreements).map(with_lease).collect()
+        let failovers = self.prompt_failovers(key);
+        let is_exempt = |period: &Period| failovers.iter().any(|(_, failover)| failover.contains(&period.start));
+        outages.chain(disagreements).filter(|(period, _)| !is_exempt(period)).map(with_lease).collect()
     }
 
     /// After a double failure, a write-behind group fails "for as long as two members are missing, or one that may not be
