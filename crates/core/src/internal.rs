@@ -2,13 +2,18 @@
 
 pub use crate::{
     cluster::{CONSENT_LOG_LEN_MAX, DepartureCause, FAILOVER_WAIT_DEFAULT},
-    group::{answer::is_private, config::GroupSettings, copies::CopyStats},
+    group::{
+        answer::is_private,
+        config::GroupSettings,
+        copies::CopyStats,
+        snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
+    },
     message::{
         BackupOp, BackupReply, BackupStatus, CopyLabel, CopyPage, CopyReceipt, CopyUpdate, Coverage, FoundCopies,
         KnownCopy, LogPosition, PushedPiece, Testimony,
     },
     node::{
-        groups::{OriginWrites, copy_stats, open_group, update_group_settings},
+        groups::{OriginWrites, copy_stats, open_group, open_prepared_group, update_group_settings},
         log_consents,
         members::{departure_cause, set_failover_wait},
         runtime_of,
@@ -17,6 +22,6 @@ pub use crate::{
     },
     ports::{loader::KeySpelling, origin_store::Applied, transport::LinkStatus},
     store::handoff::EvictionRank,
-    support::NodeRuntime,
+    support::{NodeRuntime, crc_32},
     types::{causes_of, has_successor, http_status_and_title, is_listed_as_serving, with_remote_causes},
 };

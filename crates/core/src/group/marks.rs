@@ -75,6 +75,7 @@ pub(crate) struct GroupMarks {
     cache: Arc<LocalCache>,
     /// Whether the group has fetched the marks of the members that existed when it was opened.
     is_synced: AtomicBool,
+    is_frozen: AtomicBool,
     /// Incremented each time marks are raised on this node.
     epoch: AtomicU64,
 }
@@ -86,6 +87,7 @@ impl GroupMarks {
             authority: host.authority.clone(),
             cache: cache.clone(),
             is_synced: AtomicBool::default(),
+            is_frozen: AtomicBool::default(),
             epoch: AtomicU64::default(),
         }
     }
@@ -96,7 +98,7 @@ impl GroupMarks {
         loop {
             match self.try_invalidate(mem::replace(&mut quorum, MarkQuorum::All), marks, deadline).await {
                 // Retry, since the unresponsive node may soon be removed from the view.
-                Err(error) if !error.is_invalid() && Instant::now() + RETRY_BACKOFF < deadline => {
+                Err(error) if error.kind() == ErrorKind::Indeterminate && Instant::now() + RETRY_BACKOFF < deadline => {
                     self.back_off().await;
                 }
                 done => return done,
@@ -120,6 +122,11 @@ impl GroupMarks {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let message = match self.raise_on_all_members(quorum, marks, deadline).await {
+            // Unlike a load, this exchange ensures that a scan that starts later sees the raised marks.
+            Ok(()) if self.is_frozen.fetch_or(false, Ordering::AcqRel) => {
+                let message = "the node has stopped and saved the values: invalidate them again after its restart";
+                return Err(Error::new(ErrorKind::Draining, message));
+            }
             Ok(()) => return Ok(()),
             Err(UnresponsiveMember(unheard)) if unheard == *self.cluster.name() => {
                 "the registry did not confirm this node's member list, so other nodes may still cache the values: \
@@ -131,6 +138,11 @@ impl GroupMarks {
             }
         };
         Err(Error::new(ErrorKind::Indeterminate, message))
+    }
+
+    /// Acknowledges no more invalidations, because the entries are about to be saved for a restart (N1).
+    pub(super) fn freeze(&self) {
+        self.is_frozen.swap(true, Ordering::AcqRel);
     }
 
     /// Invalidates the tags or group that `marks` stand for on every member, including this node.

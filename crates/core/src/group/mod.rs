@@ -133,6 +133,7 @@ pub use self::{
 };
 pub(crate) use self::{
     editor::Editors,
+    handle::snapshot,
     handoff::{OutgoingEntry, PushFailure, PushSource},
     host::GroupHost,
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},

@@ -64,19 +64,35 @@ pub fn open_group(
     loader: Option<Arc<dyn Loader>>,
     writes: OriginWrites,
 ) -> Result<Group, Error> {
+    open_prepared_group(node, name, settings, loader, writes, None)
+}
+
+/// Fills a new group before any request can reach it.
+pub(super) type PrepareGroup<'a> = Option<&'a dyn Fn(&Group)>;
+
+/// Like [`open_group`], and first passes the new group to `prepare`. The group misses changes of the view meanwhile,
+/// so only a single node may give one.
+pub fn open_prepared_group(
+    node: &Node,
+    name: &str,
+    settings: GroupSettings,
+    loader: Option<Arc<dyn Loader>>,
+    writes: OriginWrites,
+    prepare: PrepareGroup<'_>,
+) -> Result<Group, Error> {
     let mode = match (&loader, writes) {
         (_, OriginWrites::None) | (None, OriginWrites::Aside) => GroupWriteMode::None,
         (Some(_), OriginWrites::Aside) => GroupWriteMode::Aside,
         (Some(_), OriginWrites::Through(store)) => GroupWriteMode::Through(store),
         (Some(loader), OriginWrites::Behind(store, delay)) => {
-            return node.open_behind_with(name, settings, loader.clone(), store, delay);
+            return node.open_behind_with(name, settings, loader.clone(), store, delay, prepare);
         }
         (None, OriginWrites::Through(_) | OriginWrites::Behind(..)) => {
             let message = "a group that writes to an origin has to load from it, too: open it with a loader";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
     };
-    node.open_group_with(name, settings, loader, mode)
+    node.open_group_with(name, settings, loader, mode, prepare)
 }
 
 /// Returns the state of a group's second copies, if it keeps any.
@@ -128,7 +144,7 @@ impl Node {
     /// [`ErrorKind::Invalid`] if the name is in use or does not match
     /// `[a-z0-9][a-z0-9_-]{0,63}`, a setting is invalid, or [`GROUPS_MAX`](crate::GROUPS_MAX) groups are already open.
     pub fn open_group(&self, name: &str, config: GroupConfig, loader: Option<Arc<dyn Loader>>) -> Result<Group, Error> {
-        self.open_group_with(name, GroupSettings::of(config), loader, GroupWriteMode::None)
+        self.open_group_with(name, GroupSettings::of(config), loader, GroupWriteMode::None, None)
     }
 
     /// Opens a group whose puts and deletes are written to `store` before they are acknowledged.
@@ -143,7 +159,7 @@ impl Node {
         loader: Arc<dyn Loader>,
         store: Arc<dyn Store>,
     ) -> Result<Group, Error> {
-        self.open_group_with(name, GroupSettings::of(config), Some(loader), GroupWriteMode::Through(store))
+        self.open_group_with(name, GroupSettings::of(config), Some(loader), GroupWriteMode::Through(store), None)
     }
 
     /// Opens a group whose puts change only the cache, for an application that writes to the origin itself. A value
@@ -153,7 +169,7 @@ impl Node {
     ///
     /// As for [`open_group`](Self::open_group).
     pub fn open_group_aside(&self, name: &str, config: GroupConfig, loader: Arc<dyn Loader>) -> Result<Group, Error> {
-        self.open_group_with(name, GroupSettings::of(config), Some(loader), GroupWriteMode::Aside)
+        self.open_group_with(name, GroupSettings::of(config), Some(loader), GroupWriteMode::Aside, None)
     }
 
     pub(super) fn open_group_with(
@@ -162,6 +178,7 @@ impl Node {
         config: GroupSettings,
         loader: Option<Arc<dyn Loader>>,
         writes: GroupWriteMode,
+        prepare: PrepareGroup<'_>,
     ) -> Result<Group, Error> {
         let NodeInner { cluster, ownership, authority, gate, groups, tracer, .. } = &*self.0;
         if config.keeps_copies && (loader.is_some() || config.consistency == Consistency::Strong) {
@@ -185,7 +202,13 @@ impl Node {
             Group::new(&host, name, config, loader, writes)
         };
         let resources = self.resources();
-        groups.open(name, config, create, |group| resources.iter().for_each(|kept| kept.insert(group.clone())))
+        let keep = |group: &Group| resources.iter().for_each(|kept| kept.insert(group.clone()));
+        let Some(prepare) = prepare else { return groups.open(name, config, create, keep) };
+        // This may take seconds, so it must not run under the registry's lock.
+        config.check()?;
+        let group = create(name.into(), config.clone());
+        prepare(&group);
+        groups.open(name, config, |_, _| group, keep)
     }
 
     /// Offers `editor` to the [edits](Group::edit) of all groups, in place of any editor with the same name. The node

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{Node, NodeInner};
+use super::{Node, NodeInner, groups::PrepareGroup};
 use crate::{
     Error, ErrorKind, Loader, Ring, Store,
     group::{Consistency, Group, GroupConfig, GroupWriteMode, config::GroupSettings},
@@ -65,7 +65,7 @@ impl Node {
         store: Arc<dyn Store>,
         write_delay: Duration,
     ) -> Result<Group, Error> {
-        self.open_behind_with(name, GroupSettings::of(config), loader, store, write_delay)
+        self.open_behind_with(name, GroupSettings::of(config), loader, store, write_delay, None)
     }
 
     pub(super) fn open_behind_with(
@@ -75,6 +75,7 @@ impl Node {
         loader: Arc<dyn Loader>,
         store: Arc<dyn Store>,
         write_delay: Duration,
+        prepare: PrepareGroup<'_>,
     ) -> Result<Group, Error> {
         let invalid = |message: &str| Err(Error::new(ErrorKind::Invalid, message));
         let Some(replication) = self.0.write_behind.get() else {
@@ -92,7 +93,7 @@ impl Node {
         let _context = self.0.cluster.runtime().enter();
         replication.open_group(name, || {
             let group =
-                self.open_group_with(name, config, Some(loader), GroupWriteMode::Behind(replication.clone()))?;
+                self.open_group_with(name, config, Some(loader), GroupWriteMode::Behind(replication.clone()), prepare)?;
             replication.records().open(&group, group.paths().flushes.metered_store(store), write_delay);
             Ok(group)
         })

@@ -7,7 +7,8 @@ pub(crate) static CRC_16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_
 pub(crate) static CRC_64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_XZ);
 
 /// Returns the CRC-32 (IEEE) of `bytes`.
-pub(crate) fn crc_32(bytes: &[u8]) -> u32 {
+#[must_use]
+pub fn crc_32(bytes: &[u8]) -> u32 {
     static CRC_32: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISO_HDLC);
     CRC_32.checksum(bytes)
 }

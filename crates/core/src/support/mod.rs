@@ -14,9 +14,9 @@ pub mod simulation;
 pub(crate) use self::rules::without_rule;
 pub(crate) use self::{
     bisection::Halves,
-    checksum::{CRC_16, CRC_64, crc_32},
+    checksum::{CRC_16, CRC_64},
     entropy::{FastRandomState, RandomState, spawn_blocking},
     excerpt::QuotedKey,
     rules::{Rule, is_enabled},
 };
-pub use self::{excerpt::Excerpt, log_limit::LogLimit, runtime::NodeRuntime};
+pub use self::{checksum::crc_32, excerpt::Excerpt, log_limit::LogLimit, runtime::NodeRuntime};

@@ -89,6 +89,10 @@ rules! {
     K3,
     /// A member that was asked for copies accepts no more updates from an earlier owner.
     K4,
+    /// A group whose entries are being saved acknowledges no invalidation of a tag or of the whole group.
+    N1,
+    /// A node that restores saved entries advances its clock past them.
+    N3,
 }
 
 /// Returns whether a rule is enabled, which outside tests it always is.

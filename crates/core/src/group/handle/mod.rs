@@ -2,6 +2,7 @@
 
 mod gets;
 mod reports;
+pub(crate) mod snapshot;
 mod writes;
 
 use std::{any::Any, fmt, sync::Arc, time::Duration};

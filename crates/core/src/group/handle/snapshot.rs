@@ -1,0 +1,206 @@
+//! Reads a group's entries out at a clean stop, and puts them back at the next start (N1, N3).
+//!
+//! This module decides which entries stay valid. The `larder` crate keeps them in a file, and makes sure that no other
+//! run came in between.
+
+use std::{collections::HashSet, time::Duration};
+
+use super::Group;
+use crate::{
+    Key, Moment, Value, Version,
+    placement::Slot,
+    store::{ConditionalInsert, EvictionRank, Hottest, Meta, Provenance, Tier},
+    support::{Rule, is_enabled},
+    types::{HybridTime, Now},
+};
+
+/// The longest stop after which values with an origin are restored. Invalidations fail while the node is down, and not
+/// every client repeats them. This covers a reboot, and dropping such values costs only their loads.
+const DOWNTIME_MAX: Duration = Duration::from_secs(600);
+
+/// An entry in a form that outlasts its process.
+#[derive(Clone, PartialEq, Debug)]
+pub struct SavedEntry<'a> {
+    /// The entry's key.
+    pub key: &'a [u8],
+    /// `None` for a cached "not found".
+    pub value: Option<Value>,
+    /// The value's version.
+    pub version: Version,
+    /// When the value's load started.
+    pub load_start: HybridTime,
+    /// When the entry becomes stale and when it is removed, in milliseconds of the wall clock. `None` means never.
+    pub expiry_ms: Option<(u64, u64)>,
+    /// The entry's place in the order of eviction.
+    pub rank: EvictionRank,
+}
+
+/// A scan of a group that acknowledges no more changes.
+pub struct FrozenGroup<'a> {
+    group: &'a Group,
+    /// The keys of writes that the origin or the journal may still take.
+    committing: HashSet<Key>,
+    scan: Hottest,
+    now: Now,
+}
+
+impl<'a> FrozenGroup<'a> {
+    /// Starts the scan. The group's node must have [stopped serving](crate::Node::stop_serving).
+    ///
+    /// Returns `None` if the group follows a change feed, because nobody hears the changes while the node is down (T3).
+    #[must_use]
+    pub fn new(group: &'a Group) -> Option<Self> {
+        let parts = &group.0.parts;
+        if is_enabled(Rule::N1) {
+            parts.marks.freeze();
+        }
+        // This locks every key, so it also waits for the writes that passed their final check just before the stop.
+        let committing = parts.cache.loads().committing_keys(|_| true).into_iter().collect();
+        let (scan, now) = (Hottest::in_any_order(), parts.cluster.identity().now());
+        group.paths().feed.is_connected().is_none().then_some(Self { group, committing, scan, now })
+    }
+
+    /// Passes the next few hundred entries to `visit`. Returns `false` after the last.
+    pub fn next_batch(&mut self, mut visit: impl FnMut(&SavedEntry<'_>)) -> bool {
+        let (store, now) = (self.group.cache().store(), self.now);
+        let millis = |time: Duration| time.as_millis() as u64;
+        let to_wall =
+            |at: Moment| (now.wall_ms + millis(at.since(now.moment))).saturating_sub(millis(now.moment.since(at)));
+        for (hit, rank) in store.next_ranked(&mut self.scan, usize::MAX, now.moment, |_| true) {
+            let (key, Meta { tier, version, load_start, fresh_until, keep_until, .. }) = (hit.key(), hit.meta());
+            if tier == Tier::Main && !self.committing.contains(key) && !has_record(self.group, key) {
+                let expiry_ms = (fresh_until != Moment::NEVER).then(|| (to_wall(fresh_until), to_wall(keep_until)));
+                visit(&SavedEntry { key, value: hit.clone().into_value(), version, load_start, expiry_ms, rank });
+            }
+        }
+        !self.scan.is_at_end()
+    }
+}
+
+/// Returns whether the key has an unflushed record, which is authoritative and has its own file (B3).
+fn has_record(group: &Group, key: &[u8]) -> bool {
+    let journal = &group.0.parts.journal;
+    group.writes_behind() && Key::copy_from(key).is_ok_and(|key| journal.newest_version(&key).is_some())
+}
+
+/// A group that takes saved entries, and that no request can reach yet.
+pub struct ThawingGroup<'a> {
+    group: &'a Group,
+    now: Now,
+    is_downtime_known: bool,
+}
+
+impl<'a> ThawingGroup<'a> {
+    /// Prepares for entries that were saved when the wall clock showed `saved_at_ms`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if all of them may be stale.
+    pub fn new(group: &'a Group, saved_at_ms: u64) -> Result<Self, &'static str> {
+        let now = group.0.parts.cluster.identity().now();
+        match now.wall_ms.checked_sub(saved_at_ms).map(Duration::from_millis) {
+            None if group.has_origin() => Err("the clock went back"),
+            Some(downtime) if group.has_origin() && downtime > DOWNTIME_MAX => {
+                Err("the node was down for so long that it may have missed invalidations")
+            }
+            downtime => Ok(Self { group, now, is_downtime_known: downtime.is_some() }),
+        }
+    }
+
+    /// Returns `false` if the clock went back. Any ttl may then be over, so only entries without one are restored.
+    #[must_use]
+    pub fn is_downtime_known(&self) -> bool {
+        self.is_downtime_known
+    }
+
+    /// Stores those of `entries` that are still valid, evicting as usual if they don't fit. Several threads may call it.
+    pub fn restore<'e>(&self, entries: impl Iterator<Item = SavedEntry<'e>>) {
+        self.group.cache().store().pool_spare_capacity();
+        let restored = entries.filter(|entry| self.restore_entry(entry));
+        let latest = restored.map(|entry| entry.version.reading().max(entry.load_start)).max();
+        // Later writes and invalidations must outrank these entries, even if the wall clock went back (N3).
+        if let Some(latest) = latest.filter(|_| is_enabled(Rule::N3)) {
+            self.group.0.parts.cluster.identity().start_above(latest);
+        }
+    }
+
+    fn restore_entry(&self, entry: &SavedEntry<'_>) -> bool {
+        let (&SavedEntry { key, ref value, version, load_start, expiry_ms, rank }, now) = (entry, self.now);
+        let to_moment = |ms: u64| match ms.checked_sub(now.wall_ms) {
+            Some(left) => now.moment + Duration::from_millis(left),
+            None => now.moment.before(Duration::from_millis(now.wall_ms - ms)),
+        };
+        let (fresh_until, keep_until) =
+            expiry_ms.map_or((Moment::NEVER, Moment::NEVER), |(fresh, keep)| (to_moment(fresh), to_moment(keep)));
+        // An expiry from before the start of this node's clock would pass for a later one.
+        let is_live = self.is_downtime_known && now.moment < keep_until && fresh_until != Moment::default();
+        let cache = self.group.cache();
+        let is_too_large = value.as_ref().is_some_and(|value| value.len() > cache.settings().value_len_max());
+        if expiry_ms.is_some() && !is_live || is_too_large || has_record(self.group, key) {
+            return false;
+        }
+        let slot = Slot::of(cache.name(), key);
+        let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
+        let is_loaded = cache.has_origin() || value.is_none() || matches!(rank, EvictionRank::S3Fifo { .. });
+        let provenance = if is_loaded { Provenance::Loaded } else { Provenance::Put };
+        let inserted = cache.store().insert_newer_as(key, value.as_ref(), provenance, &meta, now.moment);
+        let is_stored = matches!(inserted, ConditionalInsert::Stored);
+        if is_stored {
+            cache.store().restore_rank(key, rank, now.moment);
+        }
+        is_stored
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::{
+        GroupConfig, Member, Members, Node, NodeConfig, Ring,
+        group::TIMEOUT_DEFAULT,
+        support::without_rule,
+        testing::{clock::TokioClock, fake_peer::FakeNetwork},
+    };
+
+    fn lone_group() -> Group {
+        let (clock, transport) = (Arc::new(TokioClock::new()), Arc::new(FakeNetwork::default()));
+        let (name, http) = ("a".into(), "".into());
+        let config = NodeConfig { name, http, ring: Ring::Slots, incarnation: 1, seed: 1, clock, transport };
+        let node = Node::new(config, Members::new([Member::new("a", "a:1")]).unwrap()).unwrap();
+        node.open_group("g", GroupConfig::default(), None).unwrap()
+    }
+
+    fn is_invalidation_acknowledged(group: &Group) -> bool {
+        group.invalidate_all(TIMEOUT_DEFAULT).now_or_never().unwrap().is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_n1_an_invalidation_is_acknowledged_after_the_scan() {
+        let is_acknowledged = || {
+            let group = lone_group();
+            assert!(FrozenGroup::new(&group).is_some());
+            is_invalidation_acknowledged(&group)
+        };
+        assert_eq!([None, Some(Rule::N1)].map(|rule| without_rule(rule, is_acknowledged)), [false, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_n3_a_restored_entry_survives_its_invalidation() {
+        let survives = || {
+            let group = lone_group();
+            let saved_at_ms = group.node().clock().wall_ms() + 5_000;
+            let load_start = HybridTime::from_bits(saved_at_ms << 16);
+            let (version, rank) = (Version::new(load_start, 7), EvictionRank::Put { is_active: true, heat: 0 });
+            let entry = SavedEntry { key: b"k", value: Some("v".into()), version, load_start, expiry_ms: None, rank };
+            ThawingGroup::new(&group, saved_at_ms).unwrap().restore([entry].into_iter());
+            let is_cached = || group.cache().store().peek(b"k", group.cache().now()).is_some();
+            assert!(is_cached() && is_invalidation_acknowledged(&group));
+            is_cached()
+        };
+        assert_eq!([None, Some(Rule::N3)].map(|rule| without_rule(rule, survives)), [false, true]);
+    }
+}
