@@ -4,17 +4,15 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
 use larder_core::{
-    Answer, Error, GroupConfig, Key, LoadError, Loader, Store, Value,
+    Answer, Error, ErrorKind, GroupConfig, Key, LoadError, Loader, Store, Value,
     group::{GroupEvents, LoadLock},
-    internal::{GroupSettings, OriginWrites, open_group},
+    internal::{GroupSettings, OriginWrites, open_prepared_group},
     peer::Condition,
     store::Policy,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-#[cfg(doc)]
-use crate::ErrorKind;
-use crate::typed::TypedGroup;
+use crate::{snapshot::Snapshots, typed::TypedGroup};
 
 /// A set of keys that share an origin and a configuration, distributed across all nodes. Cheap to clone.
 #[derive(Clone)]
@@ -213,11 +211,26 @@ pub struct GroupBuilder<'a> {
     settings: GroupSettings,
     loader: Option<Arc<dyn Loader>>,
     writes: OriginWrites,
+    snapshots: &'a Snapshots,
+    restarts_warm: bool,
 }
 
 impl<'a> GroupBuilder<'a> {
-    pub(crate) fn new(node: &'a larder_core::Node, name: String, loader: Option<Arc<dyn Loader>>) -> Self {
-        Self { node, name, settings: GroupSettings::default(), loader, writes: OriginWrites::None }
+    pub(crate) fn new(
+        node: &'a larder_core::Node,
+        snapshots: &'a Snapshots,
+        name: String,
+        loader: Option<Arc<dyn Loader>>,
+    ) -> Self {
+        Self {
+            node,
+            name,
+            settings: GroupSettings::default(),
+            loader,
+            writes: OriginWrites::None,
+            snapshots,
+            restarts_warm: false,
+        }
     }
 
     pub(crate) fn loader(mut self, loader: impl Loader) -> Self {
@@ -338,6 +351,30 @@ impl<'a> GroupBuilder<'a> {
         self
     }
 
+    /// Sets whether a single node keeps the group's entries from its [shutdown](crate::Node::shutdown) to its next start.
+    /// That needs a [data directory](crate::NodeBuilder::data_dir), and has no effect in a cluster.
+    ///
+    /// [`open`](Self::open) then blocks while it reads the saved entries. After the shutdown, all groups of the node fail
+    /// with [`ErrorKind::Draining`], because the saved entries would miss their writes.
+    ///
+    /// The node can't see that a loader's code has changed. [Invalidate](Group::invalidate_all) the group if it has.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let dir = tempfile::tempdir()?;
+    /// for run in 1..=2 {
+    ///     let node = larder::Node::builder().data_dir(dir.path()).start().await?;
+    ///     let counters = node.plain_group("counters").warm_restart(true).open()?;
+    ///     assert_eq!(counters.increment("runs", 1, None).await?, run);
+    ///     node.shutdown().await;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn warm_restart(mut self, is_enabled: bool) -> Self {
+        self.restarts_warm = is_enabled;
+        self
+    }
+
     /// Replaces the whole configuration.
     pub fn config(mut self, config: GroupConfig) -> Self {
         self.settings.config = config;
@@ -358,6 +395,17 @@ impl<'a> GroupBuilder<'a> {
     /// [`ErrorKind::Invalid`] if the name is invalid or already in use, or a setting is
     /// invalid.
     pub fn open(self) -> Result<Group, Error> {
-        open_group(self.node, &self.name, self.settings, self.loader, self.writes).map(Group)
+        let Self { node, name, snapshots, restarts_warm, .. } = self;
+        if restarts_warm && snapshots.lacks_dir() {
+            let message = format!("group {name:?} has .warm_restart(true): give the node's builder .data_dir(...) too");
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        let origin = self.loader.as_ref().map(|loader| format!("loader {}", loader.address().unwrap_or_default()));
+        let origin: Arc<[u8]> = origin.unwrap_or_default().into_bytes().into();
+        let restore: &dyn Fn(&larder_core::Group) = &|group| snapshots.restore(group, &origin);
+        let restore = (restarts_warm && snapshots.has_saved(&name)).then_some(restore);
+        let group = open_prepared_group(node, &name, self.settings, self.loader, self.writes, restore)?;
+        snapshots.keep(&name, restarts_warm.then_some(origin));
+        Ok(Group(group))
     }
 }

@@ -129,8 +129,15 @@ mod node;
 mod readiness;
 #[cfg(feature = "axum")]
 mod router;
+mod snapshot;
 mod store;
 mod typed;
+
+/// Items that only Larder's own crates need. They are not offered to users, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::snapshot::Snapshots;
+}
 
 // Runs the manual's Rust examples as doc tests.
 #[cfg(doctest)]

@@ -37,10 +37,11 @@ use self::{
     settings::ClusterSettings,
     shutdown::{StopOnDrop, Supervisor},
 };
-use crate::{GroupBuilder, SystemClock};
+use crate::{GroupBuilder, SystemClock, snapshot::Snapshots};
 
 mod addresses;
 mod consent_file;
+mod data_dir;
 mod discovery;
 #[cfg(feature = "gossip")]
 mod gossip;
@@ -101,6 +102,7 @@ pub struct Node {
     join_timeout: Duration,
     listen_address: Option<SocketAddr>,
     gossip_address: Option<SocketAddr>,
+    snapshots: Arc<Snapshots>,
     /// Background tasks, aborted when the node is dropped.
     _tasks: Arc<JoinSet<()>>,
 }
@@ -119,12 +121,12 @@ impl Node {
 
     /// Returns a builder for a group that loads missing keys with `loader`.
     pub fn group(&self, name: impl Into<String>, loader: impl Loader) -> GroupBuilder<'_> {
-        GroupBuilder::new(&self.core, name.into(), Some(Arc::new(loader)))
+        GroupBuilder::new(&self.core, &self.snapshots, name.into(), Some(Arc::new(loader)))
     }
 
     /// Returns a builder for a group without an origin, which holds only the values put into it.
     pub fn plain_group(&self, name: impl Into<String>) -> GroupBuilder<'_> {
-        GroupBuilder::new(&self.core, name.into(), None)
+        GroupBuilder::new(&self.core, &self.snapshots, name.into(), None)
     }
 
     /// Returns this node's current view of the members and the slots they own.
@@ -209,6 +211,8 @@ pub struct NodeBuilder {
     consent_dir: Option<PathBuf>,
     /// Read from that directory when the node starts.
     consent_file: Option<ConsentFile>,
+    data_dir: Option<PathBuf>,
+    snapshots: Arc<Snapshots>,
     ring: Ring,
     transport: Option<Arc<dyn Transport>>,
     clock: Arc<dyn Clock>,
@@ -235,6 +239,8 @@ impl Default for NodeBuilder {
             min_members: 1,
             consent_dir: None,
             consent_file: None,
+            data_dir: None,
+            snapshots: Arc::default(),
             ring: Ring::default(),
             transport: None,
             clock: Arc::new(SystemClock),
@@ -365,9 +371,7 @@ impl NodeBuilder {
     /// - [`ErrorKind::TimedOut`] if the cluster does not accept the node within the [timeout](Self::join_timeout).
     pub async fn start(mut self) -> Result<Node, Error> {
         self.check_min_members()?;
-        if let Some(dir) = self.consent_dir.take() {
-            self.consent_file = ConsentFile::open(dir, self.min_members > 1).await?;
-        }
+        self.open_files().await?;
         let rng = fastrand::Rng::with_seed(self.seed.unwrap_or_else(random_seed));
         #[cfg(feature = "tls")]
         {
@@ -506,6 +510,7 @@ impl NodeBuilder {
             listener,
             member_tasks,
             stop_on_drop: supervisor_stops,
+            snapshots: self.snapshots.clone(),
             has_discovery: settings.discovery.is_some(),
         };
         let ((draining, draining_rx), (running_tx, running)) = (watch::channel(false), watch::channel(()));
@@ -524,6 +529,7 @@ impl NodeBuilder {
             join_timeout: settings.join_timeout,
             listen_address: None,
             gossip_address,
+            snapshots: self.snapshots,
             _tasks: Arc::new(tasks),
         })
     }

@@ -18,7 +18,10 @@ use super::{
     Node,
     discovery::{MemberSource, Registration},
 };
-use crate::lifecycle::{Drain, leave, warn_of_dead_letters};
+use crate::{
+    lifecycle::{Drain, leave, warn_of_dead_letters},
+    snapshot::Snapshots,
+};
 
 /// How long a failed start or a dropped node may take to leave the cluster, and then to close its socket. Both take
 /// milliseconds.
@@ -32,6 +35,8 @@ impl Node {
     /// answers the pending requests of its peers, flushes the writes that are left, and leaves. Its ports are then free.
     /// If the others would be fewer than [`min_members`](super::NodeBuilder::min_members), it first waits for another
     /// member. Anything that it leaves behind is logged as an error.
+    ///
+    /// A single node saves its groups with [`warm_restart`](crate::GroupBuilder::warm_restart).
     ///
     /// Every call waits for the same shutdown, which continues if the caller stops waiting. Close the node's journal
     /// afterwards, if it has one.
@@ -99,6 +104,7 @@ pub(super) struct Supervisor {
     /// The tasks that keep the node in the cluster. They end after it has left.
     pub(super) member_tasks: JoinSet<()>,
     pub(super) stop_on_drop: Option<StopOnDrop>,
+    pub(super) snapshots: Arc<Snapshots>,
     /// Whether the node was given a way to find members. If not, its groups stay usable after the shutdown.
     pub(super) has_discovery: bool,
 }
@@ -114,13 +120,14 @@ impl Supervisor {
         // The write state of groups that are not open yet must last until it has moved on with its slots (C2).
         let late_groups = core.expect_groups();
         self.startup_tasks.shutdown().await;
+        let end = Instant::now() + self.drain_timeout;
         let drain = Drain {
             node: &core,
             membership: &*source.membership,
             records: journal.as_deref(),
-            timeout: self.drain_timeout,
+            timeout: self.snapshots.time_before_saving(self.drain_timeout),
             may_keep_slots: source.registration != Registration::Own,
-            keeps_groups_usable: stop_on_drop.is_none(),
+            keeps_groups_usable: stop_on_drop.is_none() && !self.snapshots.keeps_groups(),
             closes_journal: false,
         };
         if !source.membership.is_fixed() && !drain.may_keep_slots {
@@ -139,6 +146,8 @@ impl Supervisor {
         if let Some(journal) = &journal {
             warn_of_dead_letters(core.groups().iter().map(|group| journal.stats(group.name()).dead_letters).sum());
         }
+        // The program may keep its journal open, so the clock in that has no limit.
+        self.snapshots.save(&core, end, u64::MAX).await;
         drop(stop_on_drop);
         self.member_tasks.shutdown().await;
         let closed = source.closed.clone();

@@ -17,6 +17,7 @@ mod processes;
 mod releases;
 mod stopping;
 mod typed;
+mod warm_restart;
 mod web;
 
 use std::{

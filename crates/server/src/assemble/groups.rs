@@ -9,6 +9,7 @@ use larder::{
         Loader, Node,
         internal::{OriginWrites, open_group, update_group_settings},
     },
+    internal::Snapshots,
     origin::{behind::Behind, journal::Journal},
 };
 use parking_lot::Mutex;
@@ -18,6 +19,7 @@ use super::{
     Origin,
     origins::{check_statements, create_origin},
     replaceable::ReplaceableOrigin,
+    warm_restart::origin_identity,
 };
 use crate::{
     commands::Failure,
@@ -29,6 +31,8 @@ pub(crate) struct HostedOrigin {
     origin: ReplaceableOrigin,
     secrets: SecretWatch,
     feed_task: JoinSet<()>,
+    /// Tells a warm restart whether the origin has changed.
+    identity: Option<Arc<[u8]>>,
 }
 
 impl HostedOrigin {
@@ -48,7 +52,12 @@ impl HostedOrigin {
         if group.write != WriteMode::None && origin.store.is_none() {
             return Err(Failure::failed(format!("groups.{name}.write: the origin does not support writes")));
         }
-        Ok(Self { origin: ReplaceableOrigin::new(origin), secrets, feed_task: JoinSet::new() })
+        Ok(Self {
+            origin: ReplaceableOrigin::new(origin),
+            secrets,
+            feed_task: JoinSet::new(),
+            identity: origin_identity(group),
+        })
     }
 }
 
@@ -60,6 +69,7 @@ pub(crate) struct GroupHost {
     masks_keys: bool,
     origins: Mutex<BTreeMap<String, HostedOrigin>>,
     flushing: Mutex<Flushing>,
+    pub(super) snapshots: Arc<Snapshots>,
 }
 
 #[derive(Default)]
@@ -74,7 +84,13 @@ struct Flushing {
 }
 
 impl GroupHost {
-    pub(super) fn new(node: Node, config: &Settings, journal: Option<Journal>, behind: Option<Behind>) -> Self {
+    pub(super) fn new(
+        node: Node,
+        config: &Settings,
+        journal: Option<Journal>,
+        behind: Option<Behind>,
+        snapshots: Arc<Snapshots>,
+    ) -> Self {
         let has_fixed_members = matches!(config.cluster.discovery, Discovery::None | Discovery::Static);
         Self {
             node,
@@ -83,6 +99,7 @@ impl GroupHost {
             masks_keys: config.console.mask_keys,
             origins: Mutex::default(),
             flushing: Mutex::new(Flushing { behind, ..Flushing::default() }),
+            snapshots,
         }
     }
 
@@ -121,13 +138,17 @@ impl GroupHost {
         if let Some(changes) = changes {
             hosted.feed_task.spawn(async move { match group.follow_feed(changes).await {} }.boxed());
         }
+        self.snapshots.keep(name, hosted.identity.clone().filter(|_| config.warm_restart));
         self.origins.lock().insert(name.to_owned(), hosted);
         Ok(())
     }
 
     /// Replaces all settings of the open group `name`.
     pub(crate) fn update(&self, name: &str, config: &GroupSection) -> Result<(), Error> {
-        update_group_settings(&self.node.group(name)?, |settings| *settings = config.core_settings(self.masks_keys))
+        update_group_settings(&self.node.group(name)?, |settings| *settings = config.core_settings(self.masks_keys))?;
+        let identity = self.origins.lock().get(name).and_then(|hosted| hosted.identity.clone());
+        self.snapshots.keep(name, identity.filter(|_| config.warm_restart));
+        Ok(())
     }
 
     fn start_flushing(&self) -> Result<(), Error> {

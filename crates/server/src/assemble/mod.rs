@@ -1,12 +1,13 @@
 //! Builds a daemon from a configuration. This is the only module that chooses the concrete components.
 
-use std::{io, net::SocketAddr, path::Path, pin::pin, sync::Arc, time::Duration};
+use std::{future::pending, io, net::SocketAddr, path::Path, pin::pin, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use larder::{
     Loader, Member, Membership, NodeBuilder, SystemClock,
     cluster::gossip::GossipKeys,
     core::Locks,
+    internal::Snapshots,
     lifecycle::{Join, announced_over_link},
     origin::{
         behind::Behind,
@@ -20,6 +21,7 @@ use tokio::{
     net::{TcpListener, UdpSocket},
     runtime::Handle,
     sync::watch,
+    task::spawn_blocking,
     time::timeout,
 };
 
@@ -40,6 +42,7 @@ mod redis;
 mod replaceable;
 mod run;
 mod waiting;
+mod warm_restart;
 
 pub(crate) use cluster::{ClusterClients, static_members};
 pub(crate) use groups::{GroupHost, HostedOrigin};
@@ -199,7 +202,11 @@ pub(crate) async fn build_daemon(
     builder =
         builder.cluster(config.cluster.name.as_str()).incarnation(incarnation).min_members(config.cluster.min_members);
     builder = builder.failover_wait(config.cluster.failover_wait);
-    if let Some(dir) = config.data_dir().or_else(|| config.node.data_dir.clone()) {
+    let data_dir = config.data_dir().or_else(|| config.node.data_dir.clone());
+    let is_alone = config.cluster.discovery == Discovery::None;
+    let snapshots = Snapshots::take(data_dir.clone(), is_alone, journal.as_ref().map(Journal::clock_floor));
+    let snapshots = Arc::new(snapshots.await.map_err(to_failure)?);
+    if let Some(dir) = data_dir {
         builder = builder.consent_dir(dir);
     }
     let uses_dns = config.cluster.discovery == Discovery::Dns;
@@ -239,12 +246,20 @@ pub(crate) async fn build_daemon(
         let redis = redis::server(node.core().clone(), &config.redis);
         let start_exporter = |client| Exporter::new(client, node.core(), config);
         let exporter = otlp.clone().map(start_exporter).transpose()?.map(Box::new);
-        let groups = Arc::new(GroupHost::new(node.core().clone(), config, journal.clone(), behind));
+        let groups = Arc::new(GroupHost::new(node.core().clone(), config, journal.clone(), behind, snapshots.clone()));
         for ((name, group), origin) in config.groups.iter().zip(origins) {
             groups.open(name, group, origin, &wrap_loader)?;
         }
+        // The probes are answered meanwhile, and no other request is.
+        let core = node.core().clone();
+        if let Err(error) = spawn_blocking(move || snapshots.restore_all(&core)).await {
+            tracing::error!(%error, "failed to load the saved entries");
+        }
         Ok((node, groups, redis, exporter, peers))
     };
+    // A node that has taken its snapshot must finish its start, so that it can save the entries again.
+    let restarts_warm = is_alone && config.groups.values().any(|group| group.warm_restart);
+    let stop = async { if restarts_warm { pending().await } else { stop.await } };
     let mut running = Box::new(config.clone());
     let joined = tokio::select! {
         joined = Box::pin(join.run(&*membership, start, stop)) => joined,

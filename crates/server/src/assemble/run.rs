@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
-use super::Daemon;
+use super::{Daemon, warm_restart::clock_limit_ms};
 use crate::http::{self, HttpLimits, Operations};
 
 impl Daemon {
@@ -74,11 +74,12 @@ impl Daemon {
             self.draining.send_replace(true);
             // Until now, a reload could add the first write-behind group.
             let behind = groups.final_flushers();
+            let end = Instant::now() + self.drain_timeout;
             let drain = Drain {
                 node: node.core(),
                 membership: &*membership,
                 records: behind.as_ref().map(|behind| behind as &dyn Records),
-                timeout: self.drain_timeout,
+                timeout: groups.snapshots.time_before_saving(self.drain_timeout),
                 may_keep_slots: self.may_keep_slots,
                 keeps_groups_usable: false,
                 closes_journal: true,
@@ -90,10 +91,10 @@ impl Daemon {
             let budget = drain.run(close_ports, || ()).await;
             // The admin listener closes last, so that operators can see the node draining.
             close_admin.send(budget.last_step_until(budget.close_journal));
-            (behind, budget)
+            (behind, budget, end)
         };
         // Boxed to keep the enclosing future small.
-        let ((http_cut_off, redis_cut_off), _, (behind, budget)) =
+        let ((http_cut_off, redis_cut_off), _, (behind, mut budget, end)) =
             tokio::join!(Box::pin(ports), admin, Box::pin(lifecycle));
 
         if let Some(behind) = behind {
@@ -109,7 +110,12 @@ impl Daemon {
                 );
             }
         }
+        let (snapshots, core) = (groups.snapshots.clone(), node.core().clone());
         drop((groups, node));
+        // The open journal keeps another process out of the data directory meanwhile.
+        snapshots.save(&core, end - budget.close_journal, clock_limit_ms(&core, journal.as_ref())).await;
+        drop(core);
+        budget.end = budget.end.max(end);
         if let Some(journal) = journal {
             warn_of_dead_letters(journal.stats().held.dead_letters);
             if timeout_at(budget.last_step_until(Duration::ZERO), journal.close()).await.is_err() {

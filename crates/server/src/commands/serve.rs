@@ -73,6 +73,10 @@ async fn serve(config: &Settings, args: ServeArgs) -> Result<(), Failure> {
         return Ok(());
     };
     print_addresses(&daemon);
+    if config.groups.values().any(|group| group.warm_restart) {
+        // The process ends with the node, and freeing millions of entries one by one would delay its next start.
+        std::mem::forget(daemon.node().core().clone());
+    }
     let (notifier, (api, stopping)) = (Arc::new(ServiceNotifier::default()), daemon.readiness());
     tokio::spawn(reload_on_hangup(hangup, daemon.reload(), notifier.clone()));
     let stop_time = config.node.shutdown_delay + config.node.drain_timeout;

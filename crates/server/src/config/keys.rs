@@ -107,7 +107,7 @@ section! {
         transport: Transport = Choice(&[Keyword("grpc", Transport::Grpc), Keyword("http", Transport::Http)]), Default("grpc");
         /// The directory for durable state: unflushed writes, the node's clock reservation and, with gossip, the other
         /// members' addresses. Each node needs its own directory on its own disk. Used if a group writes to its origin,
-        /// the nodes manage locks, or discovery is gossip.
+        /// the nodes manage locks, discovery is gossip, or a group has `warm_restart`.
         data_dir: Option<PathBuf> = FilePath { expected: "the path of a directory" }, Optional("`larder-data` if a group uses write-behind; otherwise nothing is stored, so versions and fencing tokens go backwards if the wall clock is set back while the node is down");
         /// This node's share of the keys, relative to the other nodes' weights. Static members all have weight 1.
         weight: u32 = IntegerRange { min: 1_u32, max: 1000 }, Default("1");
@@ -271,7 +271,11 @@ section! {
 section! {
     /// A group of keys with its own origin and limits. Its name has up to 64 lower-case letters, digits, `_` and `-`,
     /// and starts with a letter or digit.
-    pub(crate) struct GroupSection extends GroupConfig {} and {
+    pub(crate) struct GroupSection extends GroupConfig {
+        /// Whether a single node [keeps the group's entries](../operating/warm-restarts.md) through a clean stop. It
+        /// needs `node.data_dir`, and has no effect in a cluster.
+        warm_restart: bool = Boolean, Default("false"), live;
+    } and {
         pub(crate) origin_options: Option<OriginOptions>,
         /// Whether `negative_ttl` is written out, which makes even its default a limit.
         pub(crate) is_negative_ttl_set: bool,

@@ -82,6 +82,14 @@ pub(crate) enum OriginOptions {
     Redis(RedisOptions),
 }
 
+impl OriginConfig {
+    /// Returns whether the origin reports its changes.
+    pub(crate) fn has_change_feed(&self) -> bool {
+        matches!(self, Self::Postgres(origin) if origin.listen.is_some())
+            || matches!(self, Self::Redis(origin) if origin.listen)
+    }
+}
+
 impl OriginOptions {
     /// Reads them from `entry`, the table of `origin`, and checks them together with its other keys.
     fn read(origin: &OriginConfig, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self> {

@@ -192,6 +192,18 @@ impl Settings {
                 )
             }));
         }
+        for (name, group) in self.groups.iter().filter(|(_, group)| group.warm_restart) {
+            let reason = match self.cluster.discovery {
+                Discovery::None if !group.origin.has_change_feed() => continue,
+                Discovery::None => "with a change feed, because the changes during a stop would be missed",
+                Discovery::Static => {
+                    "in a cluster: a static list has no handoff, so set copies = 2 to keep values without an origin \
+                     through a restart"
+                }
+                _ => "in a cluster, where the handoff covers a restart, and copies = 2 also a crash",
+            };
+            warnings.push(format!("groups.{name}.warm_restart has no effect {reason}"));
+        }
         // With any other discovery, only the running node knows the cluster's size.
         let (min_members, listed) = (self.cluster.min_members, self.cluster.members.len());
         if self.cluster.discovery == Discovery::Static && (2..=listed / 2).contains(&min_members) {

@@ -56,6 +56,7 @@ pub(super) fn check(config: &Settings, document: &Document, parse_errors: &Valid
     rules.check_consistency();
     rules.check_write_modes();
     rules.check_statements();
+    rules.check_warm_restarts();
     rules.violations
 }
 
@@ -153,6 +154,17 @@ impl RuleChecker<'_> {
                 key,
                 "\"behind\" needs node.transport = \"grpc\", which nodes use to replicate unflushed writes",
             );
+        }
+    }
+
+    fn check_warm_restarts(&mut self) {
+        let Settings { node, cluster, groups, .. } = self.config;
+        let lacks_dir = cluster.discovery == Discovery::None && node.data_dir.is_none();
+        if lacks_dir && self.all_parsed(&["cluster.discovery", "node.data_dir"]) {
+            for (name, _) in groups.iter().filter(|(_, group)| group.warm_restart) {
+                let message = "the entries need a directory to be saved in: set node.data_dir too";
+                self.report(&format!("groups.{name}.warm_restart"), message);
+            }
         }
     }
 

@@ -9,3 +9,4 @@ mod probes;
 mod quorum;
 pub(super) mod reload;
 pub(super) mod secrets;
+mod warm_restart;

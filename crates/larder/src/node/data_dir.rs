@@ -1,0 +1,30 @@
+//! [`NodeBuilder::data_dir`], where a single node keeps its entries through a restart.
+
+use std::{path::PathBuf, sync::Arc};
+
+use larder_core::Error;
+
+use super::{NodeBuilder, consent_file::ConsentFile};
+use crate::snapshot::Snapshots;
+
+impl NodeBuilder {
+    /// Sets a directory, of this node alone, for the groups with [`warm_restart`](crate::GroupBuilder::warm_restart).
+    /// The node creates the directory if necessary.
+    ///
+    /// Give every run the same directory, also one without such groups, and never restore it from a backup. The node
+    /// can't otherwise tell that its saved entries are outdated.
+    pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.data_dir = Some(dir.into());
+        self
+    }
+
+    /// Reads what the last run has left. The snapshot comes first, because its marker may stand in for the consent log.
+    pub(super) async fn open_files(&mut self) -> Result<(), Error> {
+        let is_alone = self.settings.discovery.is_none();
+        self.snapshots = Arc::new(Snapshots::take(self.data_dir.take(), is_alone, None).await?);
+        if let Some(dir) = self.consent_dir.take() {
+            self.consent_file = ConsentFile::open(dir, self.min_members > 1).await?;
+        }
+        Ok(())
+    }
+}

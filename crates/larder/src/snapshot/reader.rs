@@ -1,0 +1,95 @@
+//! [`SnapshotReader`] finds the blocks of each group in a snapshot, and loads them into the group.
+
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io,
+    num::NonZero,
+    os::unix::fs::FileExt,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    thread,
+};
+
+use bytes::Bytes;
+use larder_core::{Group, internal::ThawingGroup};
+
+use super::format::{BLOCK_HEAD_LEN, END_MARK, HEADER_LEN, SnapshotHeader, peek_block};
+
+/// The most threads that load one group. Inserts wait for memory, and more threads would wait for each other's locks.
+const LOAD_THREADS_MAX: usize = 4;
+
+/// The saved entries of one group.
+pub(super) struct SnapshotReader {
+    /// Shared by all groups. The file is unlinked, so its space is free once the last of them is dropped.
+    file: Arc<File>,
+    header: SnapshotHeader,
+    /// The offset and the length of each block.
+    blocks: Vec<(u64, usize)>,
+}
+
+impl SnapshotReader {
+    /// Returns a reader for each group in the file, if `check` accepts its header.
+    pub(super) fn open_all(
+        path: &Path,
+        check: impl FnOnce(&SnapshotHeader) -> Result<(), &'static str>,
+    ) -> io::Result<BTreeMap<String, Self>> {
+        let (file, mut head) = (Arc::new(File::open(path)?), [0; HEADER_LEN]);
+        file.read_exact_at(&mut head, 0)?;
+        let header = SnapshotHeader::decode(&head).map_err(io::Error::other)?;
+        check(&header).map_err(io::Error::other)?;
+        let (mut groups, mut offset, end) = (BTreeMap::new(), HEADER_LEN as u64, file.metadata()?.len());
+        loop {
+            let mut head = vec![0; end.saturating_sub(offset).min(BLOCK_HEAD_LEN as u64) as usize];
+            file.read_exact_at(&mut head, offset)?;
+            let Some((len, group)) = peek_block(&head).filter(|(len, _)| offset + *len as u64 <= end) else {
+                if head != END_MARK {
+                    tracing::warn!(path = %path.display(), "the snapshot is incomplete: the rest of its entries are lost");
+                }
+                return Ok(groups);
+            };
+            let new = || Self { file: file.clone(), header, blocks: Vec::new() };
+            groups.entry(group.to_owned()).or_insert_with(new).blocks.push((offset, len));
+            offset += len as u64;
+        }
+    }
+
+    /// Loads the entries into `group`, unless they came from another origin. A snapshot holds no removals, so a
+    /// damaged block costs only its own entries.
+    pub(super) fn load(&self, group: &Group, origin: &[u8]) -> Result<(), &'static str> {
+        let thawing = ThawingGroup::new(group, self.header.saved_at_ms)?;
+        let (next, damaged, has_other_origin) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicBool::new(false));
+        let load_blocks = || {
+            while !has_other_origin.load(Relaxed)
+                && let Some(&(offset, len)) = self.blocks.get(next.fetch_add(1, Relaxed))
+            {
+                let mut block = vec![0; len];
+                let block = self.file.read_exact_at(&mut block, offset).ok().map(|()| Bytes::from(block));
+                match block.as_ref().and_then(|block| self.header.open_block(block)) {
+                    Some((saved_origin, entries)) if saved_origin == origin => thawing.restore(entries),
+                    Some(_) => has_other_origin.store(true, Relaxed),
+                    None => _ = damaged.fetch_add(1, Relaxed),
+                }
+            }
+        };
+        let threads = thread::available_parallelism().map_or(1, NonZero::get).min(LOAD_THREADS_MAX);
+        thread::scope(|scope| {
+            for _ in 1..threads.min(self.blocks.len()) {
+                if let Err(error) = thread::Builder::new().spawn_scoped(scope, load_blocks) {
+                    tracing::debug!(%error, "loading the snapshot with fewer threads");
+                }
+            }
+            load_blocks();
+        });
+        if let blocks @ 1.. = damaged.into_inner() {
+            tracing::warn!(group = %group.name(), blocks, "parts of the snapshot are damaged: their entries are lost");
+        }
+        if !thawing.is_downtime_known() {
+            tracing::warn!(group = %group.name(), "the clock went back, so saved values with a ttl are dropped");
+        }
+        if has_other_origin.into_inner() { Err("the group's origin has changed") } else { Ok(()) }
+    }
+}

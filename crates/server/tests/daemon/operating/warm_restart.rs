@@ -1,0 +1,79 @@
+//! Tests of what the daemon adds to a warm restart. The library's tests cover the file and the entries.
+
+use std::{fs, path::Path, time::Duration};
+
+use larder::{SystemClock, origin::journal::RESERVATION_LEAD_MAX};
+use larder_core::{Clock, version::HybridTime};
+use larder_testkit::{
+    daemon::{Daemon, config_with_data, run_larder, write_config},
+    http::client::{get_key, put_key},
+};
+
+use super::data_dir::open_journal;
+
+const STOP_TIME: Duration = Duration::from_secs(30);
+
+fn sessions(dir: &Path, is_warm: bool) -> String {
+    config_with_data(dir, &format!("[groups.g]\nwarm_restart = {is_warm}\n"))
+}
+
+async fn put_and_stop(daemon: Daemon) {
+    assert_eq!(daemon.send(put_key("k", "v")).await.status, 204);
+    daemon.stop_within(STOP_TIME).await;
+    assert!(!daemon.stderr().contains("ERROR"), "{}", daemon.stderr());
+}
+
+#[tokio::test]
+async fn entries_outlast_clean_stops_but_no_crash() {
+    let dir = tempfile::tempdir().unwrap();
+    let (config, daemon) = (sessions(dir.path(), true), Daemon::start(&sessions(dir.path(), false)).await);
+    daemon.rewrite_config(&config);
+    assert_eq!(daemon.post_admin("/v1/reload").await.status, 200);
+    put_and_stop(daemon).await;
+    Daemon::start(&config).await.stop_within(STOP_TIME).await;
+    let daemon = Daemon::start(&config).await;
+    assert_eq!(daemon.send(get_key("k")).await.text(), "v");
+    assert_eq!(daemon.kill_and_restart(&config).await.send(get_key("k")).await.status, 404);
+}
+
+#[tokio::test]
+async fn run_of_a_build_that_only_touches_the_journal_voids_the_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = sessions(dir.path(), true);
+    put_and_stop(Daemon::start(&config).await).await;
+    // Such a build reserves time, beyond any earlier reservation.
+    let journal = open_journal(dir.path()).await;
+    let until_ms = journal.clock_floor().wall_ms().max(SystemClock.wall_ms() + RESERVATION_LEAD_MAX.as_millis() as u64);
+    journal.reserve_clock(HybridTime::from_bits((until_ms + 1) << 16)).await.unwrap();
+    journal.close().await;
+    assert_eq!(Daemon::start(&config).await.send(get_key("k")).await.status, 404);
+}
+
+#[tokio::test]
+async fn entries_are_restored_only_for_the_same_origin() {
+    let dir = tempfile::tempdir().unwrap();
+    for (origin, stored, expected) in [("a", "1", "1"), ("a", "2", "1"), ("b", "3", "3")] {
+        let path = dir.path().join(origin);
+        fs::create_dir_all(&path).unwrap();
+        fs::write(path.join("k"), stored).unwrap();
+        let config = format!("{}origin = {{ kind = 'directory', path = {path:?} }}\n", sessions(dir.path(), true));
+        let daemon = Daemon::start(&config).await;
+        assert_eq!(daemon.send(get_key("k")).await.text(), expected);
+        daemon.stop_within(STOP_TIME).await;
+    }
+}
+
+#[tokio::test]
+async fn check_explains_where_the_setting_does_nothing() {
+    let feed = "origin = { kind = 'redis', url = 'redis://127.0.0.1:1', listen = true }";
+    for (top, group, is_valid, expected) in [
+        ("", "", false, "set node.data_dir"),
+        ("cluster.discovery = 'gossip'", "", true, "the handoff covers a restart, and copies"),
+        ("node.data_dir = 'data'", feed, true, "no effect with a change feed"),
+    ] {
+        let (_dir, path) = write_config(&format!("{top}\n[groups.g]\nwarm_restart = true\n{group}"));
+        let output = run_larder(&["check", "--config", &path]).await;
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.success() == is_valid && stderr.contains(expected), "{stderr}");
+    }
+}
