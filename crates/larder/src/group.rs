@@ -357,7 +357,8 @@ impl<'a> GroupBuilder<'a> {
     /// [`open`](Self::open) then blocks while it reads the saved entries. After the shutdown, all groups of the node fail
     /// with [`ErrorKind::Draining`], because the saved entries would miss their writes.
     ///
-    /// The node can't see that a loader's code has changed. [Invalidate](Group::invalidate_all) the group if it has.
+    /// The node compares only a loader's [address](Loader::address). [Invalidate](Group::invalidate_all) the group if its
+    /// code or its other settings have changed.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -1,6 +1,6 @@
 //! The bytes of a snapshot, as `docs/internals/snapshot.md` describes them. Every later release must read version 1.
 
-use std::time::Duration;
+use std::{fs::File, io::Read, path::Path, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
 use larder_core::{
@@ -87,6 +87,12 @@ impl SnapshotHeader {
         let origin = take_bytes(&mut rest)?;
         Some((origin, std::iter::from_fn(move || take_entry(&mut rest, block))))
     }
+}
+
+/// Returns whether the file starts like a snapshot of any version.
+pub(super) fn has_magic(path: &Path) -> bool {
+    let mut start = [0; MAGIC.len()];
+    File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == MAGIC
 }
 
 /// Returns the length and the group of the block that starts with `head`.

@@ -60,7 +60,7 @@ impl Snapshots {
     ///
     /// # Errors
     ///
-    /// Fails if the marker can't be removed, because the snapshot could then undo the writes of this run.
+    /// Fails if a snapshot's marker can't be removed, because it could then undo the writes of this run.
     pub async fn take(dir: Option<PathBuf>, is_alone: bool, clock_floor: Option<HybridTime>) -> Result<Self, Error> {
         let Some(dir) = dir else { return Ok(Self { is_alone, ..Self::default() }) };
         let (marker, kept_in) = (dir.join(MARKER_NAME), is_alone.then(|| dir.clone()));
@@ -137,11 +137,12 @@ impl Snapshots {
         let (path, saved_at_ms) = (dir.join(FILE_NAME), node.clock().wall_ms());
         let write = move || {
             let header = SnapshotHeader { run_id: self.mark_run(&dir)?, saved_at_ms, clock_limit_ms };
+            // A snapshot that another process has left meanwhile lacks this run's changes.
+            let path = dir.join(FILE_NAME);
+            remove_if_present(&path)?;
             if read_marker(&dir) != Some(header.run_id) {
                 return Err(io::Error::other("another process has used the data directory: give each node its own"));
             }
-            let path = dir.join(FILE_NAME);
-            remove_if_present(&path)?;
             write_snapshot(&path, header, &groups, until)?;
             File::open(dir.join(MARKER_NAME))?.sync_all()?;
             File::open(dir)?.sync_all()
@@ -191,8 +192,8 @@ fn take_files(dir: &Path, is_alone: bool, clock_floor: HybridTime) -> io::Result
         () => Ok(()),
     };
     let mut saved = BTreeMap::new();
-    // Opening a pipe or a device could block forever.
-    let has_snapshot = path.is_file();
+    // Opening a pipe or a device could block forever, and a user's own file may have the same name.
+    let has_snapshot = path.is_file() && (run_id.is_some() || format::has_magic(&path));
     if has_snapshot {
         match SnapshotReader::open_all(&path, check) {
             Ok(groups) => saved = groups,
@@ -203,10 +204,10 @@ fn take_files(dir: &Path, is_alone: bool, clock_floor: HybridTime) -> io::Result
         }
     }
     if run_id.is_some() {
-        fs::remove_file(dir.join(MARKER_NAME))?;
-    }
-    if has_snapshot || run_id.is_some() {
-        File::open(dir)?.sync_all()?;
+        match fs::remove_file(dir.join(MARKER_NAME)).and_then(|()| File::open(dir)?.sync_all()) {
+            Err(error) if !has_snapshot => tracing::warn!(dir = %dir.display(), %error, "can't remove a run's marker"),
+            removed => removed?,
+        }
     }
     Ok(saved)
 }

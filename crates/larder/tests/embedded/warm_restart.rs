@@ -233,6 +233,23 @@ async fn any_run_in_between_voids_the_snapshot() {
 }
 
 #[tokio::test]
+async fn snapshot_of_a_process_that_ran_alongside_is_not_used() {
+    let machine = Machine::new();
+    let (node, _group) = machine.start().await;
+    machine.save(3).await;
+    in_time(node.shutdown()).await;
+    assert_eq!(machine.restored_count().await, 0);
+}
+
+#[tokio::test]
+async fn users_file_with_the_snapshots_name_is_left_alone() {
+    let machine = Machine::new();
+    fs::write(machine.snapshot(), "notes on the last backup").unwrap();
+    in_time(machine.builder().start().await.unwrap().shutdown()).await;
+    assert!(machine.snapshot().exists());
+}
+
+#[tokio::test]
 async fn damaged_snapshot_loses_only_the_damaged_blocks() {
     /// Describes a damage, and how many of the 1,000 entries survive it.
     type Damage = (fn(&mut Vec<u8>), std::ops::Range<u64>);

@@ -177,12 +177,14 @@ impl GroupHost {
     /// Replaces the origins whose secrets have changed in their files, and returns their keys.
     pub(crate) fn refresh_secrets(&self, config: &mut Settings) -> Vec<String> {
         let mut origins = self.origins.lock();
-        let refreshed = origins.iter_mut().filter_map(|(name, HostedOrigin { origin, secrets, .. })| {
+        let refreshed = origins.iter_mut().filter_map(|(name, HostedOrigin { origin, secrets, identity, .. })| {
             let group = config.groups.get_mut(name)?;
             secrets.refresh(&mut group.frozen.origin, |new| {
-                create_origin(new, group.origin_options.as_ref())
-                    .map(|new| origin.replace(new))
-                    .map_err(|error| error.to_string())
+                origin.replace(create_origin(new, group.origin_options.as_ref()).map_err(|error| error.to_string())?);
+                // The group now holds values of two origins, which may differ.
+                *identity = None;
+                self.snapshots.keep(name, None);
+                Ok(())
             })
         });
         refreshed.collect()

@@ -98,6 +98,10 @@ impl<'a> ThawingGroup<'a> {
     /// Returns the reason if all of them may be stale.
     pub fn new(group: &'a Group, saved_at_ms: u64) -> Result<Self, &'static str> {
         let now = group.0.parts.cluster.identity().now();
+        if now.wall_ms < saved_at_ms && is_enabled(Rule::N3) {
+            // The keys that are not restored had versions too.
+            group.0.parts.cluster.identity().start_above(HybridTime::before(saved_at_ms + 1, Duration::ZERO));
+        }
         match now.wall_ms.checked_sub(saved_at_ms).map(Duration::from_millis) {
             None if group.has_origin() => Err("the clock went back"),
             Some(downtime) if group.has_origin() && downtime > DOWNTIME_MAX => {
