@@ -68,6 +68,13 @@ impl DepartureLog {
         if recent.len() < DEPARTURES_MAX { recent } else { Vec::new() }
     }
 
+    /// Returns when the last process was found gone, if that was less than `age` ago.
+    pub(crate) fn last_crash(&self, age: Duration, now: Moment) -> Option<Moment> {
+        let log = self.0.lock();
+        let mut recent = log.iter().rev().take_while(|it| now < it.at + age);
+        recent.find(|it| it.cause == DepartureCause::Gone).map(|it| it.at)
+    }
+
     /// Returns why the process `member` last left the view, or `None` if it has not, or did so long ago.
     pub(crate) fn cause(&self, member: &Member) -> Option<DepartureCause> {
         let log = self.0.lock();

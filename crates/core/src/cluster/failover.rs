@@ -73,7 +73,8 @@ impl Failover {
                 _ = timeout_at(deadline.checked_sub(RETRY_INTERVAL).unwrap_or(deadline), owner.confirm_failure()) => {}
             }
         }
-        let failed_at = owner.health.away_since().unwrap_or_else(Instant::now);
+        // An owner that answers probes but not requests is not about to be replaced.
+        let Some(failed_at) = owner.health.away_since() else { return false };
         self.pause(failed_at, Duration::MAX, deadline).await
     }
 

@@ -46,6 +46,7 @@ struct FlightEntry<F> {
     solo: bool,
     waiters: usize,
     deadline: Instant,
+    first_deadline: Instant,
     flight: F,
 }
 
@@ -141,7 +142,7 @@ impl<F: Clone, W> KeyState<F, W> {
         let is_recent = |entry: &&mut FlightEntry<F>| entry.open_until.is_none_or(|until| Instant::now() <= until);
         let entry = self.entries.iter_mut().filter(is_open).find(is_recent)?;
         entry.waiters += 1;
-        entry.deadline = entry.deadline.max(deadline);
+        (entry.deadline, entry.first_deadline) = (entry.deadline.max(deadline), entry.first_deadline.min(deadline));
         Some(entry.flight.clone())
     }
 
@@ -158,6 +159,7 @@ impl<F: Clone, W> KeyState<F, W> {
             solo: false,
             waiters: 1,
             deadline,
+            first_deadline: deadline,
             flight,
         });
     }
@@ -254,6 +256,11 @@ impl<F: Clone, W> KeyState<F, W> {
     /// Returns the latest deadline of any caller that joined the flight.
     pub(super) fn deadline(&self, id: FlightId) -> Option<Instant> {
         self.entries.iter().find(|entry| entry.id == id).map(|entry| entry.deadline)
+    }
+
+    /// Returns the earliest deadline of any caller that joined one of the key's flights.
+    pub(super) fn first_deadline(&self) -> Option<Instant> {
+        self.entries.iter().map(|entry| entry.first_deadline).min()
     }
 
     /// Encodes the state for the model checker, so that equivalent states compare equal.

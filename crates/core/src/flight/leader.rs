@@ -91,6 +91,11 @@ impl<T: Clone> Leader<T> {
         flight.state(&mut flight.lock_shard()).and_then(|state| state.deadline(flight.id))
     }
 
+    /// Returns the earliest deadline among the key's callers, including those queued behind this flight.
+    pub(crate) fn first_deadline(&self) -> Option<Instant> {
+        self.flight.state(&mut self.flight.lock_shard()).and_then(|state| state.first_deadline())
+    }
+
     /// Keeps the flight joinable and its result cacheable even if all waiters leave. Returns `false` if they already
     /// have.
     #[must_use]

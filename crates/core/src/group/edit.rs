@@ -5,7 +5,7 @@
 
 use std::{
     future::Future,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
@@ -97,7 +97,9 @@ impl EditPath {
             steps,
             deadline,
         };
-        let mut edit = async move { this.route_edit(&*editor, &call).await }.boxed();
+        let caller = Arc::new(());
+        let caller_link = Arc::downgrade(&caller);
+        let mut edit = async move { this.route_edit(&*editor, &call, &caller_link).await }.boxed();
         if let Some(span) = self.spans.start_edit(key) {
             edit = run_in(span, edit, |_, _| {});
         }
@@ -124,9 +126,15 @@ impl EditPath {
         self.edit_as_owner(&*editor, call, self.cache.slot_of(&call.key), EDIT_RESULTS_LEN_MAX).await
     }
 
-    async fn route_edit(&self, editor: &dyn Editor, call: &EditCall) -> Result<Bytes, Error> {
+    async fn route_edit(&self, editor: &dyn Editor, call: &EditCall, caller: &Weak<()>) -> Result<Bytes, Error> {
         let slot = self.cache.slot_of(&call.key);
-        let edit_at = |target| self.edit_at(target, editor, call, slot);
+        let edit_at = |target| async move {
+            // A caller that gave up during a failover may have repeated the edit.
+            if caller.strong_count() == 0 {
+                return Err(PeerError::Remote(timed_out_error()));
+            }
+            self.edit_at(target, editor, call, slot).await
+        };
         match self.writes.route_to_owner(&call.key, slot, call.deadline, edit_at).await? {
             Some(results) => Ok(results),
             None => Box::pin(self.edit_by_conditional_write(editor, call, slot)).await,

@@ -29,6 +29,10 @@ use crate::{
     types::HybridTime,
 };
 
+/// How long after its removal a dead owner's last write may reach the origin without being hidden by a load. A silent
+/// owner's writes have about as long, because it is removed that much later.
+const LATE_WRITE_TIME: Duration = Duration::from_secs(4);
+
 /// The outcome of a load, before it is cached and delivered to the waiters.
 pub(in crate::group) enum LoadOutcome {
     /// A final result, with nothing to cache.
@@ -227,6 +231,7 @@ impl LoadCompleter {
         }
         let (value, ttl) = config.apply_expiry(value, ttl);
         let expires_at = ttl.map_or(Moment::NEVER, |ttl| start.moment + ttl);
+        let start = if self.origin.is_writable() { self.limit_for_late_writes(slot, start) } else { start };
         let (tier, fresh_until, keep_until) = if role == LoadRole::Owner {
             (Tier::Main, expires_at.min(start.valid_until), expires_at + config.retention_past_ttl(value.as_ref()))
         } else {
@@ -264,6 +269,14 @@ impl LoadCompleter {
             source: role.source(),
             stored: stored && now < keep_until && outlasted_ttl.is_none(),
         })
+    }
+
+    /// Limits a load that may have overtaken a dead owner's last write to the origin (W7).
+    fn limit_for_late_writes(&self, slot: Slot, start: LoadStart) -> LoadStart {
+        let is_new_slot = || start.moment < self.admission.ownership.takeover_times(slot).0 + LATE_WRITE_TIME;
+        let crashed_at = self.cluster.departure_log.last_crash(LATE_WRITE_TIME, start.moment).filter(|_| is_new_slot());
+        let limit = crashed_at.map_or(Moment::NEVER, |at| at + LATE_WRITE_TIME);
+        LoadStart { valid_until: start.valid_until.min(limit), ..start }
     }
 
     /// Completes a flight in a group without an origin after the previous owner has departed or lacks the key.

@@ -166,7 +166,7 @@ impl ReadPath {
         let (failover, deadline) = (&self.cluster.failover, latest_deadline(leader));
         let has_stand_in = self.cache.has_origin() && !self.cache.is_strong();
         let has_waited = if has_stand_in {
-            failover.wait_for_verdict(owner, deadline).await
+            failover.wait_for_verdict(owner, leader.first_deadline().unwrap_or(deadline)).await
         } else {
             failover.wait_for_owner(owner, deadline).await
         };

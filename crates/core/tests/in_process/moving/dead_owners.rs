@@ -1,7 +1,7 @@
 //! Tests of the failover from an owner whose process has died (L3, W7, W8).
 
 use larder_core::{
-    ErrorKind,
+    ErrorKind, Key,
     claim::{ControlCall, ControlMessage},
     internal::{DepartureCause, FAILOVER_WAIT_DEFAULT, departure_cause, set_failover_wait},
 };
@@ -191,6 +191,55 @@ async fn get_waits_for_the_verdict_on_a_suspected_owner_if_it_has_the_time() {
     cluster.set_views(&[1, 3], &[1, 2, 3]);
     membership.0.send_replace(cluster.nodes[1].view().members().clone());
     get.await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn hurried_get_ends_the_wait_for_the_verdict_on_its_key() {
+    let (cluster, key) = start(true).await;
+    SuspectList::install(&cluster.nodes[2]).await;
+    kill_owner(&cluster);
+    let mut patient = Vec::new();
+    for _ in 0..2 {
+        run_ready_tasks().await;
+        patient.push(cluster.spawn_get(2, &key));
+    }
+    run_ready_tasks().await;
+    cluster.groups[2].get(&key, VERDICT_TIME).await.unwrap();
+    for get in patient {
+        get.await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn increment_whose_caller_gave_up_is_not_applied_after_the_failover() {
+    let (cluster, key) = start(false).await;
+    let key = Key::new(key).unwrap();
+    let increment = || cluster.groups[2].increment(&key, 1, None, TIMEOUT);
+    cluster.network.remove("n0");
+    tokio::time::timeout(Duration::from_secs(1), increment()).await.unwrap_err();
+    cluster.set_views(&[1, 2, 3], &[1, 2, 3]);
+    sleep(2 * LEASE).await;
+    assert_eq!(increment().await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn load_after_a_crash_does_not_hide_the_dead_owners_late_write() {
+    let table = FakeTable::new();
+    let mut cluster = Cluster::write_through(&FakeNetwork::with_claims(), 2, &GroupConfig::default(), &table);
+    let member = |(name, incarnation): (String, u32)| Member { incarnation, ..Member::new(name.clone(), name) };
+    let all: Vec<_> = names(2).into_iter().zip(1..).map(member).collect();
+    cluster.change_all_views(&Members::new(all.clone()).unwrap());
+    cluster.settle().await;
+    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 0).unwrap();
+    cluster.put(1, &key, "old").await.unwrap();
+    kill_owner(&cluster);
+    assert!(!cluster.nodes[1].probe_peers(Instant::now() + TIMEOUT).await);
+    cluster.change_views(&[1], &Members::new([all[1].clone()]).unwrap());
+    sleep(LEASE).await;
+    cluster.assert_read(1..2, &key, "old").await;
+    table.set(&key, "late");
+    sleep(Duration::from_secs(4)).await;
+    cluster.assert_read(1..2, &key, "late").await;
 }
 
 #[tokio::test(start_paused = true)]
