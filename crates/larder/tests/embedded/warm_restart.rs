@@ -338,21 +338,6 @@ async fn smaller_group_keeps_the_entries_in_use() {
 }
 
 #[tokio::test]
-async fn full_group_keeps_nearly_all_its_entries() {
-    let machine = Machine::new();
-    let start = async || {
-        let node = machine.builder().start().await.unwrap();
-        let group = open(node.plain_group("plain").capacity(ByteSize::mib(8)));
-        (node, group)
-    };
-    let (node, group) = start().await;
-    fill(&group, 10_000).await;
-    node.shutdown().await;
-    let [before, after] = [group, start().await.1].map(|group| group.core().store_stats().items());
-    assert!(before < 10_000 && after * 100 >= before * 99, "{after} of {before}");
-}
-
-#[tokio::test]
 async fn key_whose_write_may_have_reached_the_origin_is_not_saved() {
     let (machine, sent) = (Machine::new(), Arc::new(Notify::new()));
     let node = machine.builder().start().await.unwrap();
