@@ -5,7 +5,9 @@
 //! write an upper bound on lock expiry to a file before each grant. A graceful stop lowers it to the expiry of the locks
 //! that are still held. The next run grants locks once that time has passed, or immediately if the file is missing.
 //!
-//! The file contains only a timestamp. The locks themselves do not survive a restart.
+//! The file contains that timestamp and the longest ttl in use, both in milliseconds and separated by a space. After a
+//! crash, the next run waits no longer than that ttl. Older builds wrote only the timestamp. The locks themselves do not
+//! survive a restart.
 
 use std::{
     ffi::OsString,
@@ -32,16 +34,34 @@ const COVERAGE_MIN: Duration = Duration::from_secs(LOCK_WAIT_MAX.as_secs() + LOC
 /// Extra time added to the recorded expiry, so that the file is synced at most once per this interval.
 const COVERAGE_MARGIN: Duration = Duration::from_secs(60);
 
-/// How much of the file is read. It holds one number of at most 20 digits.
+/// How much of the file is read. It holds two numbers of at most 20 digits.
 const FILE_BYTES_MAX: u64 = 64;
 
 /// A file that records the time by which all locks granted by a node will have expired.
 pub struct LockExpiryFile {
     path: PathBuf,
-    /// The recorded expiry in wall-clock milliseconds, or 0 if there is no file.
-    until_ms: Mutex<u64>,
+    recorded: Mutex<RecordedExpiry>,
     /// When all locks granted by earlier runs will have expired.
     earlier_locks_expire_at: Moment,
+}
+
+#[derive(Clone, Copy, Default)]
+struct RecordedExpiry {
+    /// In wall-clock milliseconds, or 0 if there is no file.
+    until_ms: u64,
+    /// The longest ttl of this run's locks that the file covers.
+    ttl: Duration,
+}
+
+impl RecordedExpiry {
+    fn parse(text: &str) -> Option<Self> {
+        // Without its line end, the ttl may have lost digits.
+        let (until_ms, ttl) = match text.strip_suffix('\n').and_then(|line| line.split_once(' ')) {
+            Some((until_ms, ttl_ms)) => (until_ms, Duration::from_millis(ttl_ms.parse().ok()?)),
+            None => (text.trim(), LOCK_TTL_MAX),
+        };
+        Some(Self { until_ms: until_ms.parse().ok()?, ttl: ttl.min(LOCK_TTL_MAX) })
+    }
 }
 
 impl LockExpiryFile {
@@ -62,21 +82,25 @@ impl LockExpiryFile {
     /// ```
     pub fn open(dir: &Path, node: &str) -> io::Result<Self> {
         let path = dir.join(format!("locks-{node}"));
-        let until_ms: u64 = match File::open(&path).and_then(|file| io::read_to_string(file.take(FILE_BYTES_MAX))) {
-            // If the file is corrupt, assume that locks are still held.
-            Ok(text) => text.trim().parse().unwrap_or(u64::MAX),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
-            Err(error) => return Err(error),
-        };
+        let RecordedExpiry { until_ms, ttl } =
+            match File::open(&path).and_then(|file| io::read_to_string(file.take(FILE_BYTES_MAX))) {
+                // If the file is corrupt, assume that locks are still held.
+                Ok(text) => {
+                    RecordedExpiry::parse(&text).unwrap_or(RecordedExpiry { until_ms: u64::MAX, ttl: LOCK_TTL_MAX })
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => RecordedExpiry::default(),
+                Err(error) => return Err(error),
+            };
         // Earlier runs have ended, so none of their locks lasts longer than one TTL from now.
-        let remaining = Duration::from_millis(until_ms.saturating_sub(SystemClock.wall_ms())).min(LOCK_TTL_MAX);
-        Ok(Self { path, until_ms: Mutex::new(until_ms), earlier_locks_expire_at: SystemClock.now() + remaining })
+        let remaining = Duration::from_millis(until_ms.saturating_sub(SystemClock.wall_ms())).min(ttl);
+        let recorded = Mutex::new(RecordedExpiry { until_ms, ttl: Duration::ZERO });
+        Ok(Self { path, recorded, earlier_locks_expire_at: SystemClock.now() + remaining })
     }
 
     /// Returns whether all locks from earlier runs have expired. Call this at startup.
     #[must_use]
     pub fn is_over(&self) -> bool {
-        self.until_ms.try_lock().is_ok_and(|until_ms| *until_ms <= SystemClock.wall_ms())
+        self.recorded.try_lock().is_ok_and(|recorded| recorded.until_ms <= SystemClock.wall_ms())
     }
 
     /// Removes the file so that the next start need not wait. Call this only when no lock granted by this run is held
@@ -104,40 +128,44 @@ impl LockExpiryFile {
         }
         // Both terms are rounded down.
         let until_ms = SystemClock.wall_ms() + millis(left) + 2;
-        if let Err(error) = self.record(&mut *self.until_ms.lock().await, until_ms).await {
+        if let Err(error) = self.record(&mut *self.recorded.lock().await, RecordedExpiry { until_ms, ttl: left }).await
+        {
             tracing::warn!(%error, "the next start may delay locks for a minute");
         }
     }
 
-    /// Extends the recorded expiry, if needed, to cover any lock requested now.
-    async fn extend_if_needed(&self) -> Result<(), Error> {
+    /// Extends the recorded expiry, if needed, to cover any lock requested now with this `ttl` or an earlier one.
+    async fn extend_if_needed(&self, ttl: Duration) -> Result<(), Error> {
         // Hold the mutex during the write, because concurrent requests must wait for it too.
-        let mut until_ms = self.until_ms.lock().await;
+        let mut recorded = self.recorded.lock().await;
         let now = SystemClock.wall_ms();
-        let ahead = until_ms.saturating_sub(now);
-        if (millis(COVERAGE_MIN)..=millis(COVERAGE_MIN + COVERAGE_MARGIN)).contains(&ahead) {
+        let ahead = recorded.until_ms.saturating_sub(now);
+        if ttl <= recorded.ttl && (millis(COVERAGE_MIN)..=millis(COVERAGE_MIN + COVERAGE_MARGIN)).contains(&ahead) {
             return Ok(());
         }
-        self.record(&mut until_ms, now + millis(COVERAGE_MIN + COVERAGE_MARGIN)).await
+        // In whole seconds, so that slowly growing ttls don't cost a sync each.
+        let ttl = recorded.ttl.max(Duration::from_secs(millis(ttl).div_ceil(1_000)));
+        self.record(&mut recorded, RecordedExpiry { until_ms: now + millis(COVERAGE_MIN + COVERAGE_MARGIN), ttl }).await
     }
 
-    async fn record(&self, until_ms: &mut u64, new: u64) -> Result<(), Error> {
+    async fn record(&self, recorded: &mut RecordedExpiry, new: RecordedExpiry) -> Result<(), Error> {
         let path = self.path.clone();
+        let text = format!("{} {}\n", new.until_ms, millis(new.ttl.max(self.earlier_locks_left())) + 1);
         let written =
-            spawn_blocking(move || write(&path, new)).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+            spawn_blocking(move || write(&path, &text)).await.unwrap_or_else(|error| Err(io::Error::other(error)));
         written.map_err(|error| {
             let path = self.path.display();
             let message =
                 format!("can't record lock expiry in {path}: {error}; set node.data_dir to a writable directory");
             Error::new(ErrorKind::NoAuthority, message)
         })?;
-        *until_ms = new;
+        *recorded = new;
         Ok(())
     }
 }
 
 /// Replaces the file atomically and durably.
-fn write(path: &Path, until_ms: u64) -> io::Result<()> {
+fn write(path: &Path, text: &str) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(dir)?;
     // Use a prefix: with a suffix, the temporary name could be that of another node's file.
@@ -145,7 +173,7 @@ fn write(path: &Path, until_ms: u64) -> io::Result<()> {
     new_name.push(path.file_name().ok_or(io::ErrorKind::InvalidInput)?);
     let new = dir.join(new_name);
     let mut file = File::create(&new)?;
-    file.write_all(format!("{until_ms}\n").as_bytes())?;
+    file.write_all(text.as_bytes())?;
     file.sync_all()?;
     fs::rename(&new, path)?;
     File::open(dir)?.sync_all()
@@ -171,14 +199,14 @@ impl<S: LockService> ExpiryRecordingLocks<S> {
 impl<S: LockService> LockService for ExpiryRecordingLocks<S> {
     fn acquire(&self, request: LockRequest) -> BoxFuture<'_, Result<Acquired, Error>> {
         Box::pin(async {
-            self.expiry_file.extend_if_needed().await?;
+            self.expiry_file.extend_if_needed(request.ttl()).await?;
             self.service.acquire(request).await
         })
     }
 
     fn renew<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<Option<Hold>, Error>> {
         Box::pin(async {
-            self.expiry_file.extend_if_needed().await?;
+            self.expiry_file.extend_if_needed(Duration::ZERO).await?;
             self.service.renew(name, token).await
         })
     }
@@ -224,7 +252,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let start = || LockExpiryFile::open(dir.path(), "a").unwrap();
         // The first run grants a lock and crashes. The second grants none and stops cleanly.
-        start().extend_if_needed().await.unwrap();
+        start().extend_if_needed(LOCK_TTL_MAX).await.unwrap();
         start().remove();
         assert!(!start().is_over(), "the third run must wait for the first run's lock");
 
@@ -240,14 +268,36 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let start = || LockExpiryFile::open(dir.path(), "a").unwrap();
         let (first, held_for) = (start(), LOCK_TTL_MAX / 2);
-        first.extend_if_needed().await.unwrap();
+        first.extend_if_needed(LOCK_TTL_MAX).await.unwrap();
         let expiry_ms = SystemClock.wall_ms() + millis(held_for);
         first.shorten(held_for).await;
         // The second run holds no lock, but stops before the first run's lock has expired.
         start().shorten(Duration::ZERO).await;
         let third = start();
-        assert!(*third.until_ms.lock().await >= expiry_ms);
+        assert!(third.recorded.lock().await.until_ms >= expiry_ms);
         assert!(third.earlier_locks_left() < held_for + Duration::from_secs(10));
+    }
+
+    #[tokio::test]
+    async fn wait_after_a_crash_is_the_longest_ttl_of_any_run_that_may_have_locks() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = || LockExpiryFile::open(dir.path(), "a").unwrap();
+        let assert_wait = |seconds: u64| {
+            let left = start().earlier_locks_left().as_secs();
+            assert!((seconds - 10..=seconds).contains(&left), "{left} s instead of {seconds} s");
+        };
+        let first = start();
+        for seconds in [2, 30, 5] {
+            first.extend_if_needed(Duration::from_secs(seconds)).await.unwrap();
+        }
+        assert_wait(30);
+        start().extend_if_needed(Duration::from_secs(1)).await.unwrap();
+        assert_wait(30);
+        // An older build's file, and one that is cut short.
+        for end in ["\n", " 30"] {
+            fs::write(dir.path().join("locks-a"), format!("{}{end}", SystemClock.wall_ms() + 180_000)).unwrap();
+            assert_wait(60);
+        }
     }
 
     #[tokio::test]
@@ -255,7 +305,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let nodes = ["a.new", "a.1", "a.2", "a"];
         for node in nodes {
-            LockExpiryFile::open(dir.path(), node).unwrap().extend_if_needed().await.unwrap();
+            LockExpiryFile::open(dir.path(), node).unwrap().extend_if_needed(LOCK_TTL_MAX).await.unwrap();
         }
         for node in nodes {
             assert!(!LockExpiryFile::open(dir.path(), node).unwrap().is_over(), "{node} lost its file");
@@ -269,7 +319,7 @@ mod tests {
         let clock = TokioClock::new();
         let expiry_file = LockExpiryFile {
             path: dir.path().join("file/locks-a"),
-            until_ms: Mutex::default(),
+            recorded: Mutex::default(),
             earlier_locks_expire_at: Moment::default(),
         };
         let service = FakeLocks::new(clock);
