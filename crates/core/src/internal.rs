@@ -10,10 +10,11 @@ pub use crate::{
     },
     message::{
         BackupOp, BackupReply, BackupStatus, CopyLabel, CopyPage, CopyReceipt, CopyUpdate, Coverage, FoundCopies,
-        KnownCopy, LogPosition, PushedPiece, Testimony,
+        KnownCopy, LockPromise, LockReport, LogPosition, PushedPiece, RunEnd, RunReport, Testimony, WatchCall,
     },
     node::{
         groups::{OriginWrites, copy_stats, open_group, open_prepared_group, update_group_settings},
+        locks::refused_locks,
         log_consents,
         members::{departure_cause, set_failover_wait},
         runtime_of,

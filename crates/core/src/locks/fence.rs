@@ -2,8 +2,9 @@
 //!
 //! A fence is `milliseconds since 2025 * 4096 + counter`. The milliseconds come from the node's hybrid clock, which
 //! never goes back while the node runs. When a slot is handed over, the new owner continues above the previous owner's
-//! highest fence. After a crash, the new owner first waits for the old locks to expire. Fences then still increase, as
-//! long as the two nodes' clocks differ by less than that wait.
+//! highest fence. After a crash, the new owner first waits for the old locks to expire. After the full quiet period,
+//! fences still increase if the two nodes' clocks differ by less than that wait. A shorter wait comes with a limit on the
+//! old owner's fences (X2).
 //!
 //! The low bits of the counter hold the node's *tag*. During a partition, two nodes that both consider themselves a
 //! lock's owner therefore issue different fences, even in the same millisecond.
@@ -73,6 +74,11 @@ impl FenceGenerator {
 /// Returns a fence's timestamp, in milliseconds since the Unix epoch.
 pub(crate) const fn wall_ms_of(fence: u64) -> u64 {
     EPOCH_MS + fence / STEPS_PER_MS
+}
+
+/// Returns a fence that is greater than all with a timestamp up to `wall_ms`.
+pub(crate) const fn fence_after(wall_ms: u64) -> u64 {
+    wall_ms.saturating_add(1).saturating_sub(EPOCH_MS).saturating_mul(STEPS_PER_MS)
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 //!
 //! This file defines the service interface. `guard/` holds and renews a lock, `delivery.rs` hands a grant to a client,
 //! and `metered.rs` collects statistics. `owner/` manages the locks in this node's slots, using the state machine in
-//! `table/` and the fences from `fence.rs`. External backends are in other crates.
+//! `table/` and the fences from `fence.rs`. `watch/` finds out how long the locks of a crashed node may be held.
+//! External backends are in other crates.
 
 mod delivery;
 mod fence;
@@ -10,6 +11,7 @@ mod guard;
 mod metered;
 mod owner;
 mod table;
+mod watch;
 
 use std::{future::pending, sync::Arc, time::Duration};
 

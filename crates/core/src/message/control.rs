@@ -8,7 +8,7 @@ use super::{
     backup::{BackupOp, BackupReply, BackupStatus},
     claim::{ClaimResponse, PushedEntry, PushedPiece, ReleasedState, SlotsClaim},
     edit::EditCall,
-    lock::{LockCall, LockReply},
+    lock::{LockCall, LockReply, LockReport, WatchCall},
     replication::{JournalIds, RecordsCall, RecordsReply},
     scan::{ScanReply, ScanRequest},
 };
@@ -168,6 +168,8 @@ pub enum ControlCall {
     Journals,
     /// Asks a member of a new cluster in which slots it may have granted locks (C4).
     LockSlots,
+    /// Asks or tells how long locks may outlive their owner (X1, X2).
+    Watch(WatchCall),
     /// Says that the sender is stopping, and asks whether the receiver is too (H3).
     Stopping,
     /// An operation on the second copies of a group's values (K1 to K4).
@@ -268,6 +270,8 @@ pub enum ControlReply {
     Journals(JournalIds),
     /// The reply to [`ControlCall::LockSlots`]. It has all slots unless the responder knows that the cluster is new.
     LockSlots(SlotSet),
+    /// The reply to [`ControlCall::Watch`].
+    Watch(Box<LockReport>),
     /// The reply to [`ControlCall::Stopping`].
     Stopping {
         /// Whether the responder has been told to stop.

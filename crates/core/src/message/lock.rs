@@ -102,3 +102,74 @@ pub struct CarriedLock {
     /// The node through which the lock was acquired.
     pub holder: Arc<str>,
 }
+
+/// A request that helps to shorten the wait for locks after a crash (X1, X2).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WatchCall {
+    /// Asks for a promise, which makes the sender a watcher of the receiver.
+    Promise,
+    /// Replaces the limits of the sender's earlier promises to the receiver, without prolonging them.
+    Raise(LockPromise),
+    /// Says that the sender's promises may be broken, although some last this much longer.
+    Retract(Duration),
+    /// Asks what the receiver knows about the locks in slots that it does not hold.
+    Survey,
+}
+
+/// Limits that a node keeps to for a short time, unless the watcher confirms higher ones (X1).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LockPromise {
+    /// A later promise of the same run has a higher number.
+    pub number: u64,
+    /// Whenever the node stops, its locks expire within this time.
+    pub ttl: Duration,
+    /// The node's hybrid time. The timestamps of its fences advance from here no faster than time passes.
+    pub clock_ms: u64,
+    /// For how long the promise also binds a node that is cut off. Zero unless it needs a quorum or a proof.
+    pub cut_off_for: Duration,
+}
+
+/// The reply to a [`WatchCall`]. It has only the fields that the call asks for.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct LockReport {
+    /// The responder's incarnation.
+    pub incarnation: u32,
+    /// The digest of the responder's view.
+    pub view: u64,
+    /// `None` if the responder does not list the requester.
+    pub promise: Option<LockPromise>,
+    /// The runs that may have granted locks that are still held.
+    pub runs: Vec<RunReport>,
+    /// For how long that list may still lack a run from before the responder's start.
+    pub incomplete_for: Duration,
+    /// The slots that the responder holds.
+    pub held: SlotSet,
+    /// The time until the locks expire that it has had in other slots, or has discarded.
+    pub locks_left: Duration,
+    /// The highest fence that it has issued or observed.
+    pub fence: u64,
+}
+
+/// What a node knows about one run of a member.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RunReport {
+    /// The member's name.
+    pub name: Arc<str>,
+    /// 0 stands for the runs that a member of a static list may have had before it first answered.
+    pub incarnation: u32,
+    /// The time since any node is known to have listed the run.
+    pub unlisted_for: Duration,
+    /// Set if the run grants no more locks, and a promise limits those that it has granted.
+    pub end: Option<RunEnd>,
+}
+
+/// What a run that grants no more locks has left behind.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RunEnd {
+    /// The time until its last lock expires.
+    pub locks_left: Duration,
+    /// No fence of the run has a later timestamp.
+    pub clock_ms: u64,
+    /// Whether the process is gone. Otherwise it has lost its quorum or proof, unless another node listed it for longer.
+    pub is_gone: bool,
+}

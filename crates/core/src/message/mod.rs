@@ -25,7 +25,10 @@ pub use self::{
         Testimony, TicketCall, TicketOp,
     },
     edit::EditCall,
-    lock::{CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockReply},
+    lock::{
+        CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockPromise, LockReply, LockReport, RunEnd,
+        RunReport, WatchCall,
+    },
     record::{Appended, Change, Holder, Mark, Record, RecordId, RecordKey, Settled, Settlement},
     replication::{
         FetchCursor, JournalIds, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply, SentRecord,

@@ -100,6 +100,7 @@ impl ClusterLocks {
     ///
     /// `generate_token` must return 128 unpredictable bits, because the token alone is enough to release a lock.
     pub fn new(node: Node, generate_token: impl Fn() -> Result<u128, Error> + Send + Sync + 'static) -> Self {
+        node.0.locks.mark_in_service();
         Self {
             node: node.without_resources(),
             generate_token: Arc::new(generate_token),

@@ -59,3 +59,9 @@ impl Node {
         self.0.locks.limit_earlier_locks(remaining);
     }
 }
+
+/// Returns in how many slots `node` refuses locks because earlier ones may still be held, and for how much longer.
+#[must_use]
+pub fn refused_locks(node: &Node) -> Option<(usize, Duration)> {
+    node.0.locks.refused_locks()
+}

@@ -3,7 +3,7 @@
 mod cluster_locks;
 mod consents;
 pub(crate) mod groups;
-mod locks;
+pub(crate) mod locks;
 pub(crate) mod members;
 mod peer_service;
 mod records;

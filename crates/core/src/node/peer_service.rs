@@ -235,6 +235,9 @@ impl PeerService for NodePeerService {
                     ControlReply::Backup(Box::pin(copies.holder().handle((from, incarnation), op)).await?)
                 }
                 ControlCall::BackupStatus => ControlReply::BackupStatus(node.0.restorer.status()),
+                ControlCall::Watch(call) => {
+                    ControlReply::Watch(Box::new(node.0.locks.handle_watch_call(&(from, incarnation), call)?))
+                }
                 ControlCall::Stopping => node.handle_stop_notice(from),
                 ControlCall::Report(question) => ControlReply::Report(node.handle_report_call(question).await?),
                 ControlCall::Records(call) => ControlReply::Records(

@@ -294,6 +294,20 @@ impl Authority {
         self.cluster.contact().doubt_count() + self.proof_gap_count()
     }
 
+    /// Returns the registry's lease, or zero without a proof.
+    pub(crate) fn lease(&self) -> Duration {
+        self.latest.load().as_ref().map_or(Duration::ZERO, |proven| proven.lease())
+    }
+
+    /// Returns whether the latest proof lists this node, and was requested at `time` or later.
+    pub(crate) fn is_listed_since(&self, time: Moment) -> bool {
+        let lists_me = |members: &Members| {
+            let me = members.position(self.cluster.name()).map(|index| &members[index]);
+            me.is_some_and(|me| me.matches_incarnation(self.cluster.identity().incarnation()))
+        };
+        self.latest.load().as_ref().is_some_and(|proven| proven.sent >= time && lists_me(&proven.members))
+    }
+
     pub(crate) fn proof_expiry(&self) -> Moment {
         self.latest.load().as_ref().map_or_else(Moment::default, |proven| proven.until)
     }

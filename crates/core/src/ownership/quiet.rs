@@ -10,6 +10,11 @@ impl SlotStates {
         self.filter_unexpired(slots, now, |entry| entry.quiet_until)
     }
 
+    /// Like [`quiet_slots`](Self::quiet_slots), for all slots that this node serves.
+    pub(crate) fn served_quiet_slots(&self, now: Moment) -> (SlotSet, Moment) {
+        self.quiet_slots(&self.served, now)
+    }
+
     /// Prevents locks in `slots` from being granted before `until`.
     pub(crate) fn extend_quiet(&mut self, slots: &SlotSet, until: Moment) {
         self.change_all(slots, |_, entry| entry.quiet_until = entry.quiet_until.max(until));
@@ -39,6 +44,18 @@ impl SlotStates {
                 (entry.quiet_until, entry.quiet_before) = (Moment::default(), Moment::default());
             }
         });
+    }
+
+    /// Lets this node grant locks in `slots` from `until` at the latest (X2). Skips the slots whose wait began after
+    /// `time`, and returns the others.
+    pub(crate) fn limit_quiet_begun_by(&mut self, slots: &SlotSet, time: Moment, until: Moment) -> SlotSet {
+        self.change_some(&slots.intersection(&self.served), |entry| {
+            let is_covered = entry.quiet_until <= time + QUIET_PERIOD && entry.gained_at <= time;
+            if is_covered {
+                (entry.quiet_until, entry.quiet_before) = (entry.quiet_until.min(until), entry.quiet_before.min(until));
+            }
+            is_covered
+        })
     }
 
     /// Starts the quiet periods of `slots` again, except where no lock has ever been granted.

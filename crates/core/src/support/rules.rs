@@ -46,6 +46,20 @@ rules! {
     C4,
     /// A node does not serve a slot that a peer refuses to give up, if that peer does not list the node as a member.
     C4Refused,
+    /// A grant or renewal beyond a promise is returned only after the watcher has confirmed higher limits.
+    X1,
+    /// A node that breaks a promise of a silent watcher first tells other members, if it needs a quorum or a proof.
+    X1Retract,
+    /// A promise shortens the wait for locks only if the process is gone, or has lost its quorum or proof.
+    X2Silent,
+    /// A promise shortens the wait for locks only if it still bound the owner when that stopped.
+    X2Late,
+    /// A node that has just started shortens the wait for locks only if a member knows all recent runs.
+    X2Start,
+    /// The shortened wait also covers the locks that running members have handed over or discarded.
+    X2Moved,
+    /// After a shortened wait, fences continue above any that the stopped owner can have issued.
+    X2Fence,
     /// A node asks all members before it serves a slot that was not released to it.
     W5Search,
     /// A member whose port refuses connections is reported to the membership.

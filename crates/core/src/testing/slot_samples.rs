@@ -7,9 +7,9 @@ use crate::{
     Change, Key, MemberState, Value, Version,
     message::{
         BackupOp, BackupReply, BackupStatus, ControlCall, ControlReply, CopyLabel, CopyPage, CopyReceipt, CopyUpdate,
-        FetchCursor, FoundCopies, KnownCopy, LockCall, LogPosition, Mark as RecordMark, PIECE_LEN, PUSH_LEN, PeerMeta,
-        PushedEntry, PushedPiece, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RollEntry, SentRecord,
-        SlotsClaim, TicketCall, TicketOp,
+        FetchCursor, FoundCopies, KnownCopy, LockCall, LockPromise, LockReport, LogPosition, Mark as RecordMark,
+        PIECE_LEN, PUSH_LEN, PeerMeta, PushedEntry, PushedPiece, RECORDS_MAX, Record, RecordKey, RecordsCall,
+        RecordsOp, RollEntry, RunEnd, RunReport, SentRecord, SlotsClaim, TicketCall, TicketOp, WatchCall,
     },
     placement::{Slot, SlotSet},
     store::{EvictionRank, Mark, Tag},
@@ -48,7 +48,7 @@ pub(super) fn sample_token() -> LockToken {
 }
 
 /// Returns one control call of each kind.
-pub(super) fn sample_calls() -> [ControlCall; 34] {
+pub(super) fn sample_calls() -> [ControlCall; 38] {
     let (label, backup) = (sample_label(), |op| ControlCall::Backup { group: "users".into(), op });
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
@@ -108,6 +108,10 @@ pub(super) fn sample_calls() -> [ControlCall; 34] {
         backup(BackupOp::Find { term: sample_version(), slots: sample_slots() }),
         backup(BackupOp::Fetch { label, slots: sample_slots(), position: 7 }),
         ControlCall::BackupStatus,
+        ControlCall::Watch(WatchCall::Promise),
+        ControlCall::Watch(WatchCall::Raise(SAMPLE_PROMISE)),
+        ControlCall::Watch(WatchCall::Retract(Duration::ZERO)),
+        ControlCall::Watch(WatchCall::Survey),
         ControlCall::Stopping,
         ControlCall::Vouch { within: Duration::from_secs(7), after: Some(LogPosition { id: 5, number: 6 }) },
         ControlCall::TakeOver { slots: sample_slots(), within: Duration::from_secs(3) },
@@ -138,6 +142,24 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
         }
         BackupOp::Fetch { .. } => BackupReply::Page(sample_page(), Some(7)),
     })
+}
+
+const SAMPLE_PROMISE: LockPromise =
+    LockPromise { number: 3, ttl: Duration::from_secs(4), clock_ms: 5, cut_off_for: Duration::from_secs(6) };
+
+pub(super) fn sample_lock_report() -> LockReport {
+    let end = RunEnd { locks_left: Duration::from_secs(1), clock_ms: 2, is_gone: true };
+    let run = |end| RunReport { name: "c".into(), incarnation: 7, unlisted_for: Duration::from_secs(8), end };
+    LockReport {
+        incarnation: 9,
+        view: u64::MAX,
+        promise: Some(SAMPLE_PROMISE),
+        runs: vec![run(None), run(Some(end))],
+        incomplete_for: Duration::from_secs(10),
+        held: sample_slots(),
+        locks_left: Duration::from_secs(11),
+        fence: 12,
+    }
 }
 
 fn ticket_call(op: TicketOp) -> ControlCall {

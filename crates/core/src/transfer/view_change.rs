@@ -90,6 +90,7 @@ impl ViewChanger {
         }
         // Fetches that start after this line see the new view. Earlier ones are dealt with per group below.
         self.cluster.publish_view(&new);
+        self.locks.watch.note_view();
         self.locks.redirect_lock_waiters(|slot| !new.is_mine(slot, &[]));
         self.locks.forget_locks(&gained);
         // Slots that return before any peer has claimed them keep their entries.

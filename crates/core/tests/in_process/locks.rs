@@ -27,21 +27,21 @@ use super::{
 /// How long a new owner grants no locks if the previous owner did not hand its locks over.
 const QUIET_PERIOD: Duration = LOCK_TTL_MAX;
 
-struct LockCluster {
-    cluster: Cluster,
+pub(crate) struct LockCluster {
+    pub(crate) cluster: Cluster,
     services: Vec<ClusterLocks>,
-    clock: TokioClock,
+    pub(crate) clock: TokioClock,
     /// Round-robin counter that picks the node for the contract suite's next client.
     next: AtomicUsize,
 }
 
 impl LockCluster {
     /// Starts a brand-new cluster, which grants locks immediately, with `count` serving and `joiners` joining nodes.
-    async fn fresh(count: usize, joiners: usize) -> Self {
+    pub(crate) async fn fresh(count: usize, joiners: usize) -> Self {
         Self::start(count, joiners, true).await
     }
 
-    async fn start(count: usize, joiners: usize, is_first: bool) -> Self {
+    pub(crate) async fn start(count: usize, joiners: usize, is_first: bool) -> Self {
         Self::start_with(count, joiners, |_, node| {
             if is_first {
                 node.vouch_for_locks();
@@ -62,7 +62,7 @@ impl LockCluster {
     }
 
     /// `clock` must have been created together with the nodes' clocks.
-    fn new(cluster: Cluster, clock: TokioClock) -> Self {
+    pub(crate) fn new(cluster: Cluster, clock: TokioClock) -> Self {
         let services = cluster.nodes.iter().enumerate().map(|(index, node)| {
             let tokens = AtomicU64::new(0);
             let generate_token = move || Ok((index as u128) << 64 | u128::from(tokens.fetch_add(1, Ordering::Relaxed)));
@@ -72,16 +72,22 @@ impl LockCluster {
     }
 
     /// Returns the index of the node that manages a lock.
-    fn owner(&self, name: &str) -> usize {
+    pub(crate) fn owner(&self, name: &str) -> usize {
         self.cluster.index_of(&self.cluster.nodes[0].lock_owner(&lock_name(name)).unwrap())
     }
 
     /// Returns the name of a lock managed by the given node.
-    fn lock_owned_by(&self, index: usize) -> String {
+    pub(crate) fn lock_owned_by(&self, index: usize) -> String {
         (0..).map(|number| format!("lock {number}")).find(|name| self.owner(name) == index).unwrap()
     }
 
-    async fn acquire(&self, index: usize, name: &str, ttl_secs: u64, wait_secs: u64) -> Result<Option<Grant>, Error> {
+    pub(crate) async fn acquire(
+        &self,
+        index: usize,
+        name: &str,
+        ttl_secs: u64,
+        wait_secs: u64,
+    ) -> Result<Option<Grant>, Error> {
         let (ttl, wait) = (Duration::from_secs(ttl_secs), Duration::from_secs(wait_secs));
         match self.services[index].acquire(LockRequest::new(lock_name(name), ttl, wait)?).await? {
             Acquired::Granted(grant) => Ok(Some(grant)),
@@ -89,7 +95,7 @@ impl LockCluster {
         }
     }
 
-    async fn renew(&self, index: usize, name: &str, grant: &Grant) -> Result<bool, Error> {
+    pub(crate) async fn renew(&self, index: usize, name: &str, grant: &Grant) -> Result<bool, Error> {
         Ok(self.services[index].renew(&lock_name(name), &grant.token).await?.is_some())
     }
 
@@ -186,7 +192,7 @@ async fn dead_owners_locks_are_granted_only_after_the_quiet_period() {
 }
 
 /// Returns the name of a lock that the last node will manage once it has joined.
-fn lock_of_joiner(locks: &LockCluster) -> String {
+pub(crate) fn lock_of_joiner(locks: &LockCluster) -> String {
     let target = Cluster::without_origin(locks.cluster.nodes.len());
     let joiner = target.nodes.last().unwrap();
     let is_on_joiner = |name: &String| joiner.lock_owner(&lock_name(name)).as_ref() == Some(joiner.name());

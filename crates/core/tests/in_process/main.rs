@@ -10,6 +10,7 @@ mod getting;
 mod gossip;
 mod insight;
 mod lifetimes;
+mod lock_crashes;
 mod locks;
 mod mesh;
 mod message_filter;

@@ -10,6 +10,7 @@ use larder_core::{
     PeerService, Version,
     behind::RecordsReply,
     claim::{ControlCall, ControlMessage, ControlReply},
+    internal::WatchCall,
     peer::{PeerResponse, PeerWrite, ReceivedGet},
 };
 use parking_lot::Mutex;
@@ -84,7 +85,7 @@ impl MessageFilter {
         Ok(reply)
     }
 
-    /// Returns the number of control calls sent to the node, including withheld ones.
+    /// Returns the number of control calls sent to the node, including withheld ones, but not the periodic ones about locks.
     pub(crate) fn call_count(&self) -> usize {
         self.call_count.load(Ordering::Relaxed)
     }
@@ -121,7 +122,9 @@ impl PeerService for MessageFilter {
     }
 
     fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
-        self.call_count.fetch_add(1, Ordering::Relaxed);
+        if !matches!(request.call, ControlCall::Watch(WatchCall::Promise | WatchCall::Survey)) {
+            self.call_count.fetch_add(1, Ordering::Relaxed);
+        }
         if self.is_disabled.load(Ordering::Relaxed) || !(self.should_withhold)(&request.call) {
             return Box::pin(self.forward(request));
         }

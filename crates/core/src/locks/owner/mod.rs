@@ -8,6 +8,7 @@
 //! timestamp, so its tokens keep increasing (V2).
 
 mod admission;
+mod crashes;
 mod startup;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
@@ -18,11 +19,12 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::startup::EarlierLocks;
+use self::{crashes::LockRefusals, startup::EarlierLocks};
 use super::{
     FENCE_MAX, HeldLock,
     fence::wall_ms_of,
     table::{AcquireOutcome, AcquireRequest, GrantGate, LockTable, LockTicket, LockTime, LockWaiterEvent, TokenStatus},
+    watch::LockWatch,
 };
 use crate::{
     Error, ErrorKind, Moment,
@@ -51,6 +53,8 @@ pub(crate) struct LockOwner {
     state: Mutex<OwnedLocks>,
     /// When the members were last asked where they have granted locks. Held while they are asked.
     last_survey: tokio::sync::Mutex<Option<Instant>>,
+    pub(crate) watch: LockWatch,
+    refusals: LockRefusals,
 }
 
 #[derive(Default)]
@@ -101,7 +105,8 @@ impl LockOwner {
         gate: Arc<SlotGate>,
     ) -> Self {
         let (earlier, last_survey) = (Mutex::new(EarlierLocks::new(cluster.now())), tokio::sync::Mutex::default());
-        Self { cluster, ownership, authority, gate, earlier, state: Mutex::default(), last_survey }
+        let (watch, refusals) = (LockWatch::new(cluster.clone(), authority.clone()), LockRefusals::default());
+        Self { cluster, ownership, authority, gate, earlier, state: Mutex::default(), last_survey, watch, refusals }
     }
 
     fn used_slots(&self) -> SlotSet {
@@ -129,9 +134,20 @@ impl LockOwner {
             LockCall::Acquire { name, token, ttl, .. } => {
                 let deadline = self.cluster.now() + deadline.saturating_duration_since(Instant::now());
                 let request = AcquireRequest { name, slot, token, ttl, deadline, from };
-                self.grant_lock(request).await.map(LockReply::Acquired)
+                let granted = self.grant_lock(request).await?;
+                if let Some(Granted { fence, ttl }) = granted {
+                    // After an error the requester retries with its token, or releases the lock.
+                    self.watch.cover(ttl, fence).await?;
+                }
+                Ok(LockReply::Acquired(granted))
             }
-            LockCall::Renew { name, token } => self.renew_lock(&name, slot, &token).map(LockReply::Renewed),
+            LockCall::Renew { name, token } => {
+                let renewed = self.renew_lock(&name, slot, &token)?;
+                if let Some(ttl) = renewed {
+                    self.watch.cover(ttl, 0).await?;
+                }
+                Ok(LockReply::Renewed(renewed))
+            }
             LockCall::Release { name, token } => self.release_lock(&name, slot, &token).map(LockReply::Released),
         }
     }
@@ -275,6 +291,7 @@ impl LockOwner {
     /// Returns the error for a request made while this node waits, up to `until`, for an earlier owner's locks to
     /// expire.
     fn quiet_period_error(&self, until: Moment) -> Error {
+        self.refusals.record(until);
         let remaining = until.since(self.cluster.now());
         let message = format!(
             "the lock's holder is unknown because a node has just started or failed: try again in {} s",
@@ -312,7 +329,8 @@ impl LockOwner {
         let (held, omitted, last_expiry) = state.table.export(slots, now, len_max, bytes_left);
         carried.floor = state.table.fences().latest();
         // Under the same lock, because an import replaces the quiet period with the locks.
-        let (quiet, quiet_until) = self.ownership.slots().quiet_slots(slots, now);
+        // The gate adds the registry's lease to a quiet period, so one that ended more recently still applies.
+        let (quiet, quiet_until) = self.ownership.slots().quiet_slots(slots, now.before(self.authority.lease()));
         drop(state);
         carried.held.extend(held);
         let mut until = now + carried.quiet_left;
@@ -344,6 +362,8 @@ impl LockOwner {
             let slot = slot_of(&lock.name);
             if slots.contains(slot) {
                 state.table.import(slot, lock, now);
+                // The next promises then cover its renewals.
+                self.watch.note_use(lock.ttl, lock.fence);
             }
         }
     }

@@ -94,6 +94,7 @@ impl LockOwner {
 
     /// Records how long locks from a peer's previous incarnations may still be held.
     pub(crate) fn record_earlier_locks(&self, from: &Arc<str>, incarnation: u32, remaining: Option<Duration>) {
+        self.watch.note_run(from, incarnation);
         let (now, mut earlier) = (self.cluster.now(), self.earlier.lock());
         earlier.observe_incarnation(from, incarnation);
         match remaining {
@@ -160,6 +161,7 @@ impl LockOwner {
         }
         if let Some(expiry) = earlier.latest_expiry(view.peers().map(|peer| &peer.member().name)) {
             self.ownership.slots().shorten_quiet(expiry, now);
+            self.watch.limit_unknown_runs(expiry);
         }
     }
 
@@ -174,6 +176,7 @@ impl LockOwner {
     /// Declares that this is the cluster's first start.
     pub(crate) fn vouch_for_locks(&self) {
         self.earlier.lock().is_first_start = true;
+        self.watch.limit_unknown_runs(Moment::default());
         self.ownership.claims().assume_no_locks();
     }
 

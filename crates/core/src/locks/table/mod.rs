@@ -172,6 +172,10 @@ impl LockEntry {
         }
     }
 
+    fn held_until(&self) -> Moment {
+        self.holder.as_ref().map_or(self.free_from, |holder| holder.expires_at.max(self.free_from))
+    }
+
     fn first_ticket(&self) -> Option<LockTicket> {
         self.queue.front().map(|waiter| waiter.ticket)
     }
@@ -193,6 +197,8 @@ pub(crate) struct LockTable {
     /// The table size that triggers the next sweep.
     sweep_threshold: usize,
     last_sweep: Moment,
+    /// When the last lock expires that was [discarded](Self::forget) while it was held.
+    forgotten_until: Moment,
 }
 
 impl LockTable {
@@ -307,19 +313,15 @@ impl LockTable {
         if index > 0 {
             return Some(deadline);
         }
-        let held_until = lock.holder.as_ref().map_or(Moment::default(), |holder| holder.expires_at);
         let quiet_until = if let GrantGate::Quiet(until) = gate { until } else { Moment::default() };
-        let free = held_until.max(lock.free_from).max(quiet_until);
+        let free = lock.held_until().max(quiet_until);
         // A free lock that could not be granted has no known wake-up time, so use the deadline.
         Some(if free == Moment::default() { deadline } else { free.min(deadline) })
     }
 
     /// Returns true if any client may still be relying on the lock.
     pub(crate) fn is_held(&self, name: &LockName, now: Moment) -> bool {
-        let is_held = |lock: &LockEntry| {
-            now < lock.free_from || lock.holder.as_ref().is_some_and(|holder| now < holder.expires_at)
-        };
-        self.locks.get(name).is_some_and(is_held)
+        self.locks.get(name).is_some_and(|lock| now < lock.held_until())
     }
 
     /// Removes a waiter from the queue. Returns false if it was not queued.
@@ -425,7 +427,14 @@ impl LockTable {
     /// Discards all locks and waiters in matching slots.
     pub(crate) fn forget(&mut self, predicate: impl Fn(Slot) -> bool, events: &mut Vec<LockWaiterEvent>) {
         self.redirect_waiters(&predicate, events);
+        self.forgotten_until = self.last_expiry(&predicate);
         self.locks.retain(|_, lock| !predicate(lock.slot));
+    }
+
+    /// Returns when the locks in matching slots and all discarded locks have expired.
+    pub(crate) fn last_expiry(&self, predicate: impl Fn(Slot) -> bool) -> Moment {
+        let locks = self.locks.values().filter(|lock| predicate(lock.slot));
+        locks.map(LockEntry::held_until).fold(self.forgotten_until, Moment::max)
     }
 
     /// Returns the held locks in `slots`, limited to `len_max` locks and `bytes_left` bytes.

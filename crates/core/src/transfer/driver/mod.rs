@@ -116,6 +116,7 @@ impl ClaimDriver {
             false => background.spawn(self.reconciler.clone().keep_contact()),
         };
         background.spawn(self.releaser.receiver.clone().follow_start());
+        background.spawn(self.locks.clone().watch_for_crashes());
         let (mut claims_back_at, mut giving_up, mut announcing) = (None, JoinSet::new(), JoinSet::new());
         let mut recalling = JoinSet::new();
         loop {

@@ -259,6 +259,7 @@ impl Reconciler {
             let in_transit = in_transit.union(&self.ownership.slots().abandoned());
             (slots, claimed) = (slots.union(&in_transit), claimed.union(&in_transit));
         }
+        self.locks.watch.note_run(from, incarnation);
         let earlier_locks = if is_member { self.locks.earlier_locks_left(from, incarnation) } else { None };
         let member_for = self.cluster.known_members().member_for(from, incarnation, self.cluster.now());
         let incarnation = self.cluster.identity().incarnation();

@@ -64,21 +64,24 @@ async fn lock_of_a_cut_off_node_is_forgotten_after_a_delayed_claim() {
         let (fixture, mesh, _) = three_nodes(min_members).await;
         let (cluster, node) = (&fixture.cluster, &fixture.cluster.nodes[0]);
         let mut names = (0..).map(|number| LockName::new(format!("lock {number}")).unwrap());
-        let name = names.find(|name| node.lock_owner(name).as_ref() == Some(node.name())).unwrap();
-        let is_granted = async |token| {
+        let mut own_name = || names.find(|name| node.lock_owner(name).as_ref() == Some(node.name())).unwrap();
+        let (name, other_name) = (own_name(), own_name());
+        let is_granted = async |name: &LockName, token| {
             let request = LockRequest::new(name.clone(), LOCK_TTL_MAX, Duration::ZERO).unwrap();
             matches!(
                 ClusterLocks::new(node.clone(), move || Ok(token)).acquire(request).await,
                 Ok(Acquired::Granted(_))
             )
         };
+        // A node that is cut off can't announce a longer ttl (X1).
+        assert!(is_granted(&other_name, 0).await);
         mesh.cut_off(0);
         let delayed = MessageFilter::install(cluster, 0, |call| matches!(call, ControlCall::Claim(_)));
         mesh.networks[1..].iter().for_each(|network| network.add("n0", delayed.clone()));
         cluster.set_views(&[1, 2], &[1, 2]);
         sleep(Duration::from_millis(800)).await;
         let held_until = Instant::now() + LOCK_TTL_MAX;
-        assert!(is_granted(1).await);
+        assert!(is_granted(&name, 1).await);
         mesh.cut_off(0);
         delayed.deliver().await;
         cluster.set_views(&[0], &[1, 2]);
@@ -86,7 +89,7 @@ async fn lock_of_a_cut_off_node_is_forgotten_after_a_delayed_claim() {
         mesh.connect(&[0, 1, 2]);
         cluster.set_states(&[]);
         sleep_until(held_until - Duration::from_millis(100)).await;
-        assert_eq!(is_granted(2).await, is_granted_twice, "min_members = {min_members}");
+        assert_eq!(is_granted(&name, 2).await, is_granted_twice, "min_members = {min_members}");
     }
 }
 

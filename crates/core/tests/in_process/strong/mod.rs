@@ -357,6 +357,31 @@ async fn node_delays_granting_locks_after_a_long_gap_in_proofs() {
     }
 }
 
+/// The owner is only silent, but the registry has removed it, so its proof ends (X2).
+#[tokio::test(start_paused = true)]
+async fn locks_of_an_owner_without_a_proof_return_early() {
+    let cluster = Cluster::with_claims(2, &config());
+    cluster.nodes.iter().for_each(Node::vouch_for_locks);
+    let strong = StrongCluster::follow(cluster, |_| members(&names(2)));
+    strong.prove_for(Duration::from_secs(70), &[0, 1]).await;
+    let nodes = &strong.cluster.nodes;
+    let mut lock_names = (0..).map(|number| LockName::new(format!("lock {number}")).unwrap());
+    let name = lock_names.find(|name| nodes[1].lock_owner(name).as_ref() == Some(nodes[1].name())).unwrap();
+    let request = LockRequest::new(name, Duration::from_secs(8), Duration::ZERO).unwrap();
+    let acquire = async |index: usize, token| {
+        let locks = ClusterLocks::new(nodes[index].clone(), move || Ok(token));
+        matches!(locks.acquire(request.clone()).await, Ok(Acquired::Granted(_)))
+    };
+    assert!(acquire(1, 1).await);
+    strong.cluster.kill(1);
+    strong.memberships[0].members.send_replace(members(&names(1)));
+    // The owner may renew the lock for as long as its proof lasts.
+    strong.prove_for(LEASE_TTL + Duration::from_secs(7), &[0]).await;
+    assert!(!acquire(0, 2).await);
+    strong.prove_for(Duration::from_secs(6), &[0]).await;
+    assert!(acquire(0, 3).await);
+}
+
 #[tokio::test(start_paused = true)]
 async fn strong_group_does_not_fall_back_to_a_stand_in() {
     let (strong, table, key) = with_table().await;

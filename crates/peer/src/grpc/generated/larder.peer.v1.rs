@@ -88,7 +88,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 80, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74"
+        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 80, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -184,6 +184,8 @@ pub mod request {
         AskJournals(super::AskJournals),
         #[prost(message, tag = "44")]
         AskLockSlots(super::AskLockSlots),
+        #[prost(message, tag = "85")]
+        WatchLocks(super::WatchLocks),
         #[prost(message, tag = "56")]
         AskStopping(super::AskStopping),
         /// Applies to the request's group and key.
@@ -791,7 +793,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 40, 31, 32, 33, 34, 70, 71, 72, 73"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 85, 40, 31, 32, 33, 34, 70, 71, 72, 73"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -883,6 +885,9 @@ pub mod answer {
         /// Response to `AskLockSlots`.
         #[prost(message, tag = "30")]
         LockSlots(super::LockSlots),
+        /// Response to `WatchLocks`.
+        #[prost(message, tag = "85")]
+        LockReport(super::LockReport),
         /// Response to `AskStopping`.
         #[prost(message, tag = "40")]
         Stopping(super::Stopping),
@@ -1404,6 +1409,85 @@ pub struct LockSlots {
     /// A set of slots, as in `Claim`. Empty for none.
     #[prost(bytes = "bytes", tag = "1")]
     pub slots: ::prost::bytes::Bytes,
+}
+/// Helps to shorten the wait for locks after a crash (X1, X2). At most one field is set. With none, it asks for a promise.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchLocks {
+    /// Replaces the limits of the sender's earlier promises, without prolonging them.
+    #[prost(message, optional, tag = "1")]
+    pub raise: ::core::option::Option<LockPromise>,
+    /// The sender's promises may be broken, although some last this much longer.
+    #[prost(uint64, optional, tag = "2")]
+    pub retract_ms: ::core::option::Option<u64>,
+    /// Asks what the receiver knows about the locks in slots that it does not hold.
+    #[prost(bool, tag = "3")]
+    pub is_survey: bool,
+}
+/// Limits that a node keeps to for 2 s after a request, unless the requester confirms higher ones.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockPromise {
+    /// A later promise of the same run has a higher number.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// Whenever the node stops, its locks expire within this time.
+    #[prost(uint64, tag = "2")]
+    pub ttl_ms: u64,
+    /// The node's hybrid time. Its fences stay below this, plus the time since, plus a second.
+    #[prost(uint64, tag = "3")]
+    pub clock_ms: u64,
+    /// For how long the promise also binds a node that is cut off. 0 unless it needs a quorum or a proof.
+    #[prost(uint64, tag = "4")]
+    pub cut_off_for_ms: u64,
+}
+/// What a node knows about locks that may outlive their owner. Empty in response to a raise or a retraction.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LockReport {
+    /// The responder's incarnation.
+    #[prost(uint32, tag = "1")]
+    pub incarnation: u32,
+    /// The digest of its view.
+    #[prost(fixed64, tag = "2")]
+    pub view: u64,
+    /// Set if a promise was requested and the responder lists the requester.
+    #[prost(message, optional, tag = "3")]
+    pub promise: ::core::option::Option<LockPromise>,
+    /// The runs that may have granted locks that are still held.
+    #[prost(message, repeated, tag = "4")]
+    pub runs: ::prost::alloc::vec::Vec<RunReport>,
+    /// For how long that list may still lack a run from before the responder's start.
+    #[prost(uint64, tag = "5")]
+    pub incomplete_for_ms: u64,
+    /// The slots that the responder holds, as in `Claim`. This field and the next two answer a survey.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub held: ::prost::bytes::Bytes,
+    /// The time until the locks expire that it has had in other slots, or has discarded.
+    #[prost(uint64, tag = "7")]
+    pub locks_left_ms: u64,
+    /// The highest fence that it has issued or observed.
+    #[prost(uint64, tag = "8")]
+    pub fence: u64,
+}
+/// What a node knows about one run of a member.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunReport {
+    /// The member's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// 0 stands for the runs that a member of a static list may have had before it first answered.
+    #[prost(uint32, tag = "2")]
+    pub incarnation: u32,
+    /// The time since any node is known to have listed the run.
+    #[prost(uint64, tag = "3")]
+    pub unlisted_for_ms: u64,
+    /// The time until its last lock expires. Set if it grants no more, and only then do the next fields apply.
+    #[prost(uint64, optional, tag = "4")]
+    pub locks_left_ms: ::core::option::Option<u64>,
+    /// No fence of the run has a later timestamp.
+    #[prost(uint64, tag = "5")]
+    pub clock_ms: u64,
+    /// Whether the process is gone. Otherwise it has lost its quorum or proof, unless another node listed it for longer.
+    #[prost(bool, tag = "6")]
+    pub is_gone: bool,
 }
 /// Applies steps to a key at its owner, atomically (P9). After `bad-request` or `too-large` nothing was written, and the
 /// requester runs the editor itself, between a `Get` and a conditional write.

@@ -189,8 +189,14 @@ impl<'a> Exceptions<'a> {
             // An owner that is still waiting has no locks to hand over, so each later move starts the wait again.
             let last_move = self.moves(key).last().map_or(Duration::ZERO, |it| it.end);
             outages.extend(early_drains.map(|it| it.start..it.end.max(last_move) + LEASE_TTL));
-            // "The new owner then grants no locks in those slots for 60 s."
+            // The wait for an earlier owner's locks is at most "60 s, the maximum TTL".
             outages.iter_mut().for_each(|outage| outage.end += LOCK_TTL_MAX);
+            // With a registry, "an owner that reaches no other member refuses a longer TTL" (X1).
+            if self.needs_proof(key) {
+                let (pairs, failures) = (self.fewer_members_than(3), self.cluster_failures(key, |_| true, |_, _| true));
+                let is_of_pair = |failure: &Period| pairs.iter().any(|pair| pair.contains(&failure.start));
+                outages.extend(failures.into_iter().filter(is_of_pair));
+            }
         }
         outages.push(self.formation());
         // A new cluster's "first lock still waits for `lease_ttl`", and a slot that moves before then waits again (C6).
@@ -232,6 +238,11 @@ impl<'a> Exceptions<'a> {
 
     /// "If no side has N nodes, none serves." Returns when too few nodes were running and not draining.
     fn lacks_quorum(&self) -> Vec<Period> {
+        // The first period is the cluster's start.
+        self.fewer_members_than(self.world.plan.min_members).split_off(1)
+    }
+
+    fn fewer_members_than(&self, count: usize) -> Vec<Period> {
         let (mut members, mut since, mut periods) = (BTreeSet::new(), Some(Duration::ZERO), Vec::new());
         for (at, event) in &self.timeline {
             match event {
@@ -239,7 +250,7 @@ impl<'a> Exceptions<'a> {
                 Event::View { node, .. } | Event::Stopped { node } => drop(members.remove(node)),
                 _ => continue,
             }
-            if members.len() < self.world.plan.min_members {
+            if members.len() < count {
                 // A view is recorded after the tick in which it has begun to fail requests.
                 since.get_or_insert(at.saturating_sub(2 * TICK));
             } else {
@@ -247,8 +258,7 @@ impl<'a> Exceptions<'a> {
             }
         }
         periods.extend(since.map(|since| since..Duration::MAX / 2));
-        // The first period is the cluster's start.
-        periods.split_off(1)
+        periods
     }
 
     /// Returns each drain, from its start until its node has stopped.

@@ -1,15 +1,19 @@
-//! Lock grants, and the locks that move with released slots.
+//! Lock grants, the locks that move with released slots, and the promises that limit a crashed owner's locks.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use larder_core::{
     Error,
+    internal::{LockPromise, LockReport, RunEnd, RunReport, WatchCall},
     lock::{CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, FENCE_MAX, Granted, LOCK_TTL_MAX, LockName, LockToken},
 };
 
 use super::fields::{encode_optional_slots, invalid, parse_optional_slots};
-use crate::grpc::{proto, wire::convert::millis};
+use crate::grpc::{
+    proto,
+    wire::convert::{millis, millis_ceil},
+};
 
 pub(super) fn parse_granted(granted: proto::GrantedLock) -> Result<Granted, Error> {
     Ok(Granted { fence: parse_fence(granted.fence)?, ttl: parse_ttl(granted.ttl_ms)? })
@@ -54,6 +58,74 @@ pub(super) fn parse_carried(carried: proto::CarriedLocks) -> Result<CarriedLocks
         quiet: parse_optional_slots(&quiet)?,
         quiet_left: Duration::from_millis(quiet_left_ms),
         held: held.collect::<Result<_, Error>>()?,
+    })
+}
+
+pub(super) fn encode_watch(call: WatchCall) -> proto::WatchLocks {
+    let none = proto::WatchLocks::default();
+    match call {
+        WatchCall::Promise => none,
+        WatchCall::Raise(promise) => proto::WatchLocks { raise: Some(encode_promise(promise)), ..none },
+        WatchCall::Retract(time) => proto::WatchLocks { retract_ms: Some(millis_ceil(time)), ..none },
+        WatchCall::Survey => proto::WatchLocks { is_survey: true, ..none },
+    }
+}
+
+pub(super) fn parse_watch(call: proto::WatchLocks) -> Result<WatchCall, Error> {
+    match (call.raise, call.retract_ms, call.is_survey) {
+        (None, None, false) => Ok(WatchCall::Promise),
+        (Some(promise), None, false) => parse_promise(promise).map(WatchCall::Raise),
+        (None, Some(ms), false) => Ok(WatchCall::Retract(Duration::from_millis(ms))),
+        (None, None, true) => Ok(WatchCall::Survey),
+        _ => Err(invalid("the request asks for more than one thing")),
+    }
+}
+
+fn encode_promise(LockPromise { number, ttl, clock_ms, cut_off_for }: LockPromise) -> proto::LockPromise {
+    proto::LockPromise { number, ttl_ms: millis_ceil(ttl), clock_ms, cut_off_for_ms: millis(cut_off_for) }
+}
+
+fn parse_promise(promise: proto::LockPromise) -> Result<LockPromise, Error> {
+    let proto::LockPromise { number, ttl_ms, clock_ms, cut_off_for_ms } = promise;
+    Ok(LockPromise { number, ttl: parse_ttl(ttl_ms)?, clock_ms, cut_off_for: Duration::from_millis(cut_off_for_ms) })
+}
+
+pub(super) fn encode_report(report: &LockReport) -> proto::LockReport {
+    let runs = report.runs.iter().map(|RunReport { name, incarnation, unlisted_for, end }| proto::RunReport {
+        name: name.to_string(),
+        incarnation: *incarnation,
+        unlisted_for_ms: millis_ceil(*unlisted_for),
+        locks_left_ms: end.map(|end| millis_ceil(end.locks_left)),
+        clock_ms: end.map_or(0, |end| end.clock_ms),
+        is_gone: end.is_some_and(|end| end.is_gone),
+    });
+    proto::LockReport {
+        incarnation: report.incarnation,
+        view: report.view,
+        promise: report.promise.map(encode_promise),
+        runs: runs.collect(),
+        incomplete_for_ms: millis_ceil(report.incomplete_for),
+        held: encode_optional_slots(&report.held),
+        locks_left_ms: millis_ceil(report.locks_left),
+        fence: report.fence,
+    }
+}
+
+pub(super) fn parse_report(report: proto::LockReport) -> Result<LockReport, Error> {
+    let runs = report.runs.into_iter().map(|run| {
+        let proto::RunReport { name, incarnation, unlisted_for_ms, locks_left_ms, clock_ms, is_gone } = run;
+        let end = locks_left_ms.map(|ms| RunEnd { locks_left: Duration::from_millis(ms), clock_ms, is_gone });
+        RunReport { name: name.into(), incarnation, unlisted_for: Duration::from_millis(unlisted_for_ms), end }
+    });
+    Ok(LockReport {
+        incarnation: report.incarnation,
+        view: report.view,
+        promise: report.promise.map(parse_promise).transpose()?,
+        runs: runs.collect(),
+        incomplete_for: Duration::from_millis(report.incomplete_for_ms),
+        held: parse_optional_slots(&report.held)?,
+        locks_left: Duration::from_millis(report.locks_left_ms),
+        fence: report.fence,
     })
 }
 

@@ -60,6 +60,7 @@ pub(super) fn encode(reply: ControlReply) -> Outcome {
         ControlReply::BackupStatus(status) => Outcome::BackupStatus(backups::encode_status(status)),
         ControlReply::Journals(ids) => Outcome::Journals(members::encode_journals(&ids)),
         ControlReply::LockSlots(slots) => Outcome::LockSlots(proto::LockSlots { slots: encode_optional_slots(&slots) }),
+        ControlReply::Watch(report) => Outcome::LockReport(locks::encode_report(&report)),
         ControlReply::Stopping { is_stopping, is_warming_up } => {
             Outcome::Stopping(proto::Stopping { is_stopping, is_warming_up })
         }
@@ -134,6 +135,9 @@ pub(super) fn parse(call: &ControlCall, outcome: Outcome) -> Result<ControlReply
         (ControlCall::Journals, Outcome::Journals(reply)) => ControlReply::Journals(members::parse_journals(reply)?),
         (ControlCall::LockSlots, Outcome::LockSlots(reply)) => {
             ControlReply::LockSlots(parse_optional_slots(&reply.slots)?)
+        }
+        (ControlCall::Watch(_), Outcome::LockReport(reply)) => {
+            ControlReply::Watch(Box::new(locks::parse_report(reply)?))
         }
         (ControlCall::Stopping, Outcome::Stopping(proto::Stopping { is_stopping, is_warming_up })) => {
             ControlReply::Stopping { is_stopping, is_warming_up }

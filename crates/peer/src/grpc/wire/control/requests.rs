@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{
     ControlRequest, backups, claims, consent, entries,
     fields::{encode_optional_slots, encode_slots, invalid, parse_optional_slots, parse_slots, parse_term},
-    marks, members, records,
+    locks, marks, members, records,
 };
 use crate::grpc::{
     proto::{self, request::Op},
@@ -111,6 +111,7 @@ fn encode_op(call: &ControlCall) -> Op {
         ControlCall::BackupStatus => Op::AskBackupStatus(proto::AskBackupStatus {}),
         ControlCall::Journals => Op::AskJournals(proto::AskJournals {}),
         ControlCall::LockSlots => Op::AskLockSlots(proto::AskLockSlots {}),
+        ControlCall::Watch(call) => Op::WatchLocks(locks::encode_watch(*call)),
         ControlCall::Stopping => Op::AskStopping(proto::AskStopping {}),
         ControlCall::Report(json) => Op::AskReport(proto::Report { json: json.clone() }),
         ControlCall::Records(call) => encode_records_op(&call.op),
@@ -171,6 +172,7 @@ pub(super) fn parse(
         Op::AskBackupStatus(_) => ControlCall::BackupStatus,
         Op::AskJournals(_) => ControlCall::Journals,
         Op::AskLockSlots(_) => ControlCall::LockSlots,
+        Op::WatchLocks(op) => ControlCall::Watch(locks::parse_watch(op)?),
         Op::AskStopping(_) => ControlCall::Stopping,
         Op::Vouch(op) => ControlCall::Vouch {
             within: Duration::from_millis(op.within_ms),

@@ -1,0 +1,329 @@
+//! [`LockWatch`] finds out how long the locks of a node that has stopped may still be held (X1, X2).
+//!
+//! Two *watchers* keep asking each node for a *promise*: a limit on its ttls and fences for the next moments. The node
+//! exceeds a limit only after the watchers have confirmed a higher one, or after their promises have ended. A silent
+//! watcher therefore delays a grant only briefly, and a watcher that finds the process gone within a promise's time
+//! knows that the limits held to the end.
+//!
+//! `promises.rs` is the owner's side, and `ledger.rs` the watcher's. `owner/crashes.rs` shortens the quiet periods.
+
+mod ledger;
+mod promises;
+
+use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
+
+use futures_util::{
+    StreamExt,
+    future::{join, join_all},
+    stream,
+};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep, timeout};
+
+use self::{
+    ledger::RunLedger,
+    promises::{GivenPromise, GivenPromises},
+};
+use super::fence::fence_after;
+use crate::{
+    Error, ErrorKind, Moment, View,
+    cluster::{Cluster, NodeRun, Peer, QUORUM_TTL},
+    message::{ControlCall, ControlReply, LockPromise, LockReport, WatchCall},
+    ownership::Authority,
+    placement::SlotSet,
+    support::{Rule, is_enabled},
+    types::{CONCURRENT_CALLS_MAX, QUIET_PERIOD},
+};
+
+/// How many nodes watch each member. With two, a node and one of its watchers may fail together.
+const WATCHERS_LEN: usize = 2;
+
+/// How often a watcher asks for a promise, and how long any reply may take.
+pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a promise lasts. A watcher may miss two rounds, and a request retries for as long as a silent one holds it.
+const PROMISE_TIME: Duration = Duration::from_secs(2);
+
+/// How long a promise binds a node that is cut off, on top of the registry's lease. Its removal must come in this time.
+const CUT_OFF_TIME: Duration = Duration::from_secs(12);
+
+/// How far the timestamps of fences may run ahead of a promise's clock, as after a message from a faster clock.
+const CLOCK_SLACK: Duration = Duration::from_secs(1);
+
+/// How long a grant waits for its watchers. The requester allows a second for the reply, and then retries.
+const COVER_TIME_MAX: Duration = Duration::from_millis(800);
+
+/// The delay before a watcher that has not confirmed a raise is asked again.
+const RAISE_BACKOFF: Duration = Duration::from_millis(100);
+
+/// A node's promises, and its knowledge of the other nodes' runs.
+pub(crate) struct LockWatch {
+    cluster: Arc<Cluster>,
+    authority: Arc<Authority>,
+    promises: Mutex<GivenPromises>,
+    ledger: Mutex<RunLedger>,
+    /// Held during a raise, which concurrent grants share.
+    raising: tokio::sync::Mutex<()>,
+}
+
+/// What all members together know about the locks in slots that none of the others holds.
+pub(super) struct LockSurvey {
+    /// When those locks have expired.
+    pub(super) until: Moment,
+    /// None of them has a greater fence.
+    pub(super) fence: u64,
+    /// The slots that other members hold.
+    pub(super) held_elsewhere: SlotSet,
+}
+
+impl LockWatch {
+    pub(super) fn new(cluster: Arc<Cluster>, authority: Arc<Authority>) -> Self {
+        let ledger =
+            Mutex::new(RunLedger::new((cluster.name().clone(), cluster.identity().incarnation()), cluster.now()));
+        let this =
+            Self { cluster, authority, promises: Mutex::default(), ledger, raising: tokio::sync::Mutex::default() };
+        this.note_view();
+        this
+    }
+
+    /// Returns the ledger, updated with the current view.
+    fn ledger(&self) -> MutexGuard<'_, RunLedger> {
+        let mut ledger = self.ledger.lock();
+        ledger.update(self.cluster.peek_view().members(), self.authority.lease(), self.cluster.now());
+        ledger
+    }
+
+    /// Records the runs of a view that has just been published.
+    pub(crate) fn note_view(&self) {
+        drop(self.ledger());
+    }
+
+    /// Records a run that has made itself known. Every run reconciles with all members when it starts (W5).
+    pub(crate) fn note_run(&self, name: &Arc<str>, incarnation: u32) {
+        self.ledger().hear(&(name.clone(), incarnation), self.cluster.now());
+    }
+
+    /// Declares that the locks of all runs before this node's start have expired at `time`.
+    pub(super) fn limit_unknown_runs(&self, time: Moment) {
+        self.ledger.lock().complete_by(time);
+    }
+
+    /// Returns whether a member has left or restarted recently. That counts only once this node knows all recent runs,
+    /// which in a cluster that has just started takes a minute (X2).
+    pub(super) fn has_recent_departures(&self) -> bool {
+        let ledger = self.ledger();
+        let is_complete = ledger.incomplete_for(self.cluster.now()).is_zero() || !is_enabled(Rule::X2Start);
+        is_complete && ledger.has_departed_runs() && self.cluster.uses_claims()
+    }
+
+    pub(super) fn note_use(&self, ttl: Duration, fence: u64) {
+        self.promises.lock().note_use(ttl, fence, self.cluster.now());
+    }
+
+    /// Waits until a lock that has just been granted or renewed breaks no promise, so that its holder may be told (X1).
+    pub(super) async fn cover(&self, ttl: Duration, fence: u64) -> Result<(), Error> {
+        // In this order, each promise either covers the lock or is checked.
+        self.note_use(ttl, fence);
+        let broken = || self.binding_promises().broken_by(ttl, fence, self.cluster.now());
+        if broken().is_empty() || !is_enabled(Rule::X1) {
+            return Ok(());
+        }
+        let raise = async {
+            let _raising = self.raising.lock().await;
+            loop {
+                self.get_out_of(broken()).await;
+                if broken().is_empty() {
+                    return;
+                }
+                sleep(RAISE_BACKOFF).await;
+            }
+        };
+        if timeout(COVER_TIME_MAX, Box::pin(raise)).await.is_ok() || broken().is_empty() {
+            return Ok(());
+        }
+        let message = "the lock's owner can't announce a longer ttl to a member that does not answer: try again";
+        Err(Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1)))
+    }
+
+    /// Returns the promises without those that have ended. A node that is cut off stays bound, since it gets no new
+    /// confirmation or proof.
+    fn binding_promises(&self) -> MutexGuard<'_, GivenPromises> {
+        let (cluster, now, mut promises) = (&self.cluster, self.cluster.now(), self.promises.lock());
+        promises.end_where(|promise| match promise.ends_for_cut_off_at() {
+            None => promise.ends_at() <= now,
+            Some(end) if self.authority.uses_proofs() => self.authority.is_listed_since(end),
+            Some(end) => end + QUORUM_TTL <= cluster.contact().expires_at(),
+        });
+        promises
+    }
+
+    /// Makes one attempt to end the `broken` promises.
+    async fn get_out_of(&self, broken: Vec<GivenPromise>) {
+        let mut watchers: Vec<&NodeRun> = broken.iter().map(|promise| &promise.to).collect();
+        watchers.sort();
+        watchers.dedup();
+        let get_out = async |watcher: &NodeRun| {
+            let own: Vec<_> = broken.iter().filter(|promise| promise.to == *watcher).cloned().collect();
+            let ends_at = own.iter().map(GivenPromise::ends_at).max().unwrap_or_default();
+            let time_left = || ends_at.since(self.cluster.now());
+            if !time_left().is_zero() && timeout(time_left(), self.raise(watcher)).await.is_ok() {
+                return;
+            }
+            // What is left of the promises applies only if this node is cut off, which its other peers can rule out.
+            if self.needs_confirmations() && self.retract(&own).await {
+                self.promises.lock().end(&own);
+            } else if self.needs_confirmations() {
+                self.raise(watcher).await;
+            }
+        };
+        join_all(watchers.into_iter().map(get_out)).await;
+    }
+
+    async fn raise(&self, watcher: &NodeRun) {
+        let Some(link) = self.cluster.link_to(&watcher.0) else { return };
+        let Some(limits) = self.promises.lock().raise(watcher, self.clock_ms(), self.cluster.now()) else { return };
+        let is_confirmed = self.call(&link, WatchCall::Raise(limits)).await.is_some();
+        if is_confirmed {
+            self.promises.lock().end_before(watcher, limits.number);
+        } else if link.refuses_connections() {
+            // The promises have gone with the watcher's process.
+            self.promises.lock().end_before(watcher, u64::MAX);
+        }
+    }
+
+    /// Tells so many peers that `promises` no longer hold that a survey which could apply them would reach one.
+    async fn retract(&self, promises: &[GivenPromise]) -> bool {
+        if !is_enabled(Rule::X1Retract) {
+            return true;
+        }
+        let end = promises.iter().filter_map(GivenPromise::ends_for_cut_off_at).max().unwrap_or_default();
+        let (view, call) = (self.cluster.view(), WatchCall::Retract(end.since(self.cluster.now())));
+        let peers: Vec<_> = view.peers().cloned().collect();
+        let calls = stream::iter(peers).map(|peer| async move { self.call(&peer, call).await });
+        let confirmations = calls.buffer_unordered(CONCURRENT_CALLS_MAX).filter_map(ready);
+        confirmations.take(self.cut_off_max()).count().await == self.cut_off_max()
+    }
+
+    /// Returns how many runs may be absent from a survey that relies on a lost quorum or proof.
+    fn cut_off_max(&self) -> usize {
+        (self.cluster.min_members() - 1).max(1)
+    }
+
+    fn needs_confirmations(&self) -> bool {
+        self.cluster.needs_quorum() || self.authority.uses_proofs()
+    }
+
+    fn clock_ms(&self) -> u64 {
+        self.cluster.identity().reading().wall_ms().max(self.cluster.clock().wall_ms())
+    }
+
+    /// Returns `None` if the call fails, as it does with an older build.
+    async fn call(&self, link: &Peer, call: WatchCall) -> Option<LockReport> {
+        let message = self.cluster.control_message(ControlCall::Watch(call));
+        match link.send_control_message(message, Instant::now() + WATCH_INTERVAL).await {
+            Ok(ControlReply::Watch(report)) => Some(*report),
+            Ok(_) | Err(_) => None,
+        }
+    }
+
+    /// Answers a call, apart from the fields about this node's own locks.
+    pub(super) fn handle_call(&self, from: &NodeRun, call: WatchCall) -> Result<LockReport, Error> {
+        let (mut ledger, now) = (self.ledger(), self.cluster.now());
+        ledger.hear(from, now);
+        let is_accepted = match call {
+            WatchCall::Raise(limits) => ledger.raise(from, limits),
+            WatchCall::Retract(time) => ledger.retract(from, now + time.min(QUIET_PERIOD * 2)),
+            WatchCall::Promise | WatchCall::Survey => {
+                drop(ledger);
+                let promise = if call == WatchCall::Promise { self.promise_to(from) } else { None };
+                return Ok(LockReport { promise, ..self.report() });
+            }
+        };
+        let error = || Error::new(ErrorKind::NoAuthority, "the sender is not in this node's member list");
+        is_accepted.then(LockReport::default).ok_or_else(error)
+    }
+
+    fn promise_to(&self, watcher: &NodeRun) -> Option<LockPromise> {
+        self.cluster.peek_view().peer(&watcher.0).filter(|peer| peer.member().matches_incarnation(watcher.1))?;
+        let cut_off_for =
+            if self.needs_confirmations() { CUT_OFF_TIME + self.authority.lease() } else { Duration::ZERO };
+        self.binding_promises().give(watcher.clone(), cut_off_for, self.clock_ms(), self.cluster.now())
+    }
+
+    fn report(&self) -> LockReport {
+        // In this order, the ledger is of no earlier view.
+        let (view, ledger, now) = (self.cluster.peek_view().digest(), self.ledger(), self.cluster.now());
+        let incarnation = self.cluster.identity().incarnation();
+        LockReport {
+            incarnation,
+            view,
+            runs: ledger.report(now),
+            incomplete_for: ledger.incomplete_for(now),
+            ..LockReport::default()
+        }
+    }
+
+    /// Asks the members that precede this node in the view for promises, and checks whether departed ones are gone.
+    pub(super) async fn watch_once(&self) {
+        let view = self.cluster.view();
+        let (before, after): (Vec<_>, Vec<_>) =
+            view.peers().partition(|peer| peer.member().name < *self.cluster.name());
+        let watched: Vec<_> = after.into_iter().chain(before).rev().take(WATCHERS_LEN).collect();
+        let ask = async |link: &Arc<Peer>| {
+            let asked_at = self.cluster.now();
+            let report = self.call(link, WatchCall::Promise).await;
+            let (mut ledger, now) = (self.ledger(), self.cluster.now());
+            if let Some(report) = report {
+                ledger.hold(&(link.member().name.clone(), report.incarnation), link, report.promise, asked_at, now);
+                ledger.merge(&report, asked_at, now);
+            } else if link.refuses_connections() {
+                ledger.note_refusal(link, |run| link.member().matches_incarnation(run.1), now);
+            }
+        };
+        let check = async |(run, link): (NodeRun, Arc<Peer>)| {
+            if link.refuses_connections()
+                || !link.probe(Instant::now() + WATCH_INTERVAL).await && link.refuses_connections()
+            {
+                self.ledger().note_refusal(&link, |other| *other == run, self.cluster.now());
+            }
+        };
+        let departed = self.ledger().unconfirmed_departures(self.cluster.now());
+        join(join_all(watched.into_iter().map(ask)), join_all(departed.into_iter().map(check))).await;
+    }
+
+    /// Asks all members of `view`. Returns `None` unless they share it, and every other recent run has ended (X2).
+    /// Call this only if there are [recent departures](Self::has_recent_departures).
+    pub(super) async fn survey(&self, view: &View) -> Option<LockSurvey> {
+        let asked_at = self.cluster.now();
+        let mut reports = BTreeMap::from([(self.cluster.name().clone(), self.report())]);
+        let mut survey = LockSurvey { until: asked_at, fence: 0, held_elsewhere: SlotSet::default() };
+        let peers: Vec<_> = view.peers().cloned().collect();
+        let ask = |peer: Arc<Peer>| async move { (self.call(&peer, WatchCall::Survey).await, peer) };
+        let mut replies = stream::iter(peers).map(ask).buffer_unordered(CONCURRENT_CALLS_MAX);
+        while let Some((report, peer)) = replies.next().await {
+            let (report, now) = (report.filter(|report| report.view == view.digest())?, self.cluster.now());
+            self.ledger().merge(&report, asked_at, now);
+            if is_enabled(Rule::X2Moved) {
+                survey.until = survey.until.max(now + report.locks_left);
+            }
+            survey.fence = survey.fence.max(report.fence);
+            survey.held_elsewhere = survey.held_elsewhere.union(&report.held);
+            reports.insert(peer.member().name.clone(), report);
+        }
+        // The ages in the reports are only as exact as the survey is quick.
+        let now = self.cluster.now();
+        let cut_off_max =
+            if self.needs_confirmations() && now.since(asked_at) <= WATCH_INTERVAL { self.cut_off_max() } else { 0 };
+        let absent = self.ledger().limits_of_absent_runs(&reports, cut_off_max, asked_at, now)?;
+        Some(LockSurvey {
+            until: survey.until.max(absent.until),
+            fence: survey.fence.max(fence_after(absent.clock_ms)),
+            ..survey
+        })
+    }
+}
+
+/// Rounds up, because every duration here is an upper limit.
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
