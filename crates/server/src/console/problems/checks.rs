@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, mem, time::Duration};
 use humantime::format_duration;
 use larder_core::{
     ErrorKind, Excerpt, Group, MemberState,
+    internal::refused_locks,
     stats::{Failures, RequestResult},
 };
 use tokio::time::Instant;
@@ -111,6 +112,10 @@ impl NodeCheck<'_> {
         if !waiting.without.is_empty() {
             let detail = format!("unflushed writes may be on {}", waiting.without.join(", "));
             self.found(FindingKind::Recovery.of_node(), waiting.slots as u64, Some(detail));
+        }
+        if let Some((slots, left)) = refused_locks(node) {
+            let detail = format!("for at most {} s more", left.as_secs() + 1);
+            self.found(FindingKind::Locks.of_node(), slots as u64, Some(detail));
         }
         if let Some(reason) = console.api.check_ready().err().filter(|it| it.kind() != ErrorKind::Draining.into()) {
             self.found(FindingKind::NotReady.of_member(node.name()), 1, Some(reason.detail().to_owned()));

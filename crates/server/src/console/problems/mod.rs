@@ -24,6 +24,7 @@ pub(super) enum FindingKind {
     Recovery,
     Member,
     NotReady,
+    Locks,
     Origin,
     ChangeFeed,
     Gets,
@@ -39,11 +40,13 @@ pub(super) enum FindingKind {
 }
 
 impl FindingKind {
-    /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert.
-    const KNOWN: [(Self, &str, &str); 12] = [
+    /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
+    /// a wait that ends by itself.
+    const KNOWN: [(Self, &str, &str); 13] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Member, "member", "LarderNodeUnreachable"),
         (Self::NotReady, "not_ready", "LarderNodeNotReady"),
+        (Self::Locks, "locks", ""),
         (Self::Origin, "origin", "LarderOriginErrors"),
         (Self::ChangeFeed, "change_feed", "LarderChangeFeedDown"),
         (Self::Gets, "gets", "LarderRequestsFailing"),
@@ -60,6 +63,9 @@ impl FindingKind {
         if self == Self::PrivateResponses {
             return format!("{MANUAL}/concepts/origins.md#private-responses");
         }
+        if self == Self::Locks {
+            return format!("{MANUAL}/concepts/locks.md#after-a-crash");
+        }
         let alert = Self::KNOWN.iter().find(|(kind, ..)| *kind == self).map_or("", |(.., alert)| alert);
         format!("{MANUAL}/operating/runbook.md#{}", alert.to_lowercase())
     }
@@ -71,6 +77,7 @@ impl FindingKind {
             }
             Self::Member => "Start it, or remove it from the member list. If it runs, check the network and the logs.",
             Self::NotReady => "Mend the cause. Load balancers send the node nothing until then.",
+            Self::Locks => "Wait, and let clients retry. Restarting nodes can only prolong the wait.",
             Self::Origin => {
                 "Check the origin, and the group's settings for it. Don't restart nodes: they hold the cache."
             }
@@ -105,7 +112,10 @@ pub(super) struct FindingTopic {
 impl FindingTopic {
     /// Returns whether the detail may quote a key or the configuration.
     pub(super) const fn has_private_detail(&self) -> bool {
-        !matches!(self.kind, FindingKind::Recovery | FindingKind::Member | FindingKind::Certificate)
+        !matches!(
+            self.kind,
+            FindingKind::Recovery | FindingKind::Member | FindingKind::Locks | FindingKind::Certificate
+        )
     }
 }
 
@@ -129,6 +139,9 @@ impl Finding {
             FindingKind::Recovery => format!("Write-behind can't serve {} until other members answer", counted("slot")),
             FindingKind::Member => format!("The member {name} can't be reached"),
             FindingKind::NotReady => format!("The member {name} is not ready"),
+            FindingKind::Locks => {
+                format!("Cluster locks are refused in {} until earlier locks have expired", counted("slot"))
+            }
             FindingKind::Origin => format!("The origin of {name} has failed {}", counted("request")),
             FindingKind::ChangeFeed => format!("The change feed of {name} is down"),
             FindingKind::Gets => format!("{} of {name} failed", counted("get")),
@@ -193,7 +206,11 @@ mod tests {
         let rules = include_str!("../../../../../dashboards/alerts.yaml");
         for (kind, label, alert) in FindingKind::KNOWN {
             let has_alert = rules.contains(&format!("- alert: {alert}\n"));
-            assert!(json!(kind) == label && has_alert == (kind != FindingKind::PrivateResponses), "{kind:?}");
+            assert!(
+                json!(kind) == label
+                    && has_alert == !matches!(kind, FindingKind::Locks | FindingKind::PrivateResponses),
+                "{kind:?}"
+            );
         }
     }
 }

@@ -168,6 +168,33 @@ async fn with_renewals<T>(node: &Daemon, locks: &mut [AcquiredLock], work: impl 
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn refused_locks_are_reported_until_the_killed_owners_ttl_has_passed() {
+    const SHORT_TTL: Duration = Duration::from_secs(10);
+    let a = start_first_node("a").await;
+    let mut b = join_with("b", &[&a], "").await;
+    wait_for_members(&[&a, &b], &["a", "b"]).await;
+    let names: Vec<String> = names().collect();
+    let locks = join_all(names.iter().map(|name| acquire(&a, name, SHORT_TTL))).await;
+    let (lost, _) = split_by_owner(locks, &b).await;
+    // Until then, `a` may not have asked `b` for a promise yet.
+    poll_until(QUIET_PERIOD, "the first locks' end", async || locks_owned_by(&b).await.is_empty()).await;
+    let lock = acquire(&a, &lost[0].name, SHORT_TTL).await;
+    b.kill();
+    let is_listed = async || {
+        let overview = a.get_admin("/v1/overview").await.json();
+        overview["problems"].as_array().unwrap().iter().any(|problem| problem["kind"] == "locks")
+    };
+    poll_until(SHORT_TTL, "the problem", is_listed).await;
+    let (next, granted_at) = acquire_with_retry(&a, &lock.name, TTL).await;
+    lock.assert_followed_by(&next, SHORT_TTL, granted_at);
+    assert!(lock.sent_at.elapsed() < QUIET_PERIOD / 2, "{:?}", lock.sent_at.elapsed());
+    poll_until(SHORT_TTL, "the problem's end", async || !is_listed().await).await;
+    let log = a.stderr();
+    assert!(log.contains("refusing locks") && log.contains("granting locks again"), "{log}");
+}
+
+#[tokio::test]
 #[ignore = "run by `cargo xtask torture outages`"]
 async fn killed_owners_locks_are_regranted_only_after_expiry() {
     let a = start_first_node("a").await;
