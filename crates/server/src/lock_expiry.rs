@@ -6,8 +6,8 @@
 //! that are still held. The next run grants locks once that time has passed, or immediately if the file is missing.
 //!
 //! The file contains that timestamp and the longest ttl in use, both in milliseconds and separated by a space. After a
-//! crash, the next run waits no longer than that ttl. Older builds wrote only the timestamp. The locks themselves do not
-//! survive a restart.
+//! crash, the next run waits no longer than that ttl. Older builds wrote only the timestamp. The locks themselves do
+//! not survive a restart.
 
 use std::{
     ffi::OsString,

@@ -3,8 +3,8 @@
 //! A fence is `milliseconds since 2025 * 4096 + counter`. The milliseconds come from the node's hybrid clock, which
 //! never goes back while the node runs. When a slot is handed over, the new owner continues above the previous owner's
 //! highest fence. After a crash, the new owner first waits for the old locks to expire. After the full quiet period,
-//! fences still increase if the two nodes' clocks differ by less than that wait. A shorter wait comes with a limit on the
-//! old owner's fences (X2).
+//! fences still increase if the two nodes' clocks differ by less than that wait. A shorter wait comes with a limit on
+//! the old owner's fences (X2).
 //!
 //! The low bits of the counter hold the node's *tag*. During a partition, two nodes that both consider themselves a
 //! lock's owner therefore issue different fences, even in the same millisecond.

@@ -170,6 +170,7 @@ pub struct RunEnd {
     pub locks_left: Duration,
     /// No fence of the run has a later timestamp.
     pub clock_ms: u64,
-    /// Whether the process is gone. Otherwise it has lost its quorum or proof, unless another node listed it for longer.
+    /// Whether the process is gone. Otherwise it has lost its quorum or proof, unless another node listed it for
+    /// longer.
     pub is_gone: bool,
 }

@@ -85,7 +85,8 @@ impl MessageFilter {
         Ok(reply)
     }
 
-    /// Returns the number of control calls sent to the node, including withheld ones, but not the periodic ones about locks.
+    /// Returns the number of control calls sent to the node, including withheld ones, but not the periodic ones about
+    /// locks.
     pub(crate) fn call_count(&self) -> usize {
         self.call_count.load(Ordering::Relaxed)
     }

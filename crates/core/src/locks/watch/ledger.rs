@@ -172,7 +172,8 @@ impl RunLedger {
         });
     }
 
-    /// Returns the record of `run`. If the ledger is full, that is a record without a name, which no answer accounts for.
+    /// Returns the record of `run`. If the ledger is full, that is a record without a name, which no answer accounts
+    /// for.
     fn record(&mut self, run: &NodeRun, now: Moment) -> &mut RunRecord {
         let is_full = self.runs.len() >= RUNS_MAX && !self.runs.contains_key(run);
         let new = || RunRecord { added_at: now, listed_at: now, ..RunRecord::default() };
@@ -249,7 +250,8 @@ impl RunLedger {
         unconfirmed.collect()
     }
 
-    /// Replaces the limits of the promise of `run`. Fails unless the run is listed, since its end may be reported already.
+    /// Replaces the limits of the promise of `run`. Fails unless the run is listed, since its end may be reported
+    /// already.
     pub(super) fn raise(&mut self, run: &NodeRun, limits: LockPromise) -> bool {
         let Some(record) = self.runs.get_mut(run).filter(|record| record.is_listed) else { return false };
         let held = record.promise.get_or_insert(HeldPromise { limits, delivery: None, refused_at: None });

@@ -1410,7 +1410,8 @@ pub struct LockSlots {
     #[prost(bytes = "bytes", tag = "1")]
     pub slots: ::prost::bytes::Bytes,
 }
-/// Helps to shorten the wait for locks after a crash (X1, X2). At most one field is set. With none, it asks for a promise.
+/// Helps to shorten the wait for locks after a crash (X1, X2). At most one field is set. With none, it asks for a
+/// promise.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchLocks {
     /// Replaces the limits of the sender's earlier promises, without prolonging them.
