@@ -213,6 +213,7 @@ pub struct GroupBuilder<'a> {
     writes: OriginWrites,
     snapshots: &'a Snapshots,
     restarts_warm: bool,
+    copies: usize,
 }
 
 impl<'a> GroupBuilder<'a> {
@@ -230,6 +231,7 @@ impl<'a> GroupBuilder<'a> {
             writes: OriginWrites::None,
             snapshots,
             restarts_warm: false,
+            copies: 1,
         }
     }
 
@@ -283,6 +285,26 @@ impl<'a> GroupBuilder<'a> {
     /// Sets the time limit for one load. Above the default of 10 s, requests wait that much longer too, up to 60 s.
     pub fn hard_timeout(mut self, timeout: Duration) -> Self {
         self.settings.config.hard_timeout = timeout;
+        self
+    }
+
+    /// Sets how many nodes keep each value: 1, the default, or 2. With 2, a write is acknowledged once a second node
+    /// has it in memory, so that it survives the crash of one node. Use it for values that can't be loaded again, such
+    /// as sessions.
+    ///
+    /// The group must have no loader and eventual consistency. The copies count against the
+    /// [capacity](Self::capacity), so the cluster holds half as many values. If no other node can hold a copy, writes
+    /// succeed without one, and the metric `larder_slots_without_copy` shows it.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
+    /// # let node = larder::Node::builder().start().await?;
+    /// let sessions = node.plain_group("sessions").copies(2).open()?;
+    /// sessions.put("f81d4fae", "ada").await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn copies(mut self, copies: usize) -> Self {
+        self.copies = copies;
         self
     }
 
@@ -395,7 +417,11 @@ impl<'a> GroupBuilder<'a> {
     ///
     /// [`ErrorKind::Invalid`] if the name is invalid or already in use, or a setting is
     /// invalid.
-    pub fn open(self) -> Result<Group, Error> {
+    pub fn open(mut self) -> Result<Group, Error> {
+        if !(1..=2).contains(&self.copies) {
+            return Err(Error::new(ErrorKind::Invalid, format!("copies must be 1 or 2, not {}", self.copies)));
+        }
+        self.settings.keeps_copies = self.copies == 2;
         let Self { node, name, snapshots, restarts_warm, .. } = self;
         if restarts_warm && snapshots.lacks_dir() {
             let message = format!("group {name:?} has .warm_restart(true): give the node's builder .data_dir(...) too");

@@ -56,7 +56,7 @@ pub struct Member {
     pub http: Arc<str>,
     /// The member's relative share of the keys. With weight 0 it owns none.
     pub weight: u32,
-    /// A location label, for display only.
+    /// A location label. A group with two copies keeps them in different zones if it can.
     pub zone: Arc<str>,
     /// Whether the member is joining, serving or draining.
     pub state: MemberState,

@@ -102,7 +102,7 @@ pub(super) struct Discovered {
 
 /// Checks `settings`, binds the sockets and starts the membership. Binds nothing unless the settings are valid.
 pub(super) async fn discover(settings: ClusterSettings, candidate: Candidate) -> Result<Discovered, Error> {
-    let ClusterSettings { discovery, listen, advertise, is_insecure, gossip_keys, .. } = settings;
+    let ClusterSettings { discovery, listen, advertise, zone, is_insecure, gossip_keys, .. } = settings;
     let Some(discovery) = discovery else {
         return Err(invalid(
             "this node has no way to find its peers: call .gossip(...), .members(...), .etcd(...), .consul(...) or \
@@ -120,8 +120,12 @@ pub(super) async fn discover(settings: ClusterSettings, candidate: Candidate) ->
     let bind = async |address: PeerAddress| {
         let bound = address.bind()?;
         let name = name.clone().unwrap_or_else(|| bound.published.as_str().into());
-        let me =
-            Member { incarnation: *incarnation, http: http.clone(), ..Member::new(name, bound.published.as_str()) };
+        let me = Member {
+            incarnation: *incarnation,
+            http: http.clone(),
+            zone: zone.as_str().into(),
+            ..Member::new(name, bound.published.as_str())
+        };
         Ok::<_, Error>((bound, me))
     };
     let ((bound, me), source) = match discovery {

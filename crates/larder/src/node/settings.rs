@@ -29,6 +29,7 @@ pub(super) struct ClusterSettings {
     pub(super) discovery: Option<Discovery>,
     pub(super) listen: Option<SocketSource<TcpListener>>,
     pub(super) advertise: Option<String>,
+    pub(super) zone: String,
     pub(super) is_insecure: bool,
     pub(super) gossip_keys: Option<Vec<Vec<u8>>>,
     #[cfg(feature = "gossip")]
@@ -44,6 +45,7 @@ impl Default for ClusterSettings {
             discovery: None,
             listen: None,
             advertise: None,
+            zone: String::new(),
             is_insecure: false,
             gossip_keys: None,
             #[cfg(feature = "gossip")]
@@ -83,6 +85,14 @@ impl NodeBuilder {
     /// [`Node::peer_service`](super::Node::peer_service): give the `host:port` of that server.
     pub fn advertise(mut self, address: impl Display) -> Self {
         self.settings.advertise = Some(address.to_string());
+        self
+    }
+
+    /// Labels this node's location, such as its availability zone. A group with two
+    /// [copies](crate::GroupBuilder::copies) keeps them in different zones if it can. A fixed list of
+    /// [`members`](Self::members) carries no zones, and a membership of your own sets them itself.
+    pub fn zone(mut self, zone: impl Into<String>) -> Self {
+        self.settings.zone = zone.into();
         self
     }
 

@@ -262,6 +262,12 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
         self.with(|group| group.warm_restart(is_enabled))
     }
 
+    /// Sets how many nodes keep each value: 1, the default, or 2, with which a group without a [loader](Self::load)
+    /// survives the crash of one node. See [`GroupBuilder::copies`].
+    pub fn copies(self, copies: usize) -> Self {
+        self.with(|group| group.copies(copies))
+    }
+
     /// Changes any other setting.
     ///
     /// ```

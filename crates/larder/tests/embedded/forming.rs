@@ -119,3 +119,11 @@ async fn nodes_listed_in_dns_are_named_after_their_addresses() {
     assert_eq!(**a.core().name(), address.to_string());
     assert_eq!(origin.loads(), KEYS);
 }
+
+#[tokio::test]
+async fn gossiping_node_announces_its_zone() {
+    let node = Node::builder().name("a").zone("west").listen(ANY_PORT).gossip(ANY_PORT, None::<&str>).start();
+    let node = in_time(node).await.unwrap();
+    in_time(node.ready()).await.unwrap();
+    assert_eq!(&*node.core().view().members()[0].zone, "west");
+}

@@ -104,3 +104,18 @@ async fn start_gives_up_on_a_registry_that_does_not_answer() {
     let error = in_time(builder.start()).await.err().unwrap();
     assert!(error.kind() == ErrorKind::TimedOut && error.message().contains(".join_timeout("), "{error}");
 }
+
+#[tokio::test]
+async fn only_a_group_without_a_loader_has_two_copies_and_none_has_more() {
+    let node = Node::builder().start().await.unwrap();
+    let typed = |name: &str, copies| node.typed_group::<u32, u32>(name).copies(copies);
+    let with_loader = typed("g", 2).load(async |key| Ok::<_, std::io::Error>(Some(key)));
+    for (builder, advice) in [(typed("g", 0), "1 or 2"), (typed("g", 3), "1 or 2"), (with_loader, "without an origin")]
+    {
+        let error = builder.open().err().unwrap();
+        assert!(error.kind() == ErrorKind::Invalid && error.message().contains(advice), "{error}");
+    }
+    // A lone node acknowledges the write, and reports the missing copies.
+    in_time(typed("g", 2).open().unwrap().put(1, &2)).await.unwrap();
+    assert!(node.metrics_text().contains("larder_slots_without_copy{group=\"g\"} 16384\n"));
+}

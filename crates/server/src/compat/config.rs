@@ -88,6 +88,8 @@ impl Config {
             "[redis]"
         } else if settings.node != kept.node || settings.cluster != kept.cluster {
             "shutdown_delay, the access log, dns_server, min_members, gossip_timeout and failover_wait"
+        } else if settings.groups.values().any(|group| group.copies > 1 || group.warm_restart) {
+            "copies and warm_restart"
         } else if settings.groups.values().zip(kept.groups.values()).any(loses_group_keys) {
             "all of these origins' keys"
         } else {

@@ -111,7 +111,8 @@ section! {
         data_dir: Option<PathBuf> = FilePath { expected: "the path of a directory" }, Optional("`larder-data` if a group uses write-behind; otherwise nothing is stored, so versions and fencing tokens go backwards if the wall clock is set back while the node is down");
         /// This node's share of the keys, relative to the other nodes' weights. Static members all have weight 1.
         weight: u32 = IntegerRange { min: 1_u32, max: 1000 }, Default("1");
-        /// A label for the node's location. Informational only.
+        /// A label for the node's location, such as its availability zone. A group with `copies = 2` keeps each copy in
+        /// another zone if it can. Static members have no zones.
         zone: String = formats::LABEL, Default("");
         /// The maximum bytes of keys and values that this node sends to new owners per handoff, hottest first. 0B
         /// disables both sending and requesting: slots start empty, and groups without an origin lose the values in
@@ -275,6 +276,10 @@ section! {
         /// Whether a single node [keeps the group's entries](../operating/warm-restarts.md) through a clean stop. It
         /// needs `node.data_dir`, and has no effect in a cluster.
         warm_restart: bool = Boolean, Default("false"), live;
+        /// How many nodes keep each value. With 2, a write is acknowledged once a second node has it in memory, so that
+        /// it [survives a crash](../concepts/consistency.md#a-second-copy). That requires a group without an origin,
+        /// eventual consistency and `transport = "grpc"`. The copies count against `capacity`.
+        copies: usize = IntegerRange { min: 1_usize, max: 2 }, Default("1");
     } and {
         pub(crate) origin_options: Option<OriginOptions>,
         /// Whether `negative_ttl` is written out, which makes even its default a limit.
@@ -285,8 +290,9 @@ section! {
 section! {
     /// The frozen keys of `[groups.NAME]`.
     pub struct GroupConfig {
-        /// The group's memory budget per node for keys, values and bookkeeping, including hot copies. All groups
-        /// together must fit in the machine's memory or cgroup limit.
+        /// The group's memory budget per node for keys, values and bookkeeping, including hot copies and the
+        /// copies that the node holds for others. All groups together must fit in the machine's memory or cgroup
+        /// limit.
         capacity: u64 = SizeRange { min: 1024_u64, max: 1 << 44 }, Default("256MiB"), live;
         /// The eviction policy. `"s3-fifo"` drops unread values early, unless they were put into a group without an
         /// origin. For a group in `redis.groups`, the default is `"lru"`.
@@ -348,7 +354,12 @@ impl GroupSection {
     /// Returns the core's settings for this group. `masks_keys` is `console.mask_keys`.
     pub(crate) fn core_settings(&self, masks_keys: bool) -> GroupSettings {
         let is_negative_ttl_set = self.is_negative_ttl_set;
-        GroupSettings { config: self.frozen.settings(), is_negative_ttl_set, names_failed_keys: !masks_keys }
+        GroupSettings {
+            config: self.frozen.settings(),
+            is_negative_ttl_set,
+            names_failed_keys: !masks_keys,
+            keeps_copies: self.copies > 1,
+        }
     }
 }
 

@@ -22,6 +22,7 @@ use super::{
     values::formats,
 };
 
+mod copies;
 mod redis;
 mod security;
 
@@ -54,6 +55,7 @@ pub(super) fn check(config: &Settings, document: &Document, parse_errors: &Valid
     rules.check_ring();
     rules.check_timeouts();
     rules.check_consistency();
+    rules.check_copies();
     rules.check_write_modes();
     rules.check_statements();
     rules.check_warm_restarts();

@@ -43,6 +43,20 @@ fn every_error_is_reported_with_its_key_and_line() {
             "[groups.a]\nttl = 1979-05-27",
             "line 2: groups.a.ttl: expected a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1year, but found a date or time",
         ),
+        // Copies.
+        ("[groups.a]\ncopies = 3", "line 2: groups.a.copies: expected a whole number from 1 to 2, but found 3"),
+        (
+            "[groups.a]\ncopies = 2\norigin = { kind = 'directory', path = '.' }",
+            "line 2: groups.a.copies: 2 copies are for groups without an origin: this group reloads its values after a crash, so leave copies out",
+        ),
+        (
+            "[cluster]\ndiscovery = 'etcd'\n[groups.a]\ncopies = 2\nconsistency = 'strong'",
+            "line 4: groups.a.copies: 2 copies go with eventual consistency only: leave copies or consistency out",
+        ),
+        (
+            "[node]\ntransport = 'http'\n[groups.a]\ncopies = 2",
+            "line 4: groups.a.copies: 2 copies need node.transport = \"grpc\", which nodes use to send them",
+        ),
         // Invalid values.
         (
             "[groups.a]\ncapacity = '1B'",
