@@ -290,6 +290,40 @@ tests:
           - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderRecoveryWaiting",severity="critical",instance="a"}'
             value: 1
 
+  - name: slots that stay without a copy fire, unlike those of a deploy
+    interval: 1m
+    input_series:
+      - series: 'larder_slots_without_copy{job="larder",instance="a",group="lasting"}'
+        values: 0 5461+0x9
+      - series: 'larder_slots_without_copy{job="larder",instance="a",group="deployed"}'
+        values: 0 5461 2730 0 2730 0+0x5
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 5m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderCopiesMissing",severity="warning",group="lasting"}'
+            value: 1
+
+  - name: a new loss of slots fires, unlike an old one
+    interval: 1m
+    input_series:
+      - series: 'larder_lost_slots_total{job="larder",instance="a",group="new"}'
+        values: 0 0 0 5461+0x6
+      - series: 'larder_lost_slots_total{job="larder",instance="a",group="old"}'
+        values: 5461+0x9
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 2m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 3m
+        exp_samples:
+          - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderValuesLost",severity="warning",group="new"}'
+            value: 1
+
   - name: a failed reload fires, unless it is mended soon
     interval: 1m
     input_series:

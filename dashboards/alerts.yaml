@@ -123,6 +123,23 @@ groups:
           summary: "{{ $labels.instance }} holds writes to {{ $labels.group }} that it gave up on: {{ $value }}."
           runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderdeadletters
 
+      - alert: LarderCopiesMissing
+        expr: sum by (job, group) (larder_slots_without_copy) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} slots of {{ $labels.group }} have no second copy, so a crash would lose their values."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#lardercopiesmissing
+
+      - alert: LarderValuesLost
+        expr: sum by (job, group) (increase(larder_lost_slots_total[5m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Values of {{ $labels.group }} were lost together with their copies."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#lardervalueslost
+
       - alert: LarderSplitViews
         expr: count by (job) (count_values by (job) ("digest", larder_view_digest)) > 1
         for: 5m

@@ -252,7 +252,10 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         kind: MetricType::Gauge,
         labels: &["group", "tier"],
         help: "Bytes of keys, values and bookkeeping",
-        read: |sources, samples| sources.each_tier(|name, tier, stats| samples.gauge(&[name, tier], stats.bytes)),
+        read: |sources, samples| {
+            sources.each_tier(|name, tier, stats| samples.gauge(&[name, tier], stats.bytes))?;
+            sources.each_copied(|name, stats| samples.gauge(&[name, "copy"], stats.held_bytes))
+        },
     },
     MetricFamily {
         name: "larder_cache_capacity_bytes",

@@ -4,6 +4,7 @@
 //! process.
 
 mod behind;
+mod copies;
 mod families;
 mod process;
 #[cfg(feature = "metrics")]
@@ -85,6 +86,7 @@ fn node_families() -> impl Iterator<Item = &'static MetricFamily> {
     families::FAMILIES
         .iter()
         .chain(behind::FAMILIES)
+        .chain(copies::FAMILIES)
         .chain(redis::FAMILIES)
         .chain(security::FAMILIES)
         .chain(traces::FAMILIES)

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use larder_core::store::StoreStats;
+use larder_core::{Group, internal::copy_stats};
 use larder_peer::security::Caller;
 
 use crate::{
@@ -20,7 +20,8 @@ const POLICY: &str = "allkeys-lru";
 pub(super) fn info(server: &Shared, caller: &Caller, wanted: Args<'_>) -> Reply {
     let (version, bits) = (env!("CARGO_PKG_VERSION"), usize::BITS);
     let (clients, clients_max) = (server.counters.connections.load(Ordering::Relaxed), server.config.connections_max);
-    let (used, capacity) = (total(server, caller, StoreStats::bytes), capacity(server, caller));
+    let used = |group: &Group| group.store_stats().bytes() + copy_stats(group).map_or(0, |copies| copies.held_bytes);
+    let (used, capacity) = (total(server, caller, used), capacity(server, caller));
     let sections = [
         (
             "Server",
@@ -60,11 +61,11 @@ pub(super) fn config(server: &Shared, caller: &Caller, args: Args<'_>) -> Result
 }
 
 fn capacity(server: &Shared, caller: &Caller) -> u64 {
-    total(server, caller, |stats| stats.capacity_bytes)
+    total(server, caller, |group| group.config().capacity_bytes)
 }
 
 /// Adds up a figure over the databases that the caller may use.
-fn total(server: &Shared, caller: &Caller, figure: fn(&StoreStats) -> u64) -> u64 {
+fn total(server: &Shared, caller: &Caller, figure: fn(&Group) -> u64) -> u64 {
     let names = server.config.groups.iter().filter(|name| caller.covers(name.as_bytes()));
-    names.filter_map(|name| server.node.group(name).ok()).map(|group| figure(&group.store_stats())).sum()
+    names.filter_map(|name| server.node.group(name).ok()).map(|group| figure(&group)).sum()
 }

@@ -2,15 +2,21 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use larder_core::{MemberEvent, View};
+use larder_core::{
+    MemberEvent, Node, View,
+    internal::{DepartureCause, departure_cause},
+};
 
 use super::samples::{STEP_MS, STEPS_MAX};
 
 /// The number of changes kept, which is more than a person reads.
 const CHANGES_MAX: usize = 50;
 
-/// What happens to a member that is no longer in the view.
-pub(super) const LEFT: &str = "left";
+/// The states of a member that is no longer in the view, each with the change that leads to it.
+pub(crate) const DEPARTED_STATES: [(&str, &str); 3] = [("left", "left"), ("crashed", CRASHED), ("silent", FELL_SILENT)];
+
+const CRASHED: &str = "crashed";
+const FELL_SILENT: &str = "fell silent and was removed";
 
 #[derive(Clone)]
 pub(super) struct MemberChange {
@@ -32,13 +38,25 @@ impl MemberChanges {
     }
 
     /// Notes how `view` differs from the last one.
-    pub(super) fn note_view(&mut self, view: &Arc<View>, now_ms: u64) {
+    pub(super) fn note_view(&mut self, node: &Node, view: &Arc<View>, now_ms: u64) {
         if view.number() <= self.view.number() {
             return;
         }
         let old = std::mem::replace(&mut self.view, view.clone());
         for (member, event) in MemberEvent::between(old.members(), view.members()) {
-            self.note(&member.name, &event.to_string(), now_ms);
+            let has_ended = matches!(event, MemberEvent::Left | MemberEvent::Lost | MemberEvent::Restarted);
+            let ended = old.members().position(&member.name).filter(|_| has_ended && member.name != *node.name());
+            let failure = match ended.and_then(|index| departure_cause(node, &old.members()[index])) {
+                Some(DepartureCause::Gone) => Some(CRASHED),
+                Some(DepartureCause::Silent) => Some(FELL_SILENT),
+                Some(DepartureCause::Orderly) | None => None,
+            };
+            if let Some(failure) = failure {
+                self.note(&member.name, failure, now_ms);
+            }
+            if failure.is_none() || event == MemberEvent::Restarted {
+                self.note(&member.name, &event.to_string(), now_ms);
+            }
         }
     }
 

@@ -131,7 +131,7 @@ impl Console {
         let now_ms = node.clock().wall_ms();
         let changes = {
             let mut changes = self.changes.lock();
-            changes.note_view(&view, now_ms);
+            changes.note_view(node, &view, now_ms);
             changes.recent(now_ms)
         };
         let mut replies = self.gatherer.replies.lock();

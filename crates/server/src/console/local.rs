@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use larder::{Change, origin::journal::DeadLetter};
-use larder_core::{Error, Excerpt, Group, Moment, lock::HeldLock, store::Tier};
+use larder_core::{Error, Excerpt, Group, Moment, internal::copy_stats, lock::HeldLock, store::Tier};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -114,8 +114,9 @@ fn describe_group(group: &Group) -> GroupReport {
     GroupReport {
         name: group.name().to_string(),
         items: store.items(),
-        bytes: store.bytes(),
-        capacity: store.capacity_bytes,
+        // The group's own store shrinks to leave room for the copies.
+        bytes: store.bytes() + copy_stats(group).map_or(0, |copies| copies.held_bytes),
+        capacity: group.config().capacity_bytes,
         curve: curve.points.iter().map(|point| (point.capacity_bytes, (point.hit_ratio * 1e4).round() / 1e4)).collect(),
         curve_gets: curve.gets,
         behind: group.record_stats().map(|stats| BehindReport {

@@ -7,7 +7,7 @@ use larder_core::{Member, placement::Slot, stats::BOUNDS_SECONDS};
 use serde_json::{Value, json};
 
 use super::{
-    changes::LEFT,
+    changes::DEPARTED_STATES,
     gather::{Contact, Gathering, MemberStatus, STEPS_REPEATED},
     problems,
     report::{BehindReport, GroupReport, LISTED_MAX, NodeReport},
@@ -208,9 +208,11 @@ impl Overview<'_> {
                 "totals": report.map(|report| GroupTotals::of(self.groups_of(report)).to_json()),
             }));
         }
-        for change in changes.iter().filter(|change| change.what == LEFT && change.at_ms + LEFT_SHOWN_MS > *now_ms) {
-            if !rows.iter().any(|row| row["name"] == *change.member) {
-                rows.push(json!({ "name": *change.member, "state": LEFT }));
+        for change in changes.iter().filter(|change| change.at_ms + LEFT_SHOWN_MS > *now_ms) {
+            if let Some((state, _)) = DEPARTED_STATES.iter().find(|(_, what)| change.what == *what)
+                && !rows.iter().any(|row| row["name"] == *change.member)
+            {
+                rows.push(json!({ "name": *change.member, "state": state }));
             }
         }
         rows

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use larder_core::{Group, KeyPlace, Node, stats::Source, store::Policy};
+use larder_core::{Group, KeyPlace, Node, internal::copy_stats, stats::Source, store::Policy};
 use larder_peer::security::Caller;
 use serde_json::{Value, json};
 
@@ -26,10 +26,12 @@ pub(crate) fn groups(groups: &[Group]) -> Value {
 fn group(group: &Group) -> Value {
     let (config, stats, store) = (group.config(), group.stats(), group.store_stats());
     let loads = |source| stats.loads.of(source).sum();
+    let copies = copy_stats(group);
     json!({
         "name": **group.name(),
         "settings": {
             "has_origin": group.has_origin(),
+            "copies": if copies.is_some() { 2 } else { 1 },
             "capacity_bytes": config.capacity_bytes,
             "policy": policy(config.policy),
             "ttl_ms": config.ttl.map(millis),
@@ -60,6 +62,7 @@ fn group(group: &Group) -> Value {
             "loads_deduped": stats.loads_deduped.sum(),
             "cache_items": { "main": store.main.items, "hot": store.hot.items },
             "cache_bytes": { "main": store.main.bytes, "hot": store.hot.bytes },
+            "copy_bytes": copies.map_or(0, |copies| copies.held_bytes),
         },
     })
 }

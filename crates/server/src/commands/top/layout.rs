@@ -50,7 +50,7 @@ pub(super) fn lines(overview: &Value, width: usize, height: Option<usize>) -> Ve
         let state = Span::raw(fit(&text(&member["state"]), STATE_WIDTH - 2));
         let state = match member["state"].as_str() {
             Some("serving") => state.green(),
-            Some("unreachable" | "left") => state.red(),
+            Some("unreachable" | "left" | "crashed" | "silent") => state.red(),
             _ => state.yellow(),
         };
         let cells = row(&text(&member["name"]), &percent(&member["share"]), total_cells(&member["totals"]));

@@ -5,16 +5,25 @@ use std::{collections::BTreeMap, mem, time::Duration};
 use humantime::format_duration;
 use larder_core::{
     ErrorKind, Excerpt, Group, MemberState,
-    internal::refused_locks,
+    internal::{copy_stats, refused_locks},
     stats::{Failures, RequestResult},
 };
 use tokio::time::Instant;
 
-use super::{Finding, FindingKind, FindingTopic};
+use super::{
+    Finding, FindingKind, FindingTopic,
+    crashes::{CRASH_NOTICE_TIME, CrashWatch},
+};
 use crate::console::{Console, DaemonParts};
 
 /// How long the states that every deploy or reconnection passes through may last.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
+
+/// How long slots may lack a copy that is being filled, as after every join and drain.
+const COPYING_TIME: Duration = Duration::from_secs(30);
+
+/// How long slots may lack a member to hold their copy, as while one of two nodes restarts.
+const HOLDERLESS_TIME: Duration = Duration::from_secs(5);
 
 /// Failures are over after this time without one. A failing origin is probed more often.
 const QUIET_TIME: Duration = Duration::from_secs(5);
@@ -36,6 +45,7 @@ pub(in crate::console) struct NodeChecks {
     checked_at: Option<Instant>,
     runs: BTreeMap<FindingTopic, FailureRun>,
     certificate: CertificateWatch,
+    crashes: CrashWatch,
 }
 
 impl NodeChecks {
@@ -44,7 +54,12 @@ impl NodeChecks {
         use FindingKind::{ChangeFeed, Member, NotReady, Recovery};
         self.findings.values().filter_map(|(found_at, finding)| {
             let may_settle = matches!(finding.topic.kind, Recovery | Member | NotReady | ChangeFeed);
-            (!may_settle || self.checked_at >= Some(*found_at + SETTLING_TIME)).then_some(finding)
+            let delay = match finding.topic.kind {
+                FindingKind::Copies if finding.detail.is_some() => Some(HOLDERLESS_TIME),
+                FindingKind::Copies => Some(COPYING_TIME),
+                _ => may_settle.then_some(SETTLING_TIME),
+            };
+            delay.is_none_or(|delay| self.checked_at >= Some(*found_at + delay)).then_some(finding)
         })
     }
 
@@ -59,10 +74,12 @@ impl NodeChecks {
         self.checked_at = Some(Instant::now());
         let mut check = NodeCheck { last, next: self, now_ms: node.clock().wall_ms() };
         check.members(console);
+        check.crashes(console);
         check.settings(console, daemon);
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.requests(&group);
+            check.copies(&group);
             check.private_responses(&group, daemon);
             other_letters = other_letters.saturating_sub(check.records(&group, daemon));
         }
@@ -120,6 +137,38 @@ impl NodeCheck<'_> {
         if let Some(reason) = console.api.check_ready().err().filter(|it| it.kind() != ErrorKind::Draining.into()) {
             self.found(FindingKind::NotReady.of_member(node.name()), 1, Some(reason.detail().to_owned()));
         }
+    }
+
+    fn crashes(&mut self, console: &Console) {
+        let mut crashes = mem::take(&mut self.last.crashes);
+        crashes.update(console.node());
+        crashes.findings().for_each(|(topic, count, detail)| self.found(topic, count, detail));
+        self.next.crashes = crashes;
+    }
+
+    /// Lists the slots that lack a copy, with the reason if they can't get one, and those that were lately lost.
+    fn copies(&mut self, group: &Group) {
+        let Some(stats) = copy_stats(group) else { return };
+        if stats.slots_without_copy > 0 {
+            let view = group.node().view();
+            let holders = || view.peers().filter(|peer| peer.member().weight > 0);
+            let reason = if holders().next().is_none() {
+                "there is no other member"
+            } else if holders().all(|peer| peer.unreached_for().is_some()) {
+                "no other member can be reached"
+            } else {
+                "the other members have copies = 1, run an older version, or have no room in the group's capacity"
+            };
+            let detail = (stats.slots_without_holder > 0).then(|| format!("no member can hold a copy: {reason}"));
+            self.found(FindingKind::Copies.of_group(group), stats.slots_without_copy as u64, detail);
+        }
+        let topic = FindingKind::LostValues.of_group(group);
+        let mut run = self.last.runs.remove(&topic).unwrap_or_default();
+        run.add_new(stats.lost_slots);
+        if let len @ 1.. = run.end_after(CRASH_NOTICE_TIME) {
+            self.found(topic.clone(), len, None);
+        }
+        self.next.runs.insert(topic, run);
     }
 
     fn settings(&mut self, console: &Console, daemon: &DaemonParts) {

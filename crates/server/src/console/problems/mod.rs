@@ -4,6 +4,7 @@
 //! members' findings, and words them.
 
 mod checks;
+mod crashes;
 
 use std::collections::BTreeMap;
 
@@ -23,6 +24,9 @@ const MANUAL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/docs");
 pub(super) enum FindingKind {
     Recovery,
     Member,
+    Crash,
+    Silence,
+    LostValues,
     NotReady,
     Locks,
     Origin,
@@ -31,9 +35,13 @@ pub(super) enum FindingKind {
     Writes,
     Flush,
     DeadLetters,
+    Copies,
     Reload,
     Certificate,
     PrivateResponses,
+    /// These two say what became of a member's values in one group. They are shown as a part of its crash or silence.
+    NotCopied,
+    Restored,
     /// Only a later version knows this kind.
     #[serde(other)]
     Other,
@@ -42,9 +50,12 @@ pub(super) enum FindingKind {
 impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself.
-    const KNOWN: [(Self, &str, &str); 13] = [
+    const KNOWN: [(Self, &str, &str); 17] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Member, "member", "LarderNodeUnreachable"),
+        (Self::Crash, "crash", "LarderNodeDown"),
+        (Self::Silence, "silence", "LarderNodeDown"),
+        (Self::LostValues, "lost_values", "LarderValuesLost"),
         (Self::NotReady, "not_ready", "LarderNodeNotReady"),
         (Self::Locks, "locks", ""),
         (Self::Origin, "origin", "LarderOriginErrors"),
@@ -53,6 +64,7 @@ impl FindingKind {
         (Self::Writes, "writes", "LarderRequestsFailing"),
         (Self::Flush, "flush", "LarderWriteBehindLagging"),
         (Self::DeadLetters, "dead_letters", "LarderDeadLetters"),
+        (Self::Copies, "copies", "LarderCopiesMissing"),
         (Self::Reload, "reload", "LarderReloadFailed"),
         (Self::Certificate, "certificate", "LarderCertificateExpiring"),
         (Self::PrivateResponses, "private_responses", ""),
@@ -76,6 +88,18 @@ impl FindingKind {
                 "Start those members with their data_dir. If it is lost, run `larder takeover` on each node that waits."
             }
             Self::Member => "Start it, or remove it from the member list. If it runs, check the network and the logs.",
+            Self::Crash => {
+                "Read its last log lines, and check whether it ran out of memory. `copies = 2` protects a group without an origin. This notice ends after 10 minutes."
+            }
+            Self::Silence => {
+                "Check its machine and the network: it may be paused, cut off or down. `copies = 2` protects a group without an origin. This notice ends after 10 minutes."
+            }
+            Self::LostValues => {
+                "Find out why two nodes failed or left together. Clients must write the values again. This notice ends after 10 minutes."
+            }
+            Self::Copies => {
+                "Stop no node until this ends. Copies need a second member with `copies = 2` and room in the group's `capacity`."
+            }
             Self::NotReady => "Mend the cause. Load balancers send the node nothing until then.",
             Self::Locks => "Wait, and let clients retry. Restarting nodes can only prolong the wait.",
             Self::Origin => {
@@ -96,7 +120,7 @@ impl FindingKind {
             Self::PrivateResponses => {
                 "Set `respect_cache_control = true` for the group's origin, and have the origin send `Cache-Control` with each cookie. Restart the nodes, then invalidate the group."
             }
-            Self::Other => "Ask that node.",
+            Self::NotCopied | Self::Restored | Self::Other => "Ask that node.",
         }
     }
 }
@@ -112,10 +136,8 @@ pub(super) struct FindingTopic {
 impl FindingTopic {
     /// Returns whether the detail may quote a key or the configuration.
     pub(super) const fn has_private_detail(&self) -> bool {
-        !matches!(
-            self.kind,
-            FindingKind::Recovery | FindingKind::Member | FindingKind::Locks | FindingKind::Certificate
-        )
+        use FindingKind::{Certificate, Copies, Crash, Locks, Member, Recovery, Silence};
+        !matches!(self.kind, Recovery | Member | Crash | Silence | Copies | Locks | Certificate)
     }
 }
 
@@ -138,6 +160,12 @@ impl Finding {
         match kind {
             FindingKind::Recovery => format!("Write-behind can't serve {} until other members answer", counted("slot")),
             FindingKind::Member => format!("The member {name} can't be reached"),
+            FindingKind::Crash => format!("The member {name} has crashed"),
+            FindingKind::Silence => format!("The member {name} fell silent and was removed"),
+            FindingKind::NotCopied => format!("its values of {name}"),
+            FindingKind::Restored => format!("{} of {name}", counted("value")),
+            FindingKind::LostValues => format!("The group {name} has lost the values of {}", counted("slot")),
+            FindingKind::Copies => format!("The group {name} has {} without a copy", counted("slot")),
             FindingKind::NotReady => format!("The member {name} is not ready"),
             FindingKind::Locks => {
                 format!("Cluster locks are refused in {} until earlier locks have expired", counted("slot"))
@@ -164,11 +192,13 @@ impl Finding {
 pub(super) fn list<'a>(findings: impl Iterator<Item = (&'a str, Finding)>) -> Value {
     let mut merged = BTreeMap::new();
     for (node, finding) in findings {
-        let (count, since_ms) = (finding.count, finding.since_ms);
+        let (count, since_ms, detail) = (finding.count, finding.since_ms, finding.detail.clone());
         let (sum, nodes) = merged.entry(finding.topic.clone()).or_insert((Finding { count: 0, ..finding }, Vec::new()));
         (sum.count, sum.since_ms) = (sum.count.saturating_add(count), sum.since_ms.min(since_ms));
+        sum.detail = sum.detail.take().or(detail);
         nodes.push(node);
     }
+    tell_outcomes(&mut merged);
     let problems = merged.into_iter().take(PROBLEMS_MAX).map(|(topic, (finding, nodes))| {
         json!({
             "kind": topic.kind,
@@ -183,6 +213,29 @@ pub(super) fn list<'a>(findings: impl Iterator<Item = (&'a str, Finding)>) -> Va
         })
     });
     problems.collect()
+}
+
+/// Makes one problem of all findings about a member's end, whose detail says what became of its values.
+fn tell_outcomes(merged: &mut BTreeMap<FindingTopic, (Finding, Vec<&str>)>) {
+    use FindingKind::{Crash, NotCopied, Restored, Silence};
+    let outcomes = merged.values().filter(|(it, _)| matches!(it.topic.kind, NotCopied | Restored));
+    let outcomes: Vec<Finding> = outcomes.map(|(outcome, _)| outcome.clone()).collect();
+    // A node that had no connection to a killed member has only noticed its silence.
+    let crashed: Vec<_> = merged.keys().filter(|topic| topic.kind == Crash).map(|it| it.member.clone()).collect();
+    merged.retain(|topic, _| match topic.kind {
+        NotCopied | Restored => false,
+        Silence => !crashed.contains(&topic.member),
+        _ => true,
+    });
+    for (topic, (finding, _)) in merged.iter_mut().filter(|(topic, _)| matches!(topic.kind, Crash | Silence)) {
+        for (kind, heading) in [(NotCopied, "lost, without copies"), (Restored, "restored from copies")] {
+            let own = outcomes.iter().filter(|it| it.topic.kind == kind && it.topic.member == topic.member);
+            let parts: Vec<String> = own.map(Finding::summary).collect();
+            if !parts.is_empty() {
+                finding.detail.get_or_insert_default().extend(["; ", heading, ": ", &parts.join(", ")]);
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -133,11 +133,18 @@ async fn lose_a_node(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
     watch.expect_silence(cluster).await;
 }
 
-/// Leaves node `a` with slots whose unflushed writes may be only on the other two.
+/// Leaves node `a` with slots whose unflushed writes may be only on the other two, and whose copies are gone.
 async fn remove_two_lost_nodes(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
     cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
     cluster.set_members(0, "a").await;
-    watch.expect_firing(cluster, &["LarderNodeDown b", "LarderNodeDown c", "LarderRecoveryWaiting a"]).await;
+    let alerts = [
+        "LarderCopiesMissing kept",
+        "LarderNodeDown b",
+        "LarderNodeDown c",
+        "LarderRecoveryWaiting a",
+        "LarderValuesLost kept",
+    ];
+    watch.expect_firing(cluster, &alerts).await;
 }
 
 /// Asserts that Prometheus has counted what the clients sent and the origins received, once the load has stopped.

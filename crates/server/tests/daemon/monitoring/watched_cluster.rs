@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The groups, sorted. The first writes behind.
-pub(super) const GROUPS: [&str; 5] = [GROUP, "pages", "reports", "sessions", "users"];
+pub(super) const GROUPS: [&str; 6] = [GROUP, "kept", "pages", "reports", "sessions", "users"];
 
 pub(super) struct WatchedCluster {
     pub(super) nodes: Cluster,
@@ -42,6 +42,7 @@ impl WatchedCluster {
         // clients do without TLS. Prometheus and the nodes use it.
         let tables = format!(
             "[redis]\nlisten = '127.0.0.1:0'\ngroups = ['sessions']\n\
+             [groups.kept]\ncopies = 2\n\
              [groups.pages]\n{plentiful}\n\
              [groups.users]\n{plentiful}\n\
              [groups.reports]\norigin_budget = 3\nhard_timeout = '5m'\n{scarce}\n\

@@ -1,0 +1,59 @@
+//! The metrics of groups with `copies = 2`.
+
+use std::fmt;
+
+use larder_core::internal::{CopyStats, copy_stats};
+
+use super::{MetricFamily, MetricSources, MetricType};
+
+pub(super) const FAMILIES: &[MetricFamily] = &[
+    MetricFamily {
+        name: "larder_slots_without_copy",
+        kind: MetricType::Gauge,
+        labels: &["group"],
+        help: "Slots that this node owns and that have no complete copy on another node",
+        read: |sources, samples| sources.each_copied(|name, it| samples.gauge(&[name], it.slots_without_copy as u64)),
+    },
+    MetricFamily {
+        name: "larder_slots_without_holder",
+        kind: MetricType::Gauge,
+        labels: &["group"],
+        help: "Slots without a copy for which no member can hold one",
+        read: |sources, samples| sources.each_copied(|name, it| samples.gauge(&[name], it.slots_without_holder as u64)),
+    },
+    MetricFamily {
+        name: "larder_copies_held",
+        kind: MetricType::Gauge,
+        labels: &["group"],
+        help: "Values that this node holds as copies for other owners",
+        read: |sources, samples| sources.each_copied(|name, it| samples.gauge(&[name], it.held_values)),
+    },
+    MetricFamily {
+        name: "larder_restored_slots",
+        kind: MetricType::Counter,
+        labels: &["group"],
+        help: "Slots that this node has restored from their copies",
+        read: |sources, samples| sources.each_copied(|name, it| samples.count(&[name], it.restored_slots)),
+    },
+    MetricFamily {
+        name: "larder_restored_values",
+        kind: MetricType::Counter,
+        labels: &["group"],
+        help: "Values that this node has restored from their copies",
+        read: |sources, samples| sources.each_copied(|name, it| samples.count(&[name], it.restored_values)),
+    },
+    MetricFamily {
+        name: "larder_lost_slots",
+        kind: MetricType::Counter,
+        labels: &["group"],
+        help: "Slots that this node has taken over empty, because their copy was gone or could be outdated",
+        read: |sources, samples| sources.each_copied(|name, it| samples.count(&[name], it.lost_slots)),
+    },
+];
+
+impl MetricSources {
+    /// Reads each group that keeps copies.
+    pub(super) fn each_copied(&self, mut read: impl FnMut(&str, &CopyStats) -> fmt::Result) -> fmt::Result {
+        self.each_group(|name, group| copy_stats(group).map_or(Ok(()), |stats| read(name, &stats)))
+    }
+}

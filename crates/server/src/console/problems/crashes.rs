@@ -1,0 +1,143 @@
+//! [`CrashWatch`]: remembers for a while which members ended without a drain, and what became of their values.
+
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+
+use larder_core::{
+    Excerpt, Member, Node, View,
+    internal::{DepartureCause, copy_stats, departure_cause},
+};
+use tokio::time::Instant;
+
+use super::{FindingKind, FindingTopic};
+
+/// How long a crash, or a loss of values, stays in the list. An operator whom an alert has called must still find it.
+pub(super) const CRASH_NOTICE_TIME: Duration = Duration::from_secs(600);
+
+/// The most members with a notice. Their findings must leave room for others in a report.
+const NOTICES_MAX: usize = 8;
+
+/// The latest end of one member.
+struct CrashNotice {
+    at: Instant,
+    member: Arc<str>,
+    /// What this node saw of the end. It has seen nothing of its own previous run.
+    seen: Option<(FindingKind, Arc<str>)>,
+    /// For each group without an origin, the values that this node has restored, or `None` if it keeps no copies.
+    groups: BTreeMap<Arc<str>, Option<u64>>,
+}
+
+#[derive(Default)]
+pub(super) struct CrashWatch {
+    /// The view and each group's restored values at the last update.
+    view: Option<Arc<View>>,
+    restored: BTreeMap<Arc<str>, u64>,
+    /// The latest is last.
+    notices: Vec<CrashNotice>,
+}
+
+impl CrashWatch {
+    /// Notes and logs what has happened since the last call.
+    pub(super) fn update(&mut self, node: &Node) {
+        // A restore follows its view change, so the counters are read first. Otherwise its crash could be missing.
+        let groups = node.groups().into_iter().filter(|group| !group.has_origin());
+        let groups: BTreeMap<_, _> =
+            groups.map(|group| (group.name().clone(), copy_stats(&group).map(|it| it.restored_values))).collect();
+        let view = node.view();
+        let old = self.view.replace(view.clone()).unwrap_or_else(|| view.clone());
+        let stays = |member: &Member| {
+            let now = view.members().position(&member.name).map(|index| view.members()[index].incarnation);
+            member.name == *node.name() || now == Some(member.incarnation)
+        };
+        for member in old.members().iter().filter(|member| !stays(member)) {
+            let kind = match departure_cause(node, member) {
+                Some(DepartureCause::Gone) => FindingKind::Crash,
+                Some(DepartureCause::Silent) => FindingKind::Silence,
+                Some(DepartureCause::Orderly) | None => continue,
+            };
+            let owned = groups.iter().filter(|_| member.weight > 0);
+            let groups = owned.map(|(name, restored)| (name.clone(), restored.map(|_| 0))).collect();
+            let seen = Some((kind, member.address.clone()));
+            self.add(CrashNotice { at: Instant::now(), member: member.name.clone(), seen, groups });
+        }
+        let restored = groups.into_iter().filter_map(|(name, restored)| Some((name, restored?))).collect();
+        self.count_restored(restored, node.name());
+    }
+
+    fn add(&mut self, notice: CrashNotice) {
+        let member = Excerpt(&notice.member);
+        match notice.seen {
+            Some((FindingKind::Crash, _)) => tracing::warn!(%member, "a member has crashed"),
+            Some(_) => tracing::warn!(%member, "a member fell silent and was removed: it may be paused or cut off"),
+            None => {}
+        }
+        for (group, _) in notice.groups.iter().filter(|(_, restored)| restored.is_none()) {
+            tracing::warn!(%member, %group, "the member's values are lost, because the group has no origin and no copies");
+        }
+        self.notices.retain(|earlier| earlier.member != notice.member);
+        self.notices.drain(..self.notices.len().saturating_sub(NOTICES_MAX - 1));
+        self.notices.push(notice);
+    }
+
+    /// Credits newly restored values to the latest crash. If this node has seen none, they are those of its own
+    /// previous run, whose crash its peers report.
+    fn count_restored(&mut self, restored: BTreeMap<Arc<str>, u64>, own_name: &Arc<str>) {
+        self.notices.retain(|notice| notice.at.elapsed() < CRASH_NOTICE_TIME);
+        let before = mem::replace(&mut self.restored, restored.clone());
+        for (group, count) in restored {
+            let new @ 1.. = count.saturating_sub(before.get(&group).copied().unwrap_or(0)) else { continue };
+            if self.notices.is_empty() {
+                self.add(CrashNotice {
+                    at: Instant::now(),
+                    member: own_name.clone(),
+                    seen: None,
+                    groups: BTreeMap::new(),
+                });
+            }
+            if let Some(latest) = self.notices.last_mut() {
+                *latest.groups.entry(group).or_default().get_or_insert(0) += new;
+            }
+        }
+    }
+
+    /// Returns the topic, count and detail of each finding.
+    pub(super) fn findings(&self) -> impl Iterator<Item = (FindingTopic, u64, Option<String>)> {
+        self.notices.iter().flat_map(|notice| {
+            let topic = |kind, group: Option<&str>| FindingTopic {
+                kind,
+                group: group.map(str::to_owned),
+                member: Some(notice.member.to_string()),
+            };
+            let end =
+                notice.seen.iter().map(move |(kind, address)| (topic(*kind, None), 1, Some(format!("at {address}"))));
+            end.chain(notice.groups.iter().map(move |(group, restored)| {
+                let kind = if restored.is_some() { FindingKind::Restored } else { FindingKind::NotCopied };
+                (topic(kind, Some(group)), restored.unwrap_or(0), None)
+            }))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn restored_values_count_for_the_latest_crash_until_its_notice_ends() {
+        let mut watch = CrashWatch::default();
+        let count = |watch: &mut CrashWatch, total| {
+            watch.count_restored([("g".into(), total)].into(), &"a".into());
+            let restored = watch.findings().filter(|(topic, ..)| topic.kind == FindingKind::Restored);
+            restored.map(|(topic, count, _)| format!("{count} of {}", topic.member.unwrap())).collect::<Vec<_>>()
+        };
+        assert_eq!(count(&mut watch, 5), ["5 of a"]);
+        tokio::time::advance(CRASH_NOTICE_TIME / 2).await;
+        let seen = Some((FindingKind::Crash, "c:1".into()));
+        watch.add(CrashNotice { at: Instant::now(), member: "c".into(), seen, groups: BTreeMap::new() });
+        assert_eq!(count(&mut watch, 12), ["5 of a", "7 of c"]);
+        tokio::time::advance(CRASH_NOTICE_TIME / 2).await;
+        assert_eq!(count(&mut watch, 12), ["7 of c"]);
+        tokio::time::advance(CRASH_NOTICE_TIME / 2).await;
+        count(&mut watch, 12);
+        assert_eq!(watch.findings().count(), 0);
+    }
+}
