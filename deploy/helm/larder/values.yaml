@@ -27,7 +27,12 @@ config: |
 redis:
   enabled: false
 
-# docs/operating/production.md derives the memory from the groups' capacities. A CPU limit can stall a handoff.
+# With 2, the values of the group `default` and of the two default Redis databases survive the crash of a pod. Use it for
+# sessions. For other groups without an origin, set `copies = 2` in `config`.
+copies: 1
+
+# docs/operating/production.md derives the memory from the groups' capacities. Copies are a part of those, so to hold as
+# many values with copies, double the capacity and raise the memory for that. A CPU limit can stall a handoff.
 resources:
   requests: { cpu: 500m, memory: 512Mi }
   limits: { memory: 512Mi }

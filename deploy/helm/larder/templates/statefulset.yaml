@@ -69,6 +69,7 @@ spec:
             {{- if (.Values.redis).enabled }}
             - { name: LARDER_REDIS_LISTEN, value: "{{ .Values.bindAddress }}:6379" }
             {{- end }}
+            {{- with include "larder.copiesEnv" . }}{{ trim . | nindent 12 }}{{ end }}
             - { name: LARDER_NODE_DATA_DIR, value: /var/lib/larder }
             - { name: LARDER_NODE_SHUTDOWN_DELAY, value: {{ .Values.shutdownDelaySeconds }}s }
             - { name: LARDER_NODE_DRAIN_TIMEOUT, value: {{ .Values.drainTimeoutSeconds }}s }

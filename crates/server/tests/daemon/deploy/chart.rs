@@ -72,6 +72,7 @@ async fn optional_values_reach_the_api_server() {
         "persistence": { "enabled": false },
         "dashboard": { "enabled": true },
         "redis": { "enabled": true },
+        "copies": 2,
         "resources": { "limits": { "memory": "1Gi" } },
     });
     values.as_object_mut().unwrap().extend(options.as_object().unwrap().clone());
@@ -80,6 +81,9 @@ async fn optional_values_reach_the_api_server() {
     assert!((0..10).all(|number| template.to_string().contains(&format!("set-{number}"))), "{template:#}");
     assert_eq!(template["spec"]["containers"][0]["image"], concat!("larder:", env!("CARGO_PKG_VERSION")));
     assert!(template.to_string().contains("0.0.0.0:6379"), "{template:#}");
+    for name in ["LARDER_GROUPS_DEFAULT_COPIES", "LARDER_GROUPS_DB1_COPIES", "LARDER_NODE_ZONE"] {
+        assert!(named(&template["spec"]["containers"][0]["env"], name).is_some(), "{name}");
+    }
     assert_eq!(server.get("service", NAME)["spec"]["ports"][2]["targetPort"], "redis");
     assert_selects(&server.get("poddisruptionbudget", NAME)["spec"]["selector"]["matchLabels"], template);
     let dashboard = server.read("configMap", &json!("cache-larder-dashboard"), &json!("larder.json"));
@@ -146,6 +150,8 @@ fn missing_and_misspelt_values_are_named() {
         ("image.repository=larder,tls.existingSecret=a,tls.certManager.issuerRef.name=b", "only one of"),
         ("image.repository=larder,insecure=true,replicas=5", "replicas"),
         ("image.repository=larder,insecure=true,redis.enabled=true", "Raise resources.limits.memory"),
+        ("image.repository=larder,insecure=true,copies=3", "copies"),
+        ("image.repository=larder,insecure=true,copies=2,config=[groups.own]", "on your own groups"),
     ] {
         let chart = repository_path("deploy/helm/larder");
         let output = Command::new("helm").args(["template", "--set", values]).arg(chart).output().unwrap();
