@@ -27,6 +27,9 @@ const POISON_WRITES: u64 = 10_000;
 /// How many times each of the nine contenders acquires the lock.
 const LOCK_TURNS: u64 = 56;
 
+/// The number of nodes that are killed in a cluster with copies.
+const KILLS: u64 = 50;
+
 /// Checks client histories against the consistency guarantees. Accepts `[--seconds N] [--seed S]`.
 pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
     let (seconds, seed) = parse_seconds_and_seed(arguments)?;
@@ -38,13 +41,14 @@ pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
         command.env("LARDER_TORTURE_ROUNDS", (seconds * ROUNDS).div_ceil(DEFAULT_TORTURE_SECONDS).to_string());
         command.env("LARDER_LOCK_TURNS", LOCK_TURNS.to_string());
         command.env("LARDER_POISON_WRITES", POISON_WRITES.to_string());
+        command.env("LARDER_KILLS", (seconds * KILLS).div_ceil(DEFAULT_TORTURE_SECONDS).to_string());
         if let Some(seed) = seed {
             command.env("LARDER_TORTURE_SEED", seed.to_string());
         }
         run(&mut command)
     };
     // Run these sequentially, because each needs the whole machine.
-    torture(&["history::", "nine_contenders", "poison::", "--test-threads=1"])?;
+    torture(&["history::", "nine_contenders", "poison::", "copies::kills_", "--test-threads=1"])?;
     torture(&["behind::torture::", "behind::restarts::three_nodes", "--test-threads=3"])
 }
 

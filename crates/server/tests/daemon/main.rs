@@ -7,6 +7,7 @@ mod changes;
 mod cluster;
 mod commands;
 mod console;
+mod copies;
 mod deploy;
 mod fuzz;
 mod gossip;

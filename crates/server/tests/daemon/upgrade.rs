@@ -107,7 +107,9 @@ async fn restart_all(discovery: Discovery, stop: Signal, from: &Path, to: &Path)
         let restart = async {
             nodes[index].signal(stop);
             within(RECOVERY_TIMEOUT, "the exit", nodes[index].exit_code()).await;
-            nodes[index] = Daemon::serve(&mut command_for(to), &configs[index], &[]).ready().await;
+            // An upgraded node also turns copies on, among peers that know nothing of them.
+            let flags: &[&str] = if to == from { &[] } else { &["--set", "groups.plain.copies=2"] };
+            nodes[index] = Daemon::serve(&mut command_for(to), &configs[index], flags).ready().await;
             settle(&nodes).await
         };
         addresses = clients.write_during(&addresses, name, restart).await;

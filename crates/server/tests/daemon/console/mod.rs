@@ -1,6 +1,7 @@
 //! The console: its API over a cluster, `larder top`, `larder demo --open`, and the page.
 
 mod chromium;
+mod crashes;
 mod page;
 mod problems;
 

@@ -52,7 +52,8 @@ async fn page_follows_the_members_finds_a_hot_key_and_retries_a_dead_letter() {
     let joined = browser.wait_for("#members .state", |states| states == ["serving"; 4]).await;
     assert_eq!(browser.texts("#shares b").await, ["a", "b", "c", "d"]);
     d.kill();
-    let died = browser.wait_for("[data-id=d] .state", |state| state == ["unreachable"] || state == ["left"]).await;
+    let died = browser.wait_for("[data-id=d] .state", |state| state == ["unreachable"] || state == ["crashed"]).await;
+    browser.wait_for("#problems b", |texts| texts.iter().any(|text| text == "The member d has crashed")).await;
     assert!(joined.max(died) < NOTICE_TIME_MAX, "the join showed after {joined:?}, and the death after {died:?}");
 
     // The first step of the history ends within five seconds.

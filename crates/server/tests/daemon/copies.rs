@@ -1,0 +1,176 @@
+//! Redis clients write through all nodes of a cluster with `copies = 2`, while nodes are killed and restarted.
+//!
+//! `LARDER_KILLS` sets the number of kills, and `LARDER_TORTURE_SEED` the random seed.
+
+use std::{collections::BTreeMap, io, net::SocketAddr};
+
+use larder_testkit::{
+    daemon::Daemon,
+    env::env_number,
+    http::client::within,
+    poll::{POLL_INTERVAL, poll_every},
+};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    net::TcpStream,
+    sync::watch,
+    task::JoinSet,
+    time::sleep,
+};
+
+use crate::{
+    cluster::Cluster,
+    gossip::{CONVERGENCE_TIMEOUT, wait_until_settled},
+    support::redis_client::{REDIS_PORT, RedisClient},
+};
+
+const GROUP_TABLE: &str = "[groups.default]\n";
+const GROUP_WITH_COPIES: &str = "[groups.default]\ncopies = 2\n";
+
+/// The number of writes that are acknowledged before and after each fault.
+const WRITES_PER_PHASE: u64 = 100;
+
+/// A client writes to its latest few keys, so that a later write does not cover up the loss of an earlier one.
+const WINDOW_LEN: u64 = 4;
+
+#[tokio::test]
+async fn kills_of_random_nodes_lose_no_acknowledged_write() {
+    let seed = env_number("LARDER_TORTURE_SEED").unwrap_or(1);
+    eprintln!("seed {seed}");
+    let (mut rng, data) = (fastrand::Rng::with_seed(seed), tempfile::tempdir().unwrap());
+    let mut cluster = Cluster::with_gossip(3, &format!("{REDIS_PORT}{GROUP_WITH_COPIES}"), data.path()).await;
+    let mut all_keys = PossibleValues::new();
+    wait_for_copies(&cluster).await;
+    for round in 0..env_number("LARDER_KILLS").unwrap_or(2) {
+        let (mut writers, victim) = (RedisWriters::start(&cluster, rng.fork()).await, rng.usize(..3));
+        cluster[victim].kill();
+        // In every other round, the node is back before its peers have removed it.
+        if round % 2 == 0 {
+            cluster.wait_for_view(&[(victim + 1) % 3, (victim + 2) % 3]).await;
+        }
+        cluster.restart(victim).await;
+        writers.add(&cluster[victim]).await;
+        wait_for_copies(&cluster).await;
+        let keys = writers.stop().await;
+        assert_values(&cluster[victim], &keys).await;
+        eprintln!("kill {round}: {} keys checked", keys.len());
+        all_keys.extend(keys);
+    }
+    assert_values(&cluster[0], &all_keys).await;
+    assert_eq!(cluster.metric("larder_lost_slots_total").await, 0);
+}
+
+#[tokio::test]
+async fn rolling_restart_turns_copies_on_and_a_later_kill_loses_nothing() {
+    let data = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::with_gossip(3, &format!("{REDIS_PORT}{GROUP_TABLE}"), data.path()).await;
+    let mut writers = RedisWriters::start(&cluster, fastrand::Rng::with_seed(1)).await;
+    for index in 0..3 {
+        cluster.configs[index] = cluster.configs[index].replace(GROUP_TABLE, GROUP_WITH_COPIES);
+        cluster[index].rewrite_config(&cluster.configs[index]);
+        assert_eq!(cluster[index].post_admin("/v1/reload").await.json()["needs_restart"][0], "groups.default.copies");
+        cluster[index].stop_within(CONVERGENCE_TIMEOUT).await;
+        cluster.restart(index).await;
+        writers.add(&cluster[index]).await;
+    }
+    wait_for_copies(&cluster).await;
+    assert_eq!(cluster.metric("larder_problems{kind=\"crash\"}").await, 0);
+    cluster[0].kill();
+    cluster.wait_for_view(&[1, 2]).await;
+    writers.add(&cluster[1]).await;
+    assert_values(&cluster[2], &writers.stop().await).await;
+    assert!(cluster[2].metric("larder_restored_values_total").await > 0);
+}
+
+/// Waits until all nodes serve, and their metrics show that every slot has a copy.
+pub(crate) async fn wait_for_copies(cluster: &Cluster) {
+    cluster.wait_for_view(&[0, 1, 2]).await;
+    wait_until_settled(&Vec::from_iter(cluster.iter())).await;
+    let is_complete = async || cluster.metric("larder_slots_without_copy").await == 0;
+    poll_every(5 * POLL_INTERVAL, CONVERGENCE_TIMEOUT, "the copies", is_complete).await;
+}
+
+/// The values that each key may have. It has two after a write of unknown outcome, and is then not written again.
+type PossibleValues = BTreeMap<String, Vec<Option<u64>>>;
+
+async fn assert_values(node: &Daemon, keys: &PossibleValues) {
+    let mut client = RedisClient::connect(node).await;
+    for batch in Vec::from_iter(keys).chunks(100) {
+        client.send_raw(&String::from_iter(batch.iter().map(|(key, _)| ["GET ", key, "\r\n"].concat()))).await;
+        for (key, possible) in batch {
+            let reply = client.reply().await.unwrap();
+            let value = (reply != "$-1").then(|| reply.parse().expect(&reply));
+            assert!(possible.contains(&value), "{key} is {value:?}, and should be one of {possible:?}");
+        }
+    }
+}
+
+/// Clients that each write their own keys through one node, until that closes the connection.
+struct RedisWriters {
+    clients: JoinSet<PossibleValues>,
+    /// The number of acknowledged writes, or `None` to stop the clients.
+    progress: watch::Sender<Option<u64>>,
+    rng: fastrand::Rng,
+}
+
+impl RedisWriters {
+    async fn start(nodes: &[Daemon], rng: fastrand::Rng) -> Self {
+        let mut writers = Self { clients: JoinSet::new(), progress: watch::Sender::new(Some(0)), rng };
+        for node in nodes {
+            writers.add(node).await;
+        }
+        writers
+    }
+
+    /// Connects two more clients, and waits for a phase's writes.
+    async fn add(&mut self, node: &Daemon) {
+        for _ in 0..2 {
+            self.clients.spawn(write_keys(node.redis_address.unwrap(), self.rng.fork(), self.progress.clone()));
+        }
+        let (mut progress, goal) = (self.progress.subscribe(), self.progress.borrow().map(|it| it + WRITES_PER_PHASE));
+        within(CONVERGENCE_TIMEOUT, "the writes", progress.wait_for(|count| *count >= goal)).await.unwrap();
+    }
+
+    async fn stop(self) -> PossibleValues {
+        self.progress.send_replace(None);
+        self.clients.join_all().await.into_iter().flatten().collect()
+    }
+}
+
+async fn write_keys(node: SocketAddr, mut rng: fastrand::Rng, progress: watch::Sender<Option<u64>>) -> PossibleValues {
+    let mut connection = BufReader::new(TcpStream::connect(node).await.unwrap());
+    let (prefix, mut keys) = (rng.u64(..), PossibleValues::new());
+    for step in (0..).take_while(|_| progress.borrow().is_some()) {
+        sleep(POLL_INTERVAL).await;
+        let key = format!("{prefix:x}-{}", step / WINDOW_LEN + rng.u64(..WINDOW_LEN));
+        let possible = keys.entry(key.clone()).or_insert_with(|| vec![None]);
+        let [old] = possible[..] else { continue };
+        let sum = old.unwrap_or(0) + 1;
+        let (command, new, expected) = match rng.u8(..4) {
+            0 => (format!("SET {key} {}", step * 1_000), Some(step * 1_000), "+OK".to_owned()),
+            1 => (format!("DEL {key}"), None, format!(":{}", u8::from(old.is_some()))),
+            _ => (format!("INCR {key}"), Some(sum), format!(":{sum}")),
+        };
+        match send_inline(&mut connection, &command).await {
+            Ok(reply) if reply.starts_with("-ERR indeterminate") => possible.push(new),
+            // Any other error promises that the write was not applied.
+            Ok(reply) if reply.starts_with('-') => {}
+            Ok(reply) => {
+                assert_eq!(reply, expected, "{command} found another value than {old:?}");
+                *possible = vec![new];
+                progress.send_modify(|count| *count = count.map(|count| count + 1));
+            }
+            Err(_) => {
+                possible.push(new);
+                break;
+            }
+        }
+    }
+    keys
+}
+
+/// Returns a command's reply of one line. Unlike [`RedisClient`], this expects the connection to break.
+async fn send_inline(connection: &mut BufReader<TcpStream>, command: &str) -> io::Result<String> {
+    connection.write_all(format!("{command}\r\n").as_bytes()).await?;
+    connection.lines().next_line().await?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+}
