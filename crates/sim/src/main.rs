@@ -29,6 +29,7 @@ cargo xtask sim [OPTIONS]
   --from S        start with seed S (default 0)
   --mode MODE     single: one fault at a time; min-members, strong: overlapping faults;
                   rollout: only joins and drains (default: each in turn)
+  --copies        skip the seeds that have no group with two copies
   --without RULE  switch one rule of the protocol off
   --rules         find the first seed that fails without each rule, or without the one given
   --seed S        replay one seed
@@ -47,7 +48,7 @@ fn main() -> ExitCode {
 
 /// Returns whether all checks passed.
 fn execute(mut arguments: impl Iterator<Item = String>) -> SimResult<bool> {
-    let mut search = SeedSearch { from: 0, count: 100, mode: None, without: None };
+    let mut search = SeedSearch { from: 0, count: 100, mode: None, without: None, needs_copies: false };
     let (mut seed, mut finds_rules, mut logs) = (None, false, false);
     while let Some(option) = arguments.next() {
         let mut value = || arguments.next().ok_or(format!("{option} needs a value"));
@@ -58,6 +59,7 @@ fn execute(mut arguments: impl Iterator<Item = String>) -> SimResult<bool> {
             "--seed" => seed = Some(number(value()?)?),
             "--mode" => search.mode = Some(choose(&value()?, &Mode::ALL, Mode::name)?),
             "--without" => search.without = Some(choose(&value()?, &Run::rules(), |rule| rule)?),
+            "--copies" => search.needs_copies = true,
             "--rules" => finds_rules = true,
             "--log" => logs = true,
             "--help" | "-h" => {

@@ -13,6 +13,9 @@ pub(crate) const WRITE_DELAY: Duration = Duration::from_millis(300);
 /// How long a member is silent before gossip removes it.
 pub(crate) const GOSSIP_DETECTION: Duration = Duration::from_secs(3);
 
+/// The size of a large value, which does not fit into a page of a copy.
+pub(crate) const LARGE_VALUE_LEN: usize = 65 << 10;
+
 /// The most nodes in a run, joiners included.
 pub(crate) const NODES_MAX: usize = 5;
 
@@ -28,7 +31,7 @@ pub(crate) enum Mode {
     Single,
     /// Overlapping faults, with `min_members` set to a majority.
     MinMembers,
-    /// Overlapping faults, with only strong groups.
+    /// Overlapping faults, with strong groups, and sometimes one with copies beside them.
     Strong,
     /// Only joins and drains.
     Rollout,
@@ -67,16 +70,19 @@ pub(crate) struct GroupPlan {
     pub(crate) name: &'static str,
     pub(crate) backing: Backing,
     pub(crate) is_strong: bool,
+    pub(crate) has_copies: bool,
 }
 
-const BEHIND: GroupPlan = GroupPlan { name: "behind", backing: Backing::Behind, is_strong: false };
+const COPIED: GroupPlan = GroupPlan { name: "copied", backing: Backing::None, is_strong: false, has_copies: true };
+
+const BEHIND: GroupPlan = GroupPlan { name: "behind", backing: Backing::Behind, is_strong: false, has_copies: false };
 
 const GROUPS: [GroupPlan; 5] = [
-    GroupPlan { name: "plain", backing: Backing::None, is_strong: false },
-    GroupPlan { name: "through", backing: Backing::Through, is_strong: false },
+    GroupPlan { name: "plain", backing: Backing::None, is_strong: false, has_copies: false },
+    GroupPlan { name: "through", backing: Backing::Through, is_strong: false, has_copies: false },
     BEHIND,
-    GroupPlan { name: "strong", backing: Backing::None, is_strong: true },
-    GroupPlan { name: "strong-through", backing: Backing::Through, is_strong: true },
+    GroupPlan { name: "strong", backing: Backing::None, is_strong: true, has_copies: false },
+    GroupPlan { name: "strong-through", backing: Backing::Through, is_strong: true, has_copies: false },
 ];
 
 /// A fault or a change of members. Nodes are given by their numbers.
@@ -149,6 +155,8 @@ pub(crate) struct Plan {
     pub(crate) min_members: usize,
     pub(crate) groups: Vec<GroupPlan>,
     pub(crate) origin_fences: bool,
+    /// Whether the nodes are in two zones, so that a slot's copy is often not on its next owner.
+    pub(crate) has_zones: bool,
     /// The most that a healthy network adds to some messages.
     pub(crate) jitter: Duration,
     /// The most that a request takes to reach the origin, and its response to return.
@@ -174,6 +182,7 @@ impl Plan {
             min_members: if mode == Mode::MinMembers { nodes / 2 + 1 } else { 1 },
             groups: groups(rng, mode, discovery),
             origin_fences: rng.bool(),
+            has_zones: false,
             jitter: Duration::from_millis(pick(rng, [0, 15, 40])),
             origin_latency: Duration::from_millis(pick(rng, [10, 50, 200])),
             faults: Vec::new(),
@@ -181,8 +190,11 @@ impl Plan {
         // A new cluster serves strong groups only after one lease.
         let has_strong_group = plan.groups.iter().any(|group| group.is_strong);
         let start = millis(rng, 3_000..4_000) + if has_strong_group { LEASE_TTL } else { Duration::ZERO };
+        let copies_rng = &mut Rng::with_seed(seed).fork().fork();
+        plan.add_copies(copies_rng);
         match rng.u8(..20) {
             _ if mode == Mode::Rollout => plan.add_faults(rng, start, true),
+            _ if plan.has_copies() && copies_rng.u8(..4) == 0 => plan.add_outdated_copy(copies_rng, start),
             0 => plan.add_blackout(rng, start),
             kind => plan.add_faults(rng, start, kind <= 4 && discovery != Discovery::Static),
         }
@@ -195,6 +207,42 @@ impl Plan {
 
     pub(crate) fn writes_behind(&self) -> bool {
         self.groups.iter().any(|group| group.backing == Backing::Behind)
+    }
+
+    pub(crate) fn has_copies(&self) -> bool {
+        self.groups.iter().any(|group| group.has_copies)
+    }
+
+    /// Gives half of the plain groups two copies. Strong runs have none, so a quarter of them get such a group.
+    fn add_copies(&mut self, rng: &mut Rng) {
+        match self.groups.iter_mut().find(|group| group.backing == Backing::None && !group.is_strong) {
+            Some(plain) if rng.bool() => *plain = COPIED,
+            None if self.mode == Mode::Strong && rng.u8(..4) == 0 => self.groups.push(COPIED),
+            _ => {}
+        }
+        self.has_zones = self.has_copies() && rng.u8(..3) == 0;
+    }
+
+    /// Leaves a node with a copy that its owner has given up, or is about to lose. Random faults rarely do.
+    fn add_outdated_copy(&mut self, rng: &mut Rng, start: Duration) {
+        self.groups = vec![COPIED];
+        let mut nodes: Vec<usize> = (0..self.nodes).collect();
+        rng.shuffle(&mut nodes);
+        let (owner, next, third) = (nodes[0], nodes[1], nodes[2]);
+        let (lost_at, end) = (start + millis(rng, 2_500..4_500), start + millis(rng, 9_000..12_000));
+        let mut add = |start, end, fault| self.faults.push(PlannedFault { start, end, fault });
+        if self.discovery == Discovery::Registry && rng.bool() {
+            // The owner runs on after it was replaced, and its successor's news reach the holder late (K4).
+            add(start, end, Fault::RegistryCut { node: owner });
+            add(start, end, Fault::Cut { from: next, to: owner });
+            add(start, end, Fault::Delay { from: next, to: third, max: millis(rng, 300..900) });
+            return;
+        }
+        // The owner moves its copies away from a node that never hears of it (K2), and may die with their holder (K3).
+        add(start, end, Fault::Cut { from: owner, to: next });
+        for node in [owner, third].into_iter().take(rng.usize(1..=2)) {
+            add(lost_at, lost_at + fault_length(rng), Fault::Crash { node, keeps_disk: true, moves: false });
+        }
     }
 
     /// Kills all nodes at once, and restarts them one by one. Write-behind has the most to lose then.

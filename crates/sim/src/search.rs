@@ -22,6 +22,8 @@ pub(crate) struct SeedSearch {
     /// `None` takes the modes in turn.
     pub(crate) mode: Option<Mode>,
     pub(crate) without: Option<&'static str>,
+    /// Whether to skip the seeds that have no group with copies.
+    pub(crate) needs_copies: bool,
 }
 
 impl SeedSearch {
@@ -33,7 +35,9 @@ impl SeedSearch {
     /// Prints each failure with the command that replays it, and the first one's trace. Returns whether all passed.
     pub(crate) fn find_failures(self) -> SimResult<bool> {
         let (start, failures) = (Instant::now(), AtomicU64::new(0));
+        let runs = AtomicU64::new(0);
         self.for_each_run(|run| {
+            runs.fetch_add(1, Relaxed);
             if let Some(report) = run.spawn()? {
                 let shown = if failures.fetch_add(1, Relaxed) == 0 { &report } else { first_line(&report) };
                 println!("cargo xtask sim {run}  # {shown}");
@@ -41,7 +45,7 @@ impl SeedSearch {
             Ok(ControlFlow::Continue(()))
         })?;
         let failures = failures.into_inner();
-        println!("{failures} of {} seeds failed, in {:.1?}", self.count, start.elapsed());
+        println!("{failures} of {} seeds failed, in {:.1?}", runs.into_inner(), start.elapsed());
         Ok(failures == 0)
     }
 
@@ -64,7 +68,8 @@ impl SeedSearch {
 
     fn find_rule(self, rule: &'static str) -> SimResult<Option<(Run, String)>> {
         let found = Mutex::new(Vec::new());
-        Self { without: Some(rule), ..self }.for_each_run(|run| {
+        let needs_copies = self.needs_copies || rule.starts_with('K');
+        Self { without: Some(rule), needs_copies, ..self }.for_each_run(|run| {
             // The B rules apply only to write-behind.
             if (!rule.starts_with('B') || Plan::new(run.seed, run.mode).writes_behind())
                 && let Some(report) = run.spawn()?
@@ -84,7 +89,8 @@ impl SeedSearch {
         let next_seed = || seeds.lock().next();
         let work = || {
             while let Some(seed) = next_seed() {
-                if visit(self.run_of(seed))?.is_break() {
+                let run = self.run_of(seed);
+                if (!self.needs_copies || Plan::new(seed, run.mode).has_copies()) && visit(run)?.is_break() {
                     seeds.lock().end = seed;
                 }
             }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     check::{OpKind, Operation, Outcome, WriteId},
-    plan::{Backing, GroupPlan},
+    plan::{Backing, GroupPlan, LARGE_VALUE_LEN},
     world::World,
 };
 
@@ -107,7 +107,11 @@ impl KeyClient {
 
     /// Returns the value for a write. Its tag is the key's name.
     pub(super) fn value(&self, id: WriteId) -> Value {
-        Value::from(id.to_string()).with_tags(Tags::from_names([&self.key]).unwrap_or_default())
+        // A few values are large enough to travel on their own, but too few to fill the group.
+        let is_large = self.group.has_copies && self.key.ends_with(['0', '1']) && id.is_multiple_of(2);
+        let mut text = id.to_string();
+        text += &" ".repeat(if is_large { LARGE_VALUE_LEN - text.len() } else { 0 });
+        Value::from(text).with_tags(Tags::from_names([&self.key]).unwrap_or_default())
     }
 
     /// Changes the key's row without telling Larder.

@@ -206,9 +206,9 @@ async fn recovers(client: &Arc<KeyClient>, writes: bool) -> bool {
     true
 }
 
-/// Returns the ID in a value. For a damaged value it is one that nobody has written.
+/// Returns the ID in a value, which may be padded. For a damaged value it is one that nobody has written.
 pub(crate) fn parse_id(value: &[u8]) -> WriteId {
-    String::from_utf8_lossy(value).parse().unwrap_or(WriteId::MAX)
+    String::from_utf8_lossy(value.trim_ascii_end()).parse().unwrap_or(WriteId::MAX)
 }
 
 async fn after(delay: Duration, work: impl Future) {

@@ -25,6 +25,7 @@ use fastrand::Rng;
 use larder_core::{
     Key, MemberState, Node,
     behind::{Holder, Records},
+    internal::copy_stats,
     placement::SlotSet,
     testing::fake_records::FakeRecords,
 };
@@ -75,6 +76,11 @@ pub(crate) enum Event {
         key: Key,
         /// The nodes with the other copies.
         holders: Vec<usize>,
+    },
+    /// A fault is about to begin, while the node's metric shows slots without a copy.
+    LacksCopies {
+        node: usize,
+        slots: usize,
     },
     /// The node adopted a view. Each member has its number, state and incarnation.
     View {
@@ -172,6 +178,17 @@ impl World {
         disks[node] = FakeRecords::new();
     }
 
+    /// Records what the nodes' own metrics say about their copies.
+    fn note_missing_copies(&self) {
+        for (node, open) in self.open_nodes.lock().iter().enumerate() {
+            let groups = open.iter().flat_map(|(core, _)| core.groups());
+            let slots = groups.filter_map(|group| copy_stats(&group)).map(|stats| stats.slots_without_copy).sum();
+            if slots > 0 {
+                self.record(Event::LacksCopies { node, slots });
+            }
+        }
+    }
+
     fn has_fault(&self, fault: Fault) -> bool {
         self.faults().any(|active| active == fault)
     }
@@ -199,6 +216,7 @@ impl fmt::Display for Event {
             Self::CopyLost { node, key, holders } => {
                 write!(f, "n{node} loses its copy of {key:?}, and {holders:?} keep theirs")
             }
+            Self::LacksCopies { node, slots } => write!(f, "n{node} has {slots} slots without a copy"),
             Self::View { node, members, .. } => {
                 write!(f, "n{node} lists")?;
                 members.iter().try_for_each(|(member, state, incarnation)| match state {

@@ -9,7 +9,10 @@ use larder::{
 };
 use larder_cluster::Static;
 use larder_core::{
-    Clock, Error, Group, GroupConfig, Member, Membership, Moment, Node, behind::Records, group::Consistency,
+    Clock, Error, Group, GroupConfig, Member, Membership, Moment, Node,
+    behind::Records,
+    group::Consistency,
+    internal::{GroupSettings, OriginWrites, open_group},
     testing::clock::TokioClock,
 };
 use larder_peer::{grpc::GrpcTransport, internal::unfinished_work, security::Security};
@@ -20,7 +23,9 @@ use tokio::{
 };
 
 use super::{World, gossip::FakeGossip, journal::FakeJournal, origin::OriginClient, registry::RegistryClient};
-use crate::plan::{Backing, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LEASE_TTL, WRITE_DELAY};
+use crate::plan::{
+    Backing, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LARGE_VALUE_LEN, LEASE_TTL, WRITE_DELAY,
+};
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -42,7 +47,7 @@ pub(super) struct Process {
 
 impl Process {
     pub(super) async fn run(self) -> Result<(), Error> {
-        let (world, me) = (&self.world, Member { incarnation: self.incarnation, ..member(self.node, self.moves) });
+        let (world, me) = (&self.world, Member { incarnation: self.incarnation, ..self.member(self.node, self.moves) });
         let clock = HostClock { world: world.clone(), node: self.node, boot: world.now(), uptime: TokioClock::new() };
         let port = world.listen(me.address.clone());
         let membership = self.membership(me.clone(), clock.clone())?;
@@ -124,7 +129,7 @@ impl Process {
     fn membership(&self, me: Member, clock: HostClock) -> Result<Arc<dyn Membership>, Error> {
         let (world, seed) = (self.world.clone(), self.world.rng().u64(..));
         Ok(match world.plan.discovery {
-            Discovery::Static => Arc::new(Static::new((0..world.plan.nodes).map(|node| member(node, 0)))?),
+            Discovery::Static => Arc::new(Static::new((0..world.plan.nodes).map(|node| self.member(node, 0)))?),
             Discovery::Gossip => FakeGossip::start(world, me),
             Discovery::Registry => {
                 let client = RegistryClient { world, node: self.node, incarnation: self.incarnation };
@@ -136,7 +141,7 @@ impl Process {
     fn open_group(&self, node: &Node, group: GroupPlan) -> Result<Group, Error> {
         let config = GroupConfig {
             capacity_bytes: CAPACITY_BYTES,
-            value_len_max: 1_024,
+            value_len_max: if group.has_copies { LARGE_VALUE_LEN } else { 1_024 },
             hot_lease: HOT_LEASE,
             hard_timeout: HARD_TIMEOUT,
             consistency: if group.is_strong { Consistency::Strong } else { Consistency::Eventual },
@@ -144,15 +149,20 @@ impl Process {
         };
         let origin = Arc::new(OriginClient { world: self.world.clone(), group: group.name });
         match group.backing {
+            Backing::None if group.has_copies => {
+                let settings = GroupSettings { config, keeps_copies: true, ..GroupSettings::default() };
+                open_group(node, group.name, settings, None, OriginWrites::None)
+            }
             Backing::None => node.open_group(group.name, config, None),
             Backing::Through => node.open_group_through(group.name, config, origin.clone(), origin),
             Backing::Behind => node.open_group_behind(group.name, config, origin.clone(), origin, WRITE_DELAY),
         }
     }
-}
 
-fn member(node: usize, moves: u32) -> Member {
-    Member::new(format!("n{node}"), format!("n{node}-{moves}.invalid:1"))
+    fn member(&self, node: usize, moves: u32) -> Member {
+        let member = Member::new(format!("n{node}"), format!("n{node}-{moves}.invalid:1"));
+        if self.world.plan.has_zones { Member { zone: ["a", "b"][node % 2].into(), ..member } } else { member }
+    }
 }
 
 #[derive(Clone)]

@@ -75,6 +75,7 @@ impl Scheduler {
     }
 
     fn begin(&mut self, fault: Fault) {
+        self.world.note_missing_copies();
         self.world.record(Event::Began(fault));
         match fault {
             Fault::Join { node } => self.hosts[node].should_run = true,

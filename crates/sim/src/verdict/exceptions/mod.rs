@@ -2,6 +2,7 @@
 //!
 //! Each method is one exception, and quotes it. Nothing else may excuse a failure.
 
+mod copies;
 mod failover;
 mod losses;
 
@@ -101,7 +102,7 @@ impl<'a> Exceptions<'a> {
             return Allowances { splits: self.locks_on_two_sides(), ..Allowances::default() };
         }
         let has_origin = key.group.backing != Backing::None;
-        Allowances {
+        let allowances = Allowances {
             staleness: if key.group.is_strong { Vec::new() } else { self.stale_gets(key) },
             losses: if has_origin { Vec::new() } else { self.lost_values(key) },
             splits: if key.group.is_strong { Vec::new() } else { self.two_sides() },
@@ -109,7 +110,8 @@ impl<'a> Exceptions<'a> {
             // Times are accurate to a tick.
             ttl: key.ttl.filter(|_| !has_origin).map(|ttl| ttl - TICK..ttl + TICK),
             transits: self.moves(key).into_iter().map(|period| (period.clone(), self.transit_time(&period))).collect(),
-        }
+        };
+        if key.group.has_copies { self.with_copies(key, allowances) } else { allowances }
     }
 
     /// Returns the periods in which a key may move: from when a node gains or loses it in its own view, until the nodes
@@ -198,6 +200,7 @@ impl<'a> Exceptions<'a> {
                 outages.extend(failures.into_iter().filter(is_of_pair));
             }
         }
+        outages.extend(self.waits_for_holders(key, request));
         outages.push(self.formation());
         // A new cluster's "first lock still waits for `lease_ttl`", and a slot that moves before then waits again (C6).
         if self.needs_proof(key) {

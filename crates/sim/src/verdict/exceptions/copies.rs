@@ -1,0 +1,102 @@
+//! What changes for a group with two copies: the failure of one node excuses no loss, and writes need a second node.
+
+use std::time::Duration;
+
+use super::{Exceptions, MERGE_TIME, breaks_links, cuts_registry, fails_node, until_recovered};
+use crate::{
+    check::{Allowances, OpKind, Operation, Period, overlap},
+    plan::{Fault, NODES_MAX},
+    workload::{KeyHistory, Usage},
+    world::{Event, TICK},
+};
+
+/// A crash loses values if another member "has left within the last half second" (K3).
+const DOUBT_TIME: Duration = Duration::from_millis(500);
+
+/// How long the copies take to be complete again once the cluster has got over a fault. A member that did not answer is
+/// tried again after a second.
+const FILL_TIME: Duration = Duration::from_secs(2);
+
+impl Exceptions<'_> {
+    /// Narrows the `allowances` that a key would have without copies.
+    pub(super) fn with_copies(&self, key: &KeyHistory, mut allowances: Allowances) -> Allowances {
+        for (fault, period) in self.faults.iter().filter(|(fault, period)| self.is_survivable(*fault, period)) {
+            let takeover = self.until_settled(*fault, period);
+            allowances.losses.retain(|loss| !takeover.contains(&loss.start));
+            // A replaced owner gets no write confirmed, unless it has a side of its own (K4).
+            if !matches!(fault, Fault::Split { .. }) {
+                allowances.splits.retain(|split| !takeover.contains(&split.start));
+            }
+        }
+        // "As in a handoff", the ttl of a copy counts from its arrival, so a restored value has had one more transit.
+        let ttl = key.ttl.unwrap_or_default();
+        let to_holder = |step: Period| (step.clone(), self.transit_time(&(step.start.saturating_sub(ttl)..step.end)));
+        allowances.transits.extend(self.moves(key).into_iter().map(to_holder));
+        allowances
+    }
+
+    /// Returns whether a fault costs the cluster one node, whose values the copies must then bring back.
+    fn is_survivable(&self, fault: Fault, period: &Period) -> bool {
+        let Some(node) = self.lost_node(fault) else { return false };
+        let takeover = self.until_settled(fault, period);
+        let others = || self.faults.iter().filter(|other| (other.0, &other.1) != (fault, period));
+        // "A copy is restored only if its owner alone has been lost", and "every member must reply" (K3).
+        let has_second_failure = others().any(|(other, during)| {
+            let settled = self.until_settled(*other, during);
+            is_failure(*other) && overlap(&(settled.start..settled.end + DOUBT_TIME), &takeover)
+        });
+        // "A slot is unprotected while its new copy fills" (K2). The metric must show that, and only after a change.
+        let changes = others().map(|(other, during)| self.until_settled(*other, during));
+        let has_changed =
+            changes.chain([self.formation()]).any(|it| (it.start..=it.end + FILL_TIME).contains(&period.start));
+        let is_filling = self.timeline.iter().any(|(at, event)| {
+            let is_now = (period.start..period.start + 2 * TICK).contains(at);
+            is_now && matches!(event, Event::LacksCopies { node: lacking, .. } if *lacking == node)
+        });
+        !(has_second_failure || has_changed && is_filling)
+    }
+
+    /// Returns the one node that a fault takes from the cluster. Without `min_members`, a split makes two clusters.
+    fn lost_node(&self, fault: Fault) -> Option<usize> {
+        match fault {
+            Fault::Crash { node, .. } | Fault::Pause { node } | Fault::Drain { node, .. } => Some(node),
+            Fault::Split { minority } if self.world.plan.min_members > 1 && minority.is_power_of_two() => {
+                Some(minority.trailing_zeros() as usize)
+            }
+            _ => None,
+        }
+    }
+
+    /// Extends a fault until the nodes agree again and its slots have been taken over.
+    fn until_settled(&self, fault: Fault, period: &Period) -> Period {
+        let drains = self.drains().filter(|(other, drain)| *other == fault && drain.start == period.start);
+        let end = drains.map(|(_, drain)| drain.end).fold(period.end, Duration::max);
+        let disagreements = self.disagreements.iter().filter(|it| overlap(it, &(end..end + MERGE_TIME)));
+        period.start..disagreements.map(|it| it.end).fold(end, Duration::max) + MERGE_TIME
+    }
+
+    /// "If the holder falls silent, writes wait about 1.5 s and go to the next member. Without one, they are
+    /// `indeterminate`" (K1). Returns when that may be so for a request.
+    pub(super) fn waits_for_holders(&self, key: &KeyHistory, request: &Operation) -> Vec<Period> {
+        if !key.group.has_copies || key.usage == Usage::Lock || request.op == OpKind::Get {
+            return Vec::new();
+        }
+        let is_silent = |fault| breaks_links(fault) || matches!(fault, Fault::Crash { moves: true, .. });
+        let silences = self.faults.iter().filter(|(fault, _)| is_silent(*fault));
+        let has_no_next_member = |fault, silence: &Period| {
+            let others = self.faults.iter().filter(|(other, _)| *other != fault && is_failure(*other));
+            matches!(fault, Fault::Split { minority } if !minority.is_power_of_two())
+                || others.into_iter().any(|(other, during)| {
+                    matches!(other, Fault::Drain { returns: false, .. }) && during.start < silence.end
+                        || overlap(&self.until_settled(*other, during), silence)
+                })
+        };
+        let silences = silences.map(|(fault, period)| (*fault, until_recovered(period)));
+        silences.filter(|(fault, silence)| has_no_next_member(*fault, silence)).map(|(_, silence)| silence).collect()
+    }
+}
+
+/// Returns whether a fault can make a member leave, or keep it from replying.
+fn is_failure(fault: Fault) -> bool {
+    matches!(fault, Fault::Drain { .. }) || cuts_registry(fault) || (0..NODES_MAX).any(|node| fails_node(fault, node))
+}
