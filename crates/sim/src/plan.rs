@@ -157,6 +157,8 @@ pub(crate) struct Plan {
     pub(crate) origin_fences: bool,
     /// Whether the nodes are in two zones, so that a slot's copy is often not on its next owner.
     pub(crate) has_zones: bool,
+    /// Whether an owner of copies goes on writing after a takeover. That race is short, so all keys are busy.
+    pub(crate) replaces_running_owner: bool,
     /// The most that a healthy network adds to some messages.
     pub(crate) jitter: Duration,
     /// The most that a request takes to reach the origin, and its response to return.
@@ -183,6 +185,7 @@ impl Plan {
             groups: groups(rng, mode, discovery),
             origin_fences: rng.bool(),
             has_zones: false,
+            replaces_running_owner: false,
             jitter: Duration::from_millis(pick(rng, [0, 15, 40])),
             origin_latency: Duration::from_millis(pick(rng, [10, 50, 200])),
             faults: Vec::new(),
@@ -213,6 +216,15 @@ impl Plan {
         self.groups.iter().any(|group| group.has_copies)
     }
 
+    /// Returns whether a run is worth trying without `rule`.
+    pub(crate) fn may_need(&self, rule: &str) -> bool {
+        match rule {
+            "K4" => self.replaces_running_owner,
+            _ if rule.starts_with('K') => self.has_copies(),
+            _ => !rule.starts_with('B') || self.writes_behind(),
+        }
+    }
+
     /// Gives half of the plain groups two copies. Strong runs have none, so a quarter of them get such a group.
     fn add_copies(&mut self, rng: &mut Rng) {
         match self.groups.iter_mut().find(|group| group.backing == Backing::None && !group.is_strong) {
@@ -229,16 +241,18 @@ impl Plan {
         let mut nodes: Vec<usize> = (0..self.nodes).collect();
         rng.shuffle(&mut nodes);
         let (owner, next, third) = (nodes[0], nodes[1], nodes[2]);
-        let (lost_at, end) = (start + millis(rng, 2_500..4_500), start + millis(rng, 9_000..12_000));
+        let (lost_at, end) = (start + millis(rng, 700..4_000), start + millis(rng, 9_000..12_000));
         let mut add = |start, end, fault| self.faults.push(PlannedFault { start, end, fault });
         if self.discovery == Discovery::Registry && rng.bool() {
             // The owner runs on after it was replaced, and its successor's news reach the holder late (K4).
             add(start, end, Fault::RegistryCut { node: owner });
             add(start, end, Fault::Cut { from: next, to: owner });
-            add(start, end, Fault::Delay { from: next, to: third, max: millis(rng, 300..900) });
+            add(start, end, Fault::Delay { from: next, to: third, max: millis(rng, 500..950) });
+            self.replaces_running_owner = true;
             return;
         }
-        // The owner moves its copies away from a node that never hears of it (K2), and may die with their holder (K3).
+        // The owner dies while writes wait for a holder (K1), or after it has moved the copies away without that node's
+        // knowledge (K2). Their new holder may die with it (K3).
         add(start, end, Fault::Cut { from: owner, to: next });
         for node in [owner, third].into_iter().take(rng.usize(1..=2)) {
             add(lost_at, lost_at + fault_length(rng), Fault::Crash { node, keeps_disk: true, moves: false });

@@ -68,10 +68,8 @@ impl SeedSearch {
 
     fn find_rule(self, rule: &'static str) -> SimResult<Option<(Run, String)>> {
         let found = Mutex::new(Vec::new());
-        let needs_copies = self.needs_copies || rule.starts_with('K');
-        Self { without: Some(rule), needs_copies, ..self }.for_each_run(|run| {
-            // The B rules apply only to write-behind.
-            if (!rule.starts_with('B') || Plan::new(run.seed, run.mode).writes_behind())
+        Self { without: Some(rule), ..self }.for_each_run(|run| {
+            if Plan::new(run.seed, run.mode).may_need(rule)
                 && let Some(report) = run.spawn()?
                 && (Run { without: None, ..run }).spawn()?.is_none()
             {

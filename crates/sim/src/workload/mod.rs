@@ -124,6 +124,7 @@ pub(crate) async fn run(world: &Arc<World>) -> History {
 async fn use_key(client: &Arc<KeyClient>, mut rng: Rng) -> bool {
     let plan = &client.world.plan;
     let (end, pause_ms_max) = (plan.faults_end() + 2 * HOT_LEASE, PAUSES_MS_MAX[rng.usize(..PAUSES_MS_MAX.len())]);
+    let pause_ms_max = if plan.replaces_running_owner { PAUSES_MS_MAX[0] } else { pause_ms_max };
     let (mut starts, mut next) = (Vec::new(), HOT_LEASE);
     while next < end {
         starts.push(next);

@@ -28,7 +28,16 @@ impl Exceptions<'_> {
                 allowances.splits.retain(|split| !takeover.contains(&split.start));
             }
         }
-        // "As in a handoff", the ttl of a copy counts from its arrival, so a restored value has had one more transit.
+        // A node without the registry keeps its view, so it has no side of its own either.
+        let cuts_off = |fault| matches!(fault, Fault::RegistryCut { .. });
+        for (fault, period) in self.faults.iter().filter(|(fault, _)| cuts_off(*fault)) {
+            let changes_members = |other: Fault| cuts_registry(other) || other.restarted_node().is_some();
+            let mut others = self.periods_of(|other| other != *fault && changes_members(other));
+            if !others.any(|other| overlap(&until_recovered(&other), &until_recovered(period))) {
+                allowances.splits.retain(|split| !period.contains(&split.start));
+            }
+        }
+        // As in a handoff, the ttl of a copy counts from its arrival, so a restored value has had one more transit.
         let ttl = key.ttl.unwrap_or_default();
         let to_holder = |step: Period| (step.clone(), self.transit_time(&(step.start.saturating_sub(ttl)..step.end)));
         allowances.transits.extend(self.moves(key).into_iter().map(to_holder));
