@@ -18,8 +18,15 @@ const DOUBT_TIME: Duration = Duration::from_millis(500);
 const FILL_TIME: Duration = Duration::from_secs(2);
 
 impl Exceptions<'_> {
-    /// Narrows the `allowances` that a key would have without copies.
+    /// Adapts the `allowances` that a key would have without copies.
     pub(super) fn with_copies(&self, key: &KeyHistory, mut allowances: Allowances) -> Allowances {
+        // Without `min_members`, the sides of a split stay apart even if all nodes of one side restart meanwhile.
+        for (fault, period) in self.faults.iter().filter(|(fault, _)| matches!(fault, Fault::Split { .. })) {
+            let sides = self.two_sides().into_iter().find(|sides| period.contains(&sides.start));
+            let sides = sides.map(|sides| sides.start..self.until_settled(*fault, period).end);
+            allowances.losses.extend(sides.clone());
+            allowances.splits.extend(sides);
+        }
         for (fault, period) in self.faults.iter().filter(|(fault, period)| self.is_survivable(*fault, period)) {
             let takeover = self.until_settled(*fault, period);
             allowances.losses.retain(|loss| !takeover.contains(&loss.start));
