@@ -262,6 +262,18 @@ async fn replaced_owner_gets_no_write_confirmed_that_its_successor_has_missed() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn owner_that_releases_its_slots_after_its_removal_is_asked_for_their_values() {
+    let cluster = start(3).await;
+    let [owner, stand_in, third] = cluster.roles("k");
+    cluster.put(owner, "k", "1").await.unwrap();
+    cluster.wait_for_copies(0..3).await;
+    // The owner still answers, as after a pause, so its successor restores nothing. Its pushes are slow.
+    MessageFilter::install(&cluster, stand_in, |call| matches!(call, ControlCall::Push { .. }));
+    cluster.remove(owner, &[stand_in, third]);
+    assert_eq!(cluster.read(stand_in, "k").await.as_deref(), Some("1"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn full_group_keeps_the_copies_of_the_values_that_are_read_within_its_capacity() {
     const CAPACITY: u64 = 2 << 20;
     let open = |node: &Node| open_with(node, GroupConfig { capacity_bytes: CAPACITY, ..GroupConfig::default() });

@@ -202,7 +202,12 @@ impl GroupHandoff {
         if self.is_superseded(key, slot, term) {
             return PeekResult::Closed;
         }
-        let Some(peer) = self.cluster.link_to_previous_owner(&previous_owner) else { return PeekResult::Departed };
+        // An owner that resumes from a pause may release its slots after its removal. Their copies are then not restored,
+        // so it is asked as long as it answers.
+        let listed = self.cluster.link_to_previous_owner(&previous_owner);
+        let has_departed = listed.is_none();
+        let departed = || self.copies.as_ref().and_then(|_| self.cluster.link_to(&previous_owner));
+        let Some(peer) = listed.or_else(departed) else { return PeekResult::Departed };
         let request = self.cache.peer_request(key, ReceiverRole::Before(term), deadline);
         match peer.get(request).await {
             Ok(PeerResponse::Found { value, meta: Some(meta), .. }) => {
@@ -213,6 +218,10 @@ impl GroupHandoff {
             }
             Ok(PeerResponse::NotHeld) => PeekResult::NotHeld,
             Err(error) if error.is_unknown_group() => PeekResult::NotHeld,
+            // The link may still be in backoff after the pause, so a removed owner gets all tries but the last.
+            _ if has_departed && (peer.refuses_connections() || Instant::now() + 2 * PEEK_BACKOFF >= deadline) => {
+                PeekResult::Departed
+            }
             Err(PeerError::Unreachable { .. }) => PeekResult::Unreachable,
             Ok(_) | Err(_) => PeekResult::Unknown,
         }
