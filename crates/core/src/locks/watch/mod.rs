@@ -28,7 +28,7 @@ use super::fence::fence_after;
 use crate::{
     Error, ErrorKind, Moment, View,
     cluster::{Cluster, NodeRun, Peer, QUORUM_TTL},
-    message::{ControlCall, ControlReply, LockPromise, LockReport, WatchCall},
+    message::{ControlCall, ControlReply, LockPromise, LockReport, PeerError, WatchCall},
     ownership::Authority,
     placement::SlotSet,
     support::{Rule, is_enabled},
@@ -55,6 +55,9 @@ const COVER_TIME_MAX: Duration = Duration::from_millis(800);
 
 /// The delay before a watcher that has not confirmed a raise is asked again.
 const RAISE_BACKOFF: Duration = Duration::from_millis(100);
+
+/// How old a refusal may be when a call fails with it, because a link pauses between its attempts to connect.
+const REFUSAL_AGE_MAX: Duration = Duration::from_millis(300);
 
 /// A node's promises, and its knowledge of the other nodes' runs.
 pub(crate) struct LockWatch {
@@ -163,6 +166,10 @@ impl LockWatch {
         watchers.sort();
         watchers.dedup();
         let get_out = async |watcher: &NodeRun| {
+            // A member that has drained and left takes part in no survey.
+            if self.cluster.known_members().has_drained(&watcher.0) {
+                return self.promises.lock().end_before(watcher, u64::MAX);
+            }
             let own: Vec<_> = broken.iter().filter(|promise| promise.to == *watcher).cloned().collect();
             let ends_at = own.iter().map(GivenPromise::ends_at).max().unwrap_or_default();
             let time_left = || ends_at.since(self.cluster.now());
@@ -182,12 +189,13 @@ impl LockWatch {
     async fn raise(&self, watcher: &NodeRun) {
         let Some(link) = self.cluster.link_to(&watcher.0) else { return };
         let Some(limits) = self.promises.lock().raise(watcher, self.clock_ms(), self.cluster.now()) else { return };
+        let refused_after = self.cluster.now().before(REFUSAL_AGE_MAX);
         let is_confirmed = self.call(&link, WatchCall::Raise(limits)).await.is_some();
         if is_confirmed {
             self.promises.lock().end_before(watcher, limits.number);
         } else if link.refuses_connections() {
-            // The promises have gone with the watcher's process.
-            self.promises.lock().end_before(watcher, u64::MAX);
+            // The promises have gone with the watcher's process, unless it has started since the refusal.
+            self.promises.lock().end_where(|promise| promise.to == *watcher && promise.asked_at < refused_after);
         }
     }
 
@@ -199,8 +207,15 @@ impl LockWatch {
         let end = promises.iter().filter_map(GivenPromise::ends_for_cut_off_at).max().unwrap_or_default();
         let (view, call) = (self.cluster.view(), WatchCall::Retract(end.since(self.cluster.now())));
         let peers: Vec<_> = view.peers().cloned().collect();
-        let calls = stream::iter(peers).map(|peer| async move { self.call(&peer, call).await });
-        let confirmations = calls.buffer_unordered(CONCURRENT_CALLS_MAX).filter_map(ready);
+        // An older build rejects the call. That is as good, because no survey succeeds while it is a recent run.
+        let confirms = |peer: Arc<Peer>| async move {
+            match self.send(&peer, call).await {
+                Err(PeerError::Remote(error)) => error.is_invalid(),
+                reply => reply.is_ok(),
+            }
+        };
+        let replies = stream::iter(peers).map(confirms).buffer_unordered(CONCURRENT_CALLS_MAX);
+        let confirmations = replies.filter(|is_confirmed| ready(*is_confirmed));
         confirmations.take(self.cut_off_max()).count().await == self.cut_off_max()
     }
 
@@ -219,11 +234,15 @@ impl LockWatch {
 
     /// Returns `None` if the call fails, as it does with an older build.
     async fn call(&self, link: &Peer, call: WatchCall) -> Option<LockReport> {
-        let message = self.cluster.control_message(ControlCall::Watch(call));
-        match link.send_control_message(message, Instant::now() + WATCH_INTERVAL).await {
+        match self.send(link, call).await {
             Ok(ControlReply::Watch(report)) => Some(*report),
             Ok(_) | Err(_) => None,
         }
+    }
+
+    async fn send(&self, link: &Peer, call: WatchCall) -> Result<ControlReply, PeerError> {
+        let message = self.cluster.control_message(ControlCall::Watch(call));
+        link.send_control_message(message, Instant::now() + WATCH_INTERVAL).await
     }
 
     /// Answers a call, apart from the fields about this node's own locks.

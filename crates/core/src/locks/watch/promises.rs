@@ -25,7 +25,7 @@ pub(super) struct GivenPromise {
     limits: LockPromise,
     made_at: Moment,
     /// When the watcher last asked for a promise. A raise does not prolong that one.
-    asked_at: Moment,
+    pub(super) asked_at: Moment,
 }
 
 impl GivenPromise {

@@ -196,8 +196,15 @@ impl<'a> Exceptions<'a> {
             // With a registry, "an owner that reaches no other member refuses a longer TTL" (X1).
             if self.needs_proof(key) {
                 let (pairs, failures) = (self.fewer_members_than(3), self.cluster_failures(key, |_| true, |_, _| true));
-                let is_of_pair = |failure: &Period| pairs.iter().any(|pair| pair.contains(&failure.start));
-                outages.extend(failures.into_iter().filter(is_of_pair));
+                let is_of_pair = |failure: &Period| {
+                    pairs.iter().any(|pair| {
+                        // A failure that only makes the cluster a pair leaves each owner a member.
+                        pair.contains(&failure.start) && pair.start + 2 * TICK < failure.start
+                    })
+                };
+                let limit = Duration::from_secs(13) + LEASE_TTL;
+                outages
+                    .extend(failures.into_iter().filter(is_of_pair).map(|it| it.start..it.end.min(it.start + limit)));
             }
         }
         outages.extend(self.waits_for_holders(key, request));
