@@ -12,12 +12,9 @@ use super::{
     Exit, Failure, NodeUrl, attempt::Attempt, client::NodeClient, format_timestamp, print, print_error,
     run_single_threaded,
 };
+use crate::cli::{DeadLetterArgs, DeadLettersArgs};
 #[doc(hidden)]
 pub use crate::compat::cli::{drop_letter, retry};
-use crate::{
-    cli::{DeadLetterArgs, DeadLettersArgs},
-    console::DEPARTED_STATES,
-};
 
 /// The number of dead letters fetched per request.
 const PAGE_LEN: usize = 1000;
@@ -131,8 +128,7 @@ async fn settle(node: &NodeClient, member: Option<&str>, id: u64, is_retry: bool
 async fn visit_cluster(node: &NodeClient, mut visit: impl FnMut(Value) -> Result<(), Failure>) -> Result<(), Failure> {
     let overview =
         node.get_json("/v1/overview").await.map_err(|failure| Attempt::read("the members").explain(failure))?;
-    let members =
-        items(&overview["members"]).filter(|member| DEPARTED_STATES.iter().all(|(state, _)| member["state"] != *state));
+    let members = items(&overview["members"]).filter(|member| member["state"] != "left");
     let mut failures = Vec::new();
     for member in members.filter_map(|member| member["name"].as_str()) {
         if let Err(failure) = visit_letters(node, Some(member), &mut visit).await {

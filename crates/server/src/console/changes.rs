@@ -12,8 +12,8 @@ use super::samples::{STEP_MS, STEPS_MAX};
 /// The number of changes kept, which is more than a person reads.
 const CHANGES_MAX: usize = 50;
 
-/// The states of a member that is no longer in the view, each with the change that leads to it.
-pub(crate) const DEPARTED_STATES: [(&str, &str); 3] = [("left", "left"), ("crashed", CRASHED), ("silent", FELL_SILENT)];
+/// The ways in which a member leaves the view, each with its entry in the list of changes.
+pub(super) const DEPARTURES: [(&str, &str); 3] = [("left", "left"), ("crashed", CRASHED), ("silent", FELL_SILENT)];
 
 const CRASHED: &str = "crashed";
 const FELL_SILENT: &str = "fell silent and was removed";

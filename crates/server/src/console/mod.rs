@@ -39,11 +39,11 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval},
 };
 
-pub(crate) use self::{changes::DEPARTED_STATES, page::PageFile, routes::ConsoleRoute};
 use self::{
     changes::MemberChanges, gather::Gatherer, overview::Overview, problems::NodeChecks, report::Question,
     samples::Samples,
 };
+pub(crate) use self::{page::PageFile, routes::ConsoleRoute};
 use crate::{assemble::GroupHost, reload::Reload};
 
 /// How often an unwatched node looks for problems and a new view, and checks whether a sample is due.

@@ -7,7 +7,7 @@ use larder_core::{Member, placement::Slot, stats::BOUNDS_SECONDS};
 use serde_json::{Value, json};
 
 use super::{
-    changes::DEPARTED_STATES,
+    changes::DEPARTURES,
     gather::{Contact, Gathering, MemberStatus, STEPS_REPEATED},
     problems,
     report::{BehindReport, GroupReport, LISTED_MAX, NodeReport},
@@ -209,10 +209,11 @@ impl Overview<'_> {
             }));
         }
         for change in changes.iter().filter(|change| change.at_ms + LEFT_SHOWN_MS > *now_ms) {
-            if let Some((state, _)) = DEPARTED_STATES.iter().find(|(_, what)| change.what == *what)
+            if let Some((departure, _)) = DEPARTURES.iter().find(|(_, what)| change.what == *what)
                 && !rows.iter().any(|row| row["name"] == *change.member)
             {
-                rows.push(json!({ "name": *change.member, "state": state }));
+                // Scripts and older commands know a member that is gone by this state.
+                rows.push(json!({ "name": *change.member, "state": "left", "departure": departure }));
             }
         }
         rows

@@ -47,10 +47,10 @@ pub(super) fn lines(overview: &Value, width: usize, height: Option<usize>) -> Ve
     let mut lines = problem_lines(&overview["problems"], width);
     lines.extend([Line::from(fit(&summary, width)).bold(), Line::default(), heading("node", "share", "state")]);
     for member in members {
-        let state = Span::raw(fit(&text(&member["state"]), STATE_WIDTH - 2));
+        let state = Span::raw(fit(&text(member.get("departure").unwrap_or(&member["state"])), STATE_WIDTH - 2));
         let state = match member["state"].as_str() {
             Some("serving") => state.green(),
-            Some("unreachable" | "left" | "crashed" | "silent") => state.red(),
+            Some("unreachable" | "left") => state.red(),
             _ => state.yellow(),
         };
         let cells = row(&text(&member["name"]), &percent(&member["share"]), total_cells(&member["totals"]));

@@ -18,8 +18,7 @@ export function colourOf(name) {
 }
 
 export const memberLabel = (name) => (name == null ? "–" : [h(`i.swatch.${colourOf(name)}`), name]);
-const hasDeparted = (state) => ["left", "crashed", "silent"].includes(state);
-const toneOf = (state) => (hasDeparted(state) ? "bad" : { serving: "good", unreachable: "bad", "no report": "soft" }[state] ?? "warn");
+const toneOf = (state) => ({ serving: "good", unreachable: "bad", left: "bad", "no report": "soft" })[state] ?? "warn";
 
 export function showCluster(overview, view) {
   showProblems(overview);
@@ -38,7 +37,7 @@ function showProblems({ problems = [], members, now_ms: now }) {
       detail && h("p.key.soft", null, detail),
       h("p", null, withCode(action), " ", h("a", { href: runbook, target: "_blank", rel: "noreferrer" }, "Runbook")))));
   // The list may lack what is wrong with these.
-  const others = members.filter(({ state }) => state !== "serving" && !hasDeparted(state));
+  const others = members.filter(({ state }) => !["serving", "left"].includes(state));
   show("alerts",
     problems.length > 0 && h("a.bad", { href: "#problems" }, plural(problems.length, "problem")),
     others.length > 0 && h("a.warn", { href: "#members" }, `${others[0].name}: ${others[0].state}`, others.length > 1 && `, and ${others.length - 1} more`),
@@ -57,11 +56,11 @@ function showTotals({ totals }) {
 }
 
 function showMembers({ members, changes }) {
-  const rows = members.map(({ name, state, detail, address, zone, share, version, uptime_s: uptime, totals }) => ({
+  const rows = members.map(({ name, state, departure, detail, address, zone, share, version, uptime_s: uptime, totals }) => ({
     id: name,
     cells: [
       h("span.name", { title: [address, zone, version && `version ${version}`].filter(Boolean).join(", ") }, memberLabel(name)),
-      h(`span.state.${toneOf(state)}`, { title: detail }, state),
+      h(`span.state.${toneOf(state)}`, { title: detail }, departure ?? state),
       percent(share),
       count(totals?.gets_per_second),
       percent(totals?.hit_ratio),
@@ -75,7 +74,7 @@ function showMembers({ members, changes }) {
     "p99.number", "Memory.number.optional", "Up.number.optional"];
   const explained = members.find(({ detail }) => detail);
   show("members", table(columns, rows), explained && h("p.soft", null, `${explained.name}: ${explained.detail}`));
-  const listed = members.filter(({ state }) => !hasDeparted(state));
+  const listed = members.filter(({ state }) => state !== "left");
   show("members-note", `${listed.filter(({ state }) => state === "serving").length} of ${listed.length} serving`);
   show("changes", changes.slice(0, 6).map(({ at_ms: at, member, what }) =>
     h("li", { "data-id": `${at} ${member} ${what}` }, `${clock(at)} `, h("b", null, `${member} ${what}`))));

@@ -8,8 +8,10 @@ use crate::copies::wait_for_copies;
 
 const GROUPS: &str = "[groups.g]\ncopies = 2\ncapacity = '1MiB'\n[groups.plain]\ncapacity = '1MiB'";
 
-fn state_of<'a>(overview: &'a Value, name: &str) -> &'a Value {
-    &overview["members"].as_array().unwrap().iter().find(|member| member["name"] == name).unwrap()["state"]
+fn departure_of<'a>(overview: &'a Value, name: &str) -> &'a Value {
+    let member = overview["members"].as_array().unwrap().iter().find(|member| member["name"] == name).unwrap();
+    assert_eq!(member["state"] == "left", member["departure"].is_string());
+    &member["departure"]
 }
 
 #[tokio::test]
@@ -30,7 +32,7 @@ async fn killed_member_is_shown_as_crashed_with_what_was_restored_and_lost() {
     let outcome = "lost, without copies: its values of plain; restored from copies: 20 values of g";
     let tells_all = |overview: &Value| overview["problems"].to_string().contains(outcome);
     let overview = wait_for_json(&cluster[0], "/v1/overview", tells_all).await;
-    assert_eq!(state_of(&overview, "c"), "crashed");
+    assert_eq!(departure_of(&overview, "c"), "crashed");
     assert_says(&named(&cluster[0], "crash").await, "detail", outcome);
     let status = run_larder(&["status", "--node", &cluster[1].client_address.to_string()]).await;
     assert!(String::from_utf8_lossy(&status.stdout).contains("! The member c has crashed\n"), "{status:?}");
@@ -44,7 +46,7 @@ async fn drained_member_has_left_and_a_paused_one_is_silent_and_leaves_no_holder
     let data = tempfile::tempdir().unwrap();
     let cluster = Cluster::with_gossip(3, GROUPS, data.path()).await;
     cluster[2].stop_within(PATIENCE).await;
-    let overview = wait_for_json(&cluster[0], "/v1/overview", |overview| state_of(overview, "c") == "left").await;
+    let overview = wait_for_json(&cluster[0], "/v1/overview", |overview| departure_of(overview, "c") == "left").await;
     assert_eq!(overview["problems"], json!([]));
 
     cluster[1].signal(Signal::STOP);
@@ -52,6 +54,6 @@ async fn drained_member_has_left_and_a_paused_one_is_silent_and_leaves_no_holder
     let copies = named(&cluster[0], "copies").await;
     assert_says(&copies, "summary", "The group g has 16384 slots without a copy");
     assert_says(&copies, "detail", "there is no other member");
-    assert_eq!(state_of(&cluster[0].get_admin("/v1/overview").await.json(), "b"), "silent");
+    assert_eq!(departure_of(&cluster[0].get_admin("/v1/overview").await.json(), "b"), "silent");
     assert_eq!(cluster[0].metric("larder_slots_without_holder").await, 16_384);
 }
