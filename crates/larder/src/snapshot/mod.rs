@@ -203,6 +203,9 @@ fn take_files(dir: &Path, is_alone: bool, clock_floor: HybridTime) -> io::Result
             tracing::warn!(path = %path.display(), %error, "can't remove the snapshot, which no later start will use");
         }
     }
+    if run_id.is_some() && !has_snapshot {
+        tracing::warn!(dir = %dir.display(), "the last run left no snapshot, so groups with warm_restart start empty");
+    }
     if run_id.is_some() {
         match fs::remove_file(dir.join(MARKER_NAME)).and_then(|()| File::open(dir)?.sync_all()) {
             Err(error) if !has_snapshot => tracing::warn!(dir = %dir.display(), %error, "can't remove a run's marker"),

@@ -22,6 +22,9 @@ use super::format::{BLOCK_HEAD_LEN, END_MARK, HEADER_LEN, SnapshotHeader, peek_b
 /// The most threads that load one group. Inserts wait for memory, and more threads would wait for each other's locks.
 const LOAD_THREADS_MAX: usize = 4;
 
+/// A thread pays for itself from about this many blocks.
+const THREAD_BLOCKS_MIN: usize = 8;
+
 /// The saved entries of one group.
 pub(super) struct SnapshotReader {
     /// Shared by all groups. The file is unlinked, so its space is free once the last of them is dropped.
@@ -77,7 +80,7 @@ impl SnapshotReader {
         };
         let threads = thread::available_parallelism().map_or(1, NonZero::get).min(LOAD_THREADS_MAX);
         thread::scope(|scope| {
-            for _ in 1..threads.min(self.blocks.len()) {
+            for _ in 1..threads.min(self.blocks.len() / THREAD_BLOCKS_MIN) {
                 if let Err(error) = thread::Builder::new().spawn_scoped(scope, load_blocks) {
                     tracing::debug!(%error, "loading the snapshot with fewer threads");
                 }

@@ -204,6 +204,23 @@ impl Settings {
             };
             warnings.push(format!("groups.{name}.warm_restart has no effect {reason}"));
         }
+        let has_copies = |name: &String| self.groups.get(name).is_some_and(|group| group.copies > 1);
+        let is_missed = |name: &&String| has_copies(name) && !self.redis.serves(name);
+        if let (Some(database), Some(name)) = (self.redis.databases().first(), self.groups.keys().find(is_missed))
+            && self.redis.listen.is_some()
+            && !self.redis.databases().iter().chain(&self.redis.prefixes).any(has_copies)
+        {
+            warnings.push(format!(
+                "groups.{name}.copies has no effect for Redis clients, whose database 0 is the group {database:?}: set \
+                 copies there too if it holds sessions"
+            ));
+        }
+        let (silence, wait) = (self.cluster.gossip_timeout, self.cluster.failover_wait);
+        if self.cluster.discovery == Discovery::Gossip && !wait.is_zero() && wait <= silence {
+            warnings.push(
+                "cluster.failover_wait ends before a silent member is removed: set it 3s above gossip_timeout".into(),
+            );
+        }
         // With any other discovery, only the running node knows the cluster's size.
         let (min_members, listed) = (self.cluster.min_members, self.cluster.members.len());
         if self.cluster.discovery == Discovery::Static && (2..=listed / 2).contains(&min_members) {

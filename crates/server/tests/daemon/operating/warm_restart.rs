@@ -68,6 +68,8 @@ async fn check_explains_where_the_setting_does_nothing() {
     let feed = "origin = { kind = 'redis', url = 'redis://127.0.0.1:1', listen = true }";
     for (top, group, is_valid, expected) in [
         ("", "", false, "set node.data_dir"),
+        ("cluster.discovery = 'gossip'\ncluster.gossip_timeout = '20s'", "", true, "set it 3s above gossip_timeout"),
+        ("cluster.discovery = 'gossip'\nredis.listen = '127.0.0.1:1'", "copies = 2", true, "no effect for Redis"),
         ("cluster.discovery = 'gossip'", "", true, "the handoff covers a restart, and copies"),
         ("node.data_dir = 'data'", feed, true, "no effect with a change feed"),
     ] {
