@@ -100,12 +100,11 @@ impl Exceptions<'_> {
         let is_silent = |fault| breaks_links(fault) || matches!(fault, Fault::Crash { moves: true, .. });
         let silences = self.faults.iter().filter(|(fault, _)| is_silent(*fault));
         let has_no_next_member = |fault, silence: &Period| {
-            let others = self.faults.iter().filter(|(other, _)| *other != fault && is_failure(*other));
+            let mut others = self.faults.iter().filter(|(other, _)| *other != fault && is_failure(*other));
+            let is_pair = |pair: &Period| pair.start + 2 * TICK < silence.start && overlap(pair, silence);
             matches!(fault, Fault::Split { minority } if !minority.is_power_of_two())
-                || others.into_iter().any(|(other, during)| {
-                    matches!(other, Fault::Drain { returns: false, .. }) && during.start < silence.end
-                        || overlap(&self.until_settled(*other, during), silence)
-                })
+                || self.fewer_members_than(3).iter().any(is_pair)
+                || others.any(|(other, during)| overlap(&self.until_settled(*other, during), silence))
         };
         let silences = silences.map(|(fault, period)| (*fault, until_recovered(period)));
         silences.filter(|(fault, silence)| has_no_next_member(*fault, silence)).map(|(_, silence)| silence).collect()

@@ -69,7 +69,8 @@ pub(super) struct Exceptions<'a> {
 
 impl<'a> Exceptions<'a> {
     pub(super) fn new(world: &'a World, history: &'a History) -> Self {
-        let faults = world.plan.faults.iter().map(|it| (it.fault, it.start..it.felt_until() + 2 * TICK)).collect();
+        let faults: Vec<(Fault, Period)> =
+            world.plan.faults.iter().map(|it| (it.fault, it.start..it.felt_until() + 2 * TICK)).collect();
         let (mut disagreements, mut removals) = (Vec::new(), Vec::new());
         let (mut views, mut differ_since, mut removed_at) = (BTreeMap::new(), None, None);
         for (at, event) in world.timeline() {
@@ -81,7 +82,13 @@ impl<'a> Exceptions<'a> {
                             && member.1 != MemberState::Draining
                             && members.iter().all(|listed| listed.0 != member.0)
                     };
-                    removed_at = removed_at.or(before.iter().any(is_removed).then_some(at));
+                    // A node that starts never sees the removal of one whose registration has expired.
+                    let is_cut_off = |other: usize| {
+                        let cuts = faults.iter().filter(|(fault, _)| *fault == Fault::RegistryCut { node: other });
+                        cuts.into_iter().any(|(_, cut)| cut.contains(&at)) && members.iter().all(|it| it.0 != other)
+                    };
+                    let misses_one = before.is_empty() && views.keys().copied().any(is_cut_off);
+                    removed_at = removed_at.or((misses_one || before.iter().any(is_removed)).then_some(at));
                 }
                 Event::Stopped { node } => drop(views.remove(&node)),
                 _ => continue,
