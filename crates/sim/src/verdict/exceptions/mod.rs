@@ -432,7 +432,11 @@ impl<'a> Exceptions<'a> {
         }
         reasons.extend(self.moves_during_several_changes(key));
         // A node that is cut off from any owner loads its keys itself.
-        reasons.extend(self.cluster_failures(key, |_| true, |fault, _| breaks_links(fault)));
+        let failures = self.cluster_failures(key, |_| true, |fault, _| breaks_links(fault));
+        // The takeover that a get has waited for detaches its flight, whose load is then not cached (W3).
+        let has_waited = |get: &&Operation| get.op == OpKind::Get && failures.iter().any(|it| it.contains(&get.began));
+        reasons.extend(key.operations.iter().filter(has_waited).map(Operation::period));
+        reasons.extend(failures);
         reasons.push(self.formation());
         // A slot can also move without its entries "within 30 s after a partition has healed".
         let is_distrusted =
