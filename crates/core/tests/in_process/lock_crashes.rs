@@ -279,7 +279,8 @@ async fn only_a_longer_ttl_costs_a_message_and_an_unused_one_is_dropped() {
 
 #[tokio::test(start_paused = true)]
 async fn dead_or_silent_watcher_fails_no_grant() {
-    for (is_silent, delay_max) in [(false, Duration::ZERO), (true, Duration::from_secs(3))] {
+    // A refusal counts only against promises that are older than the link's backoff.
+    for (is_silent, delay_max) in [(false, Duration::from_millis(400)), (true, Duration::from_secs(3))] {
         let locks = watched(3, 0).await;
         locks.cluster.claim_tasks[0].abort();
         if is_silent {

@@ -189,12 +189,14 @@ impl LockWatch {
     async fn raise(&self, watcher: &NodeRun) {
         let Some(link) = self.cluster.link_to(&watcher.0) else { return };
         let Some(limits) = self.promises.lock().raise(watcher, self.clock_ms(), self.cluster.now()) else { return };
-        let refused_after = self.cluster.now().before(REFUSAL_AGE_MAX);
+        let began = self.cluster.now();
         let is_confirmed = self.call(&link, WatchCall::Raise(limits)).await.is_some();
         if is_confirmed {
             self.promises.lock().end_before(watcher, limits.number);
-        } else if link.refuses_connections() {
-            // The promises have gone with the watcher's process, unless it has started since the refusal.
+        } else if link.refuses_connections() && self.cluster.now().since(began) < REFUSAL_AGE_MAX {
+            // The promises have gone with the watcher's process, unless it has started since the refusal. A call that
+            // took longer may have been waiting for a new connection, and the refusal is then of any age.
+            let refused_after = began.before(REFUSAL_AGE_MAX);
             self.promises.lock().end_where(|promise| promise.to == *watcher && promise.asked_at < refused_after);
         }
     }
