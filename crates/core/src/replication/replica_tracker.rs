@@ -74,7 +74,7 @@ struct ReplicaLocations {
 struct RecoveryProgress {
     /// The recovered slots of each group, with their terms. A group is absent until its startup recovery has finished
     /// (B6).
-    groups: HashMap<Arc<str>, SlotsByTerm>,
+    groups: HashMap<Arc<str>, TermSlots>,
     /// The slots that each group has recovered at any time in this run.
     ever_recovered: HashMap<Arc<str>, SlotSet>,
     /// Incremented whenever records become under-replicated.
@@ -85,9 +85,9 @@ struct RecoveryProgress {
 
 /// A set of slots, grouped by the term under which this node is or was active for each.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub(super) struct SlotsByTerm(BTreeMap<Version, SlotSet>);
+pub(super) struct TermSlots(BTreeMap<Version, SlotSet>);
 
-impl SlotsByTerm {
+impl TermSlots {
     pub(super) fn from_pairs(pairs: Vec<(Slot, Version)>) -> Self {
         let mut terms = Self::default();
         pairs.into_iter().for_each(|(slot, term)| terms.0.entry(term).or_default().insert(slot));
@@ -188,7 +188,7 @@ impl ReplicaTracker {
     ///
     /// In the same step they become under-replicated, because transfers have skipped their records so far. No write is
     /// accepted until those have replicas (B1).
-    pub(super) fn mark_recovered(&self, groups: &[Group], slots: &SlotsByTerm) {
+    pub(super) fn mark_recovered(&self, groups: &[Group], slots: &TermSlots) {
         let mut progress = self.progress.lock();
         progress.generation += 1;
         self.settled_view.store(NO_VIEW, Ordering::Release);
@@ -215,7 +215,7 @@ impl ReplicaTracker {
     }
 
     /// Returns whether the group's startup recovery has finished, and the subset of `slots` that still needs recovery.
-    pub(super) fn unrecovered(&self, group: &str, slots: &SlotsByTerm) -> (bool, SlotsByTerm) {
+    pub(super) fn unrecovered(&self, group: &str, slots: &TermSlots) -> (bool, TermSlots) {
         let progress = self.progress.lock();
         let recovered = progress.groups.get(group);
         (recovered.is_some(), recovered.map_or_else(|| slots.clone(), |recovered| slots.difference(recovered)))
@@ -423,7 +423,7 @@ mod tests {
         let tracker = ReplicaTracker::new(ownership, Arc::new(FakeRecords::new()));
         let slots: Vec<Slot> = Slot::all().take(2).collect();
         tracker.start_transfer(&slots.iter().copied().collect());
-        tracker.mark_recovered(&[], &SlotsByTerm::from_pairs(vec![(slots[0], Version::ZERO)]));
+        tracker.mark_recovered(&[], &TermSlots::from_pairs(vec![(slots[0], Version::ZERO)]));
         tracker.finish_transfer(&b, &view);
         let is_copied = |slot: &Slot| tracker.is_replicated_to(*slot, Some("b"), &view);
         assert_eq!(slots.iter().map(is_copied).collect::<Vec<_>>(), [false, true]);

@@ -29,7 +29,7 @@ use super::{
     history::JournalHistory,
     horizon::{AgeCheck, OwnRecords},
     journal_ids::KnownJournals,
-    replica_tracker::{ReplicaTracker, SlotsByTerm, is_staying},
+    replica_tracker::{ReplicaTracker, TermSlots, is_staying},
 };
 use crate::{
     Error, Group, Version, View,
@@ -55,7 +55,7 @@ const FORGET_TIMEOUT: Duration = Duration::from_secs(2);
 struct FinishedRecovery {
     sources: BTreeSet<Arc<str>>,
     groups: Arc<[Arc<str>]>,
-    slots: SlotsByTerm,
+    slots: TermSlots,
 }
 
 /// A recovery in progress for a set of slots and groups.
@@ -63,7 +63,7 @@ struct Recovery {
     id: u64,
     /// The groups being recovered. Stored by name, because a node does not keep its groups alive.
     groups: Arc<[Arc<str>]>,
-    slots: SlotsByTerm,
+    slots: TermSlots,
     sources: RecordSources,
     is_forced: bool,
     age_check: AgeCheck,
@@ -74,7 +74,7 @@ struct Recovery {
 /// Groups that can share a recovery, because they lack the same slots and have the same history.
 struct RecoveryBatch {
     groups: Vec<Arc<str>>,
-    slots: SlotsByTerm,
+    slots: TermSlots,
     /// Whether this is the groups' startup recovery.
     is_startup: bool,
     /// When the groups' records from earlier runs were last known to be pending.
@@ -147,7 +147,7 @@ impl Recoverer {
             self.lone_member.get_or_init(|| only.member().name.clone());
         }
         let unrecovered = self.ownership.slots().unrecovered();
-        let (held, groups) = (SlotsByTerm::from_pairs(unrecovered), self.groups.writing_behind());
+        let (held, groups) = (TermSlots::from_pairs(unrecovered), self.groups.writing_behind());
         // Recovery is per group, so it must wait until a group is open (B6).
         if held.is_empty() || groups.is_empty() {
             return Vec::new();
@@ -238,10 +238,10 @@ impl Recoverer {
     }
 
     /// Marks the `slots` that every group has recovered in the claim state.
-    fn publish_recovered_slots(&self, slots: SlotsByTerm) {
+    fn publish_recovered_slots(&self, slots: TermSlots) {
         let (groups_opened, groups) = (self.tracker.groups_opened(), self.groups.writing_behind());
         let without =
-            |slots: SlotsByTerm, group: &Group| slots.difference(&self.tracker.unrecovered(group.name(), &slots).1);
+            |slots: TermSlots, group: &Group| slots.difference(&self.tracker.unrecovered(group.name(), &slots).1);
         let recovered = groups.iter().fold(slots, without).pairs();
         self.ownership.slots().mark_recovered(&recovered);
         if self.tracker.groups_opened() != groups_opened {
@@ -464,7 +464,7 @@ impl Recoverer {
     fn unrecovered_batches(
         &self,
         groups: &[Group],
-        held: &SlotsByTerm,
+        held: &TermSlots,
         from_start: &SlotSet,
         running: &[Recovery],
     ) -> Vec<RecoveryBatch> {
