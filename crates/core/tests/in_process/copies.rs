@@ -8,7 +8,7 @@ use larder_core::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{message_filter::MessageFilter, *};
+use crate::{mesh::Mesh, message_filter::MessageFilter, *};
 
 /// Long enough for a takeover, even one that waits for a silent member.
 const FAILOVER_TIME: Duration = Duration::from_secs(15);
@@ -327,6 +327,21 @@ async fn copy_ends_when_its_slot_goes_to_a_member_that_keeps_none() {
     sleep(Duration::from_secs(1)).await;
     let held = cluster.copies(0).held_values + cluster.copies(1).held_values;
     assert_eq!(held, keys().filter(|key| cluster.owner(key) != 2).count() as u64);
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_that_is_cut_off_from_its_quorum_acknowledges_no_write_without_a_copy() {
+    let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(2));
+    (0..3).for_each(|_| _ = mesh.add_node(&mut cluster, members(&names(3)), open));
+    mesh.connect(&[0, 1, 2]);
+    let key = cluster.key_owned_by(0);
+    sleep(FAILOVER_TIME).await;
+    cluster.put(0, &key, "copied").await.unwrap();
+    mesh.cut_off(0);
+    let put = cluster.spawn_put(0, &key, "alone");
+    sleep(Duration::from_millis(10)).await;
+    cluster.set_views(&[0], &[0]);
+    assert_eq!(put.await.unwrap().unwrap_err().kind(), ErrorKind::Indeterminate);
 }
 
 #[tokio::test(start_paused = true)]

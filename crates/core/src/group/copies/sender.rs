@@ -217,7 +217,12 @@ impl CopySender {
             }
         };
         if let Some(stream) = id.and_then(|id| self.streams.get_mut(&id)) {
-            stream.push(changed);
+            // A node that is cut off from the quorum also finds no holder, but the others will restore its last copy.
+            let is_cut_off =
+                || self.cluster.peek_view().members().len() < self.cluster.min_members() || !self.cluster.has_quorum();
+            if stream.holder.is_some() || !is_cut_off() {
+                stream.push(changed);
+            }
         }
     }
 

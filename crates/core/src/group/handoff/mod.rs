@@ -30,7 +30,7 @@ use super::{
     journal::GroupJournal,
 };
 use crate::{
-    Error, Key, Moment, Value, Version,
+    Error, Key, Moment, Peer, Value, Version,
     cluster::Cluster,
     message::{PeerError, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole},
     ownership::{Authority, SlotGate, SlotOwnership},
@@ -90,6 +90,8 @@ pub(crate) struct GroupHandoff {
     sender: EntrySender,
     incoming_values: IncomingValues,
     losses: Mutex<HandoffLosses>,
+    /// The term of the last release whose sender has left the view and stopped answering.
+    lost_release: Mutex<Option<Version>>,
 }
 
 impl GroupHandoff {
@@ -107,6 +109,7 @@ impl GroupHandoff {
             cache: cache.clone(),
             journal: journal.clone(),
             copies,
+            lost_release: Mutex::default(),
             tombstones: Tombstones::default(),
             sender: EntrySender::new(host, cache),
             incoming_values: IncomingValues::default(),
@@ -202,12 +205,9 @@ impl GroupHandoff {
         if self.is_superseded(key, slot, term) {
             return PeekResult::Closed;
         }
-        // An owner that resumes from a pause may release its slots after its removal. Their copies are then not restored,
-        // so it is asked as long as it answers.
-        let listed = self.cluster.link_to_previous_owner(&previous_owner);
-        let has_departed = listed.is_none();
-        let departed = || self.copies.as_ref().and_then(|_| self.cluster.link_to(&previous_owner));
-        let Some(peer) = listed.or_else(departed) else { return PeekResult::Departed };
+        let Some((peer, has_departed)) = self.link_to_releaser(&previous_owner, term) else {
+            return PeekResult::Departed;
+        };
         let request = self.cache.peer_request(key, ReceiverRole::Before(term), deadline);
         match peer.get(request).await {
             Ok(PeerResponse::Found { value, meta: Some(meta), .. }) => {
@@ -219,12 +219,29 @@ impl GroupHandoff {
             Ok(PeerResponse::NotHeld) => PeekResult::NotHeld,
             Err(error) if error.is_unknown_group() => PeekResult::NotHeld,
             // The link may still be in backoff after the pause, so a removed owner gets all tries but the last.
-            _ if has_departed && (peer.refuses_connections() || Instant::now() + 2 * PEEK_BACKOFF >= deadline) => {
+            Err(PeerError::Unreachable { .. })
+                if !has_departed || !peer.refuses_connections() && Instant::now() + 2 * PEEK_BACKOFF < deadline =>
+            {
+                PeekResult::Unreachable
+            }
+            _ if has_departed => {
+                *self.lost_release.lock() = Some(term);
                 PeekResult::Departed
             }
-            Err(PeerError::Unreachable { .. }) => PeekResult::Unreachable,
             Ok(_) | Err(_) => PeekResult::Unknown,
         }
+    }
+
+    /// Returns the link to the node that has released slots to this one for `term`, and whether it has left the view.
+    ///
+    /// An owner that resumes from a pause may release its slots after its removal. Their copies are then not restored,
+    /// so it is asked as long as it answers.
+    fn link_to_releaser(&self, name: &str, term: Version) -> Option<(Arc<Peer>, bool)> {
+        if let Some(member) = self.cluster.link_to_previous_owner(name) {
+            return Some((member, false));
+        }
+        let is_asked = self.copies.is_some() && *self.lost_release.lock() != Some(term);
+        self.cluster.link_to(name).filter(|_| is_asked).map(|departed| (departed, true))
     }
 
     /// Returns whether an invalidation that reached this node before it reached the sender applies to `entry`. It may

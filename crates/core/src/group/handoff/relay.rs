@@ -74,7 +74,9 @@ impl GroupHandoff {
         if self.is_superseded(&request.key, slot, inbound_term) {
             return Ok(PeerResponse::NotHeld);
         }
-        let Some(peer) = self.cluster.link_to_previous_owner(&from) else { return Ok(PeerResponse::NotHeld) };
+        let Some((peer, has_departed)) = self.link_to_releaser(&from, inbound_term) else {
+            return Ok(PeerResponse::NotHeld);
+        };
         match peer
             .get(self.cache.peer_request(&request.key, ReceiverRole::Before(inbound_term), request.deadline))
             .await
@@ -86,6 +88,7 @@ impl GroupHandoff {
                 let hit = self.retained_entry(&request.key, slot, term).filter(|hit| now < hit.meta().fresh_until);
                 Ok(hit.map_or(PeerResponse::NotHeld, |hit| self.peek_response(hit, now)))
             }
+            _ if has_departed => Ok(PeerResponse::NotHeld),
             Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
             Ok(PeerResponse::NotOwner { .. }) | Err(_) => {
                 Err(unreachable_error("the key's original owner did not respond"))
