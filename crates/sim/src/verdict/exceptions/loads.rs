@@ -1,0 +1,62 @@
+//! The reasons for which the cluster may load a row more than once.
+
+use std::time::Duration;
+
+use super::{DISTRUST_TIME, Exceptions, PEEK_TIMEOUT, breaks_links};
+use crate::{
+    check::{OpKind, Operation, Period, overlap},
+    plan::HOT_LEASE,
+    workload::{KeyHistory, Mark},
+    world::TICK,
+};
+
+impl Exceptions<'_> {
+    /// Returns when a row may have to be loaded again: it is invalidated, a failure brings in stand-ins or loses it, or
+    /// it moves.
+    pub(in crate::verdict) fn reasons_to_load(&self, key: &KeyHistory) -> Vec<Period> {
+        let loads = self.world.origin.loads(key.key.as_bytes());
+        let during = |period: Period| loads.iter().filter(move |load| overlap(&period, &load.period()));
+        // A load that an invalidation has detached may reach the origin only afterwards. During a move it first waits for
+        // the claim and the recovery, as do the gets that have joined it.
+        let moves = self.moves(key);
+        let effect = |it: &Operation| {
+            let end = it.ended + if it.is_acknowledged() { 2 * TICK } else { HOT_LEASE };
+            let is_moving = moves.iter().any(|step| overlap(step, &it.period()));
+            let gets = key.operations.iter().filter(|get| is_moving && get.op == OpKind::Get);
+            it.began
+                ..gets.filter(|get| overlap(&get.period(), &it.period())).map(|get| get.ended).fold(end, Duration::max)
+        };
+        let mut reasons: Vec<_> = key.operations.iter().filter(|it| it.op != OpKind::Get).skip(1).map(effect).collect();
+        for other in self.history.iter().filter(|other| other.group.name == key.group.name) {
+            for &(index, mark) in &other.marks {
+                let period = effect(&other.operations[index]);
+                match mark {
+                    Mark::Group => reasons.push(period),
+                    // "Each member seals the group's running loads, because their tags are not known yet" (T1).
+                    Mark::Tag => reasons.extend(during(period).map(Operation::period)),
+                }
+            }
+        }
+        // A load that spans a change of owner is not cached (W3). That explains the next load, and the load itself
+        // is explained only if a peek can miss its timeout (H1).
+        let peek_may_be_late = 2 * self.healthy_latency() >= PEEK_TIMEOUT;
+        let own_start = if peek_may_be_late { Duration::ZERO } else { Duration::from_nanos(1) };
+        reasons.extend(moves.iter().cloned().flat_map(during).map(|load| load.began + own_start..load.ended));
+        for (node, at) in self.hasty_joins() {
+            reasons.extend(during(at..at + TICK).filter(|load| load.node == format!("n{node}")).map(Operation::period));
+        }
+        reasons.extend(self.moves_during_several_changes(key));
+        // A node that is cut off from any owner loads its keys itself.
+        let failures = self.cluster_failures(key, |_| true, |fault, _| breaks_links(fault));
+        // The takeover that a get has waited for detaches its flight, whose load is then not cached (W3).
+        let has_waited = |get: &&Operation| get.op == OpKind::Get && failures.iter().any(|it| it.contains(&get.began));
+        reasons.extend(key.operations.iter().filter(has_waited).map(Operation::period));
+        reasons.extend(failures);
+        reasons.push(self.formation());
+        // A slot can also move without its entries "within 30 s after a partition has healed".
+        let is_distrusted =
+            |it: &Period| self.removals.iter().any(|split| overlap(it, &(split.start..split.end + DISTRUST_TIME)));
+        reasons.extend(self.moves(key).into_iter().filter(is_distrusted));
+        reasons
+    }
+}
