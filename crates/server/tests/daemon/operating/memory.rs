@@ -65,7 +65,7 @@ async fn fill(daemon: &Daemon, seed: u64, total: usize) -> usize {
 #[tokio::test]
 #[ignore = "needs an idle machine"]
 async fn memory_stays_bounded_when_1_gib_is_written_to_a_64_mib_group() {
-    let daemon = Daemon::start(&config("[groups.g]\ncapacity = '64MiB'\nmax_value = '1MiB'")).await;
+    let daemon = Daemon::start(&config("workers = 4\n[groups.g]\ncapacity = '64MiB'\nmax_value = '1MiB'")).await;
     let start = Instant::now();
     let share = TOTAL / CLIENTS;
     let peaks = join_all((0..CLIENTS).map(|client| fill(&daemon, client as u64, share))).await;
