@@ -179,13 +179,16 @@ impl GroupHost {
         let mut origins = self.origins.lock();
         let refreshed = origins.iter_mut().filter_map(|(name, HostedOrigin { origin, secrets, identity, .. })| {
             let group = config.groups.get_mut(name)?;
-            secrets.refresh(&mut group.frozen.origin, |new| {
+            let key = secrets.refresh(&mut group.frozen.origin, |new| {
                 origin.replace(create_origin(new, group.origin_options.as_ref()).map_err(|error| error.to_string())?);
-                // The group now holds values of two origins, which may differ.
-                *identity = None;
-                self.snapshots.keep(name, None);
                 Ok(())
-            })
+            })?;
+            // The group now holds values of two origins, which may differ. A renewed certificate changes nothing.
+            if identity.take_if(|old| origin_identity(group).as_ref() != Some(old)).is_some() && group.warm_restart {
+                tracing::warn!(group = name, "the origin's credentials have changed, so the group will restart empty");
+                self.snapshots.keep(name, None);
+            }
+            Some(key)
         });
         refreshed.collect()
     }

@@ -5,11 +5,17 @@ use std::{fs, path::Path, time::Duration};
 use larder::{SystemClock, origin::journal::RESERVATION_LEAD_MAX};
 use larder_core::{Clock, version::HybridTime};
 use larder_testkit::{
+    certificates::Authority,
     daemon::{Daemon, config_with_data, run_larder, write_config},
     http::client::{get_key, put_key},
 };
 
-use super::data_dir::open_journal;
+use super::{
+    data_dir::open_journal,
+    reload::wait_for_log,
+    secrets::{MountedSecret, ROTATED},
+};
+use crate::support::sink::Sink;
 
 const STOP_TIME: Duration = Duration::from_secs(30);
 
@@ -60,6 +66,31 @@ async fn entries_are_restored_only_for_the_same_origin() {
         let daemon = Daemon::start(&config).await;
         assert_eq!(daemon.send(get_key("k")).await.text(), expected);
         daemon.stop_within(STOP_TIME).await;
+    }
+}
+
+#[tokio::test]
+async fn new_credentials_void_the_snapshot_but_a_renewed_certificate_does_not() {
+    let certificate = || fs::read_to_string(Authority::new().ca()).unwrap();
+    for (rotates_token, expected) in [(true, "new"), (false, "old")] {
+        let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+        let (token, ca) = (MountedSecret::new("monday"), MountedSecret::new(&certificate()));
+        let secrets = format!("headers.authorization = 'file:{}'\nca_file = {:?}", token.path(), ca.path());
+        let group = sink.group("warm_restart = true").replace("write = \"behind\"", "");
+        let config = config_with_data(dir.path(), &format!("{group}{secrets}"));
+        let daemon = Daemon::start(&config).await;
+        if rotates_token {
+            token.set("tuesday");
+        } else {
+            ca.set(&certificate());
+        }
+        wait_for_log(&daemon, ROTATED, 1).await;
+        sink.set("k", "old");
+        assert_eq!(daemon.send(get_key("k")).await.text(), "old");
+        daemon.stop_within(STOP_TIME).await;
+        token.set("monday");
+        sink.set("k", "new");
+        assert_eq!(Daemon::start(&config).await.send(get_key("k")).await.text(), expected);
     }
 }
 
