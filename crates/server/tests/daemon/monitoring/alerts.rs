@@ -96,6 +96,8 @@ async fn misconfigure(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) 
         "LarderCertificateExpiring a",
         "LarderCertificateExpiring b",
         "LarderCertificateExpiring c",
+        // A node holds no copies for one that it does not list.
+        "LarderCopiesMissing kept",
         "LarderDeadLetters g",
         "LarderReloadFailed c",
         "LarderSplitViews larder",
