@@ -274,6 +274,26 @@ async fn owner_that_releases_its_slots_after_its_removal_is_asked_for_their_valu
 }
 
 #[tokio::test(start_paused = true)]
+async fn removed_owner_that_falls_silent_is_asked_again_once_it_pushes() {
+    let cluster = start(3).await;
+    let (roles @ [owner, stand_in, third], name) = (cluster.roles("k"), cluster.nodes[cluster.owner("k")].name());
+    let [first, second] = [0, 1].map(|index| keys().filter(|key| cluster.roles(key) == roles).nth(index).unwrap());
+    cluster.put(owner, "k", "1").await.unwrap();
+    let pushes = MessageFilter::install(&cluster, stand_in, |call| matches!(call, ControlCall::Push { .. }));
+    cluster.remove(owner, &[stand_in, third]);
+    sleep(GroupConfig::default().hot_lease + Duration::from_millis(100)).await;
+    cluster.network.hold(name);
+    assert_eq!(cluster.read(stand_in, &first).await, None);
+    let given_up_at = Instant::now();
+    assert_eq!(cluster.read(stand_in, &second).await, None);
+    assert_eq!(given_up_at.elapsed(), Duration::ZERO, "only one get waits for the silent node");
+
+    pushes.deliver_first().await;
+    assert_eq!(cluster.read(stand_in, &second).await, None);
+    assert!(given_up_at.elapsed() > Duration::ZERO, "a node that pushes may have the key");
+}
+
+#[tokio::test(start_paused = true)]
 async fn full_group_keeps_the_copies_of_the_values_that_are_read_within_its_capacity() {
     const CAPACITY: u64 = 2 << 20;
     let open = |node: &Node| open_with(node, GroupConfig { capacity_bytes: CAPACITY, ..GroupConfig::default() });

@@ -293,6 +293,40 @@ async fn dead_or_silent_watcher_fails_no_grant() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn refusal_that_may_be_older_than_a_promise_does_not_end_it() {
+    let locks = watched(3, 0).await;
+    let owner =
+        MessageFilter::install(&locks.cluster, 2, |call| matches!(call, ControlCall::Watch(WatchCall::Promise)));
+    sleep(WATCH_TIME).await;
+    owner.deliver().await;
+    crash(&locks, 0);
+    let taken = Taken::from_owner(&locks, 2, 30).await;
+    assert!(taken.at.elapsed() >= Duration::from_millis(250), "{:?}", taken.at.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn drained_watcher_delays_no_grant() {
+    let (locks, mesh) = with_quorum().await;
+    locks.cluster.settle_with_states(&[(0, MemberState::Draining)]).await;
+    mesh.cut_off(0);
+    locks.cluster.set_views(&[1, 2], &[1, 2]);
+    let taken = Taken::from_owner(&locks, 2, 30).await;
+    assert!(taken.at.elapsed() < Duration::from_millis(100), "{:?}", taken.at.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_build_that_rejects_a_retraction_fails_no_grant() {
+    let (locks, mesh) = with_quorum().await;
+    mesh.cut(0, 2);
+    let older =
+        MessageFilter::install(&locks.cluster, 1, |call| matches!(call, ControlCall::Watch(WatchCall::Retract(_))));
+    older.reject();
+    mesh.networks[2].add("n1", older);
+    sleep(Duration::from_secs(3)).await;
+    assert!(locks.acquire(2, &locks.lock_owned_by(2), 60, 0).await.unwrap().is_some());
+}
+
 async fn with_quorum() -> (LockCluster, Mesh) {
     let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(2));
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);

@@ -1,13 +1,13 @@
 //! A test proxy that withholds selected messages from a node.
 
 use std::{
-    future::pending,
+    future::{pending, ready},
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
 use futures_util::future::BoxFuture;
 use larder_core::{
-    PeerService, Version,
+    ErrorKind, PeerService, Version,
     behind::RecordsReply,
     claim::{ControlCall, ControlMessage, ControlReply},
     internal::WatchCall,
@@ -23,6 +23,7 @@ pub(crate) struct MessageFilter {
     service: Arc<dyn PeerService>,
     should_withhold: fn(&ControlCall) -> bool,
     is_disabled: AtomicBool,
+    rejects: AtomicBool,
     call_count: AtomicUsize,
     withheld: Mutex<Vec<ControlMessage>>,
     next_page: Mutex<Option<oneshot::Receiver<()>>>,
@@ -37,6 +38,7 @@ impl MessageFilter {
             service,
             should_withhold,
             is_disabled: AtomicBool::new(false),
+            rejects: AtomicBool::new(false),
             call_count: AtomicUsize::new(0),
             withheld: Mutex::default(),
             next_page: Mutex::default(),
@@ -49,6 +51,11 @@ impl MessageFilter {
     /// Lets all further messages through.
     pub(crate) fn disable(&self) {
         self.is_disabled.store(true, Ordering::Relaxed);
+    }
+
+    /// Rejects the selected calls instead, as a build that does not know them would.
+    pub(crate) fn reject(&self) {
+        self.rejects.store(true, Ordering::Relaxed);
     }
 
     /// Lets all further messages through, but delays each control call and its reply, so that they overtake each other.
@@ -128,6 +135,9 @@ impl PeerService for MessageFilter {
         }
         if self.is_disabled.load(Ordering::Relaxed) || !(self.should_withhold)(&request.call) {
             return Box::pin(self.forward(request));
+        }
+        if self.rejects.load(Ordering::Relaxed) {
+            return Box::pin(ready(Err(Error::new(ErrorKind::Invalid, "unknown call"))));
         }
         self.withheld.lock().push(request);
         Box::pin(pending())

@@ -110,7 +110,7 @@ impl Group {
     }
 
     /// Applies `steps` to `key` atomically with the [`Editor`] named `editor`, and returns their results. The edit
-    /// takes effect at most once, and continues if the caller cancels.
+    /// takes effect at most once, and may still do so after the caller has cancelled.
     ///
     /// # Errors
     ///
@@ -123,6 +123,7 @@ impl Group {
 
     /// Adds `by` to a counter atomically, and returns the sum. A counter is a signed 64-bit integer in decimal text.
     /// A missing key counts as 0 and gets `ttl_if_new`, or else the group's ttl. An existing key keeps its expiry.
+    /// An increment that the caller cancels may still take effect.
     ///
     /// # Errors
     ///

@@ -30,7 +30,7 @@ use super::{
     journal::GroupJournal,
 };
 use crate::{
-    Error, Key, Moment, Peer, Value, Version,
+    Error, Key, Moment, Value, Version,
     cluster::Cluster,
     message::{PeerError, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole},
     ownership::{Authority, SlotGate, SlotOwnership},
@@ -90,7 +90,7 @@ pub(crate) struct GroupHandoff {
     sender: EntrySender,
     incoming_values: IncomingValues,
     losses: Mutex<HandoffLosses>,
-    /// The term of the last release whose sender has left the view and stopped answering.
+    /// The term of the last release whose sender has left the view, and has been silent since a peek failed.
     lost_release: Mutex<Option<Version>>,
 }
 
@@ -205,11 +205,10 @@ impl GroupHandoff {
         if self.is_superseded(key, slot, term) {
             return PeekResult::Closed;
         }
-        let Some((peer, has_departed)) = self.link_to_releaser(&previous_owner, term) else {
+        let Some(response) = self.ask_releaser(&previous_owner, key, term, deadline).await else {
             return PeekResult::Departed;
         };
-        let request = self.cache.peer_request(key, ReceiverRole::Before(term), deadline);
-        match peer.get(request).await {
+        match response {
             Ok(PeerResponse::Found { value, meta: Some(meta), .. }) => {
                 // Without an origin a key must not expire early, so its ttl counts from the response.
                 let as_of = if self.cache.has_origin() { as_of } else { self.cache.now() };
@@ -218,30 +217,40 @@ impl GroupHandoff {
             }
             Ok(PeerResponse::NotHeld) => PeekResult::NotHeld,
             Err(error) if error.is_unknown_group() => PeekResult::NotHeld,
-            // The link may still be in backoff after the pause, so a removed owner gets all tries but the last.
-            Err(PeerError::Unreachable { .. })
-                if !has_departed || !peer.refuses_connections() && Instant::now() + 2 * PEEK_BACKOFF < deadline =>
-            {
-                PeekResult::Unreachable
-            }
-            _ if has_departed => {
-                *self.lost_release.lock() = Some(term);
-                PeekResult::Departed
-            }
+            Err(PeerError::Unreachable { .. }) => PeekResult::Unreachable,
             Ok(_) | Err(_) => PeekResult::Unknown,
         }
     }
 
-    /// Returns the link to the node that has released slots to this one for `term`, and whether it has left the view.
+    /// Looks up `key` on the node that has released its slot to this one for `term`. Returns `None` if that node is gone.
     ///
     /// An owner that resumes from a pause may release its slots after its removal. Their copies are then not restored,
     /// so it is asked as long as it answers.
-    fn link_to_releaser(&self, name: &str, term: Version) -> Option<(Arc<Peer>, bool)> {
+    async fn ask_releaser(
+        &self,
+        name: &str,
+        key: &Key,
+        term: Version,
+        deadline: Instant,
+    ) -> Option<Result<PeerResponse, PeerError>> {
+        let request = || self.cache.peer_request(key, ReceiverRole::Before(term), deadline);
         if let Some(member) = self.cluster.link_to_previous_owner(name) {
-            return Some((member, false));
+            return Some(member.get(request()).await);
         }
         let is_asked = self.copies.is_some() && *self.lost_release.lock() != Some(term);
-        self.cluster.link_to(name).filter(|_| is_asked).map(|departed| (departed, true))
+        let departed = self.cluster.link_to(name).filter(|_| is_asked)?;
+        loop {
+            let may_recover = || !departed.refuses_connections() && Instant::now() + 2 * PEEK_BACKOFF < deadline;
+            match departed.get(request()).await {
+                // The link may still be in backoff after the pause.
+                Err(PeerError::Unreachable { .. }) if may_recover() => sleep(PEEK_BACKOFF).await,
+                Err(PeerError::Unreachable { .. } | PeerError::TimedOut) => {
+                    *self.lost_release.lock() = Some(term);
+                    return None;
+                }
+                response => return Some(response),
+            }
+        }
     }
 
     /// Returns whether an invalidation that reached this node before it reached the sender applies to `entry`. It may

@@ -9,7 +9,7 @@ use super::{GroupHandoff, pushes::PushSource};
 use crate::{
     Error, Version,
     group::errors::unreachable_error,
-    message::{PeerError, PeerResponse, PushedEntry, ReceivedGet, ReceiverRole},
+    message::{PeerError, PeerResponse, PushedEntry, ReceivedGet},
     ownership::RelayRoute,
     placement::Slot,
 };
@@ -74,13 +74,10 @@ impl GroupHandoff {
         if self.is_superseded(&request.key, slot, inbound_term) {
             return Ok(PeerResponse::NotHeld);
         }
-        let Some((peer, has_departed)) = self.link_to_releaser(&from, inbound_term) else {
+        let Some(response) = self.ask_releaser(&from, &request.key, inbound_term, request.deadline).await else {
             return Ok(PeerResponse::NotHeld);
         };
-        match peer
-            .get(self.cache.peer_request(&request.key, ReceiverRole::Before(inbound_term), request.deadline))
-            .await
-        {
+        match response {
             Ok(answer @ PeerResponse::Found { .. }) => Ok(answer),
             // The original owner drops what it has pushed, and this node may have been storing the entry just now.
             Ok(PeerResponse::NotHeld) => {
@@ -88,7 +85,6 @@ impl GroupHandoff {
                 let hit = self.retained_entry(&request.key, slot, term).filter(|hit| now < hit.meta().fresh_until);
                 Ok(hit.map_or(PeerResponse::NotHeld, |hit| self.peek_response(hit, now)))
             }
-            _ if has_departed => Ok(PeerResponse::NotHeld),
             Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
             Ok(PeerResponse::NotOwner { .. }) | Err(_) => {
                 Err(unreachable_error("the key's original owner did not respond"))

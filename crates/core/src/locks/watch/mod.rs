@@ -27,7 +27,7 @@ use self::{
 use super::fence::fence_after;
 use crate::{
     Error, ErrorKind, Moment, View,
-    cluster::{Cluster, NodeRun, Peer, QUORUM_TTL},
+    cluster::{Cluster, NodeRun, Peer, QUORUM_TTL, health::BACK_OFF_MAX},
     message::{ControlCall, ControlReply, LockPromise, LockReport, PeerError, WatchCall},
     ownership::Authority,
     placement::SlotSet,
@@ -56,8 +56,9 @@ const COVER_TIME_MAX: Duration = Duration::from_millis(800);
 /// The delay before a watcher that has not confirmed a raise is asked again.
 const RAISE_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How old a refusal may be when a call fails with it, because a link pauses between its attempts to connect.
-const REFUSAL_AGE_MAX: Duration = Duration::from_millis(300);
+/// How old a refusal may be when a call fails with it, because a link pauses between its attempts to connect. That
+/// pause is at most half of a peer's backoff.
+const REFUSAL_AGE_MAX: Duration = Duration::from_millis(BACK_OFF_MAX.as_millis() as u64 / 2 + 50);
 
 /// A node's promises, and its knowledge of the other nodes' runs.
 pub(crate) struct LockWatch {

@@ -166,6 +166,17 @@ async fn write_that_may_have_been_sent_does_not_wait_for_the_failover() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn get_does_not_wait_for_an_owner_that_still_answers_probes() {
+    let (cluster, key) = start(false).await;
+    MessageFilter::install(&cluster, 0, |_| false);
+    let (start, get) = (Instant::now(), cluster.spawn_get(2, &key));
+    run_ready_tasks().await;
+    cluster.network.break_connections("n0");
+    assert_eq!(get.await.unwrap().unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+    assert!(start.elapsed() < VERDICT_TIME, "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn idle_node_suspects_only_the_member_that_refuses_connections() {
     let (cluster, _) = start(false).await;
     let membership = SuspectList::install(&cluster.nodes[1]).await;
