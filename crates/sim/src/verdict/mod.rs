@@ -49,7 +49,7 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
     keeps("freshness", freshness::check(&operations, &allowances))?;
     keeps("expiry", expiry::check(&operations, &allowances))?;
     keeps("counters", counters::check(&operations, &allowances))?;
-    keeps("exclusion", exclusion::check(&operations, &allowances))?;
+    keeps("exclusion", exclusion::check(&operations, &exceptions.allowances_without_copies(history)))?;
     if group.is_strong && *usage == Usage::Register {
         keeps("linearizability", linearizability::check(&operations, &allowances))?;
     }

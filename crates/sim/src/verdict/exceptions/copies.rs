@@ -1,6 +1,8 @@
 //! What changes for a group with two copies: the failure of one node excuses no loss, and writes need a second node.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
+
+use larder_core::MemberState;
 
 use super::{Exceptions, MERGE_TIME, breaks_links, cuts_registry, fails_node, until_recovered};
 use crate::{
@@ -12,6 +14,9 @@ use crate::{
 
 /// A crash loses values if another member "has left within the last half second" (K3).
 const DOUBT_TIME: Duration = Duration::from_millis(500);
+
+/// How long a member has to say which copies it knows.
+const FIND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the copies take to be complete again once the cluster has got over a fault. A member that did not answer is
 /// tried again after a second.
@@ -35,6 +40,9 @@ impl Exceptions<'_> {
                 allowances.splits.retain(|split| !takeover.contains(&split.start));
             }
         }
+        // Copies change nothing about what a node forfeits after the cluster has been without a quorum (Q3).
+        let follows_lapse = |start: &Period| self.lacks_quorum().iter().any(|it| overlap(&until_recovered(it), start));
+        allowances.losses.extend(self.starts_during_lapses(key).into_iter().filter(follows_lapse));
         // A node without the registry keeps its view, so it has no side of its own either.
         let cuts_off = |fault| matches!(fault, Fault::RegistryCut { .. });
         for (fault, period) in self.faults.iter().filter(|(fault, _)| cuts_off(*fault)) {
@@ -57,10 +65,15 @@ impl Exceptions<'_> {
         let takeover = self.until_settled(fault, period);
         let others = || self.faults.iter().filter(|other| (other.0, &other.1) != (fault, period));
         // "A copy is restored only if its owner alone has been lost", and "every member must reply" (K3).
-        let has_second_failure = others().any(|(other, during)| {
-            let settled = self.until_settled(*other, during);
-            is_failure(*other) && overlap(&(settled.start..settled.end + DOUBT_TIME), &takeover)
+        let failures = others().filter(|(other, _)| silences_other(*other, node));
+        let mut failures =
+            failures.map(|(other, during)| self.until_settled(*other, during)).chain(self.departures(node));
+        // The node's own links matter once it is back, because it may then be the new owner.
+        let is_cut_on_return = others().any(|(other, during)| {
+            keeps_replies(*other) && fails_node(*other, node) && overlap(during, &(period.end..takeover.end))
         });
+        let has_second_failure =
+            is_cut_on_return || failures.any(|it| overlap(&(it.start..it.end + DOUBT_TIME), &takeover));
         // "A slot is unprotected while its new copy fills" (K2). The metric must show that, and only after a change.
         let changes = others().map(|(other, during)| self.until_settled(*other, during));
         let has_changed =
@@ -70,6 +83,17 @@ impl Exceptions<'_> {
             is_now && matches!(event, Event::LacksCopies { node: lacking, .. } if *lacking == node)
         });
         !(has_second_failure || has_changed && is_filling)
+    }
+
+    /// Returns when a member other than `lost` has left some node's view, until the nodes agreed again.
+    fn departures(&self, lost: usize) -> impl Iterator<Item = Period> {
+        let mut views = BTreeMap::new();
+        self.timeline.iter().filter_map(move |(at, event)| {
+            let Event::View { node, members, .. } = event else { return None };
+            let mut left = views.insert((node, incarnation(members, *node)), members)?.iter().map(|member| member.0);
+            let agreed_at = self.disagreements.iter().find(|it| it.contains(at)).map_or(*at, |it| it.end);
+            left.any(|it| it != lost && incarnation(members, it).is_none()).then_some(*at..agreed_at + MERGE_TIME)
+        })
     }
 
     /// Returns the one node that a fault takes from the cluster. Without `min_members`, a split makes two clusters.
@@ -108,6 +132,24 @@ impl Exceptions<'_> {
         };
         let silences = silences.map(|(fault, period)| (*fault, until_recovered(period)));
         silences.filter(|(fault, silence)| has_no_next_member(*fault, silence)).map(|(_, silence)| silence).collect()
+    }
+}
+
+fn incarnation(members: &[(usize, MemberState, u32)], node: usize) -> Option<u32> {
+    members.iter().find(|member| member.0 == node).map(|member| member.2)
+}
+
+/// Returns whether a fault of the network can keep a member's reply from arriving in time.
+fn keeps_replies(fault: Fault) -> bool {
+    breaks_links(fault) && !matches!(fault, Fault::Delay { max, .. } if max < FIND_TIMEOUT)
+}
+
+/// Returns whether a fault stops a node other than `lost`, or keeps two such nodes from hearing each other in time.
+fn silences_other(fault: Fault, lost: usize) -> bool {
+    match fault {
+        Fault::Delay { .. } | Fault::Cut { .. } => keeps_replies(fault) && !fails_node(fault, lost),
+        Fault::Drain { node, .. } => node != lost,
+        _ => (0..NODES_MAX).any(|node| node != lost && fails_node(fault, node)),
     }
 }
 

@@ -33,7 +33,14 @@ impl Exceptions<'_> {
                 match mark {
                     Mark::Group => reasons.push(period),
                     // "Each member seals the group's running loads, because their tags are not known yet" (T1).
-                    Mark::Tag => reasons.extend(during(period).map(Operation::period)),
+                    // A load may still be waiting for the origin's concurrency limit then.
+                    Mark::Tag => {
+                        let gets = key.operations.iter().filter(|it| it.op == OpKind::Get);
+                        let waits = gets.map(Operation::period).filter(|get| overlap(get, &period));
+                        let end = waits.map(|get| get.end).fold(period.end, Duration::max);
+                        let first_later = during(period.end..end).min_by_key(|load| load.began);
+                        reasons.extend(during(period).chain(first_later).map(Operation::period));
+                    }
                 }
             }
         }

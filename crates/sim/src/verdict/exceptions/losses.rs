@@ -108,7 +108,7 @@ impl Exceptions<'_> {
 
     /// With `min_members`, a node also loses its values "if a peer that confirms it has started during the split,
     /// unless that peer has kept its consent log".
-    fn starts_during_lapses(&self, key: &KeyHistory) -> Vec<Period> {
+    pub(super) fn starts_during_lapses(&self, key: &KeyHistory) -> Vec<Period> {
         let (mut running, mut with_log, mut losses) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         let takeovers = self.unannounced_takeovers(key);
         for &(at, ref event) in self.timeline.iter().filter(|_| self.world.plan.min_members > 1) {

@@ -106,11 +106,17 @@ impl<'a> Exceptions<'a> {
     }
 
     pub(super) fn allowances(&self, key: &KeyHistory) -> Allowances {
+        let allowances = self.allowances_without_copies(key);
+        if key.group.has_copies && key.usage != Usage::Lock { self.with_copies(key, allowances) } else { allowances }
+    }
+
+    /// These also apply to the fill tickets of a group with copies, because no holder confirms a ticket.
+    pub(super) fn allowances_without_copies(&self, key: &KeyHistory) -> Allowances {
         if key.usage == Usage::Lock {
             return Allowances { splits: self.locks_on_two_sides(), ..Allowances::default() };
         }
         let has_origin = key.group.backing != Backing::None;
-        let allowances = Allowances {
+        Allowances {
             staleness: if key.group.is_strong { Vec::new() } else { self.stale_gets(key) },
             losses: if has_origin { Vec::new() } else { self.lost_values(key) },
             splits: if key.group.is_strong { Vec::new() } else { self.two_sides() },
@@ -118,8 +124,7 @@ impl<'a> Exceptions<'a> {
             // Times are accurate to a tick.
             ttl: key.ttl.filter(|_| !has_origin).map(|ttl| ttl - TICK..ttl + TICK),
             transits: self.moves(key).into_iter().map(|period| (period.clone(), self.transit_time(&period))).collect(),
-        };
-        if key.group.has_copies { self.with_copies(key, allowances) } else { allowances }
+        }
     }
 
     /// Returns the periods in which a key may move: from when a node gains or loses it in its own view, until the nodes
