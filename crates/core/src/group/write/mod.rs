@@ -42,7 +42,7 @@ const WRITE_BACKOFF: Duration = Duration::from_millis(25);
 /// The largest part of a backoff that jitter takes away.
 const WRITE_JITTER: f64 = 0.3;
 
-/// The maximum number of attempts per write, apart from those while it waits for a failover (W8).
+/// The maximum number of attempts per write, apart from those while it waits for a failover (W8) or the view changes.
 ///
 /// They span about two thirds of a second, enough for connected nodes to
 /// agree on a view. They also outlast [a peer's backoff](crate::health::BACK_OFF_MAX), so that a write reaches an owner
@@ -210,6 +210,7 @@ impl WritePath {
             } else {
                 self.admission.locate_owner(slot, key.as_bytes())
             };
+            let view_number = self.cluster.peek_view().number();
             let result = match send(target).await {
                 Err(error) if error.is_unknown_group() && is_refused => Err(PeerError::Remote(Error::not_owner())),
                 Err(error) if error.is_unknown_group() => {
@@ -234,7 +235,12 @@ impl WritePath {
             // Report the owner's reason for refusing. The next member usually just says that it is not the owner.
             let error = owner_error.take().unwrap_or(error);
             if is_last_try || Instant::now() + backoff >= deadline {
-                return Err(error);
+                // An attempt can wait for a hot copy's lease, so the key may have moved during each of them.
+                if self.cluster.view().number() == view_number || Instant::now() + WRITE_BACKOFF >= deadline {
+                    return Err(error);
+                }
+                is_refused = false;
+                continue;
             }
             owner_error = (is_refused && !error.is_not_owner()).then_some(error);
             sleep(backoff.mul_f64(self.cluster.with_rng(|rng| 1.0 - WRITE_JITTER * rng.f64()))).await;

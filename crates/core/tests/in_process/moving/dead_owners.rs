@@ -166,6 +166,20 @@ async fn write_that_may_have_been_sent_does_not_wait_for_the_failover() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn write_is_tried_again_if_the_view_has_changed_during_its_last_attempt() {
+    let (cluster, key) = start(false).await;
+    let moved = members_with_states(&cluster, &[(0, MemberState::Draining), (1, MemberState::Draining)]);
+    cluster.change_views(&[0, 1], &moved);
+    let put = cluster.spawn_put(2, &key, "new");
+    sleep(Duration::from_millis(450)).await;
+    cluster.network.hold("n0");
+    sleep(Duration::from_millis(450)).await;
+    cluster.change_views(&[2, 3], &moved);
+    cluster.network.release("n0");
+    put.await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn get_does_not_wait_for_an_owner_that_still_answers_probes() {
     let (cluster, key) = start(false).await;
     MessageFilter::install(&cluster, 0, |_| false);
