@@ -12,8 +12,12 @@ use larder_testkit::{
 use rustix::process::Pid;
 use tokio::net::TcpStream;
 
-use super::{start_single_node, start_three_nodes};
-use crate::{monitoring::run, support::redis_client::RedisClient};
+use super::{FLAGS, start_single_node, start_three_nodes};
+use crate::{
+    cluster::{Cluster, TransportKind},
+    monitoring::run,
+    support::redis_client::RedisClient,
+};
 
 const CLIENTS: usize = 50;
 const ROUNDS: usize = 3;
@@ -68,6 +72,25 @@ async fn larder_redis_and_valkey_serve_redis_benchmark() {
     }
 }
 
+#[tokio::test]
+#[ignore = "run by `cargo xtask compare redis`"]
+async fn writes_with_one_copy_and_with_two() {
+    let mut clusters = Vec::new();
+    for copies in [1, 2] {
+        let setting = format!("--set=groups.default.copies={copies}");
+        let flags = [&FLAGS[..], &[&setting]].concat();
+        let cluster = Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &flags).await;
+        clusters.push(MeasuredServer::of_nodes(cluster.nodes));
+    }
+    let clusters = clusters.try_into().ok().unwrap();
+    let rows = ["SET", "INCR"].map(|command| (command, in_turns(&clusters, command, KEYS_STORED, PIPELINES[1])));
+    println!("\n| Thousand requests a second | one copy | two copies | ratio |\n|---|--:|--:|--:|");
+    for (command, samples) in rows {
+        let [one, two] = samples.map(|sample| sample.per_second / 1e3);
+        println!("| {command}, pipeline of {} | {one:.0} | {two:.0} | {:.2} |", PIPELINES[1].0, two / one);
+    }
+}
+
 /// The processes of one server or cluster.
 struct MeasuredServer {
     /// Where the first process speaks the Redis protocol.
@@ -77,6 +100,11 @@ struct MeasuredServer {
 }
 
 impl MeasuredServer {
+    fn of_nodes(nodes: Vec<Daemon>) -> Self {
+        let (address, pids) = (nodes[0].redis_address.unwrap(), nodes.iter().map(Daemon::pid).collect());
+        Self { address, pids, _running: Box::new(nodes) }
+    }
+
     /// Returns the user and system time of all processes.
     fn cpu_time(&self) -> Duration {
         TICK * self.sum_over("stat", |text| {
@@ -100,8 +128,7 @@ async fn start_all(nodes: Vec<Daemon>, keys: usize) -> [MeasuredServer; 3] {
     let [redis, valkey] = ["redis-server", "valkey-server"].map(RedisServer::without_persistence).map(|server| {
         MeasuredServer { address: server.address(), pids: vec![server.pid()], _running: Box::new(server) }
     });
-    let (address, pids) = (nodes[0].redis_address.unwrap(), nodes.iter().map(Daemon::pid).collect());
-    let all = [MeasuredServer { address, pids, _running: Box::new(nodes) }, redis, valkey];
+    let all = [MeasuredServer::of_nodes(nodes), redis, valkey];
     for server in &all {
         fill(server.address, keys).await;
     }
@@ -129,10 +156,15 @@ async fn fill(address: SocketAddr, keys: usize) {
 }
 
 /// Returns each server's round with the median rate.
-fn in_turns(all: &[MeasuredServer; 3], command: &str, keys: usize, (pipeline, requests): (usize, u32)) -> [Sample; 3] {
+fn in_turns<const N: usize>(
+    all: &[MeasuredServer; N],
+    command: &str,
+    keys: usize,
+    (pipeline, requests): (usize, u32),
+) -> [Sample; N] {
     let options = format!("--csv -t {command} -r {keys} -P {pipeline} -n {requests} -c {CLIENTS} -d {VALUE_LEN}");
     println!("$ redis-benchmark {options}");
-    let mut samples: [Vec<Sample>; 3] = Default::default();
+    let mut samples = [const { Vec::new() }; N];
     for _ in 0..ROUNDS {
         for (servers, samples) in all.iter().zip(&mut samples) {
             let (port, cpu_before) = (servers.address.port().to_string(), servers.cpu_time());
