@@ -43,13 +43,14 @@ impl Exceptions<'_> {
         // Copies change nothing about what a node forfeits after the cluster has been without a quorum (Q3).
         let follows_lapse = |start: &Period| self.lacks_quorum().iter().any(|it| overlap(&until_recovered(it), start));
         allowances.losses.extend(self.starts_during_lapses(key).into_iter().filter(follows_lapse));
-        // A node without the registry keeps its view, so it has no side of its own either.
+        // A node without the registry keeps its view, so it has no side of its own until it is listed again (K4).
         let cuts_off = |fault| matches!(fault, Fault::RegistryCut { .. });
         for (fault, period) in self.faults.iter().filter(|(fault, _)| cuts_off(*fault)) {
             let changes_members = |other: Fault| cuts_registry(other) || other.restarted_node().is_some();
             let mut others = self.periods_of(|other| other != *fault && changes_members(other));
             if !others.any(|other| overlap(&until_recovered(&other), &until_recovered(period))) {
-                allowances.splits.retain(|split| !period.contains(&split.start));
+                let splits = allowances.splits.iter_mut().filter(|split| period.contains(&split.start));
+                splits.for_each(|split| split.start = period.end.min(split.end));
             }
         }
         // As in a handoff, the ttl of a copy counts from its arrival, so a restored value has had one more transit.

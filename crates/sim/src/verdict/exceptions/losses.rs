@@ -25,6 +25,7 @@ impl Exceptions<'_> {
     /// "A group without an origin can lose values."
     pub(super) fn lost_values(&self, key: &KeyHistory) -> Vec<Period> {
         let gaps = self.proof_gaps().chain(self.held_back_views()).chain(self.unproven_returns(key));
+        let gaps = gaps.chain(self.joins_beside_silent_members(key));
         let gaps = gaps.filter(|_| key.group.is_strong);
         self.lost_owners(key)
             .chain(self.broken_handoffs(key))
@@ -87,6 +88,20 @@ impl Exceptions<'_> {
             (loses_in(disagreement.start..at) && loses_in(unproven.clone())).then_some(unproven)
         });
         returns.collect()
+    }
+
+    /// "No new owner reaches the previous one within 0.9 × `lease_ttl`", because a node that has started just after a
+    /// host fell silent waits for that member's marks (T2).
+    fn joins_beside_silent_members(&self, key: &KeyHistory) -> Vec<Period> {
+        let gains = self.owner_changes(key).into_iter().filter(|(.., has_gained)| *has_gained);
+        let joins = gains.filter(|&(gained_at, owner, _)| {
+            self.periods_of(|fault| matches!(fault, Fault::Crash { moves: true, .. })).any(|crash| {
+                let is_start = |event: &Event| matches!(event, Event::Started { node } if *node == owner);
+                gained_at < crash.start + LEASE_TTL
+                    && self.timeline.iter().any(|(at, event)| is_start(event) && (crash.start..=gained_at).contains(at))
+            })
+        });
+        joins.map(|(at, ..)| at..at + LEASE_TTL).collect()
     }
 
     /// A strong group loses values if "the owner's registration expires", or its proof does while a member leaves.

@@ -302,7 +302,9 @@ impl<'a> Exceptions<'a> {
     /// joining or stopping. A node has joined once all list it as serving, and stopped once none lists it.
     fn moves_during_several_changes(&self, key: &KeyHistory) -> Vec<Period> {
         let first = |from: Duration, is_wanted: &dyn Fn(&Event) -> bool| {
-            let at = self.timeline.iter().find(|(at, event)| *at >= from && is_wanted(event)).map_or(from, |it| it.0);
+            // A change that has not ended lasts for the rest of the run.
+            let end = self.timeline.iter().find(|(at, event)| *at >= from && is_wanted(event));
+            let at = end.map_or(self.world.now(), |it| it.0);
             self.disagreements.iter().find(|it| it.contains(&at)).map_or(at, |it| it.end)
         };
         let changes = self.timeline.iter().filter_map(|(at, event)| match *event {
