@@ -73,8 +73,12 @@ impl Exceptions<'_> {
         let is_cut_on_return = others().any(|(other, during)| {
             keeps_replies(*other) && fails_node(*other, node) && overlap(during, &(period.end..takeover.end))
         });
-        let has_second_failure =
-            is_cut_on_return || failures.any(|it| overlap(&(it.start..it.end + DOUBT_TIME), &takeover));
+        // A node that restarts has no side of its own, unless it starts without a running member.
+        let is_split_on_return = fault.restarted_node().is_some()
+            && self.two_sides().iter().any(|sides| (period.end..takeover.end).contains(&sides.start));
+        let has_second_failure = is_cut_on_return
+            || is_split_on_return
+            || failures.any(|it| overlap(&(it.start..it.end + DOUBT_TIME), &takeover));
         // "A slot is unprotected while its new copy fills" (K2). The metric must show that, and only after a change.
         let changes = others().map(|(other, during)| self.until_settled(*other, during));
         let has_changed =

@@ -85,8 +85,12 @@ impl<'a> Exceptions<'a> {
                     };
                     // A node that starts never sees the removal of one whose registration has expired.
                     let is_cut_off = |other: usize| {
-                        let cuts = faults.iter().filter(|(fault, _)| *fault == Fault::RegistryCut { node: other });
-                        cuts.into_iter().any(|(_, cut)| cut.contains(&at)) && members.iter().all(|it| it.0 != other)
+                        let has_expired = |(fault, cut): &(Fault, Period)| match *fault {
+                            Fault::RegistryCut { node } => node == other && cut.contains(&at),
+                            Fault::RegistryDown => (cut.end..cut.end + RETRY_TIME).contains(&at),
+                            _ => false,
+                        };
+                        faults.iter().any(has_expired) && members.iter().all(|it| it.0 != other)
                     };
                     let misses_one = before.is_empty() && views.keys().copied().any(is_cut_off);
                     removed_at = removed_at.or((misses_one || before.iter().any(is_removed)).then_some(at));
