@@ -321,6 +321,19 @@ async fn full_group_keeps_the_copies_of_the_values_that_are_read_within_its_capa
 }
 
 #[tokio::test(start_paused = true)]
+async fn copy_is_filled_again_soon_after_its_holder_has_room() {
+    let with_mib = |mib: u64| GroupConfig { capacity_bytes: mib << 20, ..GroupConfig::default() };
+    let open = |node: &Node| open_with(node, with_mib(if **node.name() == *"n1" { 1 } else { 64 }));
+    let cluster = start_with(members(&names(2)), open).await;
+    cluster.put_all(0, &"x".repeat(20_000)).await;
+    sleep(Duration::from_secs(1)).await;
+    assert!(cluster.copies(0).slots_without_holder > 0);
+    cluster.groups[1].set_config(with_mib(64)).unwrap();
+    cluster.wait_for_copies(0..2).await;
+    assert_eq!(cluster.copies(1).held_values, cluster.groups[0].store_stats().main.items);
+}
+
+#[tokio::test(start_paused = true)]
 async fn last_node_keeps_all_values_that_fit_its_capacity() {
     let open = |node: &Node| open_with(node, GroupConfig { capacity_bytes: 2 << 20, ..GroupConfig::default() });
     let (cluster, value) = (start_with(members(&names(2)), open).await, "x".repeat(8_000));

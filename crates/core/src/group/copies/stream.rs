@@ -27,8 +27,10 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// How many keys of a page go to fills and removals even if writes wait. Each write to a full cache causes a removal.
 const OTHERS_PER_PAGE: usize = PUSH_ENTRIES_MAX / 2;
 
-/// How long after a holder has had no room for some values they are all sent again.
-const REFILL_DELAY: Duration = Duration::from_secs(60);
+/// How long after a holder has had no room for some values they are all sent again. A full cluster often lacks room only
+/// while slots move, so the delay starts short and doubles.
+const REFILL_DELAY_MIN: Duration = Duration::from_secs(2);
+const REFILL_DELAY_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct CopyStream {
     pub(super) label: CopyLabel,
@@ -59,6 +61,7 @@ pub(super) struct CopyStream {
     /// The holder's count of gaps when the last scan began, and when to scan again if it has risen.
     gaps_before_scan: u64,
     refill_at: Option<Instant>,
+    refill_delay: Duration,
     /// When to send a message even if no key has changed. After a failure, none is sent earlier.
     due_at: Instant,
 }
@@ -85,6 +88,7 @@ impl CopyStream {
             refused_count: 0,
             gaps_before_scan: 0,
             refill_at: None,
+            refill_delay: REFILL_DELAY_MIN,
             due_at: Instant::now(),
         }
     }
@@ -190,9 +194,10 @@ impl CopyStream {
         }
         self.ended_told = self.ended_in_flight;
         if receipt.gap_count > self.gaps_before_scan
-            && *self.refill_at.get_or_insert_with(|| Instant::now() + REFILL_DELAY) <= Instant::now()
+            && *self.refill_at.get_or_insert_with(|| Instant::now() + self.refill_delay) <= Instant::now()
         {
             (self.gaps_before_scan, self.refill_at, self.is_scanned) = (receipt.gap_count, None, false);
+            self.refill_delay = (2 * self.refill_delay).min(REFILL_DELAY_MAX);
         }
         // The next message shows the holder that this node has relied on the copy since the receipt.
         let is_urgent = !receipt.is_trusted && self.slots != self.refused.intersection(&self.slots);
