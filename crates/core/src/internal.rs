@@ -6,6 +6,9 @@ pub use crate::{
         answer::is_private,
         config::GroupSettings,
         copies::CopyStats,
+        edit::EDITED_KEYS_MAX,
+        editor::{EditScope, ScopedEditor, draft_of, version_of},
+        extras::{count_keys_with_prefix, is_remote, read_at_owner, sample_keys},
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
     },
     message::{
@@ -13,7 +16,7 @@ pub use crate::{
         KnownCopy, LockPromise, LockReport, LogPosition, PushedPiece, RunEnd, RunReport, Testimony, WatchCall,
     },
     node::{
-        groups::{OriginWrites, copy_stats, open_group, open_prepared_group, update_group_settings},
+        groups::{OriginWrites, add_scoped_editor, copy_stats, open_group, open_prepared_group, update_group_settings},
         locks::refused_locks,
         log_consents,
         members::{departure_cause, set_failover_wait},

@@ -30,7 +30,8 @@ const CORE_LAYERS: &[&[&str]] = &[
 
 /// The same for the modules of `group/`.
 const GROUP_LAYERS: &[&[&str]] = &[
-    &["alias", "answer", "config", "editor", "errors", "events", "fingerprint", "limits"],
+    &["alias", "answer", "config", "errors", "events", "fingerprint", "limits"],
+    &["editor"],
     &["fetch", "host"],
     &["cache"],
     &["copies", "journal", "marks", "origin_calls"],

@@ -22,7 +22,7 @@ pub(super) struct FlightShardState<T> {
     /// The ID of the next flight or writer.
     pub(super) next_id: u64,
     pub(super) flight_count: usize,
-    /// The hashes of the busy keys, at most one per thread.
+    /// The hashes of the busy keys, usually one per thread at most.
     busy: SmallVec<[u64; 2]>,
     /// How many threads wait until no key is busy.
     waiting_for_all: usize,
@@ -81,6 +81,24 @@ impl<T> FlightShard<T> {
         state.busy.push(hash);
         let busy = BusyKeyGuard { shard: self, state, hash };
         MutexGuard::unlocked(&mut *busy.state, work)
+    }
+
+    /// Marks a key as busy until the result is dropped. Unlike [`with_key_busy`](Self::with_key_busy), this never keeps
+    /// the lock, so a thread can mark several keys.
+    pub(super) fn mark_busy(&self, hash: u64) -> BusyMark<'_, T> {
+        self.lock(hash).busy.push(hash);
+        BusyMark { shard: self, hash }
+    }
+}
+
+pub(super) struct BusyMark<'a, T> {
+    shard: &'a FlightShard<T>,
+    hash: u64,
+}
+
+impl<T> Drop for BusyMark<'_, T> {
+    fn drop(&mut self) {
+        drop(BusyKeyGuard { shard: self.shard, state: &mut self.shard.state.lock(), hash: self.hash });
     }
 }
 

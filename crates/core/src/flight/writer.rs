@@ -61,6 +61,15 @@ impl<T> Writer<T> {
         true
     }
 
+    /// Runs `work` under the locks of several keys, whose `writers` have their turns.
+    pub(crate) fn with_all_locked<'a, R>(writers: impl Iterator<Item = &'a Self>, work: impl FnOnce() -> R) -> R
+    where
+        T: 'a,
+    {
+        let _marks: Vec<_> = writers.map(|writer| writer.table.shard(writer.hash).mark_busy(writer.hash)).collect();
+        work()
+    }
+
     /// Finishes the write: runs `work` under the key's lock, then leaves the queue.
     pub fn end<R>(self, work: impl FnOnce() -> R) -> R {
         let mut locked = self.table.lock_shard(self.hash);

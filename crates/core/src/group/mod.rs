@@ -87,7 +87,7 @@ pub(crate) mod answer;
 mod cache;
 pub(crate) mod config;
 pub(crate) mod copies;
-mod edit;
+pub(crate) mod edit;
 pub(crate) mod editor;
 mod errors;
 mod events;
@@ -133,7 +133,7 @@ pub use self::{
 };
 pub(crate) use self::{
     editor::Editors,
-    handle::snapshot,
+    handle::{extras, snapshot},
     handoff::{OutgoingEntry, PushFailure, PushSource},
     host::GroupHost,
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},

@@ -103,11 +103,11 @@ impl KeyScanner {
         }
     }
 
-    pub(super) async fn count_keys(&self, timeout: Duration) -> Result<u64, Error> {
+    pub(super) async fn count_keys(&self, prefix: &[u8], timeout: Duration) -> Result<u64, Error> {
         let (retry_until, deadline) = deadlines(timeout);
         loop {
             let KeyOwners { names, digest } = KeyOwners::of(&self.cluster.view())?;
-            let counts = stream::iter(names).map(|owner| self.count_keys_at(owner, digest, deadline));
+            let counts = stream::iter(names).map(|owner| self.count_keys_at(owner, prefix, digest, deadline));
             match counts.buffer_unordered(FAN_OUT_MAX).try_collect::<Vec<u64>>().await {
                 Err(error) if error.kind() == ErrorKind::OwnerUnreachable && Instant::now() < retry_until => {
                     sleep(RETRY_BACKOFF).await;
@@ -117,11 +117,16 @@ impl KeyScanner {
         }
     }
 
-    async fn count_keys_at(&self, owner: Arc<str>, view: u64, deadline: Instant) -> Result<u64, Error> {
+    async fn count_keys_at(&self, owner: Arc<str>, prefix: &[u8], view: u64, deadline: Instant) -> Result<u64, Error> {
         let (mut total, mut next) = (0, Some(0));
         while let Some(position) = next {
-            let request =
-                ScanRequest { group: self.cache.name().clone(), view, position, prefix: Bytes::new(), count: 0 };
+            let request = ScanRequest {
+                group: self.cache.name().clone(),
+                view,
+                position,
+                prefix: Bytes::copy_from_slice(prefix),
+                count: 0,
+            };
             match self.request_keys(&owner, request, deadline).await? {
                 Some(reply) => (total, next) = (total + u64::from(reply.matched), reply.next),
                 None => sleep(RETRY_BACKOFF).await,

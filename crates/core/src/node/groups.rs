@@ -25,7 +25,7 @@ use crate::{
         Consistency, Group, GroupConfig, GroupHost, GroupWriteMode,
         config::GroupSettings,
         copies::{CopyStats, GroupCopies},
-        editor::Editor,
+        editor::{Editor, ScopedEditor},
         unknown_group_error,
     },
 };
@@ -99,6 +99,11 @@ pub fn open_prepared_group(
 #[must_use]
 pub fn copy_stats(group: &Group) -> Option<CopyStats> {
     group.copies().map(GroupCopies::stats)
+}
+
+/// Like [`Node::add_editor`], for an editor whose steps have other scopes too.
+pub fn add_scoped_editor(node: &Node, editor: Arc<dyn ScopedEditor>) {
+    node.0.editors.add(editor);
 }
 
 /// Like [`Group::set_config`], for all of a group's settings.
@@ -214,7 +219,7 @@ impl Node {
     /// Offers `editor` to the [edits](Group::edit) of all groups, in place of any editor with the same name. The node
     /// keeps it, so an editor that holds the node or a group keeps them from being freed.
     pub fn add_editor(&self, editor: Arc<dyn Editor>) {
-        self.0.editors.add(editor);
+        self.0.editors.add(Arc::new(editor));
     }
 
     /// Closes all of the named groups, or none. Their handles must not be used afterwards.

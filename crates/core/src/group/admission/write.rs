@@ -304,6 +304,37 @@ impl GroupAdmission {
         })
     }
 
+    /// Like [`commit_to_store`](Self::commit_to_store), for keys of one slot. All stay locked from the check until the
+    /// last write, so a claim hands over all of the writes or none (P10).
+    pub(in crate::group) async fn commit_together<W>(
+        &self,
+        writes: &[(PeerWrite, W)],
+        turns: &[(&Key, LockedWrite)],
+        are_conditions_met: impl FnOnce() -> bool,
+        apply: impl Fn(&(PeerWrite, W), Version, &StorePermit) -> Result<Version, Error>,
+    ) -> Result<Vec<Result<Acknowledgement, Error>>, Error> {
+        self.gate.confirm_membership().await;
+        Writer::with_all_locked(turns.iter().map(|(_, locked)| &locked.writer), || {
+            for (key, locked) in turns {
+                if !self.is_still_active(key, locked.held) {
+                    return Err(Error::not_owner());
+                }
+                if !self.is_proven(locked.slot()) {
+                    return Err(no_authority_error());
+                }
+            }
+            writes.iter().try_for_each(|(write, _)| check_deadline(write))?;
+            if !are_conditions_met() {
+                return Err(version_mismatch_error());
+            }
+            let slot = turns[0].1.slot();
+            Ok(writes
+                .iter()
+                .map(|it| self.apply_with_proof(slot, |version, permit| apply(it, version, permit)))
+                .collect())
+        })
+    }
+
     /// The final check of a write that was sent to the origin or the journal.
     ///
     /// If this node has kept the slot, `apply` updates the store and returns the write's version if it is known to

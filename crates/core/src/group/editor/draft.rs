@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{Moment, Value, message::WriteOp, store::Meta, types::HybridTime};
+use crate::{Moment, Value, Version, group::answer::Answer, message::WriteOp, store::Meta, types::HybridTime};
 
 /// A put without a ttl gets the group's. This one is beyond the clock's range, so it never ends.
 const ENDLESS_TTL: Duration = Duration::from_secs(1_000 * 365 * 86_400);
@@ -20,6 +20,8 @@ const ENDLESS_TTL: Duration = Duration::from_secs(1_000 * 365 * 86_400);
 #[derive(Clone, Debug)]
 pub struct Draft {
     value: Option<Value>,
+    /// The version of the stored value, for as long as the draft has that value.
+    version: Option<Version>,
     expiry: Expiry,
     is_changed: bool,
     /// Whether the value is a new one, and not an update of the stored one.
@@ -48,12 +50,38 @@ pub(in crate::group) struct KeptMeta {
     pub(in crate::group) load_start: Option<HybridTime>,
 }
 
+/// Returns a draft of what a get has found. It belongs to no group.
+#[inline]
+#[must_use]
+pub fn draft_of(answer: Answer) -> Draft {
+    Draft::of_answer(answer)
+}
+
+/// Returns the version of a draft's value, unless the key is missing or the value has been changed.
+#[must_use]
+pub fn version_of(draft: &Draft) -> Option<Version> {
+    draft.version
+}
+
 impl Draft {
     /// Creates a draft that belongs to no group, so it has no default ttl and no size limit.
     #[must_use]
     pub fn new(value: Option<Value>, ttl_left: Option<Duration>) -> Self {
         let expiry = Expiry::Kept(ttl_left);
-        Self { value, expiry, is_changed: false, is_replaced: false, group_ttl: None, value_len_max: usize::MAX }
+        Self {
+            value,
+            version: None,
+            expiry,
+            is_changed: false,
+            is_replaced: false,
+            group_ttl: None,
+            value_len_max: usize::MAX,
+        }
+    }
+
+    #[inline]
+    pub(in crate::group) fn of_answer(Answer { value, version, ttl_left, .. }: Answer) -> Self {
+        Self { version: version.filter(|_| value.is_some()), ..Self::new(value, ttl_left) }
     }
 
     pub(in crate::group) fn in_group(self, group_ttl: Option<Duration>, value_len_max: usize) -> Self {
@@ -83,14 +111,14 @@ impl Draft {
 
     /// Stores a new value with the group's ttl, like a put without one.
     pub fn put(&mut self, value: Value) {
-        (self.value, self.expiry) = (Some(value), Expiry::OfGroup);
+        (self.value, self.version, self.expiry) = (Some(value), None, Expiry::OfGroup);
         (self.is_changed, self.is_replaced) = (true, true);
     }
 
     /// Changes the value, but keeps the key's expiry and tags. Acts like [`put`](Self::put) if the key is missing.
     pub fn update(&mut self, value: Value) {
         let Some(old) = &self.value else { return self.put(value) };
-        (self.value, self.is_changed) = (Some(value.with_tags_of(old)), true);
+        (self.value, self.version, self.is_changed) = (Some(value.with_tags_of(old)), None, true);
     }
 
     /// Sets the ttl of an existing key, without jitter. With `None` the key never expires, and zero removes it.
@@ -104,7 +132,7 @@ impl Draft {
 
     /// Deletes the key.
     pub fn remove(&mut self) {
-        (self.value, self.is_changed) = (None, true);
+        (self.value, self.version, self.is_changed) = (None, None, true);
     }
 
     /// Returns what the edited entry takes over from the `stored` one.

@@ -18,9 +18,9 @@ use tokio::{
 };
 
 use self::built_in::{Increment, SetTtl};
-pub use self::draft::Draft;
 pub(super) use self::draft::KeptMeta;
-use crate::{Error, ErrorKind, Excerpt, placement::Slot};
+pub use self::draft::{Draft, draft_of, version_of};
+use crate::{Error, ErrorKind, Excerpt, Key, placement::Slot};
 
 /// How many editors run at once on a node. A ping or a claim waits behind at most this many slow ones.
 const RUNNING_MAX: usize = 16;
@@ -65,16 +65,62 @@ pub trait Editor: Send + Sync + 'static {
     fn apply(&self, steps: &[u8], draft: &mut Draft) -> Result<Bytes, Error>;
 }
 
+/// What the steps of an edit touch.
+#[derive(Debug)]
+pub enum EditScope {
+    /// They only read the edit's key.
+    Read,
+    /// They may change the edit's key.
+    Key,
+    /// They may change these keys, which have the slot of the edit's key.
+    Keys(Vec<Key>),
+}
+
+/// An [`Editor`] whose steps say what they touch. The owner learns that from the steps, so no message has to.
+pub trait ScopedEditor: Send + Sync + 'static {
+    /// As [`Editor::name`].
+    fn name(&self) -> &'static str;
+
+    /// Returns the scope of `steps`.
+    ///
+    /// # Errors
+    ///
+    /// If the steps are malformed.
+    fn scope(&self, steps: &[u8]) -> Result<EditScope, Error>;
+
+    /// As [`Editor::apply`], with one draft for each key of the scope.
+    ///
+    /// # Errors
+    ///
+    /// An error discards all drafts and goes to the caller.
+    fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error>;
+}
+
+impl ScopedEditor for Arc<dyn Editor> {
+    fn name(&self) -> &'static str {
+        (**self).name()
+    }
+
+    fn scope(&self, _: &[u8]) -> Result<EditScope, Error> {
+        Ok(EditScope::Key)
+    }
+
+    fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
+        (**self).apply(steps, &mut drafts[0])
+    }
+}
+
 pub(crate) struct Editors {
-    editors: RwLock<Vec<Arc<dyn Editor>>>,
+    editors: RwLock<Vec<Arc<dyn ScopedEditor>>>,
     running: Semaphore,
     fallback_locks: [Mutex<()>; FALLBACK_LOCKS],
 }
 
 impl Default for Editors {
     fn default() -> Self {
+        let built_in: [Arc<dyn Editor>; 2] = [Arc::new(Increment), Arc::new(SetTtl)];
         Self {
-            editors: RwLock::new(vec![Arc::new(Increment), Arc::new(SetTtl)]),
+            editors: RwLock::new(built_in.map(|editor| Arc::new(editor) as Arc<dyn ScopedEditor>).into()),
             running: Semaphore::new(RUNNING_MAX),
             fallback_locks: std::array::from_fn(|_| Mutex::new(())),
         }
@@ -82,23 +128,28 @@ impl Default for Editors {
 }
 
 impl Editors {
-    pub(crate) fn add(&self, editor: Arc<dyn Editor>) {
+    pub(crate) fn add(&self, editor: Arc<dyn ScopedEditor>) {
         let mut editors = self.editors.write();
         editors.retain(|known| known.name() != editor.name());
         editors.push(editor);
     }
 
-    pub(super) fn get(&self, name: &str) -> Result<Arc<dyn Editor>, Error> {
+    pub(super) fn get(&self, name: &str) -> Result<Arc<dyn ScopedEditor>, Error> {
         self.editors.read().iter().find(|editor| editor.name() == name).cloned().ok_or_else(|| {
             Error::new(ErrorKind::Invalid, format!("the node has no editor {}: call add_editor first", Excerpt(name)))
         })
     }
 
-    pub(super) async fn run(&self, editor: &dyn Editor, steps: &[u8], draft: &mut Draft) -> Result<Bytes, Error> {
+    pub(super) async fn run(
+        &self,
+        editor: &dyn ScopedEditor,
+        steps: &[u8],
+        drafts: &mut [Draft],
+    ) -> Result<Bytes, Error> {
         // The semaphore is never closed.
         let _permit = self.running.acquire().await;
         let start = Instant::now();
-        let results = catch_unwind(AssertUnwindSafe(|| editor.apply(steps, draft)))
+        let results = catch_unwind(AssertUnwindSafe(|| editor.apply(steps, drafts)))
             .unwrap_or_else(|_| Err(Error::new(ErrorKind::Invalid, "the editor panicked: nothing was written")));
         if start.elapsed() >= SLOW_RUN {
             yield_now().await;

@@ -222,6 +222,6 @@ impl Group {
     /// As for [`scan`](Self::scan). It also times out if a handoff does not end in time.
     #[doc(hidden)]
     pub async fn count_keys(&self, timeout: Duration) -> Result<u64, Error> {
-        self.0.parts.cluster.runtime().run(|| self.0.paths.scanner.count_keys(timeout)).await
+        self.0.parts.cluster.runtime().run(|| self.0.paths.scanner.count_keys(&[], timeout)).await
     }
 }

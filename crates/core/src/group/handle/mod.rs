@@ -1,5 +1,6 @@
 //! [`Group`]: the public face of a group. It wires the parts and paths together, and passes each call to one of them.
 
+pub(crate) mod extras;
 mod gets;
 mod reports;
 pub(crate) mod snapshot;

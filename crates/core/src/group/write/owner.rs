@@ -15,7 +15,7 @@ use tracing::Instrument;
 
 use super::WritePath;
 use crate::{
-    Change, Error, ErrorKind, Moment, Update, UpdateError, Version,
+    Change, Error, ErrorKind, Key, Moment, Update, UpdateError, Version,
     group::{
         admission::{
             Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, OnSuccess, StorePermit, unproven_write_error,
@@ -451,6 +451,27 @@ impl WritePath {
             condition if is_condition_met(condition, held.as_ref(), now) => Ok(()),
             _ => Err(version_mismatch_error()),
         }
+    }
+
+    /// Commits the writes of an edit of several keys, if all `conditions` hold.
+    pub(in crate::group) async fn commit_together(
+        &self,
+        conditions: &[(&Key, Condition)],
+        writes: Vec<(PeerWrite, KeptMeta)>,
+        turns: &[(&Key, LockedWrite)],
+    ) -> Result<(), Error> {
+        let (slot, store) = (turns[0].1.slot(), self.cache.store());
+        let are_met = || {
+            let now = self.cache.now();
+            conditions.iter().all(|(key, it)| is_condition_met(*it, store.peek(key.as_bytes(), now).as_ref(), now))
+        };
+        let apply = |(write, kept): &(PeerWrite, KeptMeta), version, permit: &StorePermit| {
+            self.apply_to_store(write, *kept, slot, version, permit)
+        };
+        let results = self.admission.commit_together(&writes, turns, are_met, apply).await?;
+        results.into_iter().try_for_each(|result| self.count_write(result).map(drop)).map_err(|error| {
+            Error::new(ErrorKind::Indeterminate, format!("only some keys may have been written: {}", error.message()))
+        })
     }
 
     /// Applies a write to the local store if its condition holds. Called under the key's lock in the flight table,

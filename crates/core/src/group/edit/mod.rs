@@ -3,8 +3,11 @@
 //! The owner runs an [`Editor`] while the edit is at the front of the key's write queue, so concurrent edits take
 //! turns instead of conflicting. Core does not know what the steps mean.
 
+mod scoped;
+
 use std::{
     future::Future,
+    slice,
     sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
@@ -14,12 +17,13 @@ use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument;
 
+pub use self::scoped::EDITED_KEYS_MAX;
 use super::{
     admission::GroupAdmission,
     answer::{Answer, Outcome},
     cache::LocalCache,
     copies::GroupCopies,
-    editor::{Draft, Editor, Editors},
+    editor::{Draft, EditScope, Editors, ScopedEditor},
     handoff::GroupHandoff,
     hot::HotCopies,
     insight::{GroupSpans, RequestCounters, run_in},
@@ -126,7 +130,7 @@ impl EditPath {
         self.edit_as_owner(&*editor, call, self.cache.slot_of(&call.key), EDIT_RESULTS_LEN_MAX).await
     }
 
-    async fn route_edit(&self, editor: &dyn Editor, call: &EditCall, caller: &Weak<()>) -> Result<Bytes, Error> {
+    async fn route_edit(&self, editor: &dyn ScopedEditor, call: &EditCall, caller: &Weak<()>) -> Result<Bytes, Error> {
         let slot = self.cache.slot_of(&call.key);
         let edit_at = |target| async move {
             // A caller that gave up during a failover may have repeated the edit.
@@ -145,7 +149,7 @@ impl EditPath {
     async fn edit_at(
         &self,
         target: KeyRoute,
-        editor: &dyn Editor,
+        editor: &dyn ScopedEditor,
         call: &EditCall,
         slot: Slot,
     ) -> Result<Option<Bytes>, PeerError> {
@@ -156,20 +160,26 @@ impl EditPath {
                 return self.edit_as_owner(editor, call, slot, usize::MAX).await.map(Some).map_err(PeerError::Remote);
             }
         };
+        let has_fallback = || !matches!(editor.scope(&call.steps), Ok(EditScope::Keys(keys)) if keys.len() > 1);
         match owner.edit(self.cluster.control_message(ControlCall::Edit(call.clone())), call.deadline).await {
             // Nothing was written. If the error is the editor's own, it comes up again on this node.
-            Err(PeerError::Remote(error)) if error.is_invalid() || error.is_too_large() => Ok(None),
+            Err(PeerError::Remote(error)) if (error.is_invalid() || error.is_too_large()) && has_fallback() => Ok(None),
             results => results.map(Some),
         }
     }
 
     async fn edit_as_owner(
         &self,
-        editor: &dyn Editor,
+        editor: &dyn ScopedEditor,
         call: &EditCall,
         slot: Slot,
         results_len_max: usize,
     ) -> Result<Bytes, Error> {
+        match editor.scope(&call.steps)? {
+            EditScope::Read => return Box::pin(self.serve_read(editor, call)).await,
+            EditScope::Keys(keys) => return Box::pin(self.edit_together(editor, call, &keys, results_len_max)).await,
+            EditScope::Key => {}
+        }
         let committed_in = OnceLock::new();
         let edit = self.retry_edit(call, || self.try_edit_as_owner(editor, call, slot, results_len_max, &committed_in));
         // Nothing is awaited after the commit, so an edit that is cut short has had no effect.
@@ -184,7 +194,7 @@ impl EditPath {
     /// results have to wait for a copy, the slot's term goes into `committed_in`.
     async fn try_edit_as_owner(
         &self,
-        editor: &dyn Editor,
+        editor: &dyn ScopedEditor,
         call: &EditCall,
         slot: Slot,
         results_len_max: usize,
@@ -204,10 +214,8 @@ impl EditPath {
         let entry = self.cache.store().get(key.as_bytes(), now).filter(|hit| hit.meta().tier == Tier::Main);
         let stored = entry.as_ref().map(|hit| hit.meta());
         let (mut draft, condition) = self.draft_of(entry.map(|hit| Answer::from_store(hit, now)))?;
-        let results = self.editors.run(editor, &call.steps, &mut draft).await;
-        if results.as_ref().is_ok_and(|results| results.len() > results_len_max) {
-            return Err(Error::new(ErrorKind::TooLarge, "the results do not fit into a reply: nothing was written"));
-        }
+        let results = self.editors.run(editor, &call.steps, slice::from_mut(&mut draft)).await;
+        results.iter().try_for_each(|results| check_results_len(results, results_len_max))?;
 
         // 3. Without a change, the results hold if no other node has owned the key meanwhile.
         let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
@@ -239,7 +247,7 @@ impl EditPath {
     /// large for a message.
     async fn edit_by_conditional_write(
         &self,
-        editor: &dyn Editor,
+        editor: &dyn ScopedEditor,
         call: &EditCall,
         slot: Slot,
     ) -> Result<Bytes, Error> {
@@ -249,7 +257,7 @@ impl EditPath {
             let answer =
                 self.reads.get(call.key.as_bytes(), call.deadline.saturating_duration_since(Instant::now())).await?;
             let (mut draft, condition) = self.draft_of(Some(answer))?;
-            let results = self.editors.run(editor, &call.steps, &mut draft).await?;
+            let results = self.editors.run(editor, &call.steps, slice::from_mut(&mut draft)).await?;
             let Some(op) = draft.into_op() else { return Ok(Some(results)) };
             let write = call.to_write(op, condition);
             self.writes.check_write(&write)?;
@@ -262,9 +270,9 @@ impl EditPath {
     }
 
     /// Repeats `attempt` while it returns `None`.
-    async fn retry_edit<F>(&self, call: &EditCall, attempt: impl Fn() -> F) -> Result<Bytes, Error>
+    async fn retry_edit<T, F>(&self, call: &EditCall, attempt: impl Fn() -> F) -> Result<T, Error>
     where
-        F: Future<Output = Result<Option<Bytes>, Error>>,
+        F: Future<Output = Result<Option<T>, Error>>,
     {
         for _ in 0..EDIT_TRIES_MAX {
             if Instant::now() >= call.deadline {
@@ -285,8 +293,8 @@ impl EditPath {
             None | Some(Answer { value: None, .. } | Answer { outcome: Outcome::Stale { .. }, .. }) => {
                 (Draft::new(None, None), Condition::IfAbsent)
             }
-            Some(Answer { value, version: Some(version), ttl_left, .. }) => {
-                (Draft::new(value, ttl_left), Condition::IfVersion(version))
+            Some(answer @ Answer { version: Some(version), .. }) => {
+                (Draft::of_answer(answer), Condition::IfVersion(version))
             }
             Some(_) => return Err(Error::new(ErrorKind::Invalid, "the key's owner runs groupcache, which can't edit")),
         };
@@ -300,6 +308,13 @@ impl EditPath {
         }
         Ok(())
     }
+}
+
+fn check_results_len(results: &[u8], len_max: usize) -> Result<(), Error> {
+    if results.len() > len_max {
+        return Err(Error::new(ErrorKind::TooLarge, "the results do not fit into a reply: nothing was written"));
+    }
+    Ok(())
 }
 
 fn timed_out_error() -> Error {
