@@ -16,7 +16,6 @@ pub mod http;
 mod redis_stats;
 pub mod security;
 
-#[doc(hidden)]
 pub use redis_stats::RedisStats;
 
 /// Items that only Larder's own crates need. They are not offered to users, and may change in any release.

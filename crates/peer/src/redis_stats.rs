@@ -15,4 +15,8 @@ pub struct RedisStats {
     pub errors: u64,
     /// The bytes of requests, transactions and unread replies, beyond the first 64 KiB of each connection.
     pub buffered_bytes: u64,
+    /// How often each command or script that Larder lacks was refused. A script is named by the start of its digest.
+    pub unsupported: Vec<(String, u64)>,
+    /// Those of the names that were refused within the last five minutes.
+    pub recently_unsupported: Vec<String>,
 }

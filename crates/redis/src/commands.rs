@@ -3,9 +3,9 @@
 use std::slice::Chunks;
 
 use self::{
-    Access::{Both, Read, Write},
+    Access::{Both, Part, Read, Write},
     Arity::{AtLeast, Exactly},
-    Keys::{List, One, Pairs, Sum},
+    Keys::{List, One, Pairs, Sets, Sum},
     WithOrigin::{Load, Peek, Put, Refuse},
 };
 use crate::{
@@ -15,7 +15,13 @@ use crate::{
             self,
             Unit::{Ex, ExAt, Px, PxAt},
         },
-        hashes, strings,
+        hashes,
+        sets::{self, SetOperation},
+        sorted_sets::{
+            self as zsets,
+            RangeBy::{Lex, Rank, Score},
+        },
+        strings,
     },
     script,
     wire::{Args, Reply, ReplyError, Result, excerpt},
@@ -33,9 +39,9 @@ pub(crate) static COMMANDS: &[Command] = &[
     on_keys("getset", Exactly(2), One, Both, Refuse, strings::getset),
     on_keys("getdel", Exactly(1), One, Both, Load, strings::getdel),
     on_keys("getex", AtLeast(1), One, Both, Load, strings::getex),
-    on_keys("strlen", Exactly(1), One, Read, Load, strings::strlen),
-    on_keys("getrange", Exactly(3), One, Read, Load, strings::getrange),
-    on_keys("substr", Exactly(3), One, Read, Load, strings::getrange),
+    on_keys("strlen", Exactly(1), One, Part, Load, strings::strlen),
+    on_keys("getrange", Exactly(3), One, Part, Load, strings::getrange),
+    on_keys("substr", Exactly(3), One, Part, Load, strings::getrange),
     on_keys("setrange", Exactly(3), One, Write, Refuse, strings::setrange),
     on_keys("append", Exactly(2), One, Write, Refuse, strings::append),
     on_keys("incr", Exactly(1), One, Both, Refuse, |key, _| strings::incr(key, 1)),
@@ -45,26 +51,26 @@ pub(crate) static COMMANDS: &[Command] = &[
     on_keys("incrbyfloat", Exactly(2), One, Both, Refuse, strings::incrbyfloat),
     on_keys("del", AtLeast(1), Sum, Write, Peek, key::del),
     on_keys("unlink", AtLeast(1), Sum, Write, Peek, key::del),
-    on_keys("exists", AtLeast(1), Sum, Read, Load, key::exists),
-    on_keys("touch", AtLeast(1), Sum, Read, Load, key::exists),
-    on_keys("type", Exactly(1), One, Read, Load, key::type_of),
+    on_keys("exists", AtLeast(1), Sum, Part, Load, key::exists),
+    on_keys("touch", AtLeast(1), Sum, Part, Load, key::exists),
+    on_keys("type", Exactly(1), One, Part, Load, key::type_of),
     on_keys("expire", AtLeast(2), One, Write, Peek, |key, args| expiry::expire(key, args, Ex, "expire")),
     on_keys("pexpire", AtLeast(2), One, Write, Peek, |key, args| expiry::expire(key, args, Px, "pexpire")),
     on_keys("expireat", AtLeast(2), One, Write, Peek, |key, args| expiry::expire(key, args, ExAt, "expireat")),
     on_keys("pexpireat", AtLeast(2), One, Write, Peek, |key, args| expiry::expire(key, args, PxAt, "pexpireat")),
-    on_keys("ttl", Exactly(1), One, Read, Load, |key, _| expiry::ttl(key, Ex)),
-    on_keys("pttl", Exactly(1), One, Read, Load, |key, _| expiry::ttl(key, Px)),
-    on_keys("expiretime", Exactly(1), One, Read, Load, |key, _| expiry::ttl(key, ExAt)),
-    on_keys("pexpiretime", Exactly(1), One, Read, Load, |key, _| expiry::ttl(key, PxAt)),
+    on_keys("ttl", Exactly(1), One, Part, Load, |key, _| expiry::ttl(key, Ex)),
+    on_keys("pttl", Exactly(1), One, Part, Load, |key, _| expiry::ttl(key, Px)),
+    on_keys("expiretime", Exactly(1), One, Part, Load, |key, _| expiry::ttl(key, ExAt)),
+    on_keys("pexpiretime", Exactly(1), One, Part, Load, |key, _| expiry::ttl(key, PxAt)),
     on_keys("persist", Exactly(1), One, Write, Refuse, expiry::persist),
-    on_keys("hget", Exactly(2), One, Read, Refuse, hashes::hget),
-    on_keys("hmget", AtLeast(2), One, Read, Refuse, hashes::hmget),
+    on_keys("hget", Exactly(2), One, Part, Refuse, hashes::hget),
+    on_keys("hmget", AtLeast(2), One, Part, Refuse, hashes::hmget),
     on_keys("hgetall", Exactly(1), One, Read, Refuse, hashes::hgetall),
     on_keys("hkeys", Exactly(1), One, Read, Refuse, hashes::hkeys),
     on_keys("hvals", Exactly(1), One, Read, Refuse, hashes::hvals),
-    on_keys("hlen", Exactly(1), One, Read, Refuse, hashes::hlen),
-    on_keys("hexists", Exactly(2), One, Read, Refuse, hashes::hexists),
-    on_keys("hstrlen", Exactly(2), One, Read, Refuse, hashes::hstrlen),
+    on_keys("hlen", Exactly(1), One, Part, Refuse, hashes::hlen),
+    on_keys("hexists", Exactly(2), One, Part, Refuse, hashes::hexists),
+    on_keys("hstrlen", Exactly(2), One, Part, Refuse, hashes::hstrlen),
     on_keys("hscan", AtLeast(2), One, Read, Refuse, hashes::hscan),
     on_keys("hset", AtLeast(3), One, Write, Refuse, hashes::hset),
     on_keys("hmset", AtLeast(3), One, Write, Refuse, hashes::hmset),
@@ -95,11 +101,63 @@ pub(crate) static COMMANDS: &[Command] = &[
     on_session("cluster", AtLeast(1), SessionCommand::Cluster),
     on_session("reset", Exactly(0), SessionCommand::Reset),
     on_session("quit", AtLeast(0), SessionCommand::Quit),
+    on_session("watch", AtLeast(1), SessionCommand::Watch),
+    on_session("unwatch", Exactly(0), SessionCommand::Unwatch),
+    on_session("rename", Exactly(2), SessionCommand::Rename),
+    on_session("renamenx", Exactly(2), SessionCommand::RenameNx),
+    on_session("memory", AtLeast(1), SessionCommand::Memory),
+    Command { name: MEMORY_USAGE.name, arity: AtLeast(1), kind: Kind::Key(MEMORY_USAGE) },
+    recent("hrandfield", AtLeast(1), One, Part, hashes::hrandfield),
+    recent("sadd", AtLeast(2), One, Write, sets::sadd),
+    recent("srem", AtLeast(2), One, Write, sets::srem),
+    recent("spop", AtLeast(1), One, Both, sets::spop),
+    recent("smembers", Exactly(1), One, Read, sets::smembers),
+    recent("sismember", Exactly(2), One, Part, sets::sismember),
+    recent("smismember", AtLeast(2), One, Part, sets::smismember),
+    recent("scard", Exactly(1), One, Part, sets::scard),
+    recent("srandmember", AtLeast(1), One, Part, sets::srandmember),
+    recent("sscan", AtLeast(2), One, Read, sets::sscan),
+    recent("sunion", AtLeast(1), Sets(SetOperation::Union), Read, sets::smembers),
+    recent("sinter", AtLeast(1), Sets(SetOperation::Intersection), Read, sets::smembers),
+    recent("sdiff", AtLeast(1), Sets(SetOperation::Difference), Read, sets::smembers),
+    recent("zadd", AtLeast(3), One, Both, zsets::zadd),
+    recent("zincrby", Exactly(3), One, Both, zsets::zincrby),
+    recent("zrem", AtLeast(2), One, Write, zsets::zrem),
+    recent("zscore", Exactly(2), One, Part, zsets::zscore),
+    recent("zmscore", AtLeast(2), One, Part, zsets::zmscore),
+    recent("zcard", Exactly(1), One, Part, zsets::zcard),
+    recent("zcount", Exactly(3), One, Part, |key, args| zsets::zcount(key, args, Score)),
+    recent("zlexcount", Exactly(3), One, Part, |key, args| zsets::zcount(key, args, Lex)),
+    recent("zrank", Exactly(2), One, Part, |key, args| zsets::zrank(key, args, false)),
+    recent("zrevrank", Exactly(2), One, Part, |key, args| zsets::zrank(key, args, true)),
+    recent("zrange", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, None)),
+    recent("zrevrange", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, Some((Rank, true)))),
+    recent("zrangebyscore", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, Some((Score, false)))),
+    recent("zrevrangebyscore", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, Some((Score, true)))),
+    recent("zrangebylex", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, Some((Lex, false)))),
+    recent("zrevrangebylex", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, Some((Lex, true)))),
+    recent("zremrangebyrank", Exactly(3), One, Write, |key, args| zsets::zremrange(key, args, Rank)),
+    recent("zremrangebyscore", Exactly(3), One, Write, |key, args| zsets::zremrange(key, args, Score)),
+    recent("zremrangebylex", Exactly(3), One, Write, |key, args| zsets::zremrange(key, args, Lex)),
+    recent("zpopmin", AtLeast(1), One, Both, |key, args| zsets::zpop(key, args, false)),
+    recent("zpopmax", AtLeast(1), One, Both, |key, args| zsets::zpop(key, args, true)),
+    recent("zrandmember", AtLeast(1), One, Part, zsets::zrandmember),
+    recent("zscan", AtLeast(2), One, Read, zsets::zscan),
 ];
 
 /// What `EVAL` and `EVALSHA` become once the session has found their source and key.
 pub(crate) static SCRIPT: KeyCommand =
-    KeyCommand { name: "eval", keys: One, access: Both, with_origin: Refuse, apply: script::eval };
+    KeyCommand { name: "eval", keys: One, access: Both, with_origin: Refuse, is_recent: false, apply: script::eval };
+
+/// What `MEMORY USAGE` becomes, because its key is its second argument.
+pub(crate) const MEMORY_USAGE: KeyCommand = KeyCommand {
+    name: "memory|usage",
+    keys: One,
+    access: Part,
+    with_origin: Load,
+    is_recent: true,
+    apply: key::memory_usage,
+};
 
 pub(crate) struct Command {
     pub(crate) name: &'static str,
@@ -123,6 +181,8 @@ pub(crate) struct KeyCommand {
     pub(crate) keys: Keys,
     pub(crate) access: Access,
     pub(crate) with_origin: WithOrigin,
+    /// Whether a release that has only the editor's first name lacks the command.
+    pub(crate) is_recent: bool,
     /// Runs the command's step for one key.
     pub(crate) apply: Apply,
 }
@@ -139,14 +199,34 @@ pub(crate) enum Keys {
     Sum,
     /// Keys and values in turn.
     Pairs,
+    /// Each argument is a key, and the replies are sets.
+    Sets(SetOperation),
 }
 
 /// The permissions that a command needs.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Access {
     Read,
+    /// A read of a part of the value. It runs at the owner, so that the rest stays there.
+    Part,
     Write,
     Both,
+}
+
+impl Access {
+    #[inline]
+    pub(crate) fn writes(self) -> bool {
+        matches!(self, Write | Both)
+    }
+}
+
+impl Kind {
+    pub(crate) fn writes(&self) -> bool {
+        match self {
+            Self::Key(command) => command.access.writes(),
+            Self::Session(command) => matches!(command, SessionCommand::Rename | SessionCommand::RenameNx),
+        }
+    }
 }
 
 /// How a command runs in a group with an origin.
@@ -185,6 +265,11 @@ pub(crate) enum SessionCommand {
     Cluster,
     Reset,
     Quit,
+    Watch,
+    Unwatch,
+    Rename,
+    RenameNx,
+    Memory,
 }
 
 /// Returns the index of a request's command in [`COMMANDS`], after checking the number of its arguments.
@@ -206,7 +291,7 @@ impl KeyCommand {
     pub(crate) fn split<'a>(&self, args: Args<'a>) -> Result<Chunks<'a, &'a [u8]>> {
         Ok(args.chunks(match self.keys {
             One => args.len(),
-            List | Sum => 1,
+            List | Sum | Sets(_) => 1,
             Pairs if args.len().is_multiple_of(2) => 2,
             Pairs => return Err(ReplyError::arity(self.name)),
         }))
@@ -217,13 +302,14 @@ impl Keys {
     /// Combines the replies to a command's steps. If a step has failed, so has the command.
     #[inline]
     pub(crate) fn combine(self, replies: impl Iterator<Item = Reply>) -> Result {
-        let mut results = replies.map(|reply| if let Reply::Error(error) = reply { Err(error) } else { Ok(reply) });
+        let mut results = replies.map(Reply::into_result);
         let count = |result: Result| result.map(|reply| i64::from(matches!(reply, Reply::Integer(1))));
         match self {
             One => results.next().unwrap_or(Ok(Reply::Null)),
             List => results.collect::<Result<_>>().map(Reply::Array),
             Sum => results.map(count).sum::<Result<_>>().map(Reply::Integer),
             Pairs => results.find(Result::is_err).unwrap_or(Ok(Reply::OK)),
+            Sets(operation) => operation.apply(results),
         }
     }
 }
@@ -236,7 +322,15 @@ const fn on_keys(
     with_origin: WithOrigin,
     apply: Apply,
 ) -> Command {
-    Command { name, arity, kind: Kind::Key(KeyCommand { name, keys, access, with_origin, apply }) }
+    Command { name, arity, kind: Kind::Key(KeyCommand { name, keys, access, with_origin, is_recent: false, apply }) }
+}
+
+const fn recent(name: &'static str, arity: Arity, keys: Keys, access: Access, apply: Apply) -> Command {
+    Command {
+        name,
+        arity,
+        kind: Kind::Key(KeyCommand { name, keys, access, with_origin: Refuse, is_recent: true, apply }),
+    }
 }
 
 const fn on_session(name: &'static str, arity: Arity, command: SessionCommand) -> Command {

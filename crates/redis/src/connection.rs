@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    server::Shared,
+    server::{FREE_LEN_MAX, Shared},
     session::{Login, Session},
     wire::{Parser, ProtocolError, Reply, ReplyError, Result},
 };
@@ -28,15 +28,12 @@ const BATCH_LEN_MAX: usize = 256;
 const READ_LEN_MIN: usize = 8 << 10;
 const READ_LEN_MAX: usize = 256 << 10;
 
-/// With this many bytes of unread replies, a connection's commands wait. Many clients send a whole pipeline before
-/// they read, so this is also the limit for the replies to such a pipeline.
-const UNREAD_LEN_MAX: usize = 256 << 20;
+/// With this part of the node's limit in unread replies, a connection's commands wait. It goes on reading them, because
+/// many clients send a whole pipeline before they read.
+const UNREAD_PARTS: usize = 4;
 
-/// What any connection may buffer. More needs a token, and counts toward [`NODE_BUFFERED_LEN_MAX`].
-const FREE_LEN_MAX: usize = 64 << 10;
-
-/// The limit for the requests, transactions and unread replies of all connections.
-const NODE_BUFFERED_LEN_MAX: usize = 1 << 30;
+/// After resting for this long, a connection frees the buffers that large requests or replies have grown.
+const SHRINK_DELAY: Duration = Duration::from_secs(2);
 
 /// How long a client may stall within a request, with unread replies, or before it has authenticated. Otherwise it may
 /// be idle for ever, as connection pools expect.
@@ -59,6 +56,8 @@ pub(crate) struct Connection<'s, Io> {
     session: Session<'s>,
     is_flushed: bool,
     has_input_ended: bool,
+    /// Whether the input's buffer is larger than a new one.
+    has_input_grown: bool,
     /// This connection's part of the node's buffered bytes.
     charged_len: usize,
 }
@@ -75,6 +74,7 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
             session,
             is_flushed: true,
             has_input_ended: false,
+            has_input_grown: false,
             charged_len: 0,
         }
     }
@@ -91,7 +91,8 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
             }
             let is_between_requests = self.input.is_empty() && self.session.queued_len().is_none();
             let is_overdue = read_until.is_some_and(|until| Instant::now() >= until);
-            self.session.has_quit |= self.has_input_ended || is_overdue && self.session.queued_len().is_none();
+            let has_run_all = self.has_input_ended && !may_have_more;
+            self.session.has_quit |= has_run_all || is_overdue && self.session.queued_len().is_none();
             if self.is_flushed && self.session.has_quit {
                 return self.close().await;
             }
@@ -102,19 +103,33 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
                 }
                 continue;
             }
-            if may_have_more && self.has_room() && !self.input.is_empty() {
+            if may_have_more && self.has_room() && (!self.input.is_empty() || self.has_input_ended) {
                 tokio::task::coop::consume_budget().await;
                 continue;
             }
             let is_idle = self.is_flushed && self.input.is_empty();
             let may_rest = is_idle && self.session.login.caller().is_ok();
-            let stalled = async move { if may_rest { pending().await } else { sleep(STALL_TIME_MAX).await } };
+            let may_shrink = may_rest && (self.has_input_grown || self.session.output.capacity() > READ_LEN_MIN / 2);
+            let delay = if may_shrink { Some(SHRINK_DELAY) } else { (!may_rest).then_some(STALL_TIME_MAX) };
+            let stalled = async move {
+                match delay {
+                    Some(delay) => sleep(delay).await,
+                    None => pending().await,
+                }
+            };
             tokio::select! {
                 biased;
                 () = &mut draining, if read_until.is_none() => read_until = Some(Instant::now() + DRAIN_READ_TIME_MAX),
                 progress = poll_fn(|context| self.poll_progress(context)) => progress?,
                 () = stalled => {
-                    if !is_idle || self.session.login.check().await.is_err() {
+                    if may_shrink {
+                        (self.input, self.parser, self.has_input_grown) = (BytesMut::new(), Parser::default(), false);
+                        self.session.output.shrink();
+                    } else if !is_idle || self.session.login.check().await.is_err() {
+                        if !self.is_flushed {
+                            let unread = self.session.output.remaining();
+                            tracing::warn!(unread, "closing a Redis connection whose client has stopped reading");
+                        }
                         return Err(io::ErrorKind::TimedOut.into());
                     }
                 }
@@ -130,7 +145,9 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
     }
 
     fn has_room(&self) -> bool {
-        !self.session.has_quit && self.session.output.remaining() < UNREAD_LEN_MAX
+        let (unread, limit) = (self.session.output.remaining(), self.server.config.buffered_bytes_max);
+        let has_node_room = || self.server.counters.buffered_len.load(Ordering::Relaxed) <= limit;
+        !self.session.has_quit && (unread <= FREE_LEN_MAX || unread < limit / UNREAD_PARTS && has_node_room())
     }
 
     /// Runs the complete requests at the start of the input. Returns whether there were any.
@@ -141,7 +158,7 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
             self.session.run(&self.parser.requests(&self.input)).await;
             self.parser.reset();
             self.input.advance(len);
-            if len > FREE_LEN_MAX {
+            if len > FREE_LEN_MAX.max(self.input.len()) {
                 // Frees the buffer that a large request has grown.
                 self.input = BytesMut::from(&self.input[..]);
             }
@@ -158,16 +175,26 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
 
     /// Accounts for the bytes that the connection holds now.
     async fn charge(&mut self) -> Result<()> {
-        let held = self.input.len() + self.session.queued_len().unwrap_or(0) + self.session.output.remaining();
+        let requests_len = self.input.len() + self.parser.held_len() + self.session.queued_len().unwrap_or(0);
+        let held = requests_len + self.session.output.remaining();
         let (before, now) = (self.charged_len, held.saturating_sub(FREE_LEN_MAX));
         let total = &self.server.counters.buffered_len;
         self.charged_len = now;
         if now < before {
             total.fetch_sub(before - now, Ordering::Relaxed);
         } else if now > before {
-            if total.fetch_add(now - before, Ordering::Relaxed) + (now - before) > NODE_BUFFERED_LEN_MAX {
-                tracing::warn!(held, "closing a Redis connection: clients hold too many requests and unread replies");
-                return Err("ERR overloaded: this node buffers too much for its clients: send less at once".into());
+            let node_held = total.fetch_add(now - before, Ordering::Relaxed) + (now - before);
+            match self.server.check_buffers() {
+                // The replies of writes can't be refused, so only closing at once limits those.
+                Err(error) if node_held / 3 > self.server.config.buffered_bytes_max / 2 => return Err(error),
+                // The replies that are ready still reach the client.
+                Err(error) if requests_len > FREE_LEN_MAX && !self.session.has_quit => {
+                    (self.input, self.parser) = (BytesMut::new(), Parser::default());
+                    self.server.counters.errors.add(1);
+                    self.session.output.push(Reply::Error(error));
+                    (self.session.has_quit, self.is_flushed) = (true, false);
+                }
+                _ => {}
             }
             self.session.login.check().await?;
         }
@@ -196,15 +223,17 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
         if !self.is_flushed && (self.poll_send(context)?.is_ready() || self.session.output.remaining() < unsent) {
             return Poll::Ready(Ok(()));
         }
-        if self.session.has_quit && !self.has_input_ended {
+        if self.has_input_ended {
+            return Poll::Pending;
+        }
+        if self.session.has_quit {
             // A client may read its last replies only after it has sent its whole pipeline.
             self.input.clear();
-        } else if !self.has_room() {
-            return Poll::Pending;
         }
         self.input.reserve(READ_LEN_MIN);
         let mut room = (&mut self.input).limit(READ_LEN_MAX);
         self.has_input_ended = ready!(pin!(self.io.read_buf(&mut room)).poll(context))? == 0;
+        self.has_input_grown |= self.input.len() >= READ_LEN_MIN;
         Poll::Ready(Ok(()))
     }
 

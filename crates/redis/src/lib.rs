@@ -1,12 +1,13 @@
 //! Lets Redis clients use a Larder cluster as if it were one standalone server.
 //!
-//! [`RedisServer`] serves strings, counters, expiry, hashes and scripts with one key, over RESP2 and RESP3.
+//! [`RedisServer`] serves strings, counters, expiry, hashes, sets, sorted sets and scripts, over RESP2 and RESP3.
 //! `docs/redis.md` lists the commands, and what differs from Redis.
 //!
 //! A request passes through these modules:
 //!
 //! 1. `connection` reads it, and `wire` parses it.
-//! 2. `session` finds it in `commands`, checks its permissions, and answers it unless it names keys.
+//! 2. `session` finds it in `commands`, checks its permissions, and answers it unless it names keys. It also
+//!    runs what needs several keys at once, such as a watched transaction.
 //! 3. `batch` sorts a pipeline or transaction by key, and makes one get, put or edit of each key's commands.
 //! 4. `key` and `script` hold what the commands mean. They do no I/O, so the same code runs on a value that a get has
 //!    fetched and, through `editor`, at the key's owner.
@@ -16,6 +17,7 @@
 mod batch;
 mod commands;
 mod connection;
+mod database;
 mod editor;
 mod glob;
 mod key;
@@ -24,6 +26,7 @@ mod server;
 mod session;
 #[cfg(test)]
 mod tests;
+mod unsupported;
 mod wire;
 
 #[doc(inline)]

@@ -10,18 +10,30 @@ use std::{
 };
 
 use futures_util::{TryFutureExt, future::BoxFuture};
-use larder_core::{Group, Node, stats::Striped};
+use larder_core::{Group, Node, internal::add_scoped_editor, stats::Striped};
 use larder_peer::{
     RedisStats,
     accept::{Accept, AcceptedConnection, accept_until},
     security::{Port, Security},
 };
+use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::{net::TcpStream, time::Instant};
+use tokio::{net::TcpStream, sync::Semaphore, time::Instant};
 
 use crate::{
-    commands::COMMANDS, connection::Connection, editor::CommandEditor, script::Scripts, session::Login, wire::Result,
+    commands::COMMANDS,
+    connection::Connection,
+    database::Databases,
+    editor::{self, CommandEditor},
+    key::KeyContext,
+    script::Scripts,
+    session::Login,
+    wire::Result,
 };
+
+/// The version of Redis whose commands these are. Rails, for one, sends `EXPIRE … NX` only from 7.0.
+pub(crate) const REDIS_VERSION: &str = "7.0.0";
+pub(crate) const REDIS_VERSION_NUMBER: u32 = 0x07_00_00;
 
 /// How many connections beyond the limit are accepted only to tell their clients so.
 const OVERFLOW_CONNECTIONS_MAX: usize = 64;
@@ -29,21 +41,41 @@ const OVERFLOW_CONNECTIONS_MAX: usize = 64;
 /// Idle connections stay open, so after this time the system checks that their clients still exist.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
 
+/// What any connection may buffer. More needs a token, and counts toward [`RedisConfig::buffered_bytes_max`].
+pub(crate) const FREE_LEN_MAX: usize = 64 << 10;
+
+/// How many scripts that list keys run at once. Each has a thread and an interpreter, and the others wait.
+const SWEEPS_MAX: usize = 4;
+
+/// How often a node says that its clients hold too much.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The groups that Redis clients reach.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RedisConfig {
     /// The group of each database, by its number. The default is one, `default`.
     pub groups: Vec<String>,
+    /// The number of databases, if there are to be more than `groups`. The further ones keep their keys in the last
+    /// group, under a prefix such as `~db~5:`. That group must have no origin.
+    pub databases: usize,
     /// Groups that every database reaches by a prefix: with `users`, the name `users:42` is that group's key `42`.
     pub prefixes: Vec<String>,
     /// The maximum number of connections to a listener. The default is 10,000.
     pub connections_max: usize,
+    /// The limit for the requests, transactions and unread replies of all connections. The default is 1 GiB.
+    pub buffered_bytes_max: usize,
 }
 
 impl Default for RedisConfig {
     fn default() -> Self {
-        Self { groups: vec!["default".into()], prefixes: Vec::new(), connections_max: 10_000 }
+        Self {
+            groups: vec!["default".into()],
+            databases: 0,
+            prefixes: Vec::new(),
+            connections_max: 10_000,
+            buffered_bytes_max: 1 << 30,
+        }
     }
 }
 
@@ -69,11 +101,16 @@ impl RedisServer {
     #[must_use]
     pub fn new(node: Node, config: RedisConfig) -> Self {
         let scripts = Arc::new(Scripts::default());
-        node.add_editor(Arc::new(CommandEditor));
+        let context = Arc::new(KeyContext::default());
+        for name in [editor::FIRST_NAME, editor::NAME] {
+            add_scoped_editor(&node, Arc::new(CommandEditor { name, context: context.clone() }));
+        }
         node.add_editor(scripts.clone());
         let counters =
             Counters { commands: COMMANDS.iter().map(|_| Striped::default()).collect(), ..Counters::default() };
-        Self(Arc::new(Shared { node, config, scripts, counters }))
+        let (databases, sweeps) = (Databases::new(&config), Arc::new(Semaphore::new(SWEEPS_MAX)));
+        let (started_at, warned_at) = (Instant::now(), Mutex::default());
+        Self(Arc::new(Shared { node, config, databases, scripts, context, sweeps, counters, started_at, warned_at }))
     }
 
     /// Serves connections until `shutdown` completes. They then have until the time that it returns to finish their
@@ -101,6 +138,10 @@ impl RedisServer {
         stats.commands = commands.filter(|(_, count)| *count > 0).collect();
         stats.errors = counters.errors.sum();
         stats.buffered_bytes = counters.buffered_len.load(Ordering::Relaxed) as u64;
+        for (name, count, is_recent) in self.0.context.unsupported.counts() {
+            stats.recently_unsupported.extend(is_recent.then(|| name.clone()));
+            stats.unsupported.push((name, count));
+        }
         stats
     }
 
@@ -135,14 +176,19 @@ impl fmt::Debug for RedisServer {
 pub(crate) struct Shared {
     pub(crate) node: Node,
     pub(crate) config: RedisConfig,
+    pub(crate) databases: Databases,
     pub(crate) scripts: Arc<Scripts>,
+    pub(crate) context: Arc<KeyContext>,
+    pub(crate) sweeps: Arc<Semaphore>,
     pub(crate) counters: Counters,
+    pub(crate) started_at: Instant,
+    warned_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
 pub(crate) struct Counters {
     pub(crate) accepted: AtomicU64,
-    refused: AtomicU64,
+    pub(crate) refused: AtomicU64,
     pub(crate) connections: AtomicU64,
     /// In the order of [`COMMANDS`].
     pub(crate) commands: Vec<Striped>,
@@ -151,21 +197,22 @@ pub(crate) struct Counters {
 }
 
 impl Shared {
-    /// Returns the name of a database's group.
-    #[inline]
-    pub(crate) fn database(&self, db: usize) -> Result<&str> {
-        Ok(self.config.groups.get(db).ok_or("ERR DB index is out of range")?)
-    }
-
-    /// Returns the group and the key that `name` stands for.
-    #[inline]
-    pub(crate) fn locate<'a>(&self, db: usize, name: &'a [u8]) -> Result<(&str, &'a [u8])> {
-        for group in &self.config.prefixes {
-            if let Some([b':', key @ ..]) = name.strip_prefix(group.as_bytes()) {
-                return Ok((group, key));
-            }
+    /// Fails if the connections hold more than they may.
+    pub(crate) fn check_buffers(&self) -> Result<()> {
+        let (held, limit) = (self.counters.buffered_len.load(Ordering::Relaxed), self.config.buffered_bytes_max);
+        if held <= limit {
+            return Ok(());
         }
-        Ok((self.database(db)?, name))
+        let mut warned_at = self.warned_at.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!(
+                held,
+                limit,
+                "refusing Redis clients: their requests and unread replies take too much memory"
+            );
+        }
+        Err("ERR overloaded: this node buffers too much for its clients: send less at once".into())
     }
 
     /// Returns the group through which nodes exchange scripts.

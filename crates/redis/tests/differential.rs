@@ -66,15 +66,36 @@ const ONE_KEY: &[&str] = &[
     "HINCRBY $key $field $integer|$value",
     "HINCRBYFLOAT $key $field $float",
     "HSCAN $key 0 -|MATCH,$pattern -|COUNT,100",
+    "SADD|SADD|SREM|SMISMEMBER $key $field -|$field",
+    "SMEMBERS,$key|SCARD,$key|SISMEMBER,$key,$field|SSCAN,$key,0,MATCH,$pattern",
+    "SPOP|SRANDMEMBER|HRANDFIELD|ZRANDMEMBER $key 0|99",
+    "ZADD $key $score $field $score $field -|$score,$field",
+    "ZADD $key -|NX|xx -|GT|LT -|CH|INCR $score $field -|$score,$field",
+    "ZINCRBY $key $score $field",
+    "ZREM|ZMSCORE $key $field -|$field",
+    "ZSCORE,$key,$field|ZRANK,$key,$field|ZREVRANK,$key,$field|ZCARD,$key|ZSCAN,$key,0",
+    "ZRANGE|ZREVRANGE $key $index $index -|WITHSCORES -|-|REV|$limit",
+    "ZRANGE $key $bound $bound BYSCORE -|REV -|$limit -|WITHSCORES",
+    "ZRANGEBYSCORE|ZREVRANGEBYSCORE $key $bound $bound -|$limit -|WITHSCORES",
+    "ZCOUNT,$key,$bound,$bound|ZREMRANGEBYSCORE,$key,$bound,$bound|ZREMRANGEBYRANK,$key,$index,$index",
+    "ZPOPMIN|ZPOPMAX $key -|$index",
+    // Ranges by name are defined only if all scores are equal.
+    "ZADD {a}lex 1 $field 1 $field",
+    "ZRANGEBYLEX|ZREVRANGEBYLEX {a}lex $name $name -|$limit",
+    "ZLEXCOUNT,{a}lex,$name,$name|ZREMRANGEBYLEX,{a}lex,$name,$name|ZRANGE,{a}lex,$name,$name,BYLEX,REV",
 ];
 
 const OTHERS: &[&str] = &[
     "MGET|DEL|UNLINK|EXISTS|TOUCH $key $key -|$key",
     "MSET $key $value $key $value",
     "KEYS $pattern",
+    "SUNION|SINTER|SDIFF $key $key -|$key",
+    "RENAME|RENAMENX $key $key",
+    "EVAL $script 2 {a} {a}b $value",
+    "EVAL $lua 0",
     "EVAL $script 1 $key $value",
     "EVAL $script 1 $key $value",
-    "PING|PING,$value|ECHO,$value|NOSUCH,a,b|SELECT,0|SELECT,1|SELECT,99|FLUSHDB|FLUSHALL,ASYNC",
+    "PING|PING,$value|ECHO,$value|NOSUCH,a,b|SELECT,0|SELECT,1|SELECT,7|FLUSHDB|FLUSHALL,ASYNC",
     "EXEC|DISCARD|SCRIPT,LOAD,return|EVALSHA,0,0|EVAL,return,-1|EVAL,return,1|SCAN,x|SCAN,0,COUNT,0",
 ];
 
@@ -87,9 +108,40 @@ const SCRIPTS: &[&str] = &[
     "return {KEYS, ARGV, 3.9, -3.9, true, false, {}, nil, 'cut off'}",
     "return {redis.status_reply('FINE'), redis.error_reply('MY fault'), redis.sha1hex(KEYS[1])}",
     "return {err = 'MY fault'}",
+    "return {redis.pcall('rename', KEYS[1], KEYS[#KEYS]), redis.call('del', unpack(KEYS))}",
+    "redis.setresp(3) return {redis.pcall('zrange', KEYS[1], 0, 1, 'withscores'), redis.pcall('get', KEYS[1]) == nil}",
+    "#!lua flags=no-writes\nreturn redis.pcall('del', KEYS[1])",
 ];
 
-const KEYS: [&str; 3] = ["a", "b", "c"];
+/// Scripts that need no key.
+const LUA: &[&str] = &[
+    "#!lua\nredis.log(redis.LOG_DEBUG, 'a') return redis.replicate_commands()",
+    "error(redis.error_reply('MY fault'))",
+    "error('boom')",
+    "left = 1",
+    "return {redis.error_reply('word'), redis.error_reply('-MY fault')}",
+    "return {{pcall(error, {err = 'MY fault'})}, {pcall(error, {7})}, {pcall(redis.call, 'incrby', 'a')} and 1}",
+    "return {{xpcall(function() error('a', 0) end, string.upper)}, {xpcall(function() return 1, 2 end, tostring)}}",
+    "redis.setresp(3) return {true, false, {double = 2.5}, {map = {a = 1}}, {set = {b = true}}}",
+    "local t = {3, 1, 2} table.sort(t) local u = {'a', 'c', 'b'} table.sort(u, function(a, b) return a > b end) return {t, u}",
+    r#"return cjson.encode({1, 2.5, 1e15, 1/3, 'a/"\n\1é', true, cjson.null, {}, {a = {1}}, {[2] = 1}, {[1.5] = 0}})"#,
+    r#"local t = cjson.decode('{"a":[1,null,"\\u00e9"],"b":1e3}') return {t.a[2] == cjson.null, t.a[3], t.b, (pcall(cjson.decode, '{'))}"#,
+    "return {bit.band(255, 15, 6), bit.bor(1, 2^32 + 2), bit.bxor(-1, 1), bit.lshift(1, 31), bit.rshift(-1, 28)}",
+    "return {bit.arshift(-16, 2), bit.rol(2^31, 1), bit.ror(1, 1), bit.bnot(0), bit.bswap(1), bit.tohex(255, -4)}",
+    "local f = '>hB<i3dfxsc2' local s = struct.pack(f, -2, 255, -70000, 1e9, 2, 'ab', 'xyz') return {s, struct.unpack(f, s)}",
+    "return {struct.size('>I2d'), struct.unpack('Bc0', struct.pack('Bc0', 3, 'abc'))}",
+    "local s = ' a.b:12 (x(y)) aa' return {{s:find('.', 1, true)}, {s:find('(%d+)()', -12)}, {s:match('^%s*(.-):')}, \
+     {s:match('%b()')}, {s:match('(%a)%1$')}, {s:find('%f[%w]%w', 3)}, {s:match('[^%s%a.-:]+')}, {s:find('', 99)}}",
+    "local t = {} for k, v in ('a=1, bc=, d=22'):gmatch('(%w+)=(%d*)') do t[#t + 1] = v .. k end return t",
+    "return {{('abc'):gsub('', '-')}, {('a b'):gsub('%w', '%0%1%%')}, {('aab'):gsub('^a?', 'x')}, {('abc'):gsub('%w*', 'x')}, \
+     {('abc'):gsub('.', {a = 1, b = false})}, {('abc'):gsub('.', string.upper, 2)}, (pcall(string.find, 'a', '[a'))}",
+];
+
+/// The first two have the same hash tag.
+const KEYS: [&str; 4] = ["{a}", "{a}b", "a", "b"];
+/// The commands whose replies are in no particular order.
+const UNORDERED: [&str; 10] =
+    ["KEYS", "SMEMBERS", "SSCAN", "SUNION", "SINTER", "SDIFF", "SPOP", "SRANDMEMBER", "HRANDFIELD", "ZRANDMEMBER"];
 /// Spoils a command. In the place of a key, it is one more key.
 const JUNK: &str = "x";
 
@@ -132,7 +184,7 @@ async fn random_commands_get_the_same_replies_as_from_redis() {
 async fn start_nodes(now_s: u64) -> Vec<SocketAddr> {
     let (network, names) = (FakeNetwork::with_claims(), ["n0", "n1", "n2"]);
     let mut config = RedisConfig::default();
-    config.groups = vec!["db0".into(), "db1".into()];
+    (config.groups, config.databases) = (vec!["db0".into(), "db1".into()], 16);
     let nodes = names.map(|name| {
         let clock = Arc::new(ClockAtDate { monotonic: TokioClock::new(), wall_ms: now_s * 1000 });
         let node =
@@ -221,8 +273,8 @@ fn agree(command: &Command, ours: &RawReply, theirs: &RawReply) -> bool {
     });
     match (slack, ours.number_after(':'), theirs.number_after(':')) {
         (Some(slack), Some(ours), Some(theirs)) => ours.abs_diff(theirs) < slack,
-        _ if command[0] == "KEYS" => {
-            ours.head == theirs.head && theirs.items.iter().all(|key| ours.items.contains(key))
+        _ if !theirs.items.is_empty() && command.iter().any(|word| UNORDERED.contains(&word.as_str())) => {
+            ours.head == theirs.head && ours.sorted_words() == theirs.sorted_words()
         }
         // Only Redis says where in a script a command failed.
         _ if theirs.head.starts_with(&format!("{} script: ", ours.head)) => true,
@@ -245,9 +297,17 @@ impl RawReply {
         let mut reply = Self { head, ..Self::default() };
         reply.bulk = vec![0; reply.number_after('$').map_or(0, |len| len as usize + 2)];
         reader.read_exact(&mut reply.bulk)?;
-        let items = reply.number_after('*').or(reply.number_after('%').map(|pairs| 2 * pairs));
+        let items =
+            reply.number_after('*').or(reply.number_after('~')).or(reply.number_after('%').map(|pairs| 2 * pairs));
         reply.items = (0..items.unwrap_or(0)).map(|_| Self::read(reader)).collect::<Result<_, _>>()?;
         Ok(reply)
+    }
+
+    fn sorted_words(&self) -> Vec<(&str, &[u8])> {
+        let mut words =
+            Vec::from_iter(self.items.iter().flat_map(Self::sorted_words).chain([(&*self.head, &*self.bulk)]));
+        words.sort_unstable();
+        words
     }
 
     fn number_after(&self, marker: char) -> Option<u64> {
@@ -274,13 +334,19 @@ struct Generator {
     unused_hours: Vec<u64>,
     /// Redis's floats are wider than `f64`, so a sequence has either floats or ways to make long numbers.
     has_floats: bool,
+    key_count: usize,
+    /// The templates for one key. With all kinds at once, most commands would meet a value of another type.
+    family: Vec<&'static str>,
 }
 
 impl Generator {
     fn new(mut rng: Rng, now_s: u64) -> Self {
         let mut unused_hours = Vec::from_iter((1..200).map(|root| root * root));
         rng.shuffle(&mut unused_hours);
-        Self { has_floats: rng.bool(), rng, now_s, unused_hours }
+        let start = *rng.choice(&["", "H", "S", "Z", "Z"]).unwrap();
+        let family =
+            ONE_KEY.iter().copied().filter(|template| template.starts_with(start) || rng.u8(..8) == 0).collect();
+        Self { has_floats: rng.bool(), key_count: rng.usize(2..=KEYS.len()), family, rng, now_s, unused_hours }
     }
 
     /// Returns commands that start from empty databases, and end by reading all that is left.
@@ -291,12 +357,27 @@ impl Generator {
                 commands.push(self.expand("MULTI"));
                 commands.extend((0..self.rng.u8(..5)).map(|_| self.command()));
                 commands.push(self.expand("EXEC|EXEC|EXEC|DISCARD"));
+            } else if self.rng.u8(..20) == 0 {
+                // The key must exist, because one that is missing, set and deleted again counts as unchanged.
+                let watched = [
+                    "MSET {a} 1 {a}b 1",
+                    "WATCH {a} -|{a}b",
+                    "PING|UNWATCH|INCR,{a}|DEL,{a}|GET,{a}|EXPIRE,{a},$s",
+                    "MULTI",
+                ];
+                let queued = [
+                    "INCR,{a}|SADD,{a}b,x|EVAL,$script,1,{a},1",
+                    "MGET,{a},{a}b|RENAME,{a},{a}b|WATCH,{a}",
+                    "EXEC|EXEC|DISCARD",
+                ];
+                commands.extend(watched.into_iter().chain(queued).map(|template| self.expand(template)));
             } else {
                 commands.push(self.command());
             }
         }
         for key in KEYS.into_iter().chain([JUNK]) {
-            commands.extend(["GET", "HGETALL", "PTTL"].map(|name| vec![name.into(), key.into()]));
+            commands.extend(["GET", "HGETALL", "SMEMBERS", "PTTL"].map(|name| vec![name.into(), key.into()]));
+            commands.push(self.expand(&format!("ZRANGE {key} 0 -1 WITHSCORES")));
         }
         // Redis counts an expired key until something reads it, so this must come last.
         commands.push(self.expand("DBSIZE"));
@@ -304,8 +385,8 @@ impl Generator {
     }
 
     fn command(&mut self) -> Command {
-        let templates = if self.rng.u8(..4) == 0 { OTHERS } else { ONE_KEY };
-        let template = self.rng.choice(templates).unwrap();
+        let has_one_key = self.rng.u8(..4) > 0;
+        let template = *self.rng.choice(if has_one_key { &self.family[..] } else { OTHERS }).unwrap();
         let mut command = self.expand(template);
         let left_out = if self.has_floats { ["APPEND", "SETRANGE"] } else { ["INCRBYFLOAT", "HINCRBYFLOAT"] };
         if left_out.contains(&command[0].as_str()) {
@@ -316,11 +397,13 @@ impl Generator {
         let len = command.len();
         match self.rng.u8(..30) {
             // SCAN could become valid, with pages unlike Redis's. The others check their arguments at another moment.
-            0..3 if matches!(command[0].as_str(), "SCAN" | "HSCAN" | "SCRIPT" | "EVALSHA") => {}
+            0..3 if command[0].ends_with("SCAN") || matches!(command[0].as_str(), "SCRIPT" | "EVALSHA") => {}
+            // These would choose a member at random, stay without a database, or mix the scores of `{a}lex`.
+            0..3 if template.starts_with("SPOP") || command[0] == "SELECT" || template.contains("{a}") => {}
             0 => command.push(JUNK.into()),
             1 if len > 1 => command.truncate(self.rng.usize(1..len)),
             2 if len > 1 => command[self.rng.usize(1..len)] = JUNK.into(),
-            3..7 if templates == ONE_KEY && fits_lua => {
+            3..7 if has_one_key && fits_lua => {
                 let call = if self.rng.bool() { "call" } else { "pcall" };
                 let eval = ["EVAL", &format!("return redis.{call}(unpack(ARGV))"), "1", &command[1]].map(String::from);
                 command.splice(..0, eval);
@@ -336,8 +419,13 @@ impl Generator {
             for word in self.rng.choice(Vec::from_iter(choices.split('|'))).unwrap().split(',') {
                 words.extend(match word {
                     "-" => Vec::new(),
-                    "$key" => self.one_of(&KEYS),
+                    "$key" => self.one_of(&KEYS[..self.key_count]),
                     "$script" => self.one_of(SCRIPTS),
+                    "$lua" => self.one_of(LUA),
+                    "$score" => self.one_of(&["0", "1", "1", "-2.5", "1e19", "inf", "-inf"]),
+                    "$bound" => self.one_of(&["-inf", "+inf", "+inf", "0", "(0", "1", "(1", "(-2.5"]),
+                    "$name" => self.one_of(&["-", "+", "[a", "(a", "[b", "(", "a"]),
+                    "$limit" => self.expand("LIMIT $index $index"),
                     "$field" => self.one_of(&["a", "b", "ab", ""]),
                     "$pattern" => self.expand(r"*|?|a*|*b|[ab]|[^a]|[b-c]*|\a|[a"),
                     "$value" => self.expand("$integer|$text"),

@@ -29,9 +29,27 @@ pub(crate) fn capacity_warning(config: &Settings) -> Option<String> {
     capacity_warning_at(Path::new("/"), config)
 }
 
+/// Returns how much memory is left for clients' buffers once the groups are full, by the manual's sizing formula.
+pub(crate) fn room_for_buffers(config: &Settings, max: usize) -> usize {
+    room_for_buffers_at(Path::new("/"), config, max)
+}
+
+fn room_for_buffers_at(root: &Path, config: &Settings, max: usize) -> usize {
+    const PROCESS_BYTES: u64 = 64 << 20;
+    /// A request and its reply with a value of the largest size must fit, even if the groups are too large.
+    const ROOM_MIN: u64 = 128 << 20;
+    let needed = (total_capacity(config) / 10).saturating_mul(13).saturating_add(PROCESS_BYTES);
+    let room = effective_limit(root).map(|limit| limit.bytes.saturating_sub(needed).max(ROOM_MIN));
+    room.and_then(|room| room.try_into().ok()).unwrap_or(max).min(max)
+}
+
+fn total_capacity(config: &Settings) -> u64 {
+    config.groups.values().fold(0, |sum, group| sum.saturating_add(group.capacity))
+}
+
 /// Like [`capacity_warning`], but reads the system files under `root`.
 fn capacity_warning_at(root: &Path, config: &Settings) -> Option<String> {
-    let wanted = config.groups.values().fold(0_u64, |sum, group| sum.saturating_add(group.capacity));
+    let wanted = total_capacity(config);
     let grant = effective_limit(root).filter(|grant| wanted > grant.bytes)?;
     let (name, largest) = config.groups.iter().max_by_key(|(_, group)| group.capacity)?;
     let (wanted, most) = (ByteSize(wanted), ByteSize(largest.capacity));
@@ -142,6 +160,16 @@ mod tests {
             );
         }
         assert_eq!(effective_limit(Path::new("/nowhere")), None);
+    }
+
+    #[test]
+    fn buffers_get_what_the_full_groups_leave() {
+        let root = fake_root(&[]);
+        let room_mib = |capacity| {
+            let config = Settings::parse(&format!("groups.a.capacity = '{capacity}'"), &[]).unwrap();
+            room_for_buffers_at(root.path(), &config, 1 << 30) >> 20
+        };
+        assert_eq!(["1GiB", "2560MiB", "5GiB"].map(room_mib), [1_024, 704, 128]);
     }
 
     #[test]

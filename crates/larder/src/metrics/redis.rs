@@ -27,6 +27,15 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         },
     },
     MetricFamily {
+        name: "larder_redis_unsupported",
+        kind: MetricType::Counter,
+        labels: &["command"],
+        help: "Commands and scripts of Redis clients that were refused because Larder lacks something",
+        read: |sources, samples| {
+            sources.redis.iter().flat_map(|it| &it.unsupported).try_for_each(|(name, n)| samples.count(&[name], *n))
+        },
+    },
+    MetricFamily {
         name: "larder_redis_errors",
         kind: MetricType::Counter,
         labels: &[],

@@ -6,21 +6,30 @@
 mod budget;
 mod write;
 
-use std::{mem, ops::Range};
+use std::{borrow::Cow, mem, ops::Range};
 
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, future::join, stream::FuturesUnordered};
+use futures_util::{
+    FutureExt, StreamExt,
+    future::{OptionFuture, join_all, join3},
+    stream::FuturesUnordered,
+};
 use indexmap::IndexMap;
-use larder_core::{Group, Key, edit::Draft, group::GET_MANY_MAX};
+use larder_core::{
+    Group, Key,
+    group::GET_MANY_MAX,
+    internal::{draft_of, is_private, is_remote},
+};
 use larder_peer::security::{Caller, Permission};
 use smallvec::SmallVec;
 use tokio::task::yield_now;
 
 pub(crate) use self::budget::Budget;
-use self::write::Writer;
+use self::write::StepRunner;
 use crate::{
     commands::{Access, KeyCommand, Keys, SCRIPT, WithOrigin},
     key::{Target, strings::Options},
+    script,
     server::Shared,
     wire::{Args, Output, Protocol, Reply, ReplyError, Result},
 };
@@ -31,9 +40,13 @@ const CONCURRENT_STEPS_MAX: usize = 256;
 /// How many keys of a batch are prefetched. Many more would push each other out of the CPU's cache.
 const PREFETCHED_MAX: usize = 256;
 
+/// About how much memory a step takes until its reply is encoded.
+const STEP_COST: usize = 256;
+
 pub(crate) struct Batch<'a> {
     server: &'a Shared,
-    pub(crate) budget: &'a Budget,
+    pub(crate) budget: &'a Budget<'a>,
+    pub(crate) reads_at_owners: bool,
     groups: Vec<Group>,
     steps: Vec<Step<'a>>,
     commands: Vec<PendingReply>,
@@ -43,11 +56,13 @@ pub(crate) struct Batch<'a> {
 struct Step<'a> {
     /// An index into the batch's groups.
     group: usize,
-    key: &'a [u8],
+    key: Cow<'a, [u8]>,
     command: &'static KeyCommand,
     args: Args<'a>,
     /// The source of a script, whose first argument may be only its digest.
     script: Option<Bytes>,
+    /// Whether the owner should run this read. The keys of one command are faster to get together.
+    is_for_owner: bool,
     reply: Reply,
 }
 
@@ -60,10 +75,11 @@ enum PendingReply {
 type KeySteps<'s, 'a> = SmallVec<[&'s mut Step<'a>; 1]>;
 
 impl<'a> Batch<'a> {
-    pub(crate) fn new(server: &'a Shared, budget: &'a Budget, capacity: usize) -> Self {
+    pub(crate) fn new(server: &'a Shared, budget: &'a Budget<'a>, capacity: usize) -> Self {
         Self {
             server,
             budget,
+            reads_at_owners: true,
             groups: Vec::new(),
             steps: Vec::with_capacity(capacity),
             commands: Vec::with_capacity(capacity),
@@ -84,10 +100,15 @@ impl<'a> Batch<'a> {
         db: usize,
         caller: &Caller,
     ) -> Result<()> {
-        let start = self.steps.len();
-        for args in command.split(args)? {
+        let (start, steps) = (self.steps.len(), command.split(args)?);
+        self.budget.spend(steps.len() * STEP_COST);
+        if steps.len() > CONCURRENT_STEPS_MAX {
+            self.budget.check()?;
+        }
+        let is_for_owner = command.access == Access::Part && steps.len() == 1 && self.reads_at_owners;
+        for args in steps {
             let step = self.step(command, args[0], args, db, caller).inspect_err(|_| self.steps.truncate(start))?;
-            self.steps.push(step);
+            self.steps.push(Step { is_for_owner, ..step });
         }
         self.commands.push(PendingReply::Steps(command.keys, start..self.steps.len()));
         Ok(())
@@ -105,37 +126,49 @@ impl<'a> Batch<'a> {
     pub(crate) async fn run(&mut self, output: &mut Output) {
         self.run_steps(output.protocol).await;
         for command in self.commands.drain(..) {
-            let reply = match command {
-                PendingReply::Ready(reply) => reply,
-                PendingReply::Steps(keys, steps) => {
-                    keys.combine(self.steps[steps].iter_mut().map(|step| mem::take(&mut step.reply))).into()
-                }
-            };
-            if matches!(reply, Reply::Error(_)) {
+            let reply = command.into_reply(&mut self.steps);
+            if let Reply::Error(error) = &reply {
                 self.server.counters.errors.add(1);
+                if script::needs_sweep(error) {
+                    self.server.context.unsupported.note("eval", "a script can list keys only outside a transaction");
+                }
             }
             output.push(reply);
         }
         self.steps.clear();
     }
 
+    /// Runs a batch of one command, and returns its reply.
+    pub(crate) async fn run_one(&mut self, protocol: Protocol) -> Result {
+        self.run_steps(protocol).await;
+        let reply = self.commands.pop().map(|command| command.into_reply(&mut self.steps));
+        self.steps.clear();
+        reply.unwrap_or_default().into_result()
+    }
+
     async fn run_steps(&mut self, protocol: Protocol) {
         let (groups, budget, wall_ms) = (&self.groups[..], self.budget, self.server.wall_ms());
         for steps in self.steps[..self.steps.len().min(PREFETCHED_MAX)].chunk_by(|a, b| a.group == b.group) {
-            groups[steps[0].group].prefetch(&steps.iter().map(|step| step.key).collect::<SmallVec<[_; 16]>>());
+            groups[steps[0].group].prefetch(&steps.iter().map(|step| &*step.key).collect::<SmallVec<[_; 16]>>());
         }
         let mut reads = by_key(&mut self.steps);
         let writes: Vec<_> = reads.extract_if(.., |steps| steps.iter().any(|step| step.writes())).collect();
-        if writes.is_empty() {
-            read_all(groups, budget, reads, wall_ms).await;
+        let is_remote_part = |steps: &mut KeySteps<'_, '_>| {
+            let group = &groups[steps[0].group];
+            steps.iter().all(|step| step.is_for_owner) && !group.has_origin() && is_remote(group, &steps[0].key)
+        };
+        let parts: Vec<_> = reads.extract_if(.., is_remote_part).collect();
+        let runner = StepRunner { groups, budget, context: &self.server.context, protocol, wall_ms };
+        if writes.is_empty() && parts.is_empty() {
+            read_all(&runner, reads).await;
         } else {
-            let writer = Writer { groups, budget, protocol, wall_ms };
             // A script often releases a lock, so the keys that the lock protects come first.
             let (scripts, writes): (Vec<_>, _) =
                 writes.into_iter().partition(|steps| steps.iter().any(|step| step.script.is_some()));
-            join(read_all(groups, budget, reads, wall_ms), write_all(&writer, writes)).await;
+            let parts = OptionFuture::from((!parts.is_empty()).then(|| Box::pin(read_parts(&runner, parts))));
+            join3(read_all(&runner, reads), parts, write_all(&runner, writes)).await;
             for steps in scripts {
-                writer.write(steps).await;
+                runner.write(steps).await;
             }
         }
     }
@@ -150,15 +183,23 @@ impl<'a> Batch<'a> {
         db: usize,
         caller: &Caller,
     ) -> Result<Step<'a>> {
-        let (group_name, key) = self.server.locate(db, name)?;
-        let mut step = Step { group: self.groups.len(), key, command, args, script: None, reply: Reply::Null };
+        let (group_name, key) = self.server.databases.locate(db, name)?;
+        let mut step = Step {
+            group: self.groups.len(),
+            key,
+            command,
+            args,
+            script: None,
+            is_for_owner: false,
+            reply: Reply::Null,
+        };
         if step.writes() {
             caller.require_in(Permission::Write, group_name.as_bytes())?;
         }
         if command.access != Access::Write || step.set_options()?.get {
             caller.require_in(Permission::Read, group_name.as_bytes())?;
         }
-        Key::check(key)?;
+        Key::check(&step.key)?;
         match self.groups.iter().position(|group| **group.name() == *group_name) {
             Some(index) => step.group = index,
             None => self.groups.push(self.server.node.group(group_name)?),
@@ -170,9 +211,21 @@ impl<'a> Batch<'a> {
     }
 }
 
+impl PendingReply {
+    #[inline]
+    fn into_reply(self, steps: &mut [Step<'_>]) -> Reply {
+        match self {
+            Self::Ready(reply) => reply,
+            Self::Steps(keys, range) => {
+                keys.combine(steps[range].iter_mut().map(|step| mem::take(&mut step.reply))).into()
+            }
+        }
+    }
+}
+
 impl<'a> Step<'a> {
     fn writes(&self) -> bool {
-        self.command.access != Access::Read
+        self.command.access.writes()
     }
 
     /// Returns the options of a `SET`, or those that another command implies.
@@ -189,25 +242,36 @@ fn by_key<'s, 'a>(steps: &'s mut [Step<'a>]) -> Vec<KeySteps<'s, 'a>> {
     let mut keys: IndexMap<_, KeySteps<'_, '_>, _> =
         IndexMap::with_capacity_and_hasher(steps.len(), foldhash::fast::RandomState::default());
     for step in steps {
-        keys.entry((step.group, step.key)).or_default().push(step);
+        keys.entry((step.group, step.key.clone())).or_default().push(step);
     }
     keys.into_values().collect()
 }
 
 /// Gets the keys that no step changes, and runs their steps on this node.
-async fn read_all(groups: &[Group], budget: &Budget, mut reads: Vec<KeySteps<'_, '_>>, wall_ms: i64) {
+async fn read_all(runner: &StepRunner<'_>, mut reads: Vec<KeySteps<'_, '_>>) {
     while !reads.is_empty() {
-        reads = read_once(groups, budget, reads, wall_ms).await;
+        reads = read_once(runner, reads).await;
+    }
+}
+
+async fn read_parts(runner: &StepRunner<'_>, mut parts: Vec<KeySteps<'_, '_>>) {
+    while !parts.is_empty() {
+        let mut reads = Vec::new();
+        for steps in parts.split_off(parts.len().saturating_sub(CONCURRENT_STEPS_MAX)) {
+            reads.push(runner.read_at_owner(steps));
+        }
+        let left: Vec<_> = join_all(reads).await.into_iter().flatten().collect();
+        // An owner has failed, and asking it for each further key would take as long again.
+        if !left.is_empty() {
+            parts.extend(left);
+            return read_all(runner, parts).await;
+        }
     }
 }
 
 /// Gets each key once. A private value serves only one step, so this returns each further step as a read of its own.
-async fn read_once<'s, 'a>(
-    groups: &[Group],
-    budget: &Budget,
-    mut reads: Vec<KeySteps<'s, 'a>>,
-    wall_ms: i64,
-) -> Vec<KeySteps<'s, 'a>> {
+async fn read_once<'s, 'a>(runner: &StepRunner<'_>, mut reads: Vec<KeySteps<'s, 'a>>) -> Vec<KeySteps<'s, 'a>> {
+    let StepRunner { groups, budget, context, wall_ms, .. } = *runner;
     reads.sort_unstable_by_key(|steps| steps[0].group);
     let (mut rest, mut turned_away) = (&mut reads[..], Vec::new());
     while let Some(index) = rest.first().map(|steps| steps[0].group) {
@@ -218,19 +282,21 @@ async fn read_once<'s, 'a>(
         let chunk;
         let len = rest.partition_point(|steps| steps[0].group == index).min(GET_MANY_MAX);
         (chunk, rest) = rest.split_at_mut(len);
-        let keys: Vec<_> = chunk.iter().map(|steps| steps[0].key).collect();
+        let keys: Vec<_> = chunk.iter().map(|steps| &*steps[0].key).collect();
         let answers = groups[index].get_many(&keys, groups[index].default_timeout()).await;
         for (steps, answer) in chunk.iter_mut().zip(answers.unwrap_or_else(|error| vec![Err(error); len])) {
             match answer {
                 Ok(answer) => {
-                    if steps.len() > 1 && larder_core::internal::is_private(&answer) {
+                    if steps.len() > 1 && is_private(&answer) {
                         turned_away.extend(steps.drain(1..).map(|step| KeySteps::from_iter([step])));
                     }
-                    let mut draft = Draft::new(answer.value, answer.ttl_left);
-                    let mut target = Target::new(&mut draft, wall_ms);
-                    target.cost = budget.cost();
-                    steps.iter_mut().for_each(|step| step.reply = target.apply(step.command, step.args).into());
-                    budget.spend(target.cost - budget.cost());
+                    let mut draft = draft_of(answer);
+                    let mut target = Target::new(&mut draft, context, wall_ms);
+                    for step in steps {
+                        target.cost = budget.cost();
+                        let result = target.apply(step.command, step.args);
+                        step.reply = budget.admit(target.cost - budget.cost()).and(result).into();
+                    }
                 }
                 Err(error) => fail(steps, &error.into()),
             }
@@ -242,7 +308,7 @@ async fn read_once<'s, 'a>(
     turned_away
 }
 
-async fn write_all(writer: &Writer<'_>, writes: Vec<KeySteps<'_, '_>>) {
+async fn write_all(runner: &StepRunner<'_>, writes: Vec<KeySteps<'_, '_>>) {
     let (mut running, mut steps_running) = (FuturesUnordered::new(), 0);
     for steps in writes {
         let count = steps.len();
@@ -252,7 +318,7 @@ async fn write_all(writer: &Writer<'_>, writes: Vec<KeySteps<'_, '_>>) {
             steps_running -= done;
         }
         // Most writes of this node's own keys are done at once, and their memory is reused while it is warm.
-        let mut write = Box::pin(writer.write(steps));
+        let mut write = Box::pin(runner.write(steps));
         if write.as_mut().now_or_never().is_none() {
             running.push(write.map(move |()| count));
             steps_running += count;

@@ -1,4 +1,4 @@
-//! Runs the steps of a key if at least one of them changes it.
+//! Runs the steps of a key if at least one of them changes it, or if they read only a part of its value.
 
 use std::time::Duration;
 
@@ -7,19 +7,20 @@ use larder_core::{ErrorKind, Group, edit::Draft, peer::Condition};
 use super::{Budget, KeySteps, Step, fail, origin_error};
 use crate::{
     commands::WithOrigin,
-    editor::{Edit, EditReplies},
-    key::{COST_MAX, Target},
+    editor::{self, Edit, EditReplies},
+    key::{KeyContext, Target},
     wire::{Protocol, Reply, Result},
 };
 
-pub(super) struct Writer<'a> {
+pub(super) struct StepRunner<'a> {
     pub(super) groups: &'a [Group],
-    pub(super) budget: &'a Budget,
+    pub(super) budget: &'a Budget<'a>,
+    pub(super) context: &'a KeyContext,
     pub(super) protocol: Protocol,
     pub(super) wall_ms: i64,
 }
 
-impl Writer<'_> {
+impl StepRunner<'_> {
     /// The rarer paths are boxed, to keep the future of a plain `SET` small.
     pub(super) async fn write(&self, mut steps: KeySteps<'_, '_>) {
         let group = &self.groups[steps[0].group];
@@ -42,16 +43,30 @@ impl Writer<'_> {
     }
 
     async fn edit(&self, group: &Group, steps: &KeySteps<'_, '_>) -> Result<EditReplies> {
+        self.encode(Edit::new(self.protocol, self.wall_ms), steps)?.send(group, &steps[0].key).await
+    }
+
+    /// Has the owner run steps that only read. Returns them if this node has to run them instead.
+    pub(super) async fn read_at_owner<'s, 'k>(&self, mut steps: KeySteps<'s, 'k>) -> Option<KeySteps<'s, 'k>> {
+        let Ok(edit) = self.encode(Edit::for_reading(self.protocol, self.wall_ms), &steps) else { return Some(steps) };
+        let Some(mut replies) = edit.read(&self.groups[steps[0].group], &steps[0].key).await else {
+            return Some(steps);
+        };
+        steps.iter_mut().for_each(|step| step.reply = replies.next_reply());
+        self.budget.spend(steps.iter().map(|step| step.reply.cost()).sum());
+        None
+    }
+
+    fn encode(&self, mut edit: Edit, steps: &KeySteps<'_, '_>) -> Result<Edit> {
         self.budget.check()?;
-        let mut edit = Edit::new(self.protocol, self.wall_ms);
         for step in steps {
             let first = step.script.as_deref().unwrap_or(step.args[0]);
-            edit.push(&[step.command.name.as_bytes(), first], &step.args[1..]);
-            if edit.len() > COST_MAX {
-                return Err("ERR too-large: the commands for this key are too long: send fewer at once".into());
+            edit.push(&[step.command.name.as_bytes(), first], &step.args[1..])?;
+            if step.command.is_recent {
+                edit.editor = editor::NAME;
             }
         }
-        edit.send(group, steps[0].key).await
+        Ok(edit)
     }
 
     /// Runs the step on a missing key, and puts the result.
@@ -64,7 +79,7 @@ impl Writer<'_> {
         };
         // Some origins delete a value when the ttl of its put ends.
         let ttl = draft.ttl().filter(|_| !group.writes_through() && !group.writes_behind());
-        match group.put(step.key, value, ttl, condition, group.default_timeout()).await {
+        match group.put(&step.key, value, ttl, condition, group.default_timeout()).await {
             Ok(_) => Ok(reply),
             // The draft has a value by now, so this gives the reply for an existing key.
             Err(error) if error.kind() == ErrorKind::VersionMismatch => self.apply(step, &mut draft),
@@ -77,17 +92,17 @@ impl Writer<'_> {
             return Err(origin_error("SET with an expiry in the past", group.name()));
         }
         let mut edit = Edit::new(self.protocol, self.wall_ms);
-        edit.push(&[step.command.name.as_bytes()], step.args);
-        Ok(edit.send(group, step.key).await?.next_reply())
+        edit.push(&[step.command.name.as_bytes()], step.args)?;
+        Ok(edit.send(group, &step.key).await?.next_reply())
     }
 
     /// Runs a step in a group with an origin. If it removes the value or shortens its life, the key is invalidated.
     async fn apply_to_copy(&self, group: &Group, step: &Step<'_>) -> Result {
         let timeout = group.default_timeout();
         let answer = match step.command.with_origin {
-            WithOrigin::Load => Some(group.get(step.key, timeout).await?),
+            WithOrigin::Load => Some(group.get(&step.key, timeout).await?),
             // If the owner doesn't say what it has, the key is invalidated, which retries and reports a failure.
-            WithOrigin::Peek => group.peek(step.key, timeout).await.unwrap_or_default(),
+            WithOrigin::Peek => group.peek(&step.key, timeout).await.unwrap_or_default(),
             WithOrigin::Put | WithOrigin::Refuse => {
                 return Err(origin_error("SET with XX, GET or KEEPTTL", group.name()));
             }
@@ -98,13 +113,13 @@ impl Writer<'_> {
         let reply = self.apply(step, &mut draft)?;
         let is_shortened = draft.ttl().unwrap_or(Duration::MAX) < ttl.unwrap_or(Duration::MAX);
         if step.writes() && !is_known_missing && (draft.value().is_none() || is_shortened) {
-            group.invalidate(step.key, timeout).await?;
+            group.invalidate(&step.key, timeout).await?;
         }
         Ok(reply)
     }
 
     fn apply(&self, step: &Step<'_>, draft: &mut Draft) -> Result {
-        Target::new(draft, self.wall_ms).apply(step.command, step.args)
+        Target::new(draft, self.context, self.wall_ms).apply(step.command, step.args)
     }
 }
 

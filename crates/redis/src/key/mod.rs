@@ -3,19 +3,27 @@
 //! A command is a function of a [`Target`] and its arguments, of which the first is the key's name. The table in
 //! `commands.rs` has checked their number.
 
+mod collection;
 pub(crate) mod expiry;
 pub(crate) mod hashes;
+mod members;
 mod numbers;
+pub(crate) mod sets;
+mod several;
+pub(crate) mod sorted_sets;
 pub(crate) mod strings;
 
 use std::time::Duration;
 
-use larder_core::{Error, ErrorKind, Value, edit::Draft};
+use bytes::Bytes;
+use larder_core::{Error, ErrorKind, Value, edit::Draft, internal::version_of, stats::Striped};
 
-use self::hashes::Hash;
+use self::collection::{Collection, CollectionKind, KeptIndexes};
+pub(crate) use self::several::NamedTargets;
 use crate::{
     commands::KeyCommand,
-    wire::{Args, Reply, Result},
+    unsupported::Unsupported,
+    wire::{Args, Reply, ReplyError, Result, integer},
 };
 
 /// How many bytes the commands of one batch, or of one edit, may return and copy. A short request can name a
@@ -24,11 +32,25 @@ pub(crate) const COST_MAX: usize = 512 << 20;
 
 const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
+/// About how much memory the store needs for an entry beside its key and value.
+const ENTRY_OVERHEAD_LEN: usize = 80;
+
+/// What the commands share that run on one node, for its own clients and for those of its peers.
+#[derive(Default)]
+pub(crate) struct KeyContext {
+    indexes: KeptIndexes,
+    pub(crate) unsupported: Unsupported,
+    /// The reads of a key that exists, and of one that doesn't.
+    pub(crate) hits: Striped,
+    pub(crate) misses: Striped,
+}
+
 /// One key, while a sequence of commands runs on it.
 pub(crate) struct Target<'a> {
     draft: &'a mut Draft,
-    /// The draft's hash, so that a sequence decodes and encodes it only once.
-    hash: Option<Box<Hash>>,
+    pub(crate) context: &'a KeyContext,
+    /// The draft's collection, so that a sequence of changes copies it only once.
+    collection: Option<Box<Collection>>,
     /// The time at the node that received the commands.
     pub(crate) wall_ms: i64,
     /// Counts toward [`COST_MAX`].
@@ -39,24 +61,71 @@ pub(crate) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    pub(crate) fn new(draft: &'a mut Draft, wall_ms: i64) -> Self {
-        Self { draft, hash: None, wall_ms, cost: 0, script_time: Duration::ZERO, exceeded: None }
+    pub(crate) fn new(draft: &'a mut Draft, context: &'a KeyContext, wall_ms: i64) -> Self {
+        Self { draft, context, collection: None, wall_ms, cost: 0, script_time: Duration::ZERO, exceeded: None }
     }
 
     #[inline]
     pub(crate) fn apply(&mut self, command: &KeyCommand, args: Args<'_>) -> Result {
         self.charge(0)?;
+        if !command.access.writes() {
+            if self.exists() { &self.context.hits } else { &self.context.misses }.add(1);
+        }
         let reply = (command.apply)(self, args)?;
         self.charge(reply.cost())?;
         Ok(reply)
     }
 
     /// Completes the draft.
-    pub(crate) fn finish(self) -> std::result::Result<(), Error> {
-        if let Some(value) = self.hash.and_then(|hash| hash.encode_if_changed()) {
+    pub(crate) fn finish(mut self) -> std::result::Result<(), Error> {
+        self.store_collection();
+        self.exceeded.map_or(Ok(()), Err)
+    }
+
+    fn store_collection(&mut self) {
+        if let Some(value) = self.collection.take().and_then(|it| it.into_changed_value(&self.context.indexes)) {
             self.draft.update(value);
         }
-        self.exceeded.map_or(Ok(()), Err)
+    }
+
+    /// Returns the key's collection, which is empty if the key is missing.
+    fn collection(&mut self, kind: CollectionKind) -> Result<&mut Collection> {
+        if self.draft.value().is_some_and(|value| CollectionKind::of(value) != Some(kind)) {
+            return Err(WRONG_TYPE.into());
+        }
+        let open = || {
+            let bytes = self.draft.value().map(Value::to_bytes).unwrap_or_default();
+            Collection::open(kind, bytes, version_of(self.draft), &self.context.indexes).map(Box::new)
+        };
+        let collection = self.collection.take().filter(|it| it.kind == kind).or_else(open).ok_or(WRONG_TYPE)?;
+        Ok(self.collection.insert(collection))
+    }
+
+    /// Like [`collection`](Self::collection), for a command that needs the ranks of the items.
+    fn settled(&mut self, kind: CollectionKind) -> Result<&Collection> {
+        let copied = self.collection(kind)?.settle();
+        self.charge(copied)?;
+        Ok(self.collection(kind)?)
+    }
+
+    /// Returns whether the item is new.
+    fn insert(&mut self, kind: CollectionKind, name: &[u8], value: &[u8]) -> Result<bool> {
+        self.charge(name.len() + value.len())?;
+        if !self.exists() {
+            // Later commands see the key's type and ttl in the draft. `finish` adds the items.
+            self.draft.put(kind.value_of(Bytes::new()));
+        }
+        Ok(self.collection(kind)?.insert(name, value))
+    }
+
+    /// Returns how many of the items were there. The key goes with its last item.
+    fn remove_items(&mut self, kind: CollectionKind, names: &[impl AsRef<[u8]>]) -> Result<usize> {
+        let collection = self.collection(kind)?;
+        let count = names.iter().filter(|name| collection.remove(name.as_ref())).count();
+        if collection.len() == 0 && self.exists() {
+            self.remove();
+        }
+        Ok(count)
     }
 
     #[inline]
@@ -74,20 +143,20 @@ impl<'a> Target<'a> {
 
     fn string(&self) -> Result<Option<&Value>> {
         match self.draft.value() {
-            Some(value) if hashes::is_hash(value) => Err(WRONG_TYPE.into()),
+            Some(value) if CollectionKind::of(value).is_some() => Err(WRONG_TYPE.into()),
             value => Ok(value),
         }
     }
 
     fn put(&mut self, bytes: &[u8]) -> Result<()> {
         self.check_len(bytes.len())?;
-        self.hash = None;
+        self.collection = None;
         self.draft.put(bytes.to_vec().into());
         Ok(())
     }
 
     fn remove(&mut self) {
-        self.hash = None;
+        self.collection = None;
         self.draft.remove();
     }
 
@@ -121,5 +190,16 @@ pub(crate) fn type_of(key: &mut Target<'_>, _: Args<'_>) -> Result {
 }
 
 pub(crate) fn type_name(value: &Value) -> &'static str {
-    if hashes::is_hash(value) { "hash" } else { "string" }
+    CollectionKind::of(value).map_or("string", CollectionKind::name)
+}
+
+/// Runs `MEMORY USAGE`. The value's size is known, so the number of samples means nothing.
+pub(crate) fn memory_usage(key: &mut Target<'_>, args: Args<'_>) -> Result {
+    match &args[1..] {
+        [] => {}
+        [option, count] if option.eq_ignore_ascii_case(b"samples") => drop(integer(count)?),
+        _ => return Err(ReplyError::SYNTAX),
+    }
+    key.store_collection();
+    Ok(key.draft.value().map_or(Reply::Null, |value| Reply::count(args[0].len() + value.len() + ENTRY_OVERHEAD_LEN)))
 }

@@ -49,7 +49,7 @@ pub(crate) fn get(key: &mut Target<'_>, _: Args<'_>) -> Result {
     Ok(Reply::bulk_or_null(key.string()?.cloned()))
 }
 
-/// Unlike `GET`, this treats a hash as a missing key.
+/// Unlike `GET`, this treats a collection as a missing key.
 pub(crate) fn mget(key: &mut Target<'_>, args: Args<'_>) -> Result {
     Ok(get(key, args).unwrap_or(Reply::Null))
 }

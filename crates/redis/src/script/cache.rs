@@ -16,7 +16,7 @@ use larder_core::{
 use parking_lot::RwLock;
 use ring::digest::SHA1_FOR_LEGACY_USE_ONLY;
 
-use super::sandbox::Sandbox;
+use super::sandbox::{Meter, Sandbox};
 use crate::wire::Result;
 
 /// How many scripts a node keeps. The oldest goes first, and its client loads it again.
@@ -44,7 +44,7 @@ impl Scripts {
         }
         let digest = digest(source);
         if is_explicit || self.get(digest.as_bytes()).is_none() {
-            Sandbox::new(Duration::ZERO)?.compile(source)?;
+            Sandbox::new(Meter::for_edit(Duration::ZERO))?.compile(source)?;
             self.insert(source);
             if let Err(error) = self.ask_keeper(group, digest.as_bytes(), LOAD, source).await {
                 tracing::debug!(%error, "a script is loaded on this node only");
@@ -104,6 +104,6 @@ impl Editor for Scripts {
     }
 }
 
-pub(super) fn digest(source: &[u8]) -> String {
+pub(crate) fn digest(source: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(ring::digest::digest(&SHA1_FOR_LEGACY_USE_ONLY, source).as_ref())
 }

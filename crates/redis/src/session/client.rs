@@ -1,8 +1,9 @@
 //! [`Client`]: what a connection sets in its handshake.
 
-use super::{Login, info::REDIS_VERSION};
+use super::Login;
 use crate::{
-    server::Shared,
+    database::NO_DATABASE,
+    server::{REDIS_VERSION, Shared},
     wire::{Args, Protocol, Reply, ReplyError, Result, excerpt, integer, lower},
 };
 
@@ -57,8 +58,13 @@ impl Client {
     }
 
     pub(super) fn select(&mut self, db: &[u8], server: &Shared) -> Result {
-        let db = integer(db)?.try_into().unwrap_or(usize::MAX);
-        server.database(db)?;
+        // Some clients ignore the error, and must not go on in another database.
+        self.db = NO_DATABASE;
+        let db = integer(db)?.try_into().unwrap_or(NO_DATABASE - 1);
+        let database = server.databases.get(db)?;
+        if !database.prefix.is_empty() && server.node.group(&database.group)?.has_origin() {
+            return Err(ReplyError::unsupported("this database would share a group that has an origin"));
+        }
         self.db = db;
         Ok(Reply::OK)
     }

@@ -1,18 +1,23 @@
-//! The commands that cover a database on all nodes.
+//! [`Keyspace`]: a client's database, with the commands that need more than one owner.
 
+use bytes::Bytes;
 use indexmap::IndexSet;
 use larder_core::{
-    Group, Key,
-    group::{GET_MANY_MAX, TIMEOUT_MAX},
+    ErrorKind, Group, Key,
+    group::{GET_MANY_MAX, INVALIDATE_MANY_MAX, TIMEOUT_MAX},
+    internal::count_keys_with_prefix,
+    peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
 use tokio::{task::yield_now, time::Instant};
 
+use super::atomic::{AtomicCommands, have_one_owner};
 use crate::{
+    database::{Database, SHARED_MARK},
     glob::{Glob, ScanArgs},
     key::type_name,
     server::Shared,
-    wire::{Args, Reply, Result},
+    wire::{Args, Protocol, Reply, ReplyError, Result},
 };
 
 /// The most keys that `KEYS` returns. They fit into one `DEL`.
@@ -20,6 +25,9 @@ const KEYS_MAX: usize = 1_000_000;
 
 /// How many keys `KEYS` asks for at once.
 const KEYS_PAGE_LEN: usize = 10_000;
+
+/// So many keys are deleted in a second or two.
+const DELETED_KEYS_MAX: u64 = 100_000;
 
 pub(super) struct Keyspace<'a> {
     pub(super) server: &'a Shared,
@@ -55,28 +63,90 @@ impl Keyspace<'_> {
     }
 
     pub(super) async fn size(&self) -> Result {
-        let group = self.group(self.server.database(self.db)?, Permission::Read)?;
-        Ok(Reply::count(group.count_keys(group.default_timeout()).await?))
+        let database = self.server.databases.get(self.db)?;
+        let group = self.group(&database.group, Permission::Read)?;
+        let count = count_keys_with_prefix(&group, &database.prefix, group.default_timeout()).await?;
+        Ok(Reply::count(count.saturating_sub(count_of_guests(&group, database).await?)))
     }
 
     pub(super) async fn flush(&self, is_all: bool) -> Result {
-        let (config, selected) = (&self.server.config, self.server.database(self.db)?);
-        let names = config.groups.iter().chain(&config.prefixes).filter(|name| is_all || *name == selected);
+        let (config, database) = (&self.server.config, self.server.databases.get(self.db)?);
+        let names = config.groups.iter().chain(&config.prefixes).filter(|name| is_all || **name == database.group);
         let groups = names.map(|name| self.group(name, Permission::Write)).collect::<Result<Vec<_>>>()?;
         for group in groups {
-            group.invalidate_all(group.default_timeout()).await?;
+            if is_all || may_flush_group(&group, database).await? {
+                group.invalidate_all(group.default_timeout()).await?;
+            } else {
+                delete_keys(&group, database).await?;
+            }
         }
         Ok(Reply::OK)
+    }
+
+    /// Runs `RENAME`, or `RENAMENX` unless it `may_replace`. It is atomic only for keys with the same hash tag.
+    pub(super) async fn rename(&self, request: Args<'_>, may_replace: bool, protocol: Protocol) -> Result {
+        let ((source, from), (target, to)) = (self.locate_for_edit(request[1])?, self.locate_for_edit(request[2])?);
+        if have_one_owner((&source, &from), (&target, &to)) {
+            let mut commands = AtomicCommands::new(self);
+            commands.add(request).await?;
+            return commands.run_one(protocol).await;
+        }
+        [&source, &target]
+            .iter()
+            .try_for_each(|group| self.caller.require_in(Permission::Write, group.name().as_bytes()))?;
+        let found = source.get(&from, source.default_timeout()).await?;
+        let (value, version) = found.value.zip(found.version).ok_or(ReplyError::NO_SUCH_KEY)?;
+        let condition = if may_replace { Condition::Always } else { Condition::IfAbsent };
+        match target.put(&to, value, found.ttl_left, condition, target.default_timeout()).await {
+            Err(error) if error.kind() == ErrorKind::VersionMismatch => return Ok(Reply::Integer(0)),
+            put => put?,
+        };
+        match source.delete(&from, Condition::IfVersion(version), source.default_timeout()).await {
+            // Another client has written the old key since, which is as if it had done so after the rename.
+            Err(error) if error.kind() == ErrorKind::VersionMismatch => {}
+            Err(error) => {
+                return Err(
+                    format!("ERR indeterminate: only the new key is known to be written: {}", error.message()).into()
+                );
+            }
+            Ok(_) => {}
+        }
+        Ok(if may_replace { Reply::OK } else { Reply::Integer(1) })
+    }
+
+    /// Returns the group and the key of a name whose value the caller may read, and that can be edited.
+    pub(super) fn locate_for_edit(&self, name: &[u8]) -> Result<(Group, Key)> {
+        let (group, key) = self.server.databases.locate(self.db, name)?;
+        let group = self.group(group, Permission::Read)?;
+        if group.has_origin() {
+            return Err(ReplyError::unsupported("scripts, WATCH and RENAME don't work in a group that has an origin"));
+        }
+        Ok((group, Key::copy_from(&key)?))
+    }
+
+    /// Returns the source of a script that is given by its source or digest. Only writers may run code on a node.
+    pub(super) async fn script_source(&self, script: &[u8], is_digest: bool) -> Result<Bytes> {
+        self.caller.require(Permission::Write)?;
+        let (scripts, group) = (&self.server.scripts, self.server.script_group());
+        if is_digest {
+            return Ok(scripts
+                .find(script, group.as_ref())
+                .await
+                .ok_or("NOSCRIPT No matching script. Please use EVAL.")?);
+        }
+        scripts.load(script, false, group.as_ref()).await.map(|_| Bytes::copy_from_slice(script))
     }
 
     /// Returns the next cursor and the matching names. A pattern that begins with a group's prefix scans that group.
     async fn page(&self, scan: &ScanArgs<'_>) -> Result<(u64, Vec<Vec<u8>>)> {
         let prefix = scan.glob.prefix();
-        let (group, key_prefix) = self.server.locate(self.db, &prefix)?;
-        let (group, group_prefix) = (self.group(group, Permission::Read)?, &prefix[..prefix.len() - key_prefix.len()]);
-        let mut page = group.scan(scan.cursor, key_prefix, scan.count, group.default_timeout()).await?;
-        let name_of = |key: &Key| [group_prefix, key.as_bytes()].concat();
-        page.keys.retain(|key| scan.glob.matches(&name_of(key)));
+        let (group, key_prefix) = self.server.databases.locate(self.db, &prefix)?;
+        let group = self.group(group, Permission::Read)?;
+        let mut page = group.scan(scan.cursor, &key_prefix, scan.count, group.default_timeout()).await?;
+        let name_of = |key: &Key| [&prefix, &key.as_bytes()[key_prefix.len()..]].concat();
+        let is_listed =
+            |name: Vec<u8>| scan.glob.matches(&name) && self.server.databases.locate(self.db, &name).is_ok();
+        page.keys.retain(|key| is_listed(name_of(key)));
         if let Some(wanted) = scan.type_name {
             page.keys = keys_of_type(&group, page.keys, wanted).await?;
         }
@@ -89,9 +159,44 @@ impl Keyspace<'_> {
     }
 }
 
+/// Counts the keys that other databases keep in the group of `database`, if that is the group's own.
+async fn count_of_guests(group: &Group, database: &Database) -> Result<u64> {
+    if !database.is_shared || !database.prefix.is_empty() {
+        return Ok(0);
+    }
+    Ok(count_keys_with_prefix(group, SHARED_MARK, group.default_timeout()).await?)
+}
+
+/// Returns whether `database` is emptied with its whole group. Another database that was empty may have just got its
+/// first key, so that is only done where deleting key by key would take too long.
+async fn may_flush_group(group: &Group, database: &Database) -> Result<bool> {
+    Ok(!database.is_shared
+        || database.prefix.is_empty()
+            && group.count_keys(group.default_timeout()).await? > DELETED_KEYS_MAX
+            && count_of_guests(group, database).await? == 0)
+}
+
+/// Empties a database that shares its group.
+async fn delete_keys(group: &Group, database: &Database) -> Result<()> {
+    let (mut cursor, start, timeout) = (0, Instant::now(), group.default_timeout());
+    while start.elapsed() < TIMEOUT_MAX {
+        let mut page = group.scan(cursor, &database.prefix, KEYS_PAGE_LEN, timeout).await?;
+        page.keys.retain(|key| database.has(key.as_bytes()));
+        for keys in page.keys.chunks(INVALIDATE_MANY_MAX) {
+            group.invalidate_many(keys, timeout).await?;
+        }
+        if page.cursor == 0 {
+            return Ok(());
+        }
+        cursor = page.cursor;
+        yield_now().await;
+    }
+    Err(format!("ERR timed-out: some keys are left after {TIMEOUT_MAX:?}: send the command again").into())
+}
+
 async fn keys_of_type(group: &Group, keys: Vec<Key>, wanted: &[u8]) -> Result<Vec<Key>> {
     let is_wanted = |name: &str| wanted.eq_ignore_ascii_case(name.as_bytes());
-    // Such a group has no hashes, and a get could load.
+    // Such a group has no collections, and a get could load.
     if group.has_origin() {
         return Ok(if is_wanted("string") { keys } else { Vec::new() });
     }

@@ -1,20 +1,26 @@
 //! [`Session`] holds a client's state, and runs its requests in order.
 
+mod atomic;
 mod client;
 mod info;
 mod keyspace;
 mod login;
+mod sweep;
 mod transaction;
 
-use bytes::Bytes;
 use larder_core::edit::Draft;
-use larder_peer::security::{Caller, Permission};
+use larder_peer::security::Permission;
 
 pub(crate) use self::login::Login;
-use self::{client::Client, keyspace::Keyspace, transaction::Transaction};
+use self::{
+    atomic::{AtomicCommands, Watches},
+    client::Client,
+    keyspace::Keyspace,
+    transaction::Transaction,
+};
 use crate::{
     batch::{Batch, Budget},
-    commands::{self, COMMANDS, Kind, SCRIPT, SessionCommand},
+    commands::{self, COMMANDS, Kind, MEMORY_USAGE, SCRIPT, SessionCommand},
     glob::ScanArgs,
     key::Target,
     script,
@@ -29,11 +35,20 @@ pub(crate) struct Session<'s> {
     pub(crate) has_quit: bool,
     client: Client,
     transaction: Option<Transaction>,
+    watches: Watches,
 }
 
 impl<'s> Session<'s> {
     pub(crate) fn new(server: &'s Shared, login: Login, id: u64) -> Self {
-        Self { server, login, output: Output::default(), has_quit: false, client: Client::new(id), transaction: None }
+        Self {
+            server,
+            login,
+            output: Output::default(),
+            has_quit: false,
+            client: Client::new(id),
+            transaction: None,
+            watches: Watches::default(),
+        }
     }
 
     /// Returns the size of the open transaction, if there is one.
@@ -43,13 +58,13 @@ impl<'s> Session<'s> {
 
     /// Runs `requests`, and appends their replies to the output.
     pub(crate) async fn run(&mut self, requests: &Requests<'_>) {
-        let budget = Budget::new();
+        let budget = Budget::new(self.server);
         let mut batch = Batch::new(self.server, &budget, requests.iter().len());
         self.login.expire();
         for request in requests.iter() {
             if let Err(error) = self.accept(request, &mut batch).await {
                 self.has_quit |= is_failed_scan(request);
-                batch.add_reply(Reply::Error(error));
+                self.fail(request, error, &mut batch);
             }
             if self.has_quit {
                 break;
@@ -58,25 +73,40 @@ impl<'s> Session<'s> {
         batch.run(&mut self.output).await;
     }
 
+    #[cold]
+    fn fail(&mut self, request: Args<'_>, error: ReplyError, batch: &mut Batch<'_>) {
+        if request[0].eq_ignore_ascii_case(b"watch") && self.transaction.is_none() {
+            self.watches.fail(&error);
+        }
+        if self.login.caller().is_ok() {
+            self.server.context.unsupported.note_request(request, &error);
+        }
+        batch.add_reply(Reply::Error(error));
+    }
+
     /// Checks a request, and adds it to the open transaction or to `batch`.
     async fn accept<'a>(&mut self, request: Args<'a>, batch: &mut Batch<'a>) -> Result<()> {
-        use SessionCommand::{Auth, Discard, Exec, Hello, Multi, Quit, Reset};
+        use SessionCommand::{Auth, Discard, Exec, Hello, Multi, Quit, Reset, Watch};
         let abort = |transaction: &mut Option<Transaction>| transaction.iter_mut().for_each(Transaction::abort);
-        let index = commands::find(request).inspect_err(|_| abort(&mut self.transaction))?;
-        self.server.counters.commands[index].add(1);
-        let kind = &COMMANDS[index].kind;
-        if !matches!(kind, Kind::Session(Auth | Hello | Reset | Quit)) && self.login.caller().is_err() {
-            self.login.check().await.inspect_err(|_| abort(&mut self.transaction))?;
-        }
+        let found = commands::find(request);
+        let is_open = matches!(
+            found.as_ref().map(|index| &COMMANDS[*index].kind),
+            Ok(Kind::Session(Auth | Hello | Reset | Quit))
+        );
+        let login = if is_open || self.login.caller().is_ok() { Ok(()) } else { self.login.check().await };
+        let index = found.inspect(|index| self.server.counters.commands[*index].add(1));
+        let kind = &COMMANDS
+            [index.and_then(|index| login.map(|()| index)).inspect_err(|_| abort(&mut self.transaction))?]
+        .kind;
         match (kind, &mut self.transaction) {
             (Kind::Key(command), None) => batch.add(command, &request[1..], self.client.db, self.login.caller()?),
             (Kind::Session(Exec), transaction) if request.len() > 1 => {
-                *transaction = None;
+                (*transaction, self.watches) = (None, Watches::default());
                 Err("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command".into())
             }
             (Kind::Session(Exec), Some(_)) => Box::pin(self.exec(batch)).await,
-            (Kind::Session(command @ (Multi | Discard | Reset | Quit)), _) | (Kind::Session(command), None) => {
-                Box::pin(self.run_alone(*command, &request[1..], batch)).await
+            (Kind::Session(command @ (Multi | Discard | Reset | Quit | Watch)), _) | (Kind::Session(command), None) => {
+                Box::pin(self.run_alone(*command, request, batch)).await
             }
             (_, Some(transaction)) => {
                 transaction.push(request).map(|()| batch.add_reply(Reply::Status("QUEUED".into())))
@@ -85,48 +115,88 @@ impl<'s> Session<'s> {
     }
 
     /// Runs a command after all earlier ones, and before all later ones.
-    async fn run_alone<'a>(&mut self, command: SessionCommand, args: Args<'a>, batch: &mut Batch<'a>) -> Result<()> {
+    async fn run_alone<'a>(&mut self, command: SessionCommand, request: Args<'a>, batch: &mut Batch<'a>) -> Result<()> {
         batch.run(&mut self.output).await;
-        self.execute(command, args, batch).await?;
+        self.execute(command, request, false, batch).await?;
         batch.run(&mut self.output).await;
         Ok(())
     }
 
     /// Runs the open transaction as one batch.
     async fn exec(&mut self, earlier: &mut Batch<'_>) -> Result<()> {
-        use SessionCommand::{DbSize, FlushAll, FlushDb, Hello, Keys, Scan};
+        use SessionCommand::{DbSize, FlushAll, FlushDb, Hello, Keys, Rename, RenameNx, Scan};
         earlier.run(&mut self.output).await;
-        let (mut parser, mut queued) =
-            (Parser::default(), self.transaction.take().unwrap_or_default().into_requests()?);
+        let (watches, mut parser) = (std::mem::take(&mut self.watches), Parser::default());
+        let mut queued = self.transaction.take().unwrap_or_default().into_requests()?;
         let requests = parser.parse_all(&mut queued)?;
+        if !watches.is_empty() {
+            earlier.budget.check()?;
+            earlier.add_reply(self.exec_watched(&requests, watches).await?);
+            return Ok(());
+        }
         let mut batch = Batch::new(self.server, earlier.budget, requests.iter().len());
         self.output.begin_array(requests.iter().len());
         for request in requests.iter() {
             let added = async {
                 match &COMMANDS[commands::find(request)?].kind {
                     Kind::Key(command) => batch.add(command, &request[1..], self.client.db, self.login.caller()?),
-                    Kind::Session(command @ (Scan | Keys | DbSize | FlushDb | FlushAll | Hello)) => {
-                        self.run_alone(*command, &request[1..], &mut batch).await
-                    }
-                    Kind::Session(command) => self.execute(*command, &request[1..], &mut batch).await,
+                    Kind::Session(
+                        command @ (Scan | Keys | DbSize | FlushDb | FlushAll | Hello | Rename | RenameNx),
+                    ) => self.run_alone(*command, request, &mut batch).await,
+                    Kind::Session(command) => self.execute(*command, request, true, &mut batch).await,
                 }
             };
             if let Err(error) = added.await {
-                batch.add_reply(Reply::Error(error));
+                self.fail(request, error, &mut batch);
             }
         }
         batch.run(&mut self.output).await;
         Ok(())
     }
 
-    async fn execute<'a>(&mut self, command: SessionCommand, args: Args<'a>, batch: &mut Batch<'a>) -> Result<()> {
+    /// Runs a watched transaction as one edit. A null would make clients try again, so what can't be checked is an error.
+    async fn exec_watched(&self, requests: &Requests<'_>, watches: Watches) -> Result {
+        let keyspace = self.keyspace()?;
+        let mut commands = AtomicCommands::new(&keyspace);
+        commands.watch(watches)?;
+        for request in requests.iter() {
+            commands.add(request).await?;
+        }
+        Ok(commands.run(self.output.protocol).await?.map_or(Reply::NullArray, Reply::Array))
+    }
+
+    /// Runs a command, or adds it to `batch`. That is empty unless the command `is_queued` in a transaction.
+    async fn execute<'a>(
+        &mut self,
+        command: SessionCommand,
+        request: Args<'a>,
+        is_queued: bool,
+        batch: &mut Batch<'a>,
+    ) -> Result<()> {
         use SessionCommand as Is;
+        let args = &request[1..];
         // Refusing `MULTI` or `SELECT` would change the meaning of the commands that follow.
         if !matches!(command, Is::Multi | Is::Discard | Is::Select | Is::Hello | Is::Auth | Is::Reset | Is::Quit) {
             batch.budget.check()?;
         }
         let reply = match command {
-            Is::Eval | Is::EvalSha => return self.eval(args, command == Is::EvalSha, batch).await,
+            Is::Eval | Is::EvalSha => return self.eval(request, command == Is::EvalSha, is_queued, batch).await,
+            Is::Memory if args.len() > 1 && args[0].eq_ignore_ascii_case(b"usage") => {
+                return batch.add(&MEMORY_USAGE, &args[1..], self.client.db, self.login.caller()?);
+            }
+            Is::Memory => return Err(ReplyError::subcommand("memory", args[0], &["usage"])),
+            Is::Rename | Is::RenameNx => {
+                self.keyspace()?.rename(request, command == Is::Rename, self.output.protocol).await?
+            }
+            Is::Watch if self.transaction.is_some() => return Err("ERR WATCH inside MULTI is not allowed".into()),
+            Is::Watch => {
+                let keyspace = Keyspace { server: self.server, db: self.client.db, caller: self.login.caller()? };
+                self.watches.add(&keyspace, args).await?
+            }
+            Is::Unwatch => {
+                self.watches = Watches::default();
+                Reply::OK
+            }
             Is::Script => self.script(args).await?,
             Is::Scan => self.keyspace()?.scan(args).await?,
             Is::Keys => self.keyspace()?.keys(args[0]).await?,
@@ -141,7 +211,11 @@ impl<'s> Session<'s> {
                 Reply::OK
             }
             Is::Exec => return Err("ERR EXEC without MULTI".into()),
-            Is::Discard => self.transaction.take().map(|_| Reply::OK).ok_or("ERR DISCARD without MULTI")?,
+            Is::Discard => {
+                self.transaction.take().ok_or("ERR DISCARD without MULTI")?;
+                self.watches = Watches::default();
+                Reply::OK
+            }
             Is::Ping | Is::Echo => match args {
                 [] => Reply::Status("PONG".into()),
                 [text] => Reply::bulk(text.to_vec()),
@@ -156,7 +230,7 @@ impl<'s> Session<'s> {
             Is::Config => info::config(self.server, self.login.caller()?, args)?,
             Is::Cluster => return Err("ERR This instance has cluster support disabled".into()),
             Is::Reset => {
-                (self.client, self.transaction) = (Client::new(self.client.id), None);
+                (self.client, self.transaction, self.watches) = (Client::new(self.client.id), None, Watches::default());
                 self.output.protocol = Protocol::Resp2;
                 self.login.log_out();
                 Reply::Status("RESET".into())
@@ -170,26 +244,55 @@ impl<'s> Session<'s> {
         Ok(())
     }
 
-    async fn eval<'a>(&self, args: Args<'a>, is_digest: bool, batch: &mut Batch<'a>) -> Result<()> {
-        let (caller, (keys, _)) = (self.script_caller()?, script::split_args(args)?);
-        let (scripts, group) = (&self.server.scripts, self.server.script_group());
-        let source = if is_digest {
-            scripts.find(args[0], group.as_ref()).await.ok_or("NOSCRIPT No matching script. Please use EVAL.")?
-        } else {
-            scripts.load(args[0], false, group.as_ref()).await?;
-            Bytes::copy_from_slice(args[0])
+    async fn eval<'a>(
+        &mut self,
+        request: Args<'a>,
+        is_digest: bool,
+        is_queued: bool,
+        batch: &mut Batch<'a>,
+    ) -> Result<()> {
+        let keyspace = Keyspace { server: self.server, db: self.client.db, caller: self.login.caller()? };
+        let (args, protocol, context) = (&request[1..], self.output.protocol, &self.server.context);
+        let (keys, _) = script::split_args(args)?;
+        let source = keyspace.script_source(args[0], is_digest).await?;
+        let result = match keys {
+            [] => {
+                tokio::task::yield_now().await;
+                let args = [&[&source[..]], &args[1..]].concat();
+                Target::new(&mut Draft::new(None, None), context, self.server.wall_ms()).apply(&SCRIPT, &args)
+            }
+            [_] => {
+                batch.add_script(source.clone(), args, keyspace.db, keyspace.caller)?;
+                if is_queued {
+                    return Ok(());
+                }
+                batch.run_one(protocol).await
+            }
+            _ => {
+                batch.run(&mut self.output).await;
+                let mut commands = AtomicCommands::new(&keyspace);
+                let result = async {
+                    commands.add(request).await?;
+                    commands.run_one(protocol).await
+                }
+                .await;
+                if let Some(reason) = result.as_ref().err().and_then(ReplyError::unsupported_reason) {
+                    context.unsupported.note_script(&source, reason);
+                }
+                result
+            }
         };
-        if !keys.is_empty() {
-            return batch.add_script(source, args, self.client.db, caller);
-        }
-        tokio::task::yield_now().await;
-        let args = [&[&source[..]], &args[1..]].concat();
-        batch.add_reply(Target::new(&mut Draft::new(None, None), self.server.wall_ms()).apply(&SCRIPT, &args)?);
+        batch.add_reply(match result {
+            Err(error) if !is_queued && script::needs_sweep(&error) => {
+                sweep::sweep(&keyspace, source, args).await.into()
+            }
+            result => result.into(),
+        });
         Ok(())
     }
 
     async fn script(&self, args: Args<'_>) -> Result {
-        self.script_caller()?;
+        self.login.caller()?.require(Permission::Write)?;
         let (scripts, group) = (&self.server.scripts, self.server.script_group());
         match (&*lower(args[0]), &args[1..]) {
             (b"load", [source]) => scripts.load(source, true, group.as_ref()).await.map(Reply::bulk),
@@ -208,13 +311,6 @@ impl<'s> Session<'s> {
         }
     }
 
-    /// Only writers may run code on a node, even without a key.
-    fn script_caller(&self) -> Result<&Caller> {
-        let caller = self.login.caller()?;
-        caller.require(Permission::Write)?;
-        Ok(caller)
-    }
-
     fn keyspace(&self) -> Result<Keyspace<'_>> {
         Ok(Keyspace { server: self.server, db: self.client.db, caller: self.login.caller()? })
     }
@@ -223,10 +319,7 @@ impl<'s> Session<'s> {
 /// Returns whether a request that failed is a well-formed scan. phpredis 5 doesn't read the error of a scan, and would
 /// take each later reply for that of the next command. So the connection has to close.
 fn is_failed_scan(request: Args<'_>) -> bool {
-    match &*lower(request[0]) {
-        b"scan" => request.len() > 1 && ScanArgs::parse(&request[1..]).is_ok(),
-        name => matches!(name, b"sscan" | b"zscan"),
-    }
+    request[0].eq_ignore_ascii_case(b"scan") && request.len() > 1 && ScanArgs::parse(&request[1..]).is_ok()
 }
 
 fn check_flush_mode(args: Args<'_>) -> Result<()> {

@@ -56,9 +56,41 @@ async fn a_command_fails_if_one_of_its_owners_is_unreachable() {
     for command in ["DEL", "MSET"] {
         cluster.connect(0).assert_fails(&format!("{command} {}", numbered("k#", 40, " ")), "owner-unreachable").await;
     }
-    for scan in ["SCAN 0 COUNT 100", "SSCAN a 0"] {
-        cluster.connect(0).assert_fails(&format!("{scan}; PING"), "; closed").await;
+    cluster.connect(0).assert_fails("SCAN 0 COUNT 100; PING", "; closed").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_part_of_a_large_collection_is_read_at_its_owner() {
+    let cluster = Cluster::new().await;
+    let fill = format!("HSET h {0}; SADD s {0}; ZADD z {0}", numbered("# #", 6_000, " "));
+    assert_eq!(cluster.connect(0).ask(&fill).await, "6000; 6000; 6000");
+    let hits = || Vec::from_iter(cluster.servers.iter().map(|server| server.0.context.hits.sum()));
+    for (read, expected) in
+        [("HGET h 77", "77"), ("SISMEMBER s 77", "1"), ("ZRANGE z 76 77", "[76 77]"), ("TTL h", "-1")]
+    {
+        let before = hits();
+        for node in 0..3 {
+            assert_eq!(cluster.connect(node).ask(read).await, expected);
+        }
+        assert!(hits().iter().zip(before).any(|(now, before)| now - before == 3), "{read} ran on several nodes");
     }
+    for node in 0..3 {
+        let mut client = cluster.connect(node);
+        assert_eq!(client.ask(&format!("HSET h 77 {node}")).await, "0");
+        assert_eq!(cluster.connect((node + 1) % 3).ask("HGET h 77").await, node.to_string());
+        // This part is too large for a reply of the owner.
+        assert_eq!(client.ask("ZRANGE z 0 -1 WITHSCORES").await, format!("[{}]", numbered("# #", 6_000, " ")));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hash_has_its_plain_encoding_in_the_store() {
+    let cluster = Cluster::new().await;
+    cluster.connect(0).ask("HSET h b 1 a 22").await;
+    let value =
+        cluster.servers[1].0.node.group("db0").unwrap().get("h", Duration::from_secs(1)).await.unwrap().value.unwrap();
+    assert_eq!(value.content_type(), Some("application/vnd.larder.hash"));
+    assert_eq!(&*value, b"\0\0\0\x01b\0\0\0\x011\0\0\0\x01a\0\0\0\x0222");
 }
 
 #[tokio::test(start_paused = true)]

@@ -29,6 +29,52 @@ async fn unread_replies_stop_a_connection_and_then_end_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pipeline_whose_replies_exceed_the_limit_still_finishes() {
+    let cluster = Cluster::with(Duration::ZERO, 4 << 20).await;
+    let (mut client, start) = (cluster.connect(0), Instant::now());
+    client.ask("SETRANGE large 3999 x").await;
+    assert_eq!(client.ask(&numbered("GET large", 4_000, "; ")).await.len(), 4_000 * 4_002 - 2);
+    assert_eq!(start.elapsed().as_secs(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pipeline_that_is_too_long_gets_whole_replies_and_then_an_error() {
+    let cluster = Cluster::with(Duration::ZERO, 4 << 20).await;
+    let mut client = cluster.connect(0);
+    client.ask("SETRANGE large 3999 x").await;
+    client.send(&format!("GET large{}\n", " ".repeat(1_000)).repeat(6_000)).await;
+    sleep(Duration::from_secs(5)).await;
+    let mut reply = client.reply().await;
+    while reply.len() == 4_000 {
+        reply = client.reply().await;
+    }
+    assert!(reply.starts_with("-ERR overloaded") && client.reply().await == "closed", "{reply}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_replies_of_many_clients_or_of_writes_stay_bounded() {
+    let cluster = Cluster::with(Duration::ZERO, 4 << 20).await;
+    let mut clients = [0; 30].map(|node| cluster.connect(node));
+    clients[0].ask("SETRANGE large 200000 x").await;
+    for (command, held_max) in [("GET large\n".into(), 5 << 20), ("GETEX large PERSIST\n".repeat(50), 6 << 20)] {
+        for client in &mut clients {
+            client.send(&command).await;
+            sleep(Duration::from_millis(500)).await;
+            assert!(cluster.servers[0].stats().buffered_bytes <= held_max);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_would_take_too_much_memory_is_refused_and_the_connection_goes_on() {
+    let cluster = Cluster::with(Duration::ZERO, 4 << 20).await;
+    let mut client = cluster.connect(0);
+    client.ask("SET a 1").await;
+    client.assert_fails(&format!("DEL {}", numbered("a", 20_000, " ")), "overloaded").await;
+    assert_eq!((&*client.ask("GET a").await, cluster.servers[0].stats().buffered_bytes), ("1", 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn all_connections_share_a_limit_on_unread_replies() {
     let cluster = Cluster::new().await;
     let mut clients = [0; 5].map(|node| cluster.connect(node));
@@ -37,7 +83,12 @@ async fn all_connections_share_a_limit_on_unread_replies() {
         client.send(&"GET large\n".repeat(250)).await;
         sleep(Duration::from_secs(1)).await;
     }
-    assert_eq!(cluster.servers[0].stats().connections, 4);
+    assert!(cluster.servers[0].stats().buffered_bytes < (1 << 30) + (2 << 20));
+    let mut refusals = 0;
+    for _ in 0..250 {
+        refusals += usize::from(clients[4].reply().await.starts_with("-ERR overloaded"));
+    }
+    assert!((170..180).contains(&refusals), "{refusals}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -89,11 +140,22 @@ async fn a_drain_answers_what_has_arrived_but_not_for_ever() {
 async fn what_is_not_supported_is_an_error_on_one_line() {
     let cluster = Cluster::new().await;
     let mut client = cluster.connect(0);
-    for command in ["WATCH a", "SUBSCRIBE a", "SADD a b", "CLIENT TRACKING ON", "CONFIG SET a b"] {
+    for command in ["SUBSCRIBE a", "LPUSH a b", "lpush a c", "CLIENT TRACKING ON", "CONFIG SET a b", "COMMAND DOCS"] {
         client.assert_fails(command, "ERR unknown").await;
     }
     client.assert_fails(r#""a\r\n+OK""#, "unknown command 'a  +OK'").await;
     client.assert_fails("CLUSTER SLOTS", "cluster").await;
+    assert_eq!(client.ask(r#"EVAL "redis.pcall('rpush', 'a', 1) redis.pcall('get', 'a')" 0"#).await, "nil");
+    let counts = cluster.servers[0].stats().unsupported.into_iter().map(|(name, count)| format!("{name:.7} {count}"));
+    assert_eq!(
+        Vec::from_iter(counts).join(", "),
+        "client| 1, config| 1, lpush 2, other 1, rpush 1, script: 1, subscri 1"
+    );
+    sleep(Duration::from_secs(300)).await;
+    client.ask("LPUSH a b").await;
+    assert_eq!(cluster.servers[0].stats().recently_unsupported, ["lpush"]);
+    client.ask(&numbered(r#"EVAL 'return #' 2 a b"#, 200, "; ")).await;
+    assert_eq!(cluster.servers[0].stats().unsupported.len(), 100);
 }
 
 #[tokio::test(start_paused = true)]

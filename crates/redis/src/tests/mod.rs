@@ -1,7 +1,9 @@
 //! Tests of what a comparison with Redis (`tests/differential.rs`) can't show, on three nodes with paused time.
 
+mod atomic;
 mod cluster;
 mod connections;
+mod databases;
 mod origins;
 mod scripts;
 
@@ -21,7 +23,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexS
 
 use crate::{RedisConfig, RedisServer, connection::Connection, session::Login};
 
-/// Has two databases, and the prefixes `users` (write-through) and `reports` (read-only) on one table.
+/// Has 16 databases in two groups, and the prefixes `users` (write-through) and `reports` (read-only) on one table.
 struct Cluster {
     servers: [RedisServer; 3],
     network: FakeNetwork,
@@ -30,8 +32,14 @@ struct Cluster {
 
 impl Cluster {
     async fn new() -> Self {
+        Self::with(Duration::from_millis(1), RedisConfig::default().buffered_bytes_max).await
+    }
+
+    /// Paused time stands still while a sweep has a thread, so a test of one needs a network without latency.
+    async fn with(latency: Duration, buffered_bytes_max: usize) -> Self {
         let (names, table) = (["n0", "n1", "n2"], Arc::new(FakeTable::new()));
-        let network = FakeNetwork::with_claims().with_latency(Duration::from_millis(1));
+        let network = FakeNetwork::with_claims();
+        let network = if latency.is_zero() { network } else { network.with_latency(latency) };
         let servers = names.map(|name| {
             let node = Node::new(node_config(name, network.for_new_node()), members(&names)).unwrap();
             node.open_group("db0", GroupConfig::default(), None).unwrap();
@@ -41,7 +49,10 @@ impl Cluster {
             network.add(name, node.service(Protocol::Grpc));
             tokio::spawn(node.clone().claim_slots());
             let (groups, prefixes) = (vec!["db0".into(), "db1".into()], vec!["users".into(), "reports".into()]);
-            RedisServer::new(node, RedisConfig { groups, prefixes, ..RedisConfig::default() })
+            RedisServer::new(
+                node,
+                RedisConfig { groups, prefixes, databases: 16, buffered_bytes_max, ..RedisConfig::default() },
+            )
         });
         tokio::time::sleep(Duration::from_secs(10)).await;
         Self { servers, network, table }
@@ -87,7 +98,7 @@ impl TestClient {
         read.await.unwrap().unwrap();
         match line.trim_end().split_at_checked(1) {
             None => "closed".into(),
-            Some(("$", "-1")) => "nil".into(),
+            Some(("$" | "*", "-1")) => "nil".into(),
             Some(("$", len)) => {
                 let mut bytes = vec![0; len.parse::<usize>().unwrap() + 2];
                 self.0.read_exact(&mut bytes).await.unwrap();

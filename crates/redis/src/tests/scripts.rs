@@ -25,6 +25,13 @@ async fn a_script_that_exceeds_a_limit_changes_nothing() {
     for (script, limit) in [
         ("while true do end", "instructions"),
         ("while true do pcall(function() while true do end end) end", "instructions"),
+        ("while true do xpcall(function() while true do end end, tostring) end", "instructions"),
+        ("pcall(string.find, string.rep('a', 300), string.rep('a*', 30) .. 'b')", "instructions"),
+        ("local t = {} for i = 1, 2e5 do t[i] = -i end table.sort(t)", "instructions"),
+        ("pcall(string.gsub, string.rep('a', 1e3), '.', {a = string.rep('x', 1e6)})", "MiB"),
+        ("local t = string.rep('x', 1e5) for i = 1, 40 do t = {t, t} end pcall(cjson.encode, t)", "MiB"),
+        ("pcall(function() local s = 'x' while true do s = s .. s end end)", "MiB"),
+        ("local t = {} for i = 1, 1e5 do t[i] = true end for i = 1, 60 do cjson.encode(t) end", "instructions"),
         ("local s = 'x' while true do s = s .. s end", "MiB"),
         ("local t = string.rep('x', 1e6) for i = 1, 40 do t = {t, t} end return t", "MiB"),
     ] {
@@ -37,22 +44,43 @@ async fn a_script_that_exceeds_a_limit_changes_nothing() {
 async fn a_script_reaches_only_its_key() {
     let cluster = Cluster::new().await;
     let mut client = cluster.connect(0);
-    client.ask("EVAL 'left = 1' 0").await;
-    for name in ["left", "os", "io", "debug", "require", "dofile", "loadstring", "getfenv", "print", "coroutine", "_G"]
-    {
+    client.ask("EVAL 'string.left = 1 rawset(getmetatable(\"\").__index, 1, 1)' 0").await;
+    assert_eq!(client.ask("EVAL 'return string.left' 0").await, "nil");
+    for name in ["os", "io", "debug", "require", "dofile", "loadstring", "getfenv", "print", "coroutine", "_G"] {
         client.assert_fails(&format!("EVAL 'return {name}' 0"), "nonexistent global").await;
     }
     for (script, reason) in [
-        ("redis.call('del', KEYS[1], 'b')", "other than KEYS[1]"),
+        ("redis.call('del', KEYS[1], 'b')", "other than its KEYS"),
+        ("left = 1", "readonly"),
         ("redis.call('flushall')", "not allowed"),
-        ("('a'):match('a')", "nil value"),
+        ("string.dump(type)", "nil value"),
         ("unpack({}, 0, 2^31 - 1)", "the limit is"),
         ("table.insert({}, -2^30, 1)", "the limit is"),
         ("local t = {} t[1] = t return t", "stack limit"),
         ("local function f() assert(pcall(f)) end f()", "ERR"),
+        ("local function f(s) return (s:gsub('.', f)) end f('a')", "stack overflow"),
+        ("local function f() table.sort({1, 2}, f) end f()", "stack overflow"),
         ("\\x1bLuaQ", "binary chunk"),
     ] {
         client.assert_fails(&format!("EVAL \"{script}\" 1 a"), reason).await;
     }
-    client.assert_fails("EVAL 'return 1' 2 a b", "only one key").await;
+    client.assert_fails("EVAL 'return 1' 2 a b", "same {hash tag}").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_script_that_lists_keys_deletes_them_on_all_nodes() {
+    let cluster = Cluster::with(Duration::ZERO, 1 << 30).await;
+    let by_scan = "local at, n = 0, 0 repeat local page = redis.call('SCAN', at, 'MATCH', KEYS[1]) at = page[1] \
+                   for _, key in ipairs(page[2]) do if redis.call('hget', key, 'f') == '1' then \
+                   n = n + select(2, pcall(redis.call, 'unlink', key)) end end until at == '0' return n";
+    let by_keys = "return redis.call('del', unpack(redis.call('keys', ARGV[1])))";
+    for (node, script, key_count) in [(0, by_scan, 1), (1, by_scan, 1), (2, by_keys, 0)] {
+        let mut client = cluster.connect(node);
+        client.ask(&format!("SELECT 3; SET kept 1; {}", numbered("HSET old# f 1", 50, "; "))).await;
+        assert_eq!(client.ask(&format!("EVAL \"{script}\" {key_count} old*; KEYS *")).await, "50; [kept]");
+    }
+    let mut client = cluster.connect(0);
+    client.assert_fails(r#"EVAL "redis.call('incr', KEYS[1]) redis.call('keys', '*')" 1 a"#, "not call incr").await;
+    assert!(client.ask(&format!("MULTI; EVAL \"{by_keys}\" 0 *; EXEC")).await.contains("outside a transaction"));
+    assert_eq!((&*client.ask("DBSIZE").await, cluster.servers[0].stats().unsupported.len()), ("0", 2));
 }

@@ -23,6 +23,18 @@ pub(crate) fn lower(word: &[u8]) -> smallvec::SmallVec<[u8; 16]> {
     word.iter().take(16).map(u8::to_ascii_lowercase).collect()
 }
 
+/// Formats a float as C's `%g` does, with so many significant `digits`, or else with as many as it needs.
+pub(crate) fn format_float(number: f64, digits: Option<usize>) -> String {
+    let rounded = digits.and_then(|digits| format!("{number:.*e}", digits - 1).parse().ok()).unwrap_or(number);
+    let scientific = format!("{rounded:e}");
+    match scientific.split_once('e').and_then(|(mantissa, exponent)| Some((mantissa, exponent.parse::<i32>().ok()?))) {
+        Some((mantissa, exponent)) if exponent < -4 || exponent >= digits.unwrap_or(17) as i32 => {
+            format!("{mantissa}e{exponent:+03}")
+        }
+        _ => rounded.to_string().to_lowercase(),
+    }
+}
+
 /// Appends a line such as `*3` or `:-1`.
 #[inline]
 fn put_number(buffer: &mut Vec<u8>, mark: u8, number: impl itoa::Integer) {

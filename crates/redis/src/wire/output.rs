@@ -4,12 +4,16 @@ use std::{collections::VecDeque, io::IoSlice, mem};
 
 use bytes::{Buf, Bytes};
 
-use super::{Protocol, Reply, put_number};
+use super::{Protocol, Reply, format_float, put_number};
 
 /// A value of this size is sent from the store instead of being copied.
 const SHARED_LEN_MIN: usize = 16 << 10;
 
-/// The capacity that an idle connection keeps.
+/// With this many bytes waiting, much smaller values are sent from the store too, so a large reply copies little.
+const LONG_OUTPUT_LEN: usize = 1 << 20;
+const SHARED_IN_LONG_OUTPUT_LEN_MIN: usize = 1 << 10;
+
+/// The capacity that a connection keeps between its replies.
 const KEPT_CAPACITY_MAX: usize = 32 << 10;
 
 #[derive(Default)]
@@ -25,7 +29,12 @@ impl Output {
     pub(crate) fn push(&mut self, reply: Reply) {
         match (reply, self.protocol) {
             (Reply::Null, Protocol::Resp2) => self.tail.extend_from_slice(b"$-1\r\n"),
-            (Reply::Null, Protocol::Resp3) => self.tail.extend_from_slice(b"_\r\n"),
+            (Reply::NullArray, Protocol::Resp2) => self.tail.extend_from_slice(b"*-1\r\n"),
+            (Reply::Null | Reply::NullArray, Protocol::Resp3) => self.tail.extend_from_slice(b"_\r\n"),
+            (Reply::Boolean(is_true), Protocol::Resp2) => self.push(Reply::count(is_true)),
+            (Reply::Boolean(is_true), Protocol::Resp3) => self.put_line(b'#', if is_true { "t" } else { "f" }),
+            (Reply::Double(number), Protocol::Resp2) => self.push(Reply::bulk(format_float(number, None))),
+            (Reply::Double(number), Protocol::Resp3) => self.put_line(b',', &format_float(number, None)),
             (Reply::Status(text), _) => self.put_line(b'+', &text),
             (Reply::Error(error), _) => self.put_line(b'-', &error.0),
             (Reply::Integer(number), _) => put_number(&mut self.tail, b':', number),
@@ -39,11 +48,34 @@ impl Output {
                 put_number(&mut self.tail, b'%', items.len() / 2);
                 items.into_iter().for_each(|item| self.push(item));
             }
-            (Reply::Array(items) | Reply::Map(items), _) => {
+            (Reply::Set(items), Protocol::Resp3) => {
+                put_number(&mut self.tail, b'~', items.len());
+                items.into_iter().for_each(|item| self.push(item));
+            }
+            (Reply::Pairs(items), Protocol::Resp3) => {
+                self.begin_array(items.len() / 2);
+                for (index, item) in items.into_iter().enumerate() {
+                    if index.is_multiple_of(2) {
+                        self.begin_array(2);
+                    }
+                    self.push(item);
+                }
+            }
+            (Reply::Array(items) | Reply::Map(items) | Reply::Set(items) | Reply::Pairs(items), _) => {
                 self.begin_array(items.len());
                 items.into_iter().for_each(|item| self.push(item));
             }
         }
+    }
+
+    /// Frees the memory that earlier replies have left.
+    pub(crate) fn shrink(&mut self) {
+        self.tail.shrink_to_fit();
+        self.chunks.shrink_to_fit();
+    }
+
+    pub(crate) fn capacity(&self) -> usize {
+        self.tail.capacity() + self.chunks.capacity() * size_of::<Bytes>()
     }
 
     /// Makes an array of the next `len` replies.
@@ -60,7 +92,9 @@ impl Output {
 
     fn put_bytes(&mut self, bytes: impl AsRef<[u8]> + Send + 'static) {
         let slice = bytes.as_ref();
-        if slice.len() < SHARED_LEN_MIN {
+        if slice.len() < SHARED_IN_LONG_OUTPUT_LEN_MIN
+            || slice.len() < SHARED_LEN_MIN && self.remaining() < LONG_OUTPUT_LEN
+        {
             return self.tail.extend_from_slice(slice);
         }
         self.close_tail();

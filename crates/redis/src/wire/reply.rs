@@ -21,6 +21,10 @@ pub(crate) enum Protocol {
 pub(crate) enum Reply {
     #[default]
     Null,
+    /// Differs from `Null` only in RESP2.
+    NullArray,
+    Boolean(bool),
+    Double(f64),
     Status(Cow<'static, str>),
     Error(ReplyError),
     Integer(i64),
@@ -28,6 +32,9 @@ pub(crate) enum Reply {
     Array(Vec<Reply>),
     /// Names and values in turn.
     Map(Vec<Reply>),
+    Set(Vec<Reply>),
+    /// Members and values in turn. In RESP3, each pair is an array.
+    Pairs(Vec<Reply>),
     /// A reply that the key's owner has encoded in the client's protocol.
     Encoded(Bytes),
 }
@@ -56,14 +63,35 @@ impl Reply {
         }
     }
 
+    /// Returns the members of a set, even if an owner has encoded it.
+    pub(crate) fn into_bulks(self) -> Result<Vec<Bytes>> {
+        let bulk = |reply| if let Self::Bulk(value) = reply { Some(value.to_bytes()) } else { None };
+        match self {
+            Self::Set(members) => Ok(members.into_iter().filter_map(bulk).collect()),
+            Self::Encoded(encoded) => {
+                // Apart from its mark, that is a request.
+                let (mut parser, mut request) =
+                    (super::Parser::default(), [b"*", encoded.get(1..).unwrap_or_default()].concat());
+                Ok(parser.parse_all(&mut request)?.iter().flatten().map(|word| Bytes::copy_from_slice(word)).collect())
+            }
+            _ => Err("ERR the key's owner sent a malformed reply".into()),
+        }
+    }
+
+    pub(crate) fn into_result(self) -> Result {
+        if let Self::Error(error) = self { Err(error) } else { Ok(self) }
+    }
+
     /// Returns about how many bytes the reply takes.
     pub(crate) fn cost(&self) -> usize {
         let content = match self {
-            Self::Null | Self::Integer(_) => 0,
+            Self::Null | Self::NullArray | Self::Boolean(_) | Self::Double(_) | Self::Integer(_) => 0,
             Self::Status(text) | Self::Error(ReplyError(text)) => text.len(),
             Self::Bulk(value) => value.len(),
             Self::Encoded(bytes) => bytes.len(),
-            Self::Array(items) | Self::Map(items) => items.iter().map(Self::cost).sum(),
+            Self::Array(items) | Self::Map(items) | Self::Set(items) | Self::Pairs(items) => {
+                items.iter().map(Self::cost).sum()
+            }
         };
         size_of::<Self>() + content
     }
@@ -82,6 +110,17 @@ pub(crate) struct ReplyError(pub(crate) Cow<'static, str>);
 
 impl ReplyError {
     pub(crate) const SYNTAX: Self = Self(Cow::Borrowed("ERR syntax error"));
+
+    pub(crate) const NO_SUCH_KEY: Self = Self(Cow::Borrowed("ERR no such key"));
+
+    /// Returns the error for something that Redis would do. The reason is logged, so it must not quote the client.
+    pub(crate) fn unsupported(reason: impl fmt::Display) -> Self {
+        format!("ERR unsupported: {reason}").into()
+    }
+
+    pub(crate) fn unsupported_reason(&self) -> Option<&str> {
+        self.0.strip_prefix("ERR unsupported: ")
+    }
 
     pub(crate) fn arity(command: &str) -> Self {
         format!("ERR wrong number of arguments for '{command}' command").into()

@@ -94,6 +94,11 @@ impl Parser {
         Ok(self.requests(input))
     }
 
+    /// Returns the memory that the words take, here and in their [`Requests`].
+    pub(crate) fn held_len(&self) -> usize {
+        self.words.len() * (size_of::<Range<usize>>() + size_of::<&[u8]>())
+    }
+
     pub(crate) fn complete_len(&self) -> usize {
         self.complete_len
     }

@@ -243,7 +243,7 @@ pub(crate) async fn build_daemon(
         if let Some(expiry_file) = &expiry_file {
             node.core().limit_earlier_locks(expiry_file.earlier_locks_left());
         }
-        let redis = redis::server(node.core().clone(), &config.redis);
+        let redis = redis::server(node.core().clone(), config);
         let start_exporter = |client| Exporter::new(client, node.core(), config);
         let exporter = otlp.clone().map(start_exporter).transpose()?.map(Box::new);
         let groups = Arc::new(GroupHost::new(node.core().clone(), config, journal.clone(), behind, snapshots.clone()));
@@ -293,6 +293,7 @@ pub(crate) async fn build_daemon(
         masks_keys: config.console.mask_keys,
         groups: Arc::downgrade(&groups),
         reload: reload.clone(),
+        redis: redis.clone(),
     };
     Ok(Some(Daemon {
         node,

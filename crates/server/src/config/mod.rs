@@ -48,7 +48,6 @@ pub use origin::{
     Secret, SqliteOriginConfig,
 };
 pub(crate) use origin_options::OriginOptions;
-pub(crate) use redis::RedisPortConfig;
 pub use reference::reference;
 pub(crate) use secret_watch::SecretWatch;
 pub(crate) use settings::{DATA_DIR, Settings};

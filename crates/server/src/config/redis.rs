@@ -12,7 +12,7 @@ use super::{
     section::{Default, Key, Optional, Presence, Reader, Section, section},
     values::{
         formats,
-        kind::{List, ListenAddress, Text, ValueKind},
+        kind::{IntegerRange, List, ListenAddress, Text, ValueKind},
     },
 };
 
@@ -32,6 +32,9 @@ section! {
         listen: Option<SocketAddr> = ListenAddress, Optional("no Redis port");
         /// The groups that are the databases 0, 1 and so on. The groups `default`, `db0` and `db1` need no table.
         groups: Option<Vec<String>> = GROUP_NAMES, Optional("with `listen`, `[\"default\", \"db1\"]`, or `[\"db0\", \"db1\"]` if `default` has an origin");
+        /// The number of databases. Those beyond `groups` keep their keys in the last of them, and so share its memory
+        /// and settings.
+        databases: Option<usize> = IntegerRange { min: 1_usize, max: 1_024 }, Optional("with `listen`, 16 unless `groups` is set");
         /// The groups that a key's prefix selects in any database: with `["users"]`, `users:42` is the key `42` of the
         /// group `users`.
         prefixes: Vec<String> = GROUP_NAMES, Default("[]");
@@ -59,6 +62,9 @@ pub(super) fn add_databases(document: &mut Document) {
     if document.get("redis.listen").is_some() {
         let origin = peek(document, "groups.default.origin", &OriginTable);
         let has_origin = origin.is_some_and(|origin| origin != OriginConfig::None);
+        if document.get("redis.groups").is_none() {
+            document.set_default("redis.databases", "16");
+        }
         document.set_default("redis.groups", if has_origin { "db0, db1" } else { "default, db1" });
     }
     for name in peek(document, "redis.groups", &GROUP_NAMES).unwrap_or_default() {

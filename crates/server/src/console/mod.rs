@@ -77,6 +77,7 @@ pub(crate) struct DaemonParts {
     pub(crate) masks_keys: bool,
     pub(crate) groups: Weak<GroupHost>,
     pub(crate) reload: Reload,
+    pub(crate) redis: larder_redis::RedisServer,
 }
 
 impl Console {

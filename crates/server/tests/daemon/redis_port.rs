@@ -7,12 +7,14 @@ use larder_testkit::{
         client::{get, origin_value},
         origin::Origin,
     },
+    poll::poll_until,
 };
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{
     cluster::{Cluster, TransportKind},
+    gossip::CONVERGENCE_TIMEOUT,
     support::{
         concurrent_gets::{ConcurrentGets, wait_for_earlier_requests},
         redis_client::{REDIS_PORT, RedisClient},
@@ -27,16 +29,37 @@ async fn clients_of(cluster: &Cluster, len: usize) -> Vec<RedisClient> {
 }
 
 #[tokio::test]
-async fn flag_alone_gives_a_cluster_two_separate_databases() {
+async fn flag_alone_gives_a_cluster_sixteen_separate_databases() {
     let cluster = Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &REDIS_FLAG).await;
     let mut clients = clients_of(&cluster, 4).await;
-    let writes = [("SET k zero", "+OK"), ("SELECT 1", "+OK"), ("SET k one", "+OK"), ("SELECT 2", "-ERR")];
+    let writes = [
+        ("SET k zero", "+OK"),
+        ("SELECT 1", "+OK"),
+        ("SET k one", "+OK"),
+        ("SELECT 15", "+OK"),
+        ("SET k last", "+OK"),
+        ("SELECT 16", "-ERR"),
+    ];
     clients[3].assert_replies(&writes).await;
     for client in &mut clients[..3] {
         client.assert_replies(&[("GET k", "zero"), ("TTL k", ":-1"), ("SELECT 1", "+OK"), ("GET k", "one")]).await;
     }
-    clients[1].assert_replies(&[("FLUSHDB", "+OK"), ("GET k", "$-1")]).await;
+    clients[1].assert_replies(&[("FLUSHDB", "+OK"), ("GET k", "$-1"), ("SELECT 15", "+OK"), ("GET k", "last")]).await;
     assert_eq!(cluster[2].send(get("/v1/groups/default/keys/k")).await.text(), "zero");
+}
+
+#[tokio::test]
+async fn unsupported_command_shows_in_the_log_the_metrics_and_the_problems() {
+    let node = Daemon::start_with_flags(FREE_PORTS, &REDIS_FLAG).await;
+    RedisClient::connect(&node).await.assert_replies(&[("LPUSH queue secret", "-ERR"); 2]).await;
+    assert_eq!(node.metric("larder_redis_unsupported_total{command=\"lpush\"}").await, 2);
+    let is_listed = async || {
+        let overview = node.get_admin("/v1/overview").await.json();
+        overview["problems"].as_array().unwrap().iter().any(|it| it["kind"] == "unsupported" && it["detail"] == "lpush")
+    };
+    poll_until(CONVERGENCE_TIMEOUT, "the problem", is_listed).await;
+    let log = node.stderr();
+    assert!(log.matches("lpush").count() == 1 && !log.contains("secret"), "{log}");
 }
 
 #[tokio::test]
@@ -133,11 +156,11 @@ async fn metrics_count_connections_commands_and_errors() {
     let node = Daemon::start_with_flags(FREE_PORTS, &REDIS_FLAG).await;
     let mut client = RedisClient::connect(&node).await;
     client.assert_replies(&[("SET k v", "+OK"), ("GET k", "v"), ("get k", "v")]).await;
-    client.assert_replies(&[("INCR k", "-ERR"), ("invented", "-ERR")]).await;
+    client.assert_replies(&[("INCR k", "-ERR"), ("invented:42", "-ERR")]).await;
     let metrics = node.get_admin("/metrics").await;
     let names = ["connections", "connections_refused_total", "commands_total{command=\"get\"}", "errors_total"];
     assert_eq!(names.map(|name| metrics.sample(&format!("larder_redis_{name}"))), [1, 0, 2, 2]);
-    assert!(!metrics.text().contains("invented"), "a client's text must not become a label");
+    assert!(!metrics.text().contains("invented"), "text that may be a client's data must not become a label");
 }
 
 #[tokio::test]

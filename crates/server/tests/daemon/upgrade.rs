@@ -32,7 +32,10 @@ use crate::{
     cluster::{Cluster, TransportKind},
     gossip::{NAMES, wait_for_members, wait_until_settled},
     locks::services::{acquire_request, parse_grant, renew_request},
-    support::sink::{Sink, SinkMode},
+    support::{
+        redis_client::{REDIS_PORT, RedisClient},
+        sink::{Sink, SinkMode},
+    },
 };
 
 /// The size of each batch of keys or locks: enough that each node owns some.
@@ -67,8 +70,61 @@ async fn killed_nodes_lose_no_more_in_an_upgrade_than_in_a_restart() {
     compare_with_control(Discovery::Static, Signal::KILL).await;
 }
 
+#[tokio::test]
+#[ignore = "run by `cargo xtask upgrade`, with an old binary"]
+async fn hashes_stay_readable_and_writable_on_both_builds() {
+    let (old, data) = (old_binary(), tempfile::tempdir().unwrap());
+    let help = command_for(&old).args(["serve", "--help"]).output().unwrap();
+    if !String::from_utf8_lossy(&help.stdout).contains("--redis") {
+        return eprintln!("the old build has no Redis port");
+    }
+    let (Cluster { configs, .. }, mut nodes) =
+        (&Cluster::configure_gossip(3, REDIS_PORT, data.path()).await, Vec::new());
+    for config in configs {
+        nodes.push(Daemon::serve(&mut command_for(&old), config, &["--first-start"]).ready().await);
+    }
+    settle(&nodes).await;
+    // Every other hash is large enough to be sorted and indexed.
+    let (mut counts, len_of) = ([0; BATCH_LEN], |hash: usize| [3, 600][hash % 2]);
+    let mut client = RedisClient::connect(&nodes[0]).await;
+    for hash in 0..BATCH_LEN {
+        let fields = String::from_iter((0..len_of(hash)).map(|field| format!(" {field} 0")));
+        assert_eq!(client.call(&format!("HSET h{hash}{fields}")).await, format!(":{}", len_of(hash)));
+    }
+    let mut use_all = async |client: &mut RedisClient| {
+        for (hash, count) in counts.iter_mut().enumerate() {
+            assert_eq!(client.call(&format!("HGET h{hash} 2")).await, count.to_string());
+            *count += 1;
+            assert_eq!(client.call(&format!("HINCRBY h{hash} 2 1")).await, format!(":{count}"));
+            assert_eq!(client.call(&format!("HLEN h{hash}")).await, format!(":{}", len_of(hash)));
+        }
+    };
+    for index in 0..3 {
+        let (mut client, has_restarted) = (RedisClient::connect(&nodes[(index + 1) % 3]).await, Cell::new(false));
+        let load = async {
+            while !has_restarted.get() {
+                use_all(&mut client).await;
+            }
+        };
+        let restart = async {
+            nodes[index].stop_within(RECOVERY_TIMEOUT).await;
+            nodes[index] = Daemon::start(&configs[index]).await;
+            settle(&nodes).await;
+            has_restarted.set(true);
+        };
+        tokio::join!(load, restart);
+        for node in &nodes {
+            use_all(&mut RedisClient::connect(node).await).await;
+        }
+    }
+}
+
+fn old_binary() -> PathBuf {
+    env::var_os("LARDER_OLD_BINARY").expect("LARDER_OLD_BINARY names the old binary").into()
+}
+
 async fn compare_with_control(discovery: Discovery, stop: Signal) {
-    let old = PathBuf::from(env::var_os("LARDER_OLD_BINARY").expect("LARDER_OLD_BINARY names the old binary"));
+    let old = old_binary();
     let control = restart_all(discovery, stop, &old, &old).await;
     let upgrade = restart_all(discovery, stop, &old, &binary()).await;
     for (what, control, upgrade) in

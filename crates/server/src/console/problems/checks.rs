@@ -76,6 +76,7 @@ impl NodeChecks {
         check.members(console);
         check.crashes(console);
         check.settings(console, daemon);
+        check.redis_clients(daemon);
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.requests(&group);
@@ -116,6 +117,15 @@ impl NodeCheck<'_> {
         let (found_at, since_ms) = earlier.unwrap_or((Instant::now(), self.now_ms));
         let detail = detail.map(|detail| Excerpt(detail).to_string());
         self.next.findings.insert(topic.clone(), (found_at, Finding { topic, since_ms, count, detail }));
+    }
+
+    fn redis_clients(&mut self, daemon: &DaemonParts) {
+        let stats = daemon.redis.stats();
+        let recent = stats.unsupported.iter().filter(|(name, _)| stats.recently_unsupported.contains(name));
+        if !stats.recently_unsupported.is_empty() {
+            let count = recent.map(|(_, count)| count).sum();
+            self.found(FindingKind::Unsupported.of_node(), count, Some(stats.recently_unsupported.join(", ")));
+        }
     }
 
     fn members(&mut self, console: &Console) {

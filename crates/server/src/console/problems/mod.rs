@@ -36,6 +36,7 @@ pub(super) enum FindingKind {
     Flush,
     DeadLetters,
     Copies,
+    Unsupported,
     Reload,
     Certificate,
     PrivateResponses,
@@ -50,7 +51,7 @@ pub(super) enum FindingKind {
 impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself.
-    const KNOWN: [(Self, &str, &str); 17] = [
+    const KNOWN: [(Self, &str, &str); 18] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Member, "member", "LarderNodeUnreachable"),
         (Self::Crash, "crash", "LarderNodeDown"),
@@ -65,6 +66,7 @@ impl FindingKind {
         (Self::Flush, "flush", "LarderWriteBehindLagging"),
         (Self::DeadLetters, "dead_letters", "LarderDeadLetters"),
         (Self::Copies, "copies", "LarderCopiesMissing"),
+        (Self::Unsupported, "unsupported", ""),
         (Self::Reload, "reload", "LarderReloadFailed"),
         (Self::Certificate, "certificate", "LarderCertificateExpiring"),
         (Self::PrivateResponses, "private_responses", ""),
@@ -74,6 +76,9 @@ impl FindingKind {
     fn runbook(self) -> String {
         if self == Self::PrivateResponses {
             return format!("{MANUAL}/concepts/origins.md#private-responses");
+        }
+        if self == Self::Unsupported {
+            return format!("{MANUAL}/redis.md#trying-an-application");
         }
         if self == Self::Locks {
             return format!("{MANUAL}/concepts/locks.md#after-a-crash");
@@ -114,6 +119,9 @@ impl FindingKind {
             }
             Self::DeadLetters => {
                 "Mend the cause that `larder dead-letters list --cluster` gives. Then `retry --all`, and `drop` the rest."
+            }
+            Self::Unsupported => {
+                "Check whether the application swallows these errors, and keep that part of it on Redis. The log has the reasons. This notice ends 5 minutes after the last one."
             }
             Self::Reload => "Mend the cause and run `larder reload`. Until then, a restart may fail too.",
             Self::Certificate => "Renew it. The node picks up the new files without a restart.",
@@ -177,6 +185,7 @@ impl Finding {
             FindingKind::Flush => format!("The flush of {name} is overdue, with {}", counted("pending write")),
             FindingKind::DeadLetters if group.is_none() => format!("Former groups have {}", counted("dead letter")),
             FindingKind::DeadLetters => format!("The group {name} has {}", counted("dead letter")),
+            FindingKind::Unsupported => format!("Redis clients have sent {} that Larder lacks", counted("request")),
             FindingKind::Reload => "The last reload of the configuration failed".to_owned(),
             FindingKind::Certificate => format!("The certificate of {name} needs renewal"),
             FindingKind::PrivateResponses => format!(
@@ -261,7 +270,11 @@ mod tests {
             let has_alert = rules.contains(&format!("- alert: {alert}\n"));
             assert!(
                 json!(kind) == label
-                    && has_alert == !matches!(kind, FindingKind::Locks | FindingKind::PrivateResponses),
+                    && has_alert
+                        == !matches!(
+                            kind,
+                            FindingKind::Locks | FindingKind::Unsupported | FindingKind::PrivateResponses
+                        ),
                 "{kind:?}"
             );
         }

@@ -59,7 +59,7 @@ impl WatchedCluster {
         let nodes = Cluster::configure_static(TransportKind::Grpc, &["abc"; 3], node, &tables, Some(dir.path()));
         let nodes = nodes.launch(&["--first-start"]).await;
         // A command has no series until it is used.
-        assert_eq!(RedisClient::connect(&nodes[0]).await.call("PING").await, "+PONG");
+        RedisClient::connect(&nodes[0]).await.assert_replies(&[("PING", "+PONG"), ("LPUSH a b", "-ERR")]).await;
         Self { nodes, origin, scarce_origin, sink, redis, dir }
     }
 

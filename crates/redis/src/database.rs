@@ -1,0 +1,79 @@
+//! [`Databases`] finds the group and the key that a client's name stands for.
+//!
+//! The first databases are groups. Any further ones share the last of those groups, and so its memory and settings. Their
+//! keys begin with a prefix such as `~db~5:`.
+
+use std::borrow::Cow;
+
+use crate::{RedisConfig, wire::Result};
+
+/// How the prefixes of the further databases begin.
+pub(crate) const SHARED_MARK: &[u8] = b"~db~";
+
+/// The number of a connection's database after a failed `SELECT`.
+pub(crate) const NO_DATABASE: usize = usize::MAX;
+
+pub(crate) struct Databases {
+    pub(crate) all: Vec<Database>,
+    prefixed_groups: Vec<String>,
+}
+
+pub(crate) struct Database {
+    pub(crate) group: String,
+    /// What precedes a name in its key. It is empty for a group's own database.
+    pub(crate) prefix: Vec<u8>,
+    /// Whether the group has other databases too.
+    pub(crate) is_shared: bool,
+}
+
+impl Database {
+    /// Returns whether a key of the group belongs to this database.
+    pub(crate) fn has(&self, key: &[u8]) -> bool {
+        if self.prefix.is_empty() {
+            !self.is_shared || !key.starts_with(SHARED_MARK)
+        } else {
+            key.starts_with(&self.prefix)
+        }
+    }
+}
+
+impl Databases {
+    pub(crate) fn new(RedisConfig { groups, prefixes, databases, .. }: &RedisConfig) -> Self {
+        let database = |db: usize| {
+            let prefix =
+                if db < groups.len() { Vec::new() } else { [SHARED_MARK, format!("{db}:").as_bytes()].concat() };
+            let is_shared = *databases > groups.len() && db + 1 >= groups.len();
+            Some(Database { group: groups.get(db).or(groups.last())?.clone(), prefix, is_shared })
+        };
+        Self {
+            all: (0..groups.len().max(*databases)).filter_map(database).collect(),
+            prefixed_groups: prefixes.clone(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn get(&self, db: usize) -> Result<&Database> {
+        Ok(self.all.get(db).ok_or(match db {
+            NO_DATABASE => "ERR no database is selected, because the last SELECT has failed",
+            _ => "ERR DB index is out of range",
+        })?)
+    }
+
+    /// Returns the group and the key that `name` stands for.
+    #[inline]
+    pub(crate) fn locate<'a>(&self, db: usize, name: &'a [u8]) -> Result<(&str, Cow<'a, [u8]>)> {
+        let database = self.get(db)?;
+        for group in &self.prefixed_groups {
+            if let Some([b':', key @ ..]) = name.strip_prefix(group.as_bytes()) {
+                return Ok((group, key.into()));
+            }
+        }
+        if !database.prefix.is_empty() {
+            return Ok((&database.group, [&database.prefix, name].concat().into()));
+        }
+        if !database.has(name) {
+            return Err("ERR keys that begin with ~db~ are reserved for the databases after this one".into());
+        }
+        Ok((&database.group, name.into()))
+    }
+}

@@ -1,0 +1,52 @@
+//! The databases that share a group, and what `INFO` says about them.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn sixteen_databases_keep_their_keys_apart() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    client.ask(&numbered("SELECT #; MSET a # b# 1", 16, "; ")).await;
+    let look = numbered("SELECT #; GET a; DBSIZE; KEYS [^a]*; SCAN 0 MATCH a* COUNT 1000", 16, "; ");
+    assert_eq!(cluster.connect(1).ask(&look).await, numbered("OK; #; 2; [b#]; [0 [a]]", 16, "; "));
+    client.ask("SELECT 1; FLUSHDB; SELECT 10; FLUSHDB").await;
+    let sizes = client.ask(&numbered("SELECT #; DBSIZE", 16, "; ")).await.replace("OK; ", "");
+    assert_eq!(sizes, "2; 0; 2; 2; 2; 2; 2; 2; 2; 2; 0; 2; 2; 2; 2; 2");
+    assert_eq!(client.ask("SELECT 1").await, "OK");
+    client.assert_fails("GET ~db~5:a", "reserved").await;
+    assert_eq!(client.ask("FLUSHALL; SELECT 5; DBSIZE").await, "OK; OK; 0");
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_commands_fail_after_a_refused_select() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    client.ask("SET a 1; SELECT 16").await;
+    for command in
+        ["GET a", "SET a 2", "FLUSHDB", "FLUSHALL", "KEYS *", "DBSIZE", "WATCH a", "RENAME a b", "GET users:1"]
+    {
+        client.assert_fails(command, "the last SELECT has failed").await;
+    }
+    assert_eq!(client.ask("PING; SELECT 0; GET a").await, "PONG; OK; 1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn info_of_all_nodes_adds_up() {
+    let cluster = Cluster::new().await;
+    let commands = format!("{}; SELECT 7; {}", numbered("SET a# 1", 20, "; "), numbered("SET a# 1 EX 9", 30, "; "));
+    cluster.connect(0).ask(&commands).await;
+    cluster.connect(1).ask(&numbered("GET a#", 25, "; ")).await;
+    let mut info = String::new();
+    for node in 0..3 {
+        info += &cluster.connect(node).ask("INFO").await;
+    }
+    let sum = |field: &str| {
+        let numbers =
+            info.split(field).skip(1).map(|rest| rest.split([',', '\r']).next().unwrap().parse::<u64>().unwrap());
+        numbers.sum::<u64>()
+    };
+    let fields =
+        ["db0:keys=", "db1:keys=", "db7:keys=", ",expires=", "keyspace_hits:", "keyspace_misses:", "processed:"];
+    assert_eq!(fields.map(sum), [20, 0, 30, 30, 20, 5, 79]);
+    assert_eq!(cluster.connect(2).ask("MEMORY USAGE a1 SAMPLES 0; MEMORY USAGE none").await, "83; nil");
+}
