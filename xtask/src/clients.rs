@@ -6,6 +6,7 @@ use crate::{
     TaskResult,
     command::{cargo, run},
     dist::build_daemon,
+    needs,
     suite::tests_in,
     workspace,
 };
@@ -27,7 +28,9 @@ pub(crate) fn openapi() -> TaskResult {
 
 /// Accepts `[--binary FILE]`.
 pub(crate) fn redis_suites(arguments: &[&str]) -> TaskResult {
-    run(&mut with_binary("redis_programs::suites::", arguments)?)
+    let mut tests = with_binary("redis_programs::suites::", arguments)?;
+    needs::REDIS_TRIALS.iter().try_for_each(needs::Prerequisite::require)?;
+    run(tests.arg("redis_programs::trials::"))
 }
 
 /// Accepts `[--binary FILE]`, and otherwise measures a release build.

@@ -279,6 +279,26 @@ pub(crate) const LOCK_SERVERS: &[Prerequisite] = &[
     Prerequisite { used_by: "the benchmark of locks", ..REDIS },
 ];
 
+/// The prerequisites of the trials of Redis libraries that Debian has.
+pub(crate) const REDIS_TRIALS: &[Prerequisite] = &[
+    Prerequisite { used_by: "the control of the trials of Redis libraries", ..REDIS },
+    Prerequisite {
+        name: "php",
+        probe: "php --ri redis && cd /usr/share/php && ls Illuminate/Cache Illuminate/Redis Symfony/Component/Cache \
+                Symfony/Component/Lock",
+        debian_packages: &[
+            "php-cli",
+            "php-redis",
+            "php-illuminate-cache",
+            "php-illuminate-redis",
+            "php-symfony-cache",
+            "php-symfony-lock",
+        ],
+        older_release: None,
+        used_by: "the trials of phpredis, Laravel and Symfony",
+    },
+];
+
 pub(crate) const DPKG: Prerequisite = Prerequisite {
     name: "dpkg",
     probe: "dpkg-deb --version && dpkg-shlibdeps --version && strip --version",

@@ -2,6 +2,7 @@
 
 mod benchmark;
 mod suites;
+mod trials;
 
 use larder_testkit::daemon::{Daemon, FREE_PORTS};
 

@@ -15,10 +15,10 @@ use super::start_three_nodes;
 use crate::monitoring::{repository_path, run};
 
 /// Python packages whose source archives hold the tests. Django 6 would need Python 3.12.
-const DJANGO: &str = "django==5.2.20";
-const DJANGO_REDIS: &str = "django_redis==7.0.0";
+pub(super) const DJANGO: &str = "django==5.2.20";
+pub(super) const DJANGO_REDIS: &str = "django_redis==7.0.0";
 const CACHELIB: &str = "cachelib==0.17.2";
-const REDIS_PY: &str = "redis==8.2.1";
+pub(super) const REDIS_PY: &str = "redis==8.2.1";
 
 /// pytest and what the suites import. pytest-tap fails to load in pytest 9.2.
 const PYTEST: &str = "pytest==9.0.3 pytest-django==4.14.0 pytest-mock==3.17.0 pytest-tap==3.5 pytest-xdist==3.9.0 \
@@ -26,20 +26,23 @@ const PYTEST: &str = "pytest==9.0.3 pytest-django==4.14.0 pytest-mock==3.17.0 py
 const KEYV_SUITE: &str = "@keyv/test-suite@2.1.2";
 const KEYV: &str = "keyv@5.6.0 @keyv/redis@5.1.6 @redis/client@5.12.5 vitest@4.1.12";
 
-/// How the names of redis-py's tests of strings, keys, expiry, hashes and locks begin, after `test_`.
+/// How the names of redis-py's files and tests begin, after `test_`, for the kinds of commands that Larder has.
 const REDIS_PY_SUBJECTS: &str = "append binary_get dbsize decr del exists expire get hdel hexists hget hincr \
-    hkeys hlen hmget hmset hrand hscan hset hstrlen hvals incr keys large lcs lock.py mget mset pexpire psetex pttl \
-    scan set strlen substr ttl type unlink";
+    hkeys hlen hmget hmset hrand hscan hset hstrlen hvals incr keys large lcs lock.py memory_usage mget mset pexpire \
+    pipeline.py psetex pttl rename sadd scan scard scripting.py sdiff set sinter sismember smembers smismember smove \
+    spop srandmember srem sscan strlen substr sunion ttl type unlink z";
 
 /// Reasons, each with the starts of the names of the tests that may fail for it.
 const EXCLUSIONS: &[(&str, &str)] = &[
     (
-        "sets, sorted sets or lists",
-        "sadd scard sdiff sinter interstore sismember smismember smove spop srandmember srem sscan sunion \
-         scan_type type",
+        "commands over several keys",
+        "msetnx lcs sdiffstore sintercard sinterstore interstore smove sunionstore zaggregate zdiff zinter zmpop \
+         zrangestore zunion",
     ),
-    ("atomic over several keys (MSETNX, LCS)", "msetnx lcs"),
-    ("bitmaps or HRANDFIELD", "get_set_bit hrandfield"),
+    ("WATCH of unrelated keys", "watch_succeed watch_failure transaction_callable"),
+    ("lists or bitmaps", "scan_type type exec_error_in_response get_set_bit pipeline_with_bitfield"),
+    ("MONITOR or ACL", "watch_exec_no_unwatch watch_reset_unwatch exec_error_in_pipeline_redacts_credentials"),
+    ("EVAL_RO or cmsgpack", "eval_ro evalsha_ro eval_msgpack"),
     ("an expiry more than 580 years ahead", "expiretime pexpiretime"),
 ];
 
@@ -80,9 +83,7 @@ async fn suites_of_redis_clients_and_cache_frameworks_pass() {
 fn install(dir: &Path) {
     run(Command::new("python3").args(["-m", "venv"]).arg(dir));
     run(pip(dir, "install").args([DJANGO, DJANGO_REDIS, CACHELIB, REDIS_PY]).args(PYTEST.split(' ')));
-    let mut npm = Command::new("npm");
-    npm.args(["install", "--ignore-scripts", "--no-audit", "--loglevel=error", "--prefix"]).arg(dir.join("keyv"));
-    run(npm.arg(KEYV_SUITE).args(KEYV.split(' ')));
+    run(npm_install(&dir.join("keyv")).arg(KEYV_SUITE).args(KEYV.split(' ')));
 }
 
 fn django(dir: &Path, address: SocketAddr) -> Command {
@@ -101,7 +102,9 @@ fn django_redis(dir: &Path, address: SocketAddr) -> Command {
     let tests = unpack_tests(dir, DJANGO_REDIS);
     replace_in(&tests.join("settings/sqlite.py"), "127.0.0.1:6379", &address.to_string());
     // Django reads its settings once, so the variants `sqlite_…` would only repeat these tests.
-    pytest(dir, &tests, &["-pno:django", "-k", "not sqlite_", "test_backend.py", "test_session.py"])
+    let mut command = pytest(dir, &tests, &["-pno:django", "-k", "not sqlite_"]);
+    command.args(["test_backend.py", "test_backend_sorted_sets.py", "test_session.py"]);
+    command
 }
 
 fn cachelib(dir: &Path, address: SocketAddr) -> Command {
@@ -113,7 +116,8 @@ fn cachelib(dir: &Path, address: SocketAddr) -> Command {
 fn redis_py(dir: &Path, address: SocketAddr, protocol: &str) -> Command {
     let tests = unpack_tests(dir, REDIS_PY);
     let subjects = REDIS_PY_SUBJECTS.replace(' ', " or test_");
-    let mut command = pytest(dir, &tests, &["test_commands.py", "test_lock.py", "--protocol", protocol]);
+    let mut command = pytest(dir, &tests, &["--protocol", protocol]);
+    command.args(["test_commands.py", "test_lock.py", "test_pipeline.py", "test_scripting.py"]);
     // The two kinds that are left out test only the client's handling of arguments.
     command.args(["-m", "not onlycluster", "-k", &format!("(test_{subjects}) and not mutual and not ms_is_exact")]);
     command.args(["--redis-url", "--redis-mod-url"].map(|option| format!("{option}=redis://{address}/0")));
@@ -135,7 +139,13 @@ fn keyv(dir: &Path, address: SocketAddr) -> Command {
     command
 }
 
-fn pip(dir: &Path, action: &str) -> Command {
+pub(super) fn npm_install(dir: &Path) -> Command {
+    let mut command = Command::new("npm");
+    command.args(["install", "--ignore-scripts", "--no-audit", "--loglevel=error", "--prefix"]).arg(dir);
+    command
+}
+
+pub(super) fn pip(dir: &Path, action: &str) -> Command {
     let mut command = Command::new(dir.join("bin/pip"));
     command.args([action, "--quiet", "--disable-pip-version-check"]).current_dir(dir);
     command
@@ -210,7 +220,7 @@ fn exclusion(line: &str) -> Option<&'static str> {
 
 #[test]
 fn only_listed_failures_are_excluded() {
-    let tap = "1..4\nok 1 T.test_type\nnot ok 2 T.test_sadd\nok 3 T.test_get\nnot ok 4 T.test_get\n\
+    let tap = "1..4\nok 1 T.test_type\nnot ok 2 T.test_smove\nok 3 T.test_get\nnot ok 4 T.test_get\n\
                    ok 5 T.test_cull # SKIP no\n";
     let tally = SuiteTally::from_tap(tap);
     assert_eq!((tally.passed, tally.excluded.len(), tally.failed), (1, 2, vec!["not ok 4 T.test_get"]));
