@@ -180,12 +180,13 @@ fn test(level: Level) -> ExitCode {
         .step("docs", check_docs)
         .step("public API", api::check)
         .step("doc tests", run_doc_tests)
-        .step("comparisons", compare::check_compiles)
+        .step("lock file", compare::check_lock_file)
         .step("count", || count::check(&skipped));
     if level == Level::Ordinary {
         return steps.finish();
     }
     steps
+        .step("comparisons", compare::check_compiles)
         .step("sanitizer", sanitize::sanitize)
         .step("explore", explore)
         .step("smoke", || smoke::smoke(&skipped))
