@@ -45,6 +45,8 @@ async fn killed_member_is_shown_as_crashed_with_what_was_restored_and_lost() {
 async fn drained_member_has_left_and_a_paused_one_is_silent_and_leaves_no_holder() {
     let data = tempfile::tempdir().unwrap();
     let cluster = Cluster::with_gossip(3, GROUPS, data.path()).await;
+    // The console looks at the members once a second, and would miss one that joins and leaves in between.
+    wait_for_json(&cluster[0], "/v1/overview", |overview| overview["members"].as_array().unwrap().len() == 3).await;
     cluster[2].stop_within(PATIENCE).await;
     let overview = wait_for_json(&cluster[0], "/v1/overview", |overview| departure_of(overview, "c") == "left").await;
     assert_eq!(overview["problems"], json!([]));
