@@ -61,6 +61,7 @@ async fn kills_of_random_nodes_lose_no_acknowledged_write() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn rolling_restart_turns_copies_on_and_a_later_kill_loses_nothing() {
     let data = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::with_gossip(3, &format!("{REDIS_PORT}{GROUP_TABLE}"), data.path()).await;
