@@ -4,9 +4,11 @@
 //! command. Only reads and deletions are allowed, because other writes may rely on being atomic.
 
 use bytes::Bytes;
+use larder_core::group::TIMEOUT_MAX;
 use tokio::{
     sync::{mpsc, oneshot},
     task::spawn_blocking,
+    time::timeout,
 };
 
 use super::keyspace::Keyspace;
@@ -20,7 +22,11 @@ use crate::{
 /// `args` are those of `EVAL`.
 pub(super) async fn sweep(keyspace: &Keyspace<'_>, source: Bytes, args: Args<'_>) -> Result {
     let ended = || ReplyError::from("ERR indeterminate: the script was interrupted");
-    let turn = keyspace.server.sweeps.clone().acquire_owned().await.map_err(|_| ended())?;
+    let turn = timeout(TIMEOUT_MAX, keyspace.server.sweeps.clone().acquire_owned())
+        .await
+        .ok()
+        .and_then(std::result::Result::ok);
+    let turn = turn.ok_or("ERR overloaded: too many scripts are listing keys: nothing was deleted, try again")?;
     let (context, words) =
         (keyspace.server.context.clone(), Vec::from_iter(args[1..].iter().map(|word| word.to_vec())));
     let (sender, mut calls) = mpsc::channel::<(Vec<Vec<u8>>, oneshot::Sender<Result>)>(1);

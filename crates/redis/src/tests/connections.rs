@@ -54,7 +54,7 @@ async fn a_pipeline_that_is_too_long_gets_whole_replies_and_then_an_error() {
 #[tokio::test(start_paused = true)]
 async fn unread_replies_of_many_clients_or_of_writes_stay_bounded() {
     let cluster = Cluster::with(Duration::ZERO, 4 << 20).await;
-    let mut clients = [0; 30].map(|node| cluster.connect(node));
+    let mut clients = [0; 50].map(|node| cluster.connect(node));
     clients[0].ask("SETRANGE large 200000 x").await;
     for (command, held_max) in [("GET large\n".into(), 5 << 20), ("GETEX large PERSIST\n".repeat(50), 6 << 20)] {
         for client in &mut clients {

@@ -68,6 +68,14 @@ async fn a_script_reaches_only_its_key() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_script_waits_only_so_long_for_its_turn_to_list_keys() {
+    let cluster = Cluster::new().await;
+    let sweeps = &cluster.servers[0].0.sweeps;
+    sweeps.forget_permits(sweeps.available_permits());
+    cluster.connect(0).assert_fails(r#"EVAL "return redis.call('keys', '*')" 0"#, "overloaded").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_script_that_lists_keys_deletes_them_on_all_nodes() {
     let cluster = Cluster::with(Duration::ZERO, 1 << 30).await;
     let by_scan = "local at, n = 0, 0 repeat local page = redis.call('SCAN', at, 'MATCH', KEYS[1]) at = page[1] \
