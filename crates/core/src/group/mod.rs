@@ -75,7 +75,7 @@
 //! | `ReadPath`, `GetServer` | `read/` | the gets of callers and of peers |
 //! | `WritePath` | `write/` | puts, deletes and invalidations |
 //! | `KeyScanner` | `scan.rs` | scans of all keys |
-//! | `EditPath` | `edit.rs` | edits, with the editors in `editor/` |
+//! | `EditPath` | `edit/` | edits, with the editors in `editor/` |
 //! | `FlushPath` | `flush.rs` | the steps before and after a write-behind flush |
 //! | `FeedState` | `feed/` | the origin's change feed |
 //! | `TicketCalls`, `FillPath` | `ticket_calls.rs`, `fill/` | loads by callers, in a group without an origin |
