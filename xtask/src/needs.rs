@@ -165,10 +165,10 @@ const PYTHON: Prerequisite = Prerequisite {
 
 const PYTHON_CLIENTS: Prerequisite = Prerequisite {
     name: "python-clients",
-    probe: "/usr/bin/python3 -c 'import grpc, requests'",
-    debian_packages: &["python3-grpcio", "python3-requests"],
+    probe: "test -d target/needs/python-clients/grpc && /usr/bin/python3 -c 'import requests'",
+    debian_packages: &["python3-pip", "python3-requests"],
     older_release: None,
-    used_by: "the tests of TLS and tokens with Python's clients",
+    used_by: "the tests of TLS and tokens with Python's clients, with grpcio from PyPI in target/needs/python-clients",
 };
 
 const CHROMIUM: Prerequisite = Prerequisite {
@@ -188,8 +188,10 @@ const OTLP: Prerequisite = Prerequisite {
     used_by: "the tests of exported traces, with opentelemetry-proto from PyPI in target/needs/otlp",
 };
 
-/// The Python package that [`OTLP`] installs with pip.
-const OTLP_PACKAGE: &str = "opentelemetry-proto==1.45.2";
+/// The Python packages that prerequisites install with pip, each into a folder of its name. Debian 12's grpcio reads
+/// `errno` too late after `connect`, and so now and then fails a connection that has succeeded.
+const PIP_PACKAGES: [(&str, &str); 2] =
+    [(OTLP.name, "opentelemetry-proto==1.45.2"), (PYTHON_CLIENTS.name, "grpcio==1.85.5")];
 
 /// Permission to mount file systems. Root usually has it, but not in every container.
 const MOUNT: Prerequisite = Prerequisite {
@@ -263,7 +265,7 @@ pub(crate) const VARNISH: Prerequisite = Prerequisite {
 };
 
 /// The prerequisites of the comparison with caching proxies.
-pub(crate) const PROXIES: &[Prerequisite] = &[COMPARED_GO, COMPARED_NGINX, VARNISH];
+pub(crate) const PROXIES: &[Prerequisite] = &[COMPARED_GO, COMPARED_NGINX, VARNISH, WRK];
 
 /// The prerequisites of the hop comparison.
 pub(crate) const HOP: &[Prerequisite] = &[COMPARED_NGINX, WRK];
@@ -459,9 +461,11 @@ fn install(missing: &[&Prerequisite]) -> TaskResult {
             .args(present.iter().flat_map(|need| need.debian_packages))
             .env("DEBIAN_FRONTEND", "noninteractive"),
     )?;
-    if present.iter().any(|need| need.name == OTLP.name) {
-        let pip = ["-m", "pip", "install", "--quiet", "--upgrade", OTLP_PACKAGE, "--target"];
-        run_to_stderr(Command::new("/usr/bin/python3").args(pip).arg(workspace::root().join("target/needs/otlp")))?;
+    for (name, package) in PIP_PACKAGES.into_iter().filter(|(name, _)| present.iter().any(|need| need.name == *name)) {
+        let pip = ["-m", "pip", "install", "--quiet", "--upgrade", package, "--target"];
+        run_to_stderr(
+            Command::new("/usr/bin/python3").args(pip).arg(workspace::root().join("target/needs").join(name)),
+        )?;
     }
     Ok(())
 }

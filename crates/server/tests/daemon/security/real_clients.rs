@@ -155,6 +155,9 @@ fn python(library: &str) -> Command {
     // Debian's packages install into this interpreter.
     let mut command = Command::new("/usr/bin/python3");
     command.arg(source("client.py")).arg(library);
+    command.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/needs/python-clients"));
+    // grpcio logs each refused handshake, which would bury the message of a failure.
+    command.env("GRPC_VERBOSITY", "NONE");
     command
 }
 
