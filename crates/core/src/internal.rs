@@ -8,7 +8,10 @@ pub use crate::{
         copies::CopyStats,
         edit::EDITED_KEYS_MAX,
         editor::{EditScope, ScopedEditor, draft_of, version_of},
-        extras::{count_keys_with_prefix, is_remote, read_at_owner, sample_keys},
+        extras::{
+            RequestSpan, clock_reading, count_keys_with_prefix, is_invalidated_since, is_remote, probe_owner,
+            read_at_owner, sample_keys,
+        },
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
     },
     message::{

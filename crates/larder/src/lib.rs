@@ -126,6 +126,10 @@ pub mod lifecycle;
 mod loader;
 mod metrics;
 mod node;
+#[cfg(any(feature = "http-api", feature = "tower"))]
+mod page_tags;
+#[cfg(any(feature = "http-api", feature = "tower"))]
+mod range;
 mod readiness;
 #[cfg(feature = "axum")]
 mod router;
@@ -136,7 +140,11 @@ mod typed;
 /// Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::snapshot::Snapshots;
+    #[cfg(feature = "http-api")]
+    pub use crate::http_api::api::set_proxy_source;
+    #[cfg(feature = "tower")]
+    pub use crate::layer::{is_event_stream, is_failure, proxy_layer};
+    pub use crate::{metrics::ProxyStats, snapshot::Snapshots};
 }
 
 // Runs the manual's Rust examples as doc tests.

@@ -35,8 +35,13 @@ impl CacheControl {
     /// Resolves doubts against caching: a malformed lifetime is zero, the shorter of two counts, and `private` or
     /// `no-cache` with field names applies to the whole response.
     pub fn parse(headers: &HeaderMap) -> Self {
+        Self::parse_header(headers, &header::CACHE_CONTROL)
+    }
+
+    /// Like [`parse`](Self::parse), for any header of this syntax.
+    pub fn parse_header(headers: &HeaderMap, header: &HeaderName) -> Self {
         let mut found = Self::default();
-        for (name, seconds) in directives(headers) {
+        for (name, seconds) in list(headers, header).map(name_and_number) {
             let time = clamp(seconds.unwrap_or(0));
             let shorten = |field: &mut Option<Duration>| *field = Some(field.map_or(time, |earlier| earlier.min(time)));
             match &name.to_ascii_lowercase()[..] {
@@ -53,7 +58,7 @@ impl CacheControl {
             }
         }
         // A wrong separator, as in `max-age=60; private`, must not hide a prohibition.
-        for word in split(headers, &header::CACHE_CONTROL, b",; \t") {
+        for word in split(headers, header, b",; \t") {
             let name = word.split(|&byte| byte == b'=').next().unwrap_or_default();
             found.no_store |= name.eq_ignore_ascii_case(b"no-store");
             found.no_cache |= name.eq_ignore_ascii_case(b"no-cache");
@@ -65,10 +70,26 @@ impl CacheControl {
 
 /// Returns the name of each `Cache-Control` directive as it was sent, and its argument if that is a number.
 pub fn directives(headers: &HeaderMap) -> impl Iterator<Item = (&[u8], Option<u64>)> {
-    list(headers, &header::CACHE_CONTROL).map(|directive| {
-        let mut halves = directive.splitn(2, |&byte| byte == b'=').map(<[u8]>::trim_ascii);
-        (halves.next().unwrap_or_default(), halves.next().and_then(number))
-    })
+    list(headers, &header::CACHE_CONTROL).map(name_and_number)
+}
+
+fn name_and_number(directive: &[u8]) -> (&[u8], Option<u64>) {
+    let mut halves = directive.splitn(2, |&byte| byte == b'=').map(<[u8]>::trim_ascii);
+    (halves.next().unwrap_or_default(), halves.next().and_then(number))
+}
+
+/// Returns whether a header always applies to one connection or one proxy only (section 3.1).
+pub fn is_hop_by_hop(name: &str) -> bool {
+    matches!(name, "connection" | "keep-alive" | "te" | "transfer-encoding" | "upgrade" | "proxy-connection")
+        || matches!(name, "proxy-authenticate" | "proxy-authentication-info" | "proxy-authorization")
+}
+
+/// Removes the headers that are [hop-by-hop](is_hop_by_hop), or that `Connection` names.
+pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    let named = list(headers, &header::CONNECTION).filter_map(|name| HeaderName::from_bytes(name).ok());
+    for name in Vec::from_iter(headers.keys().filter(|name| is_hop_by_hop(name.as_str())).cloned().chain(named)) {
+        headers.remove(name);
+    }
 }
 
 /// Returns a response's `Age`. The first of several counts, and a malformed one is ignored (section 5.1).
@@ -92,7 +113,8 @@ pub fn list<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item
     split(headers, name, b",")
 }
 
-fn split<'a>(headers: &'a HeaderMap, name: &HeaderName, at: &'a [u8]) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+/// Like [`list`], with any of the separators `at`.
+pub fn split<'a>(headers: &'a HeaderMap, name: &HeaderName, at: &'a [u8]) -> impl Iterator<Item = &'a [u8]> + use<'a> {
     let members = headers.get_all(name).into_iter().flat_map(move |line| {
         let (mut is_quoted, mut is_escaped) = (false, false);
         line.as_bytes().split(move |&byte| {

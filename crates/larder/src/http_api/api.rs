@@ -43,7 +43,7 @@ use super::{
     text, unread_body,
 };
 use crate::{
-    metrics::{COMMIT, MetricSources},
+    metrics::{COMMIT, MetricSources, ProxyStats},
     readiness,
 };
 
@@ -60,7 +60,13 @@ pub struct NodeApi {
     exporter: Exporter,
     commit: &'static str,
     redis_source: OnceLock<Box<dyn Fn() -> larder_peer::RedisStats + Send + Sync>>,
+    proxy_source: OnceLock<Box<dyn Fn() -> ProxyStats + Send + Sync>>,
     problem_source: OnceLock<Weak<dyn ProblemSource>>,
+}
+
+/// Sets where the metrics of the proxy come from. Only the first call counts.
+pub fn set_proxy_source(api: &NodeApi, source: impl Fn() -> ProxyStats + Send + Sync + 'static) {
+    api.proxy_source.get_or_init(|| Box::new(source));
 }
 
 impl NodeApi {
@@ -81,6 +87,7 @@ impl NodeApi {
             exporter,
             commit: COMMIT,
             redis_source: OnceLock::new(),
+            proxy_source: OnceLock::new(),
             problem_source: OnceLock::new(),
         }
     }
@@ -166,6 +173,7 @@ impl NodeApi {
                     commit: self.commit,
                     problems: self.problem_source().map(|source| source.count_own()).unwrap_or_default(),
                     redis: self.redis_source.get().map(|source| source()),
+                    proxy: self.proxy_source.get().map(|source| source()),
                 };
                 self.exporter.respond(sources, request).await
             }

@@ -6,7 +6,7 @@
 //! This module is public only for `larder-server`. Programs use `Node::router` or `larder_server::http`.
 
 mod access;
-mod api;
+pub(crate) mod api;
 mod body;
 mod client_eof;
 mod content;
@@ -18,7 +18,6 @@ mod exposition;
 mod fuzz;
 mod json;
 pub(crate) mod problem;
-mod range;
 mod request_headers;
 pub mod route;
 mod served_groups;

@@ -1,24 +1,60 @@
-//! [`CacheBody`], and reading a handler's body without losing any of it.
+//! [`CacheBody`], and buffering a handler's body while its client already reads it.
 
 use std::{
+    mem,
+    panic::{AssertUnwindSafe, RefUnwindSafe, UnwindSafe},
     pin::Pin,
-    task::{Context, Poll},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
-use tokio::time::timeout;
+use tokio::{sync::mpsc, time::timeout};
+
+/// What a piece of a body costs beyond its bytes while it waits for the client.
+const PIECE_OVERHEAD: usize = 64;
 
 /// The body of a response from a [`CacheService`](super::CacheService): cached bytes, or the handler's body `B`.
 pub struct CacheBody<B: Body> {
     /// The bytes to send first.
     buffered: Bytes,
+    /// The task that buffers the handler's body. Its last piece replaces this whole value.
+    relay: Option<BodyRelay<B>>,
     /// The frame or error that ended the buffering.
     held: Option<Result<Frame<Bytes>, B::Error>>,
     /// The unread part of the handler's body.
     rest: Option<Pin<Box<B>>>,
+}
+
+/// The receiver of a channel, behind a type that leaves the auto traits of [`CacheBody`] to `B`.
+type PollPiece<B> =
+    dyn FnMut(&mut Context<'_>) -> Poll<Option<BodyPiece<B>>> + Send + Sync + UnwindSafe + RefUnwindSafe;
+
+struct BodyRelay<B: Body> {
+    poll_piece: Box<PollPiece<B>>,
+    len_left: Option<u64>,
+}
+
+enum BodyPiece<B: Body> {
+    Data(Bytes),
+    /// What the task has not read. The buffer comes along, so that it counts until the client has had all pieces.
+    End {
+        rest: Box<CacheBody<B>>,
+        _buffer: Bytes,
+    },
+}
+
+/// The result of buffering a body.
+pub(super) struct BufferedBody {
+    /// `None` if the body was too large or too slow, failed or had trailers.
+    pub(super) whole: Option<Bytes>,
+    pub(super) has_failed: bool,
 }
 
 // No field is ever pinned in place.
@@ -26,34 +62,56 @@ impl<B: Body> Unpin for CacheBody<B> {}
 
 impl<B: Body<Data = Bytes>> CacheBody<B> {
     pub(super) fn whole(bytes: Bytes) -> Self {
-        Self { buffered: bytes, held: None, rest: None }
+        Self { buffered: bytes, relay: None, held: None, rest: None }
     }
 
     pub(super) fn unread(body: B) -> Self {
-        Self { buffered: Bytes::new(), held: None, rest: Some(Box::pin(body)) }
+        Self { rest: Some(Box::pin(body)), ..Self::whole(Bytes::new()) }
     }
 
-    /// Buffers an [unread](Self::unread) body and returns its bytes. Returns `None` if it exceeds `len_max`, takes
-    /// longer than `time_max`, fails or has trailers. In each case the body still yields everything.
-    pub(super) async fn buffer(&mut self, len_max: usize, time_max: Duration) -> Option<Bytes> {
-        let (rest, mut bytes) = (self.rest.as_mut()?, Vec::new());
-        let read = async {
-            while let Some(frame) = rest.frame().await {
-                match frame.as_ref().ok().and_then(Frame::data_ref) {
-                    Some(data) if data.len() <= len_max - bytes.len() => bytes.extend_from_slice(data),
-                    _ => return Some(frame),
+    /// Returns a future that buffers up to `len_max` bytes for up to `time_max`. It must run to its end. However that
+    /// is, this body yields everything, and as soon as it arrives.
+    pub(super) fn tee(
+        &mut self,
+        mut space: BufferSpace,
+        len_max: usize,
+        time_max: Duration,
+    ) -> impl Future<Output = BufferedBody> + use<B>
+    where
+        B: Body<Error: Send> + Send + 'static,
+    {
+        // `space` bounds the channel.
+        let (pieces, receiver) = mpsc::unbounded_channel();
+        let (mut receiver, len_left) = (AssertUnwindSafe(receiver), self.size_hint().exact());
+        let poll_piece = Box::new(move |cx: &mut Context<'_>| (*receiver).poll_recv(cx));
+        let relayed = Self { relay: Some(BodyRelay { poll_piece, len_left }), ..Self::whole(Bytes::new()) };
+        let mut source = Box::new(mem::replace(self, relayed));
+        async move {
+            let mut bytes = Vec::new();
+            let read = async {
+                while let Some(frame) = source.frame().await {
+                    match frame.as_ref().ok().and_then(Frame::data_ref) {
+                        // The bytes are held twice, in the buffer and in the channel.
+                        Some(data)
+                            if data.len() <= len_max - bytes.len() && space.grow(2 * data.len() + PIECE_OVERHEAD) =>
+                        {
+                            bytes.extend_from_slice(data);
+                            // The waiters need the body even if its client has left.
+                            drop(pieces.send(BodyPiece::Data(data.clone())));
+                        }
+                        _ => return Some(frame),
+                    }
                 }
-            }
-            None
-        };
-        let stopped_at = timeout(time_max, read).await;
-        self.buffered = bytes.into();
-        self.held = stopped_at.ok()?;
-        if self.held.is_some() {
-            return None;
+                None
+            };
+            let stopped_at = timeout(time_max, read).await;
+            let (is_whole, has_failed) = (matches!(stopped_at, Ok(None)), matches!(stopped_at, Ok(Some(Err(_)))));
+            source.held = stopped_at.unwrap_or(None);
+            source.rest.take_if(|_| is_whole);
+            let buffer = Bytes::from_owner(CountedBytes { bytes: bytes.into(), _space: space });
+            drop(pieces.send(BodyPiece::End { rest: source, _buffer: buffer.clone() }));
+            BufferedBody { whole: is_whole.then_some(buffer), has_failed }
         }
-        self.rest = None;
-        Some(self.buffered.clone())
     }
 }
 
@@ -62,21 +120,36 @@ impl<B: Body<Data = Bytes>> Body for CacheBody<B> {
     type Error = B::Error;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        let Self { buffered, held, rest } = self.get_mut();
-        if !buffered.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(buffered)))));
+        let this = self.get_mut();
+        if let Some(relay) = &mut this.relay {
+            match ready!((relay.poll_piece)(cx)) {
+                Some(BodyPiece::Data(data)) => {
+                    relay.len_left = relay.len_left.map(|len| len.saturating_sub(data.len() as u64));
+                    return Poll::Ready(Some(Ok(Frame::data(data))));
+                }
+                Some(BodyPiece::End { rest, .. }) => *this = *rest,
+                // Ending the body would pass it off as complete, and only the handler can make one of its errors.
+                None => panic!("the body of a response panicked, or the node's runtime has stopped"),
+            }
         }
-        match rest {
-            Some(rest) if held.is_none() => rest.as_mut().poll_frame(cx),
-            _ => Poll::Ready(held.take()),
+        if !this.buffered.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(mem::take(&mut this.buffered)))));
+        }
+        match &mut this.rest {
+            Some(rest) if this.held.is_none() => rest.as_mut().poll_frame(cx),
+            _ => Poll::Ready(this.held.take()),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.buffered.is_empty() && self.held.is_none() && self.rest.as_ref().is_none_or(Body::is_end_stream)
+        let is_empty = self.buffered.is_empty() && self.relay.is_none() && self.held.is_none();
+        is_empty && self.rest.as_ref().is_none_or(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
+        if let Some(relay) = &self.relay {
+            return relay.len_left.map_or_else(SizeHint::new, SizeHint::with_exact);
+        }
         let held = self.held.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
         let read = (self.buffered.len() + held.map_or(0, Bytes::len)) as u64;
         let rest = self.rest.as_ref().map_or(SizeHint::with_exact(0), Body::size_hint);
@@ -86,6 +159,48 @@ impl<B: Body<Data = Bytes>> Body for CacheBody<B> {
             hint.set_upper(upper.saturating_add(read));
         }
         hint
+    }
+}
+
+/// A share of the memory that a layer has for bodies outside the cache.
+pub(super) struct BufferSpace {
+    total: Arc<AtomicUsize>,
+    total_max: usize,
+    len: usize,
+}
+
+impl BufferSpace {
+    pub(super) fn new(total: Arc<AtomicUsize>, total_max: usize) -> Self {
+        Self { total, total_max, len: 0 }
+    }
+
+    /// Counts `bytes` until they are dropped. Returns `None` if there is no room.
+    pub(super) fn hold(mut self, bytes: Bytes) -> Option<Bytes> {
+        self.grow(bytes.len()).then(|| Bytes::from_owner(CountedBytes { bytes, _space: self }))
+    }
+
+    fn grow(&mut self, len: usize) -> bool {
+        let add = |total: usize| Some(total + len).filter(|total| *total <= self.total_max);
+        let has_room = self.total.fetch_update(Relaxed, Relaxed, add).is_ok();
+        self.len += if has_room { len } else { 0 };
+        has_room
+    }
+}
+
+impl Drop for BufferSpace {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.len, Relaxed);
+    }
+}
+
+struct CountedBytes {
+    bytes: Bytes,
+    _space: BufferSpace,
+}
+
+impl AsRef<[u8]> for CountedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
@@ -103,21 +218,25 @@ mod tests {
         Ok(Frame::data(text.into()))
     }
 
-    /// Buffers up to four bytes for a second, and returns the result and all that the body then yields.
-    async fn buffer(frames: [Item; 3], pause: Duration) -> (Option<Bytes>, String) {
-        let frames = stream::iter(frames).then(|frame| async move {
+    /// Buffers up to four bytes in three pieces for a second, and returns the result and all that the body yields.
+    async fn buffer<const N: usize>(frames: [Item; N], pause: Duration) -> (Option<Bytes>, String) {
+        let frames = stream::iter(frames).then(move |frame| async move {
             tokio::time::sleep(pause).await;
             frame
         });
-        let mut body = CacheBody::unread(StreamBody::new(frames));
-        let (buffered, mut yielded) = (body.buffer(4, Duration::from_secs(1)).await, String::new());
+        let (mut body, total) = (CacheBody::unread(StreamBody::new(frames)), Arc::<AtomicUsize>::default());
+        let space = BufferSpace::new(total.clone(), 4 * PIECE_OVERHEAD);
+        let whole = body.tee(space, 4, Duration::from_secs(1)).await.whole.map(|whole| whole.to_vec().into());
+        assert!(total.load(Relaxed) > 0, "pieces that wait for the client are not counted");
+        let mut yielded = String::new();
         while let Some(frame) = body.frame().await {
             yielded += match &frame {
                 Ok(frame) => frame.data_ref().map_or("<trailers>", |data| str::from_utf8(data).unwrap()),
                 Err(error) => error,
             };
         }
-        (buffered, yielded)
+        assert_eq!(total.load(Relaxed), 0);
+        (whole, yielded)
     }
 
     #[tokio::test(start_paused = true)]
@@ -126,6 +245,7 @@ mod tests {
         assert_eq!(buffer([data("a"), data("bc"), data("d")], fast).await, (Some("abcd".into()), "abcd".into()));
         assert_eq!(buffer([data("a"), data("bc"), data("d")], slow).await, (None, "abcd".into()));
         assert_eq!(buffer([data("ab"), data("cde"), data("f")], fast).await, (None, "abcdef".into()));
+        assert_eq!(buffer(["a", "b", "c", "d"].map(data), fast).await, (None, "abcd".into()));
         assert_eq!(buffer([data("a"), data("b"), Err("<error>")], fast).await, (None, "ab<error>".into()));
         let trailers = Ok(Frame::trailers(HeaderMap::new()));
         assert_eq!(buffer([data("a"), data("b"), trailers], fast).await, (None, "ab<trailers>".into()));

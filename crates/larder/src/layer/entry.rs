@@ -5,44 +5,58 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use ring::{
-    digest::{Context, Digest, SHA256},
-    rand::{SecureRandom, SystemRandom},
-};
+use larder_core::Version;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
-use super::rules::Freshness;
+use super::{rules::Freshness, variants::VariantIndex};
 
-/// Part of every key. Change it with the format of the values, so that different versions never read each other's.
-const FORMAT: &[u8] = b"larder response 1";
+/// Part of every key. All releases use the same keys, so that their invalidations reach each other's entries.
+const KEY_PREFIX: &[u8] = b"larder response 1";
 
-/// The first byte of each kind of value.
-const RESPONSE: u8 = b'r';
+/// The first byte of each kind of value. A release takes a kind that it does not know for a miss, and replaces it.
+const RESPONSE: u8 = b'R';
 const INDEX: u8 = b'i';
+const INDEX_WITH_ENCODING: u8 = b'e';
 const UNCACHEABLE: u8 = b'u';
+const FAILING: u8 = b'f';
+/// Earlier releases write this. It lacks the first three fields of a [`RESPONSE`].
+const FRESH_RESPONSE: u8 = b'r';
+
+/// Room for the headers of a usual response, and for those that a hit adds.
+const HEADERS_EXPECTED: usize = 12;
 
 /// A key in the group. It is a SHA-256 hash, so a URI of any length fits, header values such as tokens are not stored,
 /// and a client cannot construct a collision.
-#[derive(Clone, Copy)]
-pub(super) struct EntryKey(Digest);
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(super) struct EntryKey([u8; SHA256_OUTPUT_LEN]);
 
 impl EntryKey {
-    pub(super) fn of_uri(host: &[u8], path_and_query: &str) -> Self {
-        Self::hash([FORMAT, &host.to_ascii_lowercase(), path_and_query.as_bytes()])
+    /// `origin` is what else the proxy knows about the URL that the client has used.
+    pub(super) fn of_uri(host: &[u8], path_and_query: &str, origin: &[u8]) -> Self {
+        let origin = Some(origin).filter(|origin| !origin.is_empty());
+        Self::hash([KEY_PREFIX, &host.to_ascii_lowercase(), path_and_query.as_bytes()].into_iter().chain(origin))
     }
 
-    fn hash<'a>(fields: impl IntoIterator<Item = &'a [u8]>) -> Self {
+    /// Returns the key whose ticket is the right to replace one version of this key's entry.
+    pub(super) fn of_turn(self, version: Version) -> Self {
+        Self::hash([&self.0, version.to_string().as_bytes()])
+    }
+
+    pub(super) fn hash<'a>(fields: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut context = Context::new(&SHA256);
         for field in fields {
             context.update(&(field.len() as u64).to_le_bytes());
             context.update(field);
         }
-        Self(context.finish())
+        let mut key = [0; SHA256_OUTPUT_LEN];
+        key.copy_from_slice(context.finish().as_ref());
+        Self(key)
     }
 }
 
 impl AsRef<[u8]> for EntryKey {
     fn as_ref(&self) -> &[u8] {
-        self.0.as_ref()
+        &self.0
     }
 }
 
@@ -53,37 +67,18 @@ pub(super) enum LayerEntry {
     Index(VariantIndex),
     /// The last response could not be shared. Requests that find this run the handler without waiting for each other.
     Uncacheable,
+    /// The handler failed the last request. Anonymous requests that find this run it one after another.
+    Failing,
 }
 
-#[derive(PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub(super) struct StoredResponse {
     pub(super) freshness: Freshness,
+    /// The hybrid clock of the node that called the handler, just before the call.
+    pub(super) requested_at: u64,
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
-}
-
-/// Says which request headers select the next key.
-#[derive(Clone, PartialEq, Debug)]
-pub(super) struct VariantIndex {
-    id: [u8; 16],
-    pub(super) names: Vec<HeaderName>,
-}
-
-impl VariantIndex {
-    /// Returns `None` if the system's random number generator fails.
-    pub(super) fn new(names: Vec<HeaderName>) -> Option<Self> {
-        let mut id = [0; 16];
-        SystemRandom::new().fill(&mut id).ok()?;
-        Some(Self { id, names })
-    }
-
-    /// Returns the key of the variant for a request. An absent header differs from an empty one.
-    pub(super) fn key(&self, request: &HeaderMap) -> EntryKey {
-        // A value cannot contain a line feed, so that marks the end of a header.
-        let values = |name| request.get_all(name).into_iter().map(HeaderValue::as_bytes).chain([&b"\n"[..]]);
-        EntryKey::hash([&self.id[..]].into_iter().chain(self.names.iter().flat_map(values)))
-    }
 }
 
 impl LayerEntry {
@@ -91,13 +86,18 @@ impl LayerEntry {
         let mut out = Vec::new();
         match self {
             Self::Uncacheable => out.put_u8(UNCACHEABLE),
-            Self::Index(VariantIndex { id, names }) => {
-                out.put_u8(INDEX);
+            Self::Failing => out.put_u8(FAILING),
+            Self::Index(VariantIndex { id, names, encoding }) => {
+                out.put_u8(if encoding.is_some() { INDEX_WITH_ENCODING } else { INDEX });
                 out.put_slice(id);
+                encoding.iter().for_each(|encoding| put_field(&mut out, encoding));
                 names.iter().for_each(|name| put_field(&mut out, name.as_ref()));
             }
-            Self::Response(StoredResponse { freshness, status, headers, body }) => {
+            Self::Response(StoredResponse { freshness, requested_at, status, headers, body }) => {
                 out.put_u8(RESPONSE);
+                out.put_u64(*requested_at);
+                out.put_u64(freshness.while_revalidating_ms);
+                out.put_u64(freshness.if_error_ms);
                 out.put_u64(freshness.generated_ms);
                 out.put_u64(freshness.expires_ms);
                 out.put_slice(&[freshness.is_explicit.into(), freshness.is_public.into()]);
@@ -116,32 +116,40 @@ impl LayerEntry {
     }
 
     /// Returns `None` if the layer did not write `bytes`. The body and the header values are not copied.
-    pub(super) fn decode(mut bytes: Bytes) -> Option<Self> {
-        match bytes.try_get_u8().ok()? {
+    pub(super) fn decode(bytes: &Bytes) -> Option<Self> {
+        let rest = &mut &bytes[..];
+        match rest.try_get_u8().ok()? {
             UNCACHEABLE => Some(Self::Uncacheable),
-            INDEX => {
-                let (id, mut names) = (bytes.try_get_u128().ok()?.to_be_bytes(), Vec::new());
-                while !bytes.is_empty() {
-                    names.push(HeaderName::from_bytes(&take_field(&mut bytes)?).ok()?);
+            FAILING => Some(Self::Failing),
+            kind @ (INDEX | INDEX_WITH_ENCODING) => {
+                let (id, mut names) = (rest.try_get_u128().ok()?.to_be_bytes(), Vec::new());
+                let encoding = if kind == INDEX { None } else { Some(bytes.slice_ref(take_field(rest)?)) };
+                while !rest.is_empty() {
+                    names.push(HeaderName::from_bytes(take_field(rest)?).ok()?);
                 }
-                Some(Self::Index(VariantIndex { id, names }))
+                Some(Self::Index(VariantIndex { id, names, encoding }))
             }
-            RESPONSE => {
+            kind @ (RESPONSE | FRESH_RESPONSE) => {
+                let mut added = |default| if kind == RESPONSE { rest.try_get_u64().ok() } else { Some(default) };
+                let requested_at = added(u64::MAX)?;
                 let freshness = Freshness {
-                    generated_ms: bytes.try_get_u64().ok()?,
-                    expires_ms: bytes.try_get_u64().ok()?,
-                    is_explicit: bytes.try_get_u8().ok()? == 1,
-                    is_public: bytes.try_get_u8().ok()? == 1,
+                    while_revalidating_ms: added(0)?,
+                    if_error_ms: added(0)?,
+                    generated_ms: rest.try_get_u64().ok()?,
+                    expires_ms: rest.try_get_u64().ok()?,
+                    is_explicit: rest.try_get_u8().ok()? == 1,
+                    is_public: rest.try_get_u8().ok()? == 1,
                 };
-                let status = StatusCode::from_u16(bytes.try_get_u16().ok()?).ok()?;
-                let mut headers = HeaderMap::new();
+                let status = StatusCode::from_u16(rest.try_get_u16().ok()?).ok()?;
+                let mut headers = HeaderMap::with_capacity(HEADERS_EXPECTED);
                 loop {
-                    let name = take_field(&mut bytes)?;
+                    let name = take_field(rest)?;
                     if name.is_empty() {
-                        return Some(Self::Response(StoredResponse { freshness, status, headers, body: bytes }));
+                        let body = bytes.slice_ref(rest);
+                        return Some(Self::Response(StoredResponse { freshness, requested_at, status, headers, body }));
                     }
-                    let value = HeaderValue::from_maybe_shared(take_field(&mut bytes)?).ok()?;
-                    headers.try_append(HeaderName::from_bytes(&name).ok()?, value).ok()?;
+                    let value = HeaderValue::from_maybe_shared(bytes.slice_ref(take_field(rest)?)).ok()?;
+                    headers.try_append(HeaderName::from_bytes(name).ok()?, value).ok()?;
                 }
             }
             _ => None,
@@ -155,9 +163,9 @@ fn put_field(out: &mut Vec<u8>, field: &[u8]) {
     out.put_slice(field);
 }
 
-fn take_field(bytes: &mut Bytes) -> Option<Bytes> {
+fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = bytes.try_get_u32().ok()? as usize;
-    (len <= bytes.len()).then(|| bytes.split_to(len))
+    bytes.split_off(..len)
 }
 
 #[cfg(test)]
@@ -166,38 +174,42 @@ mod tests {
 
     use super::*;
 
+    const FRESHNESS: Freshness = Freshness {
+        generated_ms: 1,
+        expires_ms: 2,
+        while_revalidating_ms: 0,
+        if_error_ms: 0,
+        is_explicit: false,
+        is_public: true,
+    };
+
     #[test]
     fn entries_survive_encoding_and_a_truncated_head_is_rejected() {
-        let freshness = Freshness { generated_ms: 1, expires_ms: 2, is_explicit: false, is_public: true };
+        let freshness = Freshness { while_revalidating_ms: 3, if_error_ms: 4, ..FRESHNESS };
         let links = [&b"a"[..], b"", b"\xff"].map(|value| (LINK, HeaderValue::from_bytes(value).unwrap()));
-        let headers = HeaderMap::from_iter(links);
+        let (status, headers) = (StatusCode::GONE, HeaderMap::from_iter(links));
         let response =
-            LayerEntry::Response(StoredResponse { freshness, status: StatusCode::GONE, headers, body: "b".into() });
+            LayerEntry::Response(StoredResponse { freshness, requested_at: 5, status, headers, body: "b".into() });
         let encoded = Bytes::from(response.encode());
-        assert!((0..encoded.len() - 1).all(|len| LayerEntry::decode(encoded.slice(..len)).is_none()));
-        for entry in
-            [response, LayerEntry::Index(VariantIndex::new(vec![ACCEPT, LINK]).unwrap()), LayerEntry::Uncacheable]
-        {
-            assert_eq!(LayerEntry::decode(entry.encode().into()), Some(entry));
+        assert!((0..encoded.len() - 1).all(|len| LayerEntry::decode(&encoded.slice(..len)).is_none()));
+        let index = |encoding| LayerEntry::Index(VariantIndex::new(vec![ACCEPT, LINK], encoding).unwrap());
+        for entry in [response, index(None), index(Some("br".into())), LayerEntry::Uncacheable, LayerEntry::Failing] {
+            assert_eq!(LayerEntry::decode(&entry.encode().into()), Some(entry));
         }
     }
 
     #[test]
-    fn different_requests_have_different_keys() {
-        let index = VariantIndex::new(vec![ACCEPT, LINK]).unwrap();
-        let requests = [
-            &[][..],
-            &[(ACCEPT, "")],
-            &[(ACCEPT, "a")],
-            &[(LINK, "a")],
-            &[(ACCEPT, "a"), (ACCEPT, "b")],
-            &[(ACCEPT, "a"), (LINK, "b")],
-        ];
-        let variants = requests.map(|pairs| {
-            index.key(&pairs.iter().map(|(name, value)| (name.clone(), HeaderValue::from_static(value))).collect())
-        });
-        let uris = [EntryKey::of_uri(b"a", "/b/c"), EntryKey::of_uri(b"a/b", "/c")];
-        let keys: std::collections::HashSet<&[u8]> = variants.iter().chain(&uris).map(AsRef::as_ref).collect();
-        assert_eq!(keys.len(), variants.len() + uris.len());
+    fn response_of_an_earlier_release_is_read_whole() {
+        let written = b"r\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\x01\0\xc8\0\0\0\x04link\0\0\0\x01a\0\0\0\0body";
+        let (status, headers) = (StatusCode::OK, HeaderMap::from_iter([(LINK, HeaderValue::from_static("a"))]));
+        let expected =
+            StoredResponse { freshness: FRESHNESS, requested_at: u64::MAX, status, headers, body: "body".into() };
+        assert_eq!(LayerEntry::decode(&Bytes::from_static(written)), Some(LayerEntry::Response(expected)));
+    }
+
+    #[test]
+    fn parts_of_a_key_do_not_run_into_each_other() {
+        assert_ne!(EntryKey::of_uri(b"a", "/b/c", b""), EntryKey::of_uri(b"a/b", "/c", b""));
+        assert_ne!(EntryKey::of_uri(b"a", "/b", b"c"), EntryKey::of_uri(b"a", "/bc", b""));
     }
 }

@@ -1,250 +1,209 @@
-//! Takes one request through the cache and, if necessary, the handler.
+//! Decides how one request is answered: from the cache, after a wait for another request, or by the handler.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header, request::Parts,
-};
+use http::{Method, Request, Response, header, request::Parts};
 use http_body::Body;
-use larder_core::Error;
 
 use super::{
     CacheBody, CacheLayer,
-    entry::{EntryKey, StoredResponse},
-    lookup::{EntryLookup, EntryWriter},
-    rules::{self, RequestRules},
+    entry::{EntryKey, LayerEntry, StoredResponse},
+    invalidation::PendingInvalidation,
+    lookup::{EntryLookup, REACH_TIME_MAX},
+    reply::{self, with_status},
+    rules::RequestRules,
+    target,
+    writer::{EntryWriter, Turn},
 };
 
-/// Request headers that only the handler can act on.
-const BYPASS_HEADERS: [HeaderName; 4] = [header::RANGE, header::IF_MATCH, header::IF_UNMODIFIED_SINCE, header::UPGRADE];
+/// How many failed attempts of others a request waits for. One failure may be a coincidence, or the fault of its client.
+const FAILURES_MAX: usize = 3;
 
-/// The headers that describe a body, which a 304 does not have.
-const BODY_HEADERS: [HeaderName; 4] =
-    [header::CONTENT_LENGTH, header::CONTENT_TYPE, header::CONTENT_ENCODING, header::CONTENT_LANGUAGE];
+/// How often a request waits for another's turn, before it runs the handler regardless.
+const TURNS_MAX: usize = FAILURES_MAX + 1;
 
-/// Answers `request` from the cache, or by calling `handler`.
-pub(super) async fn respond<In, Out, E, F>(
+/// The most pages that a layer refreshes in the background at once. Further ones stay stale until a later request.
+const REFRESHES_MAX: usize = 1_024;
+
+/// The inner service, for one call.
+pub(super) trait PageHandler: Send + 'static {
+    type Body: Body<Data = Bytes, Error: Send> + Send + 'static;
+    type Error: Send;
+
+    fn call(self, request: Parts) -> impl Future<Output = HandlerResult<Self>> + Send;
+}
+
+pub(super) type HandlerResult<H> = Result<Response<CacheBody<<H as PageHandler>::Body>>, <H as PageHandler>::Error>;
+
+/// A service and the body of the request, which the layer never reads.
+struct ServiceCall<S, In>(S, In);
+
+impl<S, In, Out> PageHandler for ServiceCall<S, In>
+where
+    S: tower_service::Service<Request<In>, Response = Response<Out>, Future: Send, Error: Send> + Send + 'static,
+    In: Send + 'static,
+    Out: Body<Data = Bytes, Error: Send> + Send + 'static,
+{
+    type Body = Out;
+    type Error = S::Error;
+
+    async fn call(self, request: Parts) -> HandlerResult<Self> {
+        let Self(mut service, body) = self;
+        std::future::poll_fn(|cx| service.poll_ready(cx)).await?;
+        Ok(service.call(Request::from_parts(request, body)).await?.map(CacheBody::unread))
+    }
+}
+
+/// Answers `request` from the cache, or by calling `service`. All but a hit is boxed, to keep this future small.
+pub(super) async fn respond<S, In, Out>(
     cache: Arc<CacheLayer>,
     request: Request<In>,
-    handler: impl FnOnce(Request<In>) -> F,
-) -> Result<Response<CacheBody<Out>>, E>
+    service: S,
+) -> Result<Response<CacheBody<Out>>, S::Error>
 where
-    In: Body,
-    Out: Body<Data = Bytes>,
-    F: Future<Output = Result<Response<Out>, E>>,
+    S: tower_service::Service<Request<In>, Response = Response<Out>, Future: Send, Error: Send> + Send + 'static,
+    In: Body + Send + 'static,
+    Out: Body<Data = Bytes, Error: Send> + Send + 'static,
 {
-    let (mut parts, body) = request.into_parts();
-    let key = cache.uri_key(host(&parts), path_and_query(target(&parts)));
-    // The body is not part of the key, so a response that may depend on it cannot be cached.
-    let has_body = may_have_body(&parts, &body);
-    let call = |parts| {
-        let response = handler(Request::from_parts(parts, body));
-        async { Ok(response.await?.map(CacheBody::unread)) }
-    };
-    if !parts.method.is_safe() {
-        let host = host(&parts).to_vec();
-        let mut invalidation = PendingInvalidation { cache: cache.clone(), keys: vec![key] };
-        let response = call(parts).await?;
-        invalidation.finish(&host, response.status(), response.headers()).await;
-        return Ok(with_status(response, "fwd=method"));
+    let (request, body) = request.into_parts();
+    let is_read = matches!(request.method, Method::GET | Method::HEAD);
+    if !is_read || target::must_bypass(&request, &body) {
+        let reason = if is_read { "fwd=bypass" } else { "fwd=method" };
+        return Ok(with_status(Box::pin(pass(cache, request, ServiceCall(service, body))).await?, reason));
     }
-    if !matches!(parts.method, Method::GET | Method::HEAD) {
-        return Ok(with_status(call(parts).await?, "fwd=method"));
-    }
-    if has_body
-        || has_two_hosts(&parts)
-        || is_rewritten(&parts)
-        || BYPASS_HEADERS.iter().any(|name| parts.headers.contains_key(name))
-    {
-        return Ok(with_status(call(parts).await?, "fwd=bypass"));
-    }
-
-    let rules = RequestRules::new(&cache, &parts.headers);
-    let may_fill = parts.method == Method::GET && !rules.directives.no_store && !rules.directives.only_if_cached;
-    let (stored, writer) = match log_failure(&cache, cache.in_time(cache.lookup(key, &parts.headers, may_fill)).await) {
-        Some(EntryLookup { response, writer }) => (response, Some(writer)),
-        None => (None, None),
-    };
-    let now_ms = cache.now_ms();
-    let reason = match (stored, &writer) {
-        (Some(stored), _) if stored.freshness.ttl(now_ms).is_zero() => "fwd=stale",
-        (Some(stored), _) if rules.may_share(&stored.freshness) && rules.accepts(&stored.freshness, now_ms) => {
-            return Ok(hit(stored, &parts, now_ms));
+    let (key, rules) = (cache.key(&request, target::uri(&request)), RequestRules::new(&cache, &request));
+    let (found, now_ms) = (cache.lookup(key, &request.headers, rules.may_fill).await, cache.now_ms());
+    match found {
+        Some(EntryLookup { entry: Some(LayerEntry::Response(stored)), .. }) if rules.is_hit(&stored, now_ms) => {
+            Ok(reply::hit(stored, &request, now_ms))
         }
-        (Some(_), _) => "fwd=request",
-        (None, Some(writer)) if writer.is_variant() => "fwd=vary-miss",
-        (None, Some(_)) => "fwd=uri-miss",
-        (None, None) => "fwd=miss; detail=error",
-    };
-    if rules.directives.only_if_cached {
-        let mut response = Response::new(CacheBody::whole(Bytes::new()));
-        *response.status_mut() = StatusCode::GATEWAY_TIMEOUT;
-        return Ok(with_status(response, "detail=only-if-cached"));
+        found => Box::pin(PageRequest { cache, key, request, rules }.miss(found, ServiceCall(service, body))).await,
     }
-    let Some(mut writer) = writer.filter(EntryWriter::can_write) else {
-        return Ok(with_status(call(parts).await?, reason));
-    };
-
-    let (request, has_ticket) = (parts.headers.clone(), writer.has_ticket());
-    if has_ticket {
-        // The waiters need a whole response, so the layer evaluates this client's conditions itself.
-        parts.headers.remove(header::IF_NONE_MATCH);
-        parts.headers.remove(header::IF_MODIFIED_SINCE);
-    }
-    let mut result = call(parts).await;
-    let is_stored = match &mut result {
-        Ok(response) => store(&cache, &mut writer, &rules, &request, response, now_ms).await.is_some(),
-        Err(_) => false,
-    };
-    log_failure(&cache, cache.in_time(writer.release_waiters(&cache)).await);
-    let response = if has_ticket { apply_conditions(result?, &request) } else { result? };
-    Ok(with_status(response, &format!("{reason}{}", if is_stored { "; stored" } else { "" })))
 }
 
-/// Stores the handler's response. Returns `None` if the rules, its body or a failure prevent that.
-async fn store<B: Body<Data = Bytes>>(
-    cache: &CacheLayer,
-    writer: &mut EntryWriter,
-    rules: &RequestRules,
-    request: &HeaderMap,
-    response: &mut Response<CacheBody<B>>,
-    called_ms: u64,
-) -> Option<()> {
-    let (status, now_ms) = (response.status(), cache.now_ms());
-    let freshness = rules::freshness(status, response.headers(), cache.default_ttl, called_ms..now_ms)?;
-    let vary = rules::vary(response.headers())?;
-    let declared_len = response.headers().get(header::CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
-    // A body of unknown length may be a stream of events, which must not be held back.
-    let len = response.body().size_hint().upper().or(declared_len)?;
-    let len_max = cache.body_len_max.min(cache.group.config().value_len_max);
-    if !rules.may_share(&freshness) || len > len_max as u64 {
-        return None;
+/// Runs the handler for a request that the cache cannot answer.
+async fn pass<H: PageHandler>(cache: Arc<CacheLayer>, request: Parts, handler: H) -> HandlerResult<H> {
+    let invalidation = (!request.method.is_safe()).then(|| PendingInvalidation::new(cache.clone(), &request));
+    let response = handler.call(request).await?;
+    if let Some(task) = invalidation.and_then(|invalidation| invalidation.finish(&response)) {
+        super::wait_for(task, cache.policy.is_proxy.then_some(REACH_TIME_MAX)).await;
     }
-    let body = response.body_mut().buffer(len_max, cache.fill_time).await?;
-    // A body that ended early must not be served as a whole one (RFC 9111, section 3.3).
-    if declared_len.is_some_and(|len| len != body.len() as u64) {
-        return None;
-    }
-    let stored = StoredResponse { freshness, status, headers: rules::stored_headers(response.headers(), now_ms), body };
-    log_failure(cache, cache.in_time(writer.store(cache, stored, &vary, request)).await)?.then_some(())
+    Ok(response)
 }
 
-fn hit<B: Body<Data = Bytes>>(stored: StoredResponse, request: &Parts, now_ms: u64) -> Response<CacheBody<B>> {
-    let StoredResponse { freshness, status, mut headers, body } = stored;
-    headers.insert(header::AGE, freshness.age(now_ms).as_secs().into());
-    if status != StatusCode::NO_CONTENT {
-        headers.insert(header::CONTENT_LENGTH, body.len().into());
-    }
-    let mut response =
-        Response::new(CacheBody::whole(if request.method == Method::HEAD { Bytes::new() } else { body }));
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
-    with_status(apply_conditions(response, &request.headers), &format!("hit; ttl={}", freshness.ttl(now_ms).as_secs()))
+/// A `GET` or `HEAD` that is no fresh hit.
+pub(super) struct PageRequest {
+    pub(super) cache: Arc<CacheLayer>,
+    pub(super) key: EntryKey,
+    pub(super) request: Parts,
+    pub(super) rules: RequestRules,
 }
 
-/// Turns a response into a 304 if the client already has it.
-fn apply_conditions<B: Body<Data = Bytes>>(
-    mut response: Response<CacheBody<B>>,
-    request: &HeaderMap,
-) -> Response<CacheBody<B>> {
-    if rules::is_not_modified(request, response.status(), response.headers()) {
-        *response.status_mut() = StatusCode::NOT_MODIFIED;
-        *response.body_mut() = CacheBody::whole(Bytes::new());
-        for name in BODY_HEADERS {
-            response.headers_mut().remove(name);
+impl PageRequest {
+    async fn miss<H: PageHandler>(self, mut found: Option<EntryLookup>, handler: H) -> HandlerResult<H> {
+        let (mut turns, mut failures) = (0, 0);
+        loop {
+            let now_ms = self.cache.now_ms();
+            let reason = forward_reason(found.as_ref(), now_ms);
+            let (entry, writer) = found.map_or((None, None), |found| (found.entry, Some(found.writer)));
+            let is_failing = matches!(entry, Some(LayerEntry::Failing)) && self.rules.is_anonymous();
+            let (stored, mut writer) = match (self.shared_response(entry), writer) {
+                (Some(stored), _) if self.rules.is_hit(&stored, now_ms) => {
+                    return Ok(reply::hit(stored, &self.request, now_ms));
+                }
+                (Some(stored), Some(writer)) if self.rules.takes_while_revalidating(&stored.freshness, now_ms) => {
+                    let response = reply::hit(stored.clone(), &self.request, now_ms);
+                    self.refresh_in_background(stored, writer, handler);
+                    return Ok(response);
+                }
+                (stored, writer) => (stored, writer.filter(|_| self.rules.may_fill)),
+            };
+            if self.rules.directives.only_if_cached {
+                return Ok(reply::not_cached());
+            }
+            failures += usize::from(is_failing && self.rules.may_fill);
+            if failures == FAILURES_MAX {
+                return Ok(reply::held_back());
+            }
+            // A response without a lifetime serves only the request that has validated it, so waiting is of no use.
+            let has_expired = stored.as_ref().is_some_and(|it| it.freshness.has_outlived_a_lifetime(now_ms));
+            if let Some(writer) = writer.as_mut().filter(|_| (has_expired || is_failing) && turns < TURNS_MAX) {
+                turns += 1;
+                match writer.wait_for_turn(&self.cache).await {
+                    Turn::Mine => {}
+                    Turn::Over => {
+                        found = self.cache.lookup(self.key, &self.request.headers, true).await;
+                        continue;
+                    }
+                    Turn::Failed => {
+                        if let Some(response) = self.instead_of_error().await {
+                            return Ok(response);
+                        }
+                    }
+                }
+            }
+            return self.fetch(handler, stored, writer, reason).await;
         }
     }
-    response
-}
 
-/// Appends this cache's member to `Cache-Status` (RFC 9211).
-fn with_status<B>(mut response: Response<B>, parameters: &str) -> Response<B> {
-    if let Ok(status) = HeaderValue::try_from(format!("larder; {parameters}")) {
-        response.headers_mut().append(header::CACHE_STATUS, status);
-    }
-    response
-}
-
-fn log_failure<T>(cache: &CacheLayer, result: Result<T, Error>) -> Option<T> {
-    result.inspect_err(|error| cache.warn(error, "the response cache failed, so the handler answers")).ok()
-}
-
-/// Returns the URI that the client sent. A nested axum router removes its prefix from the request's own.
-fn target(request: &Parts) -> &Uri {
-    #[cfg(feature = "axum")]
-    if let Some(axum::extract::OriginalUri(uri)) = request.extensions.get() {
-        return uri;
-    }
-    &request.uri
-}
-
-/// Returns whether a middleware changed more of the URI than its prefix. The key then does not say what the handler sees:
-/// `/me` may stand for another user in each request.
-fn is_rewritten(request: &Parts) -> bool {
-    let (sent, own) = (target(request), &request.uri);
-    sent.query() != own.query() || !(sent.path().ends_with(own.path()) || own.path() == "/")
-}
-
-fn host(request: &Parts) -> &[u8] {
-    let authority = target(request).authority().map(|authority| authority.as_str().as_bytes());
-    authority.or_else(|| request.headers.get(header::HOST).map(HeaderValue::as_bytes)).unwrap_or_default()
-}
-
-/// A middleware that wraps a body may hide that it is empty. In HTTP/1, the headers still tell.
-fn may_have_body(request: &Parts, body: &impl Body) -> bool {
-    let is_announced = request.headers.contains_key(header::TRANSFER_ENCODING)
-        || request.headers.get(header::CONTENT_LENGTH).is_some_and(|len| len != "0");
-    let size = body.size_hint();
-    let is_empty = body.is_end_stream() || size.upper() == Some(0);
-    !is_empty && (is_announced || size.lower() > 0 || request.version >= Version::HTTP_2)
-}
-
-/// Returns whether `Host` differs from the host in the key. A handler that read it would poison the other host's entry.
-fn has_two_hosts(request: &Parts) -> bool {
-    request.headers.get_all(header::HOST).iter().any(|other| !other.as_bytes().eq_ignore_ascii_case(host(request)))
-}
-
-fn path_and_query(uri: &Uri) -> &str {
-    uri.path_and_query().map_or("/", |path| path.as_str())
-}
-
-/// The keys that an unsafe request may have made stale (RFC 9111, section 4.4). If the request is cancelled or the
-/// handler fails, the change may still have happened, so dropping this invalidates them in the background.
-struct PendingInvalidation {
-    cache: Arc<CacheLayer>,
-    keys: Vec<EntryKey>,
-}
-
-impl PendingInvalidation {
-    /// Invalidates the target and the URIs on the same host that the response names, unless it reports an error.
-    async fn finish(&mut self, host: &[u8], status: StatusCode, response: &HeaderMap) {
-        if status.is_success() || status.is_redirection() {
-            let named = [header::LOCATION, header::CONTENT_LOCATION].into_iter();
-            let named = named.filter_map(|name| Uri::try_from(response.get(name)?.as_bytes()).ok());
-            let local = named
-                .filter(|uri| uri.authority().is_none_or(|other| other.as_str().as_bytes().eq_ignore_ascii_case(host)));
-            self.keys.extend(local.map(|uri| self.cache.uri_key(host, path_and_query(&uri))));
-            invalidate(&self.cache, &self.keys).await;
+    fn shared_response(&self, entry: Option<LayerEntry>) -> Option<StoredResponse> {
+        match entry? {
+            LayerEntry::Response(stored) if self.rules.may_share(&stored.freshness) => Some(stored),
+            _ => None,
         }
-        self.keys.clear();
+    }
+
+    /// Returns the stored response if it may replace an error. It is read again, because a purge may have removed it.
+    pub(super) async fn instead_of_error<B: Body<Data = Bytes>>(&self) -> Option<Response<CacheBody<B>>> {
+        let stored = self.shared_response(self.cache.lookup(self.key, &self.request.headers, false).await?.entry)?;
+        let now_ms = self.cache.now_ms();
+        self.rules.takes_on_error(&stored.freshness, now_ms).then(|| reply::hit(stored, &self.request, now_ms))
+    }
+
+    /// Revalidates a response that was served stale. The client has no more use for its request, so that is sent.
+    fn refresh_in_background(mut self, stored: StoredResponse, mut writer: EntryWriter, handler: impl PageHandler) {
+        let may_store = !self.rules.directives.no_store && !self.rules.directives.only_if_cached;
+        let Some(refresh) = may_store.then(|| PageRefresh::begin(&self.cache, writer.key())).flatten() else { return };
+        self.request.method = Method::GET;
+        self.request.headers.remove(header::RANGE);
+        self.cache.clone().spawn(async move {
+            if writer.wait_for_turn(&self.cache).await == Turn::Mine {
+                // The entry and the turn record the outcome, and no client waits for it.
+                drop(self.fetch(handler, Some(stored), Some(writer), "fwd=stale").await);
+            }
+            drop(refresh);
+        });
     }
 }
 
-impl Drop for PendingInvalidation {
+/// Returns the parameter of `Cache-Status` that says why the handler runs.
+fn forward_reason(found: Option<&EntryLookup>, now_ms: u64) -> &'static str {
+    match found {
+        None => "fwd=miss; detail=error",
+        Some(EntryLookup { entry: Some(LayerEntry::Response(stored)), .. }) => {
+            match stored.freshness.is_fresh(now_ms) {
+                true => "fwd=request",
+                false => "fwd=stale",
+            }
+        }
+        Some(found) if found.writer.is_variant() => "fwd=vary-miss",
+        Some(_) => "fwd=uri-miss",
+    }
+}
+
+/// Keeps further stale hits on this node from starting a refresh of the same entry.
+struct PageRefresh(Arc<CacheLayer>, EntryKey);
+
+impl PageRefresh {
+    fn begin(cache: &Arc<CacheLayer>, key: EntryKey) -> Option<Self> {
+        let mut running = cache.shared.refreshing.lock();
+        (running.len() < REFRESHES_MAX && running.insert(key)).then(|| Self(cache.clone(), key))
+    }
+}
+
+impl Drop for PageRefresh {
     fn drop(&mut self) {
-        if !self.keys.is_empty() {
-            let (cache, keys) = (self.cache.clone(), std::mem::take(&mut self.keys));
-            larder_core::internal::runtime_of(self.cache.group.node())
-                .spawn(async move { invalidate(&cache, &keys).await });
-        }
-    }
-}
-
-async fn invalidate(cache: &CacheLayer, keys: &[EntryKey]) {
-    for result in join_all(keys.iter().map(|key| cache.group.invalidate(key, cache.timeout))).await {
-        if let Err(error) = result {
-            cache.warn(&error, "an invalidation failed, so a cached response may be stale until it expires");
-        }
+        self.0.shared.refreshing.lock().remove(&self.1);
     }
 }

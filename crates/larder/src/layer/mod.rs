@@ -1,38 +1,53 @@
 //! A tower layer that caches a handler's responses in a [`Group`], by RFC 9111's rules for a shared cache.
 //!
-//! `rules.rs` decides what may be stored and reused, `entry.rs` defines the keys and values, `lookup.rs` finds a
-//! request's entry, and `exchange.rs` takes one request through those steps.
+//! `exchange.rs` takes a request through these steps: `target.rs` names its page, `lookup.rs` finds the entry among the
+//! `variants.rs`, and `reply.rs` answers a hit. Otherwise `fetch.rs` runs the handler, `rules.rs` decides what may be
+//! stored, and `writer.rs` stores it. `entry.rs` defines the keys and values.
+//!
+//! The daemon's proxy is this layer around an HTTP client.
 
 mod body;
 mod entry;
 mod exchange;
+mod fetch;
 #[cfg(test)]
 mod fuzz;
+mod invalidation;
 mod lookup;
+mod reply;
 mod rules;
+mod target;
+mod variants;
+mod writer;
 
 use std::{
-    future::poll_fn,
+    collections::HashSet,
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll},
     time::Duration,
 };
 
-pub use body::CacheBody;
 use bytes::Bytes;
 use bytesize::ByteSize;
-use entry::EntryKey;
 use http::{HeaderName, Request, Response};
 use http_body::Body;
-use larder_core::{Error, ErrorKind, group::FILL_TIME_MAX};
+use larder_core::{Error, ErrorKind, group::FILL_TIME_MAX, internal::runtime_of, trace::TraceHeaders};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tower_layer::Layer;
 use tower_service::Service;
 
-use crate::Group;
+use self::{body::BufferSpace, entry::EntryKey, rules::StoragePolicy};
+pub use self::{body::CacheBody, fetch::is_event_stream, rules::is_failure};
+use crate::{Group, page_tags};
+
+/// The memory for bodies that are being stored or wait for their clients, unless eight of the largest need more. While
+/// it is used up, responses pass through without being cached.
+const BUFFERS_LEN_MAX: usize = 256 << 20;
 
 /// The default size limit of a cached body. It covers pages and API responses, and a node holds one such buffer for
 /// each response that it is about to store.
@@ -53,7 +68,8 @@ const WARNING_PERIOD_MS: u64 = 10_000;
 ///
 /// A response is stored only if RFC 9111 allows a shared cache to do so. It needs a lifetime, from its own
 /// `Cache-Control` or `Expires` or from [`default_ttl`](Self::default_ttl). A successful `POST`, `PUT`, `PATCH` or
-/// `DELETE` invalidates its URI. If the cache fails, the handler answers.
+/// `DELETE` invalidates its URI, and [`Group::invalidate_tags`] the responses that name a tag in `Larder-Tags`,
+/// `Surrogate-Key` or `Cache-Tag`. If the cache fails, the handler answers.
 ///
 /// **A hit skips everything inside the layer.** Put authentication and rate limits outside it. A handler whose response
 /// depends on the client must mark it `private`.
@@ -78,14 +94,39 @@ pub struct CacheLayer {
     group: larder_core::Group,
     /// The request headers that are always part of the key.
     vary: Vec<HeaderName>,
-    default_ttl: Option<Duration>,
+    policy: StoragePolicy,
     body_len_max: usize,
+    buffers_streams: bool,
     fill_time: Duration,
     timeout: Duration,
     ignores_host: bool,
     ignores_request_cache_control: bool,
+    shared: Arc<LayerState>,
+}
+
+/// What the clones of a layer have in common.
+#[derive(Default, Debug)]
+struct LayerState {
     /// The number of the period in which the last warning was logged.
-    warned_in: Arc<AtomicU64>,
+    warned_in: AtomicU64,
+    buffered_len: Arc<AtomicUsize>,
+    /// The entries that this node refreshes in the background.
+    refreshing: Mutex<HashSet<EntryKey>>,
+}
+
+/// Creates the layer of the daemon's proxy. Beyond the public options, its key covers the `X-Forwarded-*` headers, it
+/// does not wait for an unreachable owner, and it protects a failing handler.
+pub fn proxy_layer(group: larder_core::Group, default_ttl: Option<Duration>) -> CacheLayer {
+    let fill_time = group.config().hard_timeout.min(FILL_TIME_MAX - (TIMEOUT_DEFAULT - FILL_TIME_DEFAULT));
+    let policy = StoragePolicy { default_ttl, serves_stale: true, reads_cdn_headers: true, is_proxy: true };
+    let layer = CacheLayer { policy, body_len_max: usize::MAX, ..CacheLayer::with_defaults(group) };
+    let layer = layer.fill_time(fill_time).timeout(fill_time + (TIMEOUT_DEFAULT - FILL_TIME_DEFAULT));
+    layer.buffer_streams().ignore_request_cache_control()
+}
+
+/// Waits for a task, which goes on after `time_max`. A task that has panicked has already reported that.
+async fn wait_for<T>(task: oneshot::Receiver<T>, time_max: Option<Duration>) -> Option<T> {
+    tokio::time::timeout(time_max.unwrap_or(Duration::MAX), task).await.ok()?.ok()
 }
 
 impl CacheLayer {
@@ -101,17 +142,22 @@ impl CacheLayer {
                 format!("the group {:?} has a loader: open a group for responses with plain_group", group.name());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        Ok(Self {
+        Ok(Self::with_defaults(group))
+    }
+
+    fn with_defaults(group: larder_core::Group) -> Self {
+        Self {
             group,
             vary: Vec::new(),
-            default_ttl: None,
+            policy: StoragePolicy::default(),
             body_len_max: BODY_LEN_DEFAULT,
+            buffers_streams: false,
             fill_time: FILL_TIME_DEFAULT,
             timeout: TIMEOUT_DEFAULT,
             ignores_host: false,
             ignores_request_cache_control: false,
-            warned_in: Arc::default(),
-        })
+            shared: Arc::default(),
+        }
     }
 
     /// Caches a separate response for each combination of values of these request headers. The headers in a response's
@@ -126,14 +172,38 @@ impl CacheLayer {
     /// It does not apply to requests with a `Cookie`, whose responses may be personal, unless the layer
     /// [varies](Self::vary) by that header.
     pub fn default_ttl(mut self, ttl: Duration) -> Self {
-        self.default_ttl = Some(ttl);
+        self.policy.default_ttl = Some(ttl);
         self
     }
 
-    /// Sets the size limit of a cached body, 1 MiB by default. Larger bodies, and those of unknown length, pass through
-    /// without buffering. The group's limit on values applies too.
+    /// Sets the size limit of a cached body, 1 MiB by default. Larger bodies pass through without buffering. The
+    /// group's limit on values applies too.
     pub fn max_body(mut self, size: ByteSize) -> Self {
         self.body_len_max = usize::try_from(size.as_u64()).unwrap_or(usize::MAX);
+        self
+    }
+
+    /// Also caches bodies of unknown length, except for server-sent events. The layer holds such a response back for up
+    /// to 250 ms, and then streams it while it collects a copy.
+    pub fn buffer_streams(mut self) -> Self {
+        self.buffers_streams = true;
+        self
+    }
+
+    /// Serves an expired response while it is refreshed or the handler fails, for as long as its own
+    /// `stale-while-revalidate` and `stale-if-error` or else the group's settings allow. The refresh runs the handler in
+    /// the background, with the request that got the stale response.
+    ///
+    /// A response with `no-cache` and a validator is then stored too, and revalidated for each anonymous request.
+    pub fn serve_stale(mut self) -> Self {
+        self.policy.serves_stale = true;
+        self
+    }
+
+    /// Lets a response's `CDN-Cache-Control` or `Surrogate-Control` replace its `Cache-Control` and `Expires`, which then
+    /// apply to browsers only.
+    pub fn cdn_cache_control(mut self) -> Self {
+        self.policy.reads_cdn_headers = true;
         self
     }
 
@@ -170,11 +240,40 @@ impl CacheLayer {
     ///
     /// As for [`Group::invalidate`].
     pub async fn invalidate(&self, host: &str, path_and_query: &str) -> Result<(), Error> {
-        self.group.invalidate(self.uri_key(host.as_bytes(), path_and_query), self.timeout).await
+        let key = EntryKey::of_uri(self.keyed_host(host.as_bytes()), path_and_query, &[]);
+        self.group.invalidate(key, self.timeout).await
     }
 
-    fn uri_key(&self, host: &[u8], path_and_query: &str) -> EntryKey {
-        EntryKey::of_uri(if self.ignores_host { b"" } else { host }, path_and_query)
+    /// Invalidates all URIs of a host whose path starts with `prefix`, such as `/blog/`, on every node.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Group::invalidate_tags`], and [`ErrorKind::Invalid`] unless `prefix` starts and ends with a slash.
+    pub async fn invalidate_prefix(&self, host: &str, prefix: &str) -> Result<(), Error> {
+        let tag = page_tags::of_prefix(self.keyed_host(host.as_bytes()), prefix)?;
+        self.group.invalidate_tags(&[tag], self.timeout).await
+    }
+
+    fn reserve(&self) -> BufferSpace {
+        let len_max = self.body_len_max.min(self.group.config().value_len_max);
+        BufferSpace::new(self.shared.buffered_len.clone(), BUFFERS_LEN_MAX.max(len_max.saturating_mul(8)))
+    }
+
+    /// Runs work that outlives its request, within the request's trace.
+    fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> oneshot::Receiver<T> {
+        let (trace, work, (done, output)) = (TraceHeaders::current(), Box::pin(work), oneshot::channel());
+        runtime_of(self.group.node()).spawn(async move {
+            // The request need not wait for the output.
+            drop(done.send(match trace {
+                Some(trace) => trace.scope(work).await,
+                None => work.await,
+            }));
+        });
+        output
+    }
+
+    fn or_warn<T>(&self, result: Result<T, Error>) -> Option<T> {
+        result.inspect_err(|error| self.warn(error, "the response cache failed, so the request goes past it")).ok()
     }
 
     /// Runs cache operations within the layer's time limit.
@@ -185,7 +284,7 @@ impl CacheLayer {
 
     fn warn(&self, error: &Error, message: &str) {
         let period = self.now_ms() / WARNING_PERIOD_MS;
-        if self.warned_in.swap(period, Relaxed) != period {
+        if self.shared.warned_in.swap(period, Relaxed) != period {
             tracing::warn!(group = %self.group.name(), %error, "{message}");
         }
     }
@@ -227,11 +326,6 @@ where
     }
 
     fn call(&mut self, request: Request<In>) -> Self::Future {
-        let mut inner = self.inner.clone();
-        let handler = move |request| async move {
-            poll_fn(|cx| inner.poll_ready(cx)).await?;
-            inner.call(request).await
-        };
-        Box::pin(exchange::respond(self.cache.clone(), request, handler))
+        Box::pin(exchange::respond(self.cache.clone(), request, self.inner.clone()))
     }
 }

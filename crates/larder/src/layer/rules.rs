@@ -5,10 +5,10 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use larder_net::headers::{CacheControl, age, list};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
+use larder_net::headers::{CacheControl, age, list, remove_hop_by_hop};
 
-use super::CacheLayer;
+use super::{CacheLayer, entry::StoredResponse};
 use crate::clock::millis;
 
 /// The statuses that may be cached without an explicit lifetime (RFC 9110, section 15.1), except for 206.
@@ -17,35 +17,44 @@ const CACHEABLE_STATUSES: [u16; 11] = [200, 203, 204, 300, 301, 308, 404, 405, 4
 /// The statuses that are cached only with an explicit lifetime.
 const TEMPORARY_REDIRECTS: [u16; 3] = [302, 303, 307];
 
-/// Headers that apply to one connection or one proxy, and are not stored (section 3.1).
-const HOP_BY_HOP: [&str; 9] = [
-    "connection",
-    "keep-alive",
-    "proxy-authenticate",
-    "proxy-authentication-info",
-    "proxy-authorization",
-    "proxy-connection",
-    "te",
-    "transfer-encoding",
-    "upgrade",
-];
+/// The headers of a stored response that a 304 does not change, because they describe the stored body (section 3.2).
+const UNCHANGED_HEADERS: [&str; 5] = ["content-length", "content-encoding", "content-range", "content-md5", "etag"];
+
+/// How long an expired response with a validator is kept for revalidation, as for a value from an HTTP origin.
+const REVALIDATION_WINDOW: Duration = Duration::from_secs(600);
+
+/// The settings that decide which responses are stored, and for how long.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct StoragePolicy {
+    pub(super) default_ttl: Option<Duration>,
+    pub(super) serves_stale: bool,
+    pub(super) reads_cdn_headers: bool,
+    /// Whether the layer is the daemon's proxy, and the handler its upstream.
+    pub(super) is_proxy: bool,
+}
 
 /// What a request allows the cache to do.
 pub(super) struct RequestRules {
     pub(super) directives: CacheControl,
+    /// Whether the handler's response to this request is whole, and may be stored.
+    pub(super) may_fill: bool,
     has_authorization: bool,
     /// Whether the request has a cookie that is not part of the key.
     has_cookie: bool,
 }
 
-/// For how long, and for which requests, a response may be reused.
+/// For how long, and for which requests, a response may be reused. Times are in milliseconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Freshness {
-    /// The time at which the response's age was zero, in milliseconds since 1970.
+    /// The time at which the response's age was zero.
     pub(super) generated_ms: u64,
-    /// The time at which the response becomes stale, in milliseconds since 1970.
+    /// The time at which the response becomes stale.
     pub(super) expires_ms: u64,
-    /// Whether the handler stated the lifetime.
+    /// Until when it may be served stale during a refresh (RFC 5861).
+    pub(super) while_revalidating_ms: u64,
+    /// Until when it may be served stale instead of an error.
+    pub(super) if_error_ms: u64,
+    /// Whether the handler stated a lifetime.
     pub(super) is_explicit: bool,
     /// Whether the handler allowed sharing with requests that have `Authorization` (section 3.5).
     pub(super) is_public: bool,
@@ -60,19 +69,41 @@ impl Freshness {
     pub(super) fn ttl(&self, now_ms: u64) -> Duration {
         Duration::from_millis(self.expires_ms.saturating_sub(now_ms))
     }
+
+    /// A response without a lifetime is never fresh, not even on a node whose clock is behind.
+    pub(super) fn is_fresh(&self, now_ms: u64) -> bool {
+        now_ms.max(self.generated_ms) < self.expires_ms
+    }
+
+    pub(super) fn has_outlived_a_lifetime(&self, now_ms: u64) -> bool {
+        self.generated_ms < self.expires_ms && self.expires_ms <= now_ms
+    }
+
+    /// Returns until when some request can use the response without revalidating it.
+    pub(super) fn usable_until_ms(&self) -> u64 {
+        self.expires_ms.max(self.while_revalidating_ms).max(self.if_error_ms)
+    }
 }
 
 impl RequestRules {
-    pub(super) fn new(cache: &CacheLayer, request: &HeaderMap) -> Self {
+    pub(super) fn new(cache: &CacheLayer, request: &Parts) -> Self {
+        let Parts { method, headers, .. } = request;
+        let directives = if cache.ignores_request_cache_control {
+            CacheControl::default()
+        } else {
+            cache_control(headers, &header::CACHE_CONTROL)
+        };
+        let is_whole = method == Method::GET && !headers.contains_key(header::RANGE);
         Self {
-            directives: if cache.ignores_request_cache_control {
-                CacheControl::default()
-            } else {
-                cache_control(request)
-            },
-            has_authorization: request.contains_key(header::AUTHORIZATION),
-            has_cookie: request.contains_key(header::COOKIE) && !cache.vary.contains(&header::COOKIE),
+            may_fill: is_whole && !directives.no_store && !directives.only_if_cached,
+            directives,
+            has_authorization: headers.contains_key(header::AUTHORIZATION),
+            has_cookie: headers.contains_key(header::COOKIE) && !cache.vary.contains(&header::COOKIE),
         }
+    }
+
+    pub(super) fn is_anonymous(&self) -> bool {
+        !self.has_authorization && !self.has_cookie
     }
 
     /// Returns whether this request and other clients may share a response. The RFC restricts only storing, but a
@@ -81,52 +112,130 @@ impl RequestRules {
         (freshness.is_public || !self.has_authorization) && (freshness.is_explicit || !self.has_cookie)
     }
 
-    /// Returns whether a fresh response is also fresh enough for the client (section 5.2.1).
-    pub(super) fn accepts(&self, freshness: &Freshness, now_ms: u64) -> bool {
+    pub(super) fn is_hit(&self, StoredResponse { freshness, .. }: &StoredResponse, now_ms: u64) -> bool {
+        freshness.is_fresh(now_ms) && self.accepts(freshness, now_ms)
+    }
+
+    pub(super) fn takes_while_revalidating(&self, freshness: &Freshness, now_ms: u64) -> bool {
+        now_ms < freshness.while_revalidating_ms && self.accepts(freshness, now_ms)
+    }
+
+    pub(super) fn takes_on_error(&self, freshness: &Freshness, now_ms: u64) -> bool {
+        (freshness.is_fresh(now_ms) || now_ms < freshness.if_error_ms) && self.accepts(freshness, now_ms)
+    }
+
+    /// Returns whether a response is meant for the client, and recent enough for it (section 5.2.1).
+    fn accepts(&self, freshness: &Freshness, now_ms: u64) -> bool {
         let CacheControl { no_cache, max_age, min_fresh, .. } = self.directives;
-        !no_cache
+        self.may_share(freshness)
+            && !no_cache
             && max_age.is_none_or(|max_age| freshness.age(now_ms) < max_age)
             && min_fresh.is_none_or(|min_fresh| freshness.ttl(now_ms) >= min_fresh)
     }
 }
 
-/// Returns the freshness of a response, or `None` if it must not be stored (section 3). `handled_ms` is the time from
-/// calling the handler to its response.
-pub(super) fn freshness(
-    status: StatusCode,
-    response: &HeaderMap,
-    default_ttl: Option<Duration>,
-    handled_ms: Range<u64>,
-) -> Option<Freshness> {
-    let now_ms = handled_ms.end;
-    let directives = cache_control(response);
-    // The layer does not revalidate, so it could never reuse a `no-cache` response. The RFC allows storing a cookie,
-    // but that would give one client's session to the others.
-    if directives.no_store || directives.private || directives.no_cache || response.contains_key(header::SET_COOKIE) {
-        return None;
+impl StoragePolicy {
+    /// Returns the freshness of a response, or `None` if it must not be stored (section 3). `windows` are the group's
+    /// `stale_while_revalidate` and `stale_if_error`. `handled_ms` is the time from calling the handler to its response.
+    pub(super) fn freshness(
+        &self,
+        status: StatusCode,
+        response: &HeaderMap,
+        windows: [Duration; 2],
+        handled_ms: Range<u64>,
+    ) -> Option<Freshness> {
+        let now_ms = handled_ms.end;
+        let targeted = self.reads_cdn_headers.then(|| targeted_directives(response)).flatten();
+        // Sections 4.2.1 and 5.3: a malformed `Expires` is in the past.
+        let date_ms = date_ms(response, &header::DATE);
+        let expires = (targeted.is_none() && response.contains_key(header::EXPIRES)).then(|| {
+            let expires_ms = self::date_ms(response, &header::EXPIRES).unwrap_or(0);
+            Duration::from_millis(expires_ms.saturating_sub(date_ms.unwrap_or(now_ms)))
+        });
+        let directives = targeted.unwrap_or_else(|| cache_control(response, &header::CACHE_CONTROL));
+        // The RFC allows storing a cookie, but that would give one client's session to the others.
+        if directives.no_store || directives.private || response.contains_key(header::SET_COOKIE) {
+            return None;
+        }
+        let explicit = directives.no_cache.then_some(Duration::ZERO);
+        let explicit = explicit.or(directives.s_maxage).or(directives.max_age).or(expires);
+        let lifetime = match status.as_u16() {
+            status if CACHEABLE_STATUSES.contains(&status) => explicit.or(self.default_ttl)?,
+            status if TEMPORARY_REDIRECTS.contains(&status) => explicit?,
+            _ => return None,
+        };
+        // Section 4.2.3. Only a response with an age came from another server, and may have spent time in transit.
+        let generated_ms = age(response)
+            .map_or(now_ms, |age| handled_ms.start.saturating_sub(millis(age)))
+            .min(date_ms.unwrap_or(now_ms));
+        let expires_ms = generated_ms.saturating_add(millis(lifetime));
+        let is_fresh = expires_ms > now_ms;
+
+        // Section 4.2.4. `s-maxage` also forbids stale responses, but a window beside it is plainly meant for us.
+        let CacheControl { no_cache, must_revalidate, proxy_revalidate, s_maxage, .. } = directives;
+        let allows_stale = self.serves_stale && !no_cache && !must_revalidate && !proxy_revalidate;
+        let window_end = |own: Option<Duration>, groups| {
+            let window = own.or((is_fresh && s_maxage.is_none()).then_some(groups)).filter(|_| allows_stale);
+            window.filter(|window| !window.is_zero()).map_or(0, |window| expires_ms.saturating_add(millis(window)))
+        };
+        // A server's validators often ignore who asks, so a response that is stale from the start is for anonymous clients.
+        let freshness = Freshness {
+            generated_ms,
+            expires_ms: if is_fresh { expires_ms } else { generated_ms },
+            while_revalidating_ms: window_end(directives.stale_while_revalidate, windows[0]),
+            if_error_ms: window_end(directives.stale_if_error, windows[1]),
+            is_explicit: is_fresh && explicit.is_some(),
+            is_public: is_fresh && (directives.public || must_revalidate || s_maxage.is_some()),
+        };
+        let can_revalidate = self.serves_stale && validators(response).next().is_some();
+        (freshness.usable_until_ms() > now_ms || can_revalidate).then_some(freshness)
     }
-    // Sections 4.2.1 and 5.3: a malformed `Expires` is in the past.
-    let date_ms = date_ms(response, &header::DATE);
-    let expires = response.contains_key(header::EXPIRES).then(|| {
-        let expires_ms = self::date_ms(response, &header::EXPIRES).unwrap_or(0);
-        Duration::from_millis(expires_ms.saturating_sub(date_ms.unwrap_or(now_ms)))
-    });
-    let explicit = directives.s_maxage.or(directives.max_age).or(expires);
-    let lifetime = match status.as_u16() {
-        status if CACHEABLE_STATUSES.contains(&status) => explicit.or(default_ttl)?,
-        status if TEMPORARY_REDIRECTS.contains(&status) => explicit?,
-        _ => return None,
+}
+
+/// Returns the directives that a response has for caches like this one, in place of its `Cache-Control` (RFC 9213).
+fn targeted_directives(response: &HeaderMap) -> Option<CacheControl> {
+    let read = |name| {
+        let found = cache_control(response, &HeaderName::from_static(name));
+        (found.max_age.or(found.s_maxage).is_some() || found.no_store || found.no_cache || found.private)
+            .then_some(found)
     };
-    // Section 4.2.3. Only a response with an age came from another server, and may have spent time in transit.
-    let generated_ms =
-        age(response).map_or(now_ms, |age| handled_ms.start.saturating_sub(millis(age))).min(date_ms.unwrap_or(now_ms));
-    let freshness = Freshness {
-        generated_ms,
-        expires_ms: generated_ms.saturating_add(millis(lifetime)),
-        is_explicit: explicit.is_some(),
-        is_public: directives.public || directives.must_revalidate || directives.s_maxage.is_some(),
-    };
-    (freshness.expires_ms > now_ms).then_some(freshness)
+    // Unlike its successor, `Surrogate-Control` does not override `private` in the caches that know it.
+    read("cdn-cache-control").or_else(|| read("surrogate-control").filter(|_| !CacheControl::parse(response).private))
+}
+
+/// Returns how long a response stays in the cache.
+pub(super) fn retention(StoredResponse { freshness, headers, .. }: &StoredResponse, now_ms: u64) -> Duration {
+    let for_revalidation = validators(headers).next().map_or(Duration::ZERO, |_| REVALIDATION_WINDOW);
+    Duration::from_millis(freshness.usable_until_ms().saturating_sub(now_ms))
+        .max(freshness.ttl(now_ms) + for_revalidation)
+}
+
+/// Returns whether a status is an error that a stale response may replace (RFC 5861, section 4).
+pub fn is_failure(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 500 | 502..=504)
+}
+
+/// Returns the conditions that ask whether a response is still current (section 4.3.1).
+pub(super) fn validators(response: &HeaderMap) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
+    let pairs = [(header::IF_NONE_MATCH, header::ETAG), (header::IF_MODIFIED_SINCE, header::LAST_MODIFIED)];
+    pairs.into_iter().filter_map(|(condition, validator)| Some((condition, response.get(validator)?.clone())))
+}
+
+/// Returns the headers of a stored response after a 304 has confirmed it (section 4.3.4).
+pub(super) fn updated_headers(mut stored: HeaderMap, mut not_modified: HeaderMap) -> HeaderMap {
+    for name in UNCHANGED_HEADERS {
+        not_modified.remove(name);
+    }
+    stored.remove(header::AGE);
+    stored.remove(header::DATE);
+    stored.extend(not_modified);
+    stored
+}
+
+/// Returns whether the value of `If-Range` is a strong validator of the response (RFC 9110, section 13.1.5).
+pub(super) fn is_current(validator: &HeaderValue, response: &HeaderMap) -> bool {
+    let name = if validator.as_bytes().starts_with(b"\"") { header::ETAG } else { header::LAST_MODIFIED };
+    response.get(name) == Some(validator)
 }
 
 /// Returns the request headers that a response depends on, or `None` if no other request can match (section 4.1).
@@ -137,9 +246,7 @@ pub(super) fn vary(response: &HeaderMap) -> Option<Vec<HeaderName>> {
 /// Returns the headers to store for a response that arrives at `now_ms`.
 pub(super) fn stored_headers(response: &HeaderMap, now_ms: u64) -> HeaderMap {
     let mut stored = response.clone();
-    for name in list(response, &header::CONNECTION).filter_map(|name| str::from_utf8(name).ok()).chain(HOP_BY_HOP) {
-        stored.remove(name);
-    }
+    remove_hop_by_hop(&mut stored);
     // Without a date, the server would give each hit a new one (RFC 9110, section 6.6.1).
     if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(now_ms))) {
         stored.entry(header::DATE).or_insert(date);
@@ -166,8 +273,8 @@ pub(super) fn is_not_modified(request: &HeaderMap, status: StatusCode, response:
 }
 
 /// A typo may hide directives, so the layer stores nothing on a malformed header.
-fn cache_control(headers: &HeaderMap) -> CacheControl {
-    let mut directives = CacheControl::parse(headers);
+fn cache_control(headers: &HeaderMap, name: &HeaderName) -> CacheControl {
+    let mut directives = CacheControl::parse_header(headers, name);
     directives.no_store |= directives.is_malformed;
     directives
 }
@@ -191,9 +298,52 @@ mod tests {
 
     /// Returns the seconds for which a response is stored, with a default of 7.
     fn ttl(status: u16, lines: &str) -> Option<u64> {
-        let found =
-            freshness(status.try_into().unwrap(), &headers(lines), Some(Duration::from_secs(7)), NOW_MS..NOW_MS);
-        found.map(|found| found.ttl(NOW_MS).as_secs())
+        let policy = StoragePolicy { default_ttl: Some(Duration::from_secs(7)), ..StoragePolicy::default() };
+        freshness(policy, status, lines).map(|found| found.ttl(NOW_MS).as_secs())
+    }
+
+    /// The group's windows are 100 s while revalidating, and 200 s after an error.
+    fn freshness(policy: StoragePolicy, status: u16, lines: &str) -> Option<Freshness> {
+        let windows = [100, 200].map(Duration::from_secs);
+        policy.freshness(status.try_into().unwrap(), &headers(lines), windows, NOW_MS..NOW_MS)
+    }
+
+    #[test]
+    fn stale_windows_come_from_the_response_or_the_group_unless_forbidden() {
+        let ends = |serves_stale, directives| {
+            let policy = StoragePolicy { serves_stale, ..StoragePolicy::default() };
+            let found = freshness(policy, 200, &format!("cache-control: {directives}\netag: \"a\""))?;
+            Some([found.while_revalidating_ms, found.if_error_ms].map(|end| end.saturating_sub(NOW_MS) / 1_000))
+        };
+        for (directives, expected) in [
+            ("max-age=1", [101, 201]),
+            ("max-age=1, stale-while-revalidate=5, stale-if-error=0", [6, 0]),
+            ("s-maxage=1, stale-if-error=5", [0, 6]),
+            ("max-age=1, must-revalidate, stale-if-error=5", [0, 0]),
+            ("max-age=1, proxy-revalidate", [0, 0]),
+            ("max-age=0", [0, 0]),
+            ("max-age=9, no-cache, stale-if-error=5", [0, 0]),
+        ] {
+            assert_eq!(ends(true, directives), Some(expected), "{directives}");
+        }
+        assert_eq!([ends(false, "max-age=1, stale-if-error=5"), ends(false, "no-cache")], [Some([0, 0]), None]);
+    }
+
+    #[test]
+    fn headers_for_cdns_replace_cache_control_if_they_are_read() {
+        let policy = StoragePolicy { reads_cdn_headers: true, ..StoragePolicy::default() };
+        for (lines, expected) in [
+            ("cdn-cache-control: max-age=60\ncache-control: no-store\nexpires: 0", Some(60)),
+            ("cdn-cache-control: no-store\ncache-control: max-age=60", None),
+            ("cdn-cache-control: public\ncache-control: private, max-age=60", None),
+            ("cdn-cache-control: max-age=60\nset-cookie: a=b", None),
+            ("cdn-cache-control: max-age=5\nsurrogate-control: max-age=60", Some(5)),
+            ("surrogate-control: max-age=60\ncache-control: max-age=0", Some(60)),
+            ("surrogate-control: max-age=60\ncache-control: private", None),
+        ] {
+            assert_eq!(freshness(policy, 200, lines).map(|found| found.ttl(NOW_MS).as_secs()), expected, "{lines}");
+        }
+        assert_eq!(ttl(200, "cdn-cache-control: max-age=60\ncache-control: max-age=5"), Some(5));
     }
 
     #[test]
@@ -234,7 +384,7 @@ mod tests {
         ] {
             assert_eq!(ttl(200, lines), None, "{lines}");
         }
-        assert_eq!(freshness(StatusCode::OK, &HeaderMap::new(), None, NOW_MS..NOW_MS), None);
+        assert_eq!(freshness(StoragePolicy::default(), 200, ""), None);
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod behind;
 mod copies;
 mod families;
 mod process;
+mod proxy;
 #[cfg(feature = "metrics")]
 mod recorder;
 mod redis;
@@ -18,6 +19,7 @@ use std::fmt;
 
 use larder_core::{Group, Locks};
 use larder_peer::security::SecurityStats;
+pub use proxy::ProxyStats;
 pub(crate) use writer::MetricsFormat;
 use writer::{MetricType, SampleSink, SampleWriter};
 
@@ -62,6 +64,7 @@ impl Node {
             commit: COMMIT,
             problems: Vec::new(),
             redis: None,
+            proxy: None,
         }
     }
 }
@@ -88,6 +91,7 @@ fn node_families() -> impl Iterator<Item = &'static MetricFamily> {
         .chain(behind::FAMILIES)
         .chain(copies::FAMILIES)
         .chain(redis::FAMILIES)
+        .chain(proxy::FAMILIES)
         .chain(security::FAMILIES)
         .chain(traces::FAMILIES)
 }
@@ -104,6 +108,7 @@ pub(crate) struct MetricSources {
     pub(crate) problems: Vec<(&'static str, u64)>,
     /// `None` without a Redis port.
     pub(crate) redis: Option<larder_peer::RedisStats>,
+    pub(crate) proxy: Option<ProxyStats>,
 }
 
 impl MetricSources {

@@ -1,12 +1,19 @@
-//! What the Redis port needs of a [`Group`] beyond its public methods.
+//! What the Redis port and the caching layer need of a [`Group`] beyond its public methods.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::Group;
-use crate::{Error, Key, Moment, message::EditCall};
+use crate::{
+    Error, Key, Moment,
+    message::EditCall,
+    store::{Mark, Tag},
+    trace::{AttributeValue, OpenSpan, SpanKind},
+    types::HybridTime,
+};
 
 /// How many entries [`sample_keys`] examines, which takes about a millisecond.
 const SAMPLED_MAX: u32 = 8_192;
@@ -50,4 +57,64 @@ pub fn sample_keys(group: &Group) -> (Vec<(Key, Option<Duration>)>, f64) {
     };
     let weight = next.map_or(1.0, |_| store.stats().items() as f64 / f64::from(examined));
     (keys.into_iter().filter_map(with_ttl).collect(), weight)
+}
+
+/// Reads this node's hybrid clock. An invalidation that starts later picks a later mark (T1).
+#[must_use]
+pub fn clock_reading(group: &Group) -> u64 {
+    group.0.parts.cluster.next_version().reading().to_bits()
+}
+
+/// Returns whether the group or one of `tags` was invalidated at or after a [`clock_reading`] of any member.
+#[must_use]
+pub fn is_invalidated_since(group: &Group, tags: &[Tag], reading: u64) -> bool {
+    let mut marks = tags.iter().copied().map(Mark::Tag).chain([Mark::All]);
+    marks.any(|mark| HybridTime::from_bits(reading) <= group.0.parts.cache.store().mark(mark))
+}
+
+/// Waits until the owner of `key` has answered a get, which counts as none of the group's.
+///
+/// # Errors
+///
+/// As for [`Group::get`].
+pub async fn probe_owner(group: &Group, key: &[u8], timeout: Duration) -> Result<(), Error> {
+    let get = || group.0.paths.reads.fetch_with_reroute(key, None, Instant::now() + timeout);
+    Box::pin(group.0.parts.cluster.runtime().run(get)).await.map(drop)
+}
+
+/// The span of a request that is no operation of a group, although it causes some.
+pub struct RequestSpan(OpenSpan);
+
+impl RequestSpan {
+    /// Starts the span of a client's request, if that is traced.
+    #[must_use]
+    pub fn serving(group: &Group, name: &'static str) -> Option<Self> {
+        group.0.parts.spans.start(name, None).map(Self)
+    }
+
+    /// Starts the span of a call to another server, if the task has a span.
+    #[must_use]
+    pub fn calling(name: &'static str) -> Option<Self> {
+        OpenSpan::child_of_current(name, SpanKind::Client).map(Self)
+    }
+
+    /// Adds an attribute.
+    pub fn set(&self, name: &'static str, value: impl Into<AttributeValue>) {
+        self.0.set(name, value);
+    }
+
+    /// Adds the key, if the configuration allows it.
+    pub fn set_key(&self, key: &[u8]) {
+        self.0.set_key(key);
+    }
+
+    /// Runs `work` within the span.
+    pub fn around<'a, T: 'a>(&self, work: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
+        self.0.around(work)
+    }
+
+    /// Ends the span, as a failure if there is a kind of one.
+    pub fn end(self, failure: Option<&'static str>) {
+        failure.map_or_else(|| self.0.end(), |kind| self.0.fail(kind, &kind));
+    }
 }

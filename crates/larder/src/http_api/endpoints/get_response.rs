@@ -7,11 +7,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use larder_core::{Answer, Clock, Reuse, Value};
 use larder_peer::http::headers;
 
-use crate::http_api::{
-    Response, SHORT_LEN_MAX,
-    downloads::{NoRoom, SMALL_LEN_MAX},
-    problem::{Problem, ProblemKind},
-    range, request_headers,
+use crate::{
+    http_api::{
+        Response, SHORT_LEN_MAX,
+        downloads::{NoRoom, SMALL_LEN_MAX},
+        problem::{Problem, ProblemKind},
+        request_headers,
+    },
+    range,
 };
 
 /// The header that reports a hit or a miss (RFC 9211).
@@ -85,7 +88,8 @@ pub(crate) fn response(
     let is_get = method == Method::GET;
     if is_get
         && request.contains_key(header::RANGE)
-        && let Some(part) = range::requested(request, version, bytes.len())
+        && let Some(part) =
+            range::requested(request, bytes.len(), |tag| version.is_some() && headers::parse_etag(tag) == version)
     {
         return partial(response, bytes, part, hold);
     }

@@ -1,4 +1,4 @@
-//! The `invalidate` endpoint, which removes cached entries from every node by key, tag or group.
+//! The `invalidate` endpoint, which removes cached entries from every node by key, tag, URL or group.
 
 use std::time::Duration;
 
@@ -6,7 +6,10 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use larder_core::Group;
 use serde::Deserialize;
 
-use crate::http_api::{json, problem::Problem};
+use crate::{
+    http_api::{json, problem::Problem},
+    page_tags,
+};
 
 /// The JSON body of an `invalidate` request.
 #[derive(Deserialize)]
@@ -19,12 +22,24 @@ struct InvalidateRequest {
     #[serde(default)]
     tags: Vec<String>,
     #[serde(default)]
+    urls: Vec<String>,
+    #[serde(default)]
+    prefixes: Vec<String>,
+    #[serde(default)]
     all: bool,
 }
 
 /// Performs the invalidations in `body`. `time_remaining` provides the timeout for each step.
 pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn() -> Duration) -> Result<(), Problem> {
-    let InvalidateRequest { keys, keys_b64, tags, all } = parse(body)?;
+    let InvalidateRequest { keys, keys_b64, tags, urls, prefixes, all } = parse(body)?;
+    let mut tags = Vec::from_iter(tags.iter().map(|tag| tag.as_bytes().trim_ascii().to_vec()));
+    for url in &urls {
+        tags.push(split_url(url).map(|(host, path)| page_tags::of_url(host, &path))?);
+    }
+    for prefix in &prefixes {
+        let (host, path) = split_url(prefix)?;
+        tags.push(page_tags::of_prefix(host, &path)?);
+    }
     let decoded = keys_b64.iter().map(|key| {
         STANDARD.decode(key).map_err(|_| Problem::bad_request("One of keys_b64 is not Base64, padded (RFC 4648)."))
     });
@@ -33,17 +48,28 @@ pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn(
         group.invalidate_all(time_remaining()).await?;
     }
     if !tags.is_empty() {
-        let trimmed: Vec<&[u8]> = tags.iter().map(|tag| tag.as_bytes().trim_ascii()).collect();
-        group.invalidate_tags(&trimmed, time_remaining()).await?;
+        group.invalidate_tags(&tags, time_remaining()).await?;
     }
     Ok(group.invalidate_many(&keys, time_remaining()).await?)
+}
+
+/// Returns the host of a page's URL, and its path and query. The scheme is optional, because a purge covers both.
+fn split_url(url: &str) -> Result<(&[u8], String), Problem> {
+    let url = url.trim().split('#').next().unwrap_or_default();
+    let is_scheme = |scheme: &str| ["http", "https"].iter().any(|known| scheme.eq_ignore_ascii_case(known));
+    let url = url.split_once("://").filter(|(scheme, _)| is_scheme(scheme)).map_or(url, |(_, rest)| rest);
+    let (host, path) = url.split_at(url.find(['/', '?']).unwrap_or(url.len()));
+    if host.is_empty() || host.ends_with(':') || host.contains(['@', '*', ' ']) || !host.is_ascii() {
+        return Err(Problem::bad_request("A URL needs the host as clients send it, as in https://example.com/blog/."));
+    }
+    Ok((host.as_bytes(), format!("{}{path}", if path.starts_with('/') { "" } else { "/" })))
 }
 
 fn parse(body: &[u8]) -> Result<InvalidateRequest, Problem> {
     let examples = r#"{"keys":["a","b"]}, {"tags":["c"]} or {"all":true}"#;
     let request: InvalidateRequest = json::parse(body, examples)?;
-    let InvalidateRequest { keys, keys_b64, tags, all } = &request;
-    if keys.is_empty() && keys_b64.is_empty() && tags.is_empty() && !all {
+    let InvalidateRequest { keys, keys_b64, tags, urls, prefixes, all } = &request;
+    if [keys, keys_b64, tags, urls, prefixes].iter().all(|names| names.is_empty()) && !all {
         return Err(json::invalid_body(examples, "it names nothing"));
     }
     Ok(request)
@@ -52,6 +78,14 @@ fn parse(body: &[u8]) -> Result<InvalidateRequest, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn url_needs_a_host_but_no_scheme_or_path() {
+        for (url, path) in [("HTTPS://a.b/c?d#e", "/c?d"), ("a.b", "/"), ("a.b?c=http://d/", "/?c=http://d/")] {
+            assert_eq!(split_url(url).ok(), Some((&b"a.b"[..], path.to_owned())), "{url}");
+        }
+        assert!(["/a", "ftp://a/", "*.a/", "http://u@a/", "http://ä/"].iter().all(|url| split_url(url).is_err()));
+    }
 
     #[test]
     fn empty_or_malformed_request_is_rejected() {

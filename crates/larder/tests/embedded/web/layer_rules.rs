@@ -17,40 +17,57 @@ use axum::{
     routing::any,
 };
 use futures_util::future::join_all;
-use larder::{ByteSize, CacheLayer, ErrorKind, Key, Node, core::testing::clock::TokioClock, loader_fn};
+use larder::{ByteSize, CacheLayer, ErrorKind, Group, Key, Node, core::testing::clock::TokioClock, loader_fn};
 use tokio::time::{Instant, advance, sleep, timeout};
 use tower_service::Service;
 
-const FRESH: &str = "x-cache-control: max-age=60";
-const SECOND: Duration = Duration::from_secs(1);
+pub(super) const FRESH: &str = "x-cache-control: max-age=60";
+pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 /// A cached handler that responds with the number of its run. It copies each request header `x-NAME` to the response
 /// as `NAME`, except that `status` sets the status, `seconds` a delay and `len` the body's length.
-struct App {
+pub(super) struct App {
     router: Router,
-    cache: CacheLayer,
+    pub(super) cache: CacheLayer,
+    pub(super) pages: Group,
+    runs: Arc<AtomicUsize>,
     _node: Node,
 }
 
-struct Outcome {
-    status: u16,
-    headers: HeaderMap,
+pub(super) struct Outcome {
+    pub(super) status: u16,
+    pub(super) headers: HeaderMap,
     /// The run of the handler that produced the body.
-    run: Option<usize>,
+    pub(super) run: Option<usize>,
+}
+
+impl Outcome {
+    pub(super) fn cache_status(&self) -> &str {
+        self.headers["cache-status"].to_str().unwrap().strip_prefix("larder; ").unwrap()
+    }
 }
 
 impl App {
-    async fn start(configure: impl FnOnce(CacheLayer) -> CacheLayer) -> Self {
+    pub(super) async fn start(configure: impl FnOnce(CacheLayer) -> CacheLayer) -> Self {
         let node = Node::builder().clock(TokioClock::new()).start().await.unwrap();
-        let cache = configure(CacheLayer::new(&node.plain_group("pages").open().unwrap()).unwrap());
-        let runs = Arc::new(AtomicUsize::new(0));
-        let handler = any(move |request: HeaderMap| handle(runs.fetch_add(1, Relaxed) + 1, request));
+        Self::on(node, &Arc::default(), |pages| configure(CacheLayer::new(pages).unwrap()))
+    }
+
+    /// The nodes of a cluster share `runs`.
+    pub(super) fn on(node: Node, runs: &Arc<AtomicUsize>, layer: impl FnOnce(&Group) -> CacheLayer) -> Self {
+        let pages = node.plain_group("pages").open().unwrap();
+        let (cache, counter) = (layer(&pages), runs.clone());
+        let handler = any(move |request: HeaderMap| handle(counter.fetch_add(1, Relaxed) + 1, request));
         let inner = Router::new().route("/{*path}", handler).layer(cache.clone());
-        Self { router: inner.clone().nest("/nested", inner), cache, _node: node }
+        Self { router: inner.clone().nest("/nested", inner), cache, pages, runs: runs.clone(), _node: node }
+    }
+
+    pub(super) fn run_count(&self) -> usize {
+        self.runs.load(Relaxed)
     }
 
     /// Sends a method, a path and any header lines.
-    async fn send(&self, head: &str) -> Outcome {
+    pub(super) async fn send(&self, head: &str) -> Outcome {
         let mut lines = head.lines();
         let (method, uri) = lines.next().unwrap().split_once(' ').unwrap();
         let headers = lines.map(|line| line.split_once(": ").unwrap());
@@ -69,7 +86,7 @@ impl App {
     }
 
     /// Sends each request in turn, asking for a lifetime unless it has its own, and checks which run answered it.
-    async fn expect(&self, requests: &[(&str, usize)]) {
+    pub(super) async fn expect(&self, requests: &[(&str, usize)]) {
         for (step, (head, run)) in requests.iter().enumerate() {
             let head = if head.contains("x-cache-control") { head.to_string() } else { format!("{head}\n{FRESH}") };
             assert_eq!(self.send(&head).await.run, Some(*run), "step {step}: {head}");

@@ -2,19 +2,20 @@
 
 use std::ops::Range;
 
-use http::{HeaderMap, header};
-use larder_core::Version;
-use larder_peer::http::headers;
+use http::{HeaderMap, HeaderValue, header};
 
 /// Returns the part of a value of `len` bytes that a GET asks for, which is empty if it lies outside the value.
 ///
 /// Returns `None` if the whole value is due: the client has another version, or does not ask for one valid range of
-/// bytes.
-pub(super) fn requested(request: &HeaderMap, version: Option<Version>, len: usize) -> Option<Range<usize>> {
+/// bytes. `is_current` judges the value of `If-Range`.
+pub(crate) fn requested(
+    request: &HeaderMap,
+    len: usize,
+    is_current: impl FnOnce(&HeaderValue) -> bool,
+) -> Option<Range<usize>> {
     let mut lines = request.get_all(header::RANGE).iter();
     let (unit, range) = lines.next()?.to_str().ok()?.split_once('=')?;
-    let is_current =
-        request.get(header::IF_RANGE).is_none_or(|tag| version.is_some() && headers::parse_etag(tag) == version);
+    let is_current = request.get(header::IF_RANGE).is_none_or(is_current);
     if !is_current || !unit.eq_ignore_ascii_case("bytes") || lines.next().is_some() {
         return None;
     }
@@ -41,7 +42,7 @@ mod tests {
     fn part(range: &str, if_range: Option<&str>) -> Option<Range<usize>> {
         let mut request = HeaderMap::from_iter([(header::RANGE, range.parse().unwrap())]);
         request.extend(if_range.map(|tag| (header::IF_RANGE, tag.parse().unwrap())));
-        requested(&request, Some(Version::ZERO), 10)
+        requested(&request, 10, |tag| tag == "current")
     }
 
     #[test]
@@ -63,11 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn if_range_needs_the_current_strong_etag() {
-        let current = format!("\"{}\"", Version::ZERO);
-        assert_eq!(part("bytes=7-", Some(&current)), Some(7..10));
-        for other in [&format!("W/{current}"), &current.replace('0', "1"), "Wed, 01 Jan 2025 00:00:00 GMT"] {
-            assert_eq!(part("bytes=7-", Some(other)), None, "{other}");
-        }
+    fn if_range_needs_the_current_validator() {
+        assert_eq!([part("bytes=7-", Some("current")), part("bytes=7-", Some("other"))], [Some(7..10), None]);
     }
 }

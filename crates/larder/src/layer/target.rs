@@ -1,0 +1,136 @@
+//! Which page a request asks for: its key, its tags, and whether they describe the request completely.
+
+use http::{HeaderMap, HeaderName, HeaderValue, Uri, Version, header, request::Parts};
+use http_body::Body;
+use larder_net::headers::{list, split};
+
+use super::{CacheLayer, entry::EntryKey};
+use crate::page_tags;
+
+/// Request headers that only the handler can act on.
+static BYPASS_HEADERS: [HeaderName; 3] = [header::IF_MATCH, header::IF_UNMODIFIED_SINCE, header::UPGRADE];
+
+/// The ends of the `X-Forwarded-*` headers from which applications build their links and redirects.
+const URL_PARTS: [&str; 7] = ["proto", "host", "port", "prefix", "scheme", "ssl", "protocol"];
+
+static X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+
+/// The response headers that list tags, each with its separators. As in a PUT, our own may contain spaces.
+const TAG_HEADERS: [(&str, &[u8]); 3] = [("larder-tags", b","), ("surrogate-key", b", \t"), ("cache-tag", b", \t")];
+
+impl CacheLayer {
+    /// Returns the key of a URI on the host of `request`.
+    pub(super) fn key(&self, request: &Parts, uri: &Uri) -> EntryKey {
+        let host = self.keyed_host(host(request));
+        if !self.policy.is_proxy {
+            return EntryKey::of_uri(host, path_and_query(uri), &[]);
+        }
+        // The proxy has replaced these headers unless it trusts their sender. A value cannot contain a line feed.
+        let mut origin = Vec::with_capacity(64);
+        let mut add = |kind: usize, value: &[u8]| {
+            origin.push(b'0' + kind as u8);
+            origin.extend_from_slice(value);
+            origin.push(b'\n');
+        };
+        for (name, value) in &request.headers {
+            let part = name.as_str().strip_prefix("x-forwarded-");
+            if let Some(kind) = part.and_then(|part| URL_PARTS.iter().position(|known| *known == part)) {
+                add(kind, value.as_bytes());
+            }
+        }
+        let names_a_hop = |pair: &&[u8]| value_of(pair, b"for=").or_else(|| value_of(pair, b"by=")).is_some();
+        forwarded(&request.headers).filter(|pair| !names_a_hop(pair)).for_each(|pair| add(URL_PARTS.len(), pair));
+        EntryKey::of_uri(host, path_and_query(uri), &origin)
+    }
+
+    pub(super) fn keyed_host<'a>(&self, host: &'a [u8]) -> &'a [u8] {
+        if self.ignores_host { b"" } else { host }
+    }
+
+    /// Returns the names under which clients know the server of `request`.
+    pub(super) fn hosts<'a>(&self, request: &'a Parts) -> Vec<&'a [u8]> {
+        let mut hosts = vec![self.keyed_host(host(request))];
+        if self.policy.is_proxy {
+            let named = forwarded(&request.headers).filter_map(|pair| value_of(pair, b"host="));
+            hosts.extend(list(&request.headers, &X_FORWARDED_HOST).chain(named));
+            hosts.dedup();
+        }
+        hosts
+    }
+
+    /// Returns the tags by which the page is purged as a URL or with a prefix.
+    pub(super) fn url_tags(&self, request: &Parts) -> Vec<Vec<u8>> {
+        let path = path_and_query(uri(request));
+        let of_host = |host| page_tags::of_directories(host, path).into_iter().chain([page_tags::of_url(host, path)]);
+        self.hosts(request).into_iter().flat_map(of_host).collect()
+    }
+}
+
+/// Returns the tags that a response names.
+pub(super) fn response_tags(response: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    let names = TAG_HEADERS.into_iter().flat_map(|(name, separators)| {
+        let lines = response.get_all(name).into_iter();
+        lines.flat_map(move |line| line.as_bytes().split(move |byte| separators.contains(byte)))
+    });
+    names.map(<[u8]>::trim_ascii).filter(|name| !name.is_empty())
+}
+
+/// Returns the parameters of all elements of `Forwarded` (RFC 7239).
+fn forwarded(request: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    split(request, &header::FORWARDED, b",;")
+}
+
+fn value_of<'a>(pair: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+    let (_, value) = pair.split_at_checked(name.len()).filter(|(start, _)| start.eq_ignore_ascii_case(name))?;
+    Some(value.strip_prefix(b"\"").and_then(|value| value.strip_suffix(b"\"")).unwrap_or(value))
+}
+
+/// Returns whether the response may depend on something that is not part of the key.
+pub(super) fn must_bypass(request: &Parts, body: &impl Body) -> bool {
+    may_have_body(request, body)
+        || has_two_hosts(request)
+        || is_rewritten(request)
+        || BYPASS_HEADERS.iter().any(|name| request.headers.contains_key(name))
+}
+
+/// Returns the URI that the client sent. A nested axum router removes its prefix from the request's own.
+pub(super) fn uri(request: &Parts) -> &Uri {
+    #[cfg(feature = "axum")]
+    if let Some(axum::extract::OriginalUri(uri)) = request.extensions.get() {
+        return uri;
+    }
+    &request.uri
+}
+
+/// Returns whether a middleware changed more of the URI than its prefix. The key then does not say what the handler sees:
+/// `/me` may stand for another user in each request.
+fn is_rewritten(request: &Parts) -> bool {
+    let (sent, own) = (uri(request), &request.uri);
+    !std::ptr::eq(sent, own)
+        && (sent.query() != own.query() || !(sent.path().ends_with(own.path()) || own.path() == "/"))
+}
+
+pub(super) fn host(request: &Parts) -> &[u8] {
+    let authority = uri(request).authority().map(|authority| authority.as_str().as_bytes());
+    authority.or_else(|| request.headers.get(header::HOST).map(HeaderValue::as_bytes)).unwrap_or_default()
+}
+
+/// A middleware that wraps a body may hide that it is empty. In HTTP/1, the headers still tell.
+fn may_have_body(request: &Parts, body: &impl Body) -> bool {
+    let is_announced = || {
+        request.headers.contains_key(header::TRANSFER_ENCODING)
+            || request.headers.get(header::CONTENT_LENGTH).is_some_and(|len| len != "0")
+    };
+    let size = body.size_hint();
+    let is_empty = body.is_end_stream() || size.upper() == Some(0);
+    !is_empty && (is_announced() || size.lower() > 0 || request.version >= Version::HTTP_2)
+}
+
+/// Returns whether `Host` differs from the host in the key. A handler that read it would poison the other host's entry.
+fn has_two_hosts(request: &Parts) -> bool {
+    request.headers.get_all(header::HOST).iter().any(|other| !other.as_bytes().eq_ignore_ascii_case(host(request)))
+}
+
+fn path_and_query(uri: &Uri) -> &str {
+    uri.path_and_query().map_or("/", |path| path.as_str())
+}

@@ -1,0 +1,132 @@
+//! Selects among the responses of one URI by the request headers that `Vary` names (RFC 9111, section 4.1).
+//!
+//! Clients spell `Accept-Encoding` in many ways, and most servers know one or two encodings. So an index does not
+//! compare that header. It asks whether the client accepts the encoding in which the server has responded.
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, header};
+use larder_core::{Error, ErrorKind};
+use larder_net::headers::list;
+use ring::rand::{SecureRandom, SystemRandom};
+
+use super::{entry::EntryKey, rules};
+
+/// The encodings that tell clients apart before the server's are known. A client without any of them may get an
+/// uncompressed response that the others would not.
+const COMMON_ENCODINGS: [&[u8]; 3] = [b"gzip", b"br", b"zstd"];
+
+/// Says which request headers select the next key.
+#[derive(Clone, PartialEq, Debug)]
+pub(super) struct VariantIndex {
+    pub(super) id: [u8; 16],
+    pub(super) names: Vec<HeaderName>,
+    /// If the key depends on the accepted encodings, the one to ask about first. It may be empty.
+    pub(super) encoding: Option<Bytes>,
+}
+
+/// What the indexes on the way to an entry have asked about the request.
+#[derive(Default)]
+pub(super) struct VariantPath {
+    names: Vec<HeaderName>,
+    /// For each index that has asked, the encoding that all requests for the entry accept. Empty stands for none.
+    encodings: Vec<Bytes>,
+}
+
+impl VariantIndex {
+    pub(super) fn new(names: Vec<HeaderName>, encoding: Option<Bytes>) -> Result<Self, Error> {
+        let mut id = [0; 16];
+        let failed = |_| Error::new(ErrorKind::Overloaded, "the system's random number generator failed");
+        SystemRandom::new().fill(&mut id).map_err(failed)?;
+        Ok(Self { id, names, encoding })
+    }
+
+    /// Returns the key of the variant for a request, and adds this step to `path`.
+    pub(super) fn follow(&self, request: &HeaderMap, path: &mut VariantPath) -> EntryKey {
+        let values = Vec::from_iter(self.names.iter().map(|name| normalized(request, name)));
+        let encoding = self.encoding.as_ref().map(|first| {
+            let mut candidates = [first.clone()].into_iter().chain(COMMON_ENCODINGS.map(Bytes::from_static));
+            candidates.find(|encoding| accepts(request, encoding)).unwrap_or_default()
+        });
+        // A value cannot contain a line feed, so that marks the end of a header. An absent one differs from an empty one.
+        let fields = values.iter().flat_map(|value| value.as_deref().into_iter().chain([&b"\n"[..]]));
+        let key = EntryKey::hash([&self.id[..]].into_iter().chain(fields).chain(encoding.as_deref()));
+        path.names.extend_from_slice(&self.names);
+        path.encodings.extend(encoding);
+        key
+    }
+}
+
+impl VariantPath {
+    pub(super) fn is_empty(&self) -> bool {
+        self.names.is_empty() && self.encodings.is_empty()
+    }
+
+    /// Returns those of `names` that the key does not depend on.
+    pub(super) fn missing(&self, names: &[HeaderName]) -> Vec<HeaderName> {
+        names.iter().filter(|name| !self.names.contains(name)).cloned().collect()
+    }
+
+    /// Returns the index that has to come between this path and the response to `request`, if any.
+    pub(super) fn next_index(&self, request: &HeaderMap, response: &HeaderMap) -> Result<Option<VariantIndex>, Error> {
+        let (mut names, mut encoding) = (self.missing(&rules::vary(response).unwrap_or_default()), None);
+        let used = Vec::from_iter(list(response, &header::CONTENT_ENCODING)).join(&b',').to_ascii_lowercase();
+        // An encoding that the client has not asked for says nothing about other clients, so the header is compared.
+        if names.contains(&header::ACCEPT_ENCODING) && (used.is_empty() || accepts(request, &used)) {
+            names.retain(|name| name != header::ACCEPT_ENCODING);
+            let is_covered = self.encodings.iter().any(|accepted| used.is_empty() || *accepted == used);
+            encoding = (!is_covered).then(|| used.into());
+        }
+        (!names.is_empty() || encoding.is_some()).then(|| VariantIndex::new(names, encoding)).transpose()
+    }
+}
+
+/// Returns a request header without the differences that have no meaning.
+fn normalized(request: &HeaderMap, name: &HeaderName) -> Option<Vec<u8>> {
+    let lines = Vec::from_iter(request.get_all(name).iter().map(|line| line.as_bytes()));
+    let mut value = (!lines.is_empty()).then(|| lines.join(&b", "[..]))?;
+    if name == header::ACCEPT_LANGUAGE {
+        value.retain(|byte| !byte.is_ascii_whitespace());
+        value.make_ascii_lowercase();
+    }
+    Some(value)
+}
+
+/// Returns whether `Accept-Encoding` names `encoding` with a weight above zero.
+fn accepts(request: &HeaderMap, encoding: &[u8]) -> bool {
+    list(request, &header::ACCEPT_ENCODING).any(|member| {
+        let mut parts = member.splitn(2, |byte| *byte == b';').map(<[u8]>::trim_ascii);
+        !encoding.is_empty()
+            && parts.next().is_some_and(|name| name.eq_ignore_ascii_case(encoding))
+            && parts.next().is_none_or(|weight| weight.iter().any(|byte| matches!(byte, b'1'..=b'9')))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use http::header::{ACCEPT, ACCEPT_LANGUAGE};
+
+    use super::*;
+
+    fn key(index: &VariantIndex, pairs: &[(HeaderName, &str)]) -> EntryKey {
+        let request = pairs.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())).collect();
+        index.follow(&request, &mut VariantPath::default())
+    }
+
+    #[test]
+    fn requests_share_a_key_only_if_their_headers_mean_the_same() {
+        let index = VariantIndex::new(vec![ACCEPT, ACCEPT_LANGUAGE], None).unwrap();
+        let requests = [
+            &[][..],
+            &[(ACCEPT, "")],
+            &[(ACCEPT, "a")],
+            &[(ACCEPT, "A")],
+            &[(ACCEPT_LANGUAGE, "a")],
+            &[(ACCEPT, "a, b"), (ACCEPT_LANGUAGE, "de,en")],
+            &[(ACCEPT, "a"), (ACCEPT_LANGUAGE, "b")],
+        ];
+        assert_eq!(HashSet::<_>::from_iter(requests.map(|pairs| key(&index, pairs))).len(), requests.len());
+        assert_eq!(key(&index, &[(ACCEPT, "a"), (ACCEPT, "b"), (ACCEPT_LANGUAGE, "DE, en")]), key(&index, requests[5]));
+    }
+}

@@ -1,0 +1,195 @@
+//! Writes an entry, and lets the requests for it take turns.
+//!
+//! An entry is written with a fill ticket, or on the condition that it still has the version that the request read. An
+//! invalidation of the key defeats both. A purge goes by tags, of which the new response may have others than the old,
+//! so a response also records when it was requested.
+//!
+//! Only a missing key has a ticket. So that one node revalidates a page for all, the requests for it take the ticket of
+//! a second key instead, which derives from the entry's version.
+
+use std::{mem, time::Duration};
+
+use http::{HeaderMap, HeaderName};
+use larder_core::{
+    Error, ErrorKind, Value, Version,
+    group::{Fill, FillTicket},
+    internal::is_invalidated_since,
+    peer::Condition,
+    store::TagList,
+};
+
+use super::{
+    CacheLayer,
+    entry::{EntryKey, LayerEntry, StoredResponse},
+    rules, target,
+    variants::{VariantIndex, VariantPath},
+};
+
+/// How long an index lives, which also bounds the life of its variants. It is small, and losing it costs one miss for
+/// each variant.
+const INDEX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long a marker stays, unless a cacheable response replaces it. Afterwards concurrent requests wait for one run of
+/// the handler again.
+const MARKER_TTL: Duration = Duration::from_secs(120);
+
+/// How long the outcome of a turn is kept. After a failure, this is the pause before the next revalidation.
+const TURN_TTL: Duration = Duration::from_secs(1);
+
+/// A request's right to write one entry.
+pub(super) struct EntryWriter {
+    key: EntryKey,
+    path: VariantPath,
+    right: WriteRight,
+    turn: Option<FillTicket>,
+    /// Whether other requests wait for this one to write the entry.
+    has_waiters: bool,
+    pub(super) url_tags: Vec<Vec<u8>>,
+}
+
+pub(super) enum WriteRight {
+    /// The entry is missing.
+    Ticket(FillTicket),
+    /// The entry has this version.
+    Replace(Version),
+    None,
+}
+
+/// The end of a wait to replace an entry.
+#[derive(PartialEq)]
+pub(super) enum Turn {
+    Mine,
+    /// Another request has had its turn, and has probably replaced the entry.
+    Over,
+    /// The entry stays as it is, because the handler or the cache has failed.
+    Failed,
+}
+
+impl EntryWriter {
+    pub(super) fn new(key: EntryKey, path: VariantPath, right: WriteRight) -> Self {
+        let has_waiters = matches!(right, WriteRight::Ticket(_));
+        Self { key, path, right, turn: None, has_waiters, url_tags: Vec::new() }
+    }
+
+    pub(super) fn key(&self) -> EntryKey {
+        self.key
+    }
+
+    pub(super) fn has_waiters(&self) -> bool {
+        self.has_waiters
+    }
+
+    pub(super) fn is_variant(&self) -> bool {
+        !self.path.is_empty()
+    }
+
+    /// Waits until no other request in the cluster is about to replace this version of the entry.
+    pub(super) async fn wait_for_turn(&mut self, cache: &CacheLayer) -> Turn {
+        let WriteRight::Replace(version) = self.right else { return Turn::Mine };
+        let key = self.key.of_turn(version);
+        let turn = cache.while_owner_answers(key, cache.group.get_or_ticket(key, cache.fill_time, cache.timeout));
+        match cache.or_warn(turn.await) {
+            Some(Fill::Ticket(ticket)) => {
+                (self.turn, self.has_waiters) = (Some(ticket), true);
+                Turn::Mine
+            }
+            Some(Fill::Found(answer)) => match answer.value.and_then(|value| LayerEntry::decode(&value.into_bytes())) {
+                Some(LayerEntry::Failing) => Turn::Failed,
+                _ => Turn::Over,
+            },
+            None => Turn::Failed,
+        }
+    }
+
+    /// Writes an index of the request headers `names`, and returns the path to it.
+    pub(super) async fn write_index(
+        &mut self,
+        cache: &CacheLayer,
+        names: Vec<HeaderName>,
+    ) -> Result<VariantPath, Error> {
+        self.write(cache, self.tagged(&LayerEntry::Index(VariantIndex::new(names, None)?)), INDEX_TTL).await?;
+        Ok(mem::take(&mut self.path))
+    }
+
+    /// Stores the response to `request`, and returns whether that succeeded.
+    pub(super) async fn store(&mut self, cache: &CacheLayer, response: StoredResponse, request: &HeaderMap) -> bool {
+        cache.or_warn(cache.in_time(self.try_store(cache, response, request)).await) == Some(true)
+    }
+
+    async fn try_store(
+        &mut self,
+        cache: &CacheLayer,
+        response: StoredResponse,
+        request: &HeaderMap,
+    ) -> Result<bool, Error> {
+        let url_tags = self.url_tags.iter().map(Vec::as_slice);
+        let Some(tags) = TagList::from_names(url_tags.chain(target::response_tags(&response.headers))) else {
+            return Err(Error::new(ErrorKind::Invalid, "a response has more than 1024 tags, so it is not cached"));
+        };
+        let (ttl, requested_at) = (rules::retention(&response, cache.now_ms()), response.requested_at);
+        let index = self.path.next_index(request, &response.headers)?;
+        let value = Value::from(LayerEntry::Response(response).encode()).with_tag_list(tags);
+        if ttl.is_zero()
+            || value.len() > cache.group.config().value_len_max
+            || is_invalidated_since(&cache.group, value.tag_list(), requested_at)
+        {
+            return Ok(false);
+        }
+        let Some(index) = index else { return self.write(cache, value, ttl).await };
+        // The variant comes first, so that the waiters find it. It stays unreachable if the index is refused.
+        put(cache, index.follow(request, &mut VariantPath::default()), value, ttl, Condition::Always).await?;
+        self.write(cache, self.tagged(&LayerEntry::Index(index)), INDEX_TTL).await
+    }
+
+    /// Tells the waiters what has happened. If nothing was stored, a marker lets them all run the handler at once, or in
+    /// the proxy take turns after a failure. An old response that `is_usable` outlasts a failure.
+    pub(super) async fn release_waiters(mut self, cache: &CacheLayer, has_failed: bool, is_usable: bool) {
+        let keeps_entry = has_failed && is_usable;
+        if self.has_waiters && !keeps_entry {
+            let is_failing = has_failed && cache.policy.is_proxy;
+            let marker = self.tagged(&if is_failing { LayerEntry::Failing } else { LayerEntry::Uncacheable });
+            let mark = async {
+                // If the ticket was used in vain, expired or was overtaken, the next waiter leads and the others still
+                // wait. A marker can never be stale, so it needs no ticket.
+                Ok(self.write(cache, marker.clone(), MARKER_TTL).await?
+                    || put(cache, self.key, marker, MARKER_TTL, Condition::IfAbsent).await?)
+            };
+            cache.or_warn(cache.in_time(mark).await);
+        }
+        if let Some(turn) = self.turn {
+            let outcome = if keeps_entry { LayerEntry::Failing } else { LayerEntry::Uncacheable };
+            cache.or_warn(turn.fill(outcome.encode().into(), Some(TURN_TTL)).await);
+        }
+    }
+
+    /// Encodes a marker or an index. Neither can be stale, so they may lack their tags if there are too many.
+    fn tagged(&self, entry: &LayerEntry) -> Value {
+        Value::from(entry.encode()).with_tag_list(TagList::from_names(&self.url_tags).unwrap_or_default())
+    }
+
+    /// Uses up the right to write. Returns `false` if another write or an invalidation came first.
+    async fn write(&mut self, cache: &CacheLayer, entry: Value, ttl: Duration) -> Result<bool, Error> {
+        let is_stored = match mem::replace(&mut self.right, WriteRight::None) {
+            WriteRight::Ticket(ticket) => ticket.fill(entry, Some(ttl)).await?,
+            WriteRight::Replace(version) => put(cache, self.key, entry, ttl, Condition::IfVersion(version)).await?,
+            WriteRight::None => false,
+        };
+        self.has_waiters &= !is_stored;
+        Ok(is_stored)
+    }
+}
+
+/// Returns whether `condition` held.
+async fn put(
+    cache: &CacheLayer,
+    key: EntryKey,
+    value: Value,
+    ttl: Duration,
+    condition: Condition,
+) -> Result<bool, Error> {
+    match cache.group.put(key, value, Some(ttl), condition, cache.timeout).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(false),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,43 @@
+//! The metrics of a daemon's proxy.
+
+use super::{MetricFamily, MetricType};
+
+/// A snapshot of the proxy's counters.
+#[derive(Debug)]
+pub struct ProxyStats {
+    /// Clients' requests, by what the cache did and the class of the status.
+    pub requests: Vec<([&'static str; 2], u64)>,
+    /// Requests to the upstream, by their result.
+    pub upstream_requests: Vec<(&'static str, u64)>,
+    /// Requests whose response the upstream has not finished.
+    pub open_requests: u64,
+}
+
+pub(super) const FAMILIES: &[MetricFamily] = &[
+    MetricFamily {
+        name: "larder_proxy_requests",
+        kind: MetricType::Counter,
+        labels: &["cache", "status"],
+        help: "Requests to the proxy, by what the cache did and the class of the response's status",
+        read: |sources, samples| {
+            sources.proxy.iter().flat_map(|it| &it.requests).try_for_each(|(labels, n)| samples.count(labels, *n))
+        },
+    },
+    MetricFamily {
+        name: "larder_proxy_upstream_requests",
+        kind: MetricType::Counter,
+        labels: &["result"],
+        help: "Requests of the proxy to its upstream",
+        read: |sources, samples| {
+            let mut results = sources.proxy.iter().flat_map(|it| &it.upstream_requests);
+            results.try_for_each(|(result, n)| samples.count(&[result], *n))
+        },
+    },
+    MetricFamily {
+        name: "larder_proxy_upstream_open_requests",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "Requests of the proxy whose response the upstream has not finished",
+        read: |sources, samples| sources.proxy.iter().try_for_each(|it| samples.gauge(&[], it.open_requests)),
+    },
+];
