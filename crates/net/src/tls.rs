@@ -1,4 +1,4 @@
-//! Builds the TLS configuration for calling a server, from PEM files and the system's trust store.
+//! Builds the TLS configuration for calling a server or for serving browsers, from PEM files and the system's trust store.
 //!
 //! TLS between nodes is not built here, because it verifies a node's name instead of a host's.
 
@@ -6,25 +6,31 @@ use std::{
     fmt::{self, Display},
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 use rustls::{
-    ClientConfig, RootCertStore, SignatureScheme,
+    ClientConfig, RootCertStore, ServerConfig, SignatureScheme,
     client::{ResolvesClientCert, Resumption},
     crypto::ring::default_provider,
     pki_types::{
         CertificateDer, PrivateKeyDer,
         pem::{self, PemObject},
     },
+    server::{ClientHello, ResolvesServerCert},
     sign::{CertifiedKey, SingleCertAndKey},
 };
+use tokio::time::Instant;
 
 use crate::{
     CREDENTIALS_LEN_MAX, check_file_len,
     keys::{KEY_KINDS, with_public_half},
     read_file,
 };
+
+/// How long a server uses its certificate before a handshake reads the files again.
+const SERVER_RELOAD_PAUSE: Duration = Duration::from_secs(2);
 
 /// The authorities that a client trusts.
 #[derive(Clone, Copy, Debug)]
@@ -93,6 +99,17 @@ pub fn client_config(roots: Roots<'_>, identity: Option<Identity<'_>>) -> Result
             config
         }
     })
+}
+
+/// Builds the configuration of a server that asks for no client certificate, and follows changes of its own files.
+pub fn server_config(cert: &Path, key: &Path) -> Result<ServerConfig, TlsError> {
+    let last = Mutex::new(Arc::new(load_certified_key(cert, key)?));
+    let files = ReloadingCertificate { cert: cert.to_owned(), key: key.to_owned(), last };
+    Ok(ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| TlsError { file: None, message: format!("can't set up TLS: {error}") })?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(ServerCertificate { files, read_at: Mutex::new(Instant::now()) })))
 }
 
 impl Roots<'_> {
@@ -204,12 +221,35 @@ struct ReloadingCertificate {
     last: Mutex<Arc<CertifiedKey>>,
 }
 
-impl ResolvesClientCert for ReloadingCertificate {
-    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+impl ReloadingCertificate {
+    fn reload(&self, role: &str) {
         match load_certified_key(&self.cert, &self.key) {
             Ok(reloaded) => *self.last.lock() = Arc::new(reloaded),
-            Err(error) => tracing::warn!("can't reload the client certificate, using the previous one: {error}"),
+            Err(error) => tracing::warn!("can't reload the {role} certificate, using the previous one: {error}"),
         }
+    }
+}
+
+/// A server has too many handshakes to read its files for each.
+#[derive(Debug)]
+struct ServerCertificate {
+    files: ReloadingCertificate,
+    read_at: Mutex<Instant>,
+}
+
+impl ResolvesServerCert for ServerCertificate {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if let Some(mut read_at) = self.read_at.try_lock().filter(|at| at.elapsed() >= SERVER_RELOAD_PAUSE) {
+            *read_at = Instant::now();
+            self.files.reload("server");
+        }
+        Some(self.files.last.lock().clone())
+    }
+}
+
+impl ResolvesClientCert for ReloadingCertificate {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.reload("client");
         Some(self.last.lock().clone())
     }
 

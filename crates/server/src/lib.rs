@@ -10,6 +10,7 @@
 //! - [`logging`]: sets up logging.
 //! - `memory`, `output`, `advertised_host`: memory limits, non-blocking output, and checks of the advertised address.
 //! - `otlp`: exports traces.
+//! - `proxy`: serves the caching proxy.
 //! - [`reload`]: applies configuration changes at runtime.
 
 #![forbid(unsafe_code)]
@@ -31,6 +32,7 @@ pub mod logging;
 mod memory;
 mod otlp;
 mod output;
+mod proxy;
 pub mod reload;
 mod systemd;
 

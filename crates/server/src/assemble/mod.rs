@@ -32,6 +32,7 @@ use crate::{
     http::{Api, ApiConfig},
     lock_expiry::{ExpiryRecordingLocks, LockExpiryFile},
     otlp::{Exporter, OtlpClient},
+    proxy::ProxyPort,
     reload::{LiveParts, Reload},
 };
 
@@ -123,6 +124,7 @@ pub struct Daemon {
     addresses: Addresses,
     listeners: Listeners,
     redis: Option<(TcpListener, RedisServer)>,
+    proxy: Option<Box<(ProxyPort, larder_core::Group)>>,
     api: Api,
     locks: Locks,
     console: DaemonParts,
@@ -155,6 +157,9 @@ pub(crate) async fn build_daemon(
     let to_failure = |error: larder::Error| Failure::failed(error.to_string());
     let mut stop = pin!(stop);
     let redis_listener = config.redis.listen.map(|address| bind(address, "redis.listen")).transpose()?;
+    let proxy = config.proxy.listen.map(|address| bind(address, "proxy.listen")).transpose()?;
+    let proxy = proxy.map(|listener| ProxyPort::new(listener, &config.proxy).map(Box::new));
+    let proxy = proxy.transpose().map_err(Failure::failed)?;
     let security = Security::new(config.security_settings());
     let security = security.map_err(|error| Failure::failed(format!("security: {error}")))?;
     let tracing_secrets = SecretWatch::new(config, "tracing".into(), &config.tracing);
@@ -294,7 +299,10 @@ pub(crate) async fn build_daemon(
         groups: Arc::downgrade(&groups),
         reload: reload.clone(),
         redis: redis.clone(),
+        proxy: proxy.as_ref().map(|proxy| proxy.counters()),
     };
+    let proxy = proxy.map(|port| Ok(Box::new((*port, node.core().group(&config.proxy.group)?))));
+    let proxy = proxy.transpose().map_err(to_failure)?;
     Ok(Some(Daemon {
         node,
         groups,
@@ -302,6 +310,7 @@ pub(crate) async fn build_daemon(
         addresses,
         listeners: Listeners { peers, ..listeners },
         redis: redis_listener.map(|listener| (listener, redis)),
+        proxy,
         api,
         locks,
         console,
@@ -380,6 +389,10 @@ impl Daemon {
     #[must_use]
     pub fn redis_address(&self) -> Option<SocketAddr> {
         self.redis.as_ref().and_then(|(listener, _)| listener.local_addr().ok())
+    }
+
+    pub(crate) fn proxy_url(&self) -> Option<String> {
+        self.proxy.as_ref()?.0.url()
     }
 
     /// Returns whether the daemon's listeners serve TLS.

@@ -43,6 +43,12 @@ impl Daemon {
             api.set_redis_source(move || measured.stats());
             async move { server.serve(listener, security, close).await }
         }));
+        let proxy = OptionFuture::from(self.proxy.map(|proxy| {
+            let ((port, pages), close) = (*proxy, close_ports.wait());
+            let counters = port.counters();
+            api.set_proxy_source(move || counters.snapshot());
+            Box::pin(port.serve(pages, api.clone(), close))
+        }));
         let port = (security.clone(), if listeners.peers.is_none() { Port::HttpWithNodes } else { Port::Http });
         let readiness = api.clone();
         let handler_at = move |remote| api.clients_at(remote);
@@ -53,7 +59,7 @@ impl Daemon {
             work.stay_member_meanwhile();
         }
         let unfinished = work.hold();
-        let clients = async { tokio::join!(clients, redis) }.inspect(|_| drop(unfinished));
+        let clients = async { tokio::join!(clients, redis, proxy) }.inspect(|_| drop(unfinished));
         let peers = async {
             let Some(listener) = listeners.peers else { return };
             let (core, is_ready) = (node.core().clone(), move || readiness.is_ready());
@@ -94,7 +100,7 @@ impl Daemon {
             (behind, budget, end)
         };
         // Boxed to keep the enclosing future small.
-        let ((http_cut_off, redis_cut_off), _, (behind, mut budget, end)) =
+        let ((http_cut_off, redis_cut_off, proxy_cut_off), _, (behind, mut budget, end)) =
             tokio::join!(Box::pin(ports), admin, Box::pin(lifecycle));
 
         if let Some(behind) = behind {
@@ -125,7 +131,7 @@ impl Daemon {
         if let Some(export) = export {
             export.finish(budget.end).await;
         }
-        http_cut_off + redis_cut_off.unwrap_or(0)
+        http_cut_off + redis_cut_off.unwrap_or(0) + proxy_cut_off.unwrap_or(0)
     }
 }
 

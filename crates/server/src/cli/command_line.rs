@@ -32,6 +32,12 @@ enum Action {
         /// The address to listen on for Redis clients (redis.listen).
         #[arg(long, value_name = "ADDR")]
         redis: Option<String>,
+        /// The address to listen on as a caching proxy (proxy.listen).
+        #[arg(long, value_name = "ADDR")]
+        proxy: Option<String>,
+        /// The web application behind the proxy (proxy.upstream).
+        #[arg(long, value_name = "URL")]
+        upstream: Option<String>,
     },
     /// Runs a cluster, an origin and a load generator on this machine.
     Demo {
@@ -55,8 +61,21 @@ enum Action {
     },
     /// Removes a key from the cache, and from the origin if the group writes to it.
     Rm(KeyArgs),
-    /// Invalidates cached entries by key, tag or group on every node, without changing the origin.
-    Invalidate(InvalidateArgs),
+    /// Invalidates cached entries by key, tag, URL or group on every node, without changing the origin.
+    #[command(mut_group("what", |what| what.args(["urls", "prefixes"])))]
+    #[command(
+        override_usage = "larder invalidate [OPTIONS] <GROUP> <KEY...|--tag <TAG>|--url <URL>|--prefix <URL>|--all>"
+    )]
+    Invalidate {
+        #[command(flatten)]
+        args: InvalidateArgs,
+        /// Purges one of the proxy's pages, such as https://example.com/about. May be repeated.
+        #[arg(long = "url", value_name = "URL")]
+        urls: Vec<String>,
+        /// Purges the proxy's pages below a URL that ends with a slash. May be repeated.
+        #[arg(long = "prefix", value_name = "URL")]
+        prefixes: Vec<String>,
+    },
     /// Shows which node owns a key.
     Owner(OwnerArgs),
     /// Runs a command while a lock is held.
@@ -175,9 +194,15 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, Failure> {
         url.set_credentials(credentials::read(matches)?).map_err(Failure::usage)?;
     }
     match action {
-        Action::Serve { mut args, redis } => {
-            // The values of `--set` come later, and so override `--redis`.
-            args.set.splice(..0, redis.map(|address| Override::new("--redis", "redis.listen", address)));
+        Action::Serve { mut args, redis, proxy, upstream } => {
+            let flags = [
+                ("--redis", "redis.listen", redis),
+                ("--proxy", "proxy.listen", proxy),
+                ("--upstream", "proxy.upstream", upstream),
+            ];
+            // The values of `--set` come later, and so override these.
+            args.set
+                .splice(..0, flags.into_iter().filter_map(|(flag, key, value)| Some(Override::new(flag, key, value?))));
             let served = commands::serve::run(&args);
             return Ok(served.map_or_else(|failure| failure.report_nonblocking(), |()| ExitCode::SUCCESS));
         }
@@ -190,7 +215,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, Failure> {
         Action::Get(args) => commands::get::run(&args),
         Action::Set { args, ttl } => commands::set::run_with_ttl(args, ttl),
         Action::Rm(args) => commands::rm::run(&args),
-        Action::Invalidate(args) => commands::invalidate::run(&args),
+        Action::Invalidate { args, urls, prefixes } => commands::invalidate::run_with_pages(&args, &urls, &prefixes),
         Action::Owner(args) => commands::owner::run(&args),
         Action::Lock(args) => return commands::lock::run(&args).map(ExitCode::from),
         Action::Status(args) => commands::status::run(&args),
@@ -223,7 +248,7 @@ impl Action {
             }
             Self::Get(args) | Self::Rm(args) => &mut args.node.url,
             Self::Set { args, .. } => &mut args.key.node.url,
-            Self::Invalidate(args) => &mut args.node.url,
+            Self::Invalidate { args, .. } => &mut args.node.url,
             Self::Owner(args) => &mut args.key.node.url,
             Self::Lock(args) => &mut args.node.url,
             Self::Status(args) => &mut args.node.url,

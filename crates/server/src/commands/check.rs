@@ -23,6 +23,7 @@ use crate::{
     cli::path_parser,
     config::{Discovery, LockBackend, OriginConfig, OriginOptions, Override, Settings, Transport, WriteMode},
     memory,
+    proxy::ProxyPort,
 };
 
 #[doc(hidden)]
@@ -71,6 +72,8 @@ pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
 fn warnings(config: &Settings) -> Vec<String> {
     let certificates = check_certificates(config).err();
     let certificates = certificates.map(|error| format!("serve would not start: security: {error}"));
+    let proxy = config.proxy.listen.and_then(|_| ProxyPort::check(&config.proxy).err());
+    let certificates = certificates.into_iter().chain(proxy.map(|error| format!("serve would not start: {error}")));
     let warnings = startup_warnings(config).into_iter().chain(certificates).chain(memory::capacity_warning(config));
     let warnings = warnings.chain(config.security_warnings()).map(|warning| format!("on this machine, {warning}"));
     warnings.chain(unforwardable_values(config)).chain(config.warnings()).collect()

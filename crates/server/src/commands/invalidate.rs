@@ -18,6 +18,11 @@ use crate::cli::InvalidateArgs;
 ///
 /// Fails if the node rejects the request or is unreachable.
 pub fn run(args: &InvalidateArgs) -> Result<(), Failure> {
+    run_with_pages(args, &[], &[])
+}
+
+/// Like [`run`], and also purges pages by their URLs and by prefixes of those.
+pub(crate) fn run_with_pages(args: &InvalidateArgs, urls: &[String], prefixes: &[String]) -> Result<(), Failure> {
     let InvalidateArgs { group, keys, tags, all, node } = args;
     let subject = match (&keys[..], &tags[..]) {
         _ if *all => format!("the group {group}"),
@@ -26,9 +31,13 @@ pub fn run(args: &InvalidateArgs) -> Result<(), Failure> {
         _ => format!("the selection from {group}"),
     };
     let keys: Vec<String> = keys.iter().map(|key| STANDARD.encode(key.as_bytes())).collect();
-    let body = json!({ "keys_b64": keys, "tags": tags, "all": all }).to_string();
+    let mut body = json!({ "keys_b64": keys, "tags": tags, "all": all });
+    // An older node refuses these fields even if they are empty.
+    for (field, names) in [("urls", urls), ("prefixes", prefixes)].into_iter().filter(|(_, names)| !names.is_empty()) {
+        body[field] = names.into();
+    }
     let path = format!("/v1/groups/{group}/invalidate");
-    let request = send_request(&node.url, Method::POST, &path, body.into());
+    let request = send_request(&node.url, Method::POST, &path, body.to_string().into());
     run_single_threaded(Attempt::change(subject, "invalidated").run_in_group(&node.url, group, request))?;
     hint_at_mistaken_key(group, &args.keys);
     if let Some(tag) = tags.iter().find(|tag| tag.contains([' ', ',', '*'])) {

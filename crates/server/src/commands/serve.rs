@@ -99,6 +99,9 @@ fn print_addresses(daemon: &Daemon) {
     if let Some(redis) = daemon.redis_address() {
         text += &format!("  redis    {redis_scheme}://{redis}\n");
     }
+    if let Some(proxy) = daemon.proxy_url() {
+        text += &format!("  proxy    {proxy}\n");
+    }
     if let Some(peers) = peers {
         text += &format!("  peers    {peers}\n");
     }

@@ -86,6 +86,8 @@ impl Config {
             "[console] and [tracing]"
         } else if settings.redis != kept.redis {
             "[redis]"
+        } else if settings.proxy != kept.proxy {
+            "[proxy]"
         } else if settings.node != kept.node || settings.cluster != kept.cluster {
             "shutdown_delay, the access log, dns_server, min_members, gossip_timeout and failover_wait"
         } else if settings.groups.values().any(|group| group.copies > 1 || group.warm_restart) {

@@ -10,7 +10,7 @@ pub struct Difference {
 }
 
 /// A reload lists the frozen keys first, and then the others by table, in this order. Scripts may compare its output.
-const REPORT_ORDER: [&str; 7] = ["groups", "node", "cluster", "redis", "security", "console", "tracing"];
+const REPORT_ORDER: [&str; 8] = ["groups", "node", "cluster", "redis", "proxy", "security", "console", "tracing"];
 
 /// Collects differences while tracking the path of the key being compared.
 pub(super) struct Differences<'a> {

@@ -32,9 +32,9 @@ use super::{
 /// The maximum number of gossip seeds. A few are enough for any cluster.
 const SEEDS_MAX: usize = 64;
 
-const HOUR: Duration = Duration::from_secs(3600);
+pub(super) const HOUR: Duration = Duration::from_secs(3600);
 /// 365.25 days, which is how `"1y"` is parsed.
-const YEAR: Duration = Duration::from_secs(31_557_600);
+pub(super) const YEAR: Duration = Duration::from_secs(31_557_600);
 
 pub(super) const PEM_FILE: FilePath = FilePath { expected: "the path of a PEM file" };
 
@@ -49,7 +49,7 @@ const fn up_to(max: Duration) -> DurationRange {
 }
 
 /// A duration that must be positive.
-const fn from_1ms_to(max: Duration) -> DurationRange {
+pub(super) const fn from_1ms_to(max: Duration) -> DurationRange {
     DurationRange { min: Duration::from_millis(1), max }
 }
 
@@ -79,7 +79,7 @@ section! {
         /// How long a node that is told to stop keeps serving while `/readyz` fails, so that load balancers can turn
         /// away from it. `drain_timeout` starts afterwards.
         shutdown_delay: Duration = up_to(HOUR), Default("0s");
-        /// Whether requests to `listen` are [logged](../operating/operations.md#the-access-log), with their keys.
+        /// Whether requests to `listen` and to the proxy are [logged](../operating/operations.md#the-access-log), with their keys.
         access_log: bool = Boolean, Default("false"), live;
         /// With `access_log`, only requests that take at least this long are logged.
         access_log_threshold: Duration = up_to(HOUR), Default("0s"), live;

@@ -19,6 +19,7 @@ mod observability;
 mod origin;
 mod origin_options;
 mod origin_settings;
+mod proxy;
 mod redis;
 mod reference;
 mod rules;
@@ -48,6 +49,7 @@ pub use origin::{
     Secret, SqliteOriginConfig,
 };
 pub(crate) use origin_options::OriginOptions;
+pub(crate) use proxy::ProxyConfig;
 pub use reference::reference;
 pub(crate) use secret_watch::SecretWatch;
 pub(crate) use settings::{DATA_DIR, Settings};

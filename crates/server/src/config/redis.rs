@@ -77,6 +77,6 @@ pub(super) fn add_databases(document: &mut Document) {
 }
 
 /// Reads one key early. Its errors are reported when the whole document is read.
-fn peek<K: ValueKind>(document: &Document, key: &str, kind: &K) -> Option<K::Output> {
+pub(super) fn peek<K: ValueKind>(document: &Document, key: &str, kind: &K) -> Option<K::Output> {
     kind.read(key, document.get(key)?, &mut ValidationErrors::default())
 }

@@ -23,6 +23,7 @@ use super::{
     observability::{ConsoleConfig, TracingConfig},
     origin::DEFAULT_GROUP,
     origin_options::GroupTable,
+    proxy::{self, ProxyConfig},
     read_file,
     redis::{self, RedisPortConfig},
     rules,
@@ -71,6 +72,8 @@ section! {
         tracing: TracingConfig = Nested::<TracingConfig>::new(), Default("{}");
         /// The port for Redis clients.
         redis: RedisPortConfig = Nested::<RedisPortConfig>::new(), Default("{}");
+        /// The caching proxy.
+        proxy: ProxyConfig = Nested::<ProxyConfig>::new(), Default("{}");
     } and {
         pub(super) written: WrittenConfig,
         /// The files that hold a secret, each with the key that names the file or stands in it.
@@ -117,6 +120,7 @@ impl Settings {
         }
         document.add_group_if_none(DEFAULT_GROUP);
         redis::add_databases(&mut document);
+        proxy::add_group(&mut document);
         let mut settings = Nested::<Self>::new().read("", &document.root, &mut errors);
         if let Some(settings) = &mut settings
             && !errors.has_syntax_errors()
@@ -214,6 +218,10 @@ impl Settings {
                 "groups.{name}.copies has no effect for Redis clients, whose database 0 is the group {database:?}: set \
                  copies there too if it holds sessions"
             ));
+        }
+        if let Some((name, _)) = self.groups.iter().find(|(name, group)| self.proxy.serves(name) && group.ttl.is_some())
+        {
+            warnings.push(format!("groups.{name}.ttl has no effect on pages: set proxy.default_ttl instead"));
         }
         let (silence, wait) = (self.cluster.gossip_timeout, self.cluster.failover_wait);
         if self.cluster.discovery == Discovery::Gossip && !wait.is_zero() && wait <= silence {

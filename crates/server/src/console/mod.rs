@@ -78,6 +78,7 @@ pub(crate) struct DaemonParts {
     pub(crate) groups: Weak<GroupHost>,
     pub(crate) reload: Reload,
     pub(crate) redis: larder_redis::RedisServer,
+    pub(crate) proxy: Option<Arc<crate::proxy::ProxyCounters>>,
 }
 
 impl Console {

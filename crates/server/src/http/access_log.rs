@@ -1,4 +1,4 @@
-//! [`AccessLog`] logs the requests to the client listener, or only the slow ones.
+//! [`AccessLog`] logs the requests to the client listener and the proxy, or only the slow ones.
 //!
 //! A line never holds the request's headers or its query, which carry the tokens of clients and of locks.
 
@@ -8,12 +8,10 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderValue, Method, Uri};
-use hyper::body::Body as _;
+use http::{HeaderValue, Method, Response, Uri};
+use hyper::body::Body;
 use larder_core::Excerpt;
 use tokio::time::Instant;
-
-use super::Response;
 
 const OFF: u64 = u64::MAX;
 
@@ -40,7 +38,7 @@ impl AccessLog {
 }
 
 /// One request's line. It is written on drop, because the slowest requests are those whose clients give up.
-pub(super) struct AccessLine {
+pub(crate) struct AccessLine {
     threshold: Duration,
     started: Instant,
     client: Option<SocketAddr>,
@@ -66,10 +64,10 @@ impl AccessLine {
         }
     }
 
-    pub(super) fn finish(mut self, response: &Response) {
+    pub(crate) fn finish(mut self, response: &Response<impl Body>) {
         self.status = Some(response.status().as_u16());
         self.body_len = response.body().size_hint().exact();
-        self.cache_status = response.headers().get("cache-status").cloned();
+        self.cache_status = response.headers().get_all("cache-status").iter().next_back().cloned();
     }
 }
 
@@ -107,9 +105,9 @@ mod tests {
             AccessLine::begin(&http::Request::get(path).body(()).unwrap(), None, Duration::from_millis(100))
         });
         tokio::time::advance(Duration::from_millis(99)).await;
-        quick.finish(&Response::default());
+        quick.finish(&Response::new(String::new()));
         tokio::time::advance(Duration::from_millis(1)).await;
-        slow.finish(&Response::default());
+        slow.finish(&Response::new(String::new()));
         drop(abandoned);
         let expected = r" INFO larder::access: answered method=GET path=/slow\xc2\x9b status=200 bytes=0 duration_ms=100.0
  INFO larder::access: abandoned method=GET path=/abandoned duration_ms=100.0

@@ -1,10 +1,11 @@
 //! [`Api`], which connects the library's request handlers to the daemon's two listeners.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use larder::{
     http_api::NodeApi,
+    internal::{ProxyStats, set_proxy_source},
     peer::security::{RemoteEnd, Security},
 };
 use larder_core::{GroupConfig, Locks, Node};
@@ -86,6 +87,15 @@ impl Api {
 
     pub(crate) fn set_redis_source(&self, source: impl Fn() -> larder_redis::RedisStats + Send + Sync + 'static) {
         self.handlers.set_redis_source(source);
+    }
+
+    pub(crate) fn set_proxy_source(&self, source: impl Fn() -> ProxyStats + Send + Sync + 'static) {
+        set_proxy_source(&self.handlers, source);
+    }
+
+    /// Starts a request's line in the access log, if that is on.
+    pub(crate) fn access_line(&self, request: &Request, client: Option<SocketAddr>) -> Option<AccessLine> {
+        Some(AccessLine::begin(request, client, self.access_log.threshold()?))
     }
 
     pub(crate) fn security(&self) -> &Security {

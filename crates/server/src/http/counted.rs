@@ -10,22 +10,21 @@ use std::{
     task::{Context, Poll},
 };
 
-use larder::peer::security::Socket;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A socket that adds up the bytes written to it. The sum may wrap.
-pub(super) struct CountedSocket {
-    pub(super) socket: Socket,
+pub(super) struct CountedSocket<Io> {
+    pub(super) socket: Io,
     pub(super) written: Arc<AtomicUsize>,
 }
 
-impl AsyncRead for CountedSocket {
+impl<Io: AsyncRead + Unpin> AsyncRead for CountedSocket<Io> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, read: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().socket).poll_read(cx, read)
     }
 }
 
-impl AsyncWrite for CountedSocket {
+impl<Io: AsyncWrite + Unpin> AsyncWrite for CountedSocket<Io> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
     }

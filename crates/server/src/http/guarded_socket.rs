@@ -9,12 +9,16 @@
 use std::{
     io,
     pin::Pin,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     task::{Context, Poll},
     time::Duration,
 };
 
 use bytes::{Buf, BytesMut};
+use hyper::upgrade::OnUpgrade;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf},
     sync::watch,
@@ -24,6 +28,7 @@ use tokio::{
 use super::{
     HttpLimits,
     framing::{self, Framing, HeaderScan},
+    tunnel,
 };
 
 /// Invalid input that replaces a rejected request, so that hyper responds with 400 and closes the connection.
@@ -63,9 +68,16 @@ pub(super) struct ConnectionProgress {
     bodies_started: AtomicU64,
     /// The number of bodies that have been received completely.
     bodies_received: AtomicU64,
+    /// The other end of the tunnel, once the response has switched protocols.
+    upgrade: OnceLock<OnUpgrade>,
 }
 
 impl ConnectionProgress {
+    /// Keeps all further input from hyper, because it is no longer HTTP.
+    pub(super) fn switch_protocols(&self, upstream: OnUpgrade) {
+        self.upgrade.get_or_init(|| upstream);
+    }
+
     /// Registers a request with a body and returns its sequence number. A number is needed because the next request's
     /// headers may be read before this one is answered.
     pub(super) fn begin_body(&self) -> u64 {
@@ -146,6 +158,12 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
             waiting_since: now,
             timer: Box::pin(tokio::time::sleep_until(now + limits.head_time_max)),
         }
+    }
+
+    /// Runs the tunnel, if the last response has opened one.
+    pub(super) async fn run_tunnel(&mut self) -> io::Result<()> {
+        let Some(upstream) = self.progress.upgrade.get() else { return Ok(()) };
+        Box::pin(tunnel::run(&mut self.io, &self.buffer, upstream.clone())).await
     }
 
     /// Closes the connection, discarding unread input first so that the client can read the last response.
@@ -311,6 +329,10 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
 impl<Io: AsyncRead + AsyncWrite + Unpin> AsyncRead for GuardedSocket<'_, Io> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, read: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        // hyper ends the connection as soon as it has written the response.
+        if this.progress.upgrade.get().is_some() {
+            return Poll::Pending;
+        }
         loop {
             if this.ready_len == 0 && !this.buffer.is_empty() {
                 this.scan_buffer();

@@ -1,28 +1,33 @@
-//! Serves a client that has chosen HTTP/2 in its TLS handshake.
+//! Serves a client that has chosen HTTP/2.
 //!
 //! HTTP/2 frames its own messages, so the checks of `framing.rs` don't apply. The timeouts mirror those of
 //! `guarded_socket.rs`.
 
 use std::{
     convert::Infallible,
-    pin::pin,
+    pin::{Pin, pin},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
 use http::{Method, header};
-use hyper::{body::Body as _, server::conn::http2, service::service_fn};
+use hyper::{
+    body::{Body, Frame, SizeHint},
+    server::conn::http2,
+    service::service_fn,
+};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use larder::peer::{accept::DrainSignal, security::Socket};
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     sync::watch,
     time::{sleep, timeout},
 };
 
-use super::{Body, Handler, HttpLimits, Request, Response, counted::CountedSocket, listener::overloaded_response};
+use super::{HttpLimits, Request, Responder, counted::CountedSocket};
 
 /// The most concurrent requests of a connection. RFC 9113 recommends at least 100.
 const STREAMS_MAX: u32 = 256;
@@ -45,23 +50,28 @@ const DRAIN_STALL_MAX: Duration = Duration::from_secs(1);
 /// replies to a client's pings add up to, at any honest rate.
 const PROGRESS_LEN_MIN: usize = 4 * 1024;
 
-pub(super) async fn serve_connection(
-    socket: Socket,
-    handler: impl Handler,
+pub(crate) async fn serve_http2<R: Responder>(
+    socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    handler: R,
     limits: HttpLimits,
     is_full: bool,
-    draining: DrainSignal,
+    draining: impl Future<Output = ()>,
 ) {
-    // The number of requests that are being handled.
+    // The number of requests that are being handled, or whose body is to yield its next piece.
     let (active, mut activity) = watch::channel(0_usize);
     let written = Arc::new(AtomicUsize::new(0));
     let service = service_fn(|request: Request| {
         let (handler, request_guard) = (handler.clone(), ActiveRequest::begin(active.clone()));
         async move {
             let is_head = request.method() == Method::HEAD;
-            let response = if is_full { overloaded_response() } else { handler.answer(request).await };
-            drop(request_guard);
-            Ok::<_, Infallible>(if is_head { without_body(response) } else { response })
+            let response = if is_full { R::overloaded() } else { handler.respond(request).await };
+            let (mut head, body) = response.into_parts();
+            // hyper leaves out the body of a response to HEAD only in HTTP/1.1.
+            if let Some(len) = body.size_hint().exact().filter(|len| is_head && *len > 0) {
+                head.headers.entry(header::CONTENT_LENGTH).or_insert(len.into());
+            }
+            let body = WatchedBody { body: (!is_head).then_some(body), active: request_guard.0.clone(), waiting: None };
+            Ok::<_, Infallible>(http::Response::from_parts(head, body))
         }
     });
     let mut connection = pin!(
@@ -123,13 +133,32 @@ impl Drop for ActiveRequest {
     }
 }
 
-/// Turns a response into that to a HEAD request. hyper does this only for HTTP/1.1.
-fn without_body(response: Response) -> Response {
-    let (mut head, body) = response.into_parts();
-    if let Some(len) = body.size_hint().exact().filter(|len| *len > 0) {
-        head.headers.entry(header::CONTENT_LENGTH).or_insert(len.into());
+/// A response's body, which counts as active while the server and not the client is the one to wait for.
+struct WatchedBody<B> {
+    body: Option<B>,
+    active: watch::Sender<usize>,
+    waiting: Option<ActiveRequest>,
+}
+
+impl<B: Body + Unpin> Body for WatchedBody<B> {
+    type Data = B::Data;
+    type Error = B::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+        let Self { body: Some(body), active, waiting } = self.get_mut() else { return Poll::Ready(None) };
+        waiting.get_or_insert_with(|| ActiveRequest::begin(active.clone()));
+        let frame = ready!(Pin::new(body).poll_frame(cx));
+        *waiting = None;
+        Poll::Ready(frame)
     }
-    Response::from_parts(head, Body::default())
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_none_or(Body::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.as_ref().map_or(SizeHint::with_exact(0), Body::size_hint)
+    }
 }
 
 fn log_failure(outcome: hyper::Result<()>) {

@@ -3,16 +3,20 @@
 //! This module adds HTTP/1.1 to the shared accept loop, [`accept_until`]: it limits the time to send headers
 //! ([`GuardedSocket`]) and responds with 503 when there are too many connections. It knows nothing about paths or groups.
 
-use std::{convert::Infallible, pin::pin, time::Duration};
+use std::{convert::Infallible, error::Error, pin::pin, time::Duration};
 
-use futures_util::future::{Either, ready};
-use http::{HeaderValue, Method, header};
-use hyper::{body::Body as _, server::conn::http1, service::service_fn};
+use bytes::Bytes;
+use futures_util::{
+    FutureExt,
+    future::{Either, FusedFuture, ready},
+};
+use http::{HeaderValue, Method, StatusCode, header};
+use hyper::{body::Body as HttpBody, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use larder::{
     http_api::ClientEof,
     peer::{
-        accept::{Accept, DrainSignal, accept_until},
+        accept::{Accept, accept_until},
         security::{Port, RemoteEnd, Security},
     },
 };
@@ -24,9 +28,9 @@ use tokio::{
 };
 
 use super::{
-    Problem, Request, Response,
+    Body, Problem, Request, Response,
     guarded_socket::{BusyGuard, ConnectionProgress, GuardedSocket},
-    http2,
+    serve_http2,
 };
 
 /// How many connections beyond [`HttpLimits::connections_max`] are accepted only to respond with 503 and close.
@@ -67,7 +71,7 @@ pub struct HttpLimits {
 }
 
 impl HttpLimits {
-    fn accepted_max(&self) -> usize {
+    pub(crate) fn accepted_max(&self) -> usize {
         self.connections_max.saturating_add(OVERFLOW_CONNECTIONS_MAX)
     }
 }
@@ -100,6 +104,30 @@ where
     }
 }
 
+/// A [`Handler`] whose responses may be streamed.
+pub(crate) trait Responder: Clone + Send + Sync + 'static {
+    type Body: HttpBody<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + Unpin + 'static;
+
+    /// A 101 must have the upstream's [`OnUpgrade`](hyper::upgrade::OnUpgrade), to which the client is then connected.
+    fn respond(&self, request: Request) -> impl Future<Output = http::Response<Self::Body>> + Send;
+
+    /// Returns the response on a connection beyond the limit.
+    fn overloaded() -> http::Response<Self::Body>;
+}
+
+impl<H: Handler> Responder for H {
+    type Body = Body;
+
+    fn respond(&self, request: Request) -> impl Future<Output = Response> + Send {
+        self.answer(request)
+    }
+
+    fn overloaded() -> Response {
+        let detail = "This node has reached its connection limit: use another node, or try again.";
+        Problem::new(ErrorKind::Overloaded, detail).into()
+    }
+}
+
 /// Serves connections from `listener` with `handler` until `shutdown` completes. In-flight requests then get
 /// [`HttpLimits::drain_time_max`] to finish. Returns the number of connections that were closed forcibly.
 ///
@@ -114,7 +142,7 @@ pub async fn serve<A: Accept>(
 ) -> usize {
     let (connections, ()) = accept_until(listener, limits.accepted_max(), shutdown, |accepted| {
         let is_full = accepted.already_open >= limits.connections_max;
-        serve_connection(accepted.io, handler.clone(), limits.clone(), is_full, accepted.draining)
+        serve_http1(accepted.io, handler.clone(), limits.clone(), is_full, accepted.draining)
     })
     .await;
     connections.drain_until(Instant::now() + limits.drain_time_max).await
@@ -142,8 +170,8 @@ pub(crate) async fn serve_secured<H: Handler>(
             let Some((socket, remote)) = secured else { return };
             let handler = handler_at(remote);
             match socket.is_http2() {
-                true => Box::pin(http2::serve_connection(socket, handler, limits, is_full, draining)).await,
-                false => serve_connection(socket, handler, limits, is_full, draining).await,
+                true => Box::pin(serve_http2(socket, handler, limits, is_full, draining)).await,
+                false => serve_http1(socket, handler, limits, is_full, draining).await,
             }
         }
     })
@@ -152,13 +180,14 @@ pub(crate) async fn serve_secured<H: Handler>(
 }
 
 /// Serves one connection until it closes, or shuts it down gracefully when `draining` completes.
-async fn serve_connection(
+pub(crate) async fn serve_http1<R: Responder>(
     io: impl AsyncRead + AsyncWrite + Unpin,
-    handler: impl Handler,
+    handler: R,
     limits: HttpLimits,
     is_full: bool,
-    mut draining: DrainSignal,
+    draining: impl Future<Output = ()> + Unpin,
 ) {
+    let mut draining = draining.fuse();
     let (handler, progress) = (&handler, &ConnectionProgress::default());
     let (ended, client_eof) = ClientEof::new();
     let mut socket = GuardedSocket::new(io, &limits, progress, ended);
@@ -170,12 +199,15 @@ async fn serve_connection(
         let body = (!request.body().is_end_stream()).then(|| progress.begin_body());
         let is_last = is_full || request.headers().contains_key(header::TRANSFER_ENCODING);
         let answer =
-            if is_full { Either::Left(ready(overloaded_response())) } else { Either::Right(handler.answer(request)) };
+            if is_full { Either::Left(ready(R::overloaded())) } else { Either::Right(handler.respond(request)) };
         async move {
             let mut response = answer.await;
             // Unread body bytes would be mistaken for the next request, so close the connection.
             if is_last || body.is_some_and(|number| progress.is_body_incomplete(number)) {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                progress.switch_protocols(hyper::upgrade::on(&mut response));
             }
             drop(busy);
             Ok::<_, Infallible>(response)
@@ -201,10 +233,12 @@ async fn serve_connection(
     if let Err(error) = &outcome {
         tracing::debug!(%error, "a connection ended early");
     }
+    if outcome.is_ok() && !draining.is_terminated() {
+        // A tunnel has no last request to wait for, so a drain closes it.
+        tokio::select! {
+            ended = socket.run_tunnel() => ended.unwrap_or_else(|error| tracing::debug!(%error, "a tunnel ended early")),
+            () = draining => {}
+        }
+    }
     socket.close(outcome.is_err()).await;
-}
-
-pub(super) fn overloaded_response() -> Response {
-    Problem::new(ErrorKind::Overloaded, "This node has reached its connection limit: use another node, or try again.")
-        .into()
 }

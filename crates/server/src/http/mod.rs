@@ -18,15 +18,17 @@ mod guarded_socket;
 mod http2;
 mod listener;
 mod reference;
+mod tunnel;
 
 pub use admin::{Admin, Operations};
 pub use api::{Api, ApiConfig, Clients};
 pub(crate) use dead_letters::{DeadLetterApi, LetterOutcome};
+pub(crate) use http2::serve_http2;
 #[doc(inline)]
 pub use larder::http_api::{Body, Problem, ProblemKind};
 pub use larder::peer::accept::Accept;
-pub(crate) use listener::serve_secured;
 pub use listener::{Handler, HttpLimits, serve};
+pub(crate) use listener::{Responder, serve_http1, serve_secured};
 pub use reference::reference;
 
 /// An HTTP response whose body is fully in memory and is written to the socket without copying.

@@ -47,8 +47,9 @@ impl LiveParts {
             tracing::warn!("the file names none of the running groups, so they stay: check it before you restart");
             return Ok(Vec::new());
         }
-        // The Redis port keeps its list of groups until a restart.
-        let removed = old.groups.keys().filter(|name| !new.groups.contains_key(*name) && !running.redis.serves(name));
+        // The Redis port and the proxy keep their groups until a restart.
+        let is_served = |name| running.redis.serves(name) || running.proxy.serves(name);
+        let removed = old.groups.keys().filter(|name| !new.groups.contains_key(*name) && !is_served(name));
         let mut changed: Vec<Arc<str>> = removed.map(|name| name.as_str().into()).collect();
         let mut added = Vec::new();
         for (name, group) in &new.groups {
@@ -79,8 +80,8 @@ impl LiveParts {
 /// Returns whether `new` looks like an empty file or another node's, which must not empty the cache. The groups that
 /// any file gets without a table are no evidence against that.
 fn is_unrelated(running: &Settings, new: &Settings) -> bool {
-    let [old, new] =
-        [running, new].map(|config| Vec::from_iter(config.groups.keys().filter(|name| !running.redis.implies(name))));
+    let is_implied = |name: &str| running.redis.implies(name) || running.proxy.implies(name);
+    let [old, new] = [running, new].map(|config| Vec::from_iter(config.groups.keys().filter(|name| !is_implied(name))));
     let keeps_none = !old.is_empty() && !old.iter().any(|name| new.contains(name));
     keeps_none || old.len() > 1 && new == [DEFAULT_GROUP]
 }

@@ -21,6 +21,7 @@ mod monitoring;
 mod openapi;
 mod operating;
 mod paused_node;
+mod proxy;
 mod redis;
 mod redis_port;
 mod redis_programs;

@@ -206,3 +206,21 @@ async fn variables_supply_only_what_a_tracing_table_leaves_unset() {
         assert_eq!([&resource["service.name"], &resource["team"]], [service, "a,b"]);
     }
 }
+
+#[tokio::test]
+#[ignore = "needs otlp"]
+async fn proxied_request_has_a_span_and_one_for_the_upstream() {
+    let mut receiver = Receiver::start(&[]).await;
+    let upstream = format!("http://127.0.0.1:{}", receiver.port);
+    let node =
+        receiver.standalone_daemon("sample_ratio = 0.0", &["--proxy", "127.0.0.1:0", "--upstream", &upstream]).await;
+    let request = request(Method::PUT, "/page", &[("traceparent", &traceparent("01"))], "new");
+    larder_testkit::http::client::send_request(node.proxy_address.unwrap(), request).await.unwrap();
+    let mut spans = std::collections::HashMap::new();
+    while !spans.contains_key("larder.proxy") || !spans.contains_key("larder.upstream") {
+        let span = receiver.next_span().await;
+        spans.insert(span["name"].as_str().unwrap().to_owned(), span);
+    }
+    assert_eq!(spans["larder.proxy"]["parent"], CLIENT_SPAN);
+    assert_eq!(spans["larder.upstream"]["parent"], spans["larder.proxy"]["id"]);
+}

@@ -23,6 +23,7 @@ use super::{
 };
 
 mod copies;
+mod proxy;
 mod redis;
 mod security;
 
@@ -41,6 +42,7 @@ pub(super) fn check(config: &Settings, document: &Document, parse_errors: &Valid
     rules.check_listeners();
     rules.check_security();
     rules.check_redis_port();
+    rules.check_proxy();
     rules.check_members();
     rules.check_min_members();
     rules.check_transport();
@@ -72,7 +74,7 @@ impl RuleChecker<'_> {
         self.violations.add(self.document.location_of(key), key, message);
     }
 
-    /// Returns the key and the address of each TCP listener.
+    /// Returns the key and the address of each TCP listener that serves Larder's own protocols.
     fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
         let node = &self.config.node;
         let listeners = [("node.listen", node.listen), ("node.peer", node.peer), ("node.admin", node.admin)];
@@ -80,7 +82,8 @@ impl RuleChecker<'_> {
     }
 
     fn check_listeners(&mut self) {
-        let listeners = self.listeners();
+        let mut listeners = self.listeners();
+        listeners.extend(self.config.proxy.listen.map(|address| ("proxy.listen", address)));
         for (index, (key, address)) in listeners.iter().enumerate() {
             if !self.all_parsed(&[key]) {
                 continue;

@@ -17,7 +17,7 @@ impl RuleChecker<'_> {
         self.check_group_list("redis.prefixes", &redis.prefixes);
     }
 
-    fn check_group_list(&mut self, key: &str, names: &[String]) {
+    pub(super) fn check_group_list(&mut self, key: &str, names: &[String]) {
         let groups = &self.config.groups;
         for (index, name) in names.iter().enumerate() {
             if names[..index].contains(name) {

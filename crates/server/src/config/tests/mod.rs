@@ -6,6 +6,7 @@ mod encodings;
 mod environment;
 mod errors;
 mod flags;
+mod proxy;
 mod redis;
 mod secrets;
 mod security;

@@ -77,6 +77,7 @@ impl NodeChecks {
         check.crashes(console);
         check.settings(console, daemon);
         check.redis_clients(daemon);
+        check.upstream(daemon);
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.requests(&group);
@@ -126,6 +127,11 @@ impl NodeCheck<'_> {
             let count = recent.map(|(_, count)| count).sum();
             self.found(FindingKind::Unsupported.of_node(), count, Some(stats.recently_unsupported.join(", ")));
         }
+    }
+
+    fn upstream(&mut self, daemon: &DaemonParts) {
+        let Some((failures, successes, latest)) = daemon.proxy.as_ref().map(|it| it.upstream_health()) else { return };
+        self.follow_run(FindingKind::Upstream.of_node(), failures, Some(successes), || latest);
     }
 
     fn members(&mut self, console: &Console) {
@@ -211,9 +217,19 @@ impl NodeCheck<'_> {
     }
 
     fn failures(&mut self, topic: FindingTopic, failures: &Failures, successes: Option<u64>) {
+        self.follow_run(topic, failures.sum(), successes, || failures.latest());
+    }
+
+    fn follow_run(
+        &mut self,
+        topic: FindingTopic,
+        failures: u64,
+        successes: Option<u64>,
+        latest: impl FnOnce() -> String,
+    ) {
         let mut run = self.last.runs.remove(&topic).unwrap_or_default();
-        if let count @ 1.. = run.update(failures.sum(), successes) {
-            self.found(topic.clone(), count, Some(failures.latest()));
+        if let count @ 1.. = run.update(failures, successes) {
+            self.found(topic.clone(), count, Some(latest()));
         }
         self.next.runs.insert(topic, run);
     }

@@ -30,6 +30,7 @@ pub(super) enum FindingKind {
     NotReady,
     Locks,
     Origin,
+    Upstream,
     ChangeFeed,
     Gets,
     Writes,
@@ -51,7 +52,7 @@ pub(super) enum FindingKind {
 impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself.
-    const KNOWN: [(Self, &str, &str); 18] = [
+    const KNOWN: [(Self, &str, &str); 19] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Member, "member", "LarderNodeUnreachable"),
         (Self::Crash, "crash", "LarderNodeDown"),
@@ -60,6 +61,7 @@ impl FindingKind {
         (Self::NotReady, "not_ready", "LarderNodeNotReady"),
         (Self::Locks, "locks", ""),
         (Self::Origin, "origin", "LarderOriginErrors"),
+        (Self::Upstream, "upstream", "LarderUpstreamErrors"),
         (Self::ChangeFeed, "change_feed", "LarderChangeFeedDown"),
         (Self::Gets, "gets", "LarderRequestsFailing"),
         (Self::Writes, "writes", "LarderRequestsFailing"),
@@ -109,6 +111,9 @@ impl FindingKind {
             Self::Locks => "Wait, and let clients retry. Restarting nodes can only prolong the wait.",
             Self::Origin => {
                 "Check the origin, and the group's settings for it. Don't restart nodes: they hold the cache."
+            }
+            Self::Upstream => {
+                "Check the application and `proxy.upstream`. Don't restart nodes or purge: they hold its pages."
             }
             Self::ChangeFeed => {
                 "Check the origin and its permissions. While no node listens, only the ttl ends old values."
@@ -179,6 +184,7 @@ impl Finding {
                 format!("Cluster locks are refused in {} until earlier locks have expired", counted("slot"))
             }
             FindingKind::Origin => format!("The origin of {name} has failed {}", counted("request")),
+            FindingKind::Upstream => format!("The proxy's upstream has failed {}", counted("request")),
             FindingKind::ChangeFeed => format!("The change feed of {name} is down"),
             FindingKind::Gets => format!("{} of {name} failed", counted("get")),
             FindingKind::Writes => format!("{} to {name} failed", counted("write")),

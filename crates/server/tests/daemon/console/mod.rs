@@ -3,7 +3,7 @@
 mod chromium;
 mod crashes;
 mod page;
-mod problems;
+pub(crate) mod problems;
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 

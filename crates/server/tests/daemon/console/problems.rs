@@ -20,7 +20,7 @@ async fn problems(node: &Daemon) -> Vec<Value> {
 }
 
 /// Returns the problem of this kind, once `node` lists it.
-pub(super) async fn named(node: &Daemon, kind: &str) -> Value {
+pub(crate) async fn named(node: &Daemon, kind: &str) -> Value {
     let mut found = None;
     poll_every(CHECK_INTERVAL, NAMED_WITHIN, kind, async || {
         found = problems(node).await.into_iter().find(|problem| problem["kind"] == kind);
@@ -35,7 +35,7 @@ async fn all_gone(node: &Daemon, what: &str) {
 }
 
 #[track_caller]
-pub(super) fn assert_says(problem: &Value, field: &str, text: &str) {
+pub(crate) fn assert_says(problem: &Value, field: &str, text: &str) {
     assert!(problem[field].as_str().unwrap().contains(text), "{problem}");
 }
 

@@ -1,0 +1,92 @@
+//! The table `[proxy]`, and the group that it implies.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    time::Duration,
+};
+
+use ipnet::IpNet;
+
+use super::{
+    TracingConfig,
+    difference::Differences,
+    document::Document,
+    keys::{HOUR, PEM_FILE, YEAR, from_1ms_to},
+    redis::peek,
+    section::{Default, Key, Optional, Presence, Reader, Section, section},
+    values::{
+        formats,
+        kind::{List, ListenAddress, Text},
+    },
+};
+
+/// The group that needs no table to hold the pages.
+const PAGES_GROUP: &str = "pages";
+
+/// The most trusted networks. The largest CDNs publish a few hundred.
+const NETWORKS_MAX: usize = 1_024;
+
+const UPSTREAM: Text = Text {
+    expected: r#"an http or https URL without a path, such as "http://127.0.0.1:8000""#,
+    is_valid: |text| TracingConfig::is_endpoint(text) && text.parse::<http::Uri>().is_ok_and(|url| url.path() == "/"),
+};
+
+const NETWORK: Text =
+    Text { expected: r#"an IP address or a network such as "10.0.0.0/8""#, is_valid: |text| network(text).is_some() };
+
+section! {
+    /// A [caching proxy](../proxy.md) in front of one web application. Give all nodes the same table.
+    pub(crate) struct ProxyConfig {
+        /// The listen address for the application's clients. It needs no token, even beyond loopback. In a cluster, it
+        /// requires `transport = "grpc"`.
+        listen: Option<SocketAddr> = ListenAddress, Optional("no proxy");
+        /// The application, which is the only server that the proxy connects to.
+        upstream: Option<String> = UPSTREAM, Optional("needed with `listen`");
+        /// The group that holds the pages, which must have no origin. `pages` needs no table. Of a group's settings,
+        /// `max_value` limits the size of a page, `hard_timeout` the wait for another client's response, and the stale
+        /// windows apply to responses that state none.
+        group: String = formats::GROUP_NAME, Default("pages");
+        /// The lifetime of responses that state none, for requests without `Cookie` and `Authorization`.
+        default_ttl: Option<Duration> = from_1ms_to(YEAR), Optional("they are not cached");
+        /// How long the upstream may be silent, before or within a response, and a client within a request's body.
+        timeout: Duration = from_1ms_to(HOUR), Default("60s");
+        /// The load balancers whose `Forwarded` and `X-Forwarded-*` headers are passed on. Those of other clients are
+        /// removed.
+        trusted_proxies: Vec<String> = List { element: NETWORK, len_max: NETWORKS_MAX }, Default("[]");
+        /// A PEM file with the site's certificate and its chain. New connections use a renewed one within seconds.
+        cert: Option<PathBuf> = PEM_FILE, Optional("plain HTTP");
+        /// A PEM file with the private key for `cert`.
+        key: Option<PathBuf> = PEM_FILE, Optional("plain HTTP");
+        /// A PEM file with the CA certificates for verifying an `https` upstream.
+        upstream_ca: Option<PathBuf> = PEM_FILE, Optional("the system's trust store");
+    }
+}
+
+impl ProxyConfig {
+    /// Returns whether this node's proxy keeps its pages in `group`.
+    pub(crate) fn serves(&self, group: &str) -> bool {
+        self.listen.is_some() && self.group == group
+    }
+
+    /// Returns whether `group` exists even if the file has no table for it.
+    pub(crate) fn implies(&self, group: &str) -> bool {
+        group == PAGES_GROUP && self.serves(group)
+    }
+
+    pub(crate) fn trusts(&self, client: IpAddr) -> bool {
+        self.trusted_proxies.iter().filter_map(|text| network(text)).any(|network| network.contains(&client))
+    }
+}
+
+fn network(text: &str) -> Option<IpNet> {
+    text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+}
+
+/// Writes the default group into `document`, so that it is checked and printed like any other.
+pub(super) fn add_group(document: &mut Document) {
+    let group = peek(document, "proxy.group", &formats::GROUP_NAME);
+    if document.get("proxy.listen").is_some() && group.is_none_or(|group| group == PAGES_GROUP) {
+        document.set_default(&format!("groups.{PAGES_GROUP}"), "{}");
+    }
+}

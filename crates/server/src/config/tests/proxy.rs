@@ -1,0 +1,41 @@
+//! Tests for `[proxy]` and the group that it implies.
+
+use super::*;
+
+const PROXY: &str = "proxy.listen = '0.0.0.0:80'\nproxy.upstream = 'http://app:8000/'\n";
+
+#[test]
+fn public_proxy_needs_neither_tokens_nor_a_group_and_leaves_the_default_group() {
+    for (text, groups) in [("", &["default", "pages"][..]), ("proxy.group = 'site'\n[groups.site]", &["site"])] {
+        let settings = Settings::parse(&format!("{PROXY}{text}"), &[]).unwrap();
+        assert_eq!(Vec::from_iter(settings.groups.keys()), groups);
+        assert_eq!(Settings::parse(&settings.effective_toml(), &[]), Ok(settings));
+    }
+}
+
+#[test]
+fn networks_and_addresses_are_trusted() {
+    let proxy = Settings::parse(&format!("{PROXY}proxy.trusted_proxies = ['10.1.0.0/16', '::1']"), &[]).unwrap().proxy;
+    assert_eq!(["10.1.2.3", "::1", "10.2.0.1"].map(|ip| proxy.trusts(ip.parse().unwrap())), [true, true, false]);
+}
+
+#[test]
+fn each_mistake_in_the_proxy_table_is_reported_once() {
+    let with = |line: &str| format!("{PROXY}{line}");
+    for (text, expected) in [
+        ("proxy.listen = '127.0.0.1:80'".into(), "set proxy.upstream"),
+        ("proxy.upstream = 'http://app'".into(), "set proxy.listen"),
+        (PROXY.replace("8000/", "8000/app"), "URL without a path"),
+        (PROXY.replace("app:8000", "0.0.0.0:80"), "the proxy's own address"),
+        (PROXY.replace("0.0.0.0:80", "127.0.0.1:5273"), "is also that of node.listen"),
+        (with("proxy.group = 'page'"), "there is no group \"page\""),
+        (with("groups.pages.origin = { kind = 'directory', path = '.' }"), "has an origin"),
+        (with("proxy.group = 'default'\nredis.listen = '127.0.0.1:6379'"), "serves Redis clients"),
+        (with("proxy.cert = 'a.pem'"), "go together"),
+        (with("proxy.upstream_ca = 'a.pem'"), "begin proxy.upstream with https://"),
+        (with("proxy.trusted_proxies = ['10.0.0.0/33']"), "a network such as"),
+    ] {
+        let errors = Settings::parse(&text, &[]).unwrap_err().to_string();
+        assert!(errors.contains(expected) && errors.lines().count() == 1, "{text}: {errors}");
+    }
+}

@@ -1,0 +1,118 @@
+//! [`ProxyCounters`]: what the metrics, the log and the problem list say about the proxy.
+
+use std::{sync::Arc, time::Duration};
+
+use http::{HeaderMap, Response, StatusCode, header};
+use larder::internal::{ProxyStats, is_failure};
+use larder_core::stats::Counter;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::Instant,
+};
+
+/// The most requests that are open at the upstream, each with a connection. Further ones get 503. It equals the number
+/// of clients' connections, which only HTTP/2 can exceed.
+const OPEN_REQUESTS_MAX: usize = 10_000;
+
+/// The pause between warnings, because an outage fails every request.
+const WARNING_PAUSE: Duration = Duration::from_secs(10);
+
+/// The labels for what the cache did with a request.
+const CACHE_OUTCOMES: [&str; 7] = ["hit", "stale", "revalidated", "miss", "bypass", "held_back", "error"];
+
+const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+
+/// The labels of [`UpstreamResult`], in its order.
+const UPSTREAM_RESULTS: [&str; 6] = ["ok", "error", "unreachable", "broken", "timeout", "overloaded"];
+
+#[derive(Clone, Copy)]
+pub(super) enum UpstreamResult {
+    Ok,
+    /// The application has answered with 500, 502, 503 or 504.
+    Error,
+    Unreachable,
+    /// The connection has failed, or the response is malformed.
+    Broken,
+    Timeout,
+    Overloaded,
+}
+
+pub(crate) struct ProxyCounters {
+    requests: [[Counter; STATUS_CLASSES.len()]; CACHE_OUTCOMES.len()],
+    upstream: [Counter; UPSTREAM_RESULTS.len()],
+    open_requests: Arc<Semaphore>,
+    /// The cause of the latest failure, and when one was last logged.
+    latest_failure: Mutex<(String, Option<Instant>)>,
+}
+
+impl Default for ProxyCounters {
+    fn default() -> Self {
+        Self {
+            requests: Default::default(),
+            upstream: Default::default(),
+            open_requests: Arc::new(Semaphore::new(OPEN_REQUESTS_MAX)),
+            latest_failure: Mutex::default(),
+        }
+    }
+}
+
+impl ProxyCounters {
+    pub(super) fn count_response<B>(&self, response: &Response<B>) {
+        let class = usize::from(response.status().as_u16() / 100).min(STATUS_CLASSES.len()) - 1;
+        self.requests[cache_outcome(response.headers()).0][class].add(1);
+    }
+
+    /// Counts a request to the upstream until the result is dropped. Returns `None` if too many are open.
+    pub(super) fn open_request(&self) -> Option<OwnedSemaphorePermit> {
+        self.open_requests.clone().try_acquire_owned().ok()
+    }
+
+    pub(super) fn count_status(&self, status: StatusCode) {
+        match is_failure(status) {
+            true => self.count_failure(UpstreamResult::Error, format!("it has answered {status}")),
+            false => self.upstream[UpstreamResult::Ok as usize].add(1),
+        }
+    }
+
+    pub(super) fn count_failure(&self, result: UpstreamResult, cause: String) {
+        self.upstream[result as usize].add(1);
+        let (latest, warned_at) = &mut *self.latest_failure.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_PAUSE) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!("the proxy's upstream has failed a request: {cause}");
+        }
+        *latest = cause;
+    }
+
+    /// Returns the numbers of the upstream's failures and successes, and the cause of the latest failure.
+    pub(crate) fn upstream_health(&self) -> (u64, u64, String) {
+        let [successes, failures @ ..] = self.upstream.each_ref().map(Counter::sum);
+        (failures.iter().sum(), successes, self.latest_failure.lock().0.clone())
+    }
+
+    pub(crate) fn snapshot(&self) -> ProxyStats {
+        let requests = CACHE_OUTCOMES.into_iter().zip(&self.requests).flat_map(|(outcome, counters)| {
+            STATUS_CLASSES.into_iter().zip(counters).map(move |(class, counter)| ([outcome, class], counter.sum()))
+        });
+        ProxyStats {
+            requests: requests.collect(),
+            upstream_requests: UPSTREAM_RESULTS.into_iter().zip(self.upstream.iter().map(Counter::sum)).collect(),
+            open_requests: (OPEN_REQUESTS_MAX - self.open_requests.available_permits()) as u64,
+        }
+    }
+}
+
+/// Returns the index and the label in [`CACHE_OUTCOMES`] for the layer's member of `Cache-Status`, which is the last.
+pub(super) fn cache_outcome(response: &HeaderMap) -> (usize, &'static str) {
+    let status = response.get_all(header::CACHE_STATUS).iter().next_back().map(|status| status.as_bytes());
+    let index = match status.and_then(|status| status.strip_prefix(b"larder; ")).unwrap_or_default() {
+        status if status.starts_with(b"hit") => usize::from(status.ends_with(b"detail=stale")),
+        status if status.starts_with(b"fwd=stale; fwd-status=304") => 2,
+        b"fwd=method" | b"fwd=bypass" | b"" => 4,
+        b"detail=held-back" => 5,
+        b"fwd=miss; detail=error" => 6,
+        _ => 3,
+    };
+    (index, CACHE_OUTCOMES[index])
+}
