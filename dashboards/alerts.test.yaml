@@ -81,6 +81,33 @@ tests:
           - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderOriginBudgetExhausted",severity="warning",group="busy"}'
             value: 1
 
+  - name: lasting upstream errors fire, unlike a burst, a small share or an idle proxy
+    interval: 1m
+    input_series:
+      - series: 'larder_proxy_upstream_requests_total{job="failing",instance="a",result="ok"}'
+        values: 0+90x20
+      - series: 'larder_proxy_upstream_requests_total{job="failing",instance="a",result="unreachable"}'
+        values: 0+0x5 10+10x14
+      - series: 'larder_proxy_upstream_requests_total{job="burst",instance="a",result="ok"}'
+        values: 0+90x20
+      - series: 'larder_proxy_upstream_requests_total{job="burst",instance="a",result="error"}'
+        values: 0+0x4 500+0x15
+      - series: 'larder_proxy_upstream_requests_total{job="few",instance="a",result="ok"}'
+        values: 0+99x20
+      - series: 'larder_proxy_upstream_requests_total{job="few",instance="a",result="error"}'
+        values: 0+1x20
+      - series: 'larder_proxy_upstream_requests_total{job="idle",instance="a",result="error"}'
+        values: 7+0x20
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 12m
+        exp_samples:
+          - labels: 'ALERTS{alertstate="firing",job="failing",alertname="LarderUpstreamErrors",severity="critical"}'
+            value: 1
+
   - name: an old unflushed write fires, unlike one that is flushed after five minutes
     interval: 1m
     input_series:

@@ -77,6 +77,17 @@ groups:
           summary: "Loads of {{ $labels.group }} are rejected, because too many wait for the origin."
           runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderoriginbudgetexhausted
 
+      - alert: LarderUpstreamErrors
+        expr: |
+          sum by (job) (rate(larder_proxy_upstream_requests_total{result!="ok"}[2m]))
+          / sum by (job) (rate(larder_proxy_upstream_requests_total[2m])) > 0.05
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests to the upstream of {{ $labels.job }} fail."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderupstreamerrors
+
       - alert: LarderChangeFeedDown
         expr: max by (job, group) (larder_change_feed_connected) == 0
         for: 2m

@@ -27,6 +27,26 @@ config: |
 redis:
   enabled: false
 
+# Serves a web application through the caching proxy, on a service of its own that exposes none of Larder's API. Unless
+# `config` sizes it, this adds the group `pages` with 256MiB: raise the memory for it.
+proxy:
+  enabled: false
+  # The application, such as http://web.shop.svc:8000.
+  upstream: ""
+  # The service's port. 0 means 80, or 443 with tlsSecret. The pods listen on 8080.
+  port: 0
+  # The lifetime of responses that state none, such as 2m. By default, they are not cached.
+  defaultTtl: ""
+  # The addresses or networks whose X-Forwarded-* headers count, such as those of an ingress controller's pods.
+  trustedProxies: []
+  # A secret with the site's tls.crt and tls.key. Without it the port speaks plain HTTP, whatever `tls` says.
+  tlsSecret: ""
+  service:
+    type: ClusterIP
+    annotations: {}
+    # For a LoadBalancer or a NodePort. Local keeps the clients' addresses.
+    externalTrafficPolicy: ""
+
 # With 2, the values of the group `default` and of the two default Redis databases survive the crash of a pod. Use it for
 # sessions. For other groups without an origin, set `copies = 2` in `config`.
 copies: 1

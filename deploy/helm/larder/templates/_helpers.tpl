@@ -45,6 +45,15 @@ labels:
 {{- end -}}
 {{- end -}}
 
+{{- define "larder.proxyScheme" -}}
+{{ empty .Values.proxy.tlsSecret | ternary "http" "https" }}
+{{- end -}}
+
+{{/* The port of the proxy's service. */}}
+{{- define "larder.proxyPort" -}}
+{{ .Values.proxy.port | default (empty .Values.proxy.tlsSecret | ternary 80 443) }}
+{{- end -}}
+
 {{- define "larder.config" -}}
 {{ .Values.config }}
 {{- if include "larder.tlsSecret" . }}

@@ -8,6 +8,13 @@
 {{- if and (.Values.redis).enabled $hasDefaultMemory (not $sizesDatabases) }}
 {{ fail "Two Redis databases of 256MiB don't fit in 512Mi. Raise resources.limits.memory to 1Gi, or size [groups.db1] in config." }}
 {{- end }}
+{{- $proxy := (.Values.proxy).enabled | empty | ternary dict .Values.proxy }}
+{{- if and $proxy (not (regexMatch "^https?://[^/?#]+/?$" ($proxy.upstream | default ""))) }}
+{{ fail "Set proxy.upstream to the application's URL without a path, such as http://web.shop.svc:8000." }}
+{{- end }}
+{{- if and $proxy $hasDefaultMemory (not (regexMatch "(?m)^[^#\n]*\\b(groups\\.pages\\b|(pages|group) *=)" .Values.config)) }}
+{{ fail "256MiB of pages don't fit in 512Mi beside the other groups. Raise resources.limits.memory to 1Gi, or size [groups.pages] in config." }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -69,6 +76,20 @@ spec:
             {{- if (.Values.redis).enabled }}
             - { name: LARDER_REDIS_LISTEN, value: "{{ .Values.bindAddress }}:6379" }
             {{- end }}
+            {{- with $proxy }}
+            - { name: LARDER_PROXY_LISTEN, value: "{{ $.Values.bindAddress }}:8080" }
+            - { name: LARDER_PROXY_UPSTREAM, value: {{ quote .upstream }} }
+            {{- with .defaultTtl }}
+            - { name: LARDER_PROXY_DEFAULT_TTL, value: {{ quote . }} }
+            {{- end }}
+            {{- with .trustedProxies }}
+            - { name: LARDER_PROXY_TRUSTED_PROXIES, value: {{ toJson . | quote }} }
+            {{- end }}
+            {{- if .tlsSecret }}
+            - { name: LARDER_PROXY_CERT, value: /etc/larder/proxy/tls.crt }
+            - { name: LARDER_PROXY_KEY, value: /etc/larder/proxy/tls.key }
+            {{- end }}
+            {{- end }}
             {{- with include "larder.copiesEnv" . }}{{ trim . | nindent 12 }}{{ end }}
             - { name: LARDER_NODE_DATA_DIR, value: /var/lib/larder }
             - { name: LARDER_NODE_SHUTDOWN_DELAY, value: {{ .Values.shutdownDelaySeconds }}s }
@@ -106,6 +127,9 @@ spec:
             - { name: admin, containerPort: 5276 }
             {{- if (.Values.redis).enabled }}
             - { name: redis, containerPort: 6379 }
+            {{- end }}
+            {{- if $proxy }}
+            - { name: proxy, containerPort: 8080 }
             {{- end }}
           # A starting node passes this too, so it needs no startup probe.
           livenessProbe:
@@ -149,6 +173,11 @@ spec:
               - {{ empty .Values.tls.caConfigMap | ternary "secret" "configMap" }}:
                   name: {{ .Values.tls.caConfigMap | default $tlsSecret }}
                   items: [{ key: ca.crt, path: tls/ca.crt }]
+              {{- end }}
+              {{- with $proxy.tlsSecret }}
+              - secret:
+                  name: {{ quote . }}
+                  items: [{ key: tls.crt, path: proxy/tls.crt }, { key: tls.key, path: proxy/tls.key }]
               {{- end }}
         {{- if not .Values.persistence.enabled }}
         - { name: data, emptyDir: {} }

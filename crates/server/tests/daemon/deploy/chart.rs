@@ -6,7 +6,10 @@ use larder_testkit::{
     certificates::YEAR,
     child::KillOnDrop,
     daemon::output_of,
-    http::client::{get, send_request},
+    http::{
+        client::{get, send_request},
+        origin::Origin,
+    },
     loopback::ReservedPort,
     poll::poll_every,
 };
@@ -92,6 +95,39 @@ async fn optional_values_reach_the_api_server() {
 
 #[tokio::test]
 #[ignore = "run by `cargo xtask deploy`"]
+async fn proxy_caches_behind_a_service_that_has_no_other_port() {
+    let (server, upstream) = (ApiServer::start().await, Origin::start().await);
+    let mut values = values("insecure", json!(true));
+    values["replicaCount"] = json!(1);
+    values["resources"] = json!({ "limits": { "memory": "1Gi" } });
+    values["proxy"] = json!({
+        "enabled": true,
+        "upstream": upstream.url(),
+        "defaultTtl": "1h",
+        "trustedProxies": ["127.0.0.0/8", "::1"],
+        "tlsSecret": "site",
+        "service": { "type": "LoadBalancer", "externalTrafficPolicy": "Local", "annotations": { "a": "b" } },
+    });
+    create_tls_secret(&server, "site", &["shop.example"]);
+    server.install(&values);
+    let service = server.get("service", "cache-larder-proxy");
+    assert_eq!(Vec::from_iter(list(&service["spec"]["ports"]).iter().map(|port| &port["port"])), [443]);
+    assert_eq!([&service, &server.get("service", NAME)].map(|it| &it["spec"]["type"]), ["LoadBalancer", "ClusterIP"]);
+
+    let pod = Pod::start(&server, &server.get("statefulset", NAME), 0, &[]).await;
+    pod.wait_until_ready().await;
+    let curl = format!("curl -sS --fail --cacert ca.pem --connect-to ::{}", pod.endpoint(&service, "https"));
+    // Only a trusted client's forwarded host is a part of the key.
+    for (host, loads) in [("a", 1), ("a", 1), ("b", 2)] {
+        let output =
+            output_of(server.command(&format!("{curl} -H X-Forwarded-Host:{host} https://shop.example/p"))).await;
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(upstream.loads("p"), loads, "{host}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
 async fn new_release_has_a_quorum_and_an_existing_one_keeps_its_policy() {
     let server = ApiServer::start().await;
     let upgrade = |release: &str, values: &str| {
@@ -150,6 +186,8 @@ fn missing_and_misspelt_values_are_named() {
         ("image.repository=larder,tls.existingSecret=a,tls.certManager.issuerRef.name=b", "only one of"),
         ("image.repository=larder,insecure=true,replicas=5", "replicas"),
         ("image.repository=larder,insecure=true,redis.enabled=true", "Raise resources.limits.memory"),
+        ("image.repository=larder,insecure=true,proxy.enabled=true", "Set proxy.upstream"),
+        ("image.repository=larder,insecure=true,proxy.enabled=true,proxy.upstream=http://web", "size [groups.pages]"),
         ("image.repository=larder,insecure=true,copies=3", "copies"),
         ("image.repository=larder,insecure=true,copies=2,config=[groups.own]", "on your own groups"),
     ] {

@@ -19,7 +19,7 @@ use super::{
     prometheus::{PATIENCE, Prometheus, QUERY_INTERVAL},
     rule_names, run,
     watched_cluster::{GROUPS, WatchedCluster, issue_certificate},
-    workload::{KeyFaults, Workload},
+    workload::{KeyFaults, Workload, fail_upstream},
 };
 use crate::support::sink::{SinkMode, wait_for_metric};
 
@@ -57,7 +57,7 @@ async fn each_alert_fires_for_its_fault_alone_and_every_panel_has_data() {
     dashboard::assert_every_query_has_data(&prometheus, &GROUPS, began.elapsed()).await;
 }
 
-/// Causes a different fault in each group. They can overlap, because the alerts name their groups.
+/// Causes a different fault in each group and in the proxy. They can overlap, because the alerts name their groups.
 async fn fail_each_group(cluster: &WatchedCluster, workload: &Workload, watch: &mut AlertWatch<'_>) {
     cluster.sink.set_mode(SinkMode::Hanging);
     cluster.scarce_origin.hold();
@@ -70,9 +70,13 @@ async fn fail_each_group(cluster: &WatchedCluster, workload: &Workload, watch: &
         "LarderOriginErrors users",
         "LarderRequestsFailing reports",
         "LarderRequestsFailing users",
+        "LarderUpstreamErrors larder",
         "LarderWriteBehindLagging g",
     ];
-    watch.expect_firing(cluster, &alerts).await;
+    tokio::select! {
+        () = watch.expect_firing(cluster, &alerts) => {}
+        never = fail_upstream(cluster.nodes[0].proxy_address.unwrap()) => never,
+    }
     workload.set_faults(KeyFaults::default());
     cluster.scarce_origin.release();
     cluster.sink.set_mode(SinkMode::Failing);

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The groups, sorted. The first writes behind.
-pub(super) const GROUPS: [&str; 6] = [GROUP, "kept", "pages", "reports", "sessions", "users"];
+pub(super) const GROUPS: [&str; 7] = [GROUP, "kept", "pages", "reports", "sessions", "site", "users"];
 
 pub(super) struct WatchedCluster {
     pub(super) nodes: Cluster,
@@ -42,6 +42,7 @@ impl WatchedCluster {
         // clients do without TLS. Prometheus and the nodes use it.
         let tables = format!(
             "[redis]\nlisten = '127.0.0.1:0'\ngroups = ['sessions']\n\
+             [proxy]\nlisten = '127.0.0.1:0'\nupstream = '{upstream}'\ngroup = 'site'\n[groups.site]\n\
              [groups.kept]\ncopies = 2\n\
              [groups.pages]\n{plentiful}\n\
              [groups.users]\n{plentiful}\n\
@@ -49,6 +50,7 @@ impl WatchedCluster {
              [groups.sessions.origin]\nkind = 'redis'\nurl = '{redis}'\nlisten = true\n\
              {behind}{security}insecure = true\n{token}",
             redis = redis.url(),
+            upstream = Origin::start().await.url(),
             plentiful = loads_from(&origin),
             scarce = loads_from(&scarce_origin),
             behind = sink.group("write_delay = '100ms'\nhard_timeout = '5m'"),

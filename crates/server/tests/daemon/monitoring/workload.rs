@@ -55,6 +55,16 @@ impl Workload {
     }
 }
 
+/// Sends requests through a proxy that its upstream fails, until the future is dropped.
+pub(super) async fn fail_upstream(proxy: SocketAddr) -> ! {
+    let mut connection = Connection::open(proxy).await.unwrap();
+    loop {
+        let response = connection.send(request(Method::POST, "/broken", &[], "")).await.unwrap();
+        assert_eq!(response.status, 500, "{response:?}");
+        sleep(STEP_INTERVAL).await;
+    }
+}
+
 /// Waits for the next step. Returns `None` once the workload has stopped.
 async fn next_step(faults: &watch::Receiver<Option<KeyFaults>>) -> Option<KeyFaults> {
     sleep(STEP_INTERVAL).await;
