@@ -1,10 +1,10 @@
-//! `suites` and `compare redis`: start the daemon's tests that point other people's programs at its client ports.
+//! `suites` and `compare redis`: point other people's programs at the daemon's client ports.
 
-use std::{fs, process::Command};
+use std::{fs, path::PathBuf, process::Command};
 
 use crate::{
     TaskResult,
-    command::{cargo, run},
+    command::{WORKSPACE, cargo, run},
     dist::build_daemon,
     needs,
     suite::tests_in,
@@ -16,6 +16,13 @@ const BINARY_ENV: &str = "LARDER_TEST_BINARY";
 
 /// Hypothesis is pinned too, because it turns the seed into requests.
 const SCHEMATHESIS: [&str; 2] = ["schemathesis==4.32.5", "hypothesis==6.179.0"];
+
+/// The driver uses the suite's own version of node-fetch too.
+const HTTP_SUITE: [&str; 2] = ["http-cache-tests@0.4.5", "node-fetch@2.7.0"];
+
+/// The suite's server listens on all addresses, so it gets a private network. The namespace of process IDs ends the
+/// nodes with the driver, and that of users makes both possible without root.
+const NAMESPACES: [&str; 5] = ["--map-root-user", "--net", "--pid", "--fork", "--kill-child"];
 
 /// Lets schemathesis compare a daemon with its `/openapi.json`.
 pub(crate) fn openapi() -> TaskResult {
@@ -33,6 +40,19 @@ pub(crate) fn redis_suites(arguments: &[&str]) -> TaskResult {
     run(tests.arg("redis_programs::trials::"))
 }
 
+/// Runs the HTTP cache tests against the proxy. Accepts `[--binary FILE]`.
+pub(crate) fn http_suite(arguments: &[&str]) -> TaskResult {
+    let build = || build_daemon(cargo(["build", "--bin", "larder"]).args(WORKSPACE));
+    let binary = given_binary(arguments)?.map_or_else(build, Ok)?;
+    let dir = workspace::root().join("target/http-suite");
+    let install = ["install", "--ignore-scripts", "--no-audit", "--loglevel=error", "--prefix"];
+    run(Command::new("npm").args(install).arg(&dir).args(HTTP_SUITE))?;
+    // Node.js looks for packages beside the script.
+    fs::write(dir.join("driver.mjs"), include_str!("http_suite.mjs"))?;
+    let script = r#"PATH="$PATH:/usr/sbin" ip link set lo up && exec node driver.mjs "$0""#;
+    run(Command::new("unshare").args(NAMESPACES).args(["sh", "-c", script]).arg(binary).current_dir(dir))
+}
+
 /// Accepts `[--binary FILE]`, and otherwise measures a release build.
 pub(crate) fn redis_benchmark(arguments: &[&str]) -> TaskResult {
     let mut tests = with_binary("redis_programs::benchmark::", arguments)?;
@@ -45,12 +65,16 @@ pub(crate) fn redis_benchmark(arguments: &[&str]) -> TaskResult {
 
 fn with_binary(module: &str, arguments: &[&str]) -> TaskResult<Command> {
     let mut tests = tests_in(module, &[]);
-    match arguments {
-        [] => &mut tests,
-        ["--binary", file] => {
-            tests.env(BINARY_ENV, fs::canonicalize(file).map_err(|error| format!("{file} can't be run: {error}."))?)
-        }
-        _ => return Err(format!("`{}`: give --binary and a file, or nothing.", arguments.join(" ")).into()),
-    };
+    tests.envs(given_binary(arguments)?.map(|file| (BINARY_ENV, file)));
     Ok(tests)
+}
+
+fn given_binary(arguments: &[&str]) -> TaskResult<Option<PathBuf>> {
+    match arguments {
+        [] => Ok(None),
+        ["--binary", file] => {
+            Ok(Some(fs::canonicalize(file).map_err(|error| format!("{file} can't be run: {error}."))?))
+        }
+        _ => Err(format!("`{}`: give --binary and a file, or nothing.", arguments.join(" ")).into()),
+    }
 }

@@ -65,6 +65,7 @@ After changing
   sanitize  unsafe code: run its tests under the address sanitizer
   fuzz      a parser: peer|parsers [--seconds N] [--seed S] feeds the peer protocol or the others mutated input
   suites    a client API: openapi runs schemathesis; redis [--binary FILE] runs the tests of Redis clients
+            http [--binary FILE]: run the HTTP cache tests against the proxy
   features  a feature or a cfg: check the library with each feature alone
   smoke     a benchmark or the test kit: run every benchmark and comparison briefly
   readme    the README: run its commands as written
@@ -143,6 +144,7 @@ fn main() -> ExitCode {
         ["suites", "redis", arguments @ ..] => {
             Steps::new().step("suites", || clients::redis_suites(arguments)).finish()
         }
+        ["suites", "http", arguments @ ..] => Steps::new().step("suite", || clients::http_suite(arguments)).finish(),
         ["sanitize"] => Steps::new().step("sanitize", sanitize::sanitize).finish(),
         ["sim", arguments @ ..] => Steps::new().step("sim", || simulate(arguments)).finish(),
         ["torture", "outages", arguments @ ..] => Steps::new().step("outages", || torture::outages(arguments)).finish(),
