@@ -54,7 +54,8 @@ fn try_compare(arguments: &[&str]) -> TaskResult {
     let all = run_args.into_iter().chain([COMPARE_MANIFEST, "--"]).chain(arguments.iter().copied());
     let mut comparison = cargo(all);
     let runs = |name: &str| arguments.iter().any(|argument| *argument == name || *argument == "all");
-    if ["churn", "proxies", "hop"].into_iter().any(runs) {
+    let has_daemon = arguments.iter().any(|argument| argument.starts_with("--larder"));
+    if ["churn", "proxies", "hop"].into_iter().any(runs) && !has_daemon {
         run_to_stderr(&mut cargo(BUILD_DAEMON))?;
     }
     let skipped: Vec<String> =

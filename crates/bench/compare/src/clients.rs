@@ -5,12 +5,15 @@ use std::{collections::HashMap, mem, net::SocketAddr, sync::Arc, time::Duration}
 use fastrand::Rng;
 use larder_testkit::http::client::{Connection, RequestError, get};
 use parking_lot::Mutex;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::{sync::Semaphore, task::JoinSet, time::timeout};
 
 use crate::{clock::wait_until, origin, process::BenchResult};
 
 /// Further gets wait, so that a stall does not exhaust the file descriptors.
 const IN_FLIGHT_MAX: usize = 256;
+
+/// Fills a cache quickly, with few enough connections for one nginx worker.
+const BATCH_LEN: usize = 64;
 
 /// Longer than a node's default request timeout of ten seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,6 +46,15 @@ impl Clients {
     pub(crate) async fn get(self: Arc<Self>, key: String) -> Result<(), String> {
         let result = timeout(RESPONSE_TIMEOUT, self.try_get(&key)).await.unwrap_or_else(|late| Err(late.into()));
         result.map_err(|error| format!("the get of {key} failed: {error}"))
+    }
+
+    /// Gets each key once, a batch at a time.
+    pub(crate) async fn get_all(self: Arc<Self>, keys: &[String]) -> Result<(), String> {
+        for keys in keys.chunks(BATCH_LEN) {
+            let gets: JoinSet<_> = keys.iter().map(|key| Arc::clone(&self).get(key.clone())).collect();
+            gets.join_all().await.into_iter().collect::<Result<(), String>>()?;
+        }
+        Ok(())
     }
 
     /// Replaces the list of nodes, and blocks until the gets in flight have ended.

@@ -24,6 +24,7 @@ use tokio::runtime::Runtime;
 
 use crate::{
     clock::{WAIT_MAX, wait_until},
+    origin::page_path,
     process::{BenchResult, Process},
 };
 
@@ -36,6 +37,8 @@ pub(crate) enum ClusterKind {
         /// Whether entries are handed off to a slot's new owner.
         warms: bool,
     },
+    /// Larder daemons whose clients use the proxy's port.
+    LarderProxy,
     Groupcache,
 }
 
@@ -136,6 +139,7 @@ impl<'a> Cluster<'a> {
     pub(crate) fn path(&self) -> fn(&str) -> String {
         match self.kind {
             ClusterKind::Larder { .. } => |key| client::key_path(key),
+            ClusterKind::LarderProxy => page_path,
             ClusterKind::Groupcache => |key| format!("/get?key={key}"),
         }
     }
@@ -185,6 +189,7 @@ impl<'a> Cluster<'a> {
         let each = |field: fn(&Node) -> &str| self.nodes.iter().map(field).collect::<Vec<_>>();
         match self.kind {
             ClusterKind::Larder { .. } => owners(keys, &each(|node| &node.name)),
+            ClusterKind::LarderProxy => unreachable!("only a daemon knows the key of a page"),
             ClusterKind::Groupcache => {
                 let urls = each(|node| &node.address);
                 let ring = GroupcacheRing::new(&urls);
@@ -225,6 +230,7 @@ impl<'a> Cluster<'a> {
     fn start_node(&self, name: &str, listen: &str) -> BenchResult<Node> {
         match self.kind {
             ClusterKind::Larder { warms } => self.start_daemon(name, listen, warms),
+            ClusterKind::LarderProxy => self.start_daemon(name, listen, true),
             ClusterKind::Groupcache => {
                 let mut command = Command::new(go::program());
                 if let NodeSize::OneWorker { capacity_bytes } = self.size {
@@ -243,15 +249,20 @@ impl<'a> Cluster<'a> {
         // The daemon runs in a directory of its own.
         let larder = fs::canonicalize(self.larder).map_err(|error| format!("{}: {error}", self.larder.display()))?;
         let mut command = command_for(&larder);
-        command.args(["serve", "--listen", listen, "--peer", any, "--admin", any]).env("LARDER_LOG", "error");
-        let url = format!("{}{{key}}", self.origin);
+        command.args(["serve", "--peer", any, "--admin", any]).env("LARDER_LOG", "error");
+        let own = if self.kind == ClusterKind::LarderProxy {
+            command.args(["--listen", any, "--proxy", listen, "--upstream", &self.origin]);
+            [format!("proxy.group={GROUP}"), "proxy.default_ttl=1h".to_owned()]
+        } else {
+            command.args(["--listen", listen]);
+            [format!("groups.{GROUP}.origin.kind=http"), format!("groups.{GROUP}.origin.url={}{{key}}", self.origin)]
+        };
+        command.args(own.map(|setting| format!("--set={setting}")));
         for (key, value) in [
             ("node.name", name),
             ("cluster.discovery", "gossip"),
             ("cluster.gossip", any),
             ("node.handoff", if warms { "1GiB" } else { "0B" }),
-            (&format!("groups.{GROUP}.origin.kind"), "http"),
-            (&format!("groups.{GROUP}.origin.url"), &url),
         ] {
             command.args(["--set", &format!("{key}={value}")]);
         }
@@ -262,14 +273,17 @@ impl<'a> Cluster<'a> {
             command.args(["--join", &other.address]);
         }
         let daemon = self.runtime.block_on(Daemon::spawn(&mut command, Some(Stdio::inherit())).listening());
-        let (client_address, address) = (daemon.client_address, daemon.gossip_address.ok_or("no gossip")?.to_string());
+        let client_address = daemon.proxy_address.unwrap_or(daemon.client_address);
+        let address = daemon.gossip_address.ok_or("no gossip")?.to_string();
         Ok(Node { name: name.to_owned(), client_address, address, process: NodeProcess::Daemon(daemon) })
     }
 
     /// Brings every node's member list up to date: waits for daemons to converge, or sends Go nodes the list.
     fn sync_members(&mut self) -> BenchResult<()> {
         match self.kind {
-            ClusterKind::Larder { .. } => wait_until("the nodes' views to converge", || self.has_converged())?,
+            ClusterKind::Larder { .. } | ClusterKind::LarderProxy => {
+                wait_until("the nodes' views to converge", || self.has_converged())?
+            }
             ClusterKind::Groupcache => {
                 let list = self.nodes.iter().map(|node| node.address.as_str()).collect::<Vec<_>>().join(" ");
                 // Update the newest node first, because it only serves once it has a list.
@@ -286,11 +300,8 @@ impl<'a> Cluster<'a> {
     fn has_converged(&self) -> bool {
         let mut names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
         names.sort_unstable();
-        self.nodes.iter().all(|node| {
-            let Ok(response) = self.runtime.block_on(client::send_request(node.client_address, get("/v1/cluster")))
-            else {
-                return false;
-            };
+        self.nodes.iter().filter_map(Node::daemon).all(|daemon| {
+            let Ok(response) = self.runtime.block_on(daemon.try_send(get("/v1/cluster"))) else { return false };
             let response = response.json();
             let Some(members) = response["members"].as_array() else { return false };
             let is_serving = |member: &Value| member["state"] == "serving" && member["slots"] != 0;

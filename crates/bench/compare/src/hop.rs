@@ -4,14 +4,13 @@
 //! counts. nginx's `return 200` shows what HTTP alone costs. Every value is checked beforehand. Under load only the
 //! statuses are, and that the origin stays idle, because reading bodies would slow wrk down.
 
-use std::{env, fmt, fs, net::SocketAddr, path::PathBuf, process::Command, sync::Arc, time::Duration};
+use std::{env, fmt, fs, net::SocketAddr, path::PathBuf, process::Command, time::Duration};
 
 use larder_bench::Scaled;
 use larder_testkit::{http::client::key_path, needs};
 use serde::Serialize;
 use tokio::{
     runtime::{self, Runtime},
-    task::JoinSet,
     time::sleep,
 };
 
@@ -115,7 +114,7 @@ impl Bench<'_> {
         self.check_values(nginx.address, &self.keys[..1])?;
         let workers = descendants(nginx.process.id())?;
         let round = |_| -> BenchResult<Round> {
-            let (gets, seconds) = cpu_during(&workers, || wrk(nginx.address, &owned))?;
+            let (gets, seconds) = cpu_during(&workers, || wrk(nginx.address, key_path, &owned))?;
             let nginx_cpu_us = seconds * 1e6 / gets?;
             Ok(Round {
                 nginx_cpu_us,
@@ -146,18 +145,14 @@ impl Bench<'_> {
     }
 
     fn check_values(&self, server: SocketAddr, keys: &[String]) -> BenchResult<()> {
-        let clients = Clients::new(vec![server], |key| key_path(key), VALUE_LEN);
-        for keys in keys.chunks(CONNECTIONS) {
-            let gets: JoinSet<_> = keys.iter().map(|key| Arc::clone(&clients).get(key.clone())).collect();
-            self.runtime.block_on(gets.join_all()).into_iter().collect::<Result<(), String>>()?;
-        }
-        Ok(())
+        Ok(self.runtime.block_on(Clients::new(vec![server], |key| key_path(key), VALUE_LEN).get_all(keys))?)
     }
 
     fn turn(&self, cluster: &Cluster<'_>, keys: &[String]) -> BenchResult<Turn> {
         let batches = |part: &str| cluster.metric(&format!("larder_peer_batch_size_{part}"));
         let (forwarded, frames, loads) = (batches("sum")?, batches("count")?, self.origin.loads());
-        let (gets, seconds) = cpu_during(&cluster.process_ids(), || wrk(cluster.client_addresses()[0], keys))?;
+        let (gets, seconds) =
+            cpu_during(&cluster.process_ids(), || wrk(cluster.client_addresses()[0], key_path, keys))?;
         let (gets, forwarded, frames) = (gets?, batches("sum")? - forwarded, batches("count")? - frames);
         if self.origin.loads() != loads {
             return Err(format!("{} cached keys were loaded again", self.origin.loads() - loads).into());
@@ -171,12 +166,14 @@ impl Bench<'_> {
 }
 
 /// Runs wrk for one turn and returns the number of gets. Fails if any of them did.
-fn wrk(server: SocketAddr, keys: &[String]) -> BenchResult<f64> {
-    let paths: Vec<String> = keys.iter().map(key_path).collect();
-    let directory = Scratch::create(&env::temp_dir(), server)?;
+pub(crate) fn wrk<'a>(server: SocketAddr, path: fn(&'a str) -> String, keys: &'a [String]) -> BenchResult<f64> {
+    let paths: Vec<String> = keys.iter().map(|key| path(key)).collect();
+    let directory = Scratch::create(&env::temp_dir(), "wrk", server)?;
     let script = directory.0.join("keys.lua");
     fs::write(&script, format!("local paths = [[{}]]{WRK_SCRIPT}", paths.join("\n")))?;
     let mut command = Command::new("wrk");
+    // A proxy's key holds the host, so this is the one that `Clients` sends.
+    command.args(["-H", "Host: larder"]);
     command.args(["-t1", &format!("-c{CONNECTIONS}"), "-d", TURN.get(), "-s"]).arg(script);
     let output = command
         .arg(format!("http://{server}"))
@@ -215,7 +212,7 @@ impl fmt::Display for HopReport {
 }
 
 /// Formats the median and range of a figure.
-fn spread<T>(samples: &[T], figure: fn(&T) -> f64) -> String {
+pub(crate) fn spread<T>(samples: &[T], figure: impl Fn(&T) -> f64) -> String {
     let mut figures: Vec<f64> = samples.iter().map(figure).collect();
     figures.sort_by(f64::total_cmp);
     format!("{:.2} ({:.2} to {:.2})", figures[figures.len() / 2], figures[0], figures[figures.len() - 1])

@@ -71,7 +71,7 @@ enum Comparison {
     Peer(peer::PeerOptions),
     /// Origin loads while nodes join and leave.
     Churn(churn::ChurnOptions),
-    /// Three nodes in front of a slow origin, beside nginx, Varnish and golang/groupcache.
+    /// Three nodes in front of a slow origin, beside nginx, Varnish and golang/groupcache, and the CPU of a hit.
     Proxies(proxies::ProxiesOptions),
     /// Server CPU of an HTTP get at the owner and through another node, and in larger clusters.
     Hop(hop::HopOptions),
@@ -149,11 +149,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             }
         }
         Comparison::Proxies(options) => {
-            let rows = proxies::run(options, &names)?;
+            let (rows, hits) = (proxies::run(options, &names)?, proxies::hits::run(options, &names)?);
             if json {
-                println!("{}", serde_json::json!({ "suite": "proxies", "rows": rows }));
+                println!("{}", serde_json::json!({ "suite": "proxies", "rows": rows, "hits": hits }));
             } else {
                 print!("{}", proxies::ProxiesTable(&rows));
+                hits.iter().for_each(|costs| print!("\n{costs}"));
             }
         }
         Comparison::Hop(options) => match hop::run(options)? {

@@ -46,6 +46,11 @@ impl Origin {
     }
 }
 
+/// The path of a key at the origin, and at a proxy in front of it.
+pub(crate) fn page_path(key: &str) -> String {
+    format!("/{key}")
+}
+
 /// The value of a key: the key, padded to `len` bytes.
 pub(crate) fn value(key: &str, len: usize) -> String {
     key.to_owned() + &".".repeat(len.saturating_sub(key.len()))

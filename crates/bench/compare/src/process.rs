@@ -3,7 +3,7 @@
 use std::{
     collections::HashMap,
     fmt, fs,
-    io::{BufRead, BufReader, Lines, Write},
+    io::{BufRead, BufReader, ErrorKind, Lines, Write},
     ops::Range,
     path::PathBuf,
     process::{self, ChildStdout, Command, Stdio},
@@ -140,7 +140,12 @@ fn stat_seconds(process: u32, times: Range<usize>) -> BenchResult<f64> {
 fn nanoseconds_by_thread(processes: &[u32]) -> BenchResult<HashMap<PathBuf, f64>> {
     let mut times = HashMap::new();
     for process in processes {
-        for thread in fs::read_dir(format!("/proc/{process}/task"))? {
+        let threads = match fs::read_dir(format!("/proc/{process}/task")) {
+            // nginx's cache loader exits after a minute.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            threads => threads?,
+        };
+        for thread in threads {
             let thread = thread?.path();
             let stat = match fs::read_to_string(thread.join("schedstat")) {
                 Err(_) if !thread.exists() => continue,

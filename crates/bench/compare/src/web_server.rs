@@ -71,7 +71,7 @@ impl WebServer {
     /// A Varnish with its built-in VCL, which coalesces requests.
     pub(crate) fn varnish(origin: SocketAddr, capacity_bytes: u64) -> BenchResult<Self> {
         let address = free_address();
-        let directory = Scratch::create(&env::temp_dir(), address)?;
+        let directory = Scratch::create(&env::temp_dir(), "varnish", address)?;
         let mut command = system_program("varnishd");
         command.args(["-F", "-a", &address.to_string(), "-T", "127.0.0.1:0", "-b", &origin.to_string()]);
         command.args(["-s", &format!("malloc,{capacity_bytes}"), "-t", "3600", "-p", "timeout_idle=75"]);
@@ -99,7 +99,7 @@ impl WebServer {
 
     fn nginx(http: &str, location: &str) -> BenchResult<Self> {
         let address = free_address();
-        let directory = Scratch::create(Path::new(TMPFS), address)?;
+        let directory = Scratch::create(Path::new(TMPFS), "nginx", address)?;
         let configuration = format!(
             "daemon off; worker_processes 1; pid pid; error_log stderr crit;
             events {{ worker_connections 1024; }}
@@ -142,12 +142,12 @@ impl Drop for WebServer {
     }
 }
 
-/// A directory that is named after a server, and deleted on drop.
+/// A directory that is named after a program and a server, and deleted on drop.
 pub(crate) struct Scratch(pub(crate) PathBuf);
 
 impl Scratch {
-    pub(crate) fn create(parent: &Path, server: SocketAddr) -> BenchResult<Self> {
-        let path = parent.join(format!("larder-compare-{}-{}", server.ip(), server.port()));
+    pub(crate) fn create(parent: &Path, program: &str, server: SocketAddr) -> BenchResult<Self> {
+        let path = parent.join(format!("larder-compare-{program}-{}-{}", server.ip(), server.port()));
         fs::create_dir(&path)?;
         Ok(Self(path))
     }

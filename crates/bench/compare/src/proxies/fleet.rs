@@ -8,7 +8,7 @@ use super::{NGINX_FILE_BYTES, NODES, ProxiesOptions, VALUE_LEN};
 use crate::{
     clients::Clients,
     cluster::{Cluster, ClusterKind, NodeSize},
-    origin::Origin,
+    origin::{Origin, page_path},
     process::{BenchResult, descendants, descendants_cpu_seconds, memory_mib},
     web_server::WebServer,
 };
@@ -24,7 +24,7 @@ pub(crate) enum System {
 impl System {
     pub(super) fn needs(self) -> &'static [&'static str] {
         match self {
-            Self::Peers(ClusterKind::Larder { .. }) => &[],
+            Self::Peers(ClusterKind::Larder { .. } | ClusterKind::LarderProxy) => &[],
             Self::Peers(ClusterKind::Groupcache) => &["go"],
             Self::Nginx { .. } => &["nginx"],
             Self::Varnish { hashed: false } => &["varnish"],
@@ -63,7 +63,7 @@ impl<'a> Fleet<'a> {
     pub(super) fn clients(&self) -> Arc<Clients> {
         match self {
             Self::Peers(cluster) => Clients::new(self.entrances(), cluster.path(), VALUE_LEN),
-            Self::Proxies { .. } => Clients::new(self.entrances(), |key| format!("/{key}"), VALUE_LEN),
+            Self::Proxies { .. } => Clients::new(self.entrances(), page_path, VALUE_LEN),
         }
     }
 

@@ -1,7 +1,8 @@
 //! `proxies`: three caching nodes in front of a slow origin, when cold, when warm and during a rolling restart.
 //!
 //! Every system receives the same gets at a fixed rate, each at a random node, and coalesces concurrent misses. nginx
-//! and Varnish nodes share nothing, so they also run behind an nginx that hashes URLs. Nothing expires.
+//! and Varnish nodes share nothing, so they also run behind an nginx that hashes URLs. Nothing expires. Larder's
+//! clients use its proxy port. [`hits`] then measures the cost of a hit alone.
 //!
 //! # Fairness
 //!
@@ -19,6 +20,7 @@
 //!   when a node refuses a connection, but waits for a Varnish that listens and is still starting.
 
 mod fleet;
+pub(crate) mod hits;
 mod report;
 
 use std::{
@@ -54,7 +56,7 @@ use crate::{
 };
 
 pub(crate) const SYSTEMS: [(&str, System); 6] = [
-    ("larder", System::Peers(ClusterKind::Larder { warms: true })),
+    ("larder", System::Peers(ClusterKind::LarderProxy)),
     ("golang/groupcache", System::Peers(ClusterKind::Groupcache)),
     ("nginx", System::Nginx { hashed: false }),
     ("nginx hashed", System::Nginx { hashed: true }),
@@ -87,6 +89,12 @@ pub(crate) struct ProxiesOptions {
     /// The length of each phase. The last one continues until all nodes have restarted.
     #[arg(long, default_value_t = Scaled::new(12, 1).get(), value_parser = clap::value_parser!(u32).range(1..=600))]
     seconds: u32,
+    /// The number of interleaved rounds in which the cost of a hit is measured.
+    #[arg(long, default_value_t = Scaled::new(7, 1).get(), value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
+    /// Measure only the cost of a hit.
+    #[arg(long)]
+    hits_only: bool,
     /// The path of the daemon binary.
     #[arg(long, default_value = DAEMON.get())]
     larder: PathBuf,
@@ -97,6 +105,9 @@ pub(crate) struct ProxiesOptions {
 
 /// Measures every system. Reports progress on stderr, because a run takes minutes.
 pub(crate) fn run(options: &ProxiesOptions, names: &[&'static str]) -> BenchResult<Vec<ProxiesRow>> {
+    if options.hits_only {
+        return Ok(Vec::new());
+    }
     let trace = match &options.trace {
         Some(path) => trace::read(path).map_err(|error| format!("{}: {error}", path.display()))?,
         None => trace::generate_synthetic().swap_remove(0),

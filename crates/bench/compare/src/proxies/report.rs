@@ -33,6 +33,9 @@ pub(crate) struct ProxiesTable<'a>(pub(crate) &'a [ProxiesRow]);
 
 impl fmt::Display for ProxiesTable<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0.is_empty() {
+            return Ok(());
+        }
         let headings = [
             "phase",
             "system",
