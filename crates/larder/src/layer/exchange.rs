@@ -17,11 +17,8 @@ use super::{
     writer::{EntryWriter, Turn},
 };
 
-/// How many failed attempts of others a request waits for. One failure may be a coincidence, or the fault of its client.
-const FAILURES_MAX: usize = 3;
-
-/// How often a request waits for another's turn, before it runs the handler regardless.
-const TURNS_MAX: usize = FAILURES_MAX + 1;
+/// How many turns of others a request waits for. One failure may be a coincidence, or the fault of its client.
+const TURNS_MAX: usize = 3;
 
 /// The most pages that a layer refreshes in the background at once. Further ones stay stale until a later request.
 const REFRESHES_MAX: usize = 1_024;
@@ -102,7 +99,7 @@ pub(super) struct PageRequest {
 
 impl PageRequest {
     async fn miss<H: PageHandler>(self, mut found: Option<EntryLookup>, handler: H) -> HandlerResult<H> {
-        let (mut turns, mut failures) = (0, 0);
+        let mut turns = 0;
         loop {
             let now_ms = self.cache.now_ms();
             let reason = forward_reason(found.as_ref(), now_ms);
@@ -122,8 +119,7 @@ impl PageRequest {
             if self.rules.directives.only_if_cached {
                 return Ok(reply::not_cached());
             }
-            failures += usize::from(is_failing && self.rules.may_fill);
-            if failures == FAILURES_MAX {
+            if is_failing && turns == TURNS_MAX {
                 return Ok(reply::held_back());
             }
             // A response without a lifetime serves only the request that has validated it, so waiting is of no use.

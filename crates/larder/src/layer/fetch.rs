@@ -34,14 +34,21 @@ impl PageRequest {
         self,
         handler: H,
         stored: Option<StoredResponse>,
-        mut writer: Option<EntryWriter>,
+        writer: Option<EntryWriter>,
         reason: &str,
     ) -> HandlerResult<H> {
         let mut sent = self.request.clone();
         let mut evaluates_conditions = false;
-        if let Some(writer) = &mut writer {
-            writer.url_tags = self.cache.url_tags(&self.request);
-            let validators = stored.iter().flat_map(|stored| rules::validators(&stored.headers)).collect::<Vec<_>>();
+        let writer = writer.and_then(|mut writer| {
+            writer.url_tags = self.cache.url_tags(&self.request)?;
+            writer.protects_handler = self.cache.policy.is_proxy && self.rules.is_anonymous();
+            Some(writer)
+        });
+        if let Some(writer) = &writer {
+            let validators = stored
+                .iter()
+                .flat_map(|stored| rules::validators(&stored.headers, &stored.freshness))
+                .collect::<Vec<_>>();
             // The waiters need a whole response, and a 304 must be about the stored one.
             evaluates_conditions = writer.has_waiters() || !validators.is_empty();
             if evaluates_conditions {
@@ -50,7 +57,7 @@ impl PageRequest {
                 sent.headers.extend(validators);
             }
         }
-        let called = CallTime { wall_ms: self.cache.now_ms(), reading: clock_reading(&self.cache.group) };
+        let mut called = CallTime { wall_ms: self.cache.now_ms(), reading: clock_reading(&self.cache.group) };
         let result = handler.call(sent).await;
         let is_usable = stored.as_ref().is_some_and(|stored| self.cache.now_ms() < stored.freshness.usable_until_ms());
         let mut response = match result {
@@ -67,7 +74,9 @@ impl PageRequest {
         if let Some(writer) = writer {
             let confirmed = stored.filter(|_| evaluates_conditions && response.status() == StatusCode::NOT_MODIFIED);
             let is_confirmed = confirmed.is_some();
-            if let Some(StoredResponse { status, headers, body, .. }) = confirmed {
+            if let Some(StoredResponse { status, headers, body, requested_at, .. }) = confirmed {
+                // The body is as old as before, and a purge that has begun may not have reached its owner yet.
+                called.reading = called.reading.min(requested_at);
                 let headers = rules::updated_headers(headers, mem::take(response.headers_mut()));
                 response = Response::new(CacheBody::whole(body));
                 (*response.status_mut(), *response.headers_mut()) = (status, headers);

@@ -112,7 +112,7 @@ impl CacheLayer {
     fn decode(&self, answer: Answer) -> (Option<LayerEntry>, WriteRight) {
         let entry = answer.value.and_then(|value| match LayerEntry::decode(&value.to_bytes())? {
             // The store dates a put from its arrival, and so misses a purge that it has only just followed.
-            LayerEntry::Response(it) if is_invalidated_since(&self.group, value.tag_list(), it.requested_at) => None,
+            LayerEntry::Response(it) if is_invalidated_since(&self.group, &value, it.requested_at) => None,
             entry => Some(entry),
         });
         (entry, answer.version.map_or(WriteRight::None, WriteRight::Replace))

@@ -194,14 +194,14 @@ impl CacheLayer {
     /// `stale-while-revalidate` and `stale-if-error` or else the group's settings allow. The refresh runs the handler in
     /// the background, with the request that got the stale response.
     ///
-    /// A response with `no-cache` and a validator is then stored too, and revalidated for each anonymous request.
+    /// A response with `no-cache` and an `ETag` is then stored too, and revalidated for each anonymous request.
     pub fn serve_stale(mut self) -> Self {
         self.policy.serves_stale = true;
         self
     }
 
     /// Lets a response's `CDN-Cache-Control` or `Surrogate-Control` replace its `Cache-Control` and `Expires`, which then
-    /// apply to browsers only.
+    /// apply to browsers only. A `private` response is still not stored.
     pub fn cdn_cache_control(mut self) -> Self {
         self.policy.reads_cdn_headers = true;
         self

@@ -8,7 +8,7 @@ use std::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
 use larder_net::headers::{CacheControl, age, list, remove_hop_by_hop};
 
-use super::{CacheLayer, entry::StoredResponse};
+use super::{CacheLayer, entry::StoredResponse, target};
 use crate::clock::millis;
 
 /// The statuses that may be cached without an explicit lifetime (RFC 9110, section 15.1), except for 206.
@@ -187,7 +187,7 @@ impl StoragePolicy {
             is_explicit: is_fresh && explicit.is_some(),
             is_public: is_fresh && (directives.public || must_revalidate || s_maxage.is_some()),
         };
-        let can_revalidate = self.serves_stale && validators(response).next().is_some();
+        let can_revalidate = self.serves_stale && validators(response, &freshness).next().is_some();
         (freshness.usable_until_ms() > now_ms || can_revalidate).then_some(freshness)
     }
 }
@@ -199,13 +199,13 @@ fn targeted_directives(response: &HeaderMap) -> Option<CacheControl> {
         (found.max_age.or(found.s_maxage).is_some() || found.no_store || found.no_cache || found.private)
             .then_some(found)
     };
-    // Unlike its successor, `Surrogate-Control` does not override `private` in the caches that know it.
-    read("cdn-cache-control").or_else(|| read("surrogate-control").filter(|_| !CacheControl::parse(response).private))
+    // The RFC would let these override `private`. But they are often set for a whole site, and that for a personal page.
+    read("cdn-cache-control").or_else(|| read("surrogate-control")).filter(|_| !CacheControl::parse(response).private)
 }
 
 /// Returns how long a response stays in the cache.
 pub(super) fn retention(StoredResponse { freshness, headers, .. }: &StoredResponse, now_ms: u64) -> Duration {
-    let for_revalidation = validators(headers).next().map_or(Duration::ZERO, |_| REVALIDATION_WINDOW);
+    let for_revalidation = validators(headers, freshness).next().map_or(Duration::ZERO, |_| REVALIDATION_WINDOW);
     Duration::from_millis(freshness.usable_until_ms().saturating_sub(now_ms))
         .max(freshness.ttl(now_ms) + for_revalidation)
 }
@@ -216,13 +216,21 @@ pub fn is_failure(status: StatusCode) -> bool {
 }
 
 /// Returns the conditions that ask whether a response is still current (section 4.3.1).
-pub(super) fn validators(response: &HeaderMap) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
-    let pairs = [(header::IF_NONE_MATCH, header::ETAG), (header::IF_MODIFIED_SINCE, header::LAST_MODIFIED)];
-    pairs.into_iter().filter_map(|(condition, validator)| Some((condition, response.get(validator)?.clone())))
+///
+/// A response that never had a lifetime may be meant for one client, and a date would confirm it for others too.
+pub(super) fn validators<'a>(
+    response: &'a HeaderMap,
+    freshness: &Freshness,
+) -> impl Iterator<Item = (HeaderName, HeaderValue)> + use<'a> {
+    let by_date =
+        (freshness.generated_ms < freshness.expires_ms).then_some((header::IF_MODIFIED_SINCE, header::LAST_MODIFIED));
+    let pairs = [(header::IF_NONE_MATCH, header::ETAG)].into_iter().chain(by_date);
+    pairs.filter_map(|(condition, validator)| Some((condition, response.get(validator)?.clone())))
 }
 
 /// Returns the headers of a stored response after a 304 has confirmed it (section 4.3.4).
 pub(super) fn updated_headers(mut stored: HeaderMap, mut not_modified: HeaderMap) -> HeaderMap {
+    target::add_tags(&mut stored, &mut not_modified);
     for name in UNCHANGED_HEADERS {
         not_modified.remove(name);
     }
@@ -335,11 +343,11 @@ mod tests {
         for (lines, expected) in [
             ("cdn-cache-control: max-age=60\ncache-control: no-store\nexpires: 0", Some(60)),
             ("cdn-cache-control: no-store\ncache-control: max-age=60", None),
-            ("cdn-cache-control: public\ncache-control: private, max-age=60", None),
+            ("cdn-cache-control: public\ncache-control: no-store", None),
+            ("cdn-cache-control: max-age=60\ncache-control: private", None),
             ("cdn-cache-control: max-age=60\nset-cookie: a=b", None),
             ("cdn-cache-control: max-age=5\nsurrogate-control: max-age=60", Some(5)),
             ("surrogate-control: max-age=60\ncache-control: max-age=0", Some(60)),
-            ("surrogate-control: max-age=60\ncache-control: private", None),
         ] {
             assert_eq!(freshness(policy, 200, lines).map(|found| found.ttl(NOW_MS).as_secs()), expected, "{lines}");
         }

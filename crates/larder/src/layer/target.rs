@@ -1,8 +1,12 @@
 //! Which page a request asks for: its key, its tags, and whether they describe the request completely.
 
+use std::collections::HashSet;
+
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, Version, header, request::Parts};
 use http_body::Body;
+use larder_core::store::Tag;
 use larder_net::headers::{list, split};
+use smallvec::SmallVec;
 
 use super::{CacheLayer, entry::EntryKey};
 use crate::page_tags;
@@ -12,6 +16,9 @@ static BYPASS_HEADERS: [HeaderName; 3] = [header::IF_MATCH, header::IF_UNMODIFIE
 
 /// The ends of the `X-Forwarded-*` headers from which applications build their links and redirects.
 const URL_PARTS: [&str; 7] = ["proto", "host", "port", "prefix", "scheme", "ssl", "protocol"];
+
+/// The most hosts of a page that is stored. Each proxy on the way may add one, and each needs its own tags.
+const HOSTS_MAX: usize = 4;
 
 static X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
@@ -26,20 +33,21 @@ impl CacheLayer {
             return EntryKey::of_uri(host, path_and_query(uri), &[]);
         }
         // The proxy has replaced these headers unless it trusts their sender. A value cannot contain a line feed.
+        let mut parts = SmallVec::<[(usize, &[u8]); 4]>::new();
+        for (name, value) in &request.headers {
+            let part = name.as_str().strip_prefix("x-forwarded-");
+            let kind = part.and_then(|part| URL_PARTS.iter().position(|known| *known == part));
+            parts.extend(kind.map(|kind| (kind, value.as_bytes())));
+        }
+        parts.sort_by_key(|(kind, _)| *kind);
+        let names_a_hop = |pair: &&[u8]| value_of(pair, b"for=").or_else(|| value_of(pair, b"by=")).is_some();
+        parts.extend(forwarded(&request.headers).filter(|pair| !names_a_hop(pair)).map(|pair| (URL_PARTS.len(), pair)));
         let mut origin = Vec::with_capacity(64);
-        let mut add = |kind: usize, value: &[u8]| {
+        for (kind, value) in parts {
             origin.push(b'0' + kind as u8);
             origin.extend_from_slice(value);
             origin.push(b'\n');
-        };
-        for (name, value) in &request.headers {
-            let part = name.as_str().strip_prefix("x-forwarded-");
-            if let Some(kind) = part.and_then(|part| URL_PARTS.iter().position(|known| *known == part)) {
-                add(kind, value.as_bytes());
-            }
         }
-        let names_a_hop = |pair: &&[u8]| value_of(pair, b"for=").or_else(|| value_of(pair, b"by=")).is_some();
-        forwarded(&request.headers).filter(|pair| !names_a_hop(pair)).for_each(|pair| add(URL_PARTS.len(), pair));
         EntryKey::of_uri(host, path_and_query(uri), &origin)
     }
 
@@ -47,22 +55,38 @@ impl CacheLayer {
         if self.ignores_host { b"" } else { host }
     }
 
-    /// Returns the names under which clients know the server of `request`.
+    /// Returns the names under which clients know the server of `request`. More than [`HOSTS_MAX`] are cut to one more.
     pub(super) fn hosts<'a>(&self, request: &'a Parts) -> Vec<&'a [u8]> {
         let mut hosts = vec![self.keyed_host(host(request))];
         if self.policy.is_proxy {
             let named = forwarded(&request.headers).filter_map(|pair| value_of(pair, b"host="));
-            hosts.extend(list(&request.headers, &X_FORWARDED_HOST).chain(named));
-            hosts.dedup();
+            for host in list(&request.headers, &X_FORWARDED_HOST).chain(named) {
+                if hosts.len() <= HOSTS_MAX && !hosts.contains(&host) {
+                    hosts.push(host);
+                }
+            }
         }
         hosts
     }
 
-    /// Returns the tags by which the page is purged as a URL or with a prefix.
-    pub(super) fn url_tags(&self, request: &Parts) -> Vec<Vec<u8>> {
-        let path = path_and_query(uri(request));
-        let of_host = |host| page_tags::of_directories(host, path).into_iter().chain([page_tags::of_url(host, path)]);
-        self.hosts(request).into_iter().flat_map(of_host).collect()
+    /// Returns the tags by which the page is purged as a URL or with a prefix, or `None` if it has too many hosts.
+    pub(super) fn url_tags(&self, request: &Parts) -> Option<Vec<Tag>> {
+        let (hosts, path) = (self.hosts(request), path_and_query(uri(request)));
+        let names = |host| page_tags::of_directories(host, path).into_iter().chain([page_tags::of_url(host, path)]);
+        (hosts.len() <= HOSTS_MAX).then(|| hosts.into_iter().flat_map(names).map(|name| Tag::of(&name)).collect())
+    }
+}
+
+/// Moves the tags of a 304 to the response that it confirms. That keeps its own, because an application that renders
+/// nothing may not know what the page depends on.
+pub(super) fn add_tags(stored: &mut HeaderMap, not_modified: &mut HeaderMap) {
+    let known = HashSet::<_>::from_iter(response_tags(stored));
+    let has_news = response_tags(not_modified).any(|tag| !known.contains(tag));
+    for (name, _) in TAG_HEADERS {
+        for line in not_modified.get_all(name).iter().filter(|_| has_news) {
+            stored.append(name, line.clone());
+        }
+        not_modified.remove(name);
     }
 }
 

@@ -85,8 +85,8 @@ fn normalized(request: &HeaderMap, name: &HeaderName) -> Option<Vec<u8>> {
     let lines = Vec::from_iter(request.get_all(name).iter().map(|line| line.as_bytes()));
     let mut value = (!lines.is_empty()).then(|| lines.join(&b", "[..]))?;
     if name == header::ACCEPT_LANGUAGE {
-        value.retain(|byte| !byte.is_ascii_whitespace());
-        value.make_ascii_lowercase();
+        value =
+            Vec::from_iter(value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii)).join(&b',').to_ascii_lowercase();
     }
     Some(value)
 }
@@ -124,6 +124,7 @@ mod tests {
             &[(ACCEPT, "A")],
             &[(ACCEPT_LANGUAGE, "a")],
             &[(ACCEPT, "a, b"), (ACCEPT_LANGUAGE, "de,en")],
+            &[(ACCEPT, "a, b"), (ACCEPT_LANGUAGE, "d e,en")],
             &[(ACCEPT, "a"), (ACCEPT_LANGUAGE, "b")],
         ];
         assert_eq!(HashSet::<_>::from_iter(requests.map(|pairs| key(&index, pairs))).len(), requests.len());

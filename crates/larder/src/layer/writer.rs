@@ -7,7 +7,7 @@
 //! Only a missing key has a ticket. So that one node revalidates a page for all, the requests for it take the ticket of
 //! a second key instead, which derives from the entry's version.
 
-use std::{mem, time::Duration};
+use std::{collections::BTreeSet, mem, time::Duration};
 
 use http::{HeaderMap, HeaderName};
 use larder_core::{
@@ -15,7 +15,7 @@ use larder_core::{
     group::{Fill, FillTicket},
     internal::is_invalidated_since,
     peer::Condition,
-    store::TagList,
+    store::{Tag, TagList},
 };
 
 use super::{
@@ -44,7 +44,9 @@ pub(super) struct EntryWriter {
     turn: Option<FillTicket>,
     /// Whether other requests wait for this one to write the entry.
     has_waiters: bool,
-    pub(super) url_tags: Vec<Vec<u8>>,
+    /// Whether a failure of this request makes others take turns.
+    pub(super) protects_handler: bool,
+    pub(super) url_tags: Vec<Tag>,
 }
 
 pub(super) enum WriteRight {
@@ -68,7 +70,7 @@ pub(super) enum Turn {
 impl EntryWriter {
     pub(super) fn new(key: EntryKey, path: VariantPath, right: WriteRight) -> Self {
         let has_waiters = matches!(right, WriteRight::Ticket(_));
-        Self { key, path, right, turn: None, has_waiters, url_tags: Vec::new() }
+        Self { key, path, right, turn: None, has_waiters, protects_handler: false, url_tags: Vec::new() }
     }
 
     pub(super) fn key(&self) -> EntryKey {
@@ -122,8 +124,9 @@ impl EntryWriter {
         response: StoredResponse,
         request: &HeaderMap,
     ) -> Result<bool, Error> {
-        let url_tags = self.url_tags.iter().map(Vec::as_slice);
-        let Some(tags) = TagList::from_names(url_tags.chain(target::response_tags(&response.headers))) else {
+        let mut tags = BTreeSet::from_iter(target::response_tags(&response.headers).map(Tag::of));
+        tags.extend(&self.url_tags);
+        let Some(tags) = TagList::from_tags(tags) else {
             return Err(Error::new(ErrorKind::Invalid, "a response has more than 1024 tags, so it is not cached"));
         };
         let (ttl, requested_at) = (rules::retention(&response, cache.now_ms()), response.requested_at);
@@ -131,7 +134,7 @@ impl EntryWriter {
         let value = Value::from(LayerEntry::Response(response).encode()).with_tag_list(tags);
         if ttl.is_zero()
             || value.len() > cache.group.config().value_len_max
-            || is_invalidated_since(&cache.group, value.tag_list(), requested_at)
+            || is_invalidated_since(&cache.group, &value, requested_at)
         {
             return Ok(false);
         }
@@ -146,7 +149,7 @@ impl EntryWriter {
     pub(super) async fn release_waiters(mut self, cache: &CacheLayer, has_failed: bool, is_usable: bool) {
         let keeps_entry = has_failed && is_usable;
         if self.has_waiters && !keeps_entry {
-            let is_failing = has_failed && cache.policy.is_proxy;
+            let is_failing = has_failed && self.protects_handler;
             let marker = self.tagged(&if is_failing { LayerEntry::Failing } else { LayerEntry::Uncacheable });
             let mark = async {
                 // If the ticket was used in vain, expired or was overtaken, the next waiter leads and the others still
@@ -162,9 +165,9 @@ impl EntryWriter {
         }
     }
 
-    /// Encodes a marker or an index. Neither can be stale, so they may lack their tags if there are too many.
+    /// Encodes a marker or an index.
     fn tagged(&self, entry: &LayerEntry) -> Value {
-        Value::from(entry.encode()).with_tag_list(TagList::from_names(&self.url_tags).unwrap_or_default())
+        Value::from(entry.encode()).with_tag_list(TagList::from_tags(self.url_tags.iter().copied()).unwrap_or_default())
     }
 
     /// Uses up the right to write. Returns `false` if another write or an invalidation came first.

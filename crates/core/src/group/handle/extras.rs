@@ -8,9 +8,8 @@ use tokio::time::Instant;
 
 use super::Group;
 use crate::{
-    Error, Key, Moment,
+    Error, Key, Moment, Value,
     message::EditCall,
-    store::{Mark, Tag},
     trace::{AttributeValue, OpenSpan, SpanKind},
     types::HybridTime,
 };
@@ -65,11 +64,10 @@ pub fn clock_reading(group: &Group) -> u64 {
     group.0.parts.cluster.next_version().reading().to_bits()
 }
 
-/// Returns whether the group or one of `tags` was invalidated at or after a [`clock_reading`] of any member.
+/// Returns whether the group or a tag of `value` was invalidated at or after a [`clock_reading`] of any member.
 #[must_use]
-pub fn is_invalidated_since(group: &Group, tags: &[Tag], reading: u64) -> bool {
-    let mut marks = tags.iter().copied().map(Mark::Tag).chain([Mark::All]);
-    marks.any(|mark| HybridTime::from_bits(reading) <= group.0.parts.cache.store().mark(mark))
+pub fn is_invalidated_since(group: &Group, value: &Value, reading: u64) -> bool {
+    group.0.parts.cache.store().is_invalidated(Some(value), HybridTime::from_bits(reading))
 }
 
 /// Waits until the owner of `key` has answered a get, which counts as none of the group's.

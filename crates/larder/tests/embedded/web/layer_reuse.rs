@@ -49,6 +49,18 @@ async fn one_node_revalidates_an_expired_page_for_all() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn revalidated_page_has_the_tags_of_both_responses() {
+    for tag in ["old", "new"] {
+        let (app, request) = (proxy().await, format!("GET /a\n{FRESH}\nx-etag: \"v\"\nx-cache-tag: "));
+        app.send(&format!("{request}old")).await;
+        advance(SECOND * 60).await;
+        app.expect(&[(&format!("{request}new"), 1), ("GET /a", 1)]).await;
+        app.pages.invalidate_tags([tag]).await.unwrap();
+        app.expect(&[("GET /a", 3)]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn stale_page_is_served_at_once_during_one_refresh() {
     let apps = three_proxies().await;
     apps[0].send(TAGGED).await;
@@ -104,6 +116,8 @@ async fn page_without_a_lifetime_is_revalidated_for_each_anonymous_request() {
     let started = Instant::now();
     crowd(std::slice::from_ref(&app), &format!("{request}\nx-seconds: 2")).await;
     assert_eq!((started.elapsed(), app.run_count()), (SECOND * 2, 36));
+    let dated = "GET /b\nx-cache-control: no-cache\nx-last-modified: Sun, 09 Sep 2001 01:46:40 GMT";
+    assert_eq!(app.send(dated).await.cache_status(), "fwd=uri-miss");
 }
 
 #[tokio::test(start_paused = true)]
@@ -112,8 +126,8 @@ async fn failing_page_is_tried_by_a_few_and_holds_back_only_anonymous_waiters() 
     let replies = crowd(&apps, failing).await;
     let mut own_pages = Vec::from_iter(replies.iter().filter(|it| it.status == 500).map(|it| it.run.unwrap()));
     own_pages.sort_unstable();
-    assert_eq!(own_pages, [1, 2, 3]);
-    assert_eq!(replies.iter().filter(|it| (it.status, it.run) == (503, None)).count(), 27);
+    assert_eq!(own_pages, [1, 2, 3, 4]);
+    assert_eq!(replies.iter().filter(|it| (it.status, it.run) == (503, None)).count(), 26);
     for other in [format!("{failing}\ncookie: a"), failing.replace("GET", "POST")] {
         let started = Instant::now();
         assert!(crowd(&apps, &other).await.iter().all(|it| it.status == 500));
@@ -145,6 +159,9 @@ async fn proxy_keys_pages_by_the_url_that_a_load_balancer_reports() {
     app.expect(&[("GET /a\nforwarded: for=2;host=a\nx-forwarded-for: 2", 4)]).await;
     app.cache.invalidate_prefix("a", "/").await.unwrap();
     app.expect(&[(&requests[0], 1), (&requests[1], 5), (&requests[3], 6)]).await;
+    let in_order = |first: usize, second: usize| format!("GET /a\n{}\n{}", headers[first], headers[second]);
+    app.expect(&[(&in_order(0, 1), 7), (&in_order(1, 0), 7)]).await;
+    app.expect(&[("GET /a\nx-forwarded-host: a,b,c,d", 8), ("GET /a\nx-forwarded-host: a,b,c,d", 9)]).await;
 }
 
 #[tokio::test(start_paused = true)]
