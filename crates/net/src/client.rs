@@ -15,6 +15,9 @@ use rustls::ClientConfig;
 /// A client for `http` and `https` URLs, with request bodies of type `B`. Clones share the connection pool.
 pub type HttpClient<B> = legacy::Client<HttpsConnector<HttpConnector>, B>;
 
+/// The connector of an [`HttpClient`].
+pub type HttpsOrPlain = HttpsConnector<HttpConnector>;
+
 /// Builds [`HttpClient`]s, each with a pool of its own.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -43,6 +46,11 @@ impl HttpClientBuilder {
     /// Creates a client without connecting.
     pub fn build<B: Body<Data: Send> + Send>(&self) -> HttpClient<B> {
         self.options.build(self.connector.clone())
+    }
+
+    /// Returns the connector, for a caller that builds its client around a wrapper of it.
+    pub fn connector(&self) -> HttpsOrPlain {
+        self.connector.clone()
     }
 
     fn new(connector: HttpsConnector<HttpConnector>) -> Self {

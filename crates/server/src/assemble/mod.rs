@@ -158,7 +158,7 @@ pub(crate) async fn build_daemon(
     let mut stop = pin!(stop);
     let redis_listener = config.redis.listen.map(|address| bind(address, "redis.listen")).transpose()?;
     let proxy = config.proxy.listen.map(|address| bind(address, "proxy.listen")).transpose()?;
-    let proxy = proxy.map(|listener| ProxyPort::new(listener, &config.proxy).map(Box::new));
+    let proxy = proxy.map(|listener| ProxyPort::open(listener, &config.proxy).map(Box::new));
     let proxy = proxy.transpose().map_err(Failure::failed)?;
     let security = Security::new(config.security_settings());
     let security = security.map_err(|error| Failure::failed(format!("security: {error}")))?;
@@ -391,8 +391,8 @@ impl Daemon {
         self.redis.as_ref().and_then(|(listener, _)| listener.local_addr().ok())
     }
 
-    pub(crate) fn proxy_url(&self) -> Option<String> {
-        self.proxy.as_ref()?.0.url()
+    pub(crate) fn proxy_url(&self) -> Option<&str> {
+        Some(&self.proxy.as_ref()?.0.url)
     }
 
     /// Returns whether the daemon's listeners serve TLS.

@@ -17,7 +17,8 @@ const QUEUE_TIME: Duration = Duration::from_secs(3);
 /// The same on the admin listener, where a probe may give up after a second.
 const PROBE_QUEUE_TIME: Duration = Duration::from_millis(500);
 
-/// Serves `/healthz`, so that an orchestrator does not kill the node, and answers everything else with 503.
+/// Serves `/healthz`, so that an orchestrator does not kill the node, and `/readyz/proxy`, because the proxy serves
+/// meanwhile. Answers everything else with 503.
 pub(super) async fn answer_http(listeners: &Listeners, security: Security) -> Infallible {
     let serve = |listener, after| {
         let port = (security.clone(), Port::Http);
@@ -31,7 +32,7 @@ pub(super) async fn answer_http(listeners: &Listeners, security: Security) -> In
 }
 
 async fn answer(request: Request) -> Response {
-    if request.uri().path() == "/healthz" {
+    if matches!(request.uri().path(), "/healthz" | "/readyz/proxy") {
         return Response::new(String::from("ok\n").into());
     }
     Problem::new(ErrorKind::NoAuthority, "The node is starting: its log says what it waits for.").into()

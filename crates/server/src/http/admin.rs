@@ -81,7 +81,10 @@ impl Admin {
 
     async fn authorize(&self, route: AdminRoute<'_>, parts: &Parts) -> Result<Caller, Problem> {
         // Metrics check their own permission.
-        if matches!(route, AdminRoute::Monitoring(_) | AdminRoute::Problem(_) | AdminRoute::Page(_)) {
+        if matches!(
+            route,
+            AdminRoute::Monitoring(_) | AdminRoute::ProxyReady | AdminRoute::Problem(_) | AdminRoute::Page(_)
+        ) {
             return Ok(Caller::unrestricted());
         }
         let caller = self.api.security().authenticate(&self.remote, &parts.headers).await?;
@@ -118,6 +121,10 @@ impl Admin {
             AdminRoute::Page(file) => Ok(file.response()),
             AdminRoute::Console(route) => Box::pin(self.console.answer(route, parts, caller)).await,
             AdminRoute::Monitoring(route) => self.api.answer_monitoring(route, &parts.headers, &self.remote).await,
+            AdminRoute::ProxyReady if *self.operations.draining.borrow() => {
+                Err(Problem::new(ErrorKind::Draining, "The node is leaving: send requests to another one."))
+            }
+            AdminRoute::ProxyReady => Ok(Response::new("ready\n".into())),
             AdminRoute::Problem(slug) => help_page(slug),
             AdminRoute::Drain => {
                 self.operations.draining.send_replace(true);

@@ -43,6 +43,13 @@ const INSPECT: Endpoint = Endpoint {
             `node`, `tier`, `version`, `age_ms`, `ttl_ms`, `is_stale` and `len`. Loads nothing and returns no value.",
 };
 
+const PROXY_READY: Endpoint = Endpoint {
+    path: "/readyz/proxy",
+    methods: READ_METHODS,
+    description: "For the load balancer of the proxy (`docs/proxy.md`), which serves even without its cache: 200 until the node is told \
+            to stop, then 503. It needs no token.",
+};
+
 const DRAIN: Endpoint = Endpoint {
     path: "/v1/drain",
     methods: "POST",
@@ -100,10 +107,11 @@ const TAKEOVER: Endpoint = Endpoint {
 };
 
 /// The endpoints of the admin listener.
-pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 17] = [
+pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 18] = [
     &PAGE,
     &HEALTH,
     &READY,
+    &PROXY_READY,
     &METRICS,
     &OVERVIEW,
     &EVENTS,
@@ -124,6 +132,7 @@ pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 17] = [
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum AdminRoute<'a> {
     Monitoring(MonitoringRoute),
+    ProxyReady,
     Page(PageFile),
     Console(ConsoleRoute),
     Drain,
@@ -151,6 +160,7 @@ pub(super) fn match_admin_route<'a>(method: &Method, path: &'a str) -> Result<Ad
     let console = |endpoint, route| require_get_or_head(method, endpoint).map(|()| AdminRoute::Console(route));
     let of_member = path.strip_prefix("/v1/members/").and_then(|rest| rest.split_once("/dead-letters/"));
     match path {
+        "/readyz/proxy" => require_get_or_head(method, &PROXY_READY).map(|()| AdminRoute::ProxyReady),
         "/v1/overview" => console(&OVERVIEW, ConsoleRoute::Overview),
         "/v1/overview/events" => console(&EVENTS, ConsoleRoute::Events),
         "/v1/hotkeys" => console(&HOT_KEYS, ConsoleRoute::HotKeys),

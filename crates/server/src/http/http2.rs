@@ -42,10 +42,6 @@ const CONNECTION_WINDOW: u32 = STREAMS_MAX * STREAM_WINDOW;
 /// How long a connection beyond the limit stays open, so that its first requests can be answered with 503.
 const OVERFLOW_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long a draining connection may make no progress. A pooled client that does not read while it is idle never
-/// acknowledges the end, and would otherwise use up the whole drain timeout.
-const DRAIN_STALL_MAX: Duration = Duration::from_secs(1);
-
 /// What a closing connection must write within its time limit to count as making progress. This is more than the
 /// replies to a client's pings add up to, at any honest rate.
 const PROGRESS_LEN_MIN: usize = 4 * 1024;
@@ -88,7 +84,7 @@ pub(crate) async fn serve_http2<R: Responder>(
     let last_time_max = tokio::select! {
         outcome = connection.as_mut() => return log_failure(outcome),
         waited = wait_until_idle(&mut activity, first, idle) => waited,
-        () = draining => DRAIN_STALL_MAX,
+        () = draining => R::DRAIN_STALL_MAX,
         () = sleep(OVERFLOW_TIME_MAX), if is_full => OVERFLOW_TIME_MAX,
     };
     // Responses may still be on their way to a slow client.

@@ -108,6 +108,10 @@ where
 pub(crate) trait Responder: Clone + Send + Sync + 'static {
     type Body: HttpBody<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + Unpin + 'static;
 
+    /// How long a draining connection of HTTP/2 may make no progress. A pooled client that does not read while it is idle
+    /// never acknowledges the end, and would otherwise use up the whole drain timeout.
+    const DRAIN_STALL_MAX: Duration = Duration::from_secs(1);
+
     /// A 101 must have the upstream's [`OnUpgrade`](hyper::upgrade::OnUpgrade), to which the client is then connected.
     fn respond(&self, request: Request) -> impl Future<Output = http::Response<Self::Body>> + Send;
 

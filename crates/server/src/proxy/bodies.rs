@@ -2,6 +2,7 @@
 
 use std::{
     error::Error,
+    mem,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -13,12 +14,17 @@ use futures_util::{FutureExt, future::BoxFuture};
 use http_body_util::{Either, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use larder_net::causes::format_error_chain;
+use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, watch},
+    task::JoinSet,
     time::{Sleep, sleep},
 };
 
-use super::stats::{ProxyCounters, UpstreamResult};
+use super::{
+    IDLE_TIME_MIN,
+    stats::{ProxyCounters, UpstreamResult},
+};
 
 pub(super) const SILENT: &str = "it has been silent for proxy.timeout";
 
@@ -62,6 +68,13 @@ impl Body for Upload {
 
 /// The body of the upstream's response, or of an error page in its place.
 pub(super) struct Download {
+    /// `None` once the client has not read for too long.
+    source: Arc<Mutex<Option<DownloadSource>>>,
+    /// Dropping the set ends its task.
+    watchdog: Option<JoinSet<()>>,
+}
+
+struct DownloadSource {
     body: Either<Incoming, Full<Bytes>>,
     silence_max: Duration,
     /// Runs while the upstream is to send more.
@@ -69,7 +82,10 @@ pub(super) struct Download {
     /// Ends a stream of events when the port closes.
     closed: Option<BoxFuture<'static, ()>>,
     request: Option<(OwnedSemaphorePermit, Arc<ProxyCounters>)>,
+    was_read: bool,
 }
+
+type BoxedError = Box<dyn Error + Send + Sync>;
 
 impl Download {
     pub(super) fn new(
@@ -80,52 +96,91 @@ impl Download {
     ) -> Self {
         // An error means that the port is gone.
         let closed = closing.map(|mut closing| async move { drop(closing.wait_for(|it| *it).await) }.boxed());
-        Self { body: Either::Left(body), silence_max, silence: None, closed, request: Some(request) }
+        let (body, request) = (Either::Left(body), Some(request));
+        Self::of(DownloadSource { body, silence_max, closed, request, ..DownloadSource::text(Bytes::new()) })
     }
 
-    fn fail(&mut self, result: UpstreamResult, cause: String) -> Box<dyn Error + Send + Sync> {
-        self.request.take().into_iter().for_each(|(_, counters)| counters.count_failure(result, cause.clone()));
-        cause.into()
+    /// Lets go of the upstream after a whole period in which the client has not asked for more.
+    pub(super) fn ending_if_unread(mut self) -> Self {
+        let source = self.source.clone();
+        let period = source.lock().as_ref().map_or(IDLE_TIME_MIN, |source| source.silence_max.max(IDLE_TIME_MIN));
+        self.watchdog.get_or_insert_default().spawn(async move {
+            while source.lock().take_if(|source| !mem::take(&mut source.was_read)).is_none() {
+                sleep(period).await;
+            }
+        });
+        self
+    }
+
+    fn of(source: DownloadSource) -> Self {
+        Self { source: Arc::new(Mutex::new(Some(source))), watchdog: None }
     }
 }
 
 impl From<Bytes> for Download {
     fn from(text: Bytes) -> Self {
-        Self {
-            body: Either::Right(text.into()),
-            silence_max: Duration::ZERO,
-            silence: None,
-            closed: None,
-            request: None,
+        Self::of(DownloadSource::text(text))
+    }
+}
+
+impl DownloadSource {
+    fn text(text: Bytes) -> Self {
+        let body = Either::Right(text.into());
+        Self { body, silence_max: Duration::ZERO, silence: None, closed: None, request: None, was_read: true }
+    }
+
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxedError>>> {
+        self.was_read = true;
+        if self.closed.take_if(|closed| closed.poll_unpin(cx).is_ready()).is_some() {
+            *self = Self::text(Bytes::new());
         }
+        if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) {
+            self.silence = None;
+            let fail = |error: BoxedError| self.fail(UpstreamResult::Broken, format_error_chain(&*error));
+            return Poll::Ready(frame.map(|frame| frame.map_err(fail)));
+        }
+        ready!(self.silence.get_or_insert_with(|| Box::pin(sleep(self.silence_max))).poll_unpin(cx));
+        Poll::Ready(Some(Err(self.fail(UpstreamResult::Timeout, SILENT.into()))))
+    }
+
+    fn fail(&mut self, result: UpstreamResult, cause: String) -> BoxedError {
+        self.request.take().into_iter().for_each(|(_, counters)| counters.count_failure(result, cause.clone()));
+        cause.into()
     }
 }
 
 impl Body for Download {
     type Data = Bytes;
-    type Error = Box<dyn Error + Send + Sync>;
+    type Error = BoxedError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let this = self.get_mut();
-        if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) {
-            this.silence = None;
-            return Poll::Ready(
-                frame.map(|it| it.map_err(|error| this.fail(UpstreamResult::Broken, format_error_chain(&*error)))),
-            );
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxedError>>> {
+        match &mut *self.source.lock() {
+            Some(source) => source.poll_frame(cx),
+            None => Poll::Ready(Some(Err("the client has stopped reading".into()))),
         }
-        if this.closed.take_if(|closed| closed.poll_unpin(cx).is_ready()).is_some() {
-            *this = Bytes::new().into();
-            return Poll::Ready(None);
-        }
-        ready!(this.silence.get_or_insert_with(|| Box::pin(sleep(this.silence_max))).poll_unpin(cx));
-        Poll::Ready(Some(Err(this.fail(UpstreamResult::Timeout, SILENT.into()))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.source.lock().as_ref().is_some_and(|source| source.body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.source.lock().as_ref().map(|source| source.body.size_hint()).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn download_ends_only_after_a_whole_period_without_a_read() {
+        let [mut read, mut unread] = [(); 2].map(|()| Download::from(Bytes::from("a")).ending_if_unread());
+        sleep(IDLE_TIME_MIN * 3 / 4).await;
+        assert!(read.frame().await.unwrap().is_ok());
+        sleep(IDLE_TIME_MIN * 3 / 4).await;
+        assert!(read.frame().await.is_none() && unread.frame().await.unwrap().is_err());
     }
 }

@@ -13,6 +13,9 @@ static X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 static X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 static X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
+/// The longest DNS name, with a final dot and a port.
+const HOST_LEN_MAX: usize = 260;
+
 const WEBSOCKET: &str = "websocket";
 
 /// The other end of a connection to the proxy.
@@ -46,6 +49,10 @@ impl ProxyClient {
                 return Err((StatusCode::BAD_REQUEST, "The URL needs a host and a path, and no user.\n"));
             };
             *request.uri_mut() = Uri::from(path.clone());
+        }
+        let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || b".-_:[]%".contains(byte);
+        if host.as_ref().is_some_and(|host| host.len() > HOST_LEN_MAX || !host.as_bytes().iter().all(is_in_name)) {
+            return Err((StatusCode::BAD_REQUEST, "The Host is not a host name.\n"));
         }
         let (version, may_upgrade) = (request.version(), request.method() == Method::GET);
         let headers = request.headers_mut();
@@ -158,5 +165,6 @@ mod tests {
         let expected = "/a?b cookie=c=1; d=2 host=h:1 via=2 larder xf-for=::1 xf-host=h:1 xf-proto=http";
         assert_eq!(prepared("GET https://h:1/a?b\nhost: other\ncookie: c=1\ncookie: d=2").unwrap(), expected);
         assert_eq!(["GET http://u@h/", "GET h:1", "CONNECT h:1"].map(prepared), [Err(400), Err(400), Err(501)]);
+        assert_eq!(["GET /\nhost: a,b", "GET /\nhost: a/b"].map(prepared), [Err(400), Err(400)]);
     }
 }

@@ -4,16 +4,21 @@
 //! whether the cache answers, and `upstream.rs` asks the application if it doesn't.
 
 mod bodies;
+mod connector;
 mod forwarding;
 mod stats;
 mod upstream;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::ready};
 use http::{HeaderValue, Response, StatusCode, header};
-use http_body_util::{Either, Full};
+use http_body_util::Either;
 use larder::{
     CacheBody, CacheService,
     internal::proxy_layer,
@@ -27,7 +32,8 @@ use larder_net::tls::server_config;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
-    sync::watch,
+    sync::{oneshot, watch},
+    task::JoinSet,
     time::{Instant, sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
@@ -51,52 +57,70 @@ const LAST_GREETING_TIME_MAX: Duration = Duration::from_secs(1);
 /// How a client that knows that the port speaks HTTP/2 starts a plain connection (RFC 9113, section 3.4).
 const HTTP2_PREFACE_START: &[u8; 4] = b"PRI ";
 
-type ProxyResponse = Response<Either<CacheBody<Download>, Full<Bytes>>>;
+/// How long connections wait in the kernel's queue for a starting node, before requests go past the cache. An ordinary
+/// start is over by then.
+const QUEUE_TIME: Duration = Duration::from_secs(3);
 
-/// What is needed to serve the proxy's port. It is prepared before the node joins, because that may fail.
+/// The `Cache-Status` while the node starts, which is the layer's for a cache that has failed.
+const WITHOUT_CACHE: &str = "larder; fwd=miss; detail=error";
+
+type ProxyResponse = Response<Either<CacheBody<Download>, Download>>;
+
+/// The proxy's port. It serves even while its node waits to join, so that a registry's outage does not stop the site.
 pub(crate) struct ProxyPort {
-    listener: TcpListener,
-    config: ProxyConfig,
-    tls: Option<TlsAcceptor>,
-    upstream: Upstream,
-    closing: watch::Sender<bool>,
+    proxy: Arc<Proxy>,
+    pub(crate) url: String,
+    /// Dropped once the node serves.
+    attached: oneshot::Sender<()>,
+    close: oneshot::Sender<Instant>,
+    /// Holds the accept loop, which ends if this is dropped.
+    task: JoinSet<usize>,
 }
 
 impl ProxyPort {
-    /// Reads the certificates. An error starts with its key.
-    pub(crate) fn new(listener: TcpListener, config: &ProxyConfig) -> Result<Self, String> {
-        let closing = watch::Sender::new(false);
-        let (tls, upstream) = (tls_acceptor(config)?, Upstream::new(config, closing.subscribe())?);
-        Ok(Self { listener, config: config.clone(), tls, upstream, closing })
+    /// Reads the certificates, and starts to serve. An error starts with its key.
+    pub(crate) fn open(listener: TcpListener, config: &ProxyConfig) -> Result<Self, String> {
+        let (closing, tls) = (watch::Sender::new(false), tls_acceptor(config)?);
+        let address = listener.local_addr().map_err(|error| format!("proxy.listen: {error}"))?;
+        let url = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
+        let upstream = Upstream::new(config, closing.subscribe())?;
+        let limits = HttpLimits { idle_time_max: IDLE_TIME_MIN.max(config.timeout), ..HttpLimits::default() };
+        let proxy = Arc::new(Proxy { upstream, node: OnceLock::new(), config: config.clone(), tls, limits });
+        let ((attached, is_attached), (close, closed)) = (oneshot::channel(), oneshot::channel());
+        let (mut task, served) = (JoinSet::new(), proxy.clone());
+        task.spawn(async move {
+            // Without a node by then, the proxy serves all the same.
+            drop(timeout(QUEUE_TIME, is_attached).await);
+            let shutdown = closed.map(|deadline| deadline.unwrap_or_else(|_| Instant::now()));
+            let (connections, deadline) = accept_until(listener, served.limits.accepted_max(), shutdown, |accepted| {
+                let is_full = accepted.already_open >= served.limits.connections_max;
+                served.clone().serve_connection(accepted.io, is_full, accepted.draining)
+            })
+            .await;
+            closing.send_replace(true);
+            connections.drain_until(deadline).await
+        });
+        Ok(Self { proxy, url, attached, close, task })
     }
 
-    /// Returns why [`new`](Self::new) would fail.
+    /// Returns why [`open`](Self::open) would fail.
     pub(crate) fn check(config: &ProxyConfig) -> Result<(), String> {
         tls_acceptor(config).and(Upstream::new(config, watch::channel(false).1)).map(drop)
     }
 
-    /// Returns the URL at which clients reach the port.
-    pub(crate) fn url(&self) -> Option<String> {
-        Some(format!("{}://{}", if self.tls.is_some() { "https" } else { "http" }, self.listener.local_addr().ok()?))
-    }
-
     pub(crate) fn counters(&self) -> Arc<ProxyCounters> {
-        self.upstream.counters().clone()
+        self.proxy.upstream.counters().clone()
     }
 
-    /// Serves until `shutdown` gives the deadline of the drain. Returns the number of connections that it had to close.
+    /// Caches in `group` until `shutdown` gives the deadline of the drain. Returns how many connections that has cut.
     pub(crate) async fn serve(self, group: Group, api: Api, shutdown: impl Future<Output = Instant>) -> usize {
-        let limits = HttpLimits { idle_time_max: IDLE_TIME_MIN.max(self.config.timeout), ..HttpLimits::default() };
-        let counters = self.counters();
-        let cache = proxy_layer(group.clone(), self.config.default_ttl).layer(self.upstream);
-        let proxy = Arc::new(Proxy { cache, group, api, counters, config: self.config, tls: self.tls, limits });
-        let (connections, deadline) = accept_until(self.listener, proxy.limits.accepted_max(), shutdown, |accepted| {
-            let is_full = accepted.already_open >= proxy.limits.connections_max;
-            proxy.clone().serve_connection(accepted.io, is_full, accepted.draining)
-        })
-        .await;
-        self.closing.send_replace(true);
-        connections.drain_until(deadline).await
+        let Self { proxy, attached, close, task, .. } = self;
+        let cache = proxy_layer(group.clone(), proxy.config.default_ttl).layer(proxy.upstream.clone());
+        proxy.node.get_or_init(|| ProxyNode { cache, group, api });
+        drop((proxy, attached));
+        // If the loop is gone, joining it tells why.
+        let _sent = close.send(shutdown.await);
+        task.join_all().await.into_iter().sum()
     }
 }
 
@@ -108,13 +132,18 @@ fn tls_acceptor(config: &ProxyConfig) -> Result<Option<TlsAcceptor>, String> {
 }
 
 struct Proxy {
-    cache: CacheService<Upstream>,
-    group: Group,
-    api: Api,
-    counters: Arc<ProxyCounters>,
+    upstream: Upstream,
+    /// Empty while the node starts.
+    node: OnceLock<ProxyNode>,
     config: ProxyConfig,
     tls: Option<TlsAcceptor>,
     limits: HttpLimits,
+}
+
+struct ProxyNode {
+    cache: CacheService<Upstream>,
+    group: Group,
+    api: Api,
 }
 
 trait ClientSocket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -158,20 +187,24 @@ impl Proxy {
 struct ProxyConnection(Arc<(Arc<Proxy>, ProxyClient, SocketAddr)>);
 
 impl Responder for ProxyConnection {
-    type Body = Either<CacheBody<Download>, Full<Bytes>>;
+    type Body = Either<CacheBody<Download>, Download>;
+
+    // A slow download may pause this long between two updates of its window.
+    const DRAIN_STALL_MAX: Duration = Duration::from_secs(5);
 
     fn respond(&self, request: Request) -> impl Future<Output = ProxyResponse> + Send {
         let (proxy, _, address) = &*self.0;
-        let line = proxy.api.access_line(&request, Some(*address));
-        if line.is_none() && proxy.group.node().trace_stats().is_none() {
+        let Some(ProxyNode { group, api, .. }) = proxy.node.get() else { return self.answer(request).left_future() };
+        let (line, is_tracing) = (api.access_line(&request, Some(*address)), group.node().trace_stats().is_some());
+        if line.is_none() && !is_tracing {
             return self.answer(request).left_future();
         }
-        let trace = proxy.group.node().trace_stats().and_then(|_| headers::trace(request.headers()));
+        let trace = headers::trace(request.headers()).filter(|_| is_tracing);
         let trace = trace.map(|context| headers::with_trace_state(context, request.headers()));
         let observed = async move {
             let response = match trace {
-                Some(trace) => trace.scope(self.answer_in_span(request)).await,
-                None => self.answer_in_span(request).await,
+                Some(trace) => trace.scope(self.answer_in_span(group, request)).await,
+                None => self.answer_in_span(group, request).await,
             };
             line.into_iter().for_each(|line| line.finish(&response));
             response
@@ -181,25 +214,30 @@ impl Responder for ProxyConnection {
 
     fn overloaded() -> ProxyResponse {
         text(StatusCode::SERVICE_UNAVAILABLE, "The server has too many connections. Try again in a moment.\n")
-            .map(|text| Either::Right(text.into()))
+            .map(Either::Right)
     }
 }
 
 impl ProxyConnection {
+    /// Neither the layer nor the upstream has to be asked whether it is ready.
     fn answer(&self, mut request: Request) -> impl Future<Output = ProxyResponse> + Send {
         let (proxy, client, _) = &*self.0;
-        let response = match client.prepare(&mut request) {
-            // Neither the layer nor the upstream has to be asked whether it is ready.
-            Ok(()) => proxy.cache.clone().call(request).map(|Ok(response)| response.map(Either::Left)).left_future(),
-            Err((status, reason)) => ready(text(status, reason).map(|text| Either::Right(text.into()))).right_future(),
+        let response = match (client.prepare(&mut request), proxy.node.get()) {
+            (Ok(()), Some(node)) => node.cache.clone().call(request).map(|Ok(it)| it.map(Either::Left)).left_future(),
+            (Ok(()), None) => {
+                let uncached = proxy.upstream.clone().call(request).map(|Ok(mut response)| {
+                    response.headers_mut().append(header::CACHE_STATUS, HeaderValue::from_static(WITHOUT_CACHE));
+                    response.map(Either::Right)
+                });
+                uncached.boxed().right_future()
+            }
+            (Err((status, reason)), _) => ready(text(status, reason).map(Either::Right)).boxed().right_future(),
         };
-        response.inspect(|response| proxy.counters.count_response(response))
+        response.inspect(|response| proxy.upstream.counters().count_response(response))
     }
 
-    async fn answer_in_span(&self, request: Request) -> ProxyResponse {
-        let Some(span) = RequestSpan::serving(&self.0.0.group, "larder.proxy") else {
-            return self.answer(request).await;
-        };
+    async fn answer_in_span(&self, group: &Group, request: Request) -> ProxyResponse {
+        let Some(span) = RequestSpan::serving(group, "larder.proxy") else { return self.answer(request).await };
         span.set("http.request.method", request.method().to_string());
         span.set_key(request.uri().path().as_bytes());
         let response = span.around(self.answer(request).boxed()).await;
@@ -211,8 +249,8 @@ impl ProxyConnection {
 }
 
 /// Builds one of the proxy's own error pages. They are public, and so say nothing about the cause.
-fn text(status: StatusCode, text: &'static str) -> Response<Bytes> {
-    let mut response = Response::new(Bytes::from_static(text.as_bytes()));
+fn text(status: StatusCode, text: &'static str) -> Response<Download> {
+    let mut response = Response::new(Bytes::from_static(text.as_bytes()).into());
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));

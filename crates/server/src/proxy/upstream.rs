@@ -9,13 +9,14 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
-use http::{HeaderName, HeaderValue, Response, StatusCode, Uri, Version, header, request::Parts};
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, Version, header, request::Parts};
 use hyper::body::{Body as _, Incoming};
+use hyper_util::client::legacy::Client;
 use larder::internal::{is_event_stream, is_failure};
 use larder_core::{internal::RequestSpan, trace::TraceHeaders};
 use larder_net::{
     causes::format_error_chain,
-    client::{HttpClient, HttpClientBuilder},
+    client::{HttpClientBuilder, HttpsOrPlain},
     headers::remove_hop_by_hop,
     tls::{Roots, client_config},
 };
@@ -24,6 +25,7 @@ use tower_service::Service;
 
 use super::{
     bodies::{Download, SILENT, Upload, UploadState},
+    connector::KeepsReading,
     forwarding::via,
     stats::{ProxyCounters, UpstreamResult},
     text,
@@ -45,7 +47,7 @@ const BUFFER_LEN_MAX: usize = 128 << 10;
 pub(super) struct Upstream(Arc<UpstreamClient>);
 
 struct UpstreamClient {
-    client: HttpClient<Upload>,
+    client: Client<KeepsReading<HttpsOrPlain>, Upload>,
     url: Uri,
     timeout: Duration,
     counters: Arc<ProxyCounters>,
@@ -72,7 +74,7 @@ impl Upstream {
         );
         builder.options.pool_idle_timeout(POOL_IDLE_TIME_MAX);
         builder.options.http1_max_headers(HEADERS_MAX).http1_max_buf_size(BUFFER_LEN_MAX);
-        let (client, counters) = (builder.build(), Arc::default());
+        let (client, counters) = (builder.options.build(KeepsReading(builder.connector())), Arc::default());
         Ok(Self(Arc::new(UpstreamClient { client, url, timeout: config.timeout, counters, closing })))
     }
 
@@ -106,31 +108,31 @@ impl Service<Request> for Upstream {
 
 impl UpstreamClient {
     async fn forward(&self, request: Request) -> Response<Download> {
-        let refuse = |status, reason| text(status, reason).map(Download::from);
         let Some(open) = self.counters.open_request() else {
             self.counters.count_failure(UpstreamResult::Overloaded, "too many requests are open".into());
-            return refuse(StatusCode::SERVICE_UNAVAILABLE, "The server is overloaded. Try again in a moment.\n");
+            return text(StatusCode::SERVICE_UNAVAILABLE, "The server is overloaded. Try again in a moment.\n");
         };
         let (request, body) = request.into_parts();
+        let (is_get, is_http2) = (request.method == Method::GET, request.version == Version::HTTP_2);
         let Some(request) = self.address(request, &body) else {
-            return refuse(StatusCode::BAD_REQUEST, "The request's target is not a path.\n");
+            return text(StatusCode::BAD_REQUEST, "The request's target is not a path.\n");
         };
         let mut response = match self.exchange(request, body).await {
             Ok(response) => response,
-            Err(NoResponse::Abandoned) => return refuse(StatusCode::REQUEST_TIMEOUT, "The request is incomplete.\n"),
+            Err(NoResponse::Abandoned) => return text(StatusCode::REQUEST_TIMEOUT, "The request is incomplete.\n"),
             Err(NoResponse::Upstream(result, cause)) => {
                 self.counters.count_failure(result, cause);
                 return match result {
-                    UpstreamResult::Timeout => refuse(StatusCode::GATEWAY_TIMEOUT, "The server took too long.\n"),
-                    _ => refuse(StatusCode::BAD_GATEWAY, "The server is not available.\n"),
+                    UpstreamResult::Timeout => text(StatusCode::GATEWAY_TIMEOUT, "The server took too long.\n"),
+                    _ => text(StatusCode::BAD_GATEWAY, "The server is not available.\n"),
                 };
             }
         };
         let (status, version) = (response.status(), std::mem::take(response.version_mut()));
         self.counters.count_status(status);
         let headers = response.headers_mut();
-        // The coding overrides the length (RFC 9112, section 6.3).
-        if headers.contains_key(header::TRANSFER_ENCODING) {
+        // The coding overrides the length (RFC 9112, section 6.3), and clients of HTTP/2 refuse a 204 that has one.
+        if headers.contains_key(header::TRANSFER_ENCODING) || status == StatusCode::NO_CONTENT {
             headers.remove(header::CONTENT_LENGTH);
         }
         if status != StatusCode::SWITCHING_PROTOCOLS {
@@ -138,9 +140,11 @@ impl UpstreamClient {
         }
         headers.append(header::VIA, via(version));
         // A browser reconnects by itself, and the stream would otherwise use up the whole drain.
-        let is_endless = is_event_stream(headers) && !headers.contains_key(header::CONTENT_LENGTH);
+        let is_endless = is_get && is_event_stream(headers) && !headers.contains_key(header::CONTENT_LENGTH);
         let closing = is_endless.then(|| self.closing.clone());
-        response.map(|body| Download::new(body, self.timeout, closing, (open, self.counters.clone())))
+        let response = response.map(|body| Download::new(body, self.timeout, closing, (open, self.counters.clone())));
+        // HTTP/1.1 closes a connection whose client does not read, but other streams keep one of HTTP/2 open.
+        if is_http2 { response.map(Download::ending_if_unread) } else { response }
     }
 
     /// Points a request at the upstream, whatever its `Host`.

@@ -188,8 +188,10 @@ async fn bodies_events_and_websockets_stream_and_the_endless_ones_end_with_a_dra
     upload.write_all(b"half").await.unwrap();
     read_until(&mut upload_server, "half").await;
 
+    assert_eq!(node.get_admin("/readyz/proxy").await.status, 200);
     node.signal(rustix::process::Signal::TERM);
     read_until(&mut events, "\r\n0\r\n\r\n").await;
+    assert_eq!(node.get_admin("/readyz/proxy").await.status, 503);
     assert_eq!(within(TIME_MAX, "the tunnel's end", chat.read(&mut [0])).await.unwrap(), 0);
     upload.write_all(b"rest").await.unwrap();
     read_until(&mut upload_server, "rest").await;
@@ -352,4 +354,42 @@ async fn rolling_restart_under_load_fails_no_request_and_keeps_the_pages() {
     }
     pass(0).await;
     assert!(site.request_count() < PAGES + PAGES / 100, "{} requests", site.request_count());
+}
+
+#[tokio::test]
+async fn refusal_of_an_upload_that_the_application_has_not_read_reaches_the_client() {
+    let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let node = start_proxy(upstream.local_addr().unwrap(), "").await;
+    for _ in 0..20 {
+        let (client, mut server, _) =
+            connect_through(&node, &upstream, "PUT /a HTTP/1.1\r\ncontent-length: 999999999").await;
+        let (mut from_proxy, mut to_proxy) = client.into_split();
+        let _upload = tokio::spawn(async move { tokio::io::copy(&mut tokio::io::repeat(0), &mut to_proxy).await });
+        server.read_exact(&mut vec![0; 1 << 20]).await.unwrap();
+        server.write_all(b"HTTP/1.1 413 No\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+        drop(server);
+        let mut status = [0; 12];
+        from_proxy.read_exact(&mut status).await.unwrap();
+        assert_eq!(str::from_utf8(&status), Ok("HTTP/1.1 413"));
+    }
+}
+
+#[tokio::test]
+async fn site_is_up_while_the_node_waits_for_its_registry() {
+    let (site, [etcd, proxy, admin]) = (Site::start().await, [(); 3].map(|()| ReservedPort::reserve()));
+    let config = format!(
+        "{}[cluster]\ndiscovery = 'etcd'\netcd = ['http://{}']\n{}",
+        FREE_PORTS.replace("admin = '127.0.0.1:0'", &format!("admin = '{}'", admin.address())),
+        etcd.address(),
+        table(site.address, "").replace("127.0.0.1:0", &proxy.address().to_string()),
+    );
+    let _node = Daemon::start_without_waiting(&config);
+    let status = async |port: &ReservedPort, path| {
+        send_request(port.address(), request(Method::GET, path, &[], "")).await.ok().map(|response| response.status)
+    };
+    poll_until(TIME_MAX, "the probe", async || status(&admin, "/readyz/proxy").await == Some(200)).await;
+    assert_eq!(
+        [status(&admin, "/readyz").await, within(TIME_MAX, "a page", status(&proxy, "/")).await],
+        [Some(503), Some(200)]
+    );
 }
