@@ -25,7 +25,7 @@ pub(crate) fn of_directories(host: &[u8], path_and_query: &str) -> Vec<Vec<u8>> 
 pub(crate) fn of_prefix(host: &[u8], prefix: &str) -> Result<Vec<u8>, Error> {
     let is_directory = prefix.starts_with('/') && prefix.ends_with('/') && !prefix.contains('?');
     of_directories(host, prefix).pop().filter(|_| is_directory).ok_or_else(|| {
-        Error::new(ErrorKind::Invalid, "a prefix is a path that starts and ends with a slash, such as /blog/")
+        Error::new(ErrorKind::Invalid, "the path of a prefix starts and ends with a slash, and has no query")
     })
 }
 

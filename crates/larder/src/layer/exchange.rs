@@ -10,10 +10,11 @@ use super::{
     CacheBody, CacheLayer,
     entry::{EntryKey, LayerEntry, StoredResponse},
     invalidation::PendingInvalidation,
-    lookup::{EntryLookup, REACH_TIME_MAX},
+    lookup::EntryLookup,
     reply::{self, with_status},
     rules::RequestRules,
     target,
+    waiting::{FillWait, REACH_TIME_MAX},
     writer::{EntryWriter, Turn},
 };
 
@@ -26,7 +27,7 @@ const REFRESHES_MAX: usize = 1_024;
 /// The inner service, for one call.
 pub(super) trait PageHandler: Send + 'static {
     type Body: Body<Data = Bytes, Error: Send> + Send + 'static;
-    type Error: Send;
+    type Error: Send + 'static;
 
     fn call(self, request: Parts) -> impl Future<Output = HandlerResult<Self>> + Send;
 }
@@ -70,7 +71,7 @@ where
         return Ok(with_status(Box::pin(pass(cache, request, ServiceCall(service, body))).await?, reason));
     }
     let (key, rules) = (cache.key(&request, target::uri(&request)), RequestRules::new(&cache, &request));
-    let (found, now_ms) = (cache.lookup(key, &request.headers, rules.may_fill).await, cache.now_ms());
+    let (found, now_ms) = (cache.lookup(key, &request.headers, rules.wait).await, cache.now_ms());
     match found {
         Some(EntryLookup { entry: Some(LayerEntry::Response(stored)), .. }) if rules.is_hit(&stored, now_ms) => {
             Ok(reply::hit(stored, &request, now_ms))
@@ -114,7 +115,7 @@ impl PageRequest {
                     self.refresh_in_background(stored, writer, handler);
                     return Ok(response);
                 }
-                (stored, writer) => (stored, writer.filter(|_| self.rules.may_fill)),
+                (stored, writer) => (stored, writer.filter(|_| self.rules.wait != FillWait::Never)),
             };
             if self.rules.directives.only_if_cached {
                 return Ok(reply::not_cached());
@@ -126,10 +127,14 @@ impl PageRequest {
             let has_expired = stored.as_ref().is_some_and(|it| it.freshness.has_outlived_a_lifetime(now_ms));
             if let Some(writer) = writer.as_mut().filter(|_| (has_expired || is_failing) && turns < TURNS_MAX) {
                 turns += 1;
-                match writer.wait_for_turn(&self.cache).await {
+                let has_fallback = stored.as_ref().is_some_and(|it| self.rules.takes_on_error(&it.freshness, now_ms));
+                match writer
+                    .wait_for_turn(&self.cache, if has_fallback { FillWait::Brief } else { self.rules.wait })
+                    .await
+                {
                     Turn::Mine => {}
                     Turn::Over => {
-                        found = self.cache.lookup(self.key, &self.request.headers, true).await;
+                        found = self.cache.lookup(self.key, &self.request.headers, self.rules.wait).await;
                         continue;
                     }
                     Turn::Failed => {
@@ -139,7 +144,12 @@ impl PageRequest {
                     }
                 }
             }
-            return self.fetch(handler, stored, writer, reason).await;
+            if !self.cache.policy.is_proxy || !writer.as_ref().is_some_and(EntryWriter::has_waiters) {
+                return self.fetch(handler, stored, writer, reason).await;
+            }
+            // The request goes on if its client leaves. Otherwise a page that takes longer than clients wait stays cold.
+            let task = self.cache.clone().spawn(self.fetch(handler, stored, writer, reason));
+            return task.await.unwrap_or_else(|_| Ok(reply::held_back()));
         }
     }
 
@@ -152,7 +162,8 @@ impl PageRequest {
 
     /// Returns the stored response if it may replace an error. It is read again, because a purge may have removed it.
     pub(super) async fn instead_of_error<B: Body<Data = Bytes>>(&self) -> Option<Response<CacheBody<B>>> {
-        let stored = self.shared_response(self.cache.lookup(self.key, &self.request.headers, false).await?.entry)?;
+        let stored =
+            self.shared_response(self.cache.lookup(self.key, &self.request.headers, FillWait::Never).await?.entry)?;
         let now_ms = self.cache.now_ms();
         self.rules.takes_on_error(&stored.freshness, now_ms).then(|| reply::hit(stored, &self.request, now_ms))
     }
@@ -164,7 +175,7 @@ impl PageRequest {
         self.request.method = Method::GET;
         self.request.headers.remove(header::RANGE);
         self.cache.clone().spawn(async move {
-            if writer.wait_for_turn(&self.cache).await == Turn::Mine {
+            if writer.wait_for_turn(&self.cache, FillWait::Brief).await == Turn::Mine {
                 // The entry and the turn record the outcome, and no client waits for it.
                 drop(self.fetch(handler, Some(stored), Some(writer), "fwd=stale").await);
             }

@@ -5,14 +5,15 @@ use std::{mem, time::Duration};
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode, header};
 use http_body::Body;
-use larder_core::{group::FILL_TIME_MAX, internal::clock_reading};
+use larder_core::internal::clock_reading;
 
 use super::{
     CacheBody,
     entry::StoredResponse,
     exchange::{HandlerResult, PageHandler, PageRequest},
-    reply::{apply_conditions, with_status},
+    reply::{apply_conditions, apply_whole_range, with_status},
     rules,
+    waiting::BRIEF_WAIT_MAX,
     writer::EntryWriter,
 };
 
@@ -54,6 +55,7 @@ impl PageRequest {
             if evaluates_conditions {
                 sent.headers.remove(header::IF_NONE_MATCH);
                 sent.headers.remove(header::IF_MODIFIED_SINCE);
+                sent.headers.remove(header::RANGE);
                 sent.headers.extend(validators);
             }
         }
@@ -88,8 +90,8 @@ impl PageRequest {
                 (false, false) => "",
             };
         }
-        if evaluates_conditions {
-            apply_conditions(&mut response, &self.request.headers);
+        if evaluates_conditions && !apply_conditions(&mut response, &self.request.headers) {
+            apply_whole_range(&mut response, &self.request.headers);
         }
         Ok(with_status(response, format_args!("{reason}{outcome}")))
     }
@@ -123,7 +125,9 @@ impl PageRequest {
                 return false;
             }
         };
-        let time_max = if writer.has_waiters() || !cache.policy.is_proxy { cache.fill_time } else { FILL_TIME_MAX };
+        // A body of unknown length may never end.
+        let may_hang_waiters = cache.policy.is_proxy && len.is_none() && writer.has_waiters();
+        let time_max = if may_hang_waiters { BRIEF_WAIT_MAX } else { cache.fill_time };
         let hold_time = (cache.policy.is_proxy || len.is_none()).then_some(HOLD_TIME_MAX);
         let reading = response.body_mut().tee(cache.reserve(), len_max, time_max);
         let request = self.request.headers.clone();

@@ -1,36 +1,19 @@
 //! Follows a request from its URI's key to its entry.
 
-use std::{pin::pin, time::Duration};
-
-use futures_util::future::{Either, select};
 use http::HeaderMap;
-use larder_core::{
-    Answer, Error, ErrorKind, Outcome,
-    group::Fill,
-    internal::{is_invalidated_since, probe_owner},
-};
-use tokio::time::{sleep, timeout};
+use larder_core::{Answer, Error, ErrorKind, Outcome, group::Fill, internal::is_invalidated_since};
 
 use super::{
     CacheLayer,
     entry::{EntryKey, LayerEntry},
     variants::VariantPath,
+    waiting::FillWait,
     writer::{EntryWriter, WriteRight},
 };
 
 /// The maximum number of entries that one request reads. It needs one for the chosen headers, one for `Vary` and one
 /// for the response. The rest allow for further encodings, a `Vary` that grows, and races with invalidations.
 const READS_MAX: usize = 10;
-
-/// How long the proxy waits for a key's owner to answer, before it does without the cache.
-pub(super) const REACH_TIME_MAX: Duration = Duration::from_millis(450);
-
-/// How long an operation may take before the proxy checks that the owner answers at all.
-const FIRST_PROBE_DELAY: Duration = Duration::from_millis(25);
-
-/// The pause between later checks, and their time limit. An owner that has just answered is more likely busy than gone.
-const PROBE_PAUSE: Duration = Duration::from_millis(250);
-const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// From this size, a body that another node has sent counts against the proxy's buffers until its client has it.
 const LARGE_BODY_LEN: usize = 64 << 10;
@@ -43,9 +26,9 @@ pub(super) struct EntryLookup {
 }
 
 impl CacheLayer {
-    /// Finds the entry for a request. If it is missing and `may_fill` is set, this either waits for another request's
-    /// response or obtains the ticket. Returns `None` if the cache has failed.
-    pub(super) async fn lookup(&self, mut key: EntryKey, request: &HeaderMap, may_fill: bool) -> Option<EntryLookup> {
+    /// Finds the entry for a request. If it is missing, and unless `wait` forbids it, this either waits for another
+    /// request's response or obtains the ticket. Returns `None` if the cache has failed.
+    pub(super) async fn lookup(&self, mut key: EntryKey, request: &HeaderMap, wait: FillWait) -> Option<EntryLookup> {
         let mut path = VariantPath::default();
         // Most requests are hits on this node, which need no timer.
         for _ in 0..READS_MAX {
@@ -58,7 +41,7 @@ impl CacheLayer {
                 _ => break,
             }
         }
-        self.or_warn(Box::pin(self.in_time(self.lookup_anywhere(key, path, request, may_fill))).await)
+        self.or_warn(Box::pin(self.in_time(self.lookup_anywhere(key, path, request, wait))).await)
     }
 
     async fn lookup_anywhere(
@@ -66,10 +49,12 @@ impl CacheLayer {
         mut key: EntryKey,
         mut path: VariantPath,
         request: &HeaderMap,
-        may_fill: bool,
+        wait: FillWait,
     ) -> Result<EntryLookup, Error> {
+        let may_fill = wait != FillWait::Never;
         for _ in 0..READS_MAX {
-            let (entry, right) = self.while_owner_answers(key, self.read(key, may_fill)).await?;
+            let (entry, right) =
+                self.watched(key, wait, self.read(key, may_fill)).await?.unwrap_or((None, WriteRight::None));
             if let Some(LayerEntry::Index(index)) = entry {
                 key = index.follow(request, &mut path);
                 continue;
@@ -116,32 +101,5 @@ impl CacheLayer {
             entry => Some(entry),
         });
         (entry, answer.version.map_or(WriteRight::None, WriteRight::Replace))
-    }
-
-    /// Runs an operation on `key`. It may wait long for another request, but the proxy must not wait for a lost node.
-    pub(super) async fn while_owner_answers<T>(
-        &self,
-        key: EntryKey,
-        operation: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Error> {
-        if !self.policy.is_proxy {
-            return operation.await;
-        }
-        let silence = async {
-            let (mut pause, mut time_max) = (FIRST_PROBE_DELAY, REACH_TIME_MAX - FIRST_PROBE_DELAY);
-            loop {
-                sleep(pause).await;
-                // The probe is shared with others, and must not fail them at this request's deadline.
-                match timeout(time_max, probe_owner(&self.group, key.as_ref(), self.timeout)).await {
-                    Ok(Ok(())) => (pause, time_max) = (PROBE_PAUSE, PROBE_TIME_MAX),
-                    Ok(Err(error)) => return error,
-                    Err(_) => return Error::new(ErrorKind::OwnerUnreachable, "the page's owner does not answer"),
-                }
-            }
-        };
-        match select(pin!(operation), pin!(silence)).await {
-            Either::Left((result, _)) => result,
-            Either::Right((error, _)) => Err(error),
-        }
     }
 }

@@ -18,6 +18,7 @@ mod reply;
 mod rules;
 mod target;
 mod variants;
+mod waiting;
 mod writer;
 
 use std::{
@@ -37,7 +38,7 @@ use http::{HeaderName, Request, Response};
 use http_body::Body;
 use larder_core::{Error, ErrorKind, group::FILL_TIME_MAX, internal::runtime_of, trace::TraceHeaders};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 use tower_layer::Layer;
 use tower_service::Service;
 
@@ -112,15 +113,16 @@ struct LayerState {
     buffered_len: Arc<AtomicUsize>,
     /// The entries that this node refreshes in the background.
     refreshing: Mutex<HashSet<EntryKey>>,
+    /// The number of members that have left, and when a change of that was last noticed.
+    departures: Mutex<(u64, Option<Instant>)>,
 }
 
 /// Creates the layer of the daemon's proxy. Beyond the public options, its key covers the `X-Forwarded-*` headers, it
 /// does not wait for an unreachable owner, and it protects a failing handler.
 pub fn proxy_layer(group: larder_core::Group, default_ttl: Option<Duration>) -> CacheLayer {
-    let fill_time = group.config().hard_timeout.min(FILL_TIME_MAX - (TIMEOUT_DEFAULT - FILL_TIME_DEFAULT));
     let policy = StoragePolicy { default_ttl, serves_stale: true, reads_cdn_headers: true, is_proxy: true };
     let layer = CacheLayer { policy, body_len_max: usize::MAX, ..CacheLayer::with_defaults(group) };
-    let layer = layer.fill_time(fill_time).timeout(fill_time + (TIMEOUT_DEFAULT - FILL_TIME_DEFAULT));
+    let layer = layer.fill_time(FILL_TIME_MAX - (TIMEOUT_DEFAULT - FILL_TIME_DEFAULT)).timeout(FILL_TIME_MAX);
     layer.buffer_streams().ignore_request_cache_control()
 }
 

@@ -75,6 +75,18 @@ fn apply_range<B>(response: &mut Response<B>, body: &mut Bytes, request: &Header
     *body = body.slice(part);
 }
 
+/// Makes a response to a request without its `Range: bytes=0-` look like one to the request that the client has sent.
+pub(super) fn apply_whole_range<B>(response: &mut Response<B>, request: &HeaderMap) {
+    let header = |name| response.headers().get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+    let len = header(header::CONTENT_LENGTH).and_then(|len| len.parse::<u64>().ok());
+    let has_ranges = response.status() == StatusCode::OK && header(header::ACCEPT_RANGES) == Some("bytes");
+    if let Some(len @ 1..) = len.filter(|_| has_ranges && request.contains_key(header::RANGE)) {
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        let range = HeaderValue::try_from(format!("bytes 0-{}/{len}", len - 1));
+        response.headers_mut().extend(range.map(|range| (header::CONTENT_RANGE, range)));
+    }
+}
+
 /// Answers a request with `only-if-cached` that the cache cannot satisfy.
 pub(super) fn not_cached<B: Body<Data = Bytes>>() -> Response<CacheBody<B>> {
     let mut response = Response::new(CacheBody::whole(Bytes::new()));

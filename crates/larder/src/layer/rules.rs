@@ -8,7 +8,7 @@ use std::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
 use larder_net::headers::{CacheControl, age, list, remove_hop_by_hop};
 
-use super::{CacheLayer, entry::StoredResponse, target};
+use super::{CacheLayer, entry::StoredResponse, target, waiting::FillWait};
 use crate::clock::millis;
 
 /// The statuses that may be cached without an explicit lifetime (RFC 9110, section 15.1), except for 206.
@@ -36,8 +36,8 @@ pub(super) struct StoragePolicy {
 /// What a request allows the cache to do.
 pub(super) struct RequestRules {
     pub(super) directives: CacheControl,
-    /// Whether the handler's response to this request is whole, and may be stored.
-    pub(super) may_fill: bool,
+    /// [`FillWait::Never`] unless the handler's response to this request is whole, and may be stored.
+    pub(super) wait: FillWait,
     has_authorization: bool,
     /// Whether the request has a cookie that is not part of the key.
     has_cookie: bool,
@@ -93,13 +93,18 @@ impl RequestRules {
         } else {
             cache_control(headers, &header::CACHE_CONTROL)
         };
-        let is_whole = method == Method::GET && !headers.contains_key(header::RANGE);
-        Self {
-            may_fill: is_whole && !directives.no_store && !directives.only_if_cached,
-            directives,
-            has_authorization: headers.contains_key(header::AUTHORIZATION),
-            has_cookie: headers.contains_key(header::COOKIE) && !cache.vary.contains(&header::COOKIE),
-        }
+        // Video players ask for a whole file as a range.
+        let is_whole_range =
+            |range| cache.policy.is_proxy && range == "bytes=0-" && !headers.contains_key(header::IF_RANGE);
+        let is_whole = method == Method::GET && headers.get(header::RANGE).is_none_or(is_whole_range);
+        let has_authorization = headers.contains_key(header::AUTHORIZATION);
+        let has_cookie = headers.contains_key(header::COOKIE) && !cache.vary.contains(&header::COOKIE);
+        let wait = match () {
+            () if !is_whole || directives.no_store || directives.only_if_cached => FillWait::Never,
+            () if has_authorization || has_cookie => FillWait::Brief,
+            () => FillWait::Full,
+        };
+        Self { directives, wait, has_authorization, has_cookie }
     }
 
     pub(super) fn is_anonymous(&self) -> bool {

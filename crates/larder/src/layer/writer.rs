@@ -23,6 +23,7 @@ use super::{
     entry::{EntryKey, LayerEntry, StoredResponse},
     rules, target,
     variants::{VariantIndex, VariantPath},
+    waiting::FillWait,
 };
 
 /// How long an index lives, which also bounds the life of its variants. It is small, and losing it costs one miss for
@@ -63,7 +64,7 @@ pub(super) enum Turn {
     Mine,
     /// Another request has had its turn, and has probably replaced the entry.
     Over,
-    /// The entry stays as it is, because the handler or the cache has failed.
+    /// The entry stays as it is, because the handler or the cache has failed or takes too long.
     Failed,
 }
 
@@ -86,11 +87,11 @@ impl EntryWriter {
     }
 
     /// Waits until no other request in the cluster is about to replace this version of the entry.
-    pub(super) async fn wait_for_turn(&mut self, cache: &CacheLayer) -> Turn {
+    pub(super) async fn wait_for_turn(&mut self, cache: &CacheLayer, wait: FillWait) -> Turn {
         let WriteRight::Replace(version) = self.right else { return Turn::Mine };
         let key = self.key.of_turn(version);
-        let turn = cache.while_owner_answers(key, cache.group.get_or_ticket(key, cache.fill_time, cache.timeout));
-        match cache.or_warn(turn.await) {
+        let turn = cache.watched(key, wait, cache.group.get_or_ticket(key, cache.fill_time, cache.timeout));
+        match cache.or_warn(turn.await).flatten() {
             Some(Fill::Ticket(ticket)) => {
                 (self.turn, self.has_waiters) = (Some(ticket), true);
                 Turn::Mine

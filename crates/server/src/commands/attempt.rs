@@ -78,7 +78,8 @@ pub(super) fn hint_at_mistaken_key(group: &str, keys: &[Key]) {
                 "a * is no wildcard; for many keys, use `larder invalidate` with --tag or --all"
             }
             bytes if [&b"/"[..], b"http://", b"https://"].iter().any(|start| bytes.starts_with(start)) => {
-                "a key is only the part that replaces {key} or {+key} in an origin's url, usually without a leading /"
+                "a key is only the part that replaces {key} or {+key} in an origin's url, usually without a leading /; \
+                 to purge a page of the proxy, use `larder invalidate` with --url"
             }
             _ => return None,
         };

@@ -1,6 +1,7 @@
 //! The table `[proxy]`, and the group that it implies.
 
 use std::{
+    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     time::Duration,
@@ -12,9 +13,10 @@ use super::{
     TracingConfig,
     difference::Differences,
     document::Document,
-    keys::{HOUR, PEM_FILE, YEAR, from_1ms_to},
+    error::nearest,
+    keys::{GroupSection, HOUR, PEM_FILE, YEAR, from_1ms_to},
     redis::peek,
-    section::{Default, Key, Optional, Presence, Reader, Section, section},
+    section::{Default, Key, Optional, Presence, Reader, Section, defaults, section},
     values::{
         formats,
         kind::{List, ListenAddress, Text},
@@ -44,8 +46,7 @@ section! {
         /// The application, which is the only server that the proxy connects to.
         upstream: Option<String> = UPSTREAM, Optional("needed with `listen`");
         /// The group that holds the pages, which must have no origin. `pages` needs no table. Of a group's settings,
-        /// `max_value` limits the size of a page, `hard_timeout` the wait for another client's response, and the stale
-        /// windows apply to responses that state none.
+        /// `max_value` limits the size of a page, and the stale windows apply to responses that state none.
         group: String = formats::GROUP_NAME, Default("pages");
         /// The lifetime of responses that state none, for requests without `Cookie` and `Authorization`.
         default_ttl: Option<Duration> = from_1ms_to(YEAR), Optional("they are not cached");
@@ -72,6 +73,25 @@ impl ProxyConfig {
     /// Returns whether `group` exists even if the file has no table for it.
     pub(crate) fn implies(&self, group: &str) -> bool {
         group == PAGES_GROUP && self.serves(group)
+    }
+
+    /// Returns a warning for each setting that was probably meant for the pages, but has no effect on them.
+    pub(super) fn warnings(&self, groups: &BTreeMap<String, GroupSection>) -> Vec<String> {
+        let (name, Some(group)) = (&self.group, self.listen.and(groups.get(&self.group))) else { return Vec::new() };
+        let others = groups.keys().map(String::as_str).filter(|other| other != name);
+        let near = nearest(name, others).filter(|_| *group == defaults());
+        let warnings = [
+            near.map(|near| {
+                format!("groups.{near} has no effect on pages, which are in the group {name:?}: rename it")
+            }),
+            group.ttl.map(|_| format!("groups.{name}.ttl has no effect on pages: set proxy.default_ttl instead")),
+            (!group.soft_timeout.is_zero() || group.refresh_ahead > 0.0).then(|| {
+                format!(
+                    "groups.{name}: soft_timeout and refresh_ahead have no effect on pages: set stale_while_revalidate"
+                )
+            }),
+        ];
+        warnings.into_iter().flatten().collect()
     }
 
     pub(crate) fn trusts(&self, client: IpAddr) -> bool {

@@ -219,10 +219,7 @@ impl Settings {
                  copies there too if it holds sessions"
             ));
         }
-        if let Some((name, _)) = self.groups.iter().find(|(name, group)| self.proxy.serves(name) && group.ttl.is_some())
-        {
-            warnings.push(format!("groups.{name}.ttl has no effect on pages: set proxy.default_ttl instead"));
-        }
+        warnings.extend(self.proxy.warnings(&self.groups));
         let (silence, wait) = (self.cluster.gossip_timeout, self.cluster.failover_wait);
         if self.cluster.discovery == Discovery::Gossip && !wait.is_zero() && wait <= silence {
             warnings.push(

@@ -1,6 +1,6 @@
 //! [`AccessLog`] logs the requests to the client listener and the proxy, or only the slow ones.
 //!
-//! A line never holds the request's headers or its query, which carry the tokens of clients and of locks.
+//! A line never holds the request's query or its credentials, which include the tokens of clients and of locks.
 
 use std::{
     net::SocketAddr,
@@ -44,6 +44,9 @@ pub(crate) struct AccessLine {
     client: Option<SocketAddr>,
     method: Method,
     uri: Uri,
+    /// For the proxy, the site, and the addresses that a trusted load balancer reports.
+    host: Option<HeaderValue>,
+    forwarded_for: Option<HeaderValue>,
     status: Option<u16>,
     body_len: Option<u64>,
     cache_status: Option<HeaderValue>,
@@ -58,10 +61,19 @@ impl AccessLine {
             client,
             method,
             uri,
+            host: None,
+            forwarded_for: None,
             status: None,
             body_len: None,
             cache_status: None,
         }
+    }
+
+    pub(crate) fn of_proxy<B>(mut self, request: &http::Request<B>, is_trusted: bool) -> Self {
+        let authority = request.uri().authority().and_then(|authority| authority.as_str().try_into().ok());
+        self.host = authority.or_else(|| request.headers().get(http::header::HOST).cloned());
+        self.forwarded_for = request.headers().get("x-forwarded-for").filter(|_| is_trusted).cloned();
+        self
     }
 
     pub(crate) fn finish(mut self, response: &Response<impl Body>) {
@@ -75,9 +87,12 @@ impl Drop for AccessLine {
     fn drop(&mut self) {
         let elapsed = self.started.elapsed();
         if elapsed >= self.threshold {
+            let text = |value: &HeaderValue| Excerpt(value.as_bytes().escape_ascii()).to_string();
             tracing::info!(
                 target: "larder::access",
                 client = self.client.map(display),
+                forwarded_for = self.forwarded_for.as_ref().map(text),
+                host = self.host.as_ref().map(text),
                 method = %Excerpt(&self.method),
                 path = %Excerpt(self.uri.path().as_bytes().escape_ascii()),
                 status = self.status,

@@ -23,7 +23,7 @@ pub(super) struct ProxyClient {
     address: HeaderValue,
     scheme: HeaderValue,
     /// Whether it is a proxy whose word about its own client counts.
-    is_trusted: bool,
+    pub(super) is_trusted: bool,
 }
 
 impl ProxyClient {

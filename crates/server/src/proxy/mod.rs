@@ -193,12 +193,13 @@ impl Responder for ProxyConnection {
     const DRAIN_STALL_MAX: Duration = Duration::from_secs(5);
 
     fn respond(&self, request: Request) -> impl Future<Output = ProxyResponse> + Send {
-        let (proxy, _, address) = &*self.0;
+        let (proxy, client, address) = &*self.0;
         let Some(ProxyNode { group, api, .. }) = proxy.node.get() else { return self.answer(request).left_future() };
         let (line, is_tracing) = (api.access_line(&request, Some(*address)), group.node().trace_stats().is_some());
         if line.is_none() && !is_tracing {
             return self.answer(request).left_future();
         }
+        let line = line.map(|line| line.of_proxy(&request, client.is_trusted));
         let trace = headers::trace(request.headers()).filter(|_| is_tracing);
         let trace = trace.map(|context| headers::with_trace_state(context, request.headers()));
         let observed = async move {

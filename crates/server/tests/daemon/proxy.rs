@@ -161,8 +161,10 @@ async fn requests_and_responses_pass_unchanged_and_reach_nothing_of_larder() {
     let metrics = node.get_admin("/metrics").await;
     assert_eq!(metrics.sample(r#"larder_proxy_requests_total{cache="hit",status="2xx"}"#), 1);
     assert_eq!(metrics.sample(r#"larder_proxy_upstream_requests_total{result="error"}"#), 1);
-    poll_until(TIME_MAX, "the access log", async || node.stderr().contains("method=POST path=/metrics status=400"))
-        .await;
+    poll_until(TIME_MAX, "the access log", async || {
+        node.stderr().contains(r#"host="larder" method=POST path=/metrics status=400"#)
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -80,6 +80,12 @@ pub async fn probe_owner(group: &Group, key: &[u8], timeout: Duration) -> Result
     Box::pin(group.0.parts.cluster.runtime().run(get)).await.map(drop)
 }
 
+/// Returns the number of members that have left or restarted so far.
+#[must_use]
+pub fn departure_count(group: &Group) -> u64 {
+    group.0.parts.cluster.departures()
+}
+
 /// The span of a request that is no operation of a group, although it causes some.
 pub struct RequestSpan(OpenSpan);
 

@@ -9,7 +9,7 @@ use larder::{
 };
 use tokio::{
     net::TcpListener,
-    time::{Instant, advance, sleep},
+    time::{Instant, advance, sleep, timeout},
 };
 use tower_service::Service;
 
@@ -136,6 +136,42 @@ async fn failing_page_is_tried_by_a_few_and_holds_back_only_anonymous_waiters() 
     apps[0].send(failing).await;
     let (runs, replies) = (apps[0].run_count(), crowd(&apps, &format!("GET /a\n{FRESH}\nx-seconds: 1")).await);
     assert!(replies.iter().all(|it| (it.status, it.run) == (200, Some(runs + 1))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_page_is_requested_once_even_if_its_first_client_leaves() {
+    let (apps, slow, started) = (three_proxies().await, format!("GET /a\n{FRESH}\nx-seconds: 30"), Instant::now());
+    assert!(timeout(SECOND, apps[0].send(&slow)).await.is_err());
+    let with_cookie = async { (apps[1].send("GET /a\ncookie: a").await.run, started.elapsed().as_secs()) };
+    let (replies, with_cookie) = tokio::join!(crowd(&apps, &slow), with_cookie);
+    assert!(replies.iter().all(|it| it.run == Some(1)));
+    assert_eq!((with_cookie, started.elapsed().as_secs()), ((Some(2), 11), 30));
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_is_brief_after_a_member_has_left_with_its_ticket() {
+    // One of these pages has an owner that stays.
+    let (apps, pages) = (three_proxies().await, Vec::from_iter((0..8).map(|page| format!("GET /{page}\n{FRESH}"))));
+    for page in &pages {
+        assert!(timeout(SECOND, apps[0].send(&format!("{page}\nx-seconds: 600"))).await.is_err());
+    }
+    let [App { node, .. }, survivor, _other] = apps;
+    node.shutdown().await;
+    let started = Instant::now();
+    join_all(pages.iter().map(|page| survivor.send(page))).await;
+    assert_eq!(started.elapsed().as_secs(), 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn range_of_a_whole_file_fills_the_proxys_cache() {
+    let (app, request) =
+        (proxy().await, format!("GET /a\n{FRESH}\nrange: bytes=0-\nx-accept-ranges: bytes\nx-content-length: 1"));
+    for reply in [app.send(&request).await, app.send(&request).await] {
+        assert_eq!(
+            (reply.status, reply.run, reply.headers["content-range"].as_bytes()),
+            (206, Some(1), &b"bytes 0-0/1"[..])
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]

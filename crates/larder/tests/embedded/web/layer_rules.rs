@@ -31,7 +31,7 @@ pub(super) struct App {
     pub(super) cache: CacheLayer,
     pub(super) pages: Group,
     runs: Arc<AtomicUsize>,
-    _node: Node,
+    pub(super) node: Node,
 }
 
 pub(super) struct Outcome {
@@ -59,7 +59,7 @@ impl App {
         let (cache, counter) = (layer(&pages), runs.clone());
         let handler = any(move |request: HeaderMap| handle(counter.fetch_add(1, Relaxed) + 1, request));
         let inner = Router::new().route("/{*path}", handler).layer(cache.clone());
-        Self { router: inner.clone().nest("/nested", inner), cache, pages, runs: runs.clone(), _node: node }
+        Self { router: inner.clone().nest("/nested", inner), cache, pages, runs: runs.clone(), node }
     }
 
     pub(super) fn run_count(&self) -> usize {

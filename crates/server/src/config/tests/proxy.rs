@@ -14,6 +14,16 @@ fn public_proxy_needs_neither_tokens_nor_a_group_and_leaves_the_default_group() 
 }
 
 #[test]
+fn settings_that_miss_the_pages_draw_a_warning() {
+    for (text, expected) in
+        [("[groups.page]", "rename it"), ("groups.pages.ttl = '1m'", "set proxy.default_ttl"), ("", "")]
+    {
+        let warnings = Settings::parse(&format!("{PROXY}{text}"), &[]).unwrap().warnings().concat();
+        assert!(warnings.contains(expected) && warnings.is_empty() == text.is_empty(), "{text}: {warnings}");
+    }
+}
+
+#[test]
 fn networks_and_addresses_are_trusted() {
     let proxy = Settings::parse(&format!("{PROXY}proxy.trusted_proxies = ['10.1.0.0/16', '::1']"), &[]).unwrap().proxy;
     assert_eq!(["10.1.2.3", "::1", "10.2.0.1"].map(|ip| proxy.trusts(ip.parse().unwrap())), [true, true, false]);

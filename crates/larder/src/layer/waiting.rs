@@ -1,0 +1,77 @@
+//! How long the proxy waits for the cache.
+//!
+//! A slow page is worth a long wait, because the alternative is that every waiter asks the application. But a site must
+//! not hang because a node does, so the proxy watches the page's owner meanwhile.
+
+use std::{pin::pin, time::Duration};
+
+use futures_util::future::{Either, select};
+use larder_core::{
+    Error, ErrorKind,
+    internal::{departure_count, probe_owner},
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{CacheLayer, entry::EntryKey};
+
+/// How long the proxy waits for a key's owner to answer, before it does without the cache.
+pub(super) const REACH_TIME_MAX: Duration = Duration::from_millis(450);
+
+/// How long it waits for another request's response, if that may be of no use or never come.
+pub(super) const BRIEF_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// How long an operation may take before the proxy checks that the owner answers at all.
+const FIRST_PROBE_DELAY: Duration = Duration::from_millis(25);
+
+/// The pause between later checks, and their time limit. An owner that has just answered is more likely busy than gone.
+const PROBE_PAUSE: Duration = Duration::from_millis(250);
+const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Whether a request that misses waits for another's response, or else may store its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FillWait {
+    Never,
+    /// In the proxy, for [`BRIEF_WAIT_MAX`].
+    Brief,
+    Full,
+}
+
+impl CacheLayer {
+    /// Runs an operation on `key` that may wait for another request. Returns `None` if that has taken too long.
+    pub(super) async fn watched<T>(
+        &self,
+        key: EntryKey,
+        wait: FillWait,
+        operation: impl Future<Output = Result<T, Error>>,
+    ) -> Result<Option<T>, Error> {
+        if !self.policy.is_proxy {
+            return operation.await.map(Some);
+        }
+        let watch = async {
+            let (mut pause, mut time_max) = (FIRST_PROBE_DELAY, REACH_TIME_MAX - FIRST_PROBE_DELAY);
+            let brief_until = Instant::now() + BRIEF_WAIT_MAX;
+            while wait == FillWait::Full && !self.may_have_lost_a_ticket() || Instant::now() < brief_until {
+                sleep(pause).await;
+                // The probe is shared with others, and must not fail them at this request's deadline.
+                let probe = timeout(time_max, probe_owner(&self.group, key.as_ref(), self.timeout)).await;
+                probe.map_err(|_| Error::new(ErrorKind::OwnerUnreachable, "the page's owner does not answer"))??;
+                (pause, time_max) = (PROBE_PAUSE, PROBE_TIME_MAX);
+            }
+            Ok(None)
+        };
+        match select(pin!(operation), pin!(watch)).await {
+            Either::Left((result, _)) => result.map(Some),
+            Either::Right((result, _)) => result,
+        }
+    }
+
+    /// Returns whether a member has lately failed or left. Its tickets stay open until they expire.
+    fn may_have_lost_a_ticket(&self) -> bool {
+        let (count, (known, noticed_at)) = (departure_count(&self.group), &mut *self.shared.departures.lock());
+        if std::mem::replace(known, count) != count {
+            *noticed_at = Some(Instant::now());
+        }
+        noticed_at.is_some_and(|at| at.elapsed() < self.fill_time)
+            || self.group.node().view().peers().any(|peer| peer.unreached_for().is_some())
+    }
+}
