@@ -183,7 +183,7 @@ fn test(level: Level) -> ExitCode {
         .step("public API", api::check)
         .step("doc tests", run_doc_tests)
         .step("lock file", compare::check_lock_file)
-        .step("count", || count::check(&skipped));
+        .step("count", || count::check(level, &skipped));
     if level == Level::Ordinary {
         return steps.finish();
     }

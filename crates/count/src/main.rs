@@ -10,6 +10,7 @@
 #![expect(clippy::expect_used, reason = "a path that can't be measured as described must not be counted")]
 
 mod claims;
+#[cfg(feature = "daemon")]
 mod http;
 mod leases;
 mod local;
@@ -36,6 +37,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("miss", local::miss),
     ("put", local::overwrite),
     ("get-many-64", local::get_many),
+    #[cfg(feature = "daemon")]
     ("http-hit", http::hit),
     ("ask", remote::request_one),
     ("ask-64", remote::request_batch),
