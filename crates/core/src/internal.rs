@@ -9,8 +9,8 @@ pub use crate::{
         edit::EDITED_KEYS_MAX,
         editor::{EditScope, ScopedEditor, draft_of, version_of},
         extras::{
-            RequestSpan, clock_reading, count_keys_with_prefix, departure_count, is_invalidated_since, is_remote,
-            probe_owner, read_at_owner, sample_keys,
+            RequestSpan, clock_reading, count_keys_with_prefix, has_lost_a_member, in_current_trace,
+            is_invalidated_since, is_remote, probe_owner, read_at_owner, sample_keys,
         },
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
     },

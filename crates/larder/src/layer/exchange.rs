@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http::{Method, Request, Response, header, request::Parts};
 use http_body::Body;
 
@@ -21,8 +22,9 @@ use super::{
 /// How many turns of others a request waits for. One failure may be a coincidence, or the fault of its client.
 const TURNS_MAX: usize = 3;
 
-/// The most pages that a layer refreshes in the background at once. Further ones stay stale until a later request.
-const REFRESHES_MAX: usize = 1_024;
+/// The most requests of a layer that run without a client. Further pages stay stale until a later request, and further
+/// misses end when their clients leave.
+const BACKGROUND_FETCHES_MAX: usize = 1_024;
 
 /// The inner service, for one call.
 pub(super) trait PageHandler: Send + 'static {
@@ -144,11 +146,12 @@ impl PageRequest {
                     }
                 }
             }
-            if !self.cache.policy.is_proxy || !writer.as_ref().is_some_and(EntryWriter::has_waiters) {
-                return self.fetch(handler, stored, writer, reason).await;
-            }
             // The request goes on if its client leaves. Otherwise a page that takes longer than clients wait stays cold.
-            let task = self.cache.clone().spawn(self.fetch(handler, stored, writer, reason));
+            let awaited = writer.as_ref().filter(|writer| self.cache.policy.is_proxy && writer.has_waiters());
+            let Some(running) = awaited.and_then(|writer| BackgroundFetch::begin(&self.cache, writer.key())) else {
+                return self.fetch(handler, stored, writer, reason).await;
+            };
+            let task = self.cache.clone().spawn(self.fetch(handler, stored, writer, reason).inspect(|_| drop(running)));
             return task.await.unwrap_or_else(|_| Ok(reply::held_back()));
         }
     }
@@ -171,7 +174,9 @@ impl PageRequest {
     /// Revalidates a response that was served stale. The client has no more use for its request, so that is sent.
     fn refresh_in_background(mut self, stored: StoredResponse, mut writer: EntryWriter, handler: impl PageHandler) {
         let may_store = !self.rules.directives.no_store && !self.rules.directives.only_if_cached;
-        let Some(refresh) = may_store.then(|| PageRefresh::begin(&self.cache, writer.key())).flatten() else { return };
+        let Some(refresh) = may_store.then(|| BackgroundFetch::begin(&self.cache, writer.key())).flatten() else {
+            return;
+        };
         self.request.method = Method::GET;
         self.request.headers.remove(header::RANGE);
         self.cache.clone().spawn(async move {
@@ -199,17 +204,17 @@ fn forward_reason(found: Option<&EntryLookup>, now_ms: u64) -> &'static str {
     }
 }
 
-/// Keeps further stale hits on this node from starting a refresh of the same entry.
-struct PageRefresh(Arc<CacheLayer>, EntryKey);
+/// Counts a request that needs no client, and keeps this node from starting another for the same entry.
+struct BackgroundFetch(Arc<CacheLayer>, EntryKey);
 
-impl PageRefresh {
+impl BackgroundFetch {
     fn begin(cache: &Arc<CacheLayer>, key: EntryKey) -> Option<Self> {
         let mut running = cache.shared.refreshing.lock();
-        (running.len() < REFRESHES_MAX && running.insert(key)).then(|| Self(cache.clone(), key))
+        (running.len() < BACKGROUND_FETCHES_MAX && running.insert(key)).then(|| Self(cache.clone(), key))
     }
 }
 
-impl Drop for PageRefresh {
+impl Drop for BackgroundFetch {
     fn drop(&mut self) {
         self.0.shared.refreshing.lock().remove(&self.1);
     }

@@ -42,7 +42,6 @@ impl PageRequest {
         let mut evaluates_conditions = false;
         let writer = writer.and_then(|mut writer| {
             writer.url_tags = self.cache.url_tags(&self.request)?;
-            writer.protects_handler = self.cache.policy.is_proxy && self.rules.is_anonymous();
             Some(writer)
         });
         if let Some(writer) = &writer {
@@ -125,8 +124,9 @@ impl PageRequest {
                 return false;
             }
         };
-        // A body of unknown length may never end.
-        let may_hang_waiters = cache.policy.is_proxy && len.is_none() && writer.has_waiters();
+        // A body that states neither a length nor a lifetime may never end.
+        let may_be_endless = len.is_none() && !stored.freshness.is_explicit;
+        let may_hang_waiters = cache.policy.is_proxy && may_be_endless && writer.has_waiters();
         let time_max = if may_hang_waiters { BRIEF_WAIT_MAX } else { cache.fill_time };
         let hold_time = (cache.policy.is_proxy || len.is_none()).then_some(HOLD_TIME_MAX);
         let reading = response.body_mut().tee(cache.reserve(), len_max, time_max);

@@ -36,9 +36,13 @@ use bytes::Bytes;
 use bytesize::ByteSize;
 use http::{HeaderName, Request, Response};
 use http_body::Body;
-use larder_core::{Error, ErrorKind, group::FILL_TIME_MAX, internal::runtime_of, trace::TraceHeaders};
+use larder_core::{
+    Error, ErrorKind,
+    group::FILL_TIME_MAX,
+    internal::{in_current_trace, runtime_of},
+};
 use parking_lot::Mutex;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::sync::oneshot;
 use tower_layer::Layer;
 use tower_service::Service;
 
@@ -111,10 +115,8 @@ struct LayerState {
     /// The number of the period in which the last warning was logged.
     warned_in: AtomicU64,
     buffered_len: Arc<AtomicUsize>,
-    /// The entries that this node refreshes in the background.
+    /// The entries that this node requests in the background.
     refreshing: Mutex<HashSet<EntryKey>>,
-    /// The number of members that have left, and when a change of that was last noticed.
-    departures: Mutex<(u64, Option<Instant>)>,
 }
 
 /// Creates the layer of the daemon's proxy. Beyond the public options, its key covers the `X-Forwarded-*` headers, it
@@ -263,14 +265,9 @@ impl CacheLayer {
 
     /// Runs work that outlives its request, within the request's trace.
     fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> oneshot::Receiver<T> {
-        let (trace, work, (done, output)) = (TraceHeaders::current(), Box::pin(work), oneshot::channel());
-        runtime_of(self.group.node()).spawn(async move {
-            // The request need not wait for the output.
-            drop(done.send(match trace {
-                Some(trace) => trace.scope(work).await,
-                None => work.await,
-            }));
-        });
+        let (work, (done, output)) = (in_current_trace(Box::pin(work)), oneshot::channel());
+        // The request need not wait for the output.
+        runtime_of(self.group.node()).spawn(async move { drop(done.send(work.await)) });
         output
     }
 

@@ -8,7 +8,7 @@ use std::{pin::pin, time::Duration};
 use futures_util::future::{Either, select};
 use larder_core::{
     Error, ErrorKind,
-    internal::{departure_count, probe_owner},
+    internal::{has_lost_a_member, probe_owner},
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -50,7 +50,7 @@ impl CacheLayer {
         let watch = async {
             let (mut pause, mut time_max) = (FIRST_PROBE_DELAY, REACH_TIME_MAX - FIRST_PROBE_DELAY);
             let brief_until = Instant::now() + BRIEF_WAIT_MAX;
-            while wait == FillWait::Full && !self.may_have_lost_a_ticket() || Instant::now() < brief_until {
+            while Instant::now() < brief_until || wait == FillWait::Full && !self.may_have_lost_a_ticket() {
                 sleep(pause).await;
                 // The probe is shared with others, and must not fail them at this request's deadline.
                 let probe = timeout(time_max, probe_owner(&self.group, key.as_ref(), self.timeout)).await;
@@ -67,11 +67,7 @@ impl CacheLayer {
 
     /// Returns whether a member has lately failed or left. Its tickets stay open until they expire.
     fn may_have_lost_a_ticket(&self) -> bool {
-        let (count, (known, noticed_at)) = (departure_count(&self.group), &mut *self.shared.departures.lock());
-        if std::mem::replace(known, count) != count {
-            *noticed_at = Some(Instant::now());
-        }
-        noticed_at.is_some_and(|at| at.elapsed() < self.fill_time)
+        has_lost_a_member(&self.group, self.fill_time)
             || self.group.node().view().peers().any(|peer| peer.unreached_for().is_some())
     }
 }

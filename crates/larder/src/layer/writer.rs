@@ -45,8 +45,6 @@ pub(super) struct EntryWriter {
     turn: Option<FillTicket>,
     /// Whether other requests wait for this one to write the entry.
     has_waiters: bool,
-    /// Whether a failure of this request makes others take turns.
-    pub(super) protects_handler: bool,
     pub(super) url_tags: Vec<Tag>,
 }
 
@@ -71,7 +69,7 @@ pub(super) enum Turn {
 impl EntryWriter {
     pub(super) fn new(key: EntryKey, path: VariantPath, right: WriteRight) -> Self {
         let has_waiters = matches!(right, WriteRight::Ticket(_));
-        Self { key, path, right, turn: None, has_waiters, protects_handler: false, url_tags: Vec::new() }
+        Self { key, path, right, turn: None, has_waiters, url_tags: Vec::new() }
     }
 
     pub(super) fn key(&self) -> EntryKey {
@@ -150,7 +148,7 @@ impl EntryWriter {
     pub(super) async fn release_waiters(mut self, cache: &CacheLayer, has_failed: bool, is_usable: bool) {
         let keeps_entry = has_failed && is_usable;
         if self.has_waiters && !keeps_entry {
-            let is_failing = has_failed && self.protects_handler;
+            let is_failing = has_failed && cache.policy.is_proxy;
             let marker = self.tagged(&if is_failing { LayerEntry::Failing } else { LayerEntry::Uncacheable });
             let mark = async {
                 // If the ticket was used in vain, expired or was overtaken, the next waiter leads and the others still

@@ -198,7 +198,10 @@ pub(crate) async fn build_daemon(
     };
     let (journal, origins, expiry_file, service, mut membership, list) = tokio::select! {
         prepared = Box::pin(prepare) => prepared?,
-        () = &mut stop => return Ok(None),
+        () = &mut stop => {
+            ProxyPort::abandon(proxy, config.node.drain_timeout).await;
+            return Ok(None);
+        }
         never = &mut probes => match never {},
     };
 
@@ -272,6 +275,7 @@ pub(crate) async fn build_daemon(
         never = Box::pin(clients.follow_secrets(&mut running.cluster)) => match never {},
     };
     let Ok(Some((node, groups, redis, exporter, peers))) = joined else {
+        ProxyPort::abandon(proxy, drain_timeout).await;
         if let Some(journal) = journal {
             // If closing times out, the journal is checked at the next start.
             let _in_time = timeout(drain_timeout, journal.close()).await;

@@ -72,7 +72,9 @@ impl AccessLine {
     pub(crate) fn of_proxy<B>(mut self, request: &http::Request<B>, is_trusted: bool) -> Self {
         let authority = request.uri().authority().and_then(|authority| authority.as_str().try_into().ok());
         self.host = authority.or_else(|| request.headers().get(http::header::HOST).cloned());
-        self.forwarded_for = request.headers().get("x-forwarded-for").filter(|_| is_trusted).cloned();
+        // A balancer that adds a line leaves its client's own before that.
+        self.forwarded_for =
+            request.headers().get_all("x-forwarded-for").iter().next_back().filter(|_| is_trusted).cloned();
         self
     }
 

@@ -114,9 +114,20 @@ impl ProxyPort {
 
     /// Caches in `group` until `shutdown` gives the deadline of the drain. Returns how many connections that has cut.
     pub(crate) async fn serve(self, group: Group, api: Api, shutdown: impl Future<Output = Instant>) -> usize {
+        let cache = proxy_layer(group.clone(), self.proxy.config.default_ttl).layer(self.proxy.upstream.clone());
+        self.proxy.node.get_or_init(|| ProxyNode { cache, group, api });
+        self.serve_until(shutdown).await
+    }
+
+    /// Finishes the requests of a node that stops before it has joined.
+    pub(crate) async fn abandon(port: Option<Box<Self>>, drain_timeout: Duration) {
+        if let Some(port) = port {
+            port.serve_until(ready(Instant::now() + drain_timeout)).await;
+        }
+    }
+
+    async fn serve_until(self, shutdown: impl Future<Output = Instant>) -> usize {
         let Self { proxy, attached, close, task, .. } = self;
-        let cache = proxy_layer(group.clone(), proxy.config.default_ttl).layer(proxy.upstream.clone());
-        proxy.node.get_or_init(|| ProxyNode { cache, group, api });
         drop((proxy, attached));
         // If the loop is gone, joining it tells why.
         let _sent = close.send(shutdown.await);

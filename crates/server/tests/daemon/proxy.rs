@@ -239,7 +239,7 @@ async fn failures_of_the_upstream_become_502_and_504_and_a_problem() {
     read_until(&mut client, "502 Bad Gateway").await;
     let (mut client, server, _) = connect_through(&node, &upstream, "GET /a HTTP/1.1").await;
     drop(server);
-    let (mut server, _) = upstream.accept().await.unwrap();
+    let (mut server, _) = within(TIME_MAX, "the second attempt", upstream.accept()).await.unwrap();
     read_until(&mut server, "\r\n\r\n").await;
     // A truncated body is neither passed off as complete nor cached.
     let truncated = "HTTP/1.1 200 OK\r\ncache-control: max-age=60\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\n";
@@ -385,7 +385,7 @@ async fn site_is_up_while_the_node_waits_for_its_registry() {
         etcd.address(),
         table(site.address, "").replace("127.0.0.1:0", &proxy.address().to_string()),
     );
-    let _node = Daemon::start_without_waiting(&config);
+    let node = Daemon::start_without_waiting(&config);
     let status = async |port: &ReservedPort, path| {
         send_request(port.address(), request(Method::GET, path, &[], "")).await.ok().map(|response| response.status)
     };
@@ -394,4 +394,13 @@ async fn site_is_up_while_the_node_waits_for_its_registry() {
         [status(&admin, "/readyz").await, within(TIME_MAX, "a page", status(&proxy, "/")).await],
         [Some(503), Some(200)]
     );
+
+    site.is_held.send_replace(true);
+    let stop = async {
+        poll_until(TIME_MAX, "the request", async || site.request_count() == 2).await;
+        node.signal(rustix::process::Signal::TERM);
+        poll_until(TIME_MAX, "the drain", async || TcpStream::connect(proxy.address()).await.is_err()).await;
+        site.is_held.send_replace(false);
+    };
+    assert_eq!(tokio::join!(status(&proxy, "/"), stop).0, Some(200));
 }

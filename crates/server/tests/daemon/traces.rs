@@ -214,7 +214,7 @@ async fn proxied_request_has_a_span_and_one_for_the_upstream() {
     let upstream = format!("http://127.0.0.1:{}", receiver.port);
     let node =
         receiver.standalone_daemon("sample_ratio = 0.0", &["--proxy", "127.0.0.1:0", "--upstream", &upstream]).await;
-    let request = request(Method::PUT, "/page", &[("traceparent", &traceparent("01"))], "new");
+    let request = request(Method::GET, "/page", &[("traceparent", &traceparent("01"))], "");
     larder_testkit::http::client::send_request(node.proxy_address.unwrap(), request).await.unwrap();
     let mut spans = std::collections::HashMap::new();
     while !spans.contains_key("larder.proxy") || !spans.contains_key("larder.upstream") {

@@ -10,7 +10,7 @@ use super::Group;
 use crate::{
     Error, Key, Moment, Value,
     message::EditCall,
-    trace::{AttributeValue, OpenSpan, SpanKind},
+    trace::{AttributeValue, OpenSpan, SpanHandle, SpanKind, TraceHeaders},
     types::HybridTime,
 };
 
@@ -80,10 +80,20 @@ pub async fn probe_owner(group: &Group, key: &[u8], timeout: Duration) -> Result
     Box::pin(group.0.parts.cluster.runtime().run(get)).await.map(drop)
 }
 
-/// Returns the number of members that have left or restarted so far.
+/// Returns whether a member has left or restarted less than `age` ago.
 #[must_use]
-pub fn departure_count(group: &Group) -> u64 {
-    group.0.parts.cluster.departures()
+pub fn has_lost_a_member(group: &Group, age: Duration) -> bool {
+    group.0.parts.cluster.departure_log.has_any_within(age, group.0.parts.cache.now())
+}
+
+/// Keeps `work` within the running task's span or trace when another task runs it.
+#[must_use]
+pub fn in_current_trace<T: Send + 'static>(work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+    match (SpanHandle::current(), TraceHeaders::current()) {
+        (Some(span), _) => span.around(work),
+        (None, Some(trace)) => Box::pin(trace.scope(work)),
+        (None, None) => work,
+    }
 }
 
 /// The span of a request that is no operation of a group, although it causes some.

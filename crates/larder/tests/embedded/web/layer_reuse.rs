@@ -123,11 +123,12 @@ async fn page_without_a_lifetime_is_revalidated_for_each_anonymous_request() {
 #[tokio::test(start_paused = true)]
 async fn failing_page_is_tried_by_a_few_and_holds_back_only_anonymous_waiters() {
     let (apps, failing) = (three_proxies().await, "GET /a\nx-status: 500\nx-seconds: 1");
+    apps[0].send(&format!("{failing}\ncookie: a")).await;
     let replies = crowd(&apps, failing).await;
     let mut own_pages = Vec::from_iter(replies.iter().filter(|it| it.status == 500).map(|it| it.run.unwrap()));
     own_pages.sort_unstable();
-    assert_eq!(own_pages, [1, 2, 3, 4]);
-    assert_eq!(replies.iter().filter(|it| (it.status, it.run) == (503, None)).count(), 26);
+    assert_eq!(own_pages, [2, 3, 4]);
+    assert_eq!(replies.iter().filter(|it| (it.status, it.run) == (503, None)).count(), 27);
     for other in [format!("{failing}\ncookie: a"), failing.replace("GET", "POST")] {
         let started = Instant::now();
         assert!(crowd(&apps, &other).await.iter().all(|it| it.status == 500));
