@@ -43,7 +43,7 @@ pub(crate) const WORKSPACE: [&str; 3] = ["--workspace", "--all-features", "--loc
 
 /// Cargo arguments for `count` and `explore`. They optimize Larder's own crates and reuse the tests' build of the
 /// dependencies, which the release profile would not.
-pub(crate) const OPTIMIZED: [&str; 8] = [
+pub(crate) const OPTIMIZED: [&str; 11] = [
     "--config=profile.dev.debug-assertions=false",
     "--config=profile.dev.overflow-checks=false",
     "--config=profile.dev.incremental=false",
@@ -51,7 +51,10 @@ pub(crate) const OPTIMIZED: [&str; 8] = [
     "--config=profile.dev.package.larder-core.opt-level=3",
     "--config=profile.dev.package.larder-count.opt-level=3",
     "--config=profile.dev.package.larder-peer.opt-level=3",
+    "--config=profile.dev.package.larder-redis.opt-level=3",
     "--config=profile.dev.package.larder-server.opt-level=1",
+    "--config=profile.dev.package.mlua.opt-level=3",
+    "--config=profile.dev.package.mlua-sys.opt-level=2",
 ];
 
 /// A program that cargo has built.

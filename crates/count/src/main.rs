@@ -15,6 +15,8 @@ mod http;
 mod leases;
 mod local;
 mod node;
+#[cfg(feature = "daemon")]
+mod redis;
 mod remote;
 
 use std::{
@@ -39,6 +41,16 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("get-many-64", local::get_many),
     #[cfg(feature = "daemon")]
     ("http-hit", http::hit),
+    #[cfg(feature = "daemon")]
+    ("redis-get", redis::get),
+    #[cfg(feature = "daemon")]
+    ("redis-set", redis::set),
+    #[cfg(feature = "daemon")]
+    ("redis-incr", redis::incr),
+    #[cfg(feature = "daemon")]
+    ("redis-hset", redis::hset),
+    #[cfg(feature = "daemon")]
+    ("redis-eval", redis::eval),
     ("ask", remote::request_one),
     ("ask-64", remote::request_batch),
     ("ask-many-64", remote::request_many),
