@@ -15,7 +15,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("larder-redis", &["larder-core", "larder-peer"]),
     ("larder-bench", &[]),
     ("larder-server", &["larder", "larder-core", "larder-net", "larder-redis", "larder-bench"]),
-    ("larder-count", &["larder-core", "larder-peer", "larder-server"]),
+    ("larder-count", &["larder-core", "larder-peer", "larder-redis", "larder-server"]),
     ("larder-sim", &["larder", "larder-core", "larder-peer", "larder-cluster"]),
     ("larder-testkit", &["larder-core"]),
     ("xtask", &[]),
