@@ -4,7 +4,7 @@
 //! goes to its *keeper*, the node that owns the digest as a key, and the others ask there. These messages are edits that
 //! change nothing, so scripts are not among a database's keys.
 
-use std::{mem, time::Duration};
+use std::{collections::HashSet, mem, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -16,7 +16,7 @@ use larder_core::{
 use parking_lot::RwLock;
 use ring::digest::SHA1_FOR_LEGACY_USE_ONLY;
 
-use super::sandbox::{Meter, Sandbox};
+use super::{sandbox::MeterLimits, warm::with_sandbox};
 use crate::wire::Result;
 
 /// How many scripts a node keeps. The oldest goes first, and its client loads it again.
@@ -34,7 +34,22 @@ const FIND: u8 = b'?';
 const FORGET: u8 = b'-';
 
 #[derive(Default)]
-pub(crate) struct Scripts(RwLock<IndexMap<Vec<u8>, Bytes>>);
+pub(crate) struct Scripts(RwLock<KeptScripts>);
+
+#[derive(Default)]
+struct KeptScripts {
+    by_digest: IndexMap<Vec<u8>, Bytes>,
+    /// Spares `EVAL` the digest, which takes longer than a short script runs.
+    sources: HashSet<Bytes, foldhash::fast::RandomState>,
+}
+
+impl KeptScripts {
+    fn forget(&mut self, index: Option<usize>) {
+        if let Some((_, source)) = index.and_then(|index| self.by_digest.shift_remove_index(index)) {
+            self.sources.remove(&source);
+        }
+    }
+}
 
 impl Scripts {
     /// Keeps a script on this node and, if it is new here or `is_explicit`, at its keeper. Returns its digest.
@@ -44,13 +59,18 @@ impl Scripts {
         }
         let digest = digest(source);
         if is_explicit || self.get(digest.as_bytes()).is_none() {
-            Sandbox::new(Meter::for_edit(Duration::ZERO))?.compile(source)?;
+            with_sandbox(MeterLimits::for_edit(Duration::ZERO), |sandbox| sandbox.compile(source).map(drop))?;
             self.insert(source);
             if let Err(error) = self.ask_keeper(group, digest.as_bytes(), LOAD, source).await {
                 tracing::debug!(%error, "a script is loaded on this node only");
             }
         }
         Ok(digest)
+    }
+
+    /// Returns this node's copy of `source`, if it keeps one.
+    pub(crate) fn kept(&self, source: &[u8]) -> Option<Bytes> {
+        self.0.read().sources.get(source).cloned()
     }
 
     /// Returns `None` also if the keeper is unreachable, since the client then sends the source.
@@ -65,7 +85,7 @@ impl Scripts {
 
     /// Forgets this node's scripts, here and at their keepers.
     pub(crate) async fn flush(&self, group: Option<&Group>) -> Result<()> {
-        let scripts = mem::take(&mut *self.0.write());
+        let scripts = mem::take(&mut *self.0.write()).by_digest;
         let calls: Vec<_> = scripts.keys().map(|digest| self.ask_keeper(group, digest, FORGET, digest)).collect();
         try_join_all(calls).await.map(drop)
     }
@@ -75,15 +95,19 @@ impl Scripts {
         Ok(group.edit(&Key::copy_from(digest)?, self.name(), [&[verb], body].concat().into(), KEEPER_TIMEOUT).await?)
     }
 
-    fn get(&self, digest: &[u8]) -> Option<Bytes> {
-        self.0.read().get(digest).cloned()
+    pub(crate) fn get(&self, digest: &[u8]) -> Option<Bytes> {
+        self.0.read().by_digest.get(digest).cloned()
     }
 
     fn insert(&self, source: &[u8]) {
         let (digest, mut scripts) = (digest(source), self.0.write());
-        scripts.insert(digest.into(), Bytes::copy_from_slice(source));
-        if scripts.len() > SCRIPTS_MAX {
-            scripts.shift_remove_index(0);
+        let source = Bytes::copy_from_slice(source);
+        scripts.sources.replace(source.clone());
+        if let Some(other) = scripts.by_digest.insert(digest.into(), source.clone()).filter(|other| *other != source) {
+            scripts.sources.remove(&other);
+        }
+        if scripts.by_digest.len() > SCRIPTS_MAX {
+            scripts.forget(Some(0));
         }
     }
 }
@@ -97,7 +121,11 @@ impl Editor for Scripts {
         match message {
             [FIND, digest @ ..] => return Ok(self.get(digest).unwrap_or_default()),
             [LOAD, source @ ..] if source.len() <= SOURCE_LEN_MAX => self.insert(source),
-            [FORGET, digest @ ..] => drop(self.0.write().shift_remove(digest)),
+            [FORGET, digest @ ..] => {
+                let mut scripts = self.0.write();
+                let index = scripts.by_digest.get_index_of(digest);
+                scripts.forget(index);
+            }
             _ => return Err(Error::new(ErrorKind::Invalid, "the message about a script is malformed")),
         }
         Ok(Bytes::new())

@@ -1,21 +1,27 @@
-//! Lua scripts. Each runs in an interpreter of its own, and reaches only its keys, unless it is a sweep.
+//! Lua scripts. Each finds its interpreter as good as new, and reaches only its keys, unless it is a sweep.
 
 mod cache;
 mod convert;
 mod libraries;
 mod patterns;
 mod sandbox;
+mod warm;
 
 use std::{
     cell::{Cell, RefCell},
+    rc::Rc,
     slice,
 };
 
 use larder_core::{Error, ErrorKind, Excerpt};
 use mlua::{Lua, LuaString, MultiValue, Table, Value as LuaValue, Variadic};
+use smallvec::SmallVec;
 
 pub(crate) use self::cache::{Scripts, digest};
-use self::sandbox::{Limit, Meter, Sandbox};
+use self::{
+    sandbox::{Limit, MeterLimits, Sandbox},
+    warm::with_sandbox,
+};
 use crate::{
     commands::{self, COMMANDS, Kind, SessionCommand},
     key::{KeyContext, NamedTargets, Target},
@@ -43,11 +49,11 @@ pub(crate) fn eval(target: &mut Target<'_>, args: Args<'_>) -> Result {
 
 /// Runs `EVAL`. As in Redis, a script that fails keeps its earlier changes. One that exceeds a limit changes nothing.
 pub(crate) fn eval_on(targets: &mut NamedTargets<'_, '_>, args: Args<'_>) -> Result {
-    let (context, sandbox) =
-        (targets.targets[0].context, Sandbox::new(Meter::for_edit(targets.targets[0].script_time))?);
-    let result = run(&sandbox, context, args, false, &mut |request| targets.run(request));
+    let (context, limits) = (targets.targets[0].context, MeterLimits::for_edit(targets.targets[0].script_time));
+    let result =
+        with_sandbox(limits, |sandbox| run(sandbox, context, args, false, &mut |request| targets.run(request)));
     let first = &mut targets.targets[0];
-    first.script_time = sandbox.meter.time_used();
+    first.script_time = limits.time_used();
     if let Some(limit) = result.as_ref().err().and_then(sandbox::exceeded_limit) {
         return Err(first.exceeded.insert(limit_error(limit)).clone().into());
     }
@@ -61,7 +67,9 @@ pub(crate) fn needs_sweep(error: &ReplyError) -> bool {
 
 /// Runs `EVAL` as a sweep. This blocks for as long as `runner` does.
 pub(crate) fn sweep(context: &KeyContext, args: Args<'_>, runner: CommandRunner<'_>) -> Result {
-    run(&Sandbox::new(Meter::for_sweep())?, context, args, true, runner)?
+    let sandbox = Sandbox::new()?;
+    sandbox.meter.restart(MeterLimits::for_sweep());
+    run(&sandbox, context, args, true, runner)?
 }
 
 /// Returns the reply to `TIME`.
@@ -82,19 +90,19 @@ fn run(
     runner: CommandRunner<'_>,
 ) -> mlua::Result<Result> {
     let (keys, argv) = split_args(args).map_err(mlua::Error::external)?;
-    let (lua, source, protocol, runner) = (&sandbox.lua, args[0], Cell::new(Protocol::Resp2), RefCell::new(runner));
-    let (script, may_write) = sandbox.compile(source)?;
+    let (source, protocol, runner) = (args[0], &sandbox.protocol, RefCell::new(runner));
+    let script = sandbox.compile(source)?;
     let call = |words: Variadic<LuaValue>| {
         let words = match convert::words(&words) {
             Ok(words) => words,
             Err(error) => return Ok(Err(error)),
         };
-        let request: Vec<_> = words.iter().map(Vec::as_slice).collect();
+        let request: SmallVec<[_; 8]> = words.iter().map(AsRef::as_ref).collect();
         let result = match commands::find(&request).map(|index| &COMMANDS[index].kind) {
             Ok(Kind::Session(SessionCommand::Scan | SessionCommand::Keys)) if !may_list => {
                 return Err(mlua::Error::external(Limit::Listing));
             }
-            Ok(kind) if kind.writes() && !may_write => {
+            Ok(kind) if kind.writes() && !script.may_write => {
                 Err("ERR Write commands are not allowed from read-only scripts.".into())
             }
             _ => runner.borrow_mut()(&request),
@@ -107,27 +115,17 @@ fn run(
         }
         Ok(result)
     };
-    lua.scope(|scope| {
-        let redis = redis_library(lua)?;
-        let raising =
-            |lua: &Lua, words| convert::to_lua(lua, call(words)?.map_err(mlua::Error::external)?, protocol.get());
-        redis.raw_set("call", scope.create_function(raising)?)?;
-        redis.raw_set(
-            "pcall",
-            scope.create_function(|lua, words| convert::to_lua(lua, call(words)?.into(), protocol.get()))?,
-        )?;
-        let set_protocol = scope.create_function(|_, version: u8| {
-            let wanted = [Protocol::Resp2, Protocol::Resp3].into_iter().find(|protocol| *protocol as u8 == version);
-            wanted
-                .map(|wanted| protocol.set(wanted))
-                .ok_or_else(|| mlua::Error::runtime("RESP version must be 2 or 3."))
+    sandbox.lua.scope(|scope| {
+        let command = scope.create_function(|lua, (raises, words): (bool, _)| {
+            let result = call(words)?;
+            convert::to_lua(
+                lua,
+                if raises { result.map_err(mlua::Error::external)? } else { result.into() },
+                protocol.get(),
+            )
         })?;
-        redis.raw_set("setresp", set_protocol)?;
-        sandbox.globals.raw_set("redis", redis)?;
-        sandbox.globals.raw_set("KEYS", lua.create_sequence_from(keys.iter().map(LuaString::wrap))?)?;
-        sandbox.globals.raw_set("ARGV", lua.create_sequence_from(argv.iter().map(LuaString::wrap))?)?;
-        match sandbox.call_protected(&script)? {
-            Ok(mut values) => convert::to_reply(values.pop_front().unwrap_or_default(), protocol.get()).map(Ok),
+        match sandbox.launch(&script, command, [keys, argv])? {
+            Ok(result) => convert::to_reply(result, protocol.get()).map(Ok),
             Err(thrown) => {
                 let error = convert::to_error(&thrown);
                 if error.0.contains(sandbox::MISSING_GLOBAL) {
@@ -139,8 +137,12 @@ fn run(
     })
 }
 
-/// Returns the parts of the library `redis` that need nothing of the running script.
-fn redis_library(lua: &Lua) -> mlua::Result<Table> {
+/// Returns the library `redis`, without the functions that run commands.
+fn redis_library(lua: &Lua, protocol: Rc<Cell<Protocol>>) -> mlua::Result<Table> {
+    let set_protocol = move |_: &Lua, version: u8| {
+        let wanted = [Protocol::Resp2, Protocol::Resp3].into_iter().find(|protocol| *protocol as u8 == version);
+        wanted.map(|wanted| protocol.set(wanted)).ok_or_else(|| mlua::Error::runtime("RESP version must be 2 or 3."))
+    };
     let error_reply = |lua: &Lua, text: LuaString| {
         let text = text.as_bytes();
         let text = text.strip_prefix(b"-").unwrap_or(&text);
@@ -156,6 +158,7 @@ fn redis_library(lua: &Lua) -> mlua::Result<Table> {
         ("status_reply", lua.create_function(|lua, text: LuaString| lua.create_table_from([("ok", text)]))?),
         ("error_reply", lua.create_function(error_reply)?),
         ("sha1hex", lua.create_function(|_, text: LuaString| Ok(digest(&text.as_bytes())))?),
+        ("setresp", lua.create_function(set_protocol)?),
         ("log", lua.create_function(log)?),
         // Redis 7 always replicates a script's effects, as a copy does here.
         ("replicate_commands", lua.create_function(|_, _: MultiValue| Ok(true))?),

@@ -31,6 +31,7 @@ pub(super) fn function(lua: &Lua, name: &[u8], meter: Rc<Meter>) -> Result<LuaVa
         }),
         b"gmatch" => lua.create_function(move |lua, (text, pattern): (LuaString, LuaString)| {
             let (meter, mut start) = (meter.clone(), 0);
+            meter.has_iterators.set(true);
             lua.create_function_mut(move |lua, ()| {
                 let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
                 let mut matcher = Matcher::new(&text, &pattern, &meter);

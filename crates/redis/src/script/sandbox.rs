@@ -4,7 +4,13 @@
 //! for long on little input are replaced (patterns), have to call back into Lua (`sort`), or have their arguments
 //! checked.
 
-use std::{cell::Cell, fmt, rc::Rc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    collections::HashMap,
+    fmt,
+    rc::Rc,
+    time::Duration,
+};
 
 use larder_core::group::TIMEOUT_MAX;
 use mlua::{
@@ -13,8 +19,8 @@ use mlua::{
 };
 use tokio::time::Instant;
 
-use super::{libraries, patterns};
-use crate::wire::ReplyError;
+use super::{libraries, patterns, redis_library, warm::Facades};
+use crate::wire::{Args, Protocol, ReplyError};
 
 /// Several copies of a value of the default `max_value`.
 pub(super) const MEMORY_MAX: usize = 64 << 20;
@@ -29,6 +35,9 @@ const SWEEP_INSTRUCTIONS_MAX: u64 = 100_000_000;
 /// stays well below the silence after which peers give up on a node.
 const TIME_MAX: Duration = Duration::from_millis(500);
 
+/// How many compiled scripts an interpreter keeps. An application has a few dozen.
+const COMPILED_MAX: usize = 128;
+
 const INSTRUCTIONS_PER_CHECK: u32 = 100;
 
 /// How deeply the functions that call back into Lua may nest. Each level takes kilobytes of a worker's stack.
@@ -39,12 +48,11 @@ const COUNT_MAX: f64 = 1_048_576.0;
 
 pub(super) const MISSING_GLOBAL: &str = "Script attempted to access nonexistent global variable";
 
-const GLOBALS: [&str; 18] = [
+const GLOBALS: [&str; 15] = [
     "assert",
     "error",
     "getmetatable",
     "ipairs",
-    "math",
     "next",
     "pairs",
     "rawequal",
@@ -52,8 +60,6 @@ const GLOBALS: [&str; 18] = [
     "rawset",
     "select",
     "setmetatable",
-    "string",
-    "table",
     "tonumber",
     "tostring",
     "type",
@@ -63,11 +69,34 @@ const GLOBALS: [&str; 18] = [
 /// The flags that a first line `#!lua flags=…` may have. Only the first means something here.
 const FLAGS: [&[u8]; 5] = [b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"];
 
+/// Defines `redis.call` and `redis.pcall`, and returns the function that runs a script with the commands that it may call.
+/// In this way a run needs only one new function on the side of Rust.
+const LAUNCHER: &str = "
+    local globals, redis, pcall = ...
+    local command
+    function redis.call(...) return command(true, ...) end
+    function redis.pcall(...) return command(false, ...) end
+    return function(script, own_command, keys, argv)
+        command, globals.KEYS, globals.ARGV = own_command, keys, argv
+        return pcall(script)
+    end";
+
 pub(super) struct Sandbox {
     pub(super) lua: Lua,
-    /// All that a script can see.
-    pub(super) globals: Table,
     pub(super) meter: Rc<Meter>,
+    /// The protocol that the running script has chosen.
+    pub(super) protocol: Rc<Cell<Protocol>>,
+    /// An empty table, through which scripts see the globals and can't assign to them.
+    environment: Table,
+    launcher: Function,
+    facades: Rc<Facades>,
+    compiled: RefCell<HashMap<Box<[u8]>, CompiledScript, foldhash::fast::RandomState>>,
+}
+
+#[derive(Clone)]
+pub(super) struct CompiledScript {
+    function: Function,
+    pub(super) may_write: bool,
 }
 
 /// What ends a script even within `pcall`.
@@ -82,18 +111,24 @@ pub(super) enum Limit {
 /// Counts a script's instructions and time.
 pub(super) struct Meter {
     instructions: Cell<u64>,
-    instructions_max: u64,
     nesting: Cell<usize>,
+    /// Whether the garbage holds references to Lua's values, of which mlua has only a few thousand.
+    pub(super) has_iterators: Cell<bool>,
+    limits: Cell<MeterLimits>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct MeterLimits {
+    instructions_max: u64,
     time_before: Duration,
     time_max: Duration,
     start: Instant,
 }
 
-impl Meter {
+impl MeterLimits {
     /// For a script whose predecessors in an edit have taken `time_before`.
     pub(super) fn for_edit(time_before: Duration) -> Self {
-        let (instructions, nesting, start) = (Cell::new(0), Cell::new(0), Instant::now());
-        Self { instructions, nesting, instructions_max: INSTRUCTIONS_MAX, time_before, time_max: TIME_MAX, start }
+        Self { instructions_max: INSTRUCTIONS_MAX, time_before, time_max: TIME_MAX, start: Instant::now() }
     }
 
     pub(super) fn for_sweep() -> Self {
@@ -102,6 +137,13 @@ impl Meter {
 
     pub(super) fn time_used(&self) -> Duration {
         self.time_before + self.start.elapsed()
+    }
+}
+
+impl Meter {
+    pub(super) fn restart(&self, limits: MeterLimits) {
+        self.instructions.set(0);
+        self.limits.set(limits);
     }
 
     /// Runs a function that may call back into Lua, and gives it the number of such calls, including its own.
@@ -114,51 +156,84 @@ impl Meter {
 
     pub(super) fn charge(&self, instructions: u64) -> mlua::Result<()> {
         self.instructions.update(|count| count.saturating_add(instructions));
-        if self.instructions.get() > self.instructions_max {
-            return Err(mlua::Error::external(Limit::Instructions(self.instructions_max)));
+        let limits @ MeterLimits { instructions_max, time_max, .. } = self.limits.get();
+        if self.instructions.get() > instructions_max {
+            return Err(mlua::Error::external(Limit::Instructions(instructions_max)));
         }
-        if self.time_used() > self.time_max { Err(mlua::Error::external(Limit::Time(self.time_max))) } else { Ok(()) }
+        if limits.time_used() > time_max { Err(mlua::Error::external(Limit::Time(time_max))) } else { Ok(()) }
     }
 }
 
 impl Sandbox {
-    pub(super) fn new(meter: Meter) -> mlua::Result<Self> {
+    pub(super) fn new() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
-        let meter = Rc::new(meter);
-        let (globals, hooks_meter) = (globals(&lua, meter.clone())?, meter.clone());
+        let limits = Cell::new(MeterLimits::for_edit(Duration::ZERO));
+        let (instructions, nesting, has_iterators, facades, compiled) = Default::default();
+        let meter = Rc::new(Meter { instructions, nesting, has_iterators, limits });
+        let protocol = Rc::new(Cell::new(Protocol::Resp2));
+        let (globals, redis) = (globals(&lua, meter.clone(), &facades)?, redis_library(&lua, protocol.clone())?);
+        let launcher = lua.load(LAUNCHER).call((&globals, &redis, lua.globals().raw_get::<Function>("pcall")?))?;
+        globals.raw_set("redis", facades.add(&lua, redis)?)?;
+
+        let refuse = lua.create_function(|lua, ()| -> mlua::Result<()> {
+            let line = lua.inspect_stack(1, |frame| frame.current_line()).flatten().unwrap_or_default();
+            Err(mlua::Error::runtime(format!("user_script:{line}: Attempt to modify a readonly table")))
+        })?;
+        let hooks = [("__index", LuaValue::Table(globals)), ("__newindex", LuaValue::Function(refuse))];
+        let environment = lua.create_table()?;
+        environment.set_metatable(Some(lua.create_table_from(hooks)?))?;
+
+        let hooks_meter = meter.clone();
         lua.set_memory_limit(MEMORY_MAX)?;
         lua.set_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_CHECK), move |_, _| {
             hooks_meter.charge(INSTRUCTIONS_PER_CHECK.into()).map(|()| VmState::Continue)
         })?;
-        Ok(Self { lua, globals, meter })
+        Ok(Self { lua, meter, protocol, environment, launcher, facades, compiled })
     }
 
-    /// Returns the script, and whether it may write. Accepts only text, because Lua trusts bytecode.
-    pub(super) fn compile(&self, source: &[u8]) -> mlua::Result<(Function, bool)> {
+    /// Accepts only text, because Lua trusts bytecode.
+    pub(super) fn compile(&self, whole: &[u8]) -> mlua::Result<CompiledScript> {
         self.meter.charge(0)?;
+        if let Some(script) = self.compiled.borrow().get(whole) {
+            return Ok(script.clone());
+        }
         let shebang_len =
-            if source.starts_with(b"#!") { source.iter().take_while(|it| **it != b'\n').count() } else { 0 };
-        let (shebang, source) = source.split_at(shebang_len);
+            if whole.starts_with(b"#!") { whole.iter().take_while(|it| **it != b'\n').count() } else { 0 };
+        let (shebang, source) = whole.split_at(shebang_len);
         let may_write = shebang.is_empty() || !flags_of(shebang)?.contains(&FLAGS[0]);
-        // A script sees the globals only through an empty table, so it can't assign to them.
-        let refuse = self.lua.create_function(|lua, ()| -> mlua::Result<()> {
-            let line = lua.inspect_stack(1, |frame| frame.current_line()).flatten().unwrap_or_default();
-            Err(mlua::Error::runtime(format!("user_script:{line}: Attempt to modify a readonly table")))
-        })?;
-        let hooks = [("__index", LuaValue::Table(self.globals.clone())), ("__newindex", LuaValue::Function(refuse))];
-        let environment = self.lua.create_table()?;
-        environment.set_metatable(Some(self.lua.create_table_from(hooks)?))?;
+        self.facades.expose_if_inspected(source)?;
         // Lua 5.1's parser doesn't protect the chunk's name from the collector (CVE-2025-49844).
         self.lua.gc_stop();
         let chunk = self.lua.load(source).set_name("@user_script").set_mode(ChunkMode::Text);
-        let function = chunk.set_environment(environment).into_function();
+        let function = chunk.set_environment(self.environment.clone()).into_function();
         self.lua.gc_restart();
-        Ok((function?, may_write))
+        let (script, mut compiled) = (CompiledScript { function: function?, may_write }, self.compiled.borrow_mut());
+        if compiled.len() == COMPILED_MAX {
+            compiled.clear();
+        }
+        compiled.insert(whole.into(), script.clone());
+        Ok(script)
     }
 
-    /// Returns the script's results, or the value that it has thrown.
-    pub(super) fn call_protected(&self, script: &Function) -> mlua::Result<Result<MultiValue, LuaValue>> {
-        call_protected(&self.lua, script.into_lua_multi(&self.lua)?)
+    /// Returns the script's first result, or the value that it has thrown. `command` runs its calls of Redis. The first
+    /// argument of that says whether to raise an error or to return it.
+    pub(super) fn launch(
+        &self,
+        script: &CompiledScript,
+        command: Function,
+        [keys, argv]: [Args<'_>; 2],
+    ) -> mlua::Result<Result<LuaValue, LuaValue>> {
+        let [keys, argv] = [keys, argv].map(|words| self.lua.create_sequence_from(words.iter().map(LuaString::wrap)));
+        self.protocol.set(Protocol::Resp2);
+        match self.launcher.call((&script.function, command, keys?, argv?))? {
+            (true, result) => Ok(Ok(result)),
+            (false, thrown) => catch(&self.lua, thrown).map(Err),
+        }
+    }
+
+    /// Returns whether no script has left anything that another could see.
+    pub(super) fn is_unchanged(&self) -> bool {
+        self.facades.are_untouched()
     }
 }
 
@@ -182,7 +257,7 @@ fn flags_of(shebang: &[u8]) -> mlua::Result<Vec<&[u8]>> {
 }
 
 /// What few scripts use is created on first use.
-fn globals(lua: &Lua, meter: Rc<Meter>) -> mlua::Result<Table> {
+fn globals(lua: &Lua, meter: Rc<Meter>, facades: &Rc<Facades>) -> mlua::Result<Table> {
     let (all, globals) = (lua.globals(), lua.create_table()?);
     for name in GLOBALS {
         globals.raw_set(name, all.raw_get::<LuaValue>(name)?)?;
@@ -204,12 +279,18 @@ fn globals(lua: &Lua, meter: Rc<Meter>) -> mlua::Result<Table> {
     limit_counts(lua, &string, "rep", 0)?;
     limit_counts(lua, &table, "insert", 1)?;
     fill_on_use(lua, &string, move |lua, name| patterns::function(lua, name, strings_meter.clone()))?;
+    for name in ["math", "string", "table"] {
+        globals.raw_set(name, facades.add(lua, all.raw_get(name)?)?)?;
+    }
+    // A function that a script adds to `string` is also a method of its strings.
+    lua.load("getmetatable('').__index = ...").call::<()>(globals.raw_get::<Table>("string")?)?;
+    let facades = facades.clone();
     fill_on_use(lua, &globals, move |lua, name| match (name, meter.clone()) {
         (b"pcall", meter) => lua.create_function(move |lua, args| meter.nested(|_| pcall(lua, args)))?.into_lua(lua),
         (b"xpcall", meter) => lua.create_function(move |lua, args| meter.nested(|_| xpcall(lua, args)))?.into_lua(lua),
         (_, meter) => match libraries::library(lua, name, &meter)? {
-            LuaValue::Nil => Err(mlua::Error::runtime(format!("{MISSING_GLOBAL} '{}'", name.escape_ascii()))),
-            library => Ok(library),
+            LuaValue::Table(library) => facades.add(lua, library)?.into_lua(lua),
+            _ => Err(mlua::Error::runtime(format!("{MISSING_GLOBAL} '{}'", name.escape_ascii()))),
         },
     })?;
     Ok(globals)
@@ -241,19 +322,19 @@ fn limit_counts(lua: &Lua, library: &Table, name: &'static str, values: usize) -
     library.raw_set(name, checked)
 }
 
-/// Calls the first of `args` with the others. Unlike Lua's own `pcall`, this doesn't catch an exceeded limit.
+/// Calls the first of `args` with the others.
 fn call_protected(lua: &Lua, args: MultiValue) -> mlua::Result<Result<MultiValue, LuaValue>> {
     let (has_succeeded, mut values): (bool, MultiValue) = lua.globals().raw_get::<Function>("pcall")?.call(args)?;
-    if has_succeeded {
-        return Ok(Ok(values));
-    }
-    match values.pop_front().unwrap_or_default() {
+    if has_succeeded { Ok(Ok(values)) } else { catch(lua, values.pop_front().unwrap_or_default()).map(Err) }
+}
+
+/// Returns a thrown value as a script sees it. Unlike Lua's own `pcall`, this doesn't catch an exceeded limit.
+fn catch(lua: &Lua, thrown: LuaValue) -> mlua::Result<LuaValue> {
+    match thrown {
         LuaValue::Error(error) if exceeded_limit(&error).is_some() => Err(*error),
         LuaValue::String(text) if text == "not enough memory" => Err(mlua::Error::external(Limit::Memory)),
-        LuaValue::Error(error) => {
-            Ok(Err(lua.create_table_from([("err", ReplyError::from(*error).0)])?.into_lua(lua)?))
-        }
-        thrown => Ok(Err(thrown)),
+        LuaValue::Error(error) => lua.create_table_from([("err", ReplyError::from(*error).0)])?.into_lua(lua),
+        thrown => Ok(thrown),
     }
 }
 

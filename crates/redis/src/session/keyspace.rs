@@ -127,7 +127,11 @@ impl Keyspace<'_> {
     /// Returns the source of a script that is given by its source or digest. Only writers may run code on a node.
     pub(super) async fn script_source(&self, script: &[u8], is_digest: bool) -> Result<Bytes> {
         self.caller.require(Permission::Write)?;
-        let (scripts, group) = (&self.server.scripts, self.server.script_group());
+        let scripts = &self.server.scripts;
+        if let Some(source) = if is_digest { scripts.get(script) } else { scripts.kept(script) } {
+            return Ok(source);
+        }
+        let group = self.server.script_group();
         if is_digest {
             return Ok(scripts
                 .find(script, group.as_ref())

@@ -41,6 +41,44 @@ async fn a_script_that_exceeds_a_limit_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_script_affects_the_next() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    let probe = "EVAL \"return {type(string.left), type(('').left), type(math[1]), type(cjson.null), type(redis.call), \
+                 #KEYS, #ARGV, type(redis.call('get', KEYS[1])), type(table.left), type(bit.left)}\" 1 a";
+    for script in [
+        "string.left = 1 assert(('').left)",
+        "local t = table rawset(t, 'left', 1)",
+        "local m = math table.insert(m, 1)",
+        "assert(next(math) and next(bit) and rawget(redis, 'setresp')) rawset(bit, 'left', 1)",
+        "cjson.null = 1",
+        "local b = bit b.left = 1 error('after')",
+        "redis.call = 1",
+        "getmetatable('').__index = {left = 1}",
+        "getmetatable(table).__index.left = 1",
+        "setmetatable(bit, {__index = {left = 1}})",
+        "KEYS[2] = 1 ARGV[1] = 1",
+        "redis.setresp(3)",
+        "for i = 1, 3e6 do end",
+        "for i = 1, 3e6 do end",
+    ] {
+        let reply = client.ask(&format!("EVAL \"{script}\" 1 a")).await;
+        assert!(reply == "nil" || reply.contains("after"), "{script}: {reply}");
+        assert_eq!(client.ask(probe).await, "[nil nil nil userdata function 1 0 boolean nil nil]", "{script}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_iterators_leave_room_for_a_long_command() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    let iterate = "EVAL \"local t = {} for i = 1, 1500 do t[i] = ('a'):gmatch('a') end\" 1 a";
+    let add =
+        "EVAL \"local t = {} for i = 1, 7000 do t[i] = 'm' end return redis.call('sadd', KEYS[1], unpack(t))\" 1 a";
+    assert_eq!(client.ask(&format!("{iterate}; {add}")).await, "nil; 1");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_script_reaches_only_its_key() {
     let cluster = Cluster::new().await;
     let mut client = cluster.connect(0);
