@@ -6,10 +6,10 @@ pub use crate::{
         answer::is_private,
         config::GroupSettings,
         copies::CopyStats,
-        edit::EDITED_KEYS_MAX,
+        edit::{EDITED_KEYS_MAX, KeyInPlace},
         editor::{EditScope, ScopedEditor, draft_of, version_of},
         extras::{
-            RequestSpan, clock_reading, count_keys_with_prefix, has_lost_a_member, in_current_trace,
+            RequestSpan, clock_reading, count_keys_with_prefix, has_lost_a_member, in_current_trace, in_place,
             is_invalidated_since, is_remote, probe_owner, read_at_owner, sample_keys,
         },
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},

@@ -1,7 +1,8 @@
 //! [`Batch`] runs the commands of a pipeline or a transaction.
 //!
 //! A command has one step for each of its keys. All steps of a key become one get, put or edit, so they are ordered and
-//! atomic. Different keys run concurrently, and share the frames to their owners.
+//! atomic. Different keys run concurrently, and share the frames to their owners. What this node can do without waiting
+//! is done in place, and a pipeline's first reads run one by one for as long as they hit.
 
 mod budget;
 mod write;
@@ -18,7 +19,8 @@ use indexmap::IndexMap;
 use larder_core::{
     Group, Key,
     group::GET_MANY_MAX,
-    internal::{draft_of, is_private, is_remote},
+    internal::{is_private, is_remote},
+    peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
 use smallvec::SmallVec;
@@ -28,9 +30,9 @@ pub(crate) use self::budget::Budget;
 use self::write::StepRunner;
 use crate::{
     commands::{Access, KeyCommand, Keys, SCRIPT, WithOrigin},
-    key::{Target, strings::Options},
+    key::strings::Options,
     script,
-    server::Shared,
+    server::{FREE_LEN_MAX, Shared},
     wire::{Args, Output, Protocol, Reply, ReplyError, Result},
 };
 
@@ -47,6 +49,8 @@ pub(crate) struct Batch<'a> {
     server: &'a Shared,
     pub(crate) budget: &'a Budget<'a>,
     pub(crate) reads_at_owners: bool,
+    /// Whether all steps of a key must see one state of it.
+    pub(crate) is_transaction: bool,
     groups: Vec<Group>,
     steps: Vec<Step<'a>>,
     commands: Vec<PendingReply>,
@@ -63,6 +67,8 @@ struct Step<'a> {
     script: Option<Bytes>,
     /// Whether the owner should run this read. The keys of one command are faster to get together.
     is_for_owner: bool,
+    /// The condition of the put that equals this step, if there is such a put.
+    put: Option<Condition>,
     reply: Reply,
 }
 
@@ -80,6 +86,7 @@ impl<'a> Batch<'a> {
             server,
             budget,
             reads_at_owners: true,
+            is_transaction: false,
             groups: Vec::new(),
             steps: Vec::with_capacity(capacity),
             commands: Vec::with_capacity(capacity),
@@ -151,14 +158,18 @@ impl<'a> Batch<'a> {
         for steps in self.steps[..self.steps.len().min(PREFETCHED_MAX)].chunk_by(|a, b| a.group == b.group) {
             groups[steps[0].group].prefetch(&steps.iter().map(|step| &*step.key).collect::<SmallVec<[_; 16]>>());
         }
-        let mut reads = by_key(&mut self.steps);
+        let runner = StepRunner { groups, budget, context: &self.server.context, protocol, wall_ms };
+        let hits = if self.is_transaction { 0 } else { read_hits(&runner, &mut self.steps) };
+        if hits == self.steps.len() {
+            return;
+        }
+        let mut reads = by_key(&mut self.steps[hits..]);
         let writes: Vec<_> = reads.extract_if(.., |steps| steps.iter().any(|step| step.writes())).collect();
         let is_remote_part = |steps: &mut KeySteps<'_, '_>| {
             let group = &groups[steps[0].group];
             steps.iter().all(|step| step.is_for_owner) && !group.has_origin() && is_remote(group, &steps[0].key)
         };
         let parts: Vec<_> = reads.extract_if(.., is_remote_part).collect();
-        let runner = StepRunner { groups, budget, context: &self.server.context, protocol, wall_ms };
         if writes.is_empty() && parts.is_empty() {
             read_all(&runner, reads).await;
         } else {
@@ -168,7 +179,7 @@ impl<'a> Batch<'a> {
             let parts = OptionFuture::from((!parts.is_empty()).then(|| Box::pin(read_parts(&runner, parts))));
             join3(read_all(&runner, reads), parts, write_all(&runner, writes)).await;
             for steps in scripts {
-                runner.write(steps).await;
+                write_all(&runner, [steps]).await;
             }
         }
     }
@@ -191,12 +202,16 @@ impl<'a> Batch<'a> {
             args,
             script: None,
             is_for_owner: false,
+            put: None,
             reply: Reply::Null,
         };
         if step.writes() {
             caller.require_in(Permission::Write, group_name.as_bytes())?;
         }
-        if command.access != Access::Write || step.set_options()?.get {
+        let options = step.set_options()?;
+        let is_put = command.with_origin == WithOrigin::Put && !(options.xx || options.get || options.keep_ttl);
+        step.put = is_put.then_some(if options.nx { Condition::IfAbsent } else { Condition::Always });
+        if command.access != Access::Write || options.get {
             caller.require_in(Permission::Read, group_name.as_bytes())?;
         }
         Key::check(&step.key)?;
@@ -230,11 +245,11 @@ impl<'a> Step<'a> {
 
     /// Returns the options of a `SET`, or those that another command implies.
     fn set_options(&self) -> Result<Options<'a>> {
-        Options::parse(match self.command.name {
-            "set" => &self.args[2..],
-            "setnx" => &[b"nx"],
-            _ => &[],
-        })
+        match self.command.name {
+            "set" => Options::parse(&self.args[2..]),
+            "setnx" => Options::parse(&[b"nx"]),
+            _ => Ok(Options::default()),
+        }
     }
 }
 
@@ -245,6 +260,19 @@ fn by_key<'s, 'a>(steps: &'s mut [Step<'a>]) -> Vec<KeySteps<'s, 'a>> {
         keys.entry((step.group, step.key.clone())).or_default().push(step);
     }
     keys.into_values().collect()
+}
+
+/// Runs the first steps for as long as they are reads of one key that hit on this node, and returns their number.
+fn read_hits(runner: &StepRunner<'_>, steps: &mut [Step<'_>]) -> usize {
+    let is_hit = |step: &mut Step<'_>| {
+        let is_read = matches!(step.command.keys, Keys::One) && !step.writes() && runner.budget.cost() <= FREE_LEN_MAX;
+        let Some(answer) = is_read.then(|| runner.groups[step.group].get_now(&step.key)).flatten() else {
+            return false;
+        };
+        runner.read(answer, &mut [step]);
+        true
+    };
+    steps.iter_mut().map(is_hit).take_while(|is_hit| *is_hit).count()
 }
 
 /// Gets the keys that no step changes, and runs their steps on this node.
@@ -271,7 +299,7 @@ async fn read_parts(runner: &StepRunner<'_>, mut parts: Vec<KeySteps<'_, '_>>) {
 
 /// Gets each key once. A private value serves only one step, so this returns each further step as a read of its own.
 async fn read_once<'s, 'a>(runner: &StepRunner<'_>, mut reads: Vec<KeySteps<'s, 'a>>) -> Vec<KeySteps<'s, 'a>> {
-    let StepRunner { groups, budget, context, wall_ms, .. } = *runner;
+    let StepRunner { groups, budget, .. } = *runner;
     reads.sort_unstable_by_key(|steps| steps[0].group);
     let (mut rest, mut turned_away) = (&mut reads[..], Vec::new());
     while let Some(index) = rest.first().map(|steps| steps[0].group) {
@@ -290,13 +318,7 @@ async fn read_once<'s, 'a>(runner: &StepRunner<'_>, mut reads: Vec<KeySteps<'s, 
                     if steps.len() > 1 && is_private(&answer) {
                         turned_away.extend(steps.drain(1..).map(|step| KeySteps::from_iter([step])));
                     }
-                    let mut draft = draft_of(answer);
-                    let mut target = Target::new(&mut draft, context, wall_ms);
-                    for step in steps {
-                        target.cost = budget.cost();
-                        let result = target.apply(step.command, step.args);
-                        step.reply = budget.admit(target.cost - budget.cost()).and(result).into();
-                    }
+                    runner.read(answer, steps);
                 }
                 Err(error) => fail(steps, &error.into()),
             }
@@ -308,16 +330,19 @@ async fn read_once<'s, 'a>(runner: &StepRunner<'_>, mut reads: Vec<KeySteps<'s, 
     turned_away
 }
 
-async fn write_all(runner: &StepRunner<'_>, writes: Vec<KeySteps<'_, '_>>) {
+async fn write_all<'s, 'a: 's>(runner: &StepRunner<'_>, writes: impl IntoIterator<Item = KeySteps<'s, 'a>>) {
     let (mut running, mut steps_running) = (FuturesUnordered::new(), 0);
-    for steps in writes {
+    for mut steps in writes {
+        if runner.write_in_place(&mut steps).await {
+            tokio::task::coop::consume_budget().await;
+            continue;
+        }
         let count = steps.len();
         while steps_running + count > CONCURRENT_STEPS_MAX
             && let Some(done) = running.next().await
         {
             steps_running -= done;
         }
-        // Most writes of this node's own keys are done at once, and their memory is reused while it is warm.
         let mut write = Box::pin(runner.write(steps));
         if write.as_mut().now_or_never().is_none() {
             running.push(write.map(move |()| count));

@@ -1,8 +1,14 @@
-//! Runs the steps of a key if at least one of them changes it, or if they read only a part of its value.
+//! Runs the steps of one key: on a value that a get has found, in place, or as a put or an edit that may wait.
 
 use std::time::Duration;
 
-use larder_core::{ErrorKind, Group, edit::Draft, peer::Condition};
+use larder_core::{
+    Answer, ErrorKind, Group,
+    edit::Draft,
+    internal::{KeyInPlace, draft_of, in_place},
+    peer::Condition,
+};
+use smallvec::SmallVec;
 
 use super::{Budget, KeySteps, Step, fail, origin_error};
 use crate::{
@@ -21,12 +27,71 @@ pub(super) struct StepRunner<'a> {
 }
 
 impl StepRunner<'_> {
+    #[inline]
+    pub(super) fn read(&self, answer: Answer, steps: &mut [&mut Step<'_>]) {
+        let mut draft = draft_of(answer);
+        let mut target = Target::new(&mut draft, self.context, self.wall_ms);
+        for step in steps {
+            target.cost = self.budget.cost();
+            let result = target.apply(step.command, step.args);
+            step.reply = self.budget.admit(target.cost - self.budget.cost()).and(result).into();
+        }
+    }
+
+    /// Runs the steps if this node owns their key and need not wait. Otherwise returns `false`, and has changed nothing.
+    pub(super) async fn write_in_place(&self, steps: &mut KeySteps<'_, '_>) -> bool {
+        let group = &self.groups[steps[0].group];
+        let Some(key) = in_place(group, &steps[0].key).filter(|_| self.budget.check().is_ok()) else {
+            return false;
+        };
+        let result = match (steps[0].put, &mut steps[..]) {
+            (Some(condition), [step]) => {
+                self.put_in_place(key, step, condition).map(|result| result.map(|reply| step.reply = reply))
+            }
+            (_, steps) => key.edit(|draft| self.apply_all(steps, draft)).await.map(|result| Ok(result?)),
+        };
+        match result {
+            None => return false,
+            Some(Ok(())) => {}
+            Some(Err(error)) => fail(steps, &error),
+        }
+        self.budget.spend(steps.iter().map(|step| step.reply.cost()).sum());
+        true
+    }
+
+    fn put_in_place(&self, key: KeyInPlace<'_>, step: &Step<'_>, condition: Condition) -> Option<Result> {
+        let mut draft = Draft::new(None, None);
+        let reply = self.apply(step, &mut draft).ok()?;
+        Some(match key.put(draft.value()?.clone(), draft.ttl(), condition)? {
+            Ok(()) => Ok(reply),
+            Err(error) if error.kind() == ErrorKind::VersionMismatch => self.apply(step, &mut draft),
+            Err(error) => Err(error.into()),
+        })
+    }
+
+    /// Does for this node's own client what [`CommandEditor`](editor::CommandEditor) does for encoded steps.
+    fn apply_all(&self, steps: &mut [&mut Step<'_>], draft: &mut Draft) -> std::result::Result<(), larder_core::Error> {
+        let mut target = Target::new(draft, self.context, self.wall_ms);
+        for step in steps {
+            let result = match &step.script {
+                Some(source) => {
+                    let args =
+                        SmallVec::<[_; 8]>::from_iter([&source[..]].into_iter().chain(step.args[1..].iter().copied()));
+                    target.apply(step.command, &args)
+                }
+                None => target.apply(step.command, step.args),
+            };
+            step.reply = result.into();
+        }
+        target.finish()
+    }
+
     /// The rarer paths are boxed, to keep the future of a plain `SET` small.
     pub(super) async fn write(&self, mut steps: KeySteps<'_, '_>) {
         let group = &self.groups[steps[0].group];
-        if group.has_origin() || steps.len() == 1 && put_condition(steps[0]).is_some() {
+        if group.has_origin() || steps.len() == 1 && steps[0].put.is_some() {
             for step in &mut steps {
-                step.reply = match (self.budget.check(), put_condition(step)) {
+                step.reply = match (self.budget.check(), step.put) {
                     (Err(error), _) => Reply::Error(error),
                     (_, Some(condition)) => self.put(group, step, condition).await.into(),
                     (_, None) => Box::pin(self.apply_to_copy(group, step)).await.into(),
@@ -121,11 +186,4 @@ impl StepRunner<'_> {
     fn apply(&self, step: &Step<'_>, draft: &mut Draft) -> Result {
         Target::new(draft, self.context, self.wall_ms).apply(step.command, step.args)
     }
-}
-
-/// Returns the condition of the put that equals `step`, if there is such a put.
-fn put_condition(step: &Step<'_>) -> Option<Condition> {
-    let options = step.set_options().ok()?;
-    let is_put = step.command.with_origin == WithOrigin::Put && !(options.xx || options.get || options.keep_ttl);
-    is_put.then_some(if options.nx { Condition::IfAbsent } else { Condition::Always })
 }

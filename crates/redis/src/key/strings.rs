@@ -142,7 +142,7 @@ pub(crate) fn setrange(key: &mut Target<'_>, args: Args<'_>) -> Result {
 
 pub(crate) fn incr(key: &mut Target<'_>, by: i64) -> Result {
     let sum = add(key.string()?.map_or(Ok(0), |old| integer(old))?, by)?;
-    key.draft.update(sum.to_string().into());
+    key.draft.update(itoa::Buffer::new().format(sum).as_bytes().to_vec().into());
     Ok(Reply::Integer(sum))
 }
 

@@ -135,6 +135,7 @@ impl<'s> Session<'s> {
             return Ok(());
         }
         let mut batch = Batch::new(self.server, earlier.budget, requests.iter().len());
+        batch.is_transaction = true;
         self.output.begin_array(requests.iter().len());
         for request in requests.iter() {
             let added = async {

@@ -103,3 +103,22 @@ async fn a_bad_key_or_size_changes_nothing() {
     let replies = client.ask(&format!("MGET {}; EVAL 'return 1' 0; SET b 1", numbered("a", 65, " "))).await;
     assert_eq!(replies.matches("send fewer at once").count(), 3);
 }
+
+#[tokio::test(start_paused = true)]
+async fn commands_in_place_give_the_replies_of_forwarded_ones() {
+    let cluster = Cluster::new().await;
+    let commands = "SET a 1 EX 50; SET a 2 NX; SETNX a 3; INCR a; TTL a; APPEND a x; INCR a; GET a; SET a 1 XX GET; \
+        SET a 1 EXAT 1; EXISTS a; SET a 1 EX 0; HSET a f 1 g 2; HINCRBY a f 2; GET a; EXPIRE a 9; HGETALL a; HDEL a f g; \
+        ZADD a 1.5 m; ZINCRBY a 1 m; DEL a; EVAL \"return {redis.call('incr', KEYS[1]), true, ARGV[1]}\" 1 a b; \
+        EVAL \"redis.call('incr', KEYS[1]) error('x')\" 1 a; GETDEL a; DEL a";
+    let mut replies = Vec::new();
+    // One of the nodes owns the key.
+    for node in 0..3 {
+        let (mut client, mut one_by_one) = (cluster.connect(node), Vec::new());
+        for command in commands.split("; ") {
+            one_by_one.push(client.ask(command).await);
+        }
+        replies.extend([one_by_one.join("; "), client.ask(commands).await]);
+    }
+    assert!(replies.iter().all(|reply| *reply == replies[0]), "{replies:#?}");
+}

@@ -18,9 +18,21 @@ pub(crate) fn integer(text: &[u8]) -> Result<i64> {
     number.ok_or_else(|| "ERR value is not an integer or out of range".into())
 }
 
-/// Returns an option or subcommand in lower case, for a `match`.
-pub(crate) fn lower(word: &[u8]) -> smallvec::SmallVec<[u8; 16]> {
-    word.iter().take(16).map(u8::to_ascii_lowercase).collect()
+/// The start of an option or a subcommand in lower case, for a `match`.
+pub(crate) struct LowerWord([u8; 16], usize);
+
+impl std::ops::Deref for LowerWord {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0[..self.1]
+    }
+}
+
+pub(crate) fn lower(word: &[u8]) -> LowerWord {
+    let mut bytes = [0; 16];
+    bytes.iter_mut().zip(word).for_each(|(to, from)| *to = from.to_ascii_lowercase());
+    LowerWord(bytes, word.len().min(bytes.len()))
 }
 
 /// Formats a float as C's `%g` does, with so many significant `digits`, or else with as many as it needs.

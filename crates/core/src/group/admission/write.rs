@@ -118,6 +118,9 @@ impl Acknowledgement {
 impl GroupAdmission {
     /// Waits until this node may write a key. Fails without effect if another node serves it or time runs out.
     pub(in crate::group) async fn admit_write(&self, write: &PeerWrite, slot: Slot) -> Result<AdmittedWrite, Error> {
+        if let Some(admitted) = self.admit_write_now(write.key.as_bytes(), slot) {
+            return Ok(admitted);
+        }
         self.cluster.check_may_wait()?;
         let is_active = timeout_at(write.deadline, self.gate.wait_until_active(slot, write.key.as_bytes())).await;
         self.cluster.check_quorum()?;
@@ -141,6 +144,15 @@ impl GroupAdmission {
         let lease = self.cache.config().hot_lease;
         self.wait_for_lease_expiry(self.cluster.startup_lease_expiry(lease), write.deadline).await?;
         Ok(AdmittedWrite(slot))
+    }
+
+    /// Admits a write for which [`admit_write`](Self::admit_write) would have nothing to wait for.
+    #[inline]
+    pub(in crate::group) fn admit_write_now(&self, key: &[u8], slot: Slot) -> Option<AdmittedWrite> {
+        let has_no_old_leases = || self.cluster.startup_lease_expiry(self.cache.config().hot_lease) <= self.cache.now();
+        let is_plain = !self.cache.is_strong() && !self.cache.writes_behind();
+        (is_plain && self.gate.is_active_now(slot, key) && self.cluster.check_may_wait().is_ok() && has_no_old_leases())
+            .then_some(AdmittedWrite(slot))
     }
 
     /// Records the slot's term for a write that is about to join the queue. The later checks compare it to

@@ -3,6 +3,7 @@
 //! The owner runs an [`Editor`] while the edit is at the front of the key's write queue, so concurrent edits take
 //! turns instead of conflicting. Core does not know what the steps mean.
 
+mod in_place;
 mod scoped;
 
 use std::{
@@ -17,7 +18,7 @@ use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument;
 
-pub use self::scoped::EDITED_KEYS_MAX;
+pub use self::{in_place::KeyInPlace, scoped::EDITED_KEYS_MAX};
 use super::{
     admission::GroupAdmission,
     answer::{Answer, Outcome},
@@ -37,7 +38,7 @@ use crate::{
     message::{Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, PeerError, PeerWrite, TIMEOUT_MAX, WriteOp},
     placement::Slot,
     stats::Protocol,
-    store::Tier,
+    store::{Meta, Tier},
 };
 
 /// The longest pause before an edit that had no effect starts over. It is about a round trip, which lets competing
@@ -210,10 +211,7 @@ impl EditPath {
 
         // 2. Run the editor on the value that a get would return.
         self.handoff.pull_from_previous_owner(key, slot).await?;
-        let now = self.cache.now();
-        let entry = self.cache.store().get(key.as_bytes(), now).filter(|hit| hit.meta().tier == Tier::Main);
-        let stored = entry.as_ref().map(|hit| hit.meta());
-        let (mut draft, condition) = self.draft_of(entry.map(|hit| Answer::from_store(hit, now)))?;
+        let (mut draft, condition, stored) = self.stored_draft(key)?;
         let results = self.editors.run(editor, &call.steps, slice::from_mut(&mut draft)).await;
         results.iter().try_for_each(|results| check_results_len(results, results_len_max))?;
 
@@ -285,6 +283,16 @@ impl EditPath {
         }
         let message = "too many writes compete for the key: nothing was written, try again";
         Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)))
+    }
+
+    /// Like [`draft_of`](Self::draft_of), for this node's own entry, and with its metadata.
+    #[inline]
+    fn stored_draft(&self, key: &Key) -> Result<(Draft, Condition, Option<Meta>), Error> {
+        let now = self.cache.now();
+        let entry = self.cache.store().get(key.as_bytes(), now).filter(|hit| hit.meta().tier == Tier::Main);
+        let stored = entry.as_ref().map(|hit| hit.meta());
+        let (draft, condition) = self.draft_of(entry.map(|hit| Answer::from_store(hit, now)))?;
+        Ok((draft, condition, stored))
     }
 
     /// Returns a draft of a key's current state, and the condition that this state has not changed.

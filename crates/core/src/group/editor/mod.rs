@@ -110,6 +110,21 @@ impl ScopedEditor for Arc<dyn Editor> {
     }
 }
 
+/// Turns an editor's panic into an error, so that it fails only its own edit.
+pub(in crate::group) fn without_panics<R>(apply: impl FnOnce() -> Result<R, Error>) -> Result<R, Error> {
+    catch_unwind(AssertUnwindSafe(apply))
+        .unwrap_or_else(|_| Err(Error::new(ErrorKind::Invalid, "the editor panicked: nothing was written")))
+}
+
+async fn yield_if_slow<R>(work: impl FnOnce() -> R) -> R {
+    let start = Instant::now();
+    let result = work();
+    if start.elapsed() >= SLOW_RUN {
+        yield_now().await;
+    }
+    result
+}
+
 pub(crate) struct Editors {
     editors: RwLock<Vec<Arc<dyn ScopedEditor>>>,
     running: Semaphore,
@@ -148,13 +163,13 @@ impl Editors {
     ) -> Result<Bytes, Error> {
         // The semaphore is never closed.
         let _permit = self.running.acquire().await;
-        let start = Instant::now();
-        let results = catch_unwind(AssertUnwindSafe(|| editor.apply(steps, drafts)))
-            .unwrap_or_else(|_| Err(Error::new(ErrorKind::Invalid, "the editor panicked: nothing was written")));
-        if start.elapsed() >= SLOW_RUN {
-            yield_now().await;
-        }
-        results
+        yield_if_slow(|| without_panics(|| editor.apply(steps, drafts))).await
+    }
+
+    /// Runs an edit in place, unless it would have to wait for other editors.
+    pub(super) async fn run_if_free<R>(&self, edit: impl FnOnce() -> Option<R>) -> Option<R> {
+        let _permit = self.running.try_acquire().ok()?;
+        yield_if_slow(edit).await
     }
 
     /// Keeps this node's conditional writes of one key from defeating each other.

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::Group;
 use crate::{
     Error, Key, Moment, Value,
+    group::edit::KeyInPlace,
     message::EditCall,
     trace::{AttributeValue, OpenSpan, SpanHandle, SpanKind, TraceHeaders},
     types::HybridTime,
@@ -21,6 +22,12 @@ const SAMPLED_MAX: u32 = 8_192;
 #[must_use]
 pub fn is_remote(group: &Group, key: &[u8]) -> bool {
     group.0.paths.edits.is_remote(key)
+}
+
+/// Returns `key` for a put or an edit that does not wait, if this node can run one.
+#[must_use]
+pub fn in_place<'a>(group: &'a Group, key: &[u8]) -> Option<KeyInPlace<'a>> {
+    group.0.paths.edits.in_place(key)
 }
 
 /// Has another node that owns `key` run steps whose scope is [`Read`](crate::internal::EditScope::Read), so that only

@@ -14,6 +14,7 @@ use super::{
     admission::GroupAdmission,
     cache::LocalCache,
     copies::GroupCopies,
+    editor::KeptMeta,
     errors::unreachable_error,
     handoff::GroupHandoff,
     host::NodeHandle,
@@ -132,6 +133,13 @@ impl WritePath {
         let (group, key) = (self.cache.name().clone(), Key::copy_from(key)?);
         let write = PeerWrite { group, key, op, condition, idempotency_key, deadline, trace: None };
         self.check_write(&write)?;
+        if write.idempotency_key.is_none()
+            && !matches!(write.op, WriteOp::Invalidate { .. })
+            && let Some(admitted) = self.admit_in_place(write.key.as_bytes())
+            && let Some(result) = self.commit_in_place(&write, KeptMeta::default(), admitted, || false)
+        {
+            return self.count_write(result).map(Some);
+        }
         let route = move || async move {
             if let Some(permit) = CallPermit::current() {
                 self.write_nested(permit, write).await

@@ -16,6 +16,7 @@ use tracing::Instrument;
 use super::WritePath;
 use crate::{
     Change, Error, ErrorKind, Key, Moment, Update, UpdateError, Version,
+    cluster::KeyRoute,
     group::{
         admission::{
             Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, OnSuccess, StorePermit, unproven_write_error,
@@ -173,13 +174,48 @@ impl WritePath {
         if reaches_origin || needs_read || write.idempotency_key.is_some() {
             return None;
         }
+        self.commit_unqueued(write, KeptMeta::default(), admitted, || false)
+    }
+
+    #[inline]
+    fn commit_unqueued(
+        &self,
+        write: &PeerWrite,
+        kept: KeptMeta,
+        admitted: AdmittedWrite,
+        must_queue: impl FnOnce() -> bool,
+    ) -> Option<Result<Acknowledgement, Error>> {
         let slot = admitted.slot();
         self.admission.try_commit_unqueued(
             write,
             admitted,
-            || self.hot_copies.is_leased(&write.key, slot),
-            |version, permit| self.apply_to_store(write, KeptMeta::default(), slot, version, permit),
+            || self.hot_copies.is_leased(&write.key, slot) || must_queue(),
+            |version, permit| self.apply_to_store(write, kept, slot, version, permit),
         )
+    }
+
+    /// Admits a caller's write if it changes only this node's store, and needs no routing, span or wait.
+    #[inline]
+    pub(in crate::group) fn admit_in_place(&self, key: &[u8]) -> Option<AdmittedWrite> {
+        if self.cache.has_origin() || self.copies.is_some() || self.spans.is_tracing() {
+            return None;
+        }
+        let slot = Slot::of(self.cache.name(), key);
+        let is_here = matches!(self.admission.locate_owner(slot, key), KeyRoute::Local) && !self.handoff.is_open(slot);
+        is_here.then(|| self.admission.admit_write_now(key, slot)).flatten()
+    }
+
+    /// Applies such a write. Returns `None` if it has to be queued or routed after all. `must_queue` is asked
+    /// under the key's lock.
+    pub(in crate::group) fn commit_in_place(
+        &self,
+        write: &PeerWrite,
+        kept: KeptMeta,
+        admitted: AdmittedWrite,
+        must_queue: impl FnOnce() -> bool,
+    ) -> Option<Result<Acknowledgement, Error>> {
+        self.commit_unqueued(write, kept, admitted, must_queue)
+            .filter(|result| !result.as_ref().is_err_and(Error::is_not_owner))
     }
 
     /// Runs an admitted write from the key's queue to its acknowledgement.

@@ -8,6 +8,7 @@ use larder_core::{
     ErrorKind, Key,
     claim::ControlCall,
     edit::{Draft, Editor},
+    internal::in_place,
     testing::slots::ControlCallHandler,
 };
 use tokio::time::{Instant, sleep};
@@ -281,4 +282,11 @@ async fn other_tasks_overtake_a_backlog_of_slow_edits() {
     let edits = tokio::task::unconstrained(join_all(names(100).into_iter().map(edit)));
     let (_, runs_before) = tokio::join!(edits, other_task);
     assert!(runs_before < 100);
+
+    // Edits in place share the limit, and leave the rest to the queue.
+    let edit = async |key: String| {
+        in_place(&cluster.groups[0], key.as_bytes()).unwrap().edit(|draft| Spin::default().apply(&[], draft)).await
+    };
+    let done = tokio::task::unconstrained(join_all(names(30).into_iter().map(edit))).await;
+    assert_eq!(done.iter().flatten().count(), 16);
 }
