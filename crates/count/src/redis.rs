@@ -2,7 +2,7 @@
 
 use std::future::pending;
 
-use larder_core::{GroupConfig, store::Policy};
+use larder_core::GroupConfig;
 use larder_redis::{RedisConfig, RedisServer};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -49,7 +49,7 @@ pub(crate) fn eval(count: usize) -> usize {
 /// Runs `fill` on all keys, and counts `measured` on some. Each is a command with its reply.
 fn measure(count: usize, fill: (&[&str], &str), measured: (&[&str], &str)) -> usize {
     let setup = NodeFixture::standalone(GroupConfig::default());
-    let (node, config) = (setup.group.node(), GroupConfig { policy: Policy::Lru, ..config_for(count) });
+    let (node, config) = (setup.group.node(), config_for(count));
     let _database = node.open_group("default", config, None).expect("the settings are valid");
     let server = RedisServer::new(node.clone(), RedisConfig::default());
     let mut client = setup.runtime.block_on(async {

@@ -236,6 +236,10 @@ impl<'a> PinnedIndex<'a> {
         self.table(locator).prefetch_entries(locator);
     }
 
+    pub(super) fn prefetch_bucket(self, locator: Locator) {
+        self.0.prefetch_bucket(locator);
+    }
+
     /// Calls `visit` for each entry, one whole table at a time, starting at `from`. After the first table, it stops
     /// before any table that could take it past `touched_max` entries. Returns roughly how many entries it examined,
     /// and where to resume (`None` after the last table).

@@ -192,6 +192,15 @@ impl ChunkPool {
         Some((locator, index.find_by(locator, |entry| QueuePosition::from_entry(entry) == position)?))
     }
 
+    /// Prefetches what the next two calls of [`oldest_entry`](Self::oldest_entry) will read. Nobody has used those
+    /// entries for long, so they are rarely in the CPU's cache.
+    pub(super) fn prefetch_oldest(&self, queue: &EvictionQueue, index: PinnedIndex<'_>) {
+        let Some(chunk) = self.chunks.get(queue.oldest as usize) else { return };
+        let mut live = chunk.locators[chunk.first.into()..].iter().filter(|locator| **locator != HOLE);
+        live.next().into_iter().for_each(|locator| index.prefetch_entries(Locator(*locator)));
+        live.next().into_iter().for_each(|locator| index.prefetch_bucket(Locator(*locator)));
+    }
+
     /// Estimates the entry's age. Returns how many chunks were started after its chunk, and how many are in use.
     pub(super) fn age(&self, entry: &Entry) -> (usize, usize) {
         let sequence = self

@@ -295,7 +295,7 @@ section! {
         /// limit.
         capacity: u64 = SizeRange { min: 1024_u64, max: 1 << 44 }, Default("256MiB"), live;
         /// The eviction policy. `"s3-fifo"` drops unread values early, unless they were put into a group without an
-        /// origin. For a group in `redis.groups`, the default is `"lru"`.
+        /// origin.
         policy: Policy = Choice(&[Keyword("s3-fifo", Policy::S3Fifo), Keyword("lru", Policy::Lru)]), Default("s3-fifo");
         /// How long a value is fresh, counted from when its load began.
         ttl: Option<Duration> = from_1ms_to(YEAR), Optional("until it is evicted or invalidated"), live;

@@ -19,9 +19,8 @@ use super::{
 /// The groups that need no table of their own to be databases.
 const IMPLIED_GROUPS: [&str; 3] = [DEFAULT_GROUP, "db0", "db1"];
 
-/// The defaults of a group that is a database. The port reports `allkeys-lru`, which the default policy only
-/// approximates, and only without an origin. Redis takes values of 512 MB, and 64 MiB is the most that nodes forward.
-const DATABASE_DEFAULTS: [(&str, &str); 2] = [("policy", "lru"), ("max_value", "64MiB")];
+/// The default `max_value` of a database. Redis takes values of 512 MB, and this is the most that nodes forward.
+const DATABASE_MAX_VALUE: &str = "64MiB";
 
 const GROUP_NAMES: List<Text> = List { element: formats::GROUP_NAME, len_max: GROUPS_MAX };
 
@@ -69,9 +68,7 @@ pub(super) fn add_databases(document: &mut Document) {
     }
     for name in peek(document, "redis.groups", &GROUP_NAMES).unwrap_or_default() {
         if IMPLIED_GROUPS.contains(&name.as_str()) || document.get(&format!("groups.{name}")).is_some() {
-            for (key, value) in DATABASE_DEFAULTS {
-                document.set_default(&format!("groups.{name}.{key}"), value);
-            }
+            document.set_default(&format!("groups.{name}.max_value"), DATABASE_MAX_VALUE);
         }
     }
 }

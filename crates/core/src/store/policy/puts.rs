@@ -139,6 +139,9 @@ impl PutQueues {
             self.push(chunks, locator, &entry, 0, stamp);
             moved += 1;
         }
+        if moved > 0 {
+            chunks.prefetch_oldest(&self.queues[1], index);
+        }
         moved
     }
 
@@ -176,6 +179,7 @@ impl PutQueues {
             oldest = chunks.oldest_entry(&self.queues[1], index).filter(|(_, it)| is_unused(it)).unwrap_or(oldest);
         }
         self.forget(chunks, &oldest.1, index);
+        chunks.prefetch_oldest(&self.queues[0], index);
         Some(oldest)
     }
 

@@ -1,7 +1,5 @@
 //! Tests for `[redis]` and the groups that it implies.
 
-use larder_core::store::Policy;
-
 use super::*;
 
 fn with_port(text: &str) -> Result<Settings, ValidationErrors> {
@@ -26,10 +24,10 @@ fn default_databases_have_no_origin() {
 #[test]
 fn only_the_unset_keys_of_databases_get_other_defaults() {
     let text = "[redis]\ngroups = ['a', 'b']\nprefixes = ['c']\n\
-                [groups.a]\n[groups.b]\npolicy = 's3-fifo'\nmax_value = '1MiB'\n[groups.c]";
+                [groups.a]\n[groups.b]\nmax_value = '1MiB'\n[groups.c]";
     let groups = Settings::parse(text, &[]).unwrap().groups;
-    let settings = Vec::from_iter(groups.values().map(|group| (group.policy, group.max_value >> 20)));
-    assert_eq!(settings, [(Policy::Lru, 64), (Policy::S3Fifo, 1), (Policy::S3Fifo, 8)]);
+    let settings = Vec::from_iter(groups.values().map(|group| group.max_value >> 20));
+    assert_eq!(settings, [64, 1, 8]);
 }
 
 #[test]
