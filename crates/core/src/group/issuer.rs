@@ -104,11 +104,6 @@ impl TicketIssuer {
         }
     }
 
-    /// Returns whether `id` is the open ticket of `key`.
-    pub(super) fn is_open(&self, key: &Key, id: Version) -> bool {
-        self.open_ticket(key).is_some_and(|ticket| ticket.id == id)
-    }
-
     /// Applies a put or delete whose condition names the key's open ticket, and closes the ticket. Returns `None` if
     /// `id` is not that ticket. Called under the key's lock in the flight table.
     pub(super) fn redeem(
@@ -118,7 +113,7 @@ impl TicketIssuer {
         id: Version,
         _: &StorePermit,
     ) -> Option<Result<Version, Error>> {
-        let ticket = self.open_ticket(&write.key).filter(|ticket| ticket.id == id)?;
+        let ticket = self.cache.open_ticket(&write.key, id)?;
         let (value, ttl) = match &write.op {
             WriteOp::Put { value, ttl } => (Some(value), *ttl),
             WriteOp::Delete => (None, None),
@@ -169,14 +164,11 @@ impl TicketIssuer {
         marks.any(|mark| ticket.version.reading() <= self.cache.store().mark(mark))
     }
 
-    fn open_ticket(&self, key: &Key) -> Option<OpenTicket> {
-        if self.cache.has_origin() { None } else { self.cache.tickets().get(key, self.cache.now()) }
-    }
-
     /// Describes the key's ticket, for the model checker.
     #[cfg(test)]
     pub(super) fn state_key(&self, key: &Key) -> Option<(Version, bool)> {
-        self.open_ticket(key).map(|ticket| (ticket.id, ticket.mark_epoch == self.marks.epoch()))
+        let ticket = self.cache.tickets().get(key, self.cache.now());
+        ticket.map(|ticket| (ticket.id, ticket.mark_epoch == self.marks.epoch()))
     }
 }
 

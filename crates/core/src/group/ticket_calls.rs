@@ -114,7 +114,7 @@ impl TicketCalls {
                 self.issuer.issue(key, slot, fill_time, Instant::now() + wait.min(TIMEOUT_MAX)).await
             }
             TicketOp::Reject(version) => Box::pin(self.serve_rejection(key, version)).await,
-            TicketOp::Abandon(id) if self.issuer.is_open(key, id) => {
+            TicketOp::Abandon(id) if self.cache.open_ticket(key, id).is_some() => {
                 self.cache.tickets().close_by_id(key, id);
                 Ok(None)
             }

@@ -139,8 +139,13 @@ impl EntryWriter {
         }
         let Some(index) = index else { return self.write(cache, value, ttl).await };
         // The variant comes first, so that the waiters find it. It stays unreachable if the index is refused.
-        put(cache, index.follow(request, &mut VariantPath::default()), value, ttl, Condition::Always).await?;
-        self.write(cache, self.tagged(&LayerEntry::Index(index)), INDEX_TTL).await
+        let variant = index.follow(request, &mut VariantPath::default());
+        // Nobody else knows its key yet. It is filled all the same, because a put would wait for a new node's leases.
+        let Fill::Ticket(ticket) = cache.group.get_or_ticket(variant, cache.fill_time, cache.timeout).await? else {
+            return Ok(false);
+        };
+        Ok(ticket.fill(value, Some(ttl)).await?
+            && self.write(cache, self.tagged(&LayerEntry::Index(index)), INDEX_TTL).await?)
     }
 
     /// Tells the waiters what has happened. If nothing was stored, a marker lets them all run the handler at once, or in

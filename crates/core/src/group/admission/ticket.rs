@@ -1,22 +1,30 @@
-//! Admission of fill tickets. The put that redeems a ticket is admitted like any other write.
+//! Admission of fill tickets.
 
 use tokio::time::{Instant, timeout_at};
 
 use super::{GroupAdmission, no_authority_error};
-use crate::{Error, Key, group::errors::unreachable_error, placement::Slot};
+use crate::{
+    Error, Key,
+    group::errors::unreachable_error,
+    message::{Condition, PeerWrite},
+    placement::Slot,
+};
 
 impl GroupAdmission {
-    /// Waits until this node could accept a write of `key`, so that the holder's time is not spent waiting for that.
+    /// Waits until this node could accept a fill of `key`, so that the holder's time is not spent waiting for that.
     pub(in crate::group) async fn admit_ticket(&self, key: &Key, slot: Slot, deadline: Instant) -> Result<(), Error> {
         self.check_issues_tickets(slot)?;
         if timeout_at(deadline, self.gate.wait_until_active(slot, key.as_bytes())).await != Ok(true) {
             return Err(not_ticket_owner_error());
         }
-        if self.cache.is_strong() {
-            return self.wait_for_proof(slot, key.as_bytes(), deadline).await;
-        }
-        let lease = self.cache.config().hot_lease;
-        self.wait_for_lease_expiry(self.cluster.startup_lease_expiry(lease), deadline).await
+        if self.cache.is_strong() { self.wait_for_proof(slot, key.as_bytes(), deadline).await } else { Ok(()) }
+    }
+
+    /// Returns whether `write` redeems its key's open ticket. Like a load, it does not wait for the leases of an earlier
+    /// owner or run, which would stall every miss after a start (F2).
+    #[inline]
+    pub(in crate::group) fn is_fill(&self, write: &PeerWrite) -> bool {
+        matches!(write.condition, Condition::IfVersion(id) if self.cache.open_ticket(&write.key, id).is_some())
     }
 
     /// The final check of a ticket. Its holder learns that the key is missing, so this counts as a read.

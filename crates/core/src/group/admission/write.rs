@@ -141,8 +141,10 @@ impl GroupAdmission {
             self.journal.wait_until_appendable(slot, write.key.as_bytes(), write.deadline).await?;
         }
         // Peers may still serve copies that this node leased to them before it restarted (C4).
-        let lease = self.cache.config().hot_lease;
-        self.wait_for_lease_expiry(self.cluster.startup_lease_expiry(lease), write.deadline).await?;
+        if !self.is_fill(write) {
+            let lease = self.cache.config().hot_lease;
+            self.wait_for_lease_expiry(self.cluster.startup_lease_expiry(lease), write.deadline).await?;
+        }
         Ok(AdmittedWrite(slot))
     }
 

@@ -30,7 +30,7 @@ use super::{
     host::GroupHost,
 };
 use crate::{
-    Error, Key, Moment, View,
+    Error, Key, Moment, Version, View,
     cluster::Cluster,
     flight::Flights,
     message::{PeerGet, PeerMeta, PushedEntry, ReceiverRole},
@@ -269,6 +269,11 @@ impl LocalCache {
         self.batched_gets.detach_all();
         self.remote_gets.detach_all(filter);
         self.close_tickets(filter);
+    }
+
+    /// Returns the key's open ticket, if that is `id`.
+    pub(super) fn open_ticket(&self, key: &Key, id: Version) -> Option<OpenTicket> {
+        if self.has_origin() { None } else { self.tickets.get(key, self.now()).filter(|ticket| ticket.id == id) }
     }
 
     /// Closes the ticket of a key that was just written. Otherwise this race would undo the write (F2):

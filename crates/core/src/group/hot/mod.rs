@@ -173,6 +173,11 @@ impl HotCopies {
         self.leases.is_leased(key, now) || now < self.ownership.inherited_lease_expiry(slot, now)
     }
 
+    /// Like [`is_leased`](Self::is_leased), but only for the leases that this node has granted.
+    pub(super) fn has_granted_lease(&self, key: &Key) -> bool {
+        self.leases.is_leased(key, self.cache.now())
+    }
+
     /// Revokes all hot copies of `key`, or waits for their leases to expire (P4). Without a deadline this can take up
     /// to the maximum lease.
     pub(super) async fn end_leases(&self, key: &Key, slot: Slot, deadline: Option<Instant>) -> Result<(), Error> {
@@ -184,6 +189,11 @@ impl HotCopies {
         self.admission
             .wait_for_lease_expiry(self.ownership.inherited_lease_expiry(slot, self.cache.now()), deadline)
             .await?;
+        self.end_granted_leases(key, deadline).await
+    }
+
+    /// Like [`end_leases`](Self::end_leases), but only for the leases that this node has granted.
+    pub(super) async fn end_granted_leases(&self, key: &Key, deadline: Instant) -> Result<(), Error> {
         let Some(KeyLease { holders, expires_at, departures, .. }) = self.leases.get(key, self.cache.now()) else {
             return Ok(());
         };

@@ -186,18 +186,28 @@ impl WritePath {
         must_queue: impl FnOnce() -> bool,
     ) -> Option<Result<Acknowledgement, Error>> {
         let slot = admitted.slot();
+        let is_leased = || match self.admission.is_fill(write) {
+            true => self.hot_copies.has_granted_lease(&write.key),
+            false => self.hot_copies.is_leased(&write.key, slot),
+        };
         self.admission.try_commit_unqueued(
             write,
             admitted,
-            || self.hot_copies.is_leased(&write.key, slot) || must_queue(),
+            || is_leased() || must_queue(),
             |version, permit| self.apply_to_store(write, kept, slot, version, permit),
         )
+    }
+
+    /// Returns whether the group's writes change only their owner's store, and need no span.
+    #[inline]
+    pub(in crate::group) fn may_write_in_place(&self) -> bool {
+        !self.cache.has_origin() && !self.cache.is_strong() && self.copies.is_none() && !self.spans.is_tracing()
     }
 
     /// Admits a caller's write if it changes only this node's store, and needs no routing, span or wait.
     #[inline]
     pub(in crate::group) fn admit_in_place(&self, key: &[u8]) -> Option<AdmittedWrite> {
-        if self.cache.has_origin() || self.copies.is_some() || self.spans.is_tracing() {
+        if !self.may_write_in_place() {
             return None;
         }
         let slot = Slot::of(self.cache.name(), key);
@@ -278,7 +288,11 @@ impl WritePath {
                 // Without a fresh entry, step 3 has asked the origin, which the store cannot repeat.
                 let has_asked = self.cache.has_origin() && self.cache.fresh_entry(key).is_none();
                 let condition = if has_asked { Condition::Always } else { write.condition };
-                self.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
+                if self.admission.is_fill(write) {
+                    self.hot_copies.end_granted_leases(key, write.deadline).await?;
+                } else {
+                    self.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
+                }
                 let write = PeerWrite { condition, ..write.clone() };
                 let committed = self.commit_to_store(&write, KeptMeta::default(), locked, &on_success).await;
                 // The caller may have left, and then asks for no copy.
@@ -460,7 +474,7 @@ impl WritePath {
         if let Some(is_met) = self.journal.check_condition(write).await? {
             return if is_met { Ok(()) } else { Err(version_mismatch_error()) };
         }
-        if matches!(write.condition, Condition::IfVersion(id) if self.issuer.is_open(&write.key, id)) {
+        if self.admission.is_fill(write) {
             return Ok(());
         }
         self.handoff.pull_from_previous_owner(&write.key, slot).await?;

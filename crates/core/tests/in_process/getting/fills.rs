@@ -16,6 +16,7 @@ use tokio::{
 };
 
 use crate::{
+    getting::leases::make_hot,
     moving::handoff::{cluster_with_joiner, members_with_states},
     *,
 };
@@ -390,11 +391,11 @@ async fn tickets_are_refused_where_they_cannot_work() {
     }
 }
 
-/// A new owner issues its first ticket only after a lease, which is long enough for it to drain.
 #[tokio::test(start_paused = true)]
 async fn caller_gets_its_ticket_from_the_next_owner_if_the_owner_drains_meanwhile() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
-    let [owner, other, _] = roles(&cluster, "k");
+    let [owner, other, third] = roles(&cluster, "k");
+    let _held = ticket(&cluster, third, "k").await;
     let waiter = spawn_waiter(&cluster, other, "k").await;
     cluster.settle_with_states(&[(owner, MemberState::Draining), (3, MemberState::Joining)]).await;
     cluster.nodes[owner].stop_issuing_tickets();
@@ -413,4 +414,33 @@ async fn waiter_on_the_only_serving_node_gets_its_ticket_from_a_joiner() {
     let waiter = spawn_waiter(&cluster, 0, &key).await;
     cluster.change_views(&[1], &members_with_states(&cluster, &[]));
     drop(expect_ticket(waiter.await.unwrap()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn fills_do_not_wait_for_the_leases_of_a_new_node_but_puts_do() {
+    let config = GroupConfig { hot_lease: Duration::from_secs(3), ..GroupConfig::default() };
+    let (cluster, start) = (cluster_with_joiner(3, false, &config).await, Instant::now());
+    // The joiner inherits the leases that the others may have granted before they started.
+    for (round, joiner) in [MemberState::Joining, MemberState::Serving].into_iter().enumerate() {
+        cluster.settle_with_states(&[(3, joiner)]).await;
+        for key in (0..40).map(|number| format!("{round}-{number}")) {
+            assert!(ticket(&cluster, 0, &key).await.fill("loaded".into(), None).await.unwrap());
+        }
+    }
+    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
+    cluster.groups[0].put("0-0", "put".into(), None, Condition::Always, TIMEOUT).await.unwrap();
+    assert!(start.elapsed() > Duration::from_secs(2), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn fill_revokes_the_hot_copies_of_a_value_that_its_owner_has_evicted() {
+    let cluster = start(&GroupConfig { capacity_bytes: 16 << 10, ..GroupConfig::default() }).await;
+    let [owner, other, _] = roles(&cluster, "k");
+    cluster.put(owner, "k", "old").await.unwrap();
+    make_hot(&cluster, "k", &[other]).await;
+    for key in names(3_000).iter().filter(|key| cluster.owner(key) == owner) {
+        cluster.put(owner, key, "newer").await.unwrap();
+    }
+    assert!(ticket(&cluster, owner, "k").await.fill("new".into(), None).await.unwrap());
+    cluster.assert_read(0..3, "k", "new").await;
 }

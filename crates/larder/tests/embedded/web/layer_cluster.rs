@@ -15,7 +15,7 @@ use axum::{
     routing::{MethodRouter, any, get},
 };
 use futures_util::{StreamExt, future::join_all, stream};
-use larder::{CacheLayer, Member, Node, cluster::Static};
+use larder::{CacheLayer, GroupConfig, Member, Node, cluster::Static};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     net::TcpListener,
@@ -109,4 +109,17 @@ async fn handler_answers_while_the_cache_is_down() {
         let reply = server.send(request).await;
         assert_eq!((&*reply.body, reply.header("cache-status")), ("page", status));
     }
+}
+
+#[tokio::test]
+async fn new_node_caches_variants_before_its_first_lease_has_passed() {
+    // A put would fail at once, because the lease outlasts its timeout.
+    let nodes = two_nodes().await;
+    let config = GroupConfig { hot_lease: Duration::from_secs(60), ..GroupConfig::default() };
+    let groups = nodes.each_ref().map(|(node, _)| node.plain_group("leased").config(config.clone()).open().unwrap());
+    let cache = CacheLayer::new(&groups[0]).unwrap();
+    let handler = get(async || ([("vary", "accept"), ("cache-control", "max-age=600")], "page"));
+    let server = Server::start(Router::new().route("/a", handler).layer(cache)).await;
+    server.send("GET /a").await;
+    assert!(server.send("GET /a").await.header("cache-status").contains("hit"));
 }
