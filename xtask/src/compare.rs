@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use crate::{
-    TaskResult,
+    TaskResult, clients,
     command::{cargo, run, run_to_stderr},
     needs,
 };
@@ -68,5 +68,9 @@ fn try_compare(arguments: &[&str]) -> TaskResult {
         comparison.env(needs::SKIP_ENV, skipped.join(","));
     }
     let status = comparison.status()?;
+    if arguments.first() == Some(&"all") && !arguments.iter().any(|argument| ["--help", "-h"].contains(argument)) {
+        println!("\n## cargo xtask compare redis\n");
+        clients::redis_benchmark(&[])?;
+    }
     if status.success() { Ok(()) } else { Err(format!("the comparison failed ({status}).").into()) }
 }

@@ -72,8 +72,8 @@ After changing
 
 To measure
   bench     [NAME]: list the benchmarks, or run one
-  compare   all [--traces DIR] [--charts DIR]: measure what BENCHMARKS.md shows, except Redis clients
-            store|memory|latency|hit-ratio|typed|peer|churn|proxies|hop [--help]: one comparison with other systems
+  compare   all [--traces DIR] [--charts DIR]: measure what BENCHMARKS.md shows
+            store|memory|latency|hit-ratio|typed|peer|churn|proxies|hop|workers [--help]: one comparison
             redis [--binary FILE]: the Redis port vs. the redis-server and valkey-server on PATH
 
 Before a release

@@ -32,3 +32,9 @@ mod wire;
 #[doc(inline)]
 pub use larder_peer::RedisStats;
 pub use server::{RedisConfig, RedisServer};
+
+/// Items that only Larder's own crates need. They are not offered to users, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::server::serve_stream;
+}

@@ -2,6 +2,8 @@
 
 use std::{
     fmt,
+    future::pending,
+    io,
     sync::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
@@ -14,11 +16,16 @@ use larder_core::{Group, Node, internal::add_scoped_editor, stats::Striped};
 use larder_peer::{
     RedisStats,
     accept::{Accept, AcceptedConnection, accept_until},
-    security::{Port, Security},
+    security::{Port, RemoteEnd, Security},
 };
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::{net::TcpStream, sync::Semaphore, time::Instant};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    sync::Semaphore,
+    time::Instant,
+};
 
 use crate::{
     commands::COMMANDS,
@@ -165,6 +172,15 @@ impl RedisServer {
         };
         Box::pin(served.unwrap_or_else(|error| tracing::debug!(%error, "a Redis connection ended early")))
     }
+}
+
+/// Serves one connection that is no socket, without authentication.
+pub fn serve_stream(
+    server: &RedisServer,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> BoxFuture<'static, io::Result<()>> {
+    let (server, login) = (server.clone(), Login::new(Security::default(), RemoteEnd::default()));
+    Box::pin(async move { Connection::new(&server.0, stream, login).serve(pending()).await })
 }
 
 impl fmt::Debug for RedisServer {

@@ -1,4 +1,4 @@
-//! `all`: measures everything in BENCHMARKS.md and draws its charts.
+//! `all`: runs this crate's comparisons as BENCHMARKS.md shows them, and draws its charts.
 //!
 //! Each comparison runs in its own process, so that it inherits no heap and its failure ends no other.
 
@@ -46,6 +46,7 @@ pub(crate) fn run(options: &AllOptions) -> BenchResult<()> {
         // The synthetic loop is a fifth longer than this capacity.
         vec!["hit-ratio", STORES, "--capacity=20833"],
         vec!["typed"],
+        vec!["workers"],
     ])
 }
 

@@ -25,6 +25,7 @@ mod systems;
 mod trace;
 mod typed;
 mod web_server;
+mod workers;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use serde::Serialize;
@@ -75,6 +76,8 @@ enum Comparison {
     Proxies(proxies::ProxiesOptions),
     /// Server CPU of an HTTP get at the owner and through another node, and in larger clusters.
     Hop(hop::HopOptions),
+    /// The rate of the Redis port with one worker and with two.
+    Workers,
     /// Run every comparison with --smoke.
     #[command(hide = true)]
     Smoke,
@@ -131,6 +134,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }),
         Comparison::Typed => print(&typed::run()?, json, |typed::TypedRow { name, value, to_moka }| {
             format!("{name:18} {value:7.0} ns  {to_moka:5.2} × moka")
+        }),
+        Comparison::Workers => print(&workers::run()?, json, |row| {
+            let workers::WorkersRow { name, value, two_workers, two_nodes } = row;
+            format!("{name:5} {value:6.0} k/s  two workers {two_workers:.2} ×  two nodes {two_nodes:.2} ×")
         }),
         Comparison::Peer(options) => {
             let rows = peer::run(options, &names)?;

@@ -20,18 +20,27 @@ use crate::{
 };
 
 const CLIENTS: usize = 50;
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 5;
 const VALUE_LEN: usize = 100;
 
-const KEYS_STORED: usize = 120_000;
-/// A seventh of the keys that are read are missing.
-const KEYS_READ: usize = KEYS_STORED / 6 * 7;
+const KEYS: usize = 100_000;
 const KEYS_FOR_MEMORY: usize = 1_000_000;
 /// Few enough that the servers' buffers add nothing to their memory.
 const KEYS_PER_BATCH: usize = 1_000;
 
-/// The lengths of pipelines, each with the requests that take a second or two.
-const PIPELINES: [(usize, u32); 3] = [(1, 100_000), (16, 800_000), (64, 1_280_000)];
+const RATE_LIMITER: &str =
+    "local n = redis.call('incr', KEYS[1]) if n == 1 then redis.call('pexpire', KEYS[1], ARGV[1]) end return n";
+
+/// Each command with the length of its pipelines and its requests per turn. `#` stands for a random number, and `@`
+/// for a value.
+const LOADS: [(&[&str], usize, u32); 6] = [
+    (&["GET", "key:#"], 16, 400_000),
+    (&["GET", "key:#"], 1, 40_000),
+    (&["SET", "key:#", "@", "EX", "600"], 16, 200_000),
+    (&["INCR", "count:#"], 16, 200_000),
+    (&["HSET", "hash:#", "f", "@", "g", "#"], 16, 100_000),
+    (&["EVAL", RATE_LIMITER, "1", "limit:#", "60000"], 16, 50_000),
+];
 
 /// Linux's unit of CPU time in `/proc`.
 const TICK: Duration = Duration::from_millis(10);
@@ -42,52 +51,39 @@ async fn larder_redis_and_valkey_serve_redis_benchmark() {
     for program in ["redis-benchmark", "redis-server", "valkey-server"] {
         print!("{}", run(Command::new(program).arg("--version")));
     }
-    println!("\n{CLIENTS} clients, {KEYS_STORED} keys of 16 bytes, values of {VALUE_LEN}; medians of {ROUNDS} rounds.");
+    let flags = [&FLAGS[..], &["--set=groups.default.copies=2"]].concat();
+    let clusters = [start_three_nodes().await, Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &flags).await];
+    let mut all = Vec::from(start_single_servers().await);
+    all.extend(clusters.map(|cluster| MeasuredServer::of_nodes(cluster.nodes)));
+    for server in &all {
+        fill(server.address, KEYS).await;
+    }
+    let rounds =
+        LOADS.map(|load| Vec::from_iter((0..ROUNDS).map(|_| Vec::from_iter(all.iter().map(|it| it.turn(load))))));
+    drop(all);
 
-    let mut rows = Vec::new();
-    let single = start_all(vec![start_single_node().await], KEYS_STORED).await;
-    for (command, keys) in [("GET", KEYS_READ), ("SET", KEYS_STORED)] {
-        for pipeline in PIPELINES {
-            rows.push((format!("{command}, pipeline of {}", pipeline.0), in_turns(&single, command, keys, pipeline)));
+    let cpu: fn(Sample) -> f64 = |sample| sample.cpu_ns;
+    for (title, figure) in [("CPU per command, ns", cpu), ("Thousand commands a second", |it| it.per_second / 1e3)] {
+        println!("\n| {title} | Valkey | Redis ÷ Valkey | one node ÷ | three ÷ | three with two copies ÷ |");
+        println!("|---|--:|--:|--:|--:|--:|");
+        for ((command, pipeline, _), rounds) in LOADS.iter().zip(&rounds) {
+            print!("| {}, pipeline of {pipeline} | {:.0} |", command[0], median(rounds, |round| figure(round[0])));
+            for index in 1..rounds[0].len() {
+                print!(" {:.2} |", median(rounds, |round| figure(round[index]) / figure(round[0])));
+            }
+            println!();
         }
     }
-    drop(single);
-    let name = format!("GET, pipeline of {}, through one of three nodes", PIPELINES[1].0);
-    let cluster = start_all(start_three_nodes().await.nodes, KEYS_STORED).await;
-    rows.push((name, in_turns(&cluster, "GET", KEYS_READ, PIPELINES[1])));
-    drop(cluster);
 
-    print_head("Thousand requests a second");
-    for (name, samples) in &rows {
-        print_row(name, samples.map(|sample| sample.per_second / 1e3));
-    }
-    print_head("Server CPU per request, ns");
-    for (name, samples) in &rows {
-        print_row(name, samples.map(|sample| sample.cpu_ns));
-    }
-    print_head("Resident memory, MiB");
+    println!("\n| Resident memory, MiB | Valkey | Redis | Larder |\n|---|--:|--:|--:|");
+    let all = start_single_servers().await;
     for (name, keys) in [("Empty", 0), ("A million entries", KEYS_FOR_MEMORY)] {
-        let all = start_all(vec![start_single_node().await], keys).await;
-        print_row(name, all.map(|servers| f64::from(servers.resident_kib()) / 1024.0));
-    }
-}
-
-#[tokio::test]
-#[ignore = "run by `cargo xtask compare redis`"]
-async fn writes_with_one_copy_and_with_two() {
-    let mut clusters = Vec::new();
-    for copies in [1, 2] {
-        let setting = format!("--set=groups.default.copies={copies}");
-        let flags = [&FLAGS[..], &[&setting]].concat();
-        let cluster = Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &flags).await;
-        clusters.push(MeasuredServer::of_nodes(cluster.nodes));
-    }
-    let clusters = clusters.try_into().ok().unwrap();
-    let rows = ["SET", "INCR"].map(|command| (command, in_turns(&clusters, command, KEYS_STORED, PIPELINES[1])));
-    println!("\n| Thousand requests a second | one copy | two copies | ratio |\n|---|--:|--:|--:|");
-    for (command, samples) in rows {
-        let [one, two] = samples.map(|sample| sample.per_second / 1e3);
-        println!("| {command}, pipeline of {} | {one:.0} | {two:.0} | {:.2} |", PIPELINES[1].0, two / one);
+        print!("| {name} |");
+        for server in &all {
+            fill(server.address, keys).await;
+            print!(" {} |", server.resident_kib() / 1024);
+        }
+        println!();
     }
 }
 
@@ -103,6 +99,18 @@ impl MeasuredServer {
     fn of_nodes(nodes: Vec<Daemon>) -> Self {
         let (address, pids) = (nodes[0].redis_address.unwrap(), nodes.iter().map(Daemon::pid).collect());
         Self { address, pids, _running: Box::new(nodes) }
+    }
+
+    fn turn(&self, (command, pipeline, requests): (&[&str], usize, u32)) -> Sample {
+        let options = format!("--csv -p {} -r {KEYS} -P {pipeline} -n {requests} -c {CLIENTS}", self.address.port());
+        let words = command.iter().map(|word| word.replace('#', "__rand_int__").replace('@', &"x".repeat(VALUE_LEN)));
+        let cpu_before = self.cpu_time();
+        let csv = run(Command::new("redis-benchmark").args(options.split(' ')).args(words));
+        let rate = csv.lines().find_map(|line| line.split("\",\"").nth(1)?.parse().ok());
+        Sample {
+            per_second: rate.unwrap_or_else(|| panic!("redis-benchmark printed no rate:\n{csv}")),
+            cpu_ns: (self.cpu_time() - cpu_before).as_secs_f64() * 1e9 / f64::from(requests),
+        }
     }
 
     /// Returns the user and system time of all processes.
@@ -123,16 +131,12 @@ impl MeasuredServer {
     }
 }
 
-/// Starts Redis and Valkey beside `nodes`, and stores `keys` keys in each of the three.
-async fn start_all(nodes: Vec<Daemon>, keys: usize) -> [MeasuredServer; 3] {
-    let [redis, valkey] = ["redis-server", "valkey-server"].map(RedisServer::without_persistence).map(|server| {
+/// Starts Valkey, Redis and one node.
+async fn start_single_servers() -> [MeasuredServer; 3] {
+    let [valkey, redis] = ["valkey-server", "redis-server"].map(RedisServer::without_persistence).map(|server| {
         MeasuredServer { address: server.address(), pids: vec![server.pid()], _running: Box::new(server) }
     });
-    let all = [MeasuredServer::of_nodes(nodes), redis, valkey];
-    for server in &all {
-        fill(server.address, keys).await;
-    }
-    all
+    [valkey, redis, MeasuredServer::of_nodes(vec![start_single_node().await])]
 }
 
 #[derive(Clone, Copy)]
@@ -155,37 +159,8 @@ async fn fill(address: SocketAddr, keys: usize) {
     assert_eq!(client.call("DBSIZE").await, format!(":{keys}"));
 }
 
-/// Returns each server's round with the median rate.
-fn in_turns<const N: usize>(
-    all: &[MeasuredServer; N],
-    command: &str,
-    keys: usize,
-    (pipeline, requests): (usize, u32),
-) -> [Sample; N] {
-    let options = format!("--csv -t {command} -r {keys} -P {pipeline} -n {requests} -c {CLIENTS} -d {VALUE_LEN}");
-    println!("$ redis-benchmark {options}");
-    let mut samples = [const { Vec::new() }; N];
-    for _ in 0..ROUNDS {
-        for (servers, samples) in all.iter().zip(&mut samples) {
-            let (port, cpu_before) = (servers.address.port().to_string(), servers.cpu_time());
-            let csv = run(Command::new("redis-benchmark").args(["-p", &port]).args(options.split(' ')));
-            let rate = csv.lines().find_map(|line| line.split(',').nth(1)?.trim_matches('"').parse().ok());
-            samples.push(Sample {
-                per_second: rate.unwrap_or_else(|| panic!("redis-benchmark printed no rate:\n{csv}")),
-                cpu_ns: (servers.cpu_time() - cpu_before).as_secs_f64() * 1e9 / f64::from(requests),
-            });
-        }
-    }
-    samples.map(|mut samples| {
-        samples.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
-        samples[ROUNDS / 2]
-    })
-}
-
-fn print_head(title: &str) {
-    println!("\n| {title} | Larder | Redis | Valkey | Larder ÷ Redis | Larder ÷ Valkey |\n|---|--:|--:|--:|--:|--:|");
-}
-
-fn print_row(name: &str, [larder, redis, valkey]: [f64; 3]) {
-    println!("| {name} | {larder:.0} | {redis:.0} | {valkey:.0} | {:.2} | {:.2} |", larder / redis, larder / valkey);
+fn median(rounds: &[Vec<Sample>], figure: impl Fn(&[Sample]) -> f64) -> f64 {
+    let mut figures = Vec::from_iter(rounds.iter().map(|round| figure(round)));
+    figures.sort_by(f64::total_cmp);
+    figures[figures.len() / 2]
 }
