@@ -9,8 +9,9 @@ pub use crate::{
         edit::{EDITED_KEYS_MAX, KeyInPlace},
         editor::{EditScope, ScopedEditor, draft_of, version_of},
         extras::{
-            RequestSpan, clock_reading, count_keys_with_prefix, has_lost_a_member, in_current_trace, in_place,
-            is_invalidated_since, is_remote, probe_owner, read_at_owner, sample_keys,
+            RequestSpan, batch_owner, clock_reading, count_keys_with_prefix, edit_batch, has_lost_a_member,
+            in_current_trace, in_place, is_invalidated_since, is_remote, probe_owner, read_at_owner, sample_keys,
+            value_like,
         },
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
     },

@@ -45,6 +45,11 @@ impl Edit {
         Self { editor: FIRST_NAME, ..Self::with_header(&[], protocol, wall_ms, &[]) }
     }
 
+    /// Returns the steps so far.
+    pub(crate) fn steps(&self) -> &[u8] {
+        &self.steps
+    }
+
     pub(crate) fn for_reading(protocol: Protocol, wall_ms: i64) -> Self {
         Self::with_header(&[READ], protocol, wall_ms, &[])
     }
@@ -80,7 +85,7 @@ impl Edit {
     }
 }
 
-pub(crate) struct EditReplies(Bytes);
+pub(crate) struct EditReplies(pub(crate) Bytes);
 
 impl EditReplies {
     pub(crate) fn next_reply(&mut self) -> Reply {
@@ -125,7 +130,7 @@ impl ScopedEditor for CommandEditor {
         let mut requests = requests.iter();
         let Some([[protocol], wall_ms, keys @ ..]) = requests.next() else { return Err(malformed()) };
         let (wall_ms, keys) = (integer(wall_ms).map_err(|_| malformed())?, keys.as_chunks().0);
-        let (mut output, mut result) = (Output::default(), Vec::new());
+        let (mut output, mut result) = (Output::default(), Vec::with_capacity(32));
         output.protocol = if *protocol == Protocol::Resp3 as u8 { Protocol::Resp3 } else { Protocol::Resp2 };
         let mut add_reply = |reply: Reply| {
             output.push(reply);

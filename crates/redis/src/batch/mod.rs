@@ -7,17 +7,17 @@
 mod budget;
 mod write;
 
-use std::{borrow::Cow, mem, ops::Range};
+use std::{borrow::Cow, mem, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{
     FutureExt, StreamExt,
-    future::{OptionFuture, join_all, join3},
+    future::{OptionFuture, join, join_all, join3},
     stream::FuturesUnordered,
 };
 use indexmap::IndexMap;
 use larder_core::{
-    Group, Key,
+    Group, Key, Peer,
     group::GET_MANY_MAX,
     internal::{is_private, is_remote},
     peer::Condition,
@@ -243,6 +243,11 @@ impl<'a> Step<'a> {
         self.command.access.writes()
     }
 
+    /// Returns the words that the owner needs before the rest of the arguments. A script's source replaces its digest.
+    fn head(&self) -> [&[u8]; 2] {
+        [self.command.name.as_bytes(), self.script.as_deref().unwrap_or(self.args[0])]
+    }
+
     /// Returns the options of a `SET`, or those that another command implies.
     fn set_options(&self) -> Result<Options<'a>> {
         match self.command.name {
@@ -330,15 +335,47 @@ async fn read_once<'s, 'a>(runner: &StepRunner<'_>, mut reads: Vec<KeySteps<'s, 
     turned_away
 }
 
+/// Runs each key's steps in the cheapest way that is open to them: in place, in a batch for their owner, or alone.
 async fn write_all<'s, 'a: 's>(runner: &StepRunner<'_>, writes: impl IntoIterator<Item = KeySteps<'s, 'a>>) {
-    let (mut running, mut steps_running) = (FuturesUnordered::new(), 0);
-    for mut steps in writes {
+    let (mut alone, mut batches) = (Vec::new(), Vec::<(Arc<Peer>, Vec<KeySteps<'s, 'a>>)>::new());
+    let mut writes = writes.into_iter().peekable();
+    while let Some(mut steps) = writes.next() {
         if runner.write_in_place(&mut steps).await {
             tokio::task::coop::consume_budget().await;
             continue;
         }
+        let has_company = !batches.is_empty() || writes.peek().is_some();
+        match has_company.then(|| runner.batch_owner(&steps)).flatten() {
+            Some(owner) => {
+                match batches.iter_mut().find(|it| Arc::ptr_eq(&it.0, &owner) && it.1[0][0].group == steps[0].group) {
+                    Some((_, batch)) => batch.push(steps),
+                    None => batches.push((owner, vec![steps])),
+                }
+            }
+            None => alone.push(steps),
+        }
+    }
+    if batches.is_empty() {
+        return write_each(runner, alone, CONCURRENT_STEPS_MAX).await;
+    }
+    // No key waits for another owner than its own.
+    let (steps_max, mut running) = (CONCURRENT_STEPS_MAX / (batches.len() + 1), Vec::new());
+    for (owner, batch) in batches {
+        let write = async move { write_each(runner, runner.write_at_owner(&owner, batch).await, steps_max).await };
+        running.push(Box::pin(write));
+    }
+    join(write_each(runner, alone, steps_max), join_all(running)).await;
+}
+
+/// Keeps up to `steps_max` steps under way, unless one key has more.
+async fn write_each(runner: &StepRunner<'_>, writes: Vec<KeySteps<'_, '_>>, steps_max: usize) {
+    if writes.is_empty() {
+        return;
+    }
+    let (mut running, mut steps_running) = (FuturesUnordered::new(), 0);
+    for steps in writes {
         let count = steps.len();
-        while steps_running + count > CONCURRENT_STEPS_MAX
+        while steps_running + count > steps_max
             && let Some(done) = running.next().await
         {
             steps_running -= done;

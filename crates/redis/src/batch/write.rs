@@ -1,11 +1,11 @@
 //! Runs the steps of one key: on a value that a get has found, in place, or as a put or an edit that may wait.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use larder_core::{
-    Answer, ErrorKind, Group,
+    Answer, ErrorKind, Group, Peer,
     edit::Draft,
-    internal::{KeyInPlace, draft_of, in_place},
+    internal::{KeyInPlace, batch_owner, draft_of, edit_batch, in_place},
     peer::Condition,
 };
 use smallvec::SmallVec;
@@ -15,8 +15,14 @@ use crate::{
     commands::WithOrigin,
     editor::{self, Edit, EditReplies},
     key::{KeyContext, Target},
-    wire::{Protocol, Reply, Result},
+    wire::{Protocol, Reply, Result, encode_request},
 };
+
+/// The size up to which the steps of a key share a request with other keys. Beyond that, sharing saves little.
+const BATCHED_LEN_MAX: usize = 8 << 10;
+
+/// About how many bytes RESP adds to a word.
+const WORD_OVERHEAD_LEN: usize = 8;
 
 pub(super) struct StepRunner<'a> {
     pub(super) groups: &'a [Group],
@@ -86,6 +92,39 @@ impl StepRunner<'_> {
         target.finish()
     }
 
+    /// Returns the key's owner if the steps can share a request with those of its other keys.
+    pub(super) fn batch_owner(&self, steps: &KeySteps<'_, '_>) -> Option<Arc<Peer>> {
+        let len: usize = steps.iter().flat_map(|step| step.args).map(|word| word.len() + WORD_OVERHEAD_LEN).sum();
+        (len <= BATCHED_LEN_MAX).then(|| batch_owner(&self.groups[steps[0].group], &steps[0].key))?
+    }
+
+    /// Sends writes of one group to their owner in batches. Returns those that have to be sent alone.
+    pub(super) async fn write_at_owner<'s, 'k>(
+        &self,
+        owner: &Arc<Peer>,
+        writes: Vec<KeySteps<'s, 'k>>,
+    ) -> Vec<KeySteps<'s, 'k>> {
+        let (group, header) = (&self.groups[writes[0][0].group], Edit::new(self.protocol, self.wall_ms));
+        let (mut writes, mut left) = (writes.into_iter(), Vec::new());
+        while writes.len() > 1 && self.budget.check().is_ok() {
+            let edits = encoded(writes.as_slice(), header.steps());
+            let results = edit_batch(group, (owner, editor::NAME), edits, group.default_timeout()).await;
+            for (results, mut steps) in results.into_iter().zip(&mut writes) {
+                match results.map(|results| results.map(EditReplies)) {
+                    Some(Ok(mut replies)) => steps.iter_mut().for_each(|step| step.reply = replies.next_reply()),
+                    Some(Err(error)) => fail(&mut steps, &error.into()),
+                    None => {
+                        left.push(steps);
+                        continue;
+                    }
+                }
+                self.budget.spend(steps.iter().map(|step| step.reply.cost()).sum());
+            }
+        }
+        left.extend(writes);
+        left
+    }
+
     /// The rarer paths are boxed, to keep the future of a plain `SET` small.
     pub(super) async fn write(&self, mut steps: KeySteps<'_, '_>) {
         let group = &self.groups[steps[0].group];
@@ -125,8 +164,7 @@ impl StepRunner<'_> {
     fn encode(&self, mut edit: Edit, steps: &KeySteps<'_, '_>) -> Result<Edit> {
         self.budget.check()?;
         for step in steps {
-            let first = step.script.as_deref().unwrap_or(step.args[0]);
-            edit.push(&[step.command.name.as_bytes(), first], &step.args[1..])?;
+            edit.push(&step.head(), &step.args[1..])?;
             if step.command.is_recent {
                 edit.editor = editor::NAME;
             }
@@ -186,4 +224,18 @@ impl StepRunner<'_> {
     fn apply(&self, step: &Step<'_>, draft: &mut Draft) -> Result {
         Target::new(draft, self.context, self.wall_ms).apply(step.command, step.args)
     }
+}
+
+/// Returns each key with a function that encodes its steps.
+fn encoded<'w>(
+    writes: &'w [KeySteps<'_, '_>],
+    header: &'w [u8],
+) -> impl Iterator<Item = (&'w [u8], impl FnOnce(&mut Vec<u8>) + Send)> + Send {
+    writes.iter().map(move |steps| {
+        let encode = move |buffer: &mut Vec<u8>| {
+            buffer.extend_from_slice(header);
+            steps.iter().for_each(|step| encode_request(buffer, &step.head(), &step.args[1..]));
+        };
+        (&*steps[0].key, encode)
+    })
 }

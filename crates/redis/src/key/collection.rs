@@ -11,8 +11,9 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::{BufMut, Bytes};
 use indexmap::IndexMap;
-use larder_core::{Value, Version};
+use larder_core::{Value, Version, internal::value_like};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 
 /// A hash with up to this many fields keeps them in the order of their insertion, as in Redis. A larger one is sorted.
 const ORDERED_FIELDS_MAX: usize = 512;
@@ -31,19 +32,17 @@ pub(crate) enum CollectionKind {
 }
 
 impl CollectionKind {
+    const ALL: [Self; 3] = [Self::Hash, Self::Set, Self::SortedSet];
+
     #[inline]
     pub(super) fn of(value: &Value) -> Option<Self> {
         let content_type = value.content_type()?;
-        [Self::Hash, Self::Set, Self::SortedSet].into_iter().find(|kind| kind.content_type() == content_type)
+        Self::ALL.into_iter().find(|kind| kind.content_type() == content_type)
     }
 
     /// Returns the name that `TYPE` gives.
     pub(super) fn name(self) -> &'static str {
         self.content_type().trim_start_matches("application/vnd.larder.")
-    }
-
-    pub(super) fn value_of(self, bytes: Bytes) -> Value {
-        Value::from(bytes).with_content_type(self.content_type())
     }
 
     const fn content_type(self) -> &'static str {
@@ -52,6 +51,21 @@ impl CollectionKind {
             Self::Set => "application/vnd.larder.set",
             Self::SortedSet => "application/vnd.larder.zset",
         }
+    }
+}
+
+/// An empty value of each kind. All collections of a kind share its metadata.
+pub(super) struct CollectionModels([Value; 3]);
+
+impl Default for CollectionModels {
+    fn default() -> Self {
+        Self(CollectionKind::ALL.map(|kind| Value::from(Bytes::new()).with_content_type(kind.content_type())))
+    }
+}
+
+impl CollectionModels {
+    pub(super) fn value_of(&self, kind: CollectionKind, bytes: Bytes) -> Value {
+        value_like(&self.0[kind as usize], bytes)
     }
 }
 
@@ -201,19 +215,32 @@ impl Collection {
         self.item_from(self.index.offsets[rank])
     }
 
-    /// Returns the stored items in their order, and then the added ones in theirs.
     pub(super) fn items(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let mut offsets = self.index.offsets.to_vec();
+        let (mut items, stored) = (Vec::with_capacity(self.len), self.bytes.as_ptr_range());
+        let share = |part: &[u8]| match stored.contains(&part.as_ptr()) {
+            true => self.bytes.slice_ref(part),
+            false => Bytes::copy_from_slice(part),
+        };
+        self.for_each_item(|name, value| items.push((share(name), share(value))));
+        items.into_iter()
+    }
+
+    /// Visits the stored items in their order, and then the added ones in theirs.
+    fn for_each_item(&self, mut visit: impl FnMut(&[u8], &[u8])) {
+        let mut offsets = SmallVec::<[_; 16]>::from_slice(&self.index.offsets);
         offsets.sort_unstable();
-        let kept = offsets.into_iter().map(|offset| self.item_from(offset)).filter_map(|(name, stored)| {
-            match self.changes.get(&name) {
-                None => Some((name, stored)),
-                Some(change) => change.value.clone().filter(|_| change.added_as.is_none()).map(|value| (name, value)),
+        for (name, stored) in offsets.into_iter().filter_map(|offset| item_at(&self.bytes, offset as usize)) {
+            let name = &self.bytes[name];
+            match self.changes.get(name) {
+                None => visit(name, &self.bytes[stored]),
+                Some(ChangedItem { value: Some(value), added_as: None }) => visit(name, value),
+                Some(_) => {}
             }
-        });
-        let added =
-            self.changes.iter().filter_map(|(name, it)| Some((it.added_as?, (name.clone(), it.value.clone()?))));
-        kept.chain(BTreeMap::from_iter(added).into_values())
+        }
+        let added = self.changes.iter().filter_map(|(name, it)| Some((it.added_as?, name, it.value.as_ref()?)));
+        let mut added = SmallVec::<[_; 8]>::from_iter(added);
+        added.sort_unstable_by_key(|(place, ..)| *place);
+        added.into_iter().for_each(|(_, name, value)| visit(name, value));
     }
 
     /// Returns the rank of the first item whose name is not `is_before`.
@@ -221,11 +248,11 @@ impl Collection {
         self.index.offsets.partition_point(|offset| is_before(name_at(&self.bytes, *offset)))
     }
 
-    /// Returns the value to store, if anything has changed.
-    pub(super) fn into_changed_value(self, kept: &KeptIndexes) -> Option<Value> {
+    /// Returns the bytes to store, if anything has changed.
+    pub(super) fn into_changed_bytes(self, kept: &KeptIndexes) -> Option<Bytes> {
         self.is_changed.then(|| {
             self.kept_as.into_iter().for_each(|version| kept.forget(version));
-            self.kind.value_of(if self.changes.is_empty() { self.bytes.clone() } else { self.pack() })
+            if self.changes.is_empty() { self.bytes.clone() } else { self.pack() }
         })
     }
 
@@ -243,7 +270,7 @@ impl Collection {
             self.changes.iter().map(|(name, change)| 8 + name.len() + change.value.as_ref().map_or(0, Bytes::len));
         let mut packed = Vec::with_capacity(self.bytes.len() + added.sum::<usize>());
         if self.kind == CollectionKind::Hash && self.len <= ORDERED_FIELDS_MAX {
-            self.items().for_each(|(name, value)| put_item(&mut packed, &name, &value));
+            self.for_each_item(|name, value| put_item(&mut packed, name, value));
             return packed.into();
         }
         let mut next = 0;
@@ -315,7 +342,7 @@ mod tests {
                 assert!((0..hash.len()).map(|rank| hash.item(rank)).eq(model.clone()), "round {round}");
             }
             assert!(round != 60 || hash.len() > ORDERED_FIELDS_MAX);
-            bytes = hash.into_changed_value(&kept).map_or(bytes, |value| value.to_bytes());
+            bytes = hash.into_changed_bytes(&kept).unwrap_or(bytes);
         }
     }
 

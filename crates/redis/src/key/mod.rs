@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use larder_core::{Error, ErrorKind, Value, edit::Draft, internal::version_of, stats::Striped};
 
-use self::collection::{Collection, CollectionKind, KeptIndexes};
+use self::collection::{Collection, CollectionKind, CollectionModels, KeptIndexes};
 pub(crate) use self::several::NamedTargets;
 use crate::{
     commands::KeyCommand,
@@ -39,6 +39,7 @@ const ENTRY_OVERHEAD_LEN: usize = 80;
 #[derive(Default)]
 pub(crate) struct KeyContext {
     indexes: KeptIndexes,
+    models: CollectionModels,
     pub(crate) unsupported: Unsupported,
     /// The reads of a key that exists, and of one that doesn't.
     pub(crate) hits: Striped,
@@ -83,8 +84,10 @@ impl<'a> Target<'a> {
     }
 
     fn store_collection(&mut self) {
-        if let Some(value) = self.collection.take().and_then(|it| it.into_changed_value(&self.context.indexes)) {
-            self.draft.update(value);
+        let Some(collection) = self.collection.take() else { return };
+        let kind = collection.kind;
+        if let Some(bytes) = collection.into_changed_bytes(&self.context.indexes) {
+            self.draft.update(self.context.models.value_of(kind, bytes));
         }
     }
 
@@ -113,7 +116,7 @@ impl<'a> Target<'a> {
         self.charge(name.len() + value.len())?;
         if !self.exists() {
             // Later commands see the key's type and ttl in the draft. `finish` adds the items.
-            self.draft.put(kind.value_of(Bytes::new()));
+            self.draft.put(self.context.models.value_of(kind, Bytes::new()));
         }
         Ok(self.collection(kind)?.insert(name, value))
     }

@@ -1,5 +1,7 @@
 //! [`NamedTargets`] runs whole commands on the keys of one edit, for scripts and atomic transactions.
 
+use smallvec::SmallVec;
+
 use super::Target;
 use crate::{
     commands::{self, COMMANDS, Kind, SessionCommand},
@@ -19,7 +21,7 @@ impl NamedTargets<'_, '_> {
         match &command.kind {
             Kind::Key(command) => {
                 let steps = command.split(args)?.map(|args| Ok((self.index_of(args[0])?, args)));
-                let steps = steps.collect::<Result<Vec<_>>>()?;
+                let steps = steps.collect::<Result<SmallVec<[_; 2]>>>()?;
                 command
                     .keys
                     .combine(steps.into_iter().map(|(index, args)| self.targets[index].apply(command, args).into()))

@@ -1,6 +1,7 @@
 //! Commands on keys that several nodes own.
 
 use futures_util::future::join_all;
+use larder_core::{internal::batch_owner, testing::slots::ControlCallHandler};
 use tokio::time::{Instant, advance};
 
 use super::*;
@@ -22,6 +23,28 @@ async fn a_pipeline_takes_one_round_trip_to_its_owners() {
     let replies = client.ask(&numbered("SET a# 1; INCR b#; GET c#; INCR b#", 50, "; ")).await;
     assert_eq!(replies, numbered("OK; 1; nil; 2", 50, "; "));
     assert!(start.elapsed() <= Duration::from_millis(4), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_writes_of_a_pipeline_share_one_request_per_owner() {
+    let cluster = Cluster::new().await;
+    let (mut client, view) = (cluster.connect(0), cluster.servers[0].0.node.view());
+    let requests = || view.peers().map(|peer| peer.stats().duration.snapshot().count).sum::<u64>();
+    assert_eq!(client.ask(&numbered("SET a# #; HSET b# f 1", 40, "; ")).await, numbered("OK; 1", 40, "; "));
+    assert_eq!(requests(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_owner_does_not_delay_the_writes_of_other_keys() {
+    let cluster = Cluster::new().await;
+    cluster.network.add("n2", Arc::new(ControlCallHandler(|_| pending())));
+    let group = cluster.servers[0].0.node.group("db0").unwrap();
+    let is_at_n1 = |key: &String| batch_owner(&group, key.as_bytes()).is_some_and(|it| &*it.member().name == "n1");
+    let large = (0..).map(|number| format!("large{number}")).find(is_at_n1).unwrap();
+    let mut writer = cluster.connect(0);
+    writer.send(&format!("MSET {} {large} {}\n", numbered("a# 1", 40, " "), "x".repeat(9_000))).await;
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    assert_eq!(cluster.connect(1).ask(&format!("STRLEN {large}")).await, "9000");
 }
 
 #[tokio::test(start_paused = true)]
@@ -119,6 +142,12 @@ async fn commands_in_place_give_the_replies_of_forwarded_ones() {
             one_by_one.push(client.ask(command).await);
         }
         replies.extend([one_by_one.join("; "), client.ask(commands).await]);
+        // Beside other keys, a command travels in a batch.
+        let (others, mut batched) = (numbered("; DEL other#", 6, ""), Vec::new());
+        for command in commands.split("; ") {
+            batched.push(client.ask(&format!("{command}{others}")).await.replace(&"; 0".repeat(6), ""));
+        }
+        replies.push(batched.join("; "));
     }
     assert!(replies.iter().all(|reply| *reply == replies[0]), "{replies:#?}");
 }

@@ -6,15 +6,17 @@ use std::{
     time::Duration,
 };
 
+use bytes::Buf;
 use fastrand::Rng;
 use larder_core::{
     Answer, Error, ErrorKind, Group, Key, LockService, Node, Version,
     group::{Fill, FillTicket},
+    internal::{batch_owner, edit_batch},
     lock::{Acquired, ClusterLocks, Hold, LockName, LockRequest},
     peer::Condition,
     version::HybridTime,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{Mark, Usage, client::KeyClient, parse_id, up_to_ms};
 use crate::{
@@ -69,7 +71,7 @@ impl Call {
             (_, Request::Read) if !call.client.has_plain_gets() => call.get_or_fill(rng).await,
             (_, Request::Read) | (Usage::Constant, _) if rng.u8(..3) == 0 => call.get_many(rng).await,
             (_, Request::Read) | (Usage::Constant, _) => call.get().await,
-            (Usage::Counter, _) => call.increment().await,
+            (Usage::Counter, _) => call.increment(rng).await,
             (Usage::Row, _) => call.change_row(rng).await,
             (Usage::Register, Request::Write) => call.write(rng).await,
             (Usage::Register, Request::Invalidate) => {
@@ -177,12 +179,24 @@ impl Call {
         }
     }
 
-    async fn increment(&self) -> Outcome {
+    async fn increment(&self, mut rng: Rng) -> Outcome {
         let id = self.client.next_id();
         let by = if id <= INCREMENTS_MAX { 1_u64 << (2 * id) } else { 0 };
+        let is_batched = rng.bool();
         let increment = async |_| {
-            let key = Key::new(self.client.key.clone())?;
-            Ok(Outcome::Sum(self.group.increment(&key, by as i64, None, self.timeout).await? as u64))
+            let (key, deadline) = (Key::new(self.client.key.clone())?, Instant::now() + self.timeout);
+            let batched = match batch_owner(&self.group, key.as_bytes()).filter(|_| is_batched) {
+                // This is how the Redis port sends the writes of a pipeline.
+                Some(owner) => {
+                    let edits = iter::once((key.as_bytes(), |steps: &mut Vec<u8>| steps.extend(by.to_be_bytes())));
+                    edit_batch(&self.group, (&owner, "larder.increment"), edits, self.timeout).await.remove(0)
+                }
+                None => None,
+            };
+            Ok(Outcome::Sum(match batched {
+                Some(sum) => sum?.get_u64(),
+                None => self.group.increment(&key, by as i64, None, deadline - Instant::now()).await? as u64,
+            }))
         };
         self.record_write(OpKind::Increment(by), increment).await
     }

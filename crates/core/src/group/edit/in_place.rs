@@ -1,19 +1,20 @@
 //! Puts and edits that finish at once, because this node owns the key and nothing has to be waited for (P9).
 //!
 //! Such an edit takes no turn in the key's queue. It commits on the condition that the entry is still the one that it
-//! has read, and that the slot has stayed here. Otherwise it has no effect, and its caller takes the queued path, where
+//! has read, and that no handoff could replace it. Otherwise it has no effect, and its caller takes the queued path, where
 //! edits cannot starve each other.
 
-use std::time::Duration;
+use std::{slice, time::Duration};
 
+use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::EditPath;
+use super::{EditPath, check_results_len, timed_out_error};
 use crate::{
     Error, ErrorKind, Key, Value,
     group::{
         admission::AdmittedWrite,
-        editor::{Draft, KeptMeta, without_panics},
+        editor::{Draft, EditScope, KeptMeta, ScopedEditor, without_panics},
     },
     message::{Condition, PeerWrite, WriteOp},
 };
@@ -30,6 +31,25 @@ impl EditPath {
         let admitted = self.writes.admit_in_place(key)?;
         Some(KeyInPlace { path: self, key: Key::copy_from(key).ok()?, admitted })
     }
+
+    /// Runs an editor's `steps`. Returns `None` if that has had no effect, and the edit has to be queued.
+    pub(super) async fn edit_in_place(
+        &self,
+        editor: &dyn ScopedEditor,
+        (key, steps): (&[u8], &[u8]),
+        deadline: Instant,
+        results_len_max: usize,
+    ) -> Option<Result<Bytes, Error>> {
+        if !matches!(editor.scope(steps), Ok(EditScope::Key)) {
+            return None;
+        }
+        let apply = |draft: &mut Draft| {
+            let results = editor.apply(steps, slice::from_mut(draft))?;
+            check_results_len(&results, results_len_max)?;
+            if Instant::now() < deadline { Ok(results) } else { Err(timed_out_error()) }
+        };
+        self.in_place(key)?.edit(apply).await
+    }
 }
 
 impl KeyInPlace<'_> {
@@ -37,7 +57,7 @@ impl KeyInPlace<'_> {
     #[must_use]
     pub fn put(self, value: Value, ttl: Option<Duration>, condition: Condition) -> Option<Result<(), Error>> {
         let (path, admitted) = (self.path, self.admitted);
-        let write = self.into_write(WriteOp::Put { value, ttl }, condition);
+        let write = self.into_write(WriteOp::Put { value, ttl }, condition, Instant::now());
         if let Err(error) = path.writes.check_write(&write) {
             return Some(Err(error));
         }
@@ -47,38 +67,38 @@ impl KeyInPlace<'_> {
 
     /// Like [`Group::edit`](crate::Group::edit), with `apply` as the editor.
     pub async fn edit<R>(self, apply: impl FnOnce(&mut Draft) -> Result<R, Error>) -> Option<Result<R, Error>> {
-        self.path.editors.run_if_free(|| self.edit_now(apply)).await
+        self.path.editors.run_if_free(|start| self.edit_now(apply, start)).await
     }
 
-    fn edit_now<R>(self, apply: impl FnOnce(&mut Draft) -> Result<R, Error>) -> Option<Result<R, Error>> {
+    fn edit_now<R>(
+        self,
+        apply: impl FnOnce(&mut Draft) -> Result<R, Error>,
+        start: Instant,
+    ) -> Option<Result<R, Error>> {
         let (path, admitted, slot) = (self.path, self.admitted, self.admitted.slot());
-        let term = path.admission.record_slot_term(admitted);
-        // The commit checks for leases and queued writes again. This check only saves running the editor twice.
-        let is_leased = path.cache.loads().unless_guarded(&self.key, || path.hot_copies.is_leased(&self.key, slot))?;
-        if is_leased || !path.admission.is_store_authoritative(slot) {
-            return None;
-        }
+        // The commit checks for queued writes again. This check only saves running the editor twice.
+        path.cache.loads().unless_guarded(&self.key, || ())?;
         let (mut draft, condition, stored) = path.stored_draft(&self.key).ok()?;
-        // The slot may have left between the first check and the read, and taken the entry along.
+        // The slot may have left between the admission and the read, and taken the entry along.
         if !path.admission.is_store_authoritative(slot) {
             return None;
         }
         let results = without_panics(|| apply(&mut draft));
         let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
         let Some(op) = draft.into_op().filter(|_| results.is_ok()) else { return Some(results) };
-        let write = self.into_write(op, condition);
+        let write = self.into_write(op, condition, start);
         if let Err(error) = path.writes.check_write(&write) {
             return Some(Err(error));
         }
-        let has_moved = || path.admission.record_slot_term(admitted) != term;
-        match path.writes.commit_in_place(&write, kept, admitted, has_moved)? {
+        // If the slot has left and returned meanwhile, a newer value may still be on its way here.
+        match path.writes.commit_in_place(&write, kept, admitted, || path.handoff.is_open(slot))? {
             Err(error) if error.kind() == ErrorKind::VersionMismatch => None,
             committed => Some(path.writes.count_write(committed).and(results)),
         }
     }
 
-    fn into_write(self, op: WriteOp, condition: Condition) -> PeerWrite {
-        let (group, key, deadline) = (self.path.cache.name().clone(), self.key, Instant::now());
+    fn into_write(self, op: WriteOp, condition: Condition, deadline: Instant) -> PeerWrite {
+        let (group, key) = (self.path.cache.name().clone(), self.key);
         PeerWrite { group, key, op, condition, idempotency_key: None, deadline, trace: None }
     }
 }

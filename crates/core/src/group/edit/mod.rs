@@ -1,23 +1,25 @@
 //! Edits: writes whose value depends on the key's current one (P9).
 //!
-//! The owner runs an [`Editor`] while the edit is at the front of the key's write queue, so concurrent edits take
-//! turns instead of conflicting. Core does not know what the steps mean.
+//! The owner runs an [`Editor`] in place if it can, and otherwise at the front of the key's write queue, where concurrent
+//! edits take turns instead of conflicting. Core does not know what the steps mean.
 
+mod batch;
 mod in_place;
 mod scoped;
 
 use std::{
     future::Future,
     slice,
-    sync::{Arc, OnceLock, Weak},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument;
 
+use self::batch::BATCH_EDITOR;
 pub use self::{in_place::KeyInPlace, scoped::EDITED_KEYS_MAX};
 use super::{
     admission::GroupAdmission,
@@ -39,6 +41,7 @@ use crate::{
     placement::Slot,
     stats::Protocol,
     store::{Meta, Tier},
+    trace::SpanHandle,
 };
 
 /// The longest pause before an edit that had no effect starts over. It is about a round trip, which lets competing
@@ -93,7 +96,7 @@ impl EditPath {
         timeout: Duration,
     ) -> Result<Bytes, Error> {
         self.check_editable()?;
-        let (this, editor) = (self.clone(), self.editors.get(editor)?);
+        let editor = self.editors.get(editor)?;
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let call = EditCall {
             group: self.cache.name().clone(),
@@ -102,63 +105,50 @@ impl EditPath {
             steps,
             deadline,
         };
-        let caller = Arc::new(());
-        let caller_link = Arc::downgrade(&caller);
-        let mut edit = async move { this.route_edit(&*editor, &call, &caller_link).await }.boxed();
-        if let Some(span) = self.spans.start_edit(key) {
-            edit = run_in(span, edit, |_, _| {});
-        }
-        // An edit that waits gets a task. Otherwise a caller that stops polling would block the key for everyone.
-        let started = {
-            let _context = self.cluster.runtime().enter();
-            edit.as_mut().now_or_never().ok_or_else(|| tokio::spawn(edit.in_current_span()))
+        let route = || async {
+            match self.spans.start_edit(key) {
+                Some(span) => run_in(span, self.route_edit(&editor, &call).boxed(), |_, _| {}).await,
+                None => self.route_edit(&editor, &call).await,
+            }
         };
-        let results = match started {
-            Ok(results) => results,
-            Err(task) => task.await.unwrap_or_else(|_| {
-                let message = "the edit was interrupted: read the key to see whether it was applied";
-                Err(Error::new(ErrorKind::Indeterminate, message))
-            }),
-        };
+        let results = self.cluster.runtime().run(route).await;
         results.inspect_err(|error| self.counters.failed.writes.add_request(error))
     }
 
     /// Executes a peer's edit. It is never forwarded again.
     pub(crate) async fn serve_edit(&self, call: &EditCall, protocol: Protocol) -> Result<Bytes, Error> {
+        if call.editor == BATCH_EDITOR {
+            return self.serve_batch(call, protocol).await;
+        }
         self.cache.stats().server_requests.of(protocol).add(1);
         self.check_editable()?;
         let editor = self.editors.get(&call.editor)?;
-        self.edit_as_owner(&*editor, call, self.cache.slot_of(&call.key), EDIT_RESULTS_LEN_MAX).await
+        self.edit_as_owner(&*editor, call, EDIT_RESULTS_LEN_MAX).await
     }
 
-    async fn route_edit(&self, editor: &dyn ScopedEditor, call: &EditCall, caller: &Weak<()>) -> Result<Bytes, Error> {
-        let slot = self.cache.slot_of(&call.key);
-        let edit_at = |target| async move {
-            // A caller that gave up during a failover may have repeated the edit.
-            if caller.strong_count() == 0 {
-                return Err(PeerError::Remote(timed_out_error()));
-            }
-            self.edit_at(target, editor, call, slot).await
-        };
-        match self.writes.route_to_owner(&call.key, slot, call.deadline, edit_at).await? {
-            Some(results) => Ok(results),
-            None => Box::pin(self.edit_by_conditional_write(editor, call, slot)).await,
+    async fn route_edit(self: &Arc<Self>, editor: &Arc<dyn ScopedEditor>, call: &EditCall) -> Result<Bytes, Error> {
+        let (slot, edit_at) = (self.cache.slot_of(&call.key), |target| self.edit_at(target, editor, call));
+        if let Some(results) = self.writes.route_to_owner(&call.key, slot, call.deadline, edit_at).await? {
+            return Ok(results);
         }
+        let (this, editor, call) = (self.clone(), editor.clone(), call.clone());
+        detached(async move { this.edit_by_conditional_write(&*editor, &call).await }.boxed()).await
     }
 
     /// Returns `None` if the owner is a peer that can't run this edit.
     async fn edit_at(
-        &self,
+        self: &Arc<Self>,
         target: KeyRoute,
-        editor: &dyn ScopedEditor,
+        editor: &Arc<dyn ScopedEditor>,
         call: &EditCall,
-        slot: Slot,
     ) -> Result<Option<Bytes>, PeerError> {
         let owner = match target {
             KeyRoute::Remote(owner) => owner,
             KeyRoute::NoOwner => return Err(PeerError::Remote(no_owner_error())),
             KeyRoute::Local => {
-                return self.edit_as_owner(editor, call, slot, usize::MAX).await.map(Some).map_err(PeerError::Remote);
+                let (this, editor, call) = (self.clone(), editor.clone(), call.clone());
+                let edit = async move { this.edit_as_owner(&*editor, &call, usize::MAX).await };
+                return detached(edit.boxed()).await.map(Some).map_err(PeerError::Remote);
             }
         };
         let has_fallback = || !matches!(editor.scope(&call.steps), Ok(EditScope::Keys(keys)) if keys.len() > 1);
@@ -173,7 +163,18 @@ impl EditPath {
         &self,
         editor: &dyn ScopedEditor,
         call: &EditCall,
-        slot: Slot,
+        results_len_max: usize,
+    ) -> Result<Bytes, Error> {
+        match self.edit_in_place(editor, (call.key.as_bytes(), &call.steps), call.deadline, results_len_max).await {
+            Some(results) => results,
+            None => Box::pin(self.edit_queued(editor, call, results_len_max)).await,
+        }
+    }
+
+    async fn edit_queued(
+        &self,
+        editor: &dyn ScopedEditor,
+        call: &EditCall,
         results_len_max: usize,
     ) -> Result<Bytes, Error> {
         match editor.scope(&call.steps)? {
@@ -181,7 +182,7 @@ impl EditPath {
             EditScope::Keys(keys) => return Box::pin(self.edit_together(editor, call, &keys, results_len_max)).await,
             EditScope::Key => {}
         }
-        let committed_in = OnceLock::new();
+        let (slot, committed_in) = (self.cache.slot_of(&call.key), OnceLock::new());
         let edit = self.retry_edit(call, || self.try_edit_as_owner(editor, call, slot, results_len_max, &committed_in));
         // Nothing is awaited after the commit, so an edit that is cut short has had no effect.
         let results = timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())??;
@@ -243,12 +244,8 @@ impl EditPath {
 
     /// Runs the editor on this node, because the owner or the transport lacks it, or the steps or the results are too
     /// large for a message.
-    async fn edit_by_conditional_write(
-        &self,
-        editor: &dyn ScopedEditor,
-        call: &EditCall,
-        slot: Slot,
-    ) -> Result<Bytes, Error> {
+    async fn edit_by_conditional_write(&self, editor: &dyn ScopedEditor, call: &EditCall) -> Result<Bytes, Error> {
+        let slot = self.cache.slot_of(&call.key);
         let _turn =
             timeout_at(call.deadline, self.editors.lock_for_fallback(slot)).await.map_err(|_| timed_out_error())?;
         let attempt = || async move {
@@ -316,6 +313,20 @@ impl EditPath {
         }
         Ok(())
     }
+}
+
+/// Gives an edit a task if it has to wait. Otherwise a caller that stops polling would block the key for everyone.
+async fn detached(mut edit: BoxFuture<'static, Result<Bytes, Error>>) -> Result<Bytes, Error> {
+    if let Some(results) = edit.as_mut().now_or_never() {
+        return results;
+    }
+    if let Some(span) = SpanHandle::current() {
+        edit = span.around(edit);
+    }
+    tokio::spawn(edit.in_current_span()).await.unwrap_or_else(|_| {
+        let message = "the edit was interrupted: read the key to see whether it was applied";
+        Err(Error::new(ErrorKind::Indeterminate, message))
+    })
 }
 
 fn check_results_len(results: &[u8], len_max: usize) -> Result<(), Error> {

@@ -116,15 +116,6 @@ pub(in crate::group) fn without_panics<R>(apply: impl FnOnce() -> Result<R, Erro
         .unwrap_or_else(|_| Err(Error::new(ErrorKind::Invalid, "the editor panicked: nothing was written")))
 }
 
-async fn yield_if_slow<R>(work: impl FnOnce() -> R) -> R {
-    let start = Instant::now();
-    let result = work();
-    if start.elapsed() >= SLOW_RUN {
-        yield_now().await;
-    }
-    result
-}
-
 pub(crate) struct Editors {
     editors: RwLock<Vec<Arc<dyn ScopedEditor>>>,
     running: Semaphore,
@@ -163,13 +154,23 @@ impl Editors {
     ) -> Result<Bytes, Error> {
         // The semaphore is never closed.
         let _permit = self.running.acquire().await;
-        yield_if_slow(|| without_panics(|| editor.apply(steps, drafts))).await
+        let (start, results) = (Instant::now(), without_panics(|| editor.apply(steps, drafts)));
+        if start.elapsed() >= SLOW_RUN {
+            yield_now().await;
+        }
+        results
     }
 
-    /// Runs an edit in place, unless it would have to wait for other editors.
-    pub(super) async fn run_if_free<R>(&self, edit: impl FnOnce() -> Option<R>) -> Option<R> {
-        let _permit = self.running.try_acquire().ok()?;
-        yield_if_slow(edit).await
+    /// Runs an edit in place, unless it would have to wait for other editors. `edit` gets the time of its start.
+    pub(super) async fn run_if_free<R>(&self, edit: impl FnOnce(Instant) -> Option<R>) -> Option<R> {
+        let start = (self.running.available_permits() > 0).then(Instant::now)?;
+        let result = edit(start);
+        // Only a slow edit takes a permit, because all workers would contend for the semaphore.
+        if start.elapsed() >= SLOW_RUN {
+            let _permit = self.running.try_acquire();
+            yield_now().await;
+        }
+        result
     }
 
     /// Keeps this node's conditional writes of one key from defeating each other.

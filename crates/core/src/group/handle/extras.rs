@@ -1,6 +1,6 @@
 //! What the Redis port and the caching layer need of a [`Group`] beyond its public methods.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::Group;
 use crate::{
     Error, Key, Moment, Value,
+    cluster::Peer,
     group::edit::KeyInPlace,
     message::EditCall,
     trace::{AttributeValue, OpenSpan, SpanHandle, SpanKind, TraceHeaders},
@@ -28,6 +29,29 @@ pub fn is_remote(group: &Group, key: &[u8]) -> bool {
 #[must_use]
 pub fn in_place<'a>(group: &'a Group, key: &[u8]) -> Option<KeyInPlace<'a>> {
     group.0.paths.edits.in_place(key)
+}
+
+/// Returns the peer that owns `key`, if the group's edits can travel in batches.
+#[must_use]
+pub fn batch_owner(group: &Group, key: &[u8]) -> Option<Arc<Peer>> {
+    group.0.paths.edits.batch_owner(key)
+}
+
+/// Sends as many of `edits` as fit into one request, for an owner and an editor. Each is a key and a function that writes
+/// its steps. Returns their results. After `None` an edit has had no effect, and is left to [`Group::edit`].
+pub async fn edit_batch<'k>(
+    group: &Group,
+    target: (&Arc<Peer>, &'static str),
+    edits: impl Iterator<Item = (&'k [u8], impl FnOnce(&mut Vec<u8>))>,
+    timeout: Duration,
+) -> Vec<Option<Result<Bytes, Error>>> {
+    group.0.parts.cluster.runtime().run(|| group.0.paths.edits.edit_batch(target, edits, timeout)).await
+}
+
+/// Returns a value with these bytes that shares the metadata of `model`, which saves two allocations.
+#[must_use]
+pub fn value_like(model: &Value, bytes: Bytes) -> Value {
+    model.with_bytes(bytes)
 }
 
 /// Has another node that owns `key` run steps whose scope is [`Read`](crate::internal::EditScope::Read), so that only

@@ -337,7 +337,7 @@ fn is_routing_error(error: &Error) -> bool {
 }
 
 /// Converts a peer error into a write error. A write that was sent but not answered is indeterminate.
-fn into_write_error(error: PeerError) -> Error {
+pub(super) fn into_write_error(error: PeerError) -> Error {
     match error {
         PeerError::Remote(error) | PeerError::Unexplained(error) => error,
         PeerError::Unreachable { sent: false, .. } => {

@@ -8,7 +8,7 @@ use larder_core::{
     ErrorKind, Key,
     claim::ControlCall,
     edit::{Draft, Editor},
-    internal::in_place,
+    internal::{batch_owner, edit_batch, in_place},
     testing::slots::ControlCallHandler,
 };
 use tokio::time::{Instant, sleep};
@@ -56,6 +56,18 @@ async fn increment(cluster: &Cluster, index: usize, key: &str) -> Result<i64, Er
 
 async fn append(cluster: &Cluster, index: usize, key: &str, steps: &str) -> Result<Bytes, Error> {
     cluster.groups[index].edit(&to_key(key), "append", steps.to_owned().into(), TIMEOUT).await
+}
+
+/// Sends `edits` from node 1 to the first key's owner.
+async fn batch(
+    cluster: &Cluster,
+    editor: &'static str,
+    edits: &[(&str, &[u8])],
+) -> Vec<Option<Result<Bytes, ErrorKind>>> {
+    let (group, owner) = (&cluster.groups[1], batch_owner(&cluster.groups[1], edits[0].0.as_bytes()).unwrap());
+    let edits = edits.iter().map(|(key, steps)| (key.as_bytes(), |buffer: &mut Vec<u8>| buffer.extend(*steps)));
+    let results = edit_batch(group, (&owner, editor), edits, TIMEOUT).await;
+    results.into_iter().map(|result| result.map(|result| result.map_err(|error| error.kind()))).collect()
 }
 
 async fn ttl_at(cluster: &Cluster, index: usize, key: &str) -> Option<Duration> {
@@ -187,6 +199,62 @@ async fn edit_whose_reply_is_lost_is_not_repeated() {
     cluster.network.add("n0", Arc::new(ControlCallHandler(lose_reply)));
     assert_eq!(increment(&cluster, 1, &key).await.unwrap_err().kind(), ErrorKind::Indeterminate);
     assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "1");
+    let results = batch(&cluster, "larder.increment", &[(&key, &1_i64.to_be_bytes())]).await;
+    assert_eq!(results, [Some(Err(ErrorKind::Indeterminate))]);
+    assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_skips_the_edits_of_a_batch_that_would_wait_or_fail() {
+    let (cluster, _) = start(&GroupConfig::default()).await;
+    cluster.nodes.iter().for_each(|node| node.add_editor(Arc::new(Append)));
+    let keys = Vec::from_iter(names(100).into_iter().filter(|key| cluster.owner(key) == 0).take(6));
+    let (own_key, large) = (cluster.key_owned_by(1), vec![b'x'; 40 << 10]);
+    cluster.put(0, &keys[1], "hot").await.unwrap();
+    make_hot(&cluster, &keys[1], &[2]).await;
+    let steps = [&b"a"[..], b"b", b"fail", &large, &large, b"c", b"d"];
+    let edits = Vec::from_iter(keys.iter().chain([&own_key]).map(String::as_str).zip(steps));
+    let results = batch(&cluster, "append", &edits).await;
+    // The second large result would not fit into the reply.
+    let has_run = [true, false, false, true, false, true, false];
+    for (((key, steps), result), has_run) in edits.into_iter().zip(results).zip(has_run) {
+        let expected = has_run.then(|| Bytes::copy_from_slice(steps));
+        assert_eq!(result, expected.clone().map(Ok), "{key}");
+        let value = cluster.get(0, key).await.unwrap().value.map(|value| value.to_bytes());
+        assert_eq!(value, if key == keys[1] { Some("hot".into()) } else { expected }, "{key}");
+    }
+}
+
+/// Takes 15 ms of paused time.
+struct Slow;
+
+impl Editor for Slow {
+    fn name(&self) -> &'static str {
+        "slow"
+    }
+
+    fn apply(&self, _: &[u8], _: &mut Draft) -> Result<Bytes, Error> {
+        tokio::time::advance(Duration::from_millis(15)).now_or_never();
+        Ok(Bytes::new())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_skips_the_rest_of_a_slow_batch() {
+    let (cluster, key) = start(&GroupConfig::default()).await;
+    cluster.nodes[0].add_editor(Arc::new(Slow));
+    let done = || Some(Ok(Bytes::new()));
+    assert_eq!(batch(&cluster, "slow", &[(&*key, &[][..]); 4]).await, [done(), done(), None, None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_has_no_effect_at_an_older_or_unreachable_owner() {
+    let (cluster, key) = start(&GroupConfig::default()).await;
+    let edits = [(&*key, &1_i64.to_be_bytes()[..])];
+    MessageFilter::install(&cluster, 0, |call| matches!(call, ControlCall::Edit(_))).reject();
+    assert_eq!(batch(&cluster, "larder.increment", &edits).await, [None]);
+    cluster.network.remove("n0");
+    assert_eq!(batch(&cluster, "larder.increment", &edits).await, [None]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -289,4 +357,14 @@ async fn other_tasks_overtake_a_backlog_of_slow_edits() {
     };
     let done = tokio::task::unconstrained(join_all(names(30).into_iter().map(edit))).await;
     assert_eq!(done.iter().flatten().count(), 16);
+}
+
+#[tokio::test]
+async fn edit_that_outlasts_its_deadline_has_no_effect() {
+    let config = GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() };
+    let cluster = Cluster::start(1, &config, FakeOrigin::new(1), None);
+    cluster.nodes[0].add_editor(Arc::new(Append));
+    let error = cluster.groups[0].edit(&to_key("k"), "append", "a".into(), Duration::ZERO).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TimedOut);
+    assert_eq!(append(&cluster, 0, "k", "b").await.unwrap(), "b");
 }

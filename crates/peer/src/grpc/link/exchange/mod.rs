@@ -6,6 +6,7 @@
 
 mod closing;
 mod get_batch;
+mod inline_edits;
 mod partial_writes;
 mod response_budget;
 mod response_buffer;
@@ -38,6 +39,7 @@ pub use self::closing::UnfinishedWork;
 pub(crate) use self::closing::{Closing, is_refusal};
 use self::{
     get_batch::{GetBatch, IncomingGet},
+    inline_edits::InlineEdits,
     partial_writes::PartialWrites,
     response_budget::{ResponseBudget, ResponseReservation, response_len},
     response_buffer::{BufferFull, ResponseBuffer},
@@ -89,6 +91,7 @@ pub(crate) struct Exchange {
     /// Gets whose responses did not fit in the buffer, with the size of each value. The values are dropped to bound
     /// memory, because one frame can request a thousand of them. The gets run again when there is space.
     postponed: VecDeque<(IncomingGet, usize)>,
+    inline_edits: InlineEdits,
     closing: Closing,
     is_finished: bool,
     _stream: StreamGuard,
@@ -134,6 +137,7 @@ impl Exchange {
             partial: PartialWrites::default(),
             responses: ResponseBuffer::default(),
             postponed: VecDeque::new(),
+            inline_edits: InlineEdits::new(),
             closing,
             is_finished: false,
             _stream: stream,
@@ -394,12 +398,16 @@ impl Exchange {
     }
 
     fn start_control(&mut self, id: u64, request: ControlRequest, deadline: Instant) {
-        let reply = match control::serve(self.service.clone(), self.requester.clone(), request, deadline) {
-            Ok(reply) => reply,
+        let is_edit = matches!(request.op, Op::Edit(_));
+        let mut reply = match control::serve(self.service.clone(), self.requester.clone(), request, deadline) {
+            Ok(reply) => Box::pin(reply),
             Err(error) => return self.respond(id, convert::encode_error(&error)),
         };
         if !self.admit_task(id) {
             return;
+        }
+        if is_edit && let Some(reply) = self.inline_edits.try_finish(reply.as_mut()) {
+            return self.respond(id, reply.unwrap_or_else(|error| convert::encode_error(&error)));
         }
         let budget = self.task_budget.clone();
         self.tasks.spawn(async move {
@@ -476,6 +484,7 @@ impl Exchange {
 
     /// Reads one incoming frame, and further frames while the response buffer has space.
     fn read_frames(&mut self, cx: &mut Context<'_>) -> Result<ReadProgress, Status> {
+        self.inline_edits.begin_poll();
         for number in 0..limits::FRAMES_PER_POLL_MAX {
             if self.has_closed() || number > 0 && self.is_backlogged() {
                 return Ok(ReadProgress::Paused);
