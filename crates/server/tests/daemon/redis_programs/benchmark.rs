@@ -48,8 +48,10 @@ const TICK: Duration = Duration::from_millis(10);
 #[tokio::test]
 #[ignore = "run by `cargo xtask compare redis`"]
 async fn larder_redis_and_valkey_serve_redis_benchmark() {
-    for program in ["redis-benchmark", "redis-server", "valkey-server"] {
-        print!("{}", run(Command::new(program).arg("--version")));
+    for (program, name) in [("redis-benchmark", ""), ("redis-server", "Redis"), ("valkey-server", "Valkey")] {
+        let version = run(Command::new(program).arg("--version"));
+        assert!(version.starts_with(name), "{program} is another server under that name: {version}");
+        print!("{version}");
     }
     let flags = [&FLAGS[..], &["--set=groups.default.copies=2"]].concat();
     let clusters = [start_three_nodes().await, Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &flags).await];
