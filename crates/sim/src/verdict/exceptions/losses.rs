@@ -34,7 +34,8 @@ impl Exceptions<'_> {
             .collect()
     }
 
-    /// "The loss of the owner": a crash, a removal, or "any stop of a static node or of the only serving one".
+    /// Values are "lost with their owner": in a crash, a removal, or "any stop of a node in a static list, or of the
+    /// only serving node".
     fn lost_owners(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
         let is_static = self.world.plan.discovery == Discovery::Static;
         let (slot, first_fault) = (Slot::of(key.group.name, key.key.as_bytes()), self.world.plan.faults[0].start);
@@ -121,7 +122,7 @@ impl Exceptions<'_> {
         })
     }
 
-    /// With `min_members`, a node also loses its values "if a peer that confirms it has started during the split,
+    /// With `min_members`, a node also loses its values "if a peer that confirms it has started during the partition,
     /// unless that peer has kept its consent log".
     pub(super) fn starts_during_lapses(&self, key: &KeyHistory) -> Vec<Period> {
         let (mut running, mut with_log, mut losses) = (BTreeSet::new(), BTreeSet::new(), Vec::new());

@@ -1,6 +1,8 @@
 //! [`Exceptions`]: what the documentation does not promise, narrowed to the periods of a run in which it applies.
 //!
-//! Each method is one exception, and quotes it. Nothing else may excuse a failure.
+//! Each method is one exception, and quotes it. Nothing else may excuse a failure. The limits are in
+//! `docs/concepts/consistency.md` and `docs/reference/failures.md`, and those with a rule's code in
+//! `docs/internals/protocol.md`.
 
 mod copies;
 mod failover;
@@ -166,8 +168,8 @@ impl<'a> Exceptions<'a> {
         self.world.plan.jitter + 2 * TICK
     }
 
-    /// Returns when a request may fail: during the failures that "Behaviour under failures" lists for its kind.
-    /// Joins, drains and jumps of a clock are none.
+    /// Returns when a request may fail: during the failures that "Behaviour under failures" in
+    /// `docs/reference/failures.md` lists for its kind. Joins, drains and jumps of a clock are none.
     pub(super) fn outages(&self, key: &KeyHistory, index: usize) -> Vec<Period> {
         let request = &key.operations[index];
         let has_origin = key.group.backing != Backing::None && key.usage != Usage::Lock;
@@ -263,7 +265,8 @@ impl<'a> Exceptions<'a> {
         Duration::ZERO..self.world.plan.faults[0].start.max(takeover)
     }
 
-    /// "If no side has N nodes, none serves." Returns when too few nodes were running and not draining.
+    /// "If no side has N nodes, the whole cluster stops serving." Returns when too few nodes were running and not
+    /// draining.
     fn lacks_quorum(&self) -> Vec<Period> {
         // The first period is the cluster's start.
         self.fewer_members_than(self.world.plan.min_members).split_off(1)
@@ -423,9 +426,9 @@ impl<'a> Exceptions<'a> {
         joins
     }
 
-    /// If "a link is down, an owner has just died, or views differ", then "a get is stale by at most `hot_lease`, plus
-    /// the time until the nodes share a view again." With `min_members`, only the lease remains, and "2 s" more after a
-    /// tag or group invalidation, which does not wait for a removed node.
+    /// If "a link is down, an owner has just died, or the nodes disagree about the members", then "a get is stale by at
+    /// most `hot_lease`, plus the time until the nodes agree again." With `min_members`, only the lease remains, and
+    /// "2 s" more after a tag or group invalidation, which does not wait for a removed node.
     fn stale_gets(&self, key: &KeyHistory) -> Vec<(Period, Duration)> {
         let until_lapse = if key.usage == Usage::Row { QUORUM_TTL } else { Duration::ZERO };
         let outages = self.periods_of(|fault| match fault {
@@ -467,7 +470,7 @@ impl<'a> Exceptions<'a> {
         waits.min()
     }
 
-    /// "If a cluster splits into two views, both sides accept writes", unless `min_members` is set.
+    /// "Without a quorum, if a cluster splits into sides with different member lists, both sides accept writes."
     fn two_sides(&self) -> Vec<Period> {
         if self.world.plan.min_members > 1 { Vec::new() } else { self.removals.clone() }
     }
@@ -502,8 +505,8 @@ impl<'a> Exceptions<'a> {
         }
     }
 
-    /// "A delayed write can overwrite a newer one, unless the origin fences." Returns when a pause, a split or a late
-    /// origin first made that happen to the key, which is checked only until then.
+    /// "A delayed write can overwrite a newer one at the origin", unless it fences. Returns when a pause, a split or a
+    /// late origin first made that happen to the key, which is checked only until then.
     fn unfenced_overwrite(&self, key: &KeyHistory) -> Option<Duration> {
         let mut log = self.world.origin.log();
         log.retain(|applied| applied.key.as_bytes() == key.key.as_bytes());
