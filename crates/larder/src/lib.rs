@@ -153,8 +153,6 @@ mod manual {
     #[cfg(feature = "gossip")]
     #[doc = include_str!("../../../README.md")]
     mod readme {}
-    #[doc = include_str!("../../../docs/guide.md")]
-    mod guide {}
     #[cfg(all(feature = "gossip", feature = "tls"))]
     #[doc = include_str!("../../../docs/library/embedding.md")]
     mod embedding {}
@@ -170,6 +168,9 @@ mod manual {
     #[cfg(feature = "axum")]
     #[doc = include_str!("../../../docs/library/axum.md")]
     mod axum {}
+    #[cfg(feature = "gossip")]
+    #[doc = include_str!("../../../docs/reference/library.md")]
+    mod reference {}
 }
 
 pub use bytesize::ByteSize;

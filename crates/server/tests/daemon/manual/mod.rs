@@ -6,7 +6,6 @@
 //! - `…` in the output matches any text within a line.
 //! - A command that ends in `&` starts a server, which is listening once it has printed its output.
 //! - The `toml` block is saved as `larder.toml`.
-//! - `rust` blocks run as doc tests of the `larder` crate.
 
 mod walk_throughs;
 
@@ -50,7 +49,6 @@ fn guide_commands_print_the_output_shown() {
                 }
             }
             "toml" => fs::write(shell.dir.path().join("larder.toml"), ports.substitute(block)).unwrap(),
-            "rust" => {}
             _ => panic!("no test runs this block:\n{block}"),
         }
     }
