@@ -30,7 +30,7 @@ impl TlsFiles {
         match (&self.cert, &self.key) {
             (None, None) => Ok(None),
             (Some(cert), Some(key)) => Ok(Some((cert, key))),
-            _ => Err(invalid("a certificate and its key go together: give both or neither".into())),
+            _ => Err(invalid("a certificate and its key are both required: set both, or neither".into())),
         }
     }
 
@@ -76,7 +76,7 @@ mod tests {
         for (files, expected) in [
             (TlsFiles { ca: empty.clone(), ..TlsFiles::default() }, "empty.pem has no PEM certificate"),
             (TlsFiles { ca: Some("/nowhere.pem".into()), ..TlsFiles::default() }, "/nowhere.pem has no PEM"),
-            (TlsFiles { ca: ca.clone(), cert: ca.clone(), key: None }, "go together"),
+            (TlsFiles { ca: ca.clone(), cert: ca.clone(), key: None }, "both required"),
             (TlsFiles { ca: ca.clone(), cert: ca.clone(), key: empty }, "empty.pem has no PEM private key"),
         ] {
             let error = tls_config(true, &files).unwrap_err();

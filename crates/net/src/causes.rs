@@ -3,8 +3,8 @@
 use std::{error::Error, io, iter};
 
 /// Completes a sentence about a certificate whose chain ring can't verify.
-pub const UNSUPPORTED_SIGNATURE: &str = "has an unsupported signature (by a P-521 or Ed448 authority, with SHA-1, or \
-    ECDSA with SHA-512): have an RSA, P-256 or P-384 authority sign it with SHA-256 or SHA-384";
+pub const UNSUPPORTED_SIGNATURE: &str = "has an unsupported signature (by a P-521 or Ed448 CA, with SHA-1, or \
+    ECDSA with SHA-512): have an RSA, P-256 or P-384 CA sign it with SHA-256 or SHA-384";
 
 /// Formats an error and all its sources on one line.
 pub fn format_error_chain(error: &dyn Error) -> String {
@@ -36,11 +36,11 @@ pub fn certificate_advice(error: &dyn Error, ca: &str, cert: &str) -> Option<Str
     Some(if has(&["not valid for name", "NotValidForName"]) {
         format!("{}: use a host that it bears, or issue it anew", defect.replace(char::is_control, " "))
     } else if has(&["UnknownIssuer", "BadSignature"]) {
-        format!("its certificate is not trusted: name the PEM file of its authority in {ca}")
+        format!("its certificate is not trusted: set the PEM file of its CA in {ca}")
     } else if has(&["UnsupportedSignatureAlgorithm"]) {
         format!("its certificate {UNSUPPORTED_SIGNATURE}")
     } else if has(&["CaUsedAsEndEntity"]) {
-        format!("its certificate is an authority's: issue it one with CA:FALSE, and name the signer in {ca}")
+        format!("its certificate is a CA certificate: issue one with CA:FALSE, and set the signing CA in {ca}")
     } else if has(&["expired", "Expired", "not valid yet", "NotValidYet"]) {
         "its certificate has expired or is not valid yet: renew it, or check the clocks".to_owned()
     } else {
@@ -69,7 +69,7 @@ mod tests {
             public_key_algorithm_id: Vec::new(),
         };
         for (error, cure) in [
-            (Defect::UnknownIssuer.into(), "authority in CA"),
+            (Defect::UnknownIssuer.into(), "its CA in CA"),
             (Defect::ExpiredContext { time, not_after: time }.into(), "renew"),
             (Defect::NotValidForNameContext { expected, presented: vec!["b".into()] }.into(), "for b: use a host"),
             (unsupported.into(), "P-521"),

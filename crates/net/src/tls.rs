@@ -149,7 +149,7 @@ impl Roots<'_> {
                 let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem);
                 roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem).flatten());
                 if roots.is_empty() {
-                    return Err(PemFile::Ca.error(path, &"name the file of the server's authority, such as ca.pem"));
+                    return Err(PemFile::Ca.error(path, &"use the file of the server's CA, such as ca.pem"));
                 }
             }
         }

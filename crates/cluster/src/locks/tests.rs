@@ -589,10 +589,10 @@ mod by_redis {
 
         let distrusting = open(&url, TlsFiles { ca: Some(foreign.ca()), ..files.clone() }).unwrap();
         let error = distrusting.lock("a").wait(Duration::ZERO).try_acquire().await.unwrap_err();
-        assert!(error.message().contains("authority in redis_ca"), "{error}");
+        assert!(error.message().contains("CA in redis_ca"), "{error}");
         for (url, files, cause) in [
             (&server.url(), files.clone(), "rediss://"),
-            (&url, TlsFiles { key: None, ..files.clone() }, "go together"),
+            (&url, TlsFiles { key: None, ..files.clone() }, "both required"),
             (&url, TlsFiles { ca: Some(server_key.clone()), ..files.clone() }, "has no PEM certificate"),
             (&url, TlsFiles { key: Some(server_key), ..files }, "can't be used with the key"),
         ] {

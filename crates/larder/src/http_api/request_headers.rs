@@ -157,7 +157,7 @@ pub(super) fn client_ttl(headers: &HeaderMap, has_origin: bool) -> Result<Option
     match ttl(headers)? {
         Some(ttl) if ttl.is_zero() && is_added_by_browser(headers) => Ok(None),
         Some(ttl) if ttl.is_zero() && !has_origin => Err(Problem::bad_request(
-            "With a ttl of 0 there would be no value: DELETE the key if that is meant, else give a ttl of at least 1 ms, or none.",
+            "With a ttl of 0 there would be no value: DELETE the key to remove it, or give a ttl of at least 1 ms, or none.",
         )),
         ttl => Ok(ttl),
     }

@@ -328,7 +328,7 @@ impl std::fmt::Debug for HttpOrigin {
 /// Combines the `cert_file` and `key_file` settings. Fails if only one is set.
 fn client_identity<'a>(cert: Option<&'a Path>, key: Option<&'a Path>) -> Result<Option<Identity<'a>>, ConfigError> {
     let incomplete =
-        |setting| ConfigError::new(setting, "a certificate and its key go together: set cert_file and key_file");
+        |setting| ConfigError::new(setting, "a certificate and its key are both required: set cert_file and key_file");
     match (cert, key) {
         (Some(cert), Some(key)) => Ok(Some(Identity::Fixed(cert, key))),
         (None, None) => Ok(None),

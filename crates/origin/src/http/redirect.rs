@@ -45,7 +45,7 @@ impl RedirectRules {
             return Err(format!("that makes {count} redirects: raise follow_redirects, unless they form a loop"));
         }
         let target = response.get(LOCATION).and_then(|location| resolve(current, location.as_bytes()));
-        let target = target.ok_or("its Location is missing or is no plain HTTP URL: see its log")?;
+        let target = target.ok_or("its Location is missing or is not a plain HTTP URL: see its log")?;
         if is_https(current) && !is_https(&target) {
             return Err("a redirect from https to http is not followed: correct its Location".to_owned());
         }

@@ -76,7 +76,7 @@ pub(crate) enum Trust {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct SecurityStats {
-    /// Seconds until the node's certificate, its chain or its authority expires. Negative afterwards.
+    /// Seconds until the node's certificate, its chain or its CA expires. Negative afterwards.
     pub expiry_seconds: Option<i64>,
     /// Refused connections and requests, by reason.
     pub failures: Vec<(&'static str, u64)>,

@@ -271,7 +271,7 @@ impl BenchOptions {
         settings.files = self.cert.zip(self.key).zip(ca).map(|((cert, key), ca)| CertificateFiles::new(cert, key, ca));
         settings.node_names = self.node_names;
         if has_cert && settings.files.is_none() {
-            return Err(Failure::usage("--cert needs the nodes' authority: name it with --ca"));
+            return Err(Failure::usage("--cert needs the cluster's CA certificate: pass it with --ca"));
         }
         commands::bench::run_with(&self.args, settings, self.seed)
     }

@@ -75,7 +75,7 @@ pub(super) fn hint_at_mistaken_key(group: &str, keys: &[Key]) {
     let hint = keys.iter().find_map(|key| {
         let advice = match key.as_bytes() {
             bytes if bytes.contains(&b'*') => {
-                "a * is no wildcard; for many keys, use `larder invalidate` with --tag or --all"
+                "* is not a wildcard; for many keys, use `larder invalidate` with --tag or --all"
             }
             bytes if [&b"/"[..], b"http://", b"https://"].iter().any(|start| bytes.starts_with(start)) => {
                 "a key is only the part that replaces {key} or {+key} in an origin's url, usually without a leading /; \
@@ -103,7 +103,7 @@ async fn fetch_groups(node: &NodeUrl) -> Option<Vec<Value>> {
 async fn advice(node: &NodeUrl, group: &str, problem: &str) -> Option<String> {
     Some(match problem {
         "not-found" => match fetch_setting(node, group, "has_origin").await.and_then(|has| has.as_bool()) {
-            Some(true) => "check the key, or add it at the group's origin, which does not have it",
+            Some(true) => "the origin does not have it; check the key, or add it there",
             Some(false) => {
                 "check the key, or put a value there with `larder set`, as it may have expired or been evicted"
             }

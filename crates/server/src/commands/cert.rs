@@ -43,7 +43,7 @@ const SECRET_MODE: u32 = 0o600;
 pub(crate) enum CertCommand {
     /// Creates a certificate authority: ca.pem for all nodes and clients, and ca-key.pem to keep elsewhere.
     Ca {
-        /// How long the authority is valid.
+        /// How long the CA is valid.
         #[arg(long, value_name = "TIME", default_value = "10y", value_parser = life)]
         valid_for: Duration,
         #[command(flatten)]
@@ -103,7 +103,7 @@ fn create_authority(dir: &Path, life: Duration) -> Result<String, Failure> {
     let (cert_path, key_path) = (dir.join("ca.pem"), dir.join("ca-key.pem"));
     if let Some(path) = [&cert_path, &key_path].into_iter().find(|path| path.exists()) {
         let path = path.display();
-        return Err(Failure::failed(format!("{path} exists: use that authority, or create another with --dir")));
+        return Err(Failure::failed(format!("{path} exists: use that CA, or create another with --dir")));
     }
     let key = KeyPair::generate().map_err(signing_failure)?;
     let cert = valid_for(authority_params(&key), life).self_signed(&key).map_err(signing_failure)?;
@@ -111,8 +111,8 @@ fn create_authority(dir: &Path, life: Duration) -> Result<String, Failure> {
     new_key.persist_noclobber(&key_path).map_err(|failed| write_failure(&key_path, &failed.error))?;
     new_cert.persist_noclobber(&cert_path).map_err(|failed| write_failure(&cert_path, &failed.error))?;
     Ok(format!(
-        "# The authority is valid until {}. Give {cert_path:?} to all nodes and clients.\n\
-         # {key_path:?} can make any machine a node: keep it away from them.\n",
+        "# The CA is valid until {}. Give {cert_path:?} to all nodes and clients.\n\
+         # {key_path:?} can issue node certificates: do not copy it to nodes or clients.\n",
         end_date(life)
     ))
 }
@@ -136,7 +136,7 @@ fn issue(dir: &Path, name: &str, hosts: &[String], life: Duration) -> Result<Str
     })?;
     let foreign = |why: &str| {
         let (ca, key) = (ca_path.display(), ca_key_path.display());
-        Failure::failed(format!("{ca} and {key} are not a valid authority made by `larder cert ca`: {why}"))
+        Failure::failed(format!("{ca} and {key} are not a valid CA made by `larder cert ca`: {why}"))
     };
     let ca_key = KeyPair::from_pem(&String::from_utf8_lossy(&ca_key)).map_err(|_| foreign("the key can't be read"))?;
     let mut params = valid_for(CertificateParams::new(hosts).map_err(signing_failure)?, life);
@@ -155,7 +155,7 @@ fn issue(dir: &Path, name: &str, hosts: &[String], life: Duration) -> Result<Str
     settings.node_names = hosts.to_vec();
     let security = Security::new(settings).map_err(|error| foreign(error.message()))?;
     if security.check_own_certificate("").is_err() {
-        return Err(foreign("the key is not that of the certificate, or other software has named it"));
+        return Err(foreign("the key does not match the certificate, or another tool created the certificate"));
     }
     let left = security.stats().expiry_seconds.and_then(|left| u64::try_from(left).ok());
     let left = Duration::from_secs(left.ok_or_else(|| foreign("it has expired"))?);
@@ -235,14 +235,14 @@ fn file_name(text: &str) -> Result<String, &'static str> {
 fn node_file_name(text: &str) -> Result<String, &'static str> {
     let lower = text.to_ascii_lowercase();
     if lower == "ca" || lower.ends_with("-key") {
-        return Err("its files could replace an authority or a key: choose another name");
+        return Err("its files could overwrite the CA or a private key: choose another name");
     }
     file_name(text)
 }
 
 fn host(text: &str) -> Result<String, &'static str> {
     if text.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_unspecified()) {
-        return Err("nobody connects to this address: name the ones at which the node is reached");
+        return Err("this is a wildcard address: list the addresses that clients and peers connect to");
     }
     let is_host = is_node_name(text) && !text.contains('/');
     is_host.then(|| text.to_owned()).ok_or("expected a host name or an IP address, without a port")

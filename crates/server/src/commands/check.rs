@@ -59,7 +59,7 @@ pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
     } else if !fails {
         let groups: Vec<&str> = config.groups.keys().map(String::as_str).collect();
         let subject = path.map_or("the configuration".into(), |path| path.to_string_lossy());
-        print(format!("{subject} is right; its groups: {}\n", groups.join(", ")).as_bytes())?;
+        print(format!("{subject} is valid; its groups: {}\n", groups.join(", ")).as_bytes())?;
         if let Some(address) = config.redis.listen {
             print(format!("its Redis databases at {address}: {}\n", config.redis.databases().join(", ")).as_bytes())?;
         }
@@ -147,7 +147,7 @@ fn unwritable_data_dir(config: &Settings) -> Option<String> {
     let path = config.data_dir().or_else(|| config.node.data_dir.clone()).filter(|path| !path.is_file())?;
     let error = try_writing(&path).err()?;
     Some(format!(
-        "node.data_dir: {} can't be written by this user: {error}: the node's user must be able to",
+        "node.data_dir: {} can't be written by this user: {error}: the user that runs the node needs write access",
         path.display()
     ))
 }

@@ -124,8 +124,7 @@ impl ErrorResponse {
     /// Returns the error text, adjusted to follow a colon in a longer message.
     pub(super) fn into_message(self) -> String {
         if self.r#type == ErrorKind::Unauthenticated.slug() {
-            return "the token is missing or unknown; give one of the node's in LARDER_TOKEN or with --token"
-                .to_owned();
+            return "the token is missing or unknown; pass a valid token in LARDER_TOKEN or with --token".to_owned();
         }
         let mut text = if self.detail.is_empty() { self.title } else { self.detail };
         // Lowercase only these words, since others may be names such as Redis or If-Match.
@@ -292,7 +291,7 @@ fn tls_advice(error: &rustls::Error) -> String {
             | Certificate::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
         ) => return format!("its certificate {}", larder_net::causes::UNSUPPORTED_SIGNATURE),
         Tls::InvalidMessage(_) => return "it does not speak TLS; use http://".to_owned(),
-        _ => "name the authority of the node's certificate with --ca",
+        _ => "pass the CA that signed the node's certificate with --ca",
     };
     format!("{error}; {advice}")
 }
@@ -319,7 +318,7 @@ async fn response_failure(response: Response<Incoming>, flag: &str) -> Failure {
     let message = match problem.r#type.as_str() {
         "unknown-path" => wrong_port_advice(flag),
         "unknown-dead-letter" => {
-            "`larder dead-letters list` shows the letters of this node; for those of others, see --cluster and --member"
+            "`larder dead-letters list` shows this node's dead letters; for other nodes, use --cluster and --member"
                 .to_owned()
         }
         // It has a line for each error, which an excerpt would join and cut short.
@@ -332,5 +331,5 @@ async fn response_failure(response: Response<Incoming>, flag: &str) -> Failure {
 /// Returns the advice for an unknown path, which usually means that the client and admin ports were mixed up.
 pub(super) fn wrong_port_advice(flag: &str) -> String {
     let key = if flag == "--admin" { "node.admin" } else { "node.listen" };
-    format!("that address does not serve this command; give {flag} the address of {key}")
+    format!("that address does not serve this command; set {flag} to the address in {key}")
 }

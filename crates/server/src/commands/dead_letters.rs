@@ -34,7 +34,7 @@ pub fn list(args: &DeadLettersArgs) -> Result<(), Failure> {
         // An older node has no overview, and its own list is complete without this hint.
         let Ok(overview) = node.get_json("/v1/overview").await else { return Ok(()) };
         if items(&overview["dead_letters"]).any(|letter| letter["node"] != overview["node"]) {
-            print_error("other members hold dead letters: list all with --cluster");
+            print_error("other members hold dead letters: list them with --cluster");
         }
         Ok(())
     })

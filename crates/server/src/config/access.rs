@@ -56,7 +56,7 @@ section! {
         cert: Option<PathBuf> = PEM_FILE, Optional("no TLS");
         /// The private key of `cert`.
         key: Option<PathBuf> = PEM_FILE, Optional("no TLS");
-        /// The authorities that sign nodes' certificates; several while one replaces another.
+        /// The CA that signs the nodes' certificates. The file may hold several CAs during a rotation.
         ca: Option<PathBuf> = PEM_FILE, Optional("no TLS");
         /// The names or SPIFFE IDs that make a certificate a node's; `*` matches one label, or an ID's last segment. If
         /// empty, a certificate must bear the host of a member's address.

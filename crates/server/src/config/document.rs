@@ -263,7 +263,7 @@ impl Entry {
 fn paste_hint(text: &str, line: usize, span: &Range<usize>) -> Option<String> {
     let trimmed = text.lines().nth(line - 1)?.trim_start_matches([' ', '\t']);
     if trimmed.starts_with("```") {
-        return Some("the line belongs to the page that this was copied from: delete it".to_owned());
+        return Some("this line is a Markdown code fence, not TOML: delete it".to_owned());
     }
     // The parser reports a leading invisible character at a later position, so check the start of the line too.
     let first = trimmed.chars().next();

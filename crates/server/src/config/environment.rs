@@ -52,12 +52,14 @@ pub(super) fn apply(
         let words = words_of(name);
         match (keys.find(&words).as_slice(), value.to_str()) {
             ([], _) => {
-                warnings.extend(keys.advice(&words).map(|it| format!("{name} fits no key and is ignored; {it}")));
+                warnings.extend(
+                    keys.advice(&words).map(|it| format!("{name} matches no configuration key and is ignored; {it}")),
+                );
             }
             ([key], Some(value)) => overrides.push(Override::new(name, key, value.trim_end())),
             ([key], None) => errors.add(Location::Flag(name), key, "expected UTF-8 text"),
             (several, _) => {
-                let message = format!("this fits {}: use the file or --set instead", several.join(" and "));
+                let message = format!("this matches {}: use the file or --set instead", several.join(" and "));
                 errors.add(Location::Flag(name), "", message);
             }
         }

@@ -251,7 +251,9 @@ impl Settings {
         });
         let (has_tls, has_peers) = (access.cert.is_some(), cluster.discovery != Discovery::None);
         let gap = if has_tls && access.insecure {
-            Some("security.insecure lets everybody in without TLS or a token: remove it once all have changed over")
+            Some(
+                "security.insecure allows access without TLS or a token: remove it once all clients and nodes have switched",
+            )
         } else if !has_tls && has_peers && !access.tokens.is_empty() {
             Some("tokens don't protect the calls between nodes on node.peer: set security.cert, key and ca")
         } else {

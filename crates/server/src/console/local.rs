@@ -46,8 +46,8 @@ impl Console {
             // The groups still report how many dead letters there are.
             match timeout(JOURNAL_TIME_MAX, journal.dead_letters(0, LISTED_MAX)).await {
                 Ok(Ok(letters)) => dead_letters.extend(letters.iter().map(|letter| describe_letter(letter, is_masked))),
-                Ok(Err(error)) => tracing::debug!(%error, "a report lacks the dead letters"),
-                Err(_) => tracing::debug!("a report lacks the dead letters, because the journal is slow"),
+                Ok(Err(error)) => tracing::debug!(%error, "a console report omits the dead letters"),
+                Err(_) => tracing::debug!("a console report omits the dead letters, because the journal is slow"),
             }
         }
         let open = node.groups();
@@ -57,7 +57,7 @@ impl Console {
         samples.sample_if_due(node);
         let history_until = samples.page_end(history_after, HISTORY_ROWS_MAX);
         for (group, report) in open.iter().zip(&mut groups) {
-            (report.rates, report.latency) = samples.recent(group);
+            (report.rates, report.error_rate, report.latency) = samples.recent(group);
             report.history = samples.history(group.name(), history_after, history_until);
         }
         drop(samples);

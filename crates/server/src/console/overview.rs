@@ -41,6 +41,8 @@ type GroupPart<'a> = (&'a NodeReport, &'a GroupReport);
 #[derive(Default)]
 struct GroupTotals {
     rates: [f64; 3],
+    /// Failed gets per second.
+    error_rate: f64,
     /// Items, bytes and capacity.
     sizes: [u64; 3],
     latency: [[u64; BUCKETS]; 3],
@@ -51,6 +53,7 @@ impl GroupTotals {
         let mut totals = Self::default();
         for group in groups {
             totals.rates.iter_mut().zip(group.rates).for_each(|(sum, rate)| *sum += rate);
+            totals.error_rate += group.error_rate;
             add(&mut totals.sizes, &[group.items, group.bytes, group.capacity]);
             totals.latency.iter_mut().zip(&group.latency).for_each(|(sums, counts)| add(sums, counts));
         }
@@ -58,13 +61,14 @@ impl GroupTotals {
     }
 
     fn to_json(&self) -> Value {
-        let Self { rates: [gets, hits, loads], sizes: [items, bytes, capacity], latency } = self;
+        let Self { rates: [gets, hits, loads], error_rate, sizes: [items, bytes, capacity], latency } = self;
         let mut all_gets = latency[0];
         add(&mut all_gets, &latency[1]);
         json!({
             "gets_per_second": rounded(*gets),
             "hit_ratio": (*gets > 0.0).then(|| rounded((hits / gets).min(1.0))),
             "loads_per_second": rounded(*loads),
+            "errors_per_second": rounded(*error_rate),
             "p99_seconds": quantile(&all_gets, 0.99),
             "items": items,
             "bytes": bytes,

@@ -84,6 +84,8 @@ pub(super) struct GroupReport {
     pub(super) name: String,
     /// Gets, hits and origin loads per second.
     pub(super) rates: [f64; 3],
+    /// Failed gets per second. Not part of `rates`, whose length nodes of other versions rely on.
+    pub(super) error_rate: f64,
     pub(super) items: u64,
     pub(super) bytes: u64,
     pub(super) capacity: u64,
@@ -120,7 +122,7 @@ pub(super) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T, Error> {
 }
 
 fn malformed(error: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::Invalid, format!("the nodes' consoles do not understand each other: {}", Excerpt(error)))
+    Error::new(ErrorKind::Invalid, format!("invalid console message between nodes: {}", Excerpt(error)))
 }
 
 #[cfg(test)]

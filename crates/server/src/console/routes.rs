@@ -105,7 +105,10 @@ impl Console {
         let group = group.map(|group| String::from_utf8_lossy(&group).into_owned());
         self.render(None, caller, move |overview| match overview.hot_keys(n, group.as_deref()) {
             Some(hot_keys) => Ok(json(&hot_keys)),
-            None => Err(Problem::new(ErrorKind::UnknownGroup, "No member has this group: leave it out to see all.")),
+            None => Err(Problem::new(
+                ErrorKind::UnknownGroup,
+                "No member has this group. Omit the group to see all groups.",
+            )),
         })
         .await
     }

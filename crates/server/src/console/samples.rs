@@ -34,6 +34,7 @@ struct CounterReading {
     at: Instant,
     /// Gets, hits and origin loads.
     counts: [u64; 3],
+    failed_gets: u64,
     /// The latency buckets of hits, misses and origin loads.
     latency: [[u64; BUCKETS]; 3],
 }
@@ -49,7 +50,7 @@ impl CounterReading {
             buckets(&[&stats.origin_load.duration, &stats.origin_load_many.duration]),
         ];
         let counts = [stats.gets(), hits, stats.loads.of(Source::Origin).sum()];
-        Self { at: Instant::now(), counts, latency }
+        Self { at: Instant::now(), counts, failed_gets: group.failed_requests().gets.sum(), latency }
     }
 }
 
@@ -131,8 +132,9 @@ impl Samples {
         }
     }
 
-    /// Returns a group's gets, hits and origin loads per second, and the last minute's latencies.
-    pub(super) fn recent(&self, group: &Group) -> ([f64; 3], [Vec<u64>; 3]) {
+    /// Returns a group's gets, hits and origin loads per second, its failed gets per second, and the last
+    /// minute's latencies.
+    pub(super) fn recent(&self, group: &Group) -> ([f64; 3], f64, [Vec<u64>; 3]) {
         let Some(GroupSamples { readings, .. }) = self.groups.get(group.name()) else { return Default::default() };
         let Some(oldest) = readings.front() else { return Default::default() };
         let now = CounterReading::of(group);
@@ -142,7 +144,12 @@ impl Samples {
             let counts = increase(&oldest.latency[kind], &now.latency[kind]);
             counts[..counts.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1)].to_vec()
         });
-        (increase(&start.counts, &now.counts).map(|count| count as f64 / seconds), latency)
+        let rate = |count: u64| count as f64 / seconds;
+        (
+            increase(&start.counts, &now.counts).map(rate),
+            rate(now.failed_gets.saturating_sub(start.failed_gets)),
+            latency,
+        )
     }
 
     /// Returns the last step up to which the history after `after` has at most `rows_max` rows, over all groups.
@@ -164,7 +171,7 @@ mod tests {
     use super::*;
 
     fn reading(gets: u64) -> CounterReading {
-        CounterReading { at: Instant::now(), counts: [gets, gets / 2, 0], latency: [[0; BUCKETS]; 3] }
+        CounterReading { at: Instant::now(), counts: [gets, gets / 2, 0], failed_gets: 0, latency: [[0; BUCKETS]; 3] }
     }
 
     #[test]

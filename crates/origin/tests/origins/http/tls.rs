@@ -34,7 +34,7 @@ async fn https_trusts_the_given_certificates_and_no_others() {
 
     let origin = HttpOrigin::new(config.ca_file(&others.cert_file)).unwrap();
     let error = load(&origin, "k").await.unwrap_err().to_string();
-    assert!(error.contains("can't be reached") && error.contains("authority in ca_file"), "{error}");
+    assert!(error.contains("can't be reached") && error.contains("CA in ca_file"), "{error}");
     assert_eq!(server.requests().len(), 1);
 }
 
@@ -46,7 +46,7 @@ async fn other_origins_name_ca_file_for_an_untrusted_certificate_too() {
     for error in
         [loads::load(&object.unwrap(), "k").await, loads::load(&redis.unwrap(), "k").await].map(Result::unwrap_err)
     {
-        assert!(error.to_string().ends_with("authority in ca_file"), "{error}");
+        assert!(error.to_string().ends_with("CA in ca_file"), "{error}");
     }
 }
 

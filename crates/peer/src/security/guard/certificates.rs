@@ -55,8 +55,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The object identifier of the curve P-521 (RFC 5480), in DER.
 const P521: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x23";
 
-const P521_SIGNER: &str = "has a signer with a P-521 key, which is not supported: issue it from an authority with an \
-    RSA, P-256 or P-384 key, which may be an intermediate of that one, and name that authority in ca";
+const P521_SIGNER: &str = "has a signer with a P-521 key, which is not supported: issue it from a CA with an \
+    RSA, P-256 or P-384 key, which may be an intermediate of that one, and set ca to that CA";
 
 /// The paths of a node's PEM files.
 ///
@@ -246,7 +246,7 @@ impl LoadedCertificates {
                 rustls::Error::InvalidCertificate(error) => explain(error),
                 error => error.to_string(),
             };
-            format!("by the authority {ca_path}, the certificate {cert_path} {why}")
+            format!("checked against the CA {ca_path}, the certificate {cert_path} {why}")
         });
 
         // Sessions are not resumed, because a resumed session skips the check of a certificate that may have expired.
@@ -300,9 +300,9 @@ impl LoadedCertificates {
         }
         *warned = Some((Instant::now(), has_expired));
         if has_expired {
-            tracing::error!("the certificate {path} or its authority has expired, so new connections fail: renew it");
+            tracing::error!("the certificate {path} or its CA has expired, so new connections fail: renew it");
         } else {
-            tracing::warn!(seconds_left, "the certificate {path} or its authority expires soon: renew it");
+            tracing::warn!(seconds_left, "the certificate {path} or its CA expires soon: renew it");
         }
     }
 }
@@ -318,7 +318,7 @@ fn explain(error: &CertificateError) -> String {
         (E::InvalidPurpose | E::InvalidPurposeContext { .. }, _) => "must allow both server and client authentication",
         (E::NotValidYet | E::NotValidYetContext { .. }, _) => "is not valid yet: check the clock",
         _ if is_unsupported_signature(error) => UNSUPPORTED_SIGNATURE,
-        (_, Some(webpki::Error::CaUsedAsEndEntity)) => "is an authority: use it to sign one for the node",
+        (_, Some(webpki::Error::CaUsedAsEndEntity)) => "is a CA certificate: use it to sign a certificate for the node",
         (_, Some(webpki::Error::UnsupportedCertVersion)) => "has no extensions: issue it with subjectAltName",
         _ => return format!("is not acceptable: {error}"),
     };

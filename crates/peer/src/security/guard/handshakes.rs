@@ -208,14 +208,14 @@ pub(super) fn describe(error: &io::Error) -> String {
         Some(AlertReceived(_)) if is_about_expiry(error) => "this node's certificate has expired: renew it".into(),
         Some(_) if is_about_expiry(error) => "the other side's certificate has expired: renew it".into(),
         Some(InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
-            "the other side's certificate is not signed by this node's authority: check ca".into()
+            "the other side's certificate is not signed by this node's CA: check ca".into()
         }
         Some(InvalidCertificate(error)) if is_unsupported_signature(error) => {
             format!("the other side's certificate {UNSUPPORTED_SIGNATURE}")
         }
         Some(InvalidCertificate(CertificateError::Other(reason))) => reason.to_string(),
         Some(AlertReceived(AlertDescription::UnknownCA | AlertDescription::DecryptError)) => {
-            "the other side does not trust this node's authority: give it the file in ca".into()
+            "the other side does not trust this node's CA: give it the file in ca".into()
         }
         Some(InvalidMessage(_)) => format!("the other side does not speak TLS ({error}): give it a certificate"),
         _ => format!("the TLS handshake failed: {error}"),

@@ -114,7 +114,7 @@ impl Security {
         let guard = self.0.as_ref().ok_or_else(|| invalid("the node was started without tokens: restart it"))?;
         let old = guard.tokens.load();
         if tokens.is_empty() && !old.is_empty() {
-            return Err(invalid("without tokens everybody may do everything: restart the node if that is meant"));
+            return Err(invalid("without tokens everybody may do everything: restart the node if you intend that"));
         }
         guard.tokens.store(Arc::new(TokenTable::new(tokens, has_open_metrics, &guard.refusals, Some(&old))?));
         Ok(())

@@ -82,7 +82,7 @@ pub(super) fn summary(args: &BenchArgs, seed: u64, target: &str, report: &Report
     line("latency", &format!("p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p999}  max {max}"));
     line("seed", &seed.to_string());
     if args.rate.is_some() && *seconds > (args.duration + OVERTIME_MAX).as_secs_f64() {
-        line("note", "the rate was not kept: too much for the node, for this machine, or for so many at once");
+        line("note", "the target rate was not reached: the node, this machine or --concurrency is the limit");
     }
     text
 }

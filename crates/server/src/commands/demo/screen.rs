@@ -48,7 +48,7 @@ impl Screen {
         if self.live {
             return self
                 .draw(snapshot)
-                .map_err(|error| Failure::failed(format!("the terminal can't be drawn on: {error}")));
+                .map_err(|error| Failure::failed(format!("can't draw on the terminal: {error}")));
         }
         self.print(snapshot);
         Ok(())

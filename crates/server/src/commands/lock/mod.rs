@@ -89,7 +89,7 @@ async fn run_with_lock(args: &LockArgs) -> Result<u8, Failure> {
     // If the release fails, the lock expires with its TTL.
     let released = guard.release().await;
     let CommandOutcome { code, was_lost } =
-        outcome.map_err(|error| Failure::failed(format!("the command can't be waited for: {error}")))?;
+        outcome.map_err(|error| Failure::failed(format!("can't wait for the command: {error}")))?;
     if matches!(released, Ok(false)) && !was_lost {
         print_error(&format!("the lock {name:?} was lost by the time the command ended: check what it did"));
     }

@@ -15,7 +15,7 @@ impl RuleChecker<'_> {
                 ),
                 (
                     group.consistency == Consistency::Strong,
-                    "2 copies go with eventual consistency only: leave copies or consistency out",
+                    "2 copies require eventual consistency: remove copies or consistency",
                 ),
                 (
                     self.config.node.transport == Transport::Http,

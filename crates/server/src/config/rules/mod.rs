@@ -90,7 +90,7 @@ impl RuleChecker<'_> {
             }
             let same = listeners[..index].iter().find(|(_, other)| other == address && address.port() != 0);
             if let Some((other, _)) = same {
-                self.report(key, format!("expected an address of its own, but {address} is also that of {other}"));
+                self.report(key, format!("expected a separate address, but {address} is also used by {other}"));
             }
         }
     }
@@ -103,8 +103,7 @@ impl RuleChecker<'_> {
                 && !can_prove_ownership
                 && self.all_parsed(&["cluster.discovery", &key])
             {
-                let message =
-                    "\"strong\" needs cluster.discovery = \"etcd\" or \"consul\": nothing else proves who owns a key";
+                let message = "\"strong\" needs cluster.discovery = \"etcd\" or \"consul\": only they can guarantee that a key has one owner";
                 self.report(&key, message);
             }
         }
@@ -145,10 +144,7 @@ impl RuleChecker<'_> {
     fn check_write_behind(&mut self, name: &str, key: &str, consistency: Consistency) {
         let Settings { node, cluster, .. } = self.config;
         if consistency == Consistency::Strong && self.all_parsed(&[&format!("groups.{name}.consistency")]) {
-            self.report(
-                key,
-                "\"behind\" goes with eventual consistency only: set \"through\", or leave consistency out",
-            );
+            self.report(key, "\"behind\" requires eventual consistency: set \"through\", or leave consistency out");
         }
         let is_standalone = cluster.discovery == Discovery::None;
         if node.transport == Transport::Http
@@ -293,12 +289,12 @@ impl RuleChecker<'_> {
             let without = if cluster.gossip_key.is_some() { " without \"none\"" } else { "" };
             self.report(
                 "cluster.gossip",
-                format!("{address} is beyond loopback, where anyone may reach it: set cluster.gossip_key{without}, or security.insecure = true if that is meant"),
+                format!("{address} is not a loopback address, so other machines can reach it: set cluster.gossip_key{without}, or security.insecure = true if the network is trusted"),
             );
         }
         if address.ip().is_unspecified() && node.advertise.is_none() {
             let message = format!(
-                "{address} is every address of this host: set node.advertise to the one that others reach it at"
+                "{address} is a wildcard address: set node.advertise to the address that other nodes connect to"
             );
             self.report("cluster.gossip", message);
         }
@@ -371,15 +367,15 @@ impl RuleChecker<'_> {
         }
         if cluster.etcd_cert.is_some() != cluster.etcd_key.is_some() {
             let key = if cluster.etcd_cert.is_some() { "cluster.etcd_cert" } else { "cluster.etcd_key" };
-            self.report(key, "a certificate and its key go together: set etcd_cert and etcd_key");
+            self.report(key, "a certificate and its key are both required: set etcd_cert and etcd_key");
         }
         if cluster.consul_cert.is_some() != cluster.consul_key.is_some() {
             let key = if cluster.consul_cert.is_some() { "cluster.consul_cert" } else { "cluster.consul_key" };
-            self.report(key, "a certificate and its key go together: set consul_cert and consul_key");
+            self.report(key, "a certificate and its key are both required: set consul_cert and consul_key");
         }
         if cluster.etcd_user.is_empty() != cluster.etcd_password.reveal().is_empty() {
             let key = if cluster.etcd_user.is_empty() { "cluster.etcd_password" } else { "cluster.etcd_user" };
-            self.report(key, "a user and a password go together: set etcd_user and etcd_password");
+            self.report(key, "a user and a password are both required: set etcd_user and etcd_password");
         }
     }
 
@@ -436,7 +432,7 @@ impl RuleChecker<'_> {
             _ => return,
         };
         if cluster.redis_cert.is_some() != cluster.redis_key.is_some() {
-            self.report(key, "a certificate and its key go together: set redis_cert and redis_key");
+            self.report(key, "a certificate and its key are both required: set redis_cert and redis_key");
         } else if !cluster.redis.reveal().starts_with("rediss://") {
             self.report(key, "certificates are only used with TLS: begin cluster.redis with rediss://");
         }
@@ -468,7 +464,7 @@ impl RuleChecker<'_> {
                 self.report_member(index, message);
             }
             if let Some(first) = addresses.insert(member.address.as_str(), index) {
-                let message = format!("the address {:?} is that of cluster.members[{first}] too", member.address);
+                let message = format!("the address {:?} is already used by cluster.members[{first}]", member.address);
                 self.report_member(index, message);
             }
         }

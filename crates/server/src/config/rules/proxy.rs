@@ -28,7 +28,7 @@ impl RuleChecker<'_> {
         }
         if proxy.cert.is_some() != proxy.key.is_some() {
             let key = if proxy.cert.is_some() { "proxy.cert" } else { "proxy.key" };
-            self.report(key, "a certificate and its key go together: set proxy.cert and proxy.key");
+            self.report(key, "a certificate and its key are both required: set proxy.cert and proxy.key");
         }
         if proxy.upstream_ca.is_some() && !upstream.starts_with("https") {
             self.report("proxy.upstream_ca", "certificates are only used with TLS: begin proxy.upstream with https://");
@@ -37,7 +37,7 @@ impl RuleChecker<'_> {
         let has_origin = groups.get(&proxy.group).is_some_and(|group| group.origin != OriginConfig::None);
         if has_origin || redis.serves(&proxy.group) {
             let (group, other_use) = (&proxy.group, if has_origin { "has an origin" } else { "serves Redis clients" });
-            self.report("proxy.group", format!("the group {group:?} {other_use}: name a group for the pages alone"));
+            self.report("proxy.group", format!("the group {group:?} {other_use}: give the proxy a group of its own"));
         }
     }
 }

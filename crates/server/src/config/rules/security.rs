@@ -21,7 +21,7 @@ impl RuleChecker<'_> {
         }
         let has_http_peers = node.transport == Transport::Http && cluster.discovery != Discovery::None;
         if !has_tls && has_http_peers && !access.tokens.is_empty() {
-            let message = "with transport = \"http\", nodes pass the check for tokens by their certificates: set \
+            let message = "with transport = \"http\", nodes need certificates to authenticate to each other when tokens are set: set \
                            security.cert, key and ca too";
             self.report("security.tokens", message);
         }
@@ -58,5 +58,7 @@ impl RuleChecker<'_> {
 }
 
 fn beyond_loopback(address: SocketAddr) -> String {
-    format!("{address} is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant")
+    format!(
+        "{address} is not a loopback address, so other machines can reach it: set security.insecure = true if the network is trusted"
+    )
 }

@@ -79,7 +79,10 @@ fn variables_of_kubernetes_and_of_the_commands_change_nothing() {
 #[test]
 fn misspelt_variable_is_only_a_warning() {
     let warnings = parse("", &["LARDER_NODE_WORKER=2"], &[]).unwrap().warnings();
-    assert_eq!(warnings, ["LARDER_NODE_WORKER fits no key and is ignored; did you mean LARDER_NODE_WORKERS?"]);
+    assert_eq!(
+        warnings,
+        ["LARDER_NODE_WORKER matches no configuration key and is ignored; did you mean LARDER_NODE_WORKERS?"]
+    );
     for variable in ["LARDER_GROUPS_A_NEGATIV_TTL=5m", "LARDER_GROUPS_A_ORIGIN_TTL=300", "LARDER_GROUPS_B_ORIGIN_URL=x"]
     {
         assert_eq!(parse("[groups.a]", &[variable], &[]).unwrap().warnings().len(), 1, "{variable}");
@@ -96,7 +99,7 @@ fn error_names_the_variable() {
     let errors = parse("[groups.a-b]\n[groups.a_b]", &["LARDER_NODE_WORKERS=x", "LARDER_GROUPS_A_B_TTL=1s"], &[]);
     assert_eq!(
         errors.unwrap_err().to_string(),
-        "LARDER_GROUPS_A_B_TTL: this fits groups.a-b.ttl and groups.a_b.ttl: use the file or --set instead\n\
+        "LARDER_GROUPS_A_B_TTL: this matches groups.a-b.ttl and groups.a_b.ttl: use the file or --set instead\n\
          LARDER_NODE_WORKERS: node.workers: expected a whole number from 0 to 1024, but found \"x\""
     );
     let binary = ["LARDER_NODE_ZONE", "LARDER_OTHER"].map(|name| (name, OsString::from_vec(vec![0xff])));

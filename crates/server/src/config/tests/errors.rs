@@ -51,7 +51,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[cluster]\ndiscovery = 'etcd'\n[groups.a]\ncopies = 2\nconsistency = 'strong'",
-            "line 4: groups.a.copies: 2 copies go with eventual consistency only: leave copies or consistency out",
+            "line 4: groups.a.copies: 2 copies require eventual consistency: remove copies or consistency",
         ),
         (
             "[node]\ntransport = 'http'\n[groups.a]\ncopies = 2",
@@ -116,7 +116,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[groups.a.origin]\nkind = 'http'\nurl = 'https://h/{key}'\ncert_file = 'a.pem'",
-            "line 4: groups.a.origin.cert_file: a certificate and its key go together: set cert_file and key_file",
+            "line 4: groups.a.origin.cert_file: a certificate and its key are both required: set cert_file and key_file",
         ),
         // etcd and Consul.
         (
@@ -125,11 +125,11 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[cluster]\ndiscovery = 'etcd'\netcd_key = 'key.pem'",
-            "line 3: cluster.etcd_key: a certificate and its key go together: set etcd_cert and etcd_key",
+            "line 3: cluster.etcd_key: a certificate and its key are both required: set etcd_cert and etcd_key",
         ),
         (
             "[cluster]\ndiscovery = 'etcd'\netcd_password = 'secret'",
-            "line 3: cluster.etcd_password: a user and a password go together: set etcd_user and etcd_password",
+            "line 3: cluster.etcd_password: a user and a password are both required: set etcd_user and etcd_password",
         ),
         (
             "[node]\ntransport = 'http'\n[cluster]\ndiscovery = 'consul'",
@@ -146,7 +146,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[cluster]\nlocks = 'redis'\nredis = 'rediss://127.0.0.1'\nredis_key = 'key.pem'",
-            "line 4: cluster.redis_key: a certificate and its key go together: set redis_cert and redis_key",
+            "line 4: cluster.redis_key: a certificate and its key are both required: set redis_cert and redis_key",
         ),
         (
             "[cluster]\nredis = 'redis://127.0.0.1:6379'",
@@ -166,7 +166,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[cluster]\ndiscovery = 'etcd'\n[groups.a]\nwrite = 'behind'\nconsistency = 'strong'\norigin = { kind = 'directory', path = '.' }",
-            "line 4: groups.a.write: \"behind\" goes with eventual consistency only: set \"through\", or leave consistency out",
+            "line 4: groups.a.write: \"behind\" requires eventual consistency: set \"through\", or leave consistency out",
         ),
         (
             "[node]\nname = 'a'\ntransport = 'http'\n[cluster]\ndiscovery = 'static'\nmembers = ['a=x:1']\n[groups.a]\nwrite = 'behind'\norigin = { kind = 'directory', path = '.' }",
@@ -183,7 +183,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         // Writes.
         (
             "[groups.a]\nconsistency = 'strong'\n[groups.b]\nwrite = 'through'",
-            "line 2: groups.a.consistency: \"strong\" needs cluster.discovery = \"etcd\" or \"consul\": nothing else proves who owns a key\nline 4: groups.b.write: \"through\" needs an origin to write to: set groups.NAME.origin too",
+            "line 2: groups.a.consistency: \"strong\" needs cluster.discovery = \"etcd\" or \"consul\": only they can guarantee that a key has one owner\nline 4: groups.b.write: \"through\" needs an origin to write to: set groups.NAME.origin too",
         ),
         (
             "[groups.a]\nwrite = 'behind'\nwrite_delay = '1d'",
@@ -249,15 +249,15 @@ fn every_error_is_reported_with_its_key_and_line() {
         // Conflicting keys.
         (
             "[node]\nlisten = '0.0.0.0:5273'",
-            "line 2: node.listen: 0.0.0.0:5273 is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant, or run this and add the output to the configuration:\n    larder cert ca\n    larder cert node node --host HOST,127.0.0.1\n    larder cert token web --may read,write,lock",
+            "line 2: node.listen: 0.0.0.0:5273 is not a loopback address, so other machines can reach it: set security.insecure = true if the network is trusted, or run this and add the output to the configuration:\n    larder cert ca\n    larder cert node node --host HOST,127.0.0.1\n    larder cert token web --may read,write,lock",
         ),
         (
             "[node]\nadmin = '[::]:1'\n[security]\ninsecure = false",
-            "line 2: node.admin: [::]:1 is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant, or run this and add the output to the configuration:\n    larder cert ca\n    larder cert node node --host HOST,127.0.0.1\n    larder cert token web --may read,write,lock",
+            "line 2: node.admin: [::]:1 is not a loopback address, so other machines can reach it: set security.insecure = true if the network is trusted, or run this and add the output to the configuration:\n    larder cert ca\n    larder cert node node --host HOST,127.0.0.1\n    larder cert token web --may read,write,lock",
         ),
         (
             "[node]\n\nadmin = '127.0.0.1:5273'",
-            "line 3: node.admin: expected an address of its own, but 127.0.0.1:5273 is also that of node.listen",
+            "line 3: node.admin: expected a separate address, but 127.0.0.1:5273 is also used by node.listen",
         ),
         (
             "[groups.a]\nsoft_timeout = '10s'",
@@ -285,7 +285,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "node.name = 'a'\n[cluster]\ndiscovery = 'static'\nmembers = [\n'a=x:1',\n'b=x:1',\n'a=x:2',\n'c=:1',\n'd=x:0',\n]",
-            "line 6: cluster.members[1]: the address \"x:1\" is that of cluster.members[0] too\nline 7: cluster.members[2]: the name \"a\" is taken by cluster.members[0]: names must be unique\nline 8: cluster.members[3]: expected a host and a port such as \"a=10.0.0.1:5274\", but found \"c=:1\"\nline 9: cluster.members[4]: expected a host and a port such as \"a=10.0.0.1:5274\", but found \"d=x:0\"",
+            "line 6: cluster.members[1]: the address \"x:1\" is already used by cluster.members[0]\nline 7: cluster.members[2]: the name \"a\" is taken by cluster.members[0]: names must be unique\nline 8: cluster.members[3]: expected a host and a port such as \"a=10.0.0.1:5274\", but found \"c=:1\"\nline 9: cluster.members[4]: expected a host and a port such as \"a=10.0.0.1:5274\", but found \"d=x:0\"",
         ),
         (
             "[cluster]\nring = 'groupcache'",
@@ -321,11 +321,11 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[cluster]\ndiscovery = 'gossip'\ngossip = '10.0.0.1:5275'",
-            "line 3: cluster.gossip: 10.0.0.1:5275 is beyond loopback, where anyone may reach it: set cluster.gossip_key, or security.insecure = true if that is meant",
+            "line 3: cluster.gossip: 10.0.0.1:5275 is not a loopback address, so other machines can reach it: set cluster.gossip_key, or security.insecure = true if the network is trusted",
         ),
         (
             "[cluster]\ndiscovery = 'gossip'\ngossip = '[::]:5275'\ngossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='",
-            "line 3: cluster.gossip: [::]:5275 is every address of this host: set node.advertise to the one that others reach it at",
+            "line 3: cluster.gossip: [::]:5275 is a wildcard address: set node.advertise to the address that other nodes connect to",
         ),
         // Unreachable advertised addresses.
         (

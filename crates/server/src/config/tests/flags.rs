@@ -46,7 +46,7 @@ fn error_in_a_flag_names_the_flag() {
         ("node..x=1", "--set: node..x: this is not a key: expected a dotted path such as node.workers"),
         (
             "node.listen=0.0.0.0:0",
-            "--set: node.listen: 0.0.0.0:0 is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant, or run this and add the output to the configuration:\n    larder cert ca\n    larder cert node node --host HOST,127.0.0.1\n    larder cert token web --may read,write,lock",
+            "--set: node.listen: 0.0.0.0:0 is not a loopback address, so other machines can reach it: set security.insecure = true if the network is trusted, or run this and add the output to the configuration:\n    larder cert ca\n    larder cert node node --host HOST,127.0.0.1\n    larder cert token web --may read,write,lock",
         ),
         (
             "groups.a.origin={}",

@@ -37,11 +37,11 @@ fn each_mistake_in_the_proxy_table_is_reported_once() {
         ("proxy.upstream = 'http://app'".into(), "set proxy.listen"),
         (PROXY.replace("8000/", "8000/app"), "URL without a path"),
         (PROXY.replace("app:8000", "0.0.0.0:80"), "the proxy's own address"),
-        (PROXY.replace("0.0.0.0:80", "127.0.0.1:5273"), "is also that of node.listen"),
+        (PROXY.replace("0.0.0.0:80", "127.0.0.1:5273"), "is also used by node.listen"),
         (with("proxy.group = 'page'"), "there is no group \"page\""),
         (with("groups.pages.origin = { kind = 'directory', path = '.' }"), "has an origin"),
         (with("proxy.group = 'default'\nredis.listen = '127.0.0.1:6379'"), "serves Redis clients"),
-        (with("proxy.cert = 'a.pem'"), "go together"),
+        (with("proxy.cert = 'a.pem'"), "both required"),
         (with("proxy.upstream_ca = 'a.pem'"), "begin proxy.upstream with https://"),
         (with("proxy.trusted_proxies = ['10.0.0.0/33']"), "a network such as"),
     ] {

@@ -41,12 +41,14 @@ fn each_mistake_in_the_redis_table_is_reported_once() {
         ("redis.groups = []", "every client starts in database 0"),
         ("redis.groups = ['A']", "redis.groups[0]: expected"),
         ("groups.db1 = 5", "groups.db1: expected a table"),
-        ("node.admin = '127.0.0.1:6379'", "is also that of node.admin"),
+        ("node.admin = '127.0.0.1:6379'", "is also used by node.admin"),
         (http_cluster, "set node.transport to \"grpc\""),
     ] {
         let errors = with_port(text).unwrap_err().to_string();
         assert!(errors.contains(expected) && errors.lines().count() == 1, "{text}: {errors}");
     }
-    assert!(error_text("redis.listen = '0.0.0.0:6379'").contains("redis.listen: 0.0.0.0:6379 is beyond loopback"));
+    assert!(
+        error_text("redis.listen = '0.0.0.0:6379'").contains("redis.listen: 0.0.0.0:6379 is not a loopback address")
+    );
     assert!(error_text("redis.listen = '127.0.0.1:6379'").contains("a Config can't hold [redis]"));
 }

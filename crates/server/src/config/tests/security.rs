@@ -73,7 +73,7 @@ fn mistakes_are_explained_without_quoting_a_secret() {
         (TOKEN.repeat(2), "two tokens are named \"web\""),
         (
             format!("[node]\nname = 'a'\ntransport = 'http'\n[cluster]\ndiscovery = 'static'\n{TOKEN}"),
-            "by their certificates",
+            "need certificates to authenticate",
         ),
         (format!("[cluster]\ngossip_key = ['{KEY}', 'hunter2']"), "32 bytes in base64"),
         ("[cluster]\ngossip_key = 'none'".to_owned(), "32 bytes in base64"),

@@ -1,6 +1,6 @@
 // The panels about the whole cluster: problems, totals, members, ownership, write-behind and locks.
 
-import { clock, count, duration, empty, h, latency, percent, plural, show, size, table, term } from "./dom.js";
+import { byId, clock, count, duration, empty, h, latency, percent, plural, show, size, table, term } from "./dom.js";
 
 /** The number of colour classes in the style sheet. */
 const COLOURS = 8;
@@ -46,10 +46,12 @@ function showProblems({ problems = [], members, now_ms: now }) {
 
 function showTotals({ totals }) {
   const figure = (name, value, note) => term(name, [value, note && h("small", null, note)]);
-  const { gets_per_second: gets, loads_per_second: loads } = totals;
+  const { gets_per_second: gets, loads_per_second: loads, errors_per_second: errors } = totals;
   show("totals",
     figure("Gets per second", count(gets)),
     figure("Hit ratio", percent(totals.hit_ratio)),
+    // A get that is rejected early fails without being counted among the gets.
+    figure("Error rate", percent(gets + errors > 0 ? Math.min(1, errors / gets) : null), errors > 0 && `${count(errors)} gets/s`),
     figure("Origin loads/s", count(loads), gets > 0 && `${percent(loads / gets)} of gets`),
     figure("Latency, p99", latency(totals.p99_seconds)),
     figure("Memory", size(totals.bytes), `of ${size(totals.capacity_bytes)}`));
@@ -100,12 +102,12 @@ function showOwnership({ members, now_ms: now }, { inspection }) {
     h("div", { "--part": share, title: `${name}: ${percent(share)}` }, h("b", null, name), " ", h("span.soft", null, `${Math.round(100 * share)}%`))));
   if (!map.owners) {
     show("slots-note");
-    return show("slots", empty("The ring of groupcache has no slots."));
+    return show("slots", empty("groupcache placement does not use slots."));
   }
   const perTile = map.owners.length / TILES;
   const isRecent = map.before && now - map.movedAt < MOVED_SHOWN_MS;
   const marked = Math.floor(map.order.indexOf(inspection?.slot) / perTile);
-  show("slots-note", isRecent ? `${plural(map.moved, "slot")} moved at ${clock(map.movedAt)}` : `${perTile} slots a tile`);
+  show("slots-note", isRecent ? `${plural(map.moved, "slot")} moved at ${clock(map.movedAt)}` : `${perTile} slots per tile`);
   show("slots", Array.from({ length: TILES }, (_, tile) => {
     const slot = map.order[tile * perTile + perTile / 2];
     const [owner, before] = [map.owners[slot], isRecent && map.before[slot]];
@@ -123,7 +125,9 @@ function showWriteBehind({ groups, dead_letters: letters, now_ms: now }, { settl
       count(it.flushed), h(`span.${it.dead_letters ? "bad" : ""}`, null, count(it.dead_letters))],
   }));
   const columns = ["Group", "Unflushed.number", "Size.number.optional", "Oldest.number", "Flushed.number.optional", "Dead letters.number"];
-  show("behind", rows.length ? table(columns, rows) : empty("No group writes behind."));
+  // Dead letters can outlive their group's write-behind setting.
+  byId("behind-panel").hidden = !rows.length && !letters?.length;
+  show("behind", rows.length > 0 && table(columns, rows));
 
   const total = behind.reduce((sum, group) => sum + group.write_behind.dead_letters, 0);
   if (!letters) show("behind-note", "dead letters need a token for all groups");
@@ -146,7 +150,8 @@ function showWriteBehind({ groups, dead_letters: letters, now_ms: now }, { settl
 
 function showLocks({ locks, lock_count: total }) {
   show("locks-note", total > 0 && (total > locks.length ? `${locks.length} of ${total} shown` : `${total} held`));
-  if (!locks?.length) return show("locks", empty(locks ? "No lock is held." : "Locks need a token for all groups."));
+  byId("locks-panel").hidden = locks?.length === 0;
+  if (!locks) return show("locks", empty("Locks need a token for all groups."));
   const rows = locks.map(({ name, node, holder, fence, ttl_ms: ttl, waiters }) => ({
     id: `${node} ${fence} ${name}`,
     cells: [h("span.key", null, name), h("span", { title: `fence ${fence}` }, memberLabel(holder)), duration(ttl), count(waiters)],

@@ -32,6 +32,7 @@ export function showGroups(overview, view) {
       h("span", null, totals.hit_ratio == null ? "idle" : `${count(totals.gets_per_second)}/s · ${percent(totals.hit_ratio)}`))));
   const group = overview.groups.find(({ name }) => name === view.group);
   byId("key").placeholder = group ? `a key of ${group.name}` : "";
+  show("inspect-note", group && `searches the group ${group.name}`);
   showHistories(view);
   showHotKeys(group?.hot_keys ?? [], overview.is_masked);
   showLatency(group?.latency, overview.latency_bounds_seconds);
@@ -81,7 +82,7 @@ function showHistory(id, { group, pointer }, { label, colour, format, tickFormat
 }
 
 function showHotKeys(keys, isMasked) {
-  if (!keys.length) return show("hot-keys", empty("No key stands out."));
+  byId("hot-keys-panel").hidden = !keys.length;
   show("hot-keys", keys.map(({ key, gets_per_second: rate }) =>
     h(`${isMasked ? "div" : "button"}.hot.c1`,
       { "data-id": key, "data-key": !isMasked && key, title: key, "--part": percent(rate / keys[0].gets_per_second || 0) },
@@ -107,7 +108,9 @@ function showCurve(curve) {
   const near = (wanted) => measured.find(({ factor }) => Math.abs(factor / wanted - 1) < 0.02);
   const named = [[0.5, "Half"], [1, "Now"], [2, "Twice"], [4, "Four times"]].filter(([factor]) => near(factor));
   show("curve-points", named.map(([factor, name]) => term(name, percent(near(factor).hit_ratio), factor === 1 ? "" : "soft")));
-  if (measured.length < 2) return show("curve", empty("There have been too few gets for an estimate."));
+  // The chart takes its size from the panel, so the panel must be visible first.
+  byId("curve-panel").hidden = measured.length < 2;
+  if (measured.length < 2) return show("curve");
   const [least, most] = [measured[0].factor, measured.at(-1).factor];
   const pointOf = ({ factor, hit_ratio: ratio }) => [Math.log(factor / least) / Math.log(most / least), ratio];
   const points = measured.map(pointOf);
@@ -121,7 +124,7 @@ function showCurve(curve) {
 }
 
 function showInspection(inspection) {
-  if (!inspection) return show("inspection", empty("Enter a key or pick a hot one, to see its owner and its copies."));
+  if (!inspection) return show("inspection", empty("Enter a key or pick a hot one, to see its owner and its copies. This never calls the origin."));
   if (inspection.error) return show("inspection", h("p.bad", null, inspection.error));
   const { slot, owner, stand_in: standIn, copies, missing } = inspection;
   const version = (copies.find(({ node }) => node === owner) ?? copies[0])?.version;

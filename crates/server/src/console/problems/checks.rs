@@ -199,7 +199,7 @@ impl NodeCheck<'_> {
                 Err(_) => "has expired".to_owned(),
             };
             let topic = FindingKind::Certificate.of_member(console.node().name());
-            self.found(topic, 1, Some(format!("it or its authority {detail}")));
+            self.found(topic, 1, Some(format!("the certificate or its CA {detail}")));
         }
     }
 

@@ -94,7 +94,9 @@ impl FindingKind {
             Self::Recovery => {
                 "Start those members with their data_dir. If it is lost, run `larder takeover` on each node that waits."
             }
-            Self::Member => "Start it, or remove it from the member list. If it runs, check the network and the logs.",
+            Self::Member => {
+                "Start it, or remove it from the member list. If it is running, check the network and the logs."
+            }
             Self::Crash => {
                 "Read its last log lines, and check whether it ran out of memory. `copies = 2` protects a group without an origin. This notice ends after 10 minutes."
             }
@@ -105,9 +107,9 @@ impl FindingKind {
                 "Find out why two nodes failed or left together. Clients must write the values again. This notice ends after 10 minutes."
             }
             Self::Copies => {
-                "Stop no node until this ends. Copies need a second member with `copies = 2` and room in the group's `capacity`."
+                "Don't stop any node until this clears. Copies need a second member with `copies = 2` and room in the group's `capacity`."
             }
-            Self::NotReady => "Mend the cause. Load balancers send the node nothing until then.",
+            Self::NotReady => "Fix the cause. Until then, load balancers send this node no traffic.",
             Self::Locks => "Wait, and let clients retry. Restarting nodes can only prolong the wait.",
             Self::Origin => {
                 "Check the origin, and the group's settings for it. Don't restart nodes: they hold the cache."
@@ -116,19 +118,21 @@ impl FindingKind {
                 "Check the application and `proxy.upstream`. Don't restart nodes or purge: they hold its pages."
             }
             Self::ChangeFeed => {
-                "Check the origin and its permissions. While no node listens, only the ttl ends old values."
+                "Check the origin and its permissions. While the feed is down, stale values stay cached until they expire."
             }
-            Self::Gets | Self::Writes => "Mend any problem above first. Otherwise the error says what to do.",
+            Self::Gets | Self::Writes => {
+                "Read the error for the cause. If an origin or a member is also failing, fix that first."
+            }
             Self::Flush => {
                 "Check that the origin keeps up. After an outage, allow 30 s for the retries. Keep the data_dir."
             }
             Self::DeadLetters => {
-                "Mend the cause that `larder dead-letters list --cluster` gives. Then `retry --all`, and `drop` the rest."
+                "Run `larder dead-letters list --cluster` and fix the cause. Then `retry --all`, and `drop` the rest."
             }
             Self::Unsupported => {
                 "Check whether the application swallows these errors, and keep that part of it on Redis. The log has the reasons. This notice ends 5 minutes after the last one."
             }
-            Self::Reload => "Mend the cause and run `larder reload`. Until then, a restart may fail too.",
+            Self::Reload => "Fix the cause and run `larder reload`. Until then, a restart may fail too.",
             Self::Certificate => "Renew it. The node picks up the new files without a restart.",
             Self::PrivateResponses => {
                 "Set `respect_cache_control = true` for the group's origin, and have the origin send `Cache-Control` with each cookie. Restart the nodes, then invalidate the group."
@@ -191,14 +195,16 @@ impl Finding {
             FindingKind::Flush => format!("The flush of {name} is overdue, with {}", counted("pending write")),
             FindingKind::DeadLetters if group.is_none() => format!("Former groups have {}", counted("dead letter")),
             FindingKind::DeadLetters => format!("The group {name} has {}", counted("dead letter")),
-            FindingKind::Unsupported => format!("Redis clients have sent {} that Larder lacks", counted("request")),
+            FindingKind::Unsupported => {
+                format!("Redis clients have sent {} that Larder does not support", counted("request"))
+            }
             FindingKind::Reload => "The last reload of the configuration failed".to_owned(),
             FindingKind::Certificate => format!("The certificate of {name} needs renewal"),
             FindingKind::PrivateResponses => format!(
                 "The group {name} has cached {} meant for one client (private, no-store, Vary: * or a cookie)",
                 counted("response")
             ),
-            FindingKind::Other => "A node of a later version reports a problem".to_owned(),
+            FindingKind::Other => "A node with a newer version reports a problem".to_owned(),
         }
     }
 }

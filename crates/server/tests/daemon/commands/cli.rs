@@ -153,7 +153,7 @@ fn problem_types_map_to_exit_codes() {
         let was_not = if status < 500 { "was not" } else { "may not have been" };
         let advice = match problem {
             "not-found" => "check the key",
-            "unknown-path" => "that address does not serve this command; give --node the address of node.listen",
+            "unknown-path" => "that address does not serve this command; set --node to the address in node.listen",
             "read-only" => {
                 "the group only reads from its origin; change the value there and run `larder invalidate`, or set groups.users.write"
             }
@@ -320,7 +320,7 @@ larder: {path}, line 4: groups.users.ttl: expected a duration such as \"250ms\" 
 fn check_lists_the_groups_of_a_valid_configuration() {
     let (_dir, path) = write_config("[groups.users]\nttl = 'env:LARDER_TEST_TTL'\n[groups.sessions]");
     let output = larder().args(["check", "--config", &path]).env("LARDER_TEST_TTL", "5m").output().unwrap();
-    assert_prints(&output, &format!("{path} is right; its groups: sessions, users\n"));
+    assert_prints(&output, &format!("{path} is valid; its groups: sessions, users\n"));
     let output = larder().args(["check", "--config", &path]).env("LARDER_TEST_TTL", "hunter2").output().unwrap();
     let expected = format!(
         "larder: {path}, line 2: groups.users.ttl: expected a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1year, but found something else in env:LARDER_TEST_TTL\n"
@@ -345,7 +345,7 @@ fn serve_names_the_flag_that_is_wrong() {
         &output,
         2,
         "larder: --join: cluster.seeds[1]: expected a host and a port such as \"10.0.0.1:5275\", but found \"x\"
-larder: --listen: node.listen: 0.0.0.0:0 is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant, or run this and add the output to the configuration:
+larder: --listen: node.listen: 0.0.0.0:0 is not a loopback address, so other machines can reach it: set security.insecure = true if the network is trusted, or run this and add the output to the configuration:
 larder:     larder cert ca
 larder:     larder cert node node --host HOST,127.0.0.1
 larder:     larder cert token web --may read,write,lock
@@ -478,7 +478,7 @@ fn check_warns_if_capacity_exceeds_available_memory() {
     let (_dir, path) = write_config("[groups.users]\ncapacity = '16TiB'");
     let output = larder().args(["check", "--config", &path]).output().unwrap();
     assert_eq!(output.status.code(), Some(0), "it may be for another machine");
-    assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("{path} is right; its groups: users\n"));
+    assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("{path} is valid; its groups: users\n"));
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert!(stderr.starts_with("larder: warning: on this machine, the groups may take 16.0 TiB, but"), "{stderr}");
 }
@@ -542,7 +542,7 @@ fn check_warns_about_files_missing_on_this_machine() {
         let (_dir, path) = write_config(&filled(&format!("[groups.a.origin]\n{lines}")));
         let output = larder().args(["check", "--config", &path]).output().unwrap();
         assert_eq!(output.status.code(), Some(0), "it may be for another machine");
-        assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("{path} is right; its groups: a\n"));
+        assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("{path} is valid; its groups: a\n"));
         let stderr = String::from_utf8(output.stderr).unwrap();
         let expected =
             format!("larder: warning: on this machine, serve would not start: groups.a.origin.{}", filled(warning));
@@ -585,7 +585,7 @@ async fn not_found_advice_depends_on_whether_the_group_has_an_origin() {
     let serving = Daemon::start(&format!("{FREE_PORTS}data_dir = '{dir}'\n{groups}")).await;
     let advice = [
         ("plain", "check the key, or put a value there with `larder set`, as it may have expired or been evicted"),
-        ("files", "check the key, or add it at the group's origin, which does not have it"),
+        ("files", "the origin does not have it; check the key, or add it there"),
     ];
     for (group, advice) in advice {
         let output =

@@ -132,7 +132,7 @@ async fn key_that_looks_like_a_path_or_a_pattern_gets_a_hint() {
     let node = Daemon::start(&format!("{FREE_PORTS}[groups.g]")).await;
     let address = node.client_address.to_string();
     for command in ["invalidate", "rm"] {
-        for (key, hint) in [("/items/5", "leading /"), ("items/*", "no wildcard"), ("items/5", "")] {
+        for (key, hint) in [("/items/5", "leading /"), ("items/*", "not a wildcard"), ("items/5", "")] {
             let (printed, hints) = texts(run_larder(&[command, "g", key, "--node", &address]).await, 0);
             assert!(printed.is_empty() && hints.contains(hint) && hints.is_empty() == hint.is_empty(), "{hints}");
         }

@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 use crate::{
     cluster::{Cluster, TransportKind},
     operating::data_dir::open_journal_in,
+    support::sink::{Sink, SinkMode},
 };
 
 /// Far longer than anything here takes on a busy machine.
@@ -147,6 +148,21 @@ async fn header_metric_status_and_console_agree_on_the_hits() {
         let (_, event) = next_event(&cluster[1], "").await;
         let steps = event["history"]["groups"][GROUP].as_array().into_iter().flatten();
         steps.map(|step| step[2].as_u64().unwrap()).sum::<u64>() == 2
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn totals_count_failed_gets_as_errors() {
+    let sink = Sink::start().await;
+    let node = Daemon::start(&format!("{FREE_PORTS}{}", sink.group("").replace("behind", "through"))).await;
+    let errors = async || node.get_admin("/v1/overview").await.json()["totals"]["errors_per_second"].as_f64().unwrap();
+    assert_eq!(node.send(get_key("missing")).await.status, 404);
+    assert!(errors().await <= 0.0, "a missing key is not an error");
+    sink.set_mode(SinkMode::Failing);
+    wait_until("the error rate", async || {
+        assert!(node.send(get_key("k")).await.status >= 500);
+        errors().await > 0.0
     })
     .await;
 }

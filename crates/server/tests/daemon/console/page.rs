@@ -31,10 +31,15 @@ async fn page_follows_the_members_finds_a_hot_key_and_retries_a_dead_letter() {
     browser.wait_for("#members .state", |states| states == ["serving"; 3]).await;
     assert_eq!(browser.texts("#members .name").await, ["a", "b", "c"]);
 
+    // Nothing has been read or locked yet, but a group writes behind.
+    assert_eq!(browser.texts("#hot-keys-panel, #curve-panel, #locks-panel").await, [""; 0]);
+    assert_eq!(browser.texts("#behind-panel h2").await, ["Write-behind"]);
+
     // Only another node sees these gets.
     assert_eq!(b.send(put_key(HOSTILE_KEY, "12345")).await.status, 204);
     get_often(&b, HOSTILE_KEY).await;
     browser.wait_for("#hot-keys .key", |keys| keys == [HOSTILE_KEY_SHOWN]).await;
+    browser.wait_for("#totals > div", |totals| totals.iter().any(|total| total == "Error rate0.0%")).await;
     browser.enter("#hot-keys button", "").await;
     browser.wait_for("#inspection tbody tr", |rows| rows.iter().any(|row| row.contains("owner's5 B"))).await;
 
@@ -71,5 +76,7 @@ async fn page_asks_for_a_token_and_shows_only_its_groups() {
     browser.wait_for("#sign-in-error", |texts| texts == ["The node does not know this token."]).await;
     browser.enter("#token", LIMITED).await;
     browser.wait_for("#groups b", |groups| groups == [GROUP]).await;
+    assert_eq!(browser.texts("#inspect-note").await, [format!("searches the group {GROUP}")]);
+    assert_eq!(browser.texts("#behind-panel").await, [""; 0]);
     assert!(browser.errors.iter().all(|error| error.contains("status of 401")), "{:?}", browser.errors);
 }

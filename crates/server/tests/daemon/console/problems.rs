@@ -1,4 +1,4 @@
-//! Causes each problem, finds it named in time, mends it, and sees it go.
+//! Causes each problem, finds it named in time, fixes it, and sees it go.
 
 use futures_util::{FutureExt, future::join_all};
 use larder_testkit::{
@@ -9,7 +9,6 @@ use larder_testkit::{
 };
 
 use super::*;
-use crate::support::sink::{Sink, SinkMode};
 
 pub(super) const NAMED_WITHIN: Duration = Duration::from_secs(10);
 
@@ -42,7 +41,7 @@ pub(crate) fn assert_says(problem: &Value, field: &str, text: &str) {
 /// The cases mostly wait, so they run together.
 #[tokio::test]
 #[ignore = "needs redis, an idle machine"]
-async fn each_problem_is_named_within_ten_seconds_and_gone_once_mended() {
+async fn each_problem_is_named_within_ten_seconds_and_gone_once_fixed() {
     let cases = [
         failing_origin().boxed_local(),
         dead_change_feed().boxed_local(),

@@ -51,7 +51,7 @@ async fn commands_in_the_refusal_lead_to_a_closed_node_that_the_cli_can_use() {
     assert_fails(&run(dir, &format!("lock job {at} -- true"), &variables[..1]), 1, "LARDER_TOKEN");
     assert_fails(&run(dir, &format!("{get} --ca {}", Authority::new().ca().display()), &[]), 2, "can't be read");
     let other = Authority::new();
-    assert_fails(&run(dir, &format!("{get} --ca {}", other.ca().display()), &[]), 4, "name the authority");
+    assert_fails(&run(dir, &format!("{get} --ca {}", other.ca().display()), &[]), 4, "pass the CA");
     let takeover = format!("takeover --admin {}", node.admin_address);
     assert_fails(&run(dir, &takeover, &variables), 1, "the token \"web\" lacks the permission \"admin\"");
     assert!(!String::from_utf8(run(dir, "get --help", &variables).stdout).unwrap().contains(token.trim()));
@@ -78,7 +78,7 @@ fn cert_keeps_secrets_private_and_never_replaces_an_authority_or_a_token() {
     let working = fs::read(dir.path().join("a.pem")).unwrap();
     let other = Authority::new();
     fs::copy(other.ca(), dir.path().join("ca.pem")).unwrap();
-    assert_fails(&run("cert node a --host a.test"), 1, "not a valid authority");
+    assert_fails(&run("cert node a --host a.test"), 1, "not a valid CA");
     assert_eq!(fs::read(dir.path().join("a.pem")).unwrap(), working);
 }
 

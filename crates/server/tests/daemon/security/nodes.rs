@@ -159,7 +159,7 @@ async fn node_with_another_authority_takes_no_keys_and_leaves() {
     let a = client.start(&config("a", &[], &authority)).await;
     let b = Daemon::start_without_waiting(&config("b", &[a.gossip_address.unwrap()], &other));
     wait_for_log(&b, "waiting to start").await;
-    assert!(b.stderr().contains("not signed by this node's authority"), "{}", b.stderr());
+    assert!(b.stderr().contains("not signed by this node's CA"), "{}", b.stderr());
     put_all(&client, &a).await;
     assert_eq!(within(PATIENCE, "giving up", b.exit_code()).await, Some(1));
     assert!(b.stderr().contains("member \"a\" disagree about certificates"), "{}", b.stderr());
@@ -197,7 +197,7 @@ async fn node_waits_for_members_that_it_trusts_but_that_do_not_trust_it() {
     let ports = [(); 2].map(|()| ReservedPort::reserve());
     let a = client.start(&listed_member(0, &ports, &authority)).await;
     let b = Daemon::start_without_waiting(&listed_member(1, &ports, &other));
-    wait_for_log(&b, "accept this node: the other side does not trust this node's authority").await;
+    wait_for_log(&b, "accept this node: the other side does not trust this node's CA").await;
     std::fs::write(authority.ca(), both).unwrap();
     wait_for_log(&b, "serving node=").await;
     drop(a);
