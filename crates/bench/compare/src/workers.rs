@@ -86,7 +86,7 @@ impl Port {
 fn rate_of(ports: &[&Port], command: &[&str], seed: usize) -> BenchResult<f64> {
     let mut random = fastrand::Rng::with_seed(seed as u64);
     let clients = ports.iter().flat_map(|port| [port; CONNECTIONS]);
-    let clients: Vec<_> = clients.map(|port| (port, Replay::new(command, &mut random))).collect();
+    let clients: Vec<_> = clients.map(|port| (port, ReplayedClient::new(command, &mut random))).collect();
     let count = (clients.len() * PIPELINES_PER_CONNECTION.get() * PIPELINE_LEN) as u64;
     let (before, watch) = (ports.iter().map(|port| port.commands_run()).sum::<u64>(), Stopwatch::start());
     let serve = |(port, replay): (&&Port, _)| port.runtime.spawn(serve_stream(&port.server, join(replay, sink())));
@@ -102,12 +102,12 @@ fn rate_of(ports: &[&Port], command: &[&str], seed: usize) -> BenchResult<f64> {
 }
 
 /// A client's requests. Like a socket, it lets other tasks run between two pipelines.
-struct Replay {
+struct ReplayedClient {
     pipelines: Vec<String>,
     is_ready: bool,
 }
 
-impl Replay {
+impl ReplayedClient {
     fn new(command: &[&str], random: &mut fastrand::Rng) -> Self {
         let words = command.iter().map(|word| word.replace('@', &"v".repeat(100)));
         let words = words.map(|word| word.replace('#', "######")).map(|word| format!("${}\r\n{word}\r\n", word.len()));
@@ -118,7 +118,7 @@ impl Replay {
     }
 }
 
-impl AsyncRead for Replay {
+impl AsyncRead for ReplayedClient {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.is_ready = !self.is_ready;
         if self.is_ready {

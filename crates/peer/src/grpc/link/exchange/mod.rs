@@ -5,6 +5,7 @@
 //! immediately are answered in the same poll. Requests that must wait run in separate tasks.
 
 mod closing;
+mod controls;
 mod get_batch;
 mod inline_edits;
 mod partial_writes;
@@ -64,11 +65,6 @@ const CACHED_GROUP_NAMES_MAX: usize = 16;
 
 /// Keys up to this many bytes are copied out of their frame. Longer keys share the frame's buffer.
 const COPIED_KEY_LEN_MAX: usize = 39;
-
-/// Replies to control calls up to this many bytes are sent even if the buffers are full. An error would be about as
-/// long, and would tell the peer that a call had no effect although it had. So are the results of edits, which the core
-/// keeps small.
-const SHORT_REPLY_LEN_MAX: usize = 256;
 
 /// Reads the requests of one peer connection and produces the stream of responses.
 pub(crate) struct Exchange {
@@ -395,33 +391,6 @@ impl Exchange {
             }
         }
         true
-    }
-
-    fn start_control(&mut self, id: u64, request: ControlRequest, deadline: Instant) {
-        let is_edit = matches!(request.op, Op::Edit(_));
-        let mut reply = match control::serve(self.service.clone(), self.requester.clone(), request, deadline) {
-            Ok(reply) => Box::pin(reply),
-            Err(error) => return self.respond(id, convert::encode_error(&error)),
-        };
-        if !self.admit_task(id) {
-            return;
-        }
-        if is_edit && let Some(reply) = self.inline_edits.try_finish(reply.as_mut()) {
-            return self.respond(id, reply.unwrap_or_else(|error| convert::encode_error(&error)));
-        }
-        let budget = self.task_budget.clone();
-        self.tasks.spawn(async move {
-            let reply = timeout_at(deadline + limits::DEADLINE_GRACE, reply).await;
-            let retained = reply.ok().map(|reply| {
-                let outcome = reply?;
-                let len = outcome.encoded_len();
-                let reserve = || budget.try_reserve(len).ok_or_else(overloaded);
-                let may_be_refused = len > SHORT_REPLY_LEN_MAX && !matches!(outcome, Outcome::Edited(_));
-                let reservation = may_be_refused.then(reserve).transpose()?;
-                Ok((outcome, reservation))
-            });
-            TaskOutput { id, result: retained.map(RequestResult::Control) }
-        });
     }
 
     fn admit_task(&mut self, id: u64) -> bool {
