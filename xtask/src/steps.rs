@@ -36,6 +36,17 @@ impl Steps {
         self
     }
 
+    /// Adds a step that has passed in an earlier run.
+    pub(crate) fn passed_earlier(mut self, name: &'static str, elapsed: Duration) -> Self {
+        self.results.push(StepResult { name, elapsed, failure: None });
+        self
+    }
+
+    /// Returns how long the last step took, if it passed.
+    pub(crate) fn last_pass(&self) -> Option<Duration> {
+        self.results.last().filter(|step| step.failure.is_none()).map(|step| step.elapsed)
+    }
+
     /// Prints each step's result and error message, and returns the exit code.
     pub(crate) fn finish(self) -> ExitCode {
         println!("\n── summary ──\n{}", self.summary());
@@ -43,10 +54,13 @@ impl Steps {
     }
 
     fn summary(&self) -> String {
+        let width = self.results.iter().map(|step| step.name.len()).fold(14, usize::max);
         let line = |step: &StepResult| {
             let word = if step.failure.is_some() { "FAILED" } else { "ok" };
             let first = step.failure.as_deref().and_then(|text| text.lines().next()).unwrap_or_default();
-            format!("{:<14} {word:<6} {:>6.1} s  {first}", step.name, step.elapsed.as_secs_f64()).trim_end().to_owned()
+            format!("{:<width$} {word:<6} {:>6.1} s  {first}", step.name, step.elapsed.as_secs_f64())
+                .trim_end()
+                .to_owned()
         };
         let failed = self.results.iter().filter(|step| step.failure.is_some()).count();
         let verdict = match failed {

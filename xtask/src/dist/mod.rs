@@ -2,6 +2,7 @@
 
 pub(crate) mod check;
 mod licences;
+mod release_check;
 
 use std::{
     fs,
@@ -9,6 +10,7 @@ use std::{
     process::Command,
 };
 
+pub(crate) use self::release_check::release_check;
 use crate::{
     TaskResult,
     command::{build_executables, cargo, run_checked, stdout_of},

@@ -1,0 +1,97 @@
+//! `release-check`: runs all long checks in turn.
+//!
+//! Together they take hours, so each pass is recorded, and another run at the same commit repeats only the rest.
+
+use std::{
+    env, fs,
+    io::{self, Write},
+    path::Path,
+    process::{Command, ExitCode},
+    time::Duration,
+};
+
+use crate::{
+    TaskResult,
+    command::{run, stdout_of, without_package_env},
+    steps::Steps,
+    workspace,
+};
+
+/// The commands of xtask that a release must pass.
+const CHECKS: [&str; 12] = [
+    "test --full",
+    "features",
+    "package",
+    "deploy",
+    "suites openapi",
+    "suites redis",
+    "suites http",
+    "upgrade",
+    "rollouts",
+    "torture",
+    "torture outages",
+    "sim --seeds 2000",
+];
+
+pub(crate) fn release_check() -> ExitCode {
+    let run_check = |check: &str| {
+        let mut command = without_package_env(Command::new(env::current_exe()?));
+        run(command.args(check.split(' ')).current_dir(workspace::root()))
+    };
+    let steps = checked_commit().and_then(|commit| {
+        let dir = workspace::root().join("target/release-check");
+        fs::create_dir_all(&dir)?;
+        resume(&dir.join(commit), &CHECKS, run_check)
+    });
+    steps.unwrap_or_else(|error| Steps::new().step("release-check", || Err(error))).finish()
+}
+
+fn checked_commit() -> TaskResult<String> {
+    let git = |arguments: [&str; 2]| stdout_of(Command::new("git").args(arguments).current_dir(workspace::root()));
+    if !git(["status", "--porcelain"])?.is_empty() {
+        return Err("The results are recorded for a commit, so commit or stash your changes first.".into());
+    }
+    Ok(git(["rev-parse", "HEAD"])?.trim().to_owned())
+}
+
+/// Runs the checks that `record` does not list, and adds those that pass. A line has the seconds and the check.
+fn resume(record: &Path, checks: &[&'static str], run: impl Fn(&str) -> TaskResult) -> TaskResult<Steps> {
+    let mut file = fs::File::options().create(true).read(true).append(true).open(record)?;
+    let (passed, mut steps) = (io::read_to_string(&file)?, Steps::new());
+    for check in checks {
+        let seconds = passed.lines().find_map(|line| line.strip_suffix(check)?.strip_suffix(' ')?.parse().ok());
+        if let Some(seconds) = seconds {
+            steps = steps.passed_earlier(check, Duration::from_secs(seconds));
+            continue;
+        }
+        steps = steps.step(check, || run(check));
+        if let Some(elapsed) = steps.last_pass() {
+            writeln!(file, "{} {check}", elapsed.as_secs())?;
+        }
+    }
+    Ok(steps)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[test]
+    fn next_run_repeats_only_the_checks_that_failed() {
+        let dir = tempfile::tempdir().unwrap();
+        let run_failing = |failing: &str| {
+            let ran = RefCell::new(Vec::new());
+            let run = |check: &str| {
+                ran.borrow_mut().push(check.to_owned());
+                if check == failing { Err("It failed.".into()) } else { Ok(()) }
+            };
+            let steps = resume(&dir.path().join("commit"), &["a b", "b", "c"], run).unwrap();
+            (ran.into_inner().join(", "), steps.finish())
+        };
+        assert_eq!(run_failing("b"), ("a b, b, c".into(), ExitCode::FAILURE));
+        assert_eq!(run_failing(""), ("b".into(), ExitCode::SUCCESS));
+        assert_eq!(run_failing("b"), (String::new(), ExitCode::SUCCESS));
+    }
+}
