@@ -89,6 +89,9 @@ impl<'a> Exceptions<'a> {
                     let is_cut_off = |other: usize| {
                         let has_expired = |(fault, cut): &(Fault, Period)| match *fault {
                             Fault::RegistryCut { node } => node == other && cut.contains(&at),
+                            Fault::Split { .. } if world.plan.discovery == Discovery::Registry => {
+                                fails_node(*fault, other) && cut.contains(&at)
+                            }
                             Fault::RegistryDown => (cut.end..cut.end + RETRY_TIME).contains(&at),
                             _ => false,
                         };
