@@ -1,7 +1,7 @@
 //! Lets Redis clients use a Larder cluster as if it were one standalone server.
 //!
 //! [`RedisServer`] serves strings, counters, expiry, hashes, sets, sorted sets and scripts, over RESP2 and RESP3.
-//! `docs/redis.md` lists the commands, and what differs from Redis.
+//! `docs/reference/redis.md` lists the commands, and what differs from Redis.
 //!
 //! A request passes through these modules:
 //!

@@ -51,7 +51,7 @@ proxy:
 # sessions. For other groups without an origin, set `copies = 2` in `config`.
 copies: 1
 
-# docs/operating/production.md derives the memory from the groups' capacities. Copies are a part of those, so to hold as
+# docs/reference/sizing.md derives the memory from the groups' capacities. Copies are a part of those, so to hold as
 # many values with copies, double the capacity and raise the memory for that. A CPU limit can stall a handoff.
 resources:
   requests: { cpu: 500m, memory: 512Mi }

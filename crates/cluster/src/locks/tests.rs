@@ -545,7 +545,7 @@ mod by_redis {
         assert!(acquire_with_retry(&locks, "a").await.fence() > before.fence());
     }
 
-    /// Grants the permissions listed in `docs/concepts/locks.md` except channel access, which Redis 7 denies by default.
+    /// Grants the permissions listed in `docs/reference/locks.md` except channel access, which Redis 7 denies by default.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs redis"]
     async fn locks_work_without_channel_permissions() {

@@ -50,7 +50,7 @@ type TokenGenerator = dyn Fn() -> Result<u128, Error> + Send + Sync;
 /// A lock service run by the cluster's own nodes. Cheap to clone.
 ///
 /// A lock has at most one holder as long as the nodes share a view, or prove their ownership through etcd or Consul.
-/// See `docs/concepts/locks.md` for the guarantees.
+/// See `docs/reference/locks.md` for the guarantees.
 ///
 /// ```
 /// # #[cfg(feature = "testing")] {

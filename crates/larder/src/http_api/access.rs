@@ -1,4 +1,4 @@
-//! Decides which permission each client route needs. docs/operating/security.md lists the result.
+//! Decides which permission each client route needs. docs/reference/security.md lists the result.
 
 use http::{Method, header, request::Parts};
 use larder_core::{Error, ErrorKind};

@@ -79,7 +79,7 @@ section! {
         /// How long a node that is told to stop keeps serving while `/readyz` fails, so that load balancers can turn
         /// away from it. `drain_timeout` starts afterwards.
         shutdown_delay: Duration = up_to(HOUR), Default("0s");
-        /// Whether requests to `listen` and to the proxy are [logged](../operating/operations.md#the-access-log), with their keys.
+        /// Whether requests to `listen` and to the proxy are [logged](../operating/monitoring.md#the-access-log), with their keys.
         access_log: bool = Boolean, Default("false"), live;
         /// With `access_log`, only requests that take at least this long are logged.
         access_log_threshold: Duration = up_to(HOUR), Default("0s"), live;
@@ -161,7 +161,7 @@ section! {
         /// The name server that resolves `dns_name`.
         dns_server: Option<String> = NAME_SERVER, Optional("the system's name servers");
         /// How many nodes, including this one, must be in contact for it to serve. If that is
-        /// [more than half](../operating/production.md#a-quorum), at most one side of a partition serves.
+        /// [more than half](../concepts/consistency.md#a-minimum-size), at most one side of a partition serves.
         min_members: usize = IntegerRange { min: 1_usize, max: MEMBERS_MAX }, Default("1");
         /// With gossip, a member that is silent for this long is removed. One whose port refuses connections gets a
         /// tenth of this time. Raise it on all nodes if pauses or a lossy network remove healthy members.

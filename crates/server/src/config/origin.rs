@@ -83,7 +83,7 @@ section! {
     pub struct HttpOriginConfig {
         /// The URL template. `{key}` in the path or query is replaced by the percent-encoded key. A user and password
         /// in the URL are sent as basic authentication. `{+key}` keeps the key's `/`, `?`, `&` and `=`; see
-        /// [origins.md](../concepts/origins.md#a-whole-api).
+        /// [A whole API](../origins/http.md#a-whole-api).
         url: Secret = KeyUrl, Required;
         /// Whether the origin's `Cache-Control` sets the TTL (`max-age`, `no-store`, or else `Expires`) and the stale
         /// windows (`stale-while-revalidate`, `stale-if-error`). `must-revalidate` and `proxy-revalidate` forbid stale
@@ -153,7 +153,7 @@ section! {
         /// The maximum number of connections per node.
         connections: usize = IntegerRange { min: 1_usize, max: 1_000 }, Default("10");
         /// The notification channel that reports changed rows, exactly as passed to `pg_notify`. The reported keys are
-        /// invalidated on every node immediately. See [origins.md](../concepts/origins.md) for the trigger.
+        /// invalidated on every node immediately. See [the trigger](../origins/postgresql.md#following-changes).
         listen: Option<String> = formats::LABEL, Optional("external changes become visible when the TTL expires");
         /// A direct connection for `listen`, needed if `url` points to a pooler that does not forward notifications.
         listen_url: Option<Secret> = POSTGRES_URL, Optional("`url`");
@@ -205,7 +205,7 @@ section! {
         /// The prefix added to each key in Redis.
         prefix: String = formats::LABEL, Default("\"\"");
         /// Whether keys changed by other programs are invalidated on every node immediately. Requires Redis 6 or later;
-        /// see [origins.md](../concepts/origins.md) for the permissions.
+        /// see [the permissions](../origins/redis.md#following-changes).
         listen: bool = Boolean, Default("false");
         /// Whether the servers form a Redis Cluster. Nodes not listed in `url` are discovered automatically.
         cluster: bool = Boolean, Default("false");

@@ -1,4 +1,4 @@
-//! Lua scripts that make each lock operation atomic. `docs/concepts/locks.md` lists the commands they need.
+//! Lua scripts that make each lock operation atomic. `docs/reference/locks.md` lists the commands they need.
 
 /// Acquires a lock, or joins its queue. All times are in milliseconds.
 ///

@@ -1,4 +1,4 @@
-//! The coincidences that `docs/concepts/consistency.md` lists. Each scenario shows the broken guarantee, so it fails once
+//! The coincidences that `docs/internals/races.md` lists. Each scenario shows the broken guarantee, so it fails once
 //! the coincidence is mended, and its row can go.
 
 mod behind;

@@ -115,7 +115,7 @@ async fn cancelled_load_releases_its_lock() {
     assert!(cluster.get(1, "k").await.is_ok());
 }
 
-/// One of the known coincidences in `docs/concepts/consistency.md`.
+/// One of the known coincidences in `docs/internals/races.md`.
 #[tokio::test(start_paused = true)]
 async fn peers_load_hides_a_write_if_the_peer_dies() {
     let (cluster, _) = isolated_nodes(LoadLock::On);

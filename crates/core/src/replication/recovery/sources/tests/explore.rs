@@ -25,7 +25,7 @@ enum Arrival {
 
 /// Each arrival, with the holders of a record that it allows. A single holder was alone when it wrote the record.
 ///
-/// A record on `b` and `gone` is missed if `a` names neither. `docs/concepts/consistency.md` lists that coincidence.
+/// A record on `b` and `gone` is missed if `a` names neither. `docs/internals/races.md` lists that coincidence.
 const CASES: [(Arrival, &[&[&str]]); 5] = [
     (Arrival::Unreleased, &[&["a"], &["a", "b"], &["a", "late"], &["a", "gone"]]),
     (Arrival::Recovered("gone"), &[&["gone", "b"]]),
