@@ -4,9 +4,9 @@
 //! per second for nothing. Instead, one timer is set to the earliest deadline, and a waiter resets it only if its own
 //! is earlier. When it fires, a task wakes the expired waiters and sets it to the next deadline.
 //!
-//! Each shard records its earliest deadline in a [`ShardDeadline`]. When that passes, the shard is scanned and its
-//! waiters are listed by deadline. The next scan is due only when a waiter that came later expires. So a shard is
-//! scanned about once per request timeout, even if all its waiters time out one after another.
+//! Each shard records its earliest deadline in a [`ShardDeadline`]. When that deadline passes, the task scans the shard
+//! and lists its waiters by deadline. The next scan is needed only when a waiter that joined after this scan expires.
+//! So a shard is scanned about once per request timeout, even if all its waiters time out one after another.
 //!
 //! The alarm accesses the table only through the [`AlarmTarget`] trait.
 

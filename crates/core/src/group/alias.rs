@@ -1,4 +1,4 @@
-//! Keys that the origin takes for another spelling of a *canonical* key, such as a UUID in capitals (G9).
+//! Aliases: keys that the origin treats as another spelling of a *canonical* key, such as an uppercase UUID (G9).
 //!
 //! Two entries for one row would have different owners, and a write would reach only one of them. So only the canonical
 //! key is cached. The owner of an *alias* passes its gets and writes on to the canonical key.

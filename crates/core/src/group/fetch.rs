@@ -1,4 +1,4 @@
-//! What the flights of a group deliver, and the roles in which a node loads a key.
+//! The results that a group's flights deliver, and the roles in which a node loads a key.
 
 use super::{answer::FetchedValue, errors::too_many_flights};
 use crate::{

@@ -1,4 +1,4 @@
-//! [`WriteFingerprint`]: tells the retry of a write from another write with the same idempotency key.
+//! [`WriteFingerprint`]: distinguishes the retry of a write from a different write with the same idempotency key.
 
 use crate::{Change, message::WriteOp, support::CRC_64};
 

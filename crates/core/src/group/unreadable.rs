@@ -1,9 +1,9 @@
-//! Gets past a cached value that the caller can't decode, because another release of its program made it (G7).
+//! Replaces a cached value that the caller can't decode, because another release of its program encoded it (G7).
 //!
-//! 1. The caller reports the value to its owner. An owner that can't decode it either invalidates it, and the caller
-//!    gets the key again. So the values of a release that has gone are replaced once, for all callers.
-//! 2. An owner that can decode it runs the other release, and would only load the same again. The caller then loads a
-//!    *substitute* with its own loader.
+//! 1. The caller reports the value to the key's owner. If the owner can't decode the value either, it invalidates the
+//!    key, and the caller gets the key again. So a retired release's values are replaced once, for all callers.
+//! 2. If the owner can decode the value, it runs the other release, and a reload would be just as unreadable. The
+//!    caller then loads a *substitute* with its own loader.
 //!
 //! A substitute is cached under the version of the owner's value, and is served only in place of that version. Any
 //! write or invalidation of the key changes the version, so a substitute needs no revocation.

@@ -1,8 +1,8 @@
 //! Requests that a loader or a writer makes to the cache itself.
 //!
-//! An origin call holds one of a limited number of permits. If it waits for another key meanwhile, the calls that wait
-//! can hold all permits, on this node or across the cluster, and no other key ever loads. So a call gives up its permit
-//! while it waits for the cache. A call that would wait for itself fails at once.
+//! An origin call holds one of a limited number of permits. If calls kept their permits while waiting for other keys,
+//! they could hold all permits, on this node or across the cluster, and those keys would never load. So a call releases
+//! its permit while it waits for the cache. A call that would wait for itself fails at once.
 //!
 //! The running call is a task-local value, so a task that a loader spawns is an ordinary caller.
 

@@ -4,10 +4,11 @@
 //! until its caller has timed out. So the queue follows Facebook's "controlled delay" and "adaptive LIFO" (Maurer,
 //! "Fail at Scale", ACM Queue 13(8), 2015):
 //!
-//! - If the queue has not emptied for [`BURST_DURATION_MAX`], it is overloaded. New loads are then rejected immediately
-//!   unless they can be served soon, and go ahead of a backlog that is too long for that.
-//! - If they take every permit for that long again, the backlog is rejected, which frees its callers' connections. That
-//!   happens at the pace of its arrival, because thousands of callers that retry at once would delay hits.
+//! - If the queue has not emptied for [`BURST_DURATION_MAX`], it is overloaded. A new load is then rejected immediately
+//!   unless it can be served soon. If the backlog is too long for that, new loads are served before the backlog.
+//! - If new loads then take every permit for the same duration, the backlog is rejected to free its callers'
+//!   connections. Its loads are rejected at the pace at which they arrived, because thousands of callers that retry at
+//!   once would delay hits.
 //! - If the origin becomes slower than estimated, the newest loads go first, since they can still meet their deadlines.
 //!
 //! Writes have their own FIFO queue and alternate with loads. A rejected write costs its caller more than a rejected

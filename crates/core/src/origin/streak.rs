@@ -1,8 +1,9 @@
 //! [`FailureStreak`]: decides whether the loads that have failed in a row mean an outage, and for which keys.
 //!
-//! Failures are never cached, so one broken page of a site can cause most of its loads. A run of prompt errors
-//! therefore proves little: it must be long, and it says nothing about keys that are unlike the failed ones. An origin
-//! that hangs gets no such benefit of the doubt, because each further load would hold a permit and a caller.
+//! Failures are never cached, so one broken page of a site can cause most of the site's loads. A streak of fast errors
+//! therefore counts as an outage only if it is long, and only for keys that share a prefix with the failed keys. If the
+//! origin hangs, a short streak is enough and covers all keys, because each further load would tie up a permit and a
+//! caller.
 
 use std::time::Duration;
 

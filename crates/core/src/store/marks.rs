@@ -4,8 +4,8 @@
 //! whose load started at or before that time. Updating a mark takes constant time, because lookups and sweeps remove
 //! the entries later.
 //!
-//! An entry with few tags is compared with their marks on every hit. An entry with many is compared again only after
-//! the mark of some tag has risen.
+//! An entry with few tags is checked against their marks on every hit. An entry with many tags is checked again only
+//! after the mark of some tag has risen.
 
 use std::sync::{
     OnceLock,

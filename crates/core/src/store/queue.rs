@@ -1,8 +1,8 @@
 //! [`ChunkPool`]: a shard's eviction queues, using four bytes per entry.
 //!
-//! A queue is an unrolled linked list of chunks, each holding 124 locators. An entry stores its [`QueuePosition`], so
-//! it can be removed from the middle of a queue, leaving a hole. Adjacent chunks with many holes are merged, preserving
-//! order.
+//! A queue is an unrolled linked list of chunks, each holding 124 *locators*: 32 bits of a key's hash, which find its
+//! entry in the index. An entry stores its [`QueuePosition`], so it can be removed from the middle of a queue, leaving
+//! a hole. Adjacent chunks with many holes are merged, preserving order.
 
 use super::{
     entry::{Entry, EntryRef},

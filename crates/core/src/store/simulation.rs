@@ -5,9 +5,9 @@
 //! et al., "Cache modeling and optimization using miniature simulations", ATC 2017). The share halves whenever too many
 //! keys are tracked, as in fixed-size SHARDS (Waldspurger et al., FAST 2015).
 //!
-//! The miniatures follow writes, expiry and invalidation. They leave out hot copies and `refresh_ahead`. This module
-//! counts only misses, because a sample either has the most popular key or lacks it, which would distort a count of
-//! hits. The group knows the exact number of gets.
+//! The miniatures model writes, expiry and invalidation, but not hot copies or `refresh_ahead`. This module counts only
+//! misses, because a count of hits would depend heavily on whether the most popular key is in the sample. The group
+//! knows the exact number of gets.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},

@@ -1,4 +1,4 @@
-//! [`TraceHeaders`]: all that a request passes on about its trace.
+//! [`TraceHeaders`]: the `traceparent` and `tracestate` values that a request propagates.
 
 use std::{future::poll_fn, pin::pin, sync::Arc};
 

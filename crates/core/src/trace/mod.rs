@@ -1,7 +1,7 @@
 //! Distributed traces: spans for gets, flights, requests to peers, origin calls and writes.
 //!
 //! [`Node::start_tracing`](crate::Node::start_tracing) turns tracing on and returns the queue of finished spans. This
-//! module exports nothing: the daemon sends the spans over OTLP, and an application may hand them to any tracer.
+//! module has no exporter: the daemon sends the spans over OTLP, and an application may hand them to any tracer.
 //!
 //! The current span is a task-local value, so it reaches a [`Loader`](crate::Loader) without an argument. A request
 //! outside any trace has no span, and each place that could start one then costs a single check. If the caller's trace

@@ -1,4 +1,4 @@
-//! [`BatchedGets`]: what a group knows of its requests to peers that have no flight.
+//! [`BatchedGets`]: tracks the keys that a `get_many` is requesting from peers without a flight.
 
 use std::{
     hash::BuildHasher,

@@ -1,6 +1,6 @@
 //! [`LocalCache`]: the entries that a group has on this node, and the fetches that may add to them.
 //!
-//! All parts of a group share it. It knows nothing of who may serve a key, and calls no peer or origin.
+//! All parts of a group share it. It does not know which node may serve a key, and calls no peer or origin.
 
 mod batched_gets;
 mod jitter;

@@ -1,7 +1,7 @@
 //! [`PrivateKeys`]: the keys whose callers recently could not share a value (G8).
 //!
-//! Their next callers start solo flights at once, instead of first waiting for a shared one. Varnish calls this
-//! hit-for-miss. It only saves time: a key that is missing here is not shared either.
+//! The next callers of such a key start solo flights at once, instead of first waiting for a shared flight. Varnish
+//! calls this hit-for-miss. The set only saves time: a private value is never shared, even if its key is not listed.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},

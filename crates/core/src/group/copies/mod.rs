@@ -1,7 +1,7 @@
 //! Keeps a second copy of each value on another node, so that a crash loses none (K1 to K4).
 //!
-//! **A copy has to be current, but not complete.** A key that it lacks is a miss, whereas an outdated one would undo an
-//! acknowledged write.
+//! **A copy has to be current, but not complete.** A key that is missing from the copy only causes a miss, whereas an
+//! outdated value would undo an acknowledged write.
 //!
 //! - The owner sends the state of each changed key to the slot's *holder* (`sender.rs`), and acknowledges a write once
 //!   the holder has confirmed it.

@@ -1,4 +1,4 @@
-//! [`CopyOutbox`]: what a group's requests share with the task that sends its copies.
+//! [`CopyOutbox`]: the state that a group's requests share with the task that sends its copies.
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};

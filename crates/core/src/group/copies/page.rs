@@ -1,4 +1,4 @@
-//! Reads keys into a [`CopyPage`], and stores what a page brings.
+//! Fills a [`CopyPage`] with the current state of keys, and stores the entries of a received page.
 
 use std::{sync::Arc, time::Duration};
 

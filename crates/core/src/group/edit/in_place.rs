@@ -1,8 +1,8 @@
-//! Puts and edits that finish at once, because this node owns the key and nothing has to be waited for (P9).
+//! Puts and edits that finish at once, because this node owns the key and has nothing to wait for (P9).
 //!
-//! Such an edit takes no turn in the key's queue. It commits on the condition that the entry is still the one that it
-//! has read, and that no handoff could replace it. Otherwise it has no effect, and its caller takes the queued path, where
-//! edits cannot starve each other.
+//! Such an edit bypasses the key's write queue. It commits only if the entry has not changed since the edit read it,
+//! and no handoff could replace the entry. Otherwise the edit has no effect, and its caller takes the queued path,
+//! where edits cannot starve each other.
 
 use std::{slice, time::Duration};
 

@@ -1,7 +1,7 @@
 //! Edits: writes whose value depends on the key's current one (P9).
 //!
-//! The owner runs an [`Editor`] in place if it can, and otherwise at the front of the key's write queue, where concurrent
-//! edits take turns instead of conflicting. Core does not know what the steps mean.
+//! The caller sends *steps*, which only an [`Editor`] on the owner understands. The owner runs the editor at once if it
+//! can, and otherwise at the front of the key's write queue, where concurrent edits take turns instead of conflicting.
 
 mod batch;
 mod in_place;

@@ -1,4 +1,4 @@
-//! The edits that are not one change of one key: reads of a part of a value, and changes of several keys (P10).
+//! Edits that read a part of a value, or that change several keys together (P10).
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;

@@ -1,4 +1,4 @@
-//! The edits that every node has: an increment and a change of ttl. Their numbers travel as 64 bits, big-endian.
+//! The edits that every node has: an increment and a change of ttl. Their numbers are encoded as 64 bits, big-endian.
 
 use std::time::Duration;
 

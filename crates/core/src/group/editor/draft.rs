@@ -1,4 +1,4 @@
-//! [`Draft`]: one key while an editor works on it.
+//! [`Draft`]: the state of one key while an editor works on it.
 
 use std::time::Duration;
 

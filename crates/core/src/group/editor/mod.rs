@@ -1,4 +1,4 @@
-//! The [`Editor`] trait, and [`Editors`], which runs those that a node has.
+//! The [`Editor`] trait, and [`Editors`], which runs a node's editors.
 
 pub(super) mod built_in;
 mod draft;

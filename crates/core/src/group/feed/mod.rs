@@ -1,10 +1,11 @@
-//! Chooses the nodes that listen to a change feed, and makes sure that no change falls between two of them (T3).
+//! Chooses the nodes that listen to a change feed, so that no change is missed when the listeners change (T3).
 //!
-//! The members are ranked by a hash of their names, and the first two that can listen do so. Each invalidates every
-//! change, because a duplicate costs at most a load, whereas a missed one leaves a stale value.
+//! The members are ranked by a hash of their names, and the first two that are able to listen subscribe. Both
+//! invalidate every change, because a duplicate costs at most a load, whereas a missed change leaves a stale value.
 //!
-//! A node that subscribes knows nothing of earlier changes. It needs a peer to *vouch* for those: one that has missed
-//! nothing, and has invalidated everything up to the subscription. Without one, it invalidates the whole group.
+//! A node that subscribes knows nothing of earlier changes, so it needs a peer to *vouch* for them. That peer must have
+//! missed no change, and have invalidated all changes up to the subscription. If there is no such peer, the node
+//! invalidates the whole group.
 
 mod invalidation_queue;
 mod state;

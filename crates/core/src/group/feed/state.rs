@@ -1,4 +1,4 @@
-//! [`FeedState`]: what this node does about a group's change feed, as peers and metrics see it.
+//! [`FeedState`]: this node's status as a listener to a group's change feed, as reported to peers and metrics.
 
 use std::{
     collections::VecDeque,

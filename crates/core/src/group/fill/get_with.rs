@@ -1,4 +1,5 @@
-//! [`get_with`](crate::Group::get_with): fills a key from the caller's closure, and still answers if no ticket can be had.
+//! [`get_with`](crate::Group::get_with): fills a key from the caller's closure. If the caller cannot get a ticket, it
+//! still gets a value, which is not cached.
 
 use std::{future::Future, pin::pin, slice, sync::Arc, time::Duration};
 

@@ -8,9 +8,9 @@
 //!    owner.
 //! 5. The waiters get the key again. If it is still missing, one of them receives the next ticket.
 //!
-//! No value travels with a ticket. Values are read and written on the ordinary paths, so every rule of those applies.
-//! A ticket is a [`Version`] that no value ever has. A node that does not know the ticket, such as a new owner,
-//! therefore rejects the put like any other whose condition fails.
+//! A ticket carries no value. Values are read and written on the ordinary paths, so all rules of gets and puts apply. A
+//! ticket is a [`Version`] that no value ever has. A node that does not know the ticket, such as a new owner, therefore
+//! rejects the put like any other whose condition fails.
 
 mod get_with;
 mod ticket;

@@ -1,4 +1,4 @@
-//! [`Group`]: the public face of a group. It wires the parts and paths together, and passes each call to one of them.
+//! [`Group`]: the public API of a group. It wires the parts and paths together, and passes each call to one of them.
 
 pub(crate) mod extras;
 mod gets;

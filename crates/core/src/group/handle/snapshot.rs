@@ -1,7 +1,7 @@
-//! Reads a group's entries out at a clean stop, and puts them back at the next start (N1, N3).
+//! Exports a group's entries at a clean shutdown, and restores them at the next start (N1, N3).
 //!
-//! This module decides which entries stay valid. The `larder` crate keeps them in a file, and makes sure that no other
-//! run came in between.
+//! This module decides which entries stay valid. The `larder` crate keeps them in a file, and makes sure that the node
+//! has not run between the export and the restore.
 
 use std::{collections::HashSet, time::Duration};
 

@@ -1,8 +1,8 @@
 //! Handoff: transfers cached entries from a slot's previous owner to its new owner (H1, H2).
 //!
-//! The previous owner pushes its entries, and until it is done a miss checks the previous owner before the
-//! origin. Each key written on the new owner gets a tombstone, so that a transferred entry never replaces a newer
-//! write.
+//! The previous owner pushes its entries. Until it is done, a miss on the new owner *peeks* at the previous owner's
+//! store before it goes to the origin. Each key written on the new owner gets a tombstone, so that a transferred entry
+//! never replaces a newer write.
 
 mod pieces;
 mod pushes;

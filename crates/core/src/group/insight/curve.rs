@@ -1,7 +1,8 @@
 //! [`MissRatioCurve`]: the hit ratio that a group would have with less or more memory.
 //!
 //! The store [simulates](crate::store) a sample of the keys at each capacity. This module turns the simulated misses
-//! into ratios. It anchors them at the real number of misses, so that the sample has to estimate only differences.
+//! into ratios. It starts from the real number of misses, so the sample only has to estimate how that number changes
+//! with the capacity.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! [`RequestCounters`]: how the requests of this node's callers have ended, for the metrics and the list of problems.
+//! [`RequestCounters`]: counts the outcomes of this node's callers' requests, for the metrics and the list of problems.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Gets several keys in one call, which share origin requests and frames.
+//! Gets several keys in one call, so that the keys share origin requests and frames to peers.
 
 use std::{mem, pin::pin, sync::Arc, time::Duration};
 

@@ -1,7 +1,7 @@
 //! [`RemoteBatch`]: the gets that one `get_many` sends to other nodes. They share one wake-up.
 //!
-//! They save the cost of a flight. A key takes one only if it is already being requested, or if its request is
-//! redirected or not answered. The link enforces the deadline.
+//! To save the cost of a flight, these gets bypass the flight table, and the link enforces their deadline. A key uses a
+//! flight only if it is already being requested, or if its request is redirected or not answered.
 
 use std::{
     mem,

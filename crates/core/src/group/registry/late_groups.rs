@@ -1,13 +1,14 @@
 //! Lets a node take over slots before its program has opened its groups.
 //!
-//! The daemon opens its groups and then announces that it serves. An embedded node does it the other way round, so
-//! peers send it keys, entries and write state for groups that do not exist yet. While the node
-//! [expects groups](crate::Node::expect_groups), it treats them as about to open:
+//! The daemon opens its groups and then announces that it serves. An embedded node announces first, so peers send it
+//! keys, entries and write state for groups that do not exist yet. While the node [expects
+//! groups](crate::Node::expect_groups), it assumes that an unknown group is about to open:
 //!
 //! - Gets, writes and pushed entries wait for their group.
 //! - The write guards and write outcomes that arrive with a slot are kept until their group opens, and move on
 //!   with the slot (C2).
-//! - A gained slot is pinned as if a group without an origin were open (H1).
+//! - A gained slot is *pinned*, as if a group without an origin were open: the node briefly refuses claims of the slot
+//!   while its entries arrive (H1).
 //!
 //! Invalidation marks and revocations do not wait. A group that is not open has nothing to invalidate, and it fetches
 //! the marks when it opens (T2).

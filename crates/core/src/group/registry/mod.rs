@@ -1,6 +1,6 @@
 //! [`GroupRegistry`]: the only way in which the other parts of a node reach its groups.
 //!
-//! It refers to them weakly, because each group holds its node. The program's handles keep them open.
+//! The registry holds weak references, because each group holds its node. The program's handles keep the groups open.
 
 pub(crate) mod late_groups;
 mod weak;

@@ -1,5 +1,5 @@
 //! [`EvictionHistory`]: what S3-FIFO learns from the keys that return after their eviction. The real policy and its
-//! miniature both decide by it.
+//! simulation (`miniature.rs`) both use it.
 
 use super::ghosts::{EvictedFrom, Ghost, GhostTable};
 use crate::store::hash::Locator;

@@ -2,9 +2,9 @@
 //!
 //! Every read moves its entry to the back of the queue, so reads must take the shard lock.
 //!
-//! An entry that arrives in a handoff belongs somewhere in the middle of the queue, which has no room for it. Such
-//! *arrivals* are sorted by the time of their last use instead, until they are used again. The queue records that time
-//! too, and the victim is the older of the two oldest entries.
+//! An entry that arrives in a handoff belongs somewhere in the middle of the queue, but the queue cannot insert there.
+//! Until they are used again, such *arrivals* are kept separately, sorted by the time of their last use. The queue
+//! records that time too, so the policy evicts the oldest arrival or the oldest queued entry, whichever is older.
 
 use std::{collections::BTreeSet, time::Duration};
 

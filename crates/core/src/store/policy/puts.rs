@@ -1,12 +1,12 @@
 //! [`PutQueues`]: the part of the default policy for values that clients put into a group without an origin.
 //!
-//! S3-FIFO bets that most new entries are never read, and loses only a load if it is wrong. A put value would be gone
-//! for good, so these are evicted in about the order of their last use instead, as Redis does with `allkeys-lru`.
+//! S3-FIFO assumes that most new entries are never read, and a wrong guess costs only a load. A value that was put
+//! cannot be loaded again, so such values are evicted roughly in LRU order instead, as Redis does with `allkeys-lru`.
 //!
 //! Exact LRU would make readers take the lock. So there are two queues of equal size, like the active and inactive
-//! lists of Linux's page cache. A put enters the active queue, and passes from there to the inactive one. At the end of
-//! that it is evicted, unless it was read while it was inactive, which makes it active again. A single queue with
-//! second chances would not do: if all older values have been read at some time, it evicts the newest first.
+//! lists of Linux's page cache. A new value passes through the active queue and then the inactive queue, and is then
+//! evicted. If it was read while inactive, it returns to the active queue instead. A single queue with second chances
+//! would not work: if all older values have been read at some time, it evicts the newest first.
 
 use super::CANDIDATES_MAX;
 use crate::store::{
