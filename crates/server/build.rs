@@ -1,7 +1,7 @@
 //! Finds the commit that `larder_build_info` reports.
 //!
-//! The variable `LARDER_COMMIT` comes first, then the note in a published package, then git. Debug builds don't ask git,
-//! because every commit would rebuild the daemon and all its tests.
+//! It tries the variable `LARDER_COMMIT`, then a published package's `.cargo_vcs_info.json`, then git. Debug builds
+//! don't ask git, because every commit would rebuild the daemon and all its tests.
 
 use std::{
     env, fs,

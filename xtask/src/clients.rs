@@ -1,4 +1,4 @@
-//! `suites` and `compare redis`: point other people's programs at the daemon's client ports.
+//! `suites` and `compare redis`: run third-party programs against the daemon's client ports.
 
 use std::{fs, path::PathBuf, process::Command};
 

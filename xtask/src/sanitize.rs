@@ -1,4 +1,4 @@
-//! `sanitize`: the tests of unsafe code, under the address sanitizer. The product has it only in the store.
+//! `sanitize`: the tests of unsafe code, under the address sanitizer. Only the product's store has unsafe code.
 //!
 //! The sanitizer detects use after free and leaks. It ships with the toolchain, but requires unstable options to be
 //! enabled.

@@ -1,4 +1,4 @@
-//! [`Connection`] moves bytes between a socket and its session, and limits how many may wait in between.
+//! [`Connection`] moves bytes between a socket and its session, and limits how many bytes it buffers.
 
 use std::{
     future::{pending, poll_fn},

@@ -1,7 +1,7 @@
-//! [`Databases`] finds the group and the key that a client's name stands for.
+//! [`Databases`] maps a client's database number and key name to a group and a key.
 //!
-//! The first databases are groups. Any further ones share the last of those groups, and so its memory and settings. Their
-//! keys begin with a prefix such as `~db~5:`.
+//! Each of the first databases is a group of its own. Any further databases share the last of those groups, including
+//! its memory and settings, so their keys get a prefix such as `~db~5:`.
 
 use std::borrow::Cow;
 

@@ -1,12 +1,13 @@
-//! Runs commands at their keys' owner, as one edit.
+//! Runs commands at their keys' owner as one *edit*, an atomic read-modify-write.
 //!
-//! The steps of an edit are requests in RESP: a header with the client's protocol and the time, then the commands. Its
-//! result is their replies as the client gets them, each after its length as four big-endian bytes. A first byte before
-//! the header selects one of two other scopes:
+//! The steps of an edit are requests in RESP: a header with the client's protocol and the time, then the commands. The
+//! result holds the encoded replies for the client, each prefixed with its length as four big-endian bytes. By default,
+//! an edit may change one key. An optional byte before the header selects another scope:
 //!
 //! - After [`READ`], the commands only read.
-//! - After [`SEVERAL`], the header goes on with a name and a key for each of several keys, and with the version that
-//!   the key must have if it is watched. The commands are whole requests. A first reply says whether they have run.
+//! - After [`SEVERAL`], the edit covers several keys. For each key, the header also holds the client's name for it, the
+//!   key itself and, if it is watched, the version that it must have. The commands are whole requests. An extra first
+//!   reply says whether they ran.
 
 use std::sync::Arc;
 

@@ -6,10 +6,10 @@
 //! A request passes through these modules:
 //!
 //! 1. `connection` reads it, and `wire` parses it.
-//! 2. `session` finds it in `commands`, checks its permissions, and answers it unless it names keys. It also
-//!    runs what needs several keys at once, such as a watched transaction.
+//! 2. `session` finds it in `commands`, checks its permissions, and answers it unless it names keys. `session` also
+//!    runs the requests that need several keys at once, such as a watched transaction.
 //! 3. `batch` sorts a pipeline or transaction by key, and makes one get, put or edit of each key's commands.
-//! 4. `key` and `script` hold what the commands mean. They do no I/O, so the same code runs on a value that a get has
+//! 4. `key` and `script` implement the commands. They do no I/O, so the same code runs on a value that a get has
 //!    fetched and, through `editor`, at the key's owner.
 
 #![warn(clippy::print_stdout, clippy::print_stderr)]

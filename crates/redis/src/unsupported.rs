@@ -1,4 +1,5 @@
-//! [`Unsupported`] counts what clients have tried and Larder lacks. Many clients swallow errors, so nobody would notice.
+//! [`Unsupported`] counts the uses of Redis features that Larder lacks. Many clients swallow errors, so these failures
+//! would otherwise go unnoticed.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -2,8 +2,8 @@
 //!
 //! `LARDER_FUZZ_SEED` and `LARDER_FUZZ_ROUNDS` choose other or more sequences.
 //!
-//! No result depends on timing. The nodes' time stands still, and each expiry is either past, or hours from now and
-//! from every other.
+//! No result depends on timing. The nodes' time stands still, and each expiry is either in the past, or hours away from
+//! both the current time and every other expiry.
 
 #![expect(clippy::unwrap_used, reason = "a helper fails its test by panicking")]
 

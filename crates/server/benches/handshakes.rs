@@ -1,8 +1,8 @@
 //! Measures whether TLS handshakes delay hits: the p99 of hits while 2,000 clients connect at once, beside a control.
 //!
-//! Run `cargo xtask bench handshakes`. One connection sends hits on a schedule, and each counts from the time when it
-//! was due. Real clients don't use the node's processors, so the connecting ones run at the lowest priority. On Linux,
-//! a second run gives them one core and the node another.
+//! Run `cargo xtask bench handshakes`. One connection sends hits on a schedule, and each hit's latency is measured from
+//! when it was due. Real clients don't use the node's processors, so the connecting clients run at the lowest priority.
+//! On Linux, a second run gives them one core and the node another.
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 

@@ -1,7 +1,7 @@
 //! Makes room for the file descriptors of many connections.
 //!
-//! A slow origin makes clients open more connections. With the usual soft limit of 1,024 they would take the
-//! descriptors that the node needs for its origin, its peers and its health checks.
+//! A slow origin makes clients open more connections. With the usual soft limit of 1,024 those connections would use up
+//! the descriptors that the node needs for its origin, its peers and its health checks.
 
 use std::io;
 

@@ -2,12 +2,13 @@
 //!
 //! A starting node does not know which locks its previous run granted, so it grants none until they must have expired.
 //! In a cluster, peers can usually report the held locks. A standalone node instead uses [`ExpiryRecordingLocks`] to
-//! write an upper bound on lock expiry to a file before each grant. A graceful stop lowers it to the expiry of the locks
-//! that are still held. The next run grants locks once that time has passed, or immediately if the file is missing.
+//! write an upper bound on lock expiry to a file before each grant. A graceful stop lowers the bound to the expiry of
+//! the locks that are still held. The next run grants locks once that time has passed, or immediately if the file is
+//! missing.
 //!
 //! The file contains that timestamp and the longest ttl in use, both in milliseconds and separated by a space. After a
-//! crash, the next run waits no longer than that ttl. Older builds wrote only the timestamp. The locks themselves do
-//! not survive a restart.
+//! crash, the next run waits no longer than that ttl. Builds 7f0db8ae and earlier wrote only the timestamp, and their
+//! files are still accepted. The locks themselves do not survive a restart.
 
 use std::{
     ffi::OsString,

@@ -1,9 +1,9 @@
-//! Replaces the system's randomness in this program.
+//! Replaces `getrandom` with a constant in this program, so that runs are deterministic.
 //!
 //! The standard library seeds each `HashMap` from `getrandom`. Tokio derives from the same source which branch of a
-//! `select!` it polls first, and which receiver of a `watch` it wakes first. On Linux the standard library links that
-//! function weakly, so that a program can define it. Both also count their uses in globals, which is why each seed runs
-//! in a process of its own.
+//! `select!` it polls first, and which receiver of a `watch` it wakes first. On Linux the standard library links
+//! `getrandom` weakly, so a program can define its own. The standard library and tokio also mix global counters into
+//! their seeds, so each simulation seed runs in its own process.
 
 #![expect(unsafe_code, reason = "defines a function of the C library")]
 

@@ -1,7 +1,7 @@
 //! Runs whole clusters under faults from a seed, and checks what their clients saw (`docs/internals/testing.md`).
 //!
-//! A seed gives a [`plan`]. The [`world`] carries it out while the [`workload`] records a history, which gets a
-//! [`verdict`]. That is one [`run`], and a [`search`] starts many.
+//! A seed determines a [`plan`]. The [`world`] executes the plan while the [`workload`] records a history, and
+//! [`verdict`] checks that history. These steps make up one [`run`], and a [`search`] starts many runs.
 
 #[cfg(target_os = "linux")]
 mod entropy;

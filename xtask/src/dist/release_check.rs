@@ -1,6 +1,6 @@
 //! `release-check`: runs all long checks in turn.
 //!
-//! Together they take hours, so each pass is recorded, and another run at the same commit repeats only the rest.
+//! Together they take hours, so each check that passes is recorded, and a later run at the same commit skips it.
 
 use std::{
     env, fs,

@@ -1,4 +1,4 @@
-//! Keeps the imports between the core's top-level modules, and between those of `group/`, going down, which rules out cycles.
+//! Prevents import cycles in the core: a top-level module, or a module of `group/`, may import only from lower layers.
 
 use std::{collections::HashMap, iter};
 

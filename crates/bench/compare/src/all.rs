@@ -1,6 +1,7 @@
 //! `all`: runs this crate's comparisons as BENCHMARKS.md shows them, and draws its charts.
 //!
-//! Each comparison runs in its own process, so that it inherits no heap and its failure ends no other.
+//! Each comparison runs in its own process, so that it starts with a fresh heap and its failure doesn't stop the
+//! others.
 
 use std::{env, fs, path::Path, process::Command};
 

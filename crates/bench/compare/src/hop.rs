@@ -1,8 +1,9 @@
-//! `hop`: the server CPU of an HTTP get at its key's owner and through any node, and how it grows with the cluster.
+//! `hop`: the server CPU time of an HTTP get, at the key's owner and through any node, and its growth with cluster
+//! size.
 //!
 //! Every server has one worker. wrk requests uniformly chosen, cached keys from one node, and the CPU time of all nodes
-//! counts. nginx's `return 200` shows what HTTP alone costs. Every value is checked beforehand. Under load only the
-//! statuses are, and that the origin stays idle, because reading bodies would slow wrk down.
+//! counts. nginx's `return 200` shows what HTTP alone costs. Every value is checked beforehand. Reading bodies would
+//! slow wrk down, so under load the benchmark only checks the status codes and that the origin stays idle.
 
 use std::{env, fmt, fs, net::SocketAddr, path::PathBuf, process::Command, time::Duration};
 

@@ -1,8 +1,9 @@
 //! [`Batch`] runs the commands of a pipeline or a transaction.
 //!
 //! A command has one step for each of its keys. All steps of a key become one get, put or edit, so they are ordered and
-//! atomic. Different keys run concurrently, and share the frames to their owners. What this node can do without waiting
-//! is done in place, and a pipeline's first reads run one by one for as long as they hit.
+//! atomic. Different keys run concurrently, and keys with the same owner share frames. Two fast paths avoid that
+//! overhead: a write runs in place if this node owns the key and need not wait, and the reads at the start of a
+//! pipeline run one by one for as long as they are cache hits.
 
 mod budget;
 mod write;

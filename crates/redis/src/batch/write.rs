@@ -1,4 +1,5 @@
-//! Runs the steps of one key: on a value that a get has found, in place, or as a put or an edit that may wait.
+//! Runs the steps of one key. Reads use the value that a get has returned. Writes run in place if this node owns the
+//! key and need not wait, and otherwise as a put or an edit.
 
 use std::{sync::Arc, time::Duration};
 

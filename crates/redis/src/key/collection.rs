@@ -1,8 +1,8 @@
 //! [`Collection`]: the stored form of hashes, sets and sorted sets.
 //!
-//! A collection is one value, which holds its items' names and values in turn, each after its length as four big-endian
-//! bytes. Its media type says which kind it is. HTTP clients, other releases and snapshots see these bytes, so another
-//! layout needs another type.
+//! A collection is one value, which holds its items' names and values alternately, each prefixed with its length as
+//! four big-endian bytes. Its media type says which kind it is. HTTP clients, other releases and snapshots see these
+//! bytes, so a change of layout needs a new media type.
 //!
 //! The layout has no table of offsets, so a node builds an index of a large value once per version and keeps it beside
 //! the store. A lookup is then a binary search. Changes are collected and applied in one copy of the value.

@@ -1,7 +1,7 @@
 //! What each command does to one key.
 //!
 //! A command is a function of a [`Target`] and its arguments, of which the first is the key's name. The table in
-//! `commands.rs` has checked their number.
+//! `commands.rs` declares each command's arity, so the number of arguments is already checked.
 
 mod collection;
 pub(crate) mod expiry;

@@ -1,10 +1,11 @@
-//! Sorted sets. A member has two items, so that one collection has both orders:
+//! Sorted sets. Each member is stored as two items, so that one collection is ordered both by member and by score:
 //!
-//! - the name `m` and the member, with the score as its value;
-//! - the name `s`, the score and the member, without a value.
+//! - an item named `m` + member, with the score as its value;
+//! - an item named `s` + score + member, without a value.
 //!
-//! A score is the eight big-endian bytes of its float, with the sign bit flipped, or all bits for a negative one. Scores
-//! then sort as bytes do. The second half of the items are therefore the members by rank.
+//! So that scores sort bytewise, a score is stored as the eight big-endian bytes of its float with the sign bit
+//! flipped, or with all bits flipped if it is negative. The second half of the items therefore lists the members by
+//! rank.
 
 use std::ops::{Bound, Range};
 

@@ -1,8 +1,8 @@
 //! [`Scripts`] finds a script's source by its digest.
 //!
-//! Behind a load balancer, a client's `SCRIPT LOAD` and its `EVALSHA` may reach different nodes. So a loaded script also
-//! goes to its *keeper*, the node that owns the digest as a key, and the others ask there. These messages are edits that
-//! change nothing, so scripts are not among a database's keys.
+//! Behind a load balancer, a client's `SCRIPT LOAD` and its `EVALSHA` may reach different nodes. So a loaded script
+//! also goes to its *keeper*, the node that owns the digest as a key, and other nodes fetch it from the keeper. These
+//! messages are sent as edits that change no value, so scripts don't appear among a database's keys.
 
 use std::{collections::HashSet, mem, time::Duration};
 

@@ -1,4 +1,5 @@
-//! Lua scripts. Each finds its interpreter as good as new, and reaches only its keys, unless it is a sweep.
+//! Lua scripts. Each script starts with a clean interpreter and can access only the keys that it declares. The
+//! exception is a *sweep*, a script that lists keys and deletes them (`session/sweep.rs`).
 
 mod cache;
 mod convert;

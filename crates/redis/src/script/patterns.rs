@@ -1,4 +1,5 @@
-//! Lua's string patterns. Those of its C library can backtrack for hours, and nothing can interrupt them.
+//! Reimplements Lua's string patterns, because the C library's matcher can backtrack for hours and can't be
+//! interrupted.
 
 use std::{ops::Range, rc::Rc};
 

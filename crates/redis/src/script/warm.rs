@@ -1,8 +1,9 @@
-//! Keeps one interpreter per thread with its compiled scripts, because building one costs as much as a hundred commands.
+//! Caches one interpreter per thread, with its compiled scripts. Building one costs as much as a hundred commands.
 //!
-//! No script may affect the next, so an interpreter is kept only if it is as it was before. A script can't assign to a
-//! global, and sees each library through an empty table, in which its own changes end up. Only `getmetatable` and
-//! `setmetatable` reach beyond those tables, and a script can get at these functions only by naming them.
+//! No script may affect the next, so an interpreter is reused only if its state is unchanged. A script can't assign to
+//! a global. It sees each library through an empty proxy table, which receives any changes that the script makes. Only
+//! `getmetatable` and `setmetatable` can bypass the proxies, and a script that uses them is detected because its source
+//! must contain their names.
 
 use std::cell::{Cell, RefCell};
 

@@ -1,4 +1,4 @@
-//! [`Login`] turns a client's password into the permissions of the token that it is.
+//! [`Login`] treats a client's password as a token, and looks up that token's permissions.
 
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use larder_peer::security::{Caller, RemoteEnd, Security};

@@ -1,4 +1,4 @@
-//! Slow, broken and foreign clients, and the end of a connection.
+//! Slow and misbehaving clients, clients that speak another protocol, and how connections close.
 
 use larder_core::testing::fuzz;
 use tokio::time::{Instant, sleep};

@@ -1,4 +1,4 @@
-//! The limits of scripts, and their way between nodes.
+//! The limits of scripts, and how a loaded script reaches other nodes.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! What the daemon adds to a warm restart: the identity of a group's origin, and the limit of its journal's clock.
+//! The daemon's inputs to a warm restart: a digest of the settings of a group's origin, and an upper bound on the clock
+//! times that this run has reserved in its journal.
 
 use std::{env, path, sync::Arc};
 

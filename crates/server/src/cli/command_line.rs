@@ -1,6 +1,7 @@
 //! All commands of `larder` with all of their options, and the function that each one calls.
 //!
-//! A new option is a field here, beside the frozen struct of arguments that its command flattens.
+//! The public argument structs are frozen for compatibility. Add a new option as a field here, beside the struct that
+//! its command flattens.
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 

@@ -1,7 +1,7 @@
 //! Defines the command line and maps each command's result to an exit code.
 //!
-//! `command_line.rs` lists all commands with their options. This file has the public structs of arguments that they
-//! contain, which are frozen, and the parsers of values. The commands are implemented in [`commands`].
+//! `command_line.rs` lists all commands with their options. This file has the value parsers and the commands' public
+//! argument structs, which are frozen for compatibility. The commands are implemented in [`commands`].
 
 use std::{env, ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
 

@@ -1,4 +1,4 @@
-//! `larder cert`: an authority, nodes' certificates and clients' tokens for a small cluster.
+//! `larder cert`: creates a CA, node certificates and client tokens for a small cluster.
 //!
 //! Each command writes its files and prints TOML to append to a configuration.
 

@@ -1,4 +1,4 @@
-//! The token and the authority with which a command talks to a node.
+//! The token and the CA certificate that a command uses to talk to a node.
 
 use std::path::PathBuf;
 

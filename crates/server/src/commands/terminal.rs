@@ -1,4 +1,5 @@
-//! The output of commands. Keys, values and nodes' messages come from other users, so they must not control a terminal.
+//! The output of commands. Keys, values and nodes' messages come from other users, so their control characters must not
+//! reach a terminal.
 
 use std::io::{self, IsTerminal, Write};
 

@@ -1,4 +1,5 @@
-//! The command line as programs may parse and match it, without the newer commands and options.
+//! The public command-line types that other programs parse and match on. They are frozen, so they omit some commands
+//! and options.
 
 use std::path::PathBuf;
 

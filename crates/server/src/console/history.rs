@@ -1,6 +1,7 @@
 //! [`ClusterHistory`]: the members' histories, added up.
 //!
-//! Each member sends each step once. A step stays in the sum after its member has left.
+//! A history is a series of counts, one set per time step. Each member sends each step only once, and its counts stay
+//! in the sum after the member has left.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,8 +1,8 @@
 //! The HTTP server for clients, peers and operators.
 //!
 //! [`serve`] accepts a connection, `guarded_socket.rs` validates each request's headers, hyper parses them, and
-//! [`Clients`] or [`Admin`] handles the request. With TLS, a client may choose `http2.rs` instead. The handlers that an embedded node also serves are in the library's
-//! `http_api` module.
+//! [`Clients`] or [`Admin`] handles the request. With TLS, a client may choose HTTP/2 instead (`http2.rs`). The
+//! handlers that an embedded node also serves are in the library's `http_api` module.
 //!
 //! No web framework is used: there are only a dozen paths, keys must not be normalised, and a hit should cost little
 //! more than hyper itself.

@@ -1,4 +1,4 @@
-//! The bodies that stream to and from the upstream. Neither holds more than the piece that is passing.
+//! The bodies that stream to and from the upstream. Neither buffers more than the current chunk.
 
 use std::{
     error::Error,

@@ -1,7 +1,8 @@
 //! Connections to the upstream that can still be read after a write has failed.
 //!
 //! An application may refuse a large upload with 401 or 413, and close the connection without reading the rest. hyper
-//! would report the next write's failure instead of that response. If there is none, the next read fails too.
+//! would report the next write's failure instead of that response. These connections therefore ignore that failure. If
+//! the application sent no response, the next read fails anyway.
 
 use std::{
     io,

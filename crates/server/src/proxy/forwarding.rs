@@ -1,6 +1,6 @@
 //! Gives a client's request the headers that the upstream will see.
 //!
-//! This comes before the cache, so that the key and `Vary` go by the same values as the application.
+//! This runs before the cache lookup, so that the cache key and `Vary` use the same header values as the application.
 
 use std::net::SocketAddr;
 

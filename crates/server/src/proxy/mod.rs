@@ -1,7 +1,8 @@
 //! The caching proxy: the library's `CacheLayer` around an HTTP client.
 //!
-//! This file accepts connections and reports each request. `forwarding.rs` says who the client is, the layer decides
-//! whether the cache answers, and `upstream.rs` asks the application if it doesn't.
+//! This file accepts connections and reports each request. `forwarding.rs` sets the headers that identify the client.
+//! The layer then either answers from the cache or passes the request to `upstream.rs`, which sends it to the
+//! application.
 
 mod bodies;
 mod connector;

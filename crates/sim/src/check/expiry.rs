@@ -1,6 +1,6 @@
 //! Checks that no value outlives its ttl, except by the time that it has spent in transit.
 //!
-//! A value that expires early is missing without a reason, which the [freshness](super::freshness) check finds.
+//! Early expiry is left to the [freshness](super::freshness) check, which reports it as a lost value.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Checks that no read is older than a write that was acknowledged before the read began.
 //!
-//! Of two writes, the newer one began after the other had ended, or else has the greater version. A condition that was
-//! met counts as a read. In addition, a read must return a value that was written and not rejected, each version must
-//! have one value, and at most one compare-and-set may succeed per version.
+//! A write is newer than another if it began after the other had ended or, when they overlap, if it has the greater
+//! version. A successful conditional write also counts as a read of the state that it required. In addition, a read
+//! must return a value that was written and not rejected, each version must have one value, and at most one
+//! compare-and-set may succeed per version.
 
 use std::collections::{HashMap, HashSet};
 

@@ -3,8 +3,8 @@
 //!
 //! The search is Lowe's just-in-time linearization ("Testing for Linearizability", 2017). It walks through the starts
 //! and ends in time order, keeps every state that the key can be in, and applies writes only when an operation ends.
-//! Two shortcuts keep the states few: a read takes effect as soon as it can, and a write of unknown outcome only if
-//! another operation needs it or its bound has come.
+//! Two shortcuts limit the number of states. A read takes effect as soon as it can. A write of unknown outcome takes
+//! effect only if another operation needs it, or at the latest time at which it could still apply.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -1,7 +1,7 @@
 //! [`World`]: the time, network, disks, registry and origin around the nodes.
 //!
-//! The nodes are real from their links and their lifecycle down. Each has a tokio runtime of its own, and one more
-//! runs everything outside them. The [`Scheduler`] steps them all on one thread.
+//! The nodes run the real code, up to and including their links and their lifecycle. Each node has its own tokio
+//! runtime, and one more runtime runs everything outside the nodes. The [`Scheduler`] steps all runtimes on one thread.
 
 mod gossip;
 mod journal;

@@ -1,4 +1,5 @@
-//! The connections under the real link. Like TCP, each delivers in order, and goes on after its sender has given up.
+//! The simulated connections that the real link runs over. Like TCP, a connection delivers bytes in order, and still
+//! delivers bytes in transit after the sender has given up on its request.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Tests which changes of a small crate the check accepts, with the real rustdoc.
+//! Tests which API changes the compatibility check accepts, by running the real rustdoc on a small crate.
 
 use std::{fs, path::Path, process::Command};
 

@@ -1,4 +1,4 @@
-//! Gives the two processes of the TLS lane a certificate, by way of a temporary directory.
+//! Passes a certificate to the two processes of the TLS benchmark through a temporary directory.
 
 use std::{env, error::Error, fs, path::PathBuf};
 

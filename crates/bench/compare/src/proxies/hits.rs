@@ -1,7 +1,8 @@
 //! The server CPU of a hit at Larder's proxy port, beside nginx's `proxy_cache` and Varnish.
 //!
-//! Each system is one node, so Larder's owns every page. They take turns under the same load as in [`hop`](crate::hop).
-//! Every page is checked beforehand. Under load only the statuses are, and that the origin stays idle.
+//! Each system runs as one node, so the Larder node owns every page. The systems take turns under the same load as in
+//! [`hop`](crate::hop). Every page is checked beforehand. Under load, the benchmark only checks the status codes and
+//! that the origin stays idle.
 
 use std::{fmt, time::Duration};
 

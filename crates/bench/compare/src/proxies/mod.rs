@@ -9,12 +9,13 @@
 //! - All nodes have the same capacity, but count it differently: Larder includes its bookkeeping, nginx counts whole
 //!   pages, Varnish omits part of its overhead per object, and groupcache counts only keys and values. Values are large
 //!   enough to make these differences small, and the memory in use is reported.
-//! - nginx's files are in memory, and may exceed the capacity by a seventh. They survive a restart, and then escape the
-//!   limit until they are requested or indexed, a minute later. Larder hands its entries to the other nodes, as far as
-//!   they have room. Varnish and groupcache lose theirs. nginx and Varnish need no restart to change a configuration.
+//! - nginx's files are in memory, and may exceed the capacity by a seventh. They survive a restart, and then don't
+//!   count toward the limit until they are requested, or until nginx indexes them a minute later. Larder hands its
+//!   entries to the other nodes, as far as they have room. Varnish and groupcache lose theirs. nginx and Varnish need
+//!   no restart to change a configuration.
 //! - A get that waits for `proxy_cache_lock` polls every 500 ms, which can decide nginx's p99.
-//! - CPU time covers all server processes, also while they start, when Varnish compiles its VCL. The balancer's part is
-//!   shown too, because many sites run one anyway. The balancer is not restarted.
+//! - CPU time covers all server processes, including their startup, when Varnish compiles its VCL. The balancer's share
+//!   is also shown separately, because many sites run a balancer anyway. The balancer is not restarted.
 //! - Each node has one worker, except for Varnish, which needs a thread per request and keeps its default pools.
 //! - Clients leave a node before it stops, and return once it is ready. The balancer has no health checks: it retries
 //!   when a node refuses a connection, but waits for a Varnish that listens and is still starting.

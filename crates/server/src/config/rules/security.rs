@@ -1,4 +1,5 @@
-//! The rules that keep a node closed: what a listener beyond loopback needs, and which keys go together.
+//! The rules of `[security]`: a listener on a non-loopback address needs TLS and tokens unless `insecure` is set, and
+//! some keys must be set together.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! [`CrashWatch`]: remembers for a while which members ended without a drain, and what became of their values.
+//! [`CrashWatch`]: remembers for a while which members stopped without a drain, and whether their values were restored.
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 

@@ -1,7 +1,7 @@
 //! The list of current problems, which the page, `larder top`, `larder status` and the metrics show.
 //!
 //! Each node checks itself once a second (`checks.rs`) and puts the findings in its report. This file merges the
-//! members' findings, and words them.
+//! members' findings, and turns them into messages.
 
 mod checks;
 mod crashes;

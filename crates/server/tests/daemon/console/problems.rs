@@ -1,4 +1,4 @@
-//! Causes each problem, finds it named in time, fixes it, and sees it go.
+//! Causes each problem, checks that the console reports it in time, fixes it, and checks that the report clears.
 
 use futures_util::{FutureExt, future::join_all};
 use larder_testkit::{

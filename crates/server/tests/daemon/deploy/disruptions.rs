@@ -1,4 +1,5 @@
-//! The events in which a StatefulSet controller takes the quorum away. With the chart's defaults, none loses a value.
+//! Upgrades, rollbacks and scaling in which a StatefulSet controller stops so many pods that the quorum is lost. With
+//! the chart's defaults, no value may be lost.
 
 use larder_testkit::http::client::{get, request, send_request};
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! Runs a real StatefulSet controller, and starts, probes and stops the pods that it asks for in place of a kubelet.
+//! Runs a real StatefulSet controller, and acts as the kubelet: it starts, probes and stops the controller's pods.
 
 use std::{collections::BTreeMap, fs::File, time::Duration};
 

@@ -1,4 +1,5 @@
-//! Holds the manual, the rules and the example deployment against the code, and checks the form of a scrape.
+//! Checks that the manual, the Prometheus rules and the example deployment match the code, and checks a scrape's
+//! format.
 
 use std::{collections::BTreeSet, io::Read, process::Command};
 

@@ -1,4 +1,4 @@
-//! `cluster.min_members`: its checks, a node that waits for its peers, and a split.
+//! `cluster.min_members`: its validation, a node that waits for its peers, and a network partition.
 
 use http::Method;
 use larder_testkit::{

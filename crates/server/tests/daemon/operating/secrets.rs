@@ -1,4 +1,4 @@
-//! Secrets and certificates follow their files.
+//! A running daemon reloads secrets and certificates when their files change.
 
 use std::{fs, os::unix::fs::symlink, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Points other people's programs at the Redis port of real daemons.
+//! Runs third-party programs against the Redis port of real daemons.
 
 mod benchmark;
 mod suites;

@@ -1,7 +1,7 @@
 //! Runs short trials of libraries that keep tags, rate limits and locks in Redis, against three nodes.
 //!
 //! Each script beside this file takes three addresses and prints TAP. It first runs against a real Redis, where every
-//! trial must pass, so that a failure on Larder is not the trial's own.
+//! trial must pass, so that a failure on Larder can't be a bug in the trial.
 
 use std::{
     fs,

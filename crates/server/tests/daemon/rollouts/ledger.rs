@@ -1,4 +1,4 @@
-//! [`Ledger`]: the value and the expiry that each key must have, and the reads that showed another.
+//! [`Ledger`]: the value and the expiry that each key must have, and the reads that returned something else.
 
 use std::{
     cell::{Cell, RefCell},

@@ -1,6 +1,7 @@
 //! Ordinary deploys under load: no request fails, no value is lost or expires early, and hardly any is loaded again.
 //!
-//! `cargo xtask rollouts` runs all rows, and prints them for `docs/reference/lifecycle.md#deploys`.
+//! `cargo xtask rollouts` runs all scenarios, and prints a table row for each, for
+//! `docs/reference/lifecycle.md#deploys`.
 
 mod clients;
 mod deployment;

@@ -1,4 +1,4 @@
-//! `larder cert`, and the commands that talk to a closed node.
+//! `larder cert`, and the commands that talk to a node that requires TLS and tokens.
 
 use std::{fs, os::unix::fs::PermissionsExt, process::Output};
 

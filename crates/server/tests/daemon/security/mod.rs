@@ -1,4 +1,4 @@
-//! TLS and tokens: what each client gets, which callers count as nodes, and how a running cluster changes over.
+//! TLS and tokens: what each client gets, which callers count as nodes, and how a running cluster migrates to them.
 
 mod certificates;
 mod commands;

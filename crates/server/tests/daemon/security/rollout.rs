@@ -1,4 +1,4 @@
-//! Takes a plain cluster under load to mutual TLS, and then changes its authority and its gossip key.
+//! Migrates a plaintext cluster to mutual TLS under load, and then rotates its CA and its gossip key.
 
 use std::{cell::Cell, fs};
 

@@ -1,4 +1,4 @@
-//! What tokens permit beyond the table of real clients, and how they change while a node runs.
+//! Token permissions that `real_clients.rs` doesn't cover, and replacing tokens while a node runs.
 
 use larder_testkit::http::client::{get_key, put_key, send_request};
 use tokio::time::Instant;

@@ -1,4 +1,4 @@
-//! What changes for a group with two copies: the failure of one node excuses no loss, and writes need a second node.
+//! The exceptions for a group with two copies: one node's failure must not lose a value, and writes need a second node.
 
 use std::{collections::BTreeMap, time::Duration};
 

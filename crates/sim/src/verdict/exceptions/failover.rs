@@ -1,4 +1,5 @@
-//! The crashes that excuse almost nothing, because gossip removes the dead process at once (L3, W7, W8).
+//! Narrows the exceptions for a crash after which gossip removes the dead process at once. Only the writes that were
+//! already sent to that process may fail (L3, W7, W8).
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! [`Exceptions`]: what the documentation does not promise, narrowed to the periods of a run in which it applies.
 //!
-//! Each method is one exception, and quotes it. Nothing else may excuse a failure. The limits are in
-//! `docs/concepts/consistency.md` and `docs/reference/failures.md`, and those with a rule's code in
+//! Each method is one exception, and quotes the documented limit that allows it. Nothing else may excuse a failure. The
+//! limits are in `docs/concepts/consistency.md` and `docs/reference/failures.md`. Limits that cite a rule's code are in
 //! `docs/internals/protocol.md`.
 
 mod copies;
