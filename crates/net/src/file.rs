@@ -1,4 +1,4 @@
-//! Reads a file that a user named, which may be a pipe or a device without an end.
+//! Reads a user-supplied file with a size limit, because the path may name an endless pipe or device.
 
 use std::{
     fs::File,

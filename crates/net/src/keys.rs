@@ -1,4 +1,4 @@
-//! Completes the EC keys that Java writes. They lack their public half, which RFC 5915 allows and ring does not.
+//! Adds the public key to the EC private keys that Java writes. RFC 5915 makes it optional, but ring requires it.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls::{

@@ -1,7 +1,7 @@
-//! What Larder's crates share for calling other servers. It knows nothing of keys, groups or nodes.
+//! Code that Larder's crates share for calling other servers. It knows nothing of keys, groups or nodes.
 //!
-//! Each public module but `causes` and `der` is behind a feature of its name. The crate is internal: its API is hidden
-//! from rustdoc, and may change in any release.
+//! Each public module except `causes` and `der` is behind a feature of the same name. The crate is internal: its API is
+//! hidden from rustdoc, and may change in any release.
 
 #![doc(hidden)]
 #![forbid(unsafe_code)]

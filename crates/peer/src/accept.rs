@@ -1,8 +1,8 @@
 //! The accept loop that every listener of a node uses.
 //!
-//! [`listen`] opens a port. [`accept_until`] runs each connection in its own task, limits their number and backs off when accepting fails.
-//! [`OpenConnections::drain`] then shuts them down. The loop knows no protocol: timeouts, handshakes and the response
-//! to overload belong to the function that serves a connection.
+//! [`listen`] opens a port. [`accept_until`] runs each connection in its own task, limits their number and backs off
+//! when accepting fails. [`OpenConnections::drain`] then shuts them down. The loop knows no protocol: timeouts,
+//! handshakes and the response to overload belong to the function that serves a connection.
 
 use std::{
     collections::HashMap,

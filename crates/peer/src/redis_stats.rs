@@ -1,5 +1,5 @@
-//! The Redis port counts, and the library exports the metrics. Neither crate depends on the other, so their shared type
-//! is defined here. Users know it as `larder_redis::RedisStats`.
+//! The counters of the Redis port. `larder-redis` collects them and `larder` exports them as metrics. Neither crate
+//! depends on the other, so their shared type is defined here. Users know it as `larder_redis::RedisStats`.
 
 /// A snapshot of a Redis server's counters.
 #[derive(Clone, Debug, Default)]

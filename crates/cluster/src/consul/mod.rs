@@ -2,8 +2,8 @@
 //!
 //! - Each node registers a service instance with its agent and stores its metadata in `Meta`. The instance has a TTL
 //!   check. If the node stops renewing it, the check turns critical and the node drops off the member list.
-//! - The member list comes from a `consistent` health query and is ranked by Consul's index. Only this read proves
-//!   authority; a passing check at the local agent does not.
+//! - The member list comes from a `consistent` health query and is ranked by Consul's index. Only this read proves that
+//!   the node is a member; a passing check at the local agent does not.
 //! - Change hints come from a blocking query that starts at the index of the last read. An index that moves backwards
 //!   also counts as a change.
 //!

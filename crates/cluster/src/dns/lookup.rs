@@ -1,7 +1,8 @@
 //! One lookup of the members: which names and record types to ask for, and what a failure means.
 //!
-//! The resolver's own search moves on to the next domain after any failure, and reports only the last result. A failure
-//! would then look like a name without A records, and its AAAA records or another domain's would replace the members.
+//! This module walks the search domains itself, because the resolver moves on to the next domain after any failure and
+//! reports only the last result. A failed query would then look like a name without A records, and the member list
+//! would be replaced by the name's AAAA records or by another domain's records.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 

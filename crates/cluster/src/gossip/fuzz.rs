@@ -1,4 +1,5 @@
-//! Fuzzes gossip: datagrams from a stranger, and messages and metadata from a sender that has the key.
+//! Fuzzes gossip: datagrams from a sender without the cluster key, and messages and metadata from a sender that has the
+//! key.
 
 use larder_core::testing::{clock::TokioClock, fuzz::cases};
 use larder_testkit::clock::FrozenClock;

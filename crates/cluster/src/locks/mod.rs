@@ -4,8 +4,8 @@
 //! - `ConsulLocks`: a key held by a session. All waiters wake up on release, and one wins.
 //! - `RedisLocks`: a key with a TTL. Advisory: if Redis loses the key, another client can acquire the lock.
 //!
-//! These clients keep no state about granted locks; the token carries everything they need. See `docs/reference/locks.md` for
-//! each backend's guarantees and [`larder_core::lock`] for how to hold a lock.
+//! These clients keep no state about granted locks; the token carries everything they need. See
+//! `docs/reference/locks.md` for each backend's guarantees and [`larder_core::lock`] for how to hold a lock.
 
 #[cfg(feature = "consul")]
 mod consul;

@@ -19,10 +19,10 @@
 //! because the registry may not accept any before then. Usually all nodes return within a second and the view does not
 //! change.
 //!
-//! A registry may also *lag*: it responds again but does not yet know which nodes are alive. Consul does, because each
-//! agent syncs its own checks. This node expects a lag after a full lease without reads, or when the revision moves
-//! backwards. It then removes no slot owner for [`Registry::RECOVERY_LAG_MAX`], even one that the registry first lists
-//! and then drops.
+//! A registry may also *lag*: it responds again but does not yet know which nodes are alive. Consul can lag because
+//! each agent syncs its own checks. This node expects a lag after a full lease without reads, or when the revision
+//! moves backwards. It then removes no slot owner for [`Registry::RECOVERY_LAG_MAX`], even one that the registry first
+//! lists and then drops.
 //!
 //! [`Registry::RECOVERY_LAG_MAX`]: super::Registry::RECOVERY_LAG_MAX
 //!

@@ -1,7 +1,7 @@
 //! [`DownloadBudget`]: limits the memory of the responses that clients have not read yet.
 //!
-//! A response's size is known only once its value is in memory. So a request that finds no room drops the value, waits
-//! for room, and gets the value again.
+//! A response's size is known only once its value is in memory. So if the budget has no room for the value, the request
+//! drops it, waits for room, and then reads it from the cache again.
 
 use std::{
     collections::{HashMap, hash_map::Entry},

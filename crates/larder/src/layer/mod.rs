@@ -1,8 +1,8 @@
 //! A tower layer that caches a handler's responses in a [`Group`], by RFC 9111's rules for a shared cache.
 //!
-//! `exchange.rs` takes a request through these steps: `target.rs` names its page, `lookup.rs` finds the entry among the
-//! `variants.rs`, and `reply.rs` answers a hit. Otherwise `fetch.rs` runs the handler, `rules.rs` decides what may be
-//! stored, and `writer.rs` stores it. `entry.rs` defines the keys and values.
+//! `exchange.rs` takes a request through these steps: `target.rs` names its page, `lookup.rs` finds the entry
+//! (`variants.rs` handles `Vary`), and `reply.rs` answers a hit. Otherwise `fetch.rs` runs the handler, `rules.rs`
+//! decides what may be stored, and `writer.rs` stores it. `entry.rs` defines the keys and values.
 //!
 //! The daemon's proxy is this layer around an HTTP client.
 

@@ -1,4 +1,4 @@
-//! Builds the responses that the layer itself gives: hits, their 304s and ranges, and refusals.
+//! Builds the responses that the layer sends without the handler: hits (including 304 and range responses) and errors.
 
 use std::fmt::{Display, Write};
 

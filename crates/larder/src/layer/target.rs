@@ -1,4 +1,4 @@
-//! Which page a request asks for: its key, its tags, and whether they describe the request completely.
+//! Identifies the page that a request asks for: derives its key and tags, and decides whether to bypass the cache.
 
 use std::collections::HashSet;
 

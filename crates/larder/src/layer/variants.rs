@@ -1,7 +1,8 @@
 //! Selects among the responses of one URI by the request headers that `Vary` names (RFC 9111, section 4.1).
 //!
-//! Clients spell `Accept-Encoding` in many ways, and most servers know one or two encodings. So an index does not
-//! compare that header. It asks whether the client accepts the encoding in which the server has responded.
+//! Clients spell `Accept-Encoding` in many ways, but most servers use only one or two encodings. Comparing that header
+//! would store the same response many times, so a variant index checks only whether the client accepts the encoding of
+//! the server's response.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, header};

@@ -1,7 +1,7 @@
 //! How long the proxy waits for the cache.
 //!
-//! A slow page is worth a long wait, because the alternative is that every waiter asks the application. But a site must
-//! not hang because a node does, so the proxy watches the page's owner meanwhile.
+//! Waiting for another request to fetch a slow page is worthwhile, because otherwise every waiter would call the
+//! application. But a hung node must not hang the site, so the proxy probes the page's owner while it waits.
 
 use std::{pin::pin, time::Duration};
 

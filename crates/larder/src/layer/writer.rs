@@ -1,11 +1,12 @@
-//! Writes an entry, and lets the requests for it take turns.
+//! Writes a cache entry, and makes concurrent requests for that entry take turns.
 //!
-//! An entry is written with a fill ticket, or on the condition that it still has the version that the request read. An
-//! invalidation of the key defeats both. A purge goes by tags, of which the new response may have others than the old,
-//! so a response also records when it was requested.
+//! A response must not be stored if its page was invalidated while the handler ran. So an entry is written with a fill
+//! ticket, or on the condition that it still has the version that the request read. Invalidating the key makes either
+//! write fail. A purge by tag can miss the key, because the new response may have different tags from the old one. A
+//! response therefore also records when it was requested, and is not stored if one of its tags was purged since.
 //!
-//! Only a missing key has a ticket. So that one node revalidates a page for all, the requests for it take the ticket of
-//! a second key instead, which derives from the entry's version.
+//! Only one request in the cluster should revalidate a page, but fill tickets exist only for missing keys. The requests
+//! therefore compete for the ticket of a second key, which is derived from the entry's version.
 
 use std::{collections::BTreeSet, mem, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Drains of whole nodes on a fake network, with time paused.
+//! Tests draining whole nodes on a fake network, with time paused.
 
 use std::{
     future::ready,

@@ -1,4 +1,4 @@
-//! Checks and binds the address that a node serves peers on, and works out the address that it tells them.
+//! Validates and binds the address on which a node serves its peers, and derives the address that it advertises.
 
 use std::{
     io,

@@ -1,4 +1,5 @@
-//! Turns a node's cluster settings into a listener and a membership, or into an error that names the missing call.
+//! Turns a node's cluster settings into a listener and a membership, or into an error that names the missing builder
+//! call.
 
 use std::{net::SocketAddr, sync::Arc};
 

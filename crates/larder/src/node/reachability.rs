@@ -1,4 +1,4 @@
-//! Logs why peers can't call a node. Without the log, such a cluster only loads more keys than it should.
+//! Logs why peers can't reach this node. Otherwise the only symptom would be extra loads from the origin.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The builder calls that make a node part of a cluster. They only record their arguments: starting checks them.
+//! The builder calls that make a node part of a cluster. They only record their arguments, which `start` validates.
 
 use std::{fmt::Display, time::Duration};
 

@@ -1,8 +1,9 @@
 //! Warm restarts: a single node saves the entries of some groups at a clean stop, and loads them at its next start.
 //!
-//! A snapshot is valid only if nothing was written since. So it carries the ID of its run, which that run also leaves
-//! in a *marker* file, and every start removes the marker before it serves (N2). The core decides which entries are
-//! saved and restored. Nodes of a cluster use no snapshot, because their peers accept writes while they are down.
+//! A snapshot is stale once a later run has accepted a write. To detect that, a run writes its ID to both the snapshot
+//! and a *marker* file, and a snapshot is loaded only if the two IDs match. Every start removes the marker before it
+//! serves requests (N2). The core decides which entries are saved and restored. Nodes of a cluster use no snapshot,
+//! because their peers accept writes while they are down.
 
 mod format;
 mod reader;

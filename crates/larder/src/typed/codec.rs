@@ -1,5 +1,5 @@
-//! [`ValueCodec`]: all that a typed group derives from its values. Loads, fills and puts pass through it, so no value
-//! lacks its tags, its ttl or its schema version.
+//! [`ValueCodec`]: encodes a typed group's values and derives their tags, TTL and schema version. Loads, fills and puts
+//! all pass through it, so no value lacks that metadata.
 
 use std::time::Duration;
 

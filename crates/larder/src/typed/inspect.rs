@@ -1,4 +1,4 @@
-//! Walks a value as a serializer would, to find what a format would write wrongly without a complaint.
+//! Walks a value as a serializer would, to find data that a format would silently corrupt, such as NaN in JSON.
 
 use serde::{
     Serialize, Serializer,

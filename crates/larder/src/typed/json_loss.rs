@@ -1,6 +1,6 @@
-//! Finds what a type loses of a JSON document, by encoding the decoded value again and comparing the two.
+//! Finds the parts of a JSON document that are lost in decoding, by encoding the value again and comparing the two.
 //!
-//! Serde does not report the fields that it ignores, least of all within flattened structs and tagged enums.
+//! This is necessary because serde does not report ignored fields, especially in flattened structs and tagged enums.
 
 use std::collections::BTreeSet;
 

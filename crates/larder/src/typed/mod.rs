@@ -1,8 +1,8 @@
 //! [`GroupOf`]: a group with keys and values of the program's own types.
 //!
 //! The cache holds bytes, so that any node and any language can read them. `key.rs` and `codec.rs` convert to and from
-//! them, and `decoded.rs` saves the conversion for hot keys. During a deploy the bytes may come from another release, so
-//! a value that can't be decoded is a miss wherever it can be loaded again.
+//! them, and `decoded.rs` saves the conversion for hot keys. During a deploy the bytes may come from another release,
+//! so a value that can't be decoded counts as a miss if it can be loaded again.
 
 mod builder;
 mod codec;

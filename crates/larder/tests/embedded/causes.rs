@@ -1,4 +1,4 @@
-//! The causes under the error of a loader or a writer, at the key's owner and across gRPC.
+//! Tests the source chain of a loader's or writer's error, at the key's owner and across gRPC.
 
 use std::{error::Error as StdError, fmt, io, iter};
 

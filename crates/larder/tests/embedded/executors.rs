@@ -1,4 +1,4 @@
-//! Callers on another runtime than the node's, or on none.
+//! Tests callers that run on a different runtime from the node's, or on no runtime.
 
 use std::{
     io,

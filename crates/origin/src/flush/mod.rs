@@ -7,8 +7,8 @@
 //! - A key has one flush in flight at a time, in version order. The next starts only after the previous result is
 //!   saved to disk, which may include another node's disk (B5).
 //! - Keys are batched if the origin supports it. A failed key is retried with full jitter while other keys proceed.
-//! - A write that the origin rejects permanently becomes a dead letter. One that may only be premature is retried for
-//!   five minutes first.
+//! - A write that the origin rejects permanently becomes a dead letter. If the rejection may be temporary (a missing
+//!   parent row, for example), the write is retried for five minutes first.
 //! - When a slot moves to another node, its in-flight flushes finish and no new ones start (C2).
 //!
 //! **This module knows nothing about nodes.** The [`Ledger`] tells peers what was flushed, so that they drop their

@@ -1,4 +1,4 @@
-//! The HTTP client of an origin: it retires old connections, and repeats a read whose connection closed.
+//! The HTTP client of an origin: it replaces old connections, and retries a read if a reused connection closes.
 
 use std::{collections::HashSet, error::Error as _, sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Unpacks gzip within a limit.
+//! Decompresses gzip, with a limit on the output size.
 
 use std::io::Read;
 

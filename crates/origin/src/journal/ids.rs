@@ -1,4 +1,4 @@
-//! The IDs of the journal and of its members' journals: its own, and then a name and an ID for each member.
+//! Stores journal IDs. The encoding is this journal's own ID, followed by each member's name and journal ID.
 
 use larder_core::behind::JournalIds;
 

@@ -1,7 +1,7 @@
 //! [`KeyType`]: which keys are valid for the type of a statement's `$1`, and which of their spellings is canonical.
 //!
-//! Keys are parsed here and not by the server, because a write-behind needs no server, and because the server's
-//! spellings depend on the session's `TimeZone` and `DateStyle`.
+//! Keys are parsed here and not by the server, because a write-behind write is accepted without contacting the server,
+//! and because the server's spellings depend on the session's `TimeZone` and `DateStyle`.
 
 use std::{borrow::Cow, error::Error as StdError, net::IpAddr};
 

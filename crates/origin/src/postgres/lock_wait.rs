@@ -1,8 +1,8 @@
 //! Keeps writes that wait for locked rows from taking the connections that loads and other writes need.
 //!
-//! Writes may use only a part of the pool. A few of them may wait a second for a lock. All others give up almost at
-//! once, free their connection, and are tried again later. A `CALL` has no such limit, because a procedure may have
-//! committed a part of its work by then.
+//! Writes may use only a part of the pool. A few of them may wait up to a second for a lock. All others time out almost
+//! at once, free their connection, and are retried later. A `CALL` gets no lock timeout, because the procedure may
+//! already have committed part of its work when the timeout fires.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! Recognizes the simplest shapes of statements, about which their text allows conclusions.
+//! Recognizes simple SQL statements whose effect can be inferred from their text.
 //!
-//! This is no parser. Whatever it does not recognize counts as a statement that may do anything.
+//! This is not a full parser. A statement that it does not recognize is assumed to be able to do anything.
 
 use larder_core::Change;
 

@@ -1,4 +1,5 @@
-//! Decides whether to bind keys as text or blobs, which SQLite never considers equal, and which keys it does.
+//! Decides whether to bind a key as text or as a blob, since SQLite never considers the two equal. Also determines
+//! which spellings of a key SQLite does consider equal, such as `7` and `007` in a numeric column.
 
 use std::sync::Arc;
 

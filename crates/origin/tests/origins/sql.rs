@@ -1,4 +1,4 @@
-//! What SQLite and PostgreSQL must do alike: rows as values, and the judgement of failed writes.
+//! Tests behaviour that SQLite and PostgreSQL must share: rows as values, and the classification of failed writes.
 
 use larder_core::{
     Key, Loaded, Loader, Store, UpdateError, Value,

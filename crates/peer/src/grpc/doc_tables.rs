@@ -1,5 +1,5 @@
-//! Generates the tables in `docs/reference/grpc.md` from the code. Each table follows a marker such as `<!-- errors -->`. The
-//! rest of the page is edited directly.
+//! Generates the tables in `docs/reference/grpc.md` from the code. Each table follows a marker such as
+//! `<!-- errors -->`. The rest of the page is edited directly.
 
 use std::{fs, path::Path, time::Duration};
 

@@ -1,8 +1,8 @@
 //! [`Security`] authenticates the nodes and clients that call a node, and checks their permissions.
 //!
-//! A node proves itself with a certificate, and a client with a bearer token. Every listener passes its connections
+//! A node authenticates with a certificate, and a client with a bearer token. Every listener passes its connections
 //! through [`Security::accept`] and its requests through [`Security::authenticate`], and every call to a peer connects
-//! through the same value. docs/reference/security.md has the rules from the operator's side.
+//! through the same `Security`. docs/reference/security.md has the rules from the operator's side.
 //!
 //! TLS and tokens need the feature `tls`. Without it there is only the default, which admits every caller.
 

@@ -5,8 +5,8 @@
 //! blocking queries until the key is free, then race to lock it.
 //!
 //! Lock names are escaped to letters, digits, `-` and `_`, because Consul 1.21.5 restricts the characters in KV
-//! requests. Older Larder versions escape with `%`. For mutual exclusion with them, both forms of the key are locked
-//! and released in one transaction, where Consul accepts any key.
+//! requests. Builds before commit 89053799 escape with `%`. For mutual exclusion with them, both forms of the key are
+//! locked and released in one transaction, where Consul accepts any key.
 //!
 //! The note for the next holder is stored under `{service}/locks/note/{name}/`. It belongs to a separate per-node
 //! session, so it expires automatically. A new holder reads the note and replaces it with its own.

@@ -1,6 +1,6 @@
 //! The description of the client API in OpenAPI 3.1.
 //!
-//! The tests below keep its paths and problem types in step. `cargo xtask suites openapi` checks the rest
+//! The tests below check that its paths and problem types match the code. `cargo xtask suites openapi` checks the rest
 //! against a daemon.
 
 pub(crate) const DOCUMENT: &[u8] = include_bytes!("openapi.json");

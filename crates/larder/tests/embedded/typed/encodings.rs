@@ -1,4 +1,4 @@
-//! What is put comes back equal, or the put fails and says why.
+//! Tests that a value reads back exactly as it was put, or else that the put fails with a reason.
 
 use std::{
     collections::{HashMap, HashSet},

@@ -1,9 +1,9 @@
 //! Stores when each group's records were last known to be pending (B5).
 //!
-//! After a run that recovered a group, that is the last time at which the journal shows the node running. But that time
-//! also advances in a run that stops at once or never opens the group. So the first commit of every run saves the old
-//! time for each group that has records to flush, and the entry stays until a run has checked the group. Releases
-//! without these entries ignore them.
+//! If the last run recovered the group, that is the last time at which the journal shows the node running. But that
+//! time also advances during a run that never checks the group's records, because it stops at once or never opens the
+//! group. So the first commit of every run saves the previous time for each group that has records to flush. The entry
+//! stays until a run has checked the group. Releases that predate these entries ignore them.
 
 use std::{collections::BTreeMap, sync::Arc};
 

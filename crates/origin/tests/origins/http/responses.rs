@@ -1,4 +1,4 @@
-//! What ordinary services answer: empty and packed bodies, redirects, tags and further headers.
+//! Tests typical responses: empty and compressed bodies, redirects, tags and other headers.
 
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 

@@ -1,4 +1,4 @@
-//! Connections that a firewall, a switchover, a lock or a password makes useless.
+//! Tests connections that become unusable because of a firewall, a switchover, a lock or a password.
 
 use larder_testkit::proxy::{Mode, Proxy};
 

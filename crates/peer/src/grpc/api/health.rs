@@ -1,6 +1,7 @@
 //! The `grpc.health.v1` service, which reports readiness to load balancers and orchestrators.
 //!
-//! tonic-health's own reporter must be told of each change, and its watches would keep a draining listener open.
+//! tonic-health's own reporter is not used, because it must be told of each change, and its watches would keep a
+//! draining listener open.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
-//! The check by which a starting node finds the members that refuse it.
+//! Lets a starting node find the members that reject its connections.
 //!
-//! A node that ignored them would consider them unreachable, and serve keys that they still serve (C4). If two members
-//! disagree about certificates, neither can tell which of them is misconfigured, so the other members decide.
+//! The node must wait for those members. Otherwise it would consider them unreachable, and serve keys that they still
+//! serve (C4). If two nodes disagree about certificates, neither can tell which one is misconfigured, so the responses
+//! of the other members decide whether the starting node waits.
 
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 

@@ -1,7 +1,7 @@
 //! Counts a request's time in transit against its deadline (P8).
 //!
-//! The kernel keeps retransmitting a frame after its sender has given up. So that such a frame is recognized, each one
-//! says when it was sent, on the clock of the node that receives it.
+//! The kernel keeps retransmitting a frame after its sender has given up. To let the receiver recognize such a late
+//! frame, each frame carries its send time, expressed on the receiver's clock.
 
 use std::{
     sync::atomic::{AtomicI64, Ordering::Relaxed},

@@ -1,8 +1,8 @@
 //! A value's tags on the wire.
 //!
-//! A node of an older build keeps the first 15 tags of a list and ignores the rest. If it cached such a value, it would
-//! miss the invalidations of the other tags. So a value with *many* tags travels in operations and fields that such a
-//! node doesn't know, or in a form that it doesn't cache (T4).
+//! A node built before commit e3353cd0 keeps the first 15 tags of a list and ignores the rest. If it cached a value
+//! with more (*many* tags), it would miss the invalidations of the other tags. So a value with many tags travels in
+//! operations and fields that such a node doesn't know, or in a form that it doesn't cache (T4).
 
 use larder_core::{
     Error, ErrorKind, Value,

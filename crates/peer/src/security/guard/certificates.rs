@@ -1,4 +1,4 @@
-//! Loads a node's certificate, key and authority, and reloads them when their files change.
+//! Loads a node's certificate, key and CA, and reloads them when their files change.
 //!
 //! The files are compared by their contents, which works however a tool replaces them: in place, by renaming, or by
 //! switching a symbolic link as Kubernetes does. A reload affects only new connections.

@@ -1,7 +1,7 @@
 //! TLS handshakes, and what their errors mean to an operator.
 //!
-//! A handshake takes as much CPU as dozens of hits. If thousands of clients connect at once, their handshakes would
-//! queue up in front of every request on the workers, so they run on threads of their own at a lower priority.
+//! A handshake takes as much CPU as dozens of cache hits. If thousands of clients connect at once, their handshakes
+//! would queue up in front of every request on the workers, so they run on threads of their own at a lower priority.
 
 use std::{
     cell::Cell,

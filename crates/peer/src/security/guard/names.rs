@@ -1,7 +1,7 @@
-//! Tells a node's certificate from the others that the same authority has signed.
+//! Distinguishes a node's certificate from other certificates that the same CA has signed.
 //!
 //! This is stricter than a browser's check: a wildcard in a certificate counts only if the operator has listed that
-//! very name. Otherwise a company's `*.example.com` for its web servers would make each of them a node.
+//! exact name. Otherwise a company's `*.example.com` for its web servers would make each of them a node.
 
 use std::{net::IpAddr, sync::Arc};
 

@@ -1,6 +1,6 @@
 //! Reads the validity period of a certificate (RFC 5280, section 4.1), which webpki checks but does not reveal.
 //!
-//! It only sees the node's own files, and its results feed messages and a metric.
+//! This parser reads only the node's own files, and its results are used for messages and a metric.
 
 use larder_net::der::{take_sequence, take_value};
 

@@ -1,8 +1,9 @@
-//! What a node that is shutting down answers while it finishes slow requests.
+//! Decides how a node responds to its peers while it is shutting down and finishing slow requests.
 //!
-//! It has to read on and answer pings, or a peer would give up on its requests and load their keys again. A draining node is
-//! also still a member, so invalidations and recoveries wait for it, and its own requests may wait for those. It takes
-//! no more requests for keys or locks, because the exchange would then never end.
+//! The node must keep reading and answering pings, or a peer would abandon its pending requests and load their keys
+//! again. A draining node is also still a member, so it must answer invalidations and recoveries, which its own
+//! requests may be waiting for. It rejects new requests for keys or locks, because otherwise the exchange would never
+//! end.
 
 use std::task::Context;
 

@@ -1,4 +1,4 @@
-//! The messages about a group's second copies, to and from their protocol form.
+//! Converts the messages about a group's second copies to and from protobuf.
 
 use std::sync::Arc;
 

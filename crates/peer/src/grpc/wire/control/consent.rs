@@ -1,4 +1,4 @@
-//! The consent to a takeover, and the testimony about past consents, to and from their protocol forms.
+//! Converts consents to a takeover, and reports of past consents, to and from protobuf.
 
 use std::sync::Arc;
 

@@ -5,9 +5,9 @@
 //! them without looking inside. A new message needs an entry in `peer.proto`, and one match arm per direction in
 //! [`requests`] and [`replies`]. The other modules convert and validate the larger payloads.
 //!
-//! They travel in frames rather than as gRPC calls of their own. A call occupies one of a connection's
-//! [`STREAMS_MAX`](crate::grpc::limits::STREAMS_MAX) streams, so waiting lock acquisitions could block the release that they
-//! wait for. Frames also provide the sender's identity, clock and view, and track whether a request was sent.
+//! Control messages travel in frames rather than as gRPC calls of their own. A call occupies one of a connection's
+//! [`STREAMS_MAX`](crate::grpc::limits::STREAMS_MAX) streams, so waiting lock acquisitions could block the release that
+//! they wait for. Frames also provide the sender's identity, clock and view, and track whether a request was sent.
 
 mod backups;
 mod claims;

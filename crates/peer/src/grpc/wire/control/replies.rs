@@ -1,4 +1,4 @@
-//! Every reply to a control request, to and from its protocol form.
+//! Converts the replies to control requests to and from protobuf.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Every control request, to and from its protocol form.
+//! Converts control requests to and from protobuf.
 
 use std::time::Duration;
 

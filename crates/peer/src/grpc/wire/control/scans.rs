@@ -1,4 +1,4 @@
-//! The pages of a scan, to and from their protocol form.
+//! Converts the pages of a scan to and from protobuf.
 
 use larder_core::{Error, Key, claim::ScanReply};
 use prost::Message;

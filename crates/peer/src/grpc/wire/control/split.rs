@@ -1,7 +1,7 @@
 //! Splits oversized control messages into several requests.
 //!
-//! The core sizes batches by keys, values and tags, and those of flush marks by their number. Long content types,
-//! validators and keys can make a batch too large for a frame.
+//! The core limits a batch by the size of its keys, values and tags, or, for flush marks, only by their count. Long
+//! content types, validators and keys can therefore still make a batch too large for a frame.
 
 use larder_core::{
     Error, ErrorKind, Version,
