@@ -1,4 +1,5 @@
-//! The public modules that gather one subject from several layers. Rustdoc shows only what users need.
+//! The public modules, each of which re-exports the items of one subject from several layers. Rustdoc shows only what
+//! users need.
 
 pub mod behind {
     //! Write-behind: a write is acknowledged once it is in a journal, and is flushed to the origin later.

@@ -1,10 +1,10 @@
 //! [`ConsentLog`] keeps a node's consents to takeovers across restarts, so that it can answer for its earlier runs (Q3).
 //!
 //! Two runs share no clock, so the log numbers its consents. The node tells its peers the latest saved number, and a
-//! peer that has lapsed asks for the consents after the last number that it heard. A log that is lost or damaged starts
-//! again under another ID, so it is never mistaken for one without consents.
+//! peer that has been without a quorum asks for the consents after the last number that it heard. A log that is lost or
+//! damaged starts again under another ID, so it is never mistaken for one without consents.
 //!
-//! The caller stores the bytes. They are the line [`FORMAT`], the node's name and a zero byte, the ID, each takeover's
+//! The caller does the I/O. The format is the line [`FORMAT`], the node's name and a zero byte, the ID, each takeover's
 //! number and bitmap of slots, and a CRC-32C of all that. IDs and numbers have 64 bits, and all are little-endian.
 
 use std::{io, time::Duration};

@@ -1,6 +1,6 @@
 //! [`RunLog`]: which runs of the members have ended, as far as this node has noticed.
 //!
-//! A static list shows no restarts, so the log also takes the incarnations that members give in their messages.
+//! A static list shows no restarts, so the log also tracks the incarnations that members send in their messages.
 
 use std::{collections::HashMap, sync::Arc};
 

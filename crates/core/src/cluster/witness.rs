@@ -1,7 +1,7 @@
 //! [`QuorumWitness`] remembers what this node has promised its peers under `min_members` (Q1 to Q3).
 //!
 //! Any two quorums share a node. So among the nodes that consent to a takeover, one knows whether the previous owner
-//! may still be serving. And among those that vouch for that owner later, one knows of the takeover.
+//! may still be serving. Likewise, among the nodes that later vouch for that owner, one knows of the takeover.
 
 use std::{
     collections::BTreeMap,

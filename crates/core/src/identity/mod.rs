@@ -1,6 +1,7 @@
 //! [`NodeIdentity`] holds the identity, clock and view digest that a node sends in every exchange with a peer.
 //!
-//! The node updates it; transports read it and report what they receive. It depends on neither.
+//! The node updates the identity. Transports read it, and report what they receive from peers. This module depends on
+//! neither the node nor the transports.
 
 pub mod clock_reserve;
 mod peer_views;

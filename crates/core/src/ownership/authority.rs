@@ -7,9 +7,9 @@
 //! A node that gives up a slot usually has no proof of the new member list yet, so it uses its previous proof. That is
 //! safe, because the new owner waits until it is given the slot or that proof expires.
 //!
-//! If a proof expires before the next arrives, peers may replace this node during the *gap*. So afterwards it waits as
-//! if it had just gained its slots, and drops the entries that an origin can reload. It keeps the others *in doubt*:
-//! they count as possibly stale until all peers confirm that they did not serve its slots.
+//! If a proof expires before the next arrives, peers may replace this node during the *gap*. After a gap, the node
+//! therefore waits as if it had just gained its slots, and drops the entries that an origin can reload. It keeps the
+//! other entries *in doubt*: they count as possibly stale until all peers confirm that they did not serve its slots.
 //!
 //! Proofs arrive once a second. A request that needs a newer one triggers a membership refresh, so a slot released by a
 //! live node is served within milliseconds.

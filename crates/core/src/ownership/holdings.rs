@@ -1,5 +1,5 @@
-//! Which slots this node holds, has lost or has released. These questions and marks need no other node's name, and
-//! change no slot's phase.
+//! Queries and flags for the slots that this node holds, has lost or has released. Nothing here needs a peer's name or
+//! changes a slot's phase.
 
 use std::collections::BTreeMap;
 

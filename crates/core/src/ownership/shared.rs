@@ -1,4 +1,4 @@
-//! [`SlotOwnership`] shares the claim table between threads, and answers what a request asks about its slot.
+//! [`SlotOwnership`] shares the claim table between threads, and lets a request look up its slot's state.
 
 use std::{
     sync::{

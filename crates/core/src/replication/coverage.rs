@@ -3,8 +3,8 @@
 //!
 //! The owner tracks which member covers each slot in [`ReplicaCoverage`]. A stand-in asks the owner several times per
 //! lease and keeps the reply in `CoverageReports`. It trusts a reply for `hot_lease`, counted from when it *sent* the
-//! request (L1). Every write acknowledged before then is in its journal or at the origin. So its responses are at most
-//! `hot_lease` stale, whatever happens to the owner.
+//! request (L1). Every write acknowledged before then is in its journal or at the origin. So the stand-in's responses
+//! are at most `hot_lease` stale, whatever happens to the owner.
 //!
 //! **A member reports dropped replicas in its next poll.** After a restart it reports that it may have dropped all of
 //! them. The owner then sends them again.

@@ -1,6 +1,7 @@
 //! A draining node stays until its peers no longer need its journal (H3).
 //!
-//! It must do so even if it has flushed everything. A recovery can do without one member only:
+//! The node must stay even if it has flushed everything, because a recovery tolerates only one missing member.
+//! Otherwise:
 //!
 //! 1. `a` and `b` drain together, have no records left, and leave as soon as their slots are claimed.
 //! 2. `c` has not yet fetched from either, and cannot know that they had nothing.

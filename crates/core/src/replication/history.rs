@@ -1,5 +1,5 @@
-//! [`JournalHistory`]: what the journal says about this node's earlier runs, and which of the members in it may still
-//! have records (B5, B6).
+//! [`JournalHistory`]: what the journal says about this node's earlier runs, and which members from those runs may
+//! still have records (B5, B6).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

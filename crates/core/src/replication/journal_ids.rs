@@ -1,7 +1,7 @@
 //! Recognizes a journal that returns under another node name, as a pod's volume does at a new address (B6).
 //!
-//! Each journal has an ID, and stores those of its members. A recovery that waits for a former member asks the node
-//! that has this member's journal now.
+//! Each journal has an ID, and stores the journal IDs of the other members. A recovery that waits for a former member
+//! can therefore ask the node that currently has that member's journal.
 
 use std::{
     collections::{BTreeMap, HashMap},

@@ -1,4 +1,4 @@
-//! The three CRCs that all nodes must compute alike: they place keys, number tags and compare views.
+//! The three CRCs that all nodes must compute identically: they place keys, number tags and compare views.
 
 use crc::{CRC_16_XMODEM, CRC_32_ISO_HDLC, CRC_64_XZ, Crc, Table};
 

@@ -1,4 +1,5 @@
-//! Hash seeds and threads: the two sources of chance that a node's seed does not decide. The simulator fixes both.
+//! Hash seeds and threads: the two sources of randomness that a node's seed does not control. The simulator makes both
+//! deterministic.
 
 #[cfg(not(feature = "simulation"))]
 pub(crate) use {

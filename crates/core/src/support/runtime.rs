@@ -2,11 +2,11 @@
 //!
 //! Loads, links and alarms serve many callers. If they ran where their first caller runs, they would stop for everyone
 //! when that runtime goes idle, and a caller without tokio could not start them. So a request from outside the node's
-//! runtime is polled in that runtime's context, which then gets all that the request spawns.
+//! runtime is polled in that runtime's context, so that everything it spawns runs there.
 //!
-//! A current-thread runtime runs only while the program blocks on it, and the program may drop any runtime and keep the
-//! node. In both cases, a request from a multi-thread runtime stays there. Other requests from outside use a *spare*
-//! runtime, whose thread starts with the first of them.
+//! The node's runtime is not always usable: a current-thread runtime runs only while the program blocks on it, and the
+//! program may drop any runtime but keep the node. In both cases, a request from a multi-thread runtime stays on its
+//! caller's runtime. Other outside requests use a *spare* runtime, whose thread starts on first use.
 
 use std::{
     future::{pending, poll_fn},

@@ -1,6 +1,7 @@
-//! [`LogPositions`]: how far the peers' consent logs had got while this node was confirmed (Q3).
+//! [`LogPositions`]: the latest positions of the peers' consent logs while a quorum vouched for this node (Q3).
 //!
-//! No takeover of a confirmed node's slots succeeds, so only the consents after these positions can concern it.
+//! No peer can take over a node's slots while a quorum vouches for that node. So only the consents after these
+//! positions can affect this node.
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 

@@ -1,5 +1,5 @@
-//! [`ProofFollower`] feeds the registry's proofs to [`Authority`], and drops what a gap between two of them has made
-//! stale (A2).
+//! [`ProofFollower`] feeds the registry's proofs to [`Authority`], and drops the state that a gap between two proofs
+//! has made stale (A2).
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 

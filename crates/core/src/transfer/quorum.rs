@@ -1,8 +1,8 @@
-//! [`Quorum`] gives each slot one writer however the cluster splits, if `min_members` exceeds half of it.
+//! [`Quorum`] keeps each slot to one writer in any network partition, if `min_members` is more than half of the nodes.
 //!
-//! A node serves only while enough peers vouch for it (Q1), and takes a slot without a release only if enough consent
-//! (Q2). After a lapse, it first forfeits the slots that were taken meanwhile (Q3). This replaces the check after a
-//! pause (A1), and leaves reconciliation nothing to repair (W5).
+//! A node serves only while enough peers vouch for it (Q1), and takes a slot without a release only if enough peers
+//! consent (Q2). After a time without a quorum, the node first forfeits the slots that were taken meanwhile (Q3). These
+//! rules replace the check after a pause (A1), and leave reconciliation nothing to repair (W5).
 
 use std::{collections::BTreeSet, future::ready, sync::Arc, time::Duration};
 

@@ -1,5 +1,5 @@
-//! [`Restorer`] fills the slots that this node takes over from the copies of their values, and tells when the cluster's
-//! copies are complete (K2).
+//! [`Restorer`] restores the values of slots that this node takes over from their second copies, and reports when the
+//! cluster's copies are complete (K2).
 
 use std::{sync::Arc, time::Duration};
 

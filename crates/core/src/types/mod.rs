@@ -1,4 +1,4 @@
-//! The words that all layers share: keys, versions, times, members and errors.
+//! The basic types that all layers share: keys, versions, times, members and errors.
 //!
 //! A value can point into a cache entry, so it is defined with the store.
 

@@ -1,8 +1,8 @@
 //! [`RollCall`]: lets the nodes that DNS lists announce themselves over the link (W6).
 //!
 //! DNS lists a node before it has started and after it has stopped, and cannot say that it drains. So DNS only supplies
-//! the addresses, and each node tells the others its state. They pass on what they have heard, because a node that
-//! starts cannot ask one that has left.
+//! the addresses, and each node tells the others its state. Nodes also pass on the states that they have heard, because
+//! a starting node cannot ask a node that has left.
 
 mod roll;
 

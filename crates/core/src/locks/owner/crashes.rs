@@ -1,7 +1,7 @@
-//! Shortens the quiet periods after a crash (X2), and reports them while they last.
+//! Shortens and reports the *quiet periods* after a crash, in which a slot's new owner grants no locks (X2).
 //!
-//! The node that serves a slot surveys the members itself. It therefore doesn't matter whether it took the slot over,
-//! took it back after a restart, or received it from a node that was still waiting.
+//! The node that serves a slot asks the members itself how long earlier locks may last. So the same code works whether
+//! that node took the slot over, took it back after a restart, or received it from a node that was still waiting.
 
 use std::{
     sync::{

@@ -5,11 +5,12 @@
 //! from its earlier runs may still be held. Once all have reported, the node waits only that long.
 //!
 //! This is safe only with a static member list that names every node that could have granted locks. It also stops being
-//! safe once a member leaves or restarts, because that member's grants are then unknown. Nor may a member that is added
-//! rely on the reports, which omit the locks of the present runs.
+//! safe once a member leaves or restarts, because that member's grants are then unknown. A member that is added later
+//! cannot rely on the reports either, because they omit the locks of the current runs.
 //!
-//! Nodes that were all declared new can do better, with any membership. If they start together, several may hold a slot
-//! for a moment, which starts a quiet period too. It ends once all members say that they granted no lock in that slot.
+//! If all nodes were declared new, a second shortcut works with any membership. When nodes start together, several may
+//! hold a slot for a moment, which also starts a quiet period. That period ends as soon as all members report that they
+//! granted no lock in the slot.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 

@@ -1,8 +1,8 @@
 //! [`RunLedger`]: the runs that may have granted locks that are still held, and what is known about their end (X2).
 //!
 //! A slot's locks may come from any run that has served it, and no node knows that history. So the ledger lists all
-//! recent runs of all members, and a wait is shortened only if each of them answers or has ended. Nodes merge their
-//! ledgers, so that a joiner or a restarted member learns of the runs before its own.
+//! recent runs of all members. The wait for earlier locks is shortened only if each listed run responds or has ended.
+//! Nodes merge their ledgers, so that a joiner or a restarted member learns of the runs before its own.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

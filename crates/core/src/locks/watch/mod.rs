@@ -1,9 +1,9 @@
 //! [`LockWatch`] finds out how long the locks of a node that has stopped may still be held (X1, X2).
 //!
-//! Two *watchers* keep asking each node for a *promise*: a limit on its ttls and fences for the next moments. The node
-//! exceeds a limit only after the watchers have confirmed a higher one, or after their promises have ended. A silent
-//! watcher therefore delays a grant only briefly, and a watcher that finds the process gone within a promise's time
-//! knows that the limits held to the end.
+//! Two *watchers* keep asking each node for a *promise*: a short-lived limit on the ttls and fences that it grants. The
+//! node exceeds a limit only after the watchers have confirmed a higher one, or after the promises have expired. An
+//! unresponsive watcher therefore delays a grant only briefly. If a watcher finds the process gone before the promise
+//! expires, it knows that the node never exceeded the limit.
 //!
 //! `promises.rs` is the owner's side, and `ledger.rs` the watcher's. `owner/crashes.rs` shortens the quiet periods.
 

@@ -1,7 +1,7 @@
 //! [`GivenPromises`]: the limits that this node has promised its watchers, and the ttls that it has in use (X1).
 //!
-//! A reply may be lost, so the node cannot know which of its promises a watcher holds. It keeps to each until that
-//! promise ends, or until the watcher confirms a later one.
+//! A reply may be lost, so the node cannot know which of its promises a watcher holds. It honours each promise until
+//! that promise expires, or until the watcher confirms a later one.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The transitions that only a node with `min_members` makes, or makes for such a peer (Q2, Q3).
+//! The transitions that are needed only if this node or a peer has `min_members` set (Q2, Q3).
 
 use std::sync::Arc;
 

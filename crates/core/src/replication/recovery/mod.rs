@@ -2,8 +2,8 @@
 //!
 //! The node normally waits for all members but one (`sources/`). After a restart it waits for all, because peers may
 //! have taken over and flushed its records meanwhile. If the member list is static and matches the journal's, it skips
-//! unreachable members instead: a peer can only have taken over while this node was off the list, and any that did is
-//! on it now. A group that is opened later runs its own startup recovery.
+//! unreachable members instead. That is safe because a peer can only have taken over while this node was off the list,
+//! and any such peer is on the current list. A group that is opened later runs its own startup recovery.
 //!
 //! A recovered record may be too old to flush. `horizon.rs` decides that after the members have responded (B5).
 

@@ -1,4 +1,5 @@
-//! What a claimant takes over with released slots, apart from their entries: locks, leases and running writes.
+//! The state that a new owner takes over with released slots, apart from their entries: locks, leases and running
+//! writes.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! The check that a node runs before it serves again, once its membership confirmation has expired (A1).
 //!
-//! The check works in rounds. A round either samples a few peers, which only shows whether they list this node, or
-//! reconciles with all, which also takes back the slots that they served.
+//! The check works in rounds. A round either samples a few peers or reconciles with all of them. Sampling only shows
+//! whether the peers list this node. Reconciling also takes back the slots that they served.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 

@@ -1,15 +1,16 @@
-//! Makes up for a takeover whose two sides did not find each other by reconciling (W5).
+//! Invalidates stale entries after a takeover that reconciliation has missed (W5).
 //!
-//! A node that takes a slot from a silent peer may serve it at the same time as that peer. When the peer returns, it
-//! normally claims the slot back, and each side distrusts the other's entries. But that evidence is part of the slot's
-//! state, so it can get lost if the slot moves again while the views still differ:
+//! A node that takes a slot from an unresponsive peer may serve it at the same time as that peer. When the peer
+//! returns, it normally claims the slot back, and each side distrusts the other's entries. But that evidence is part of
+//! the slot's state, so it can get lost if the slot moves again while the views still differ:
 //!
 //! 1. `a` replaces the cut-off `d` and acknowledges a write.
 //! 2. The partition heals, and `d` drains before it lists `a`. It hands its old value to `c`.
 //! 3. `a` sees the drain last. By then nobody has a reason to ask it.
 //!
-//! So the taker also remembers the slots by peer, which no move erases. Once the peer has been back and all members
-//! share a view, it tells them all to distrust those slots that it has not handed back.
+//! So the node that takes the slots also records them per peer, and this record survives later moves. Once the peer has
+//! returned and all members share a view, the node tells all members to distrust the recorded slots that it has not
+//! handed back.
 
 use std::{future::ready, sync::Arc, time::Duration};
 

@@ -1,5 +1,5 @@
-//! The coincidences that `docs/internals/races.md` lists. Each scenario shows the broken guarantee, so it fails once
-//! the coincidence is mended, and its row can go.
+//! The coincidences that `docs/internals/races.md` lists. Each test asserts that a guarantee is broken. When a race is
+//! fixed, its test fails, and its row on that page can be removed.
 
 mod behind;
 mod splits;

@@ -1,4 +1,4 @@
-//! A write overtakes a load that waits for room at the origin. The load must not return the old value with a greater
+//! A write overtakes a load that is queued for the origin. The load must not return the old value with a greater
 //! version than the write's (V3), nor the new value before it is certain (P2).
 
 use larder_core::{ErrorKind, peer::Condition};

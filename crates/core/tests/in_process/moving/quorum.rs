@@ -1,4 +1,5 @@
-//! Three nodes with `min_members = 2`. The simulator searches further; these tests fix the errors and the times.
+//! Three nodes with `min_members = 2`. The simulator covers more cases, while these tests check the exact errors and
+//! timings.
 
 use std::future::ready;
 

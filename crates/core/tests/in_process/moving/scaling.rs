@@ -1,7 +1,7 @@
 //! Several nodes join or drain together, and the others learn of it in seeded random orders. Slots then move twice, or
-//! return to a node that has not released them yet. No entry may get lost on the way, and no lock be refused.
+//! return to a node that has not released them yet. No entry may get lost on the way, and no lock may be refused.
 //!
-//! The simulator does not replace these tests. It has a dozen keys, and excuses loads and failed requests while two
+//! The simulator does not replace these tests. It has a dozen keys, and tolerates loads and failed requests while two
 //! nodes join or stop.
 //!
 //! Set `LARDER_ROLLS=500` to run more seeds, or `LARDER_ROLLS=41..42` to run a specific one.

@@ -1,4 +1,4 @@
-//! Tests of partitions that heal while slots move again, so that the two sides do not meet by reconciling (W5).
+//! Tests of partitions that heal while slots move again, so that reconciliation misses the takeover (W5).
 
 use larder_core::{MemberState::Draining, claim::ControlCall};
 use tokio::time::sleep;

@@ -1,4 +1,5 @@
-//! Members that have left, or are about to, when a node joins. They cannot have waited for its recovery (B4, B6).
+//! Tests of a node that joins when members have left or are about to leave. Those members do not wait for the new
+//! node's recovery (B4, B6).
 
 use tokio::time::timeout;
 

@@ -1,4 +1,4 @@
-//! A write-through to an origin that changes what it is given.
+//! A write-through to an origin that modifies the values that it stores.
 
 use std::{future::pending, sync::Arc, time::Duration};
 

@@ -4,8 +4,9 @@
 //! argument fails: a member that was alone had no second disk, and the second disk may be on a member that has left or
 //! that this node has not heard of yet.
 //!
-//! A *leaver* is a member that drains or has left. It waits only for the recoveries of members that it knows (H3), so a
-//! joiner may never reach it. After a handoff, the previous owners therefore say whether it is needed.
+//! A *leaver* is a member that drains or has left. Before it stops, it waits only for the recoveries of members that it
+//! knows (H3), so a joining node may never reach it. After a handoff, the previous owners therefore report whether the
+//! recovery needs that leaver.
 //!
 //! This is a state machine without I/O. `Recoverer` sends the requests and reports the results.
 

@@ -1,4 +1,5 @@
-//! A joiner has its slots from `middle`, which had them from `first` and did not recover them. `x` and `y` have left.
+//! Tests of the departed members that a joining node waits for. The node received its slots from `middle`, which
+//! received them from `first` and did not recover their records. `x` and `y` have left.
 
 use super::{super::*, explore::names};
 
