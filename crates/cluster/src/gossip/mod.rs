@@ -23,7 +23,7 @@ use tokio::{
     net::UdpSocket,
     sync::{Notify, watch},
     task::JoinSet,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use self::{
@@ -68,8 +68,8 @@ const DEAD_NODE_RETENTION: Duration = Duration::from_secs(600);
 /// How long a joining node waits for a seed to respond before it continues alone.
 const CONTACT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How long a joining node waits to learn which of the gossiped members are alive. This takes one or two rounds, unless
-/// a member has just crashed.
+/// How long a joining node waits to learn which of the gossiped nodes are alive and are joining too. This takes one or
+/// two rounds, unless a member has just crashed.
 const SETTLE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How much longer than the timeout a starting node waits to learn whether another live node has its name. If the name
@@ -437,15 +437,17 @@ fn log_if_stopped(result: Result<(), Error>) {
 impl GossipState {
     async fn announce(&self, state: MemberState) -> Result<(), Error> {
         let mut has_joined = self.has_joined.lock().await;
-        if !*has_joined {
-            self.discover_peers().await;
-            *has_joined = true;
-        }
+        let settled_by = if *has_joined { None } else { Some(self.discover_peers().await) };
+        *has_joined = true;
         if self.lost_name.get().is_some() || !self.wait_for_name().await {
             return Err(self.yield_name().await);
         }
         let named_ms = self.roster.lock().0.name_timestamp(self.clock.wall_ms());
         self.publish(&metadata::encode(&self.me, Some(state), named_ms)?).await;
+        if let Some(deadline) = settled_by {
+            // Nodes that start together would each serve alone until they list each other, and the merge loses writes.
+            self.wait_for_roster(deadline, |roster| !roster.has_starting_peers()).await;
+        }
         Ok(())
     }
 
@@ -495,8 +497,9 @@ impl GossipState {
         }
     }
 
-    /// Waits, with timeouts, for a seed to respond and for the liveness of its peers to be known.
-    async fn discover_peers(&self) {
+    /// Waits, with timeouts, for a seed to respond and for the liveness of its peers to be known. Returns the time
+    /// at which a joining node stops waiting for peers.
+    async fn discover_peers(&self) -> Instant {
         if self.has_seeds {
             let mut exchanges = self.counters.exchanges.subscribe();
             let contact = timeout(CONTACT_TIME_MAX, exchanges.wait_for(|exchanges| *exchanges > 0)).await;
@@ -504,16 +507,22 @@ impl GossipState {
                 tracing::warn!("no seed answers; retrying in the background. Seeds must be gossip addresses");
             }
         }
-        let settled = async {
+        let deadline = Instant::now() + SETTLE_TIME_MAX;
+        self.wait_for_roster(deadline, Roster::is_settled).await;
+        deadline
+    }
+
+    async fn wait_for_roster(&self, deadline: Instant, is_complete: fn(&Roster) -> bool) {
+        let completed = async {
             while {
                 self.refresh_members().await;
-                !self.roster.lock().0.is_settled()
+                !is_complete(&self.roster.lock().0)
             } {
                 sleep(GOSSIP_INTERVAL / 2).await;
             }
         };
-        // Peers that stay silent until the timeout are treated as dead.
-        let _in_time = timeout(SETTLE_TIME_MAX, settled).await;
+        // Peers that stay silent until the deadline are treated as dead.
+        let _in_time = timeout_at(deadline, completed).await;
     }
 
     /// Waits until the status of this node's name is known. Returns whether the name is free.

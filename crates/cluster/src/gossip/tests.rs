@@ -163,6 +163,25 @@ async fn partitioned_halves_continue_and_converge_after_healing() {
 }
 
 #[tokio::test]
+async fn nodes_that_start_together_list_each_other_once_they_have_joined() {
+    let nodes = TestCluster::new();
+    let mut sockets = Vec::new();
+    for name in ["a", "b", "c"] {
+        sockets.push((name, UdpSocket::bind(own_address()).await.unwrap()));
+    }
+    let seeds = Vec::from_iter(sockets.iter().map(|(_, socket)| socket.local_addr().unwrap().to_string()));
+    let join = async |(name, socket): (&str, UdpSocket)| {
+        let config = nodes.config(Member::new(name, name), socket.local_addr().unwrap());
+        let node = Gossip::start(GossipConfig { seeds: seeds.clone(), ..config }, socket).await.unwrap();
+        node.announce(MemberState::Joining).await.unwrap();
+        (names(&node), node)
+    };
+    for (listed, _node) in &futures_util::future::join_all(sockets.into_iter().map(join)).await {
+        assert_eq!(listed, "a b c");
+    }
+}
+
+#[tokio::test]
 async fn seeds_reunite_halves_that_have_forgotten_each_other() {
     let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
     let (a, b) = (nodes.start_serving(&network, "a").await, nodes.start_serving(&network, "b").await);
