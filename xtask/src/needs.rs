@@ -163,6 +163,14 @@ const PYTHON: Prerequisite = Prerequisite {
     used_by: "the test that runs the guide",
 };
 
+const NODE: Prerequisite = Prerequisite {
+    name: "node",
+    probe: "node --eval fetch",
+    debian_packages: &["nodejs"],
+    older_release: None,
+    used_by: "the test of the manual's JavaScript client",
+};
+
 const PYTHON_CLIENTS: Prerequisite = Prerequisite {
     name: "python-clients",
     probe: "test -d target/needs/python-clients/grpc && /usr/bin/python3 -c 'import requests'",
@@ -242,6 +250,7 @@ const PREREQUISITES: &[Prerequisite] = &[
     GIT,
     CRATES,
     PYTHON,
+    NODE,
     PYTHON_CLIENTS,
     CHROMIUM,
     OTLP,

@@ -7,6 +7,9 @@
 //! - A command that ends in `&` starts a server, which is listening once it has printed its output.
 //! - The `toml` block is saved as `larder.toml`.
 
+// Only Linux gives each test a loopback address of its own.
+#[cfg(target_os = "linux")]
+mod recipes;
 mod walk_throughs;
 
 use std::{
@@ -253,7 +256,7 @@ impl Drop for Shell {
         let _ = kill_process_group(Pid::from_child(&self.bash), Signal::KILL);
         let _ = self.bash.wait();
         if thread::panicking() {
-            for name in ["origin.log", "a.log", "b.log"] {
+            for name in ["origin.log", "a.log", "b.log", "n1.log", "n2.log", "errors.log"] {
                 eprintln!("── {name} ──\n{}", fs::read_to_string(self.dir.path().join(name)).unwrap_or_default());
             }
         }
