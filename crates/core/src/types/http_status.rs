@@ -20,7 +20,7 @@ pub const fn http_status_and_title(kind: ErrorKind) -> (u16, &'static str) {
         ErrorKind::TooLarge => (413, "The key or the value is over its limit."),
         ErrorKind::Overloaded => (503, "Too many requests are pending."),
         ErrorKind::OwnerUnreachable => (503, "No node that may serve the key is reachable."),
-        ErrorKind::NoAuthority => (503, "The node has no proof of its authority to serve the key."),
+        ErrorKind::NoAuthority => (503, "The node can't confirm that it owns the key."),
         ErrorKind::Draining => (503, "The node is leaving."),
         ErrorKind::TimedOut => (504, "The deadline passed."),
         ErrorKind::Indeterminate => (504, "A write was sent and its outcome is unknown."),

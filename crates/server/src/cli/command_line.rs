@@ -266,7 +266,7 @@ impl Action {
 }
 
 impl BenchOptions {
-    /// With `--peer`, the benchmark acts as a node whose authority is `ca`.
+    /// With `--peer`, the benchmark acts as a node that trusts the CA in `ca`.
     fn run(self, ca: Option<PathBuf>) -> Result<(), Failure> {
         let (has_cert, mut settings) = (self.cert.is_some(), SecuritySettings::default());
         settings.files = self.cert.zip(self.key).zip(ca).map(|((cert, key), ca)| CertificateFiles::new(cert, key, ca));

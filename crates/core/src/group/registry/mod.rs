@@ -214,7 +214,7 @@ impl GroupRegistry {
 }
 
 pub(crate) fn unknown_group_error(name: &str) -> Error {
-    Error::new(ErrorKind::UnknownGroup, format!("there is no group {name:?}: open or configure it"))
+    Error::new(ErrorKind::UnknownGroup, format!("there is no group {name:?}: check the name, or add the group"))
 }
 
 /// Checks that `name` is a valid group name: `[a-z0-9][a-z0-9_-]{0,63}`.
