@@ -2,7 +2,7 @@
 //!
 //! The recipes name fixed ports, so each test replaces 127.0.0.1 with a loopback address of its own.
 
-use std::{fs, path::Path};
+use std::{fs, net::TcpListener, path::Path};
 
 use larder_testkit::loopback::own_address;
 
@@ -17,6 +17,11 @@ struct Reader {
 impl Reader {
     fn new() -> Self {
         let (mut shell, ip) = (Shell::start(), own_address().ip().to_string());
+        // A server that listens on all addresses would receive the test's requests.
+        let of_nodes = [6370, 7000, 7100, 7300, 8080].into_iter().flat_map(|base| base + 1..=base + 3);
+        for port in of_nodes.chain([5273, 5274, 5276, 8000, 8088]) {
+            TcpListener::bind((&*ip, port)).unwrap_or_else(|error| panic!("the recipes need port {port}: {error}"));
+        }
         shell.send(&format!(r#"PATH=$PATH:/usr/sbin; redis-cli() {{ command redis-cli -h {ip} "$@"; }}"#));
         Self { shell, ip }
     }
@@ -50,7 +55,8 @@ impl Reader {
     }
 
     fn wait_for(&mut self, port_and_path: &str) {
-        self.run(&format!("curl -fso /dev/null --retry 30 --retry-connrefused {}:{port_and_path}", self.ip));
+        let curl = "curl -fso /dev/null --retry 30 --retry-delay 1 --retry-connrefused";
+        self.run(&format!("{curl} {}:{port_and_path}", self.ip));
     }
 }
 
@@ -60,7 +66,8 @@ fn redis_value_outlives_a_node() {
     let mut reader = Reader::new();
     let printed = reader.start_nodes("redis.md#Three nodes", "redis.md#Three nodes");
     assert_eq!(printed[printed.len() - 2..], ["OK", "hello"]);
-    assert_eq!(reader.follow("redis.md#When a node dies"), ["hello"]);
+    let printed = reader.follow("redis.md#When a node dies");
+    assert_eq!([&printed[0], printed.last().unwrap()], ["owner     n3", "hello"]);
 }
 
 #[test]
@@ -80,7 +87,7 @@ fn session_is_renewed_and_requests_are_counted() {
 fn page_is_rendered_once_behind_a_load_balancer_until_it_is_purged() {
     let mut reader = Reader::new();
     reader.save("about", "A page.");
-    reader.run(&format!("python3 -m http.server 8000 --bind {} > origin.log 2>&1 &", reader.ip));
+    reader.run(&format!("mkdir blog; python3 -m http.server 8000 --bind {} > origin.log 2>&1 &", reader.ip));
     reader.wait_for("8000");
     let printed = reader.start_nodes("proxy.md#Three nodes", "proxy.md#Three nodes");
     let [first, second, third] = printed.last_chunk().unwrap();
@@ -92,10 +99,16 @@ fn page_is_rendered_once_behind_a_load_balancer_until_it_is_purged() {
     reader.save("nginx.conf", &format!("{main} http {{ access_log off; {paths} {server} }}"));
     reader.run(r#"nginx -p "$PWD" -c nginx.conf &"#);
     reader.wait_for("8088");
-    let get = format!("curl -fsi -H 'Host: example.com' {}:8088/about | grep -io 'hit\\|uri-miss'", reader.ip);
-    assert_eq!([reader.run(&get), reader.run(&get)], [["uri-miss"], ["hit"]]);
-    reader.follow("proxy.md#Purging");
-    assert_eq!(reader.run(&get), ["uri-miss"]);
+    let get = format!("curl -fsi -H 'Host: example.com' {0}:8088/about {0}:8088/blog/", reader.ip);
+    let get = format!("{get} | grep -o 'hit\\|uri-miss'");
+    let (hit, miss) = ("hit", "uri-miss");
+    assert_eq!(reader.run(&get), [miss, miss]);
+    // The first line selects a node, and neither page has the tag.
+    let outcomes = [[hit, hit], [miss, hit], [hit, miss], [hit, hit], [miss, miss]];
+    for (command, outcome) in reader.blocks("proxy.md#Purging", "sh")[0].lines().zip(outcomes) {
+        reader.run(command);
+        assert_eq!(reader.run(&get), outcome, "{command}");
+    }
 }
 
 #[test]
