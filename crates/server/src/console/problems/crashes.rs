@@ -71,7 +71,7 @@ impl CrashWatch {
             None => {}
         }
         for (group, _) in notice.groups.iter().filter(|(_, restored)| restored.is_none()) {
-            tracing::warn!(%member, %group, "the member's cached values are gone, because the group keeps no second copy");
+            tracing::warn!(%member, %group, "the member's values are lost, because the group has no origin and no copies");
         }
         self.notices.retain(|earlier| earlier.member != notice.member);
         self.notices.drain(..self.notices.len().saturating_sub(NOTICES_MAX - 1));

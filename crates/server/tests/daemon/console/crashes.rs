@@ -36,7 +36,7 @@ async fn killed_member_is_shown_as_crashed_with_what_was_restored_and_lost() {
     assert_says(&named(&cluster[0], "crash").await, "detail", outcome);
     let status = run_larder(&["status", "--node", &cluster[1].client_address.to_string()]).await;
     assert!(String::from_utf8_lossy(&status.stdout).contains("! The member c has crashed\n"), "{status:?}");
-    let lines = ["a member has crashed member=c", "keeps no second copy member=c group=plain", "restored values"];
+    let lines = ["a member has crashed member=c", "no origin and no copies member=c group=plain", "restored values"];
     wait_until("the log", async || lines.iter().all(|line| cluster[0].stderr().contains(line))).await;
 }
 
