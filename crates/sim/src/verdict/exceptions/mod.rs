@@ -95,7 +95,8 @@ impl<'a> Exceptions<'a> {
                             Fault::RegistryDown => (cut.end..cut.end + RETRY_TIME).contains(&at),
                             _ => false,
                         };
-                        faults.iter().any(has_expired) && members.iter().all(|it| it.0 != other)
+                        let drains = views[&other].iter().any(|it| (it.0, it.1) == (other, MemberState::Draining));
+                        faults.iter().any(has_expired) && !drains && members.iter().all(|it| it.0 != other)
                     };
                     let misses_one = before.is_empty() && views.keys().copied().any(is_cut_off);
                     removed_at = removed_at.or((misses_one || before.iter().any(is_removed)).then_some(at));
