@@ -32,14 +32,11 @@ struct InvalidateRequest {
 /// Performs the invalidations in `body`. `time_remaining` provides the timeout for each step.
 pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn() -> Duration) -> Result<(), Problem> {
     let InvalidateRequest { keys, keys_b64, tags, urls, prefixes, all } = parse(body)?;
-    let mut tags = Vec::from_iter(tags.iter().map(|tag| tag.as_bytes().trim_ascii().to_vec()));
-    for url in &urls {
-        tags.push(split_url(url).map(|(host, path)| page_tags::of_url(host, &path))?);
-    }
-    for prefix in &prefixes {
-        let (host, path) = split_url(prefix)?;
-        tags.push(page_tags::of_prefix(host, &path)?);
-    }
+    let tags = Vec::from_iter(tags.iter().map(|tag| tag.as_bytes().trim_ascii().to_vec()));
+    let urls = urls.iter().map(|url| split_url(url).map(|(host, path)| page_tags::of_url(host, &path)));
+    let prefixes =
+        prefixes.iter().map(|url| split_url(url).and_then(|(host, path)| Ok(page_tags::of_prefix(host, &path)?)));
+    let tag_lists = [tags, urls.collect::<Result<_, _>>()?, prefixes.collect::<Result<_, _>>()?];
     let decoded = keys_b64.iter().map(|key| {
         STANDARD.decode(key).map_err(|_| Problem::bad_request("One of keys_b64 is not Base64, padded (RFC 4648)."))
     });
@@ -47,8 +44,9 @@ pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn(
     if all {
         group.invalidate_all(time_remaining()).await?;
     }
-    if !tags.is_empty() {
-        group.invalidate_tags(&tags, time_remaining()).await?;
+    // The limit applies to each list, because the OpenAPI description can't state a limit on their sum.
+    for tags in tag_lists.iter().filter(|tags| !tags.is_empty()) {
+        group.invalidate_tags(tags, time_remaining()).await?;
     }
     Ok(group.invalidate_many(&keys, time_remaining()).await?)
 }

@@ -364,6 +364,16 @@ async fn get_many_returns_values_misses_and_errors() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn each_list_of_an_invalidation_has_its_own_limit() {
+    let daemon = TestNode::start().await;
+    for (count, status) in [(1_000, 204), (1_001, 400)] {
+        let names = Vec::from_iter((0..count).map(|number| format!("example.com/{number}/")));
+        let body = json!({ "tags": names, "urls": names, "prefixes": names }).to_string();
+        assert_eq!(daemon.request("POST", "/v1/groups/users/invalidate", "", body).await.status, status);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_reports_its_groups_members_and_key_owners() {
     let daemon = TestNode::start().await;
     daemon.get("/v1/groups/users/keys/1").await;
