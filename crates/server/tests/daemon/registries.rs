@@ -51,7 +51,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// How long a recovered registry may take to list all members. If a Consul agent fails to sync with its servers, for
 /// example before they elect a leader, it retries after 15 s plus up to 15 s of jitter.
-const RESYNC_TIME_MAX: Duration = Duration::from_secs(45);
+pub(crate) const RESYNC_TIME_MAX: Duration = Duration::from_secs(45);
 
 /// How long stand-ins cache their loads. Covers most outages in these tests.
 const STAND_IN_TTL: Duration = Duration::from_secs(60);

@@ -22,8 +22,8 @@ use super::{
     torture::{REQUESTS_BETWEEN_FAULTS, keys, seed, test_deadline},
 };
 use crate::{
-    gossip::{NAMES, wait_for_members, wait_until_settled},
-    registries::{LEASE_TTL, Registry, by_each_registry, start, start_proxied},
+    gossip::{CONVERGENCE_TIMEOUT, NAMES, wait_for_members, wait_for_members_within, wait_until_settled},
+    registries::{LEASE_TTL, RESYNC_TIME_MAX, Registry, by_each_registry, start, start_proxied},
     support::gossip_relays::GossipRelays,
 };
 
@@ -60,6 +60,8 @@ async fn history_is_linearizable_under_node_and_registry_faults(mut registry: im
     clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     let mut kinds: Vec<usize> = (0..FAULT_KINDS).collect();
     rng.shuffle(&mut kinds);
+    // For a while after an outage, the nodes remove no member that the registry omits.
+    let mut recovered_by = Instant::now();
     for kind in kinds.into_iter().cycle() {
         let index = rng.usize(..NAMES.len());
         match kind {
@@ -76,7 +78,8 @@ async fn history_is_linearizable_under_node_and_registry_faults(mut registry: im
                 let (mut others, mut names) = (Vec::from_iter(&nodes), NAMES.to_vec());
                 others.remove(index);
                 let name = names.remove(index);
-                wait_for_members(&others, &names).await;
+                let timeout = CONVERGENCE_TIMEOUT.max(recovered_by - Instant::now());
+                wait_for_members_within(timeout, &others, &names).await;
                 nodes[index] = join(name).await;
             }
             2 => {
@@ -93,11 +96,13 @@ async fn history_is_linearizable_under_node_and_registry_faults(mut registry: im
                 // Pause for longer than a proof is valid.
                 sleep(LEASE_TTL.mul_f64(1.0 + rng.f64())).await;
                 registry.resume();
+                recovered_by = Instant::now() + RESYNC_TIME_MAX;
             }
             _ => {
                 registry.kill();
                 sleep(LEASE_TTL.mul_f64(rng.f64())).await;
                 registry.restart();
+                recovered_by = Instant::now() + RESYNC_TIME_MAX;
             }
         }
         wait_for_members(&Vec::from_iter(&nodes), &NAMES).await;
