@@ -26,6 +26,8 @@ use crate::support::sink::{Sink, SinkMode, wait_for_metric};
 /// The default minimum length of the outage. Longer outages increase the flush backoff.
 const OUTAGE: Duration = Duration::from_secs(1);
 
+const FLUSH_BACKOFF_MAX: Duration = Duration::from_secs(30);
+
 const WRITERS: usize = 4;
 
 /// Keys per writer. More than fit in the write-behind backlog.
@@ -128,7 +130,8 @@ async fn outage_rejects_writers_promptly_and_recovery_respects_the_origin_budget
     let (attempts, pending) = (sink.writes(), daemon.metric("larder_write_behind_pending").await);
     assert!(sink.applied_writes().is_empty());
 
-    sink.set_mode(SinkMode::Slow(Duration::from_millis(5)));
+    // A longer outage spreads the retries further apart, so only slower responses make them overlap.
+    sink.set_mode(SinkMode::Slow(downtime.min(FLUSH_BACKOFF_MAX) / 200));
     shared.is_stopped.store(true, Relaxed);
     let report: Vec<WriterReport> = join_all(writers).await.into_iter().map(Result::unwrap).collect();
     let recovered_at = Instant::now();
