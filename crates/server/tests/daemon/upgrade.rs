@@ -18,7 +18,7 @@ use http::Method;
 use larder_testkit::{
     daemon::{Daemon, binary, command_for},
     http::client::{HttpResponse, request, send_request, within},
-    poll::POLL_INTERVAL,
+    poll::{POLL_INTERVAL, poll_until},
 };
 use rustix::process::Signal;
 use serde_json::json;
@@ -51,6 +51,10 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a node may take to exit, or a key may stay unavailable after a restart.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a node waits for silent peers and then for copies. It waits for both beside 02def45, which does not say
+/// when a handoff has ended.
+const READY_TIME_MAX: Duration = Duration::from_secs(10 + 30);
 
 #[tokio::test]
 #[ignore = "run by `cargo xtask upgrade`, with an old binary"]
@@ -165,7 +169,8 @@ async fn restart_all(discovery: Discovery, stop: Signal, from: &Path, to: &Path)
             within(RECOVERY_TIMEOUT, "the exit", nodes[index].exit_code()).await;
             // An upgraded node also turns copies on, among peers that know nothing of them.
             let flags: &[&str] = if to == from { &[] } else { &["--set", "groups.plain.copies=2"] };
-            nodes[index] = Daemon::serve(&mut command_for(to), &configs[index], flags).ready().await;
+            nodes[index] = Daemon::serve(&mut command_for(to), &configs[index], flags).listening().await;
+            poll_until(READY_TIME_MAX, "becoming ready", async || nodes[index].readiness_status().await == 200).await;
             settle(&nodes).await
         };
         addresses = clients.write_during(&addresses, name, restart).await;
