@@ -56,9 +56,9 @@ impl Node {
         let (mut members, views) = (membership.members(), self.identity().peer_views());
         let mut wanted = Vec::new();
         loop {
-            let list = members.borrow_and_update().clone();
-            let node = self.clone();
-            let changed = spawn_blocking(move || node.change_view(list)).await;
+            members.mark_unchanged();
+            let (node, lists) = (self.clone(), members.clone());
+            let changed = spawn_blocking(move || node.0.views.change_view_with(|_| Some(lists.borrow().clone()))).await;
             if let Ok(Err(error)) = changed {
                 tracing::error!(%error, "the new member list is not used");
             }

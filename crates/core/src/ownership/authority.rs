@@ -166,9 +166,12 @@ impl Authority {
         self.ownership.slots().set_proven_until(&lost, until);
     }
 
-    /// Saves a proof for those of `slots` that a view took away while their proven release was in transit. `until` is
+    /// Saves a proof for `slots` in case a view took them away while their proven release was in transit. `until` is
     /// the expiry of the proof that this node had at `asked_at`, when it still owned them. Without it, the next owner
-    /// would reject their entries.
+    /// would reject their entries and locks.
+    ///
+    /// This includes slots that are still held, because a view change on another thread may have saved its proofs just
+    /// before the release arrived.
     pub(crate) fn save_proof_for_late_releases(
         &self,
         slots: impl Iterator<Item = Slot>,
@@ -176,11 +179,8 @@ impl Authority {
         until: Moment,
     ) {
         let ownership = &self.ownership;
-        let late = slots.filter(|&slot| {
-            !ownership.holds(slot)
-                && ownership.takeover_times(slot).1 >= Some(asked_at)
-                && ownership.proven_until(slot) < until
-        });
+        let late = slots
+            .filter(|&slot| ownership.takeover_times(slot).1 >= Some(asked_at) && ownership.proven_until(slot) < until);
         // The filter takes the lock too, so it must run first.
         let late = late.collect();
         ownership.slots().set_proven_until(&late, until);

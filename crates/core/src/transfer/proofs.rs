@@ -65,12 +65,9 @@ impl ProofFollower {
     async fn accept_proof(&self, proof: Proof) {
         // If the proof shows a newer view, adopt that view first.
         let (views, members) = (self.views.clone(), proof.members.clone());
-        let is_adopted = if *self.cluster.view().members() == members {
-            true
-        } else if members.rank() >= self.cluster.view().members().rank() {
-            spawn_blocking(move || views.change_view(members)).await.is_ok_and(|changed| changed.is_ok())
-        } else {
-            false
+        let is_adopted = *self.cluster.view().members() == members || {
+            let adopt = move || views.change_view_with(|old| (members.rank() >= old.rank()).then_some(members));
+            spawn_blocking(adopt).await.is_ok_and(|changed| changed.is_ok())
         };
         if !is_adopted || *self.cluster.view().members() != proof.members {
             return;

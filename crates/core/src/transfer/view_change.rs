@@ -57,11 +57,15 @@ impl ViewChanger {
 
     /// Replaces the current view with one of `members`, unless they are unchanged.
     pub(crate) fn change_view(&self, members: Members) -> Result<(), Error> {
+        self.change_view_with(|_| Some(members))
+    }
+
+    /// Like [`change_view`](Self::change_view), but `choose` sees the current members and picks the new ones once no
+    /// other change is running. A list that was picked earlier could replace a newer one.
+    pub(crate) fn change_view_with(&self, choose: impl FnOnce(&Members) -> Option<Members>) -> Result<(), Error> {
         let _changing = self.cluster.begin_view_change();
         let old = self.cluster.view();
-        if old.members() == &members {
-            return Ok(());
-        }
+        let Some(members) = choose(old.members()).filter(|members| members != old.members()) else { return Ok(()) };
         let new = self.cluster.next_view(&old, members)?;
         MemberEvent::between(old.members(), new.members()).for_each(|(member, event)| event.log(member, &new));
         tracing::info!(members = new.members().len(), digest = format_args!("{:016x}", new.digest()), "view changed");

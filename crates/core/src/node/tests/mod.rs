@@ -5,20 +5,21 @@ mod explore;
 use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Node;
 use crate::{
-    GroupConfig, Key, NodeConfig, Version,
+    GroupConfig, Key, Member, MemberState, Membership, NodeConfig, Version,
     cluster::ContactFailure,
     message::{CarriedLocks, ClaimResponse, PastWrite, ReleasedState, SlotsClaim},
     ownership::HANDOFF_TIME,
-    placement::Slot,
+    placement::{Slot, SlotSet},
     stats::Protocol,
     testing::{
         clock::TokioClock,
         fake_peer::FakeNetwork,
         node::{members, node_config},
+        registry::Registry,
     },
     transfer::CLAIM_BACK_INTERVAL,
     types::{HybridTime, QUIET_PERIOD},
@@ -89,6 +90,39 @@ async fn claim_newly_acquired_slots(unblock: std::sync::mpsc::Sender<()>) {
     let (answers, passed_on) = b.0.releaser.handle_claim(&a, &next);
     assert_eq!(answers, [(next.slots, ClaimResponse::Released { was_active: true })]);
     assert_eq!(ReleasedState { locks: None, ..passed_on }, carried);
+}
+
+/// A view change saves its proofs, then the release arrives, and only then does the change take the slots away.
+#[tokio::test(start_paused = true)]
+async fn release_that_arrives_during_a_view_change_is_passed_on_with_a_proof() {
+    let b = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "b", &["a", "b"]);
+    let (authority, now) = (&b.0.authority, b.0.cluster.now());
+    authority.enable();
+    let (a, SlotsClaim { slots, term, .. }) = b.0.ownership.claims().claims_to_send().pop().expect("a claim");
+    authority.save_proof_for_lost_slots(|_| true);
+    let answers = vec![(slots.clone(), ClaimResponse::Released { was_active: true })];
+    let carried = ReleasedState { proven: slots.clone(), ..ReleasedState::default() };
+    b.0.driver.claimer().handle_claim_response(&a, term, answers, &carried).await;
+    authority.save_proof_for_late_releases(slots.iter(), now, now + Duration::from_secs(4));
+    b.0.ownership.claims().lose_unowned_slots(&SlotSet::default(), |_| true, now, Duration::ZERO);
+    assert_eq!(authority.prove_release(&slots, now).len(), slots.len());
+}
+
+/// A proof also changes the view, so a list that has waited for its turn may be older than the view by then.
+#[tokio::test(start_paused = true)]
+async fn list_that_is_replaced_while_another_view_change_runs_is_skipped() {
+    let (a, registry) = (node(&FakeNetwork::default(), &Arc::new(TokioClock::new()), "a", &["a"]), Registry::default());
+    let [own, other] = ["a", "b"].map(|name| Arc::new(registry.join(Member::new(name, name))));
+    let mut following = Box::pin(a.clone().follow(own.clone()));
+    {
+        let _changing = a.0.cluster.begin_view_change();
+        assert!((&mut following).now_or_never().is_none());
+        for member in [&own, &other] {
+            member.announce(MemberState::Serving).now_or_never().expect("no wait").expect("a free name");
+        }
+    }
+    timeout(Duration::from_secs(1), following).await.expect_err("it runs until the membership closes");
+    assert_eq!((a.view().members().len(), a.view_changes()), (2, 1));
 }
 
 #[tokio::test(start_paused = true)]
