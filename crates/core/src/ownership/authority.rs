@@ -162,7 +162,8 @@ impl Authority {
     /// Saves the current proof for slots that this node is about to lose. Later proofs will show another owner.
     pub(crate) fn save_proof_for_lost_slots(&self, is_lost: impl Fn(Slot) -> bool) {
         let Some(until) = self.latest.load().as_ref().map(|proven| proven.until) else { return };
-        let lost = Slot::all().filter(|slot| is_lost(*slot) && self.exclusive_until(*slot) == Some(until)).collect();
+        // A newer proof may arrive during the scan.
+        let lost = Slot::all().filter(|slot| is_lost(*slot) && self.exclusive_until(*slot) >= Some(until)).collect();
         self.ownership.slots().set_proven_until(&lost, until);
     }
 
@@ -172,18 +173,12 @@ impl Authority {
     ///
     /// This includes slots that are still held, because a view change on another thread may have saved its proofs just
     /// before the release arrived.
-    pub(crate) fn save_proof_for_late_releases(
-        &self,
-        slots: impl Iterator<Item = Slot>,
-        asked_at: Moment,
-        until: Moment,
-    ) {
-        let ownership = &self.ownership;
-        let late = slots
-            .filter(|&slot| ownership.takeover_times(slot).1 >= Some(asked_at) && ownership.proven_until(slot) < until);
-        // The filter takes the lock too, so it must run first.
-        let late = late.collect();
-        ownership.slots().set_proven_until(&late, until);
+    pub(crate) fn save_proof_for_late_releases(&self, slots: &SlotSet, asked_at: Moment, until: Moment) {
+        // Under one lock, so that a slot that a peer contests meanwhile does not get its proof back.
+        let mut table = self.ownership.slots();
+        let late =
+            table.matching(slots, |entry| entry.proven_release_at >= Some(asked_at) && entry.proven_until < until);
+        table.set_proven_until(&late, until);
     }
 
     /// Returns the subset of `slots` that this node can release with proof that no other node has been active for them.

@@ -103,7 +103,7 @@ async fn release_that_arrives_during_a_view_change_is_passed_on_with_a_proof() {
     let answers = vec![(slots.clone(), ClaimResponse::Released { was_active: true })];
     let carried = ReleasedState { proven: slots.clone(), ..ReleasedState::default() };
     b.0.driver.claimer().handle_claim_response(&a, term, answers, &carried).await;
-    authority.save_proof_for_late_releases(slots.iter(), now, now + Duration::from_secs(4));
+    authority.save_proof_for_late_releases(&slots, now, now + Duration::from_secs(4));
     b.0.ownership.claims().lose_unowned_slots(&SlotSet::default(), |_| true, now, Duration::ZERO);
     assert_eq!(authority.prove_release(&slots, now).len(), slots.len());
 }

@@ -99,8 +99,8 @@ impl Claimer {
                 }
                 let (dead_ends, answers) = self.split_off_dead_ends(answers);
                 let sent = self.handle_claim_response(&to, term, answers, &carried).await;
-                let proven = carried.proven.iter().filter(|slot| view.is_mine(*slot, &[]));
-                self.authority.save_proof_for_late_releases(proven, asked_at, proof_expiry);
+                let proven = carried.proven.iter().filter(|slot| view.is_mine(*slot, &[])).collect();
+                self.authority.save_proof_for_late_releases(&proven, asked_at, proof_expiry);
                 if dead_ends.is_empty() {
                     return sent;
                 }
