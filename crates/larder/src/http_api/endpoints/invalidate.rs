@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use larder_core::Group;
+use larder_core::{Group, group::MARKS_AT_ONCE_MAX};
 use serde::Deserialize;
 
 use crate::{
@@ -32,11 +32,14 @@ struct InvalidateRequest {
 /// Performs the invalidations in `body`. `time_remaining` provides the timeout for each step.
 pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn() -> Duration) -> Result<(), Problem> {
     let InvalidateRequest { keys, keys_b64, tags, urls, prefixes, all } = parse(body)?;
-    let tags = Vec::from_iter(tags.iter().map(|tag| tag.as_bytes().trim_ascii().to_vec()));
-    let urls = urls.iter().map(|url| split_url(url).map(|(host, path)| page_tags::of_url(host, &path)));
-    let prefixes =
-        prefixes.iter().map(|url| split_url(url).and_then(|(host, path)| Ok(page_tags::of_prefix(host, &path)?)));
-    let tag_lists = [tags, urls.collect::<Result<_, _>>()?, prefixes.collect::<Result<_, _>>()?];
+    let mut tags = Vec::from_iter(tags.iter().map(|tag| tag.as_bytes().trim_ascii().to_vec()));
+    for url in &urls {
+        tags.push(split_url(url).map(|(host, path)| page_tags::of_url(host, &path))?);
+    }
+    for prefix in &prefixes {
+        let (host, path) = split_url(prefix)?;
+        tags.push(page_tags::of_prefix(host, &path)?);
+    }
     let decoded = keys_b64.iter().map(|key| {
         STANDARD.decode(key).map_err(|_| Problem::bad_request("One of keys_b64 is not Base64, padded (RFC 4648)."))
     });
@@ -44,8 +47,7 @@ pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn(
     if all {
         group.invalidate_all(time_remaining()).await?;
     }
-    // The limit applies to each list, because the OpenAPI description can't state a limit on their sum.
-    for tags in tag_lists.iter().filter(|tags| !tags.is_empty()) {
+    for tags in tags.chunks(MARKS_AT_ONCE_MAX) {
         group.invalidate_tags(tags, time_remaining()).await?;
     }
     Ok(group.invalidate_many(&keys, time_remaining()).await?)
@@ -69,6 +71,13 @@ fn parse(body: &[u8]) -> Result<InvalidateRequest, Problem> {
     let InvalidateRequest { keys, keys_b64, tags, urls, prefixes, all } = &request;
     if [keys, keys_b64, tags, urls, prefixes].iter().all(|names| names.is_empty()) && !all {
         return Err(json::invalid_body(examples, "it names nothing"));
+    }
+    // The limit applies to each list, because the OpenAPI description can't state a limit on their sum.
+    for (field, names) in [("tags", tags), ("urls", urls), ("prefixes", prefixes)] {
+        if names.len() > MARKS_AT_ONCE_MAX {
+            let detail = format!("{} {field} in one request: the limit is {MARKS_AT_ONCE_MAX}", names.len());
+            return Err(Problem::bad_request(detail));
+        }
     }
     Ok(request)
 }
