@@ -51,7 +51,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// How long a recovered registry may take to list all members. If a Consul agent fails to sync with its servers, for
 /// example before they elect a leader, it retries after 15 s plus up to 15 s of jitter.
-pub(crate) const RESYNC_TIME_MAX: Duration = Duration::from_secs(45);
+const RESYNC_TIME_MAX: Duration = Duration::from_secs(45);
 
 /// How long stand-ins cache their loads. Covers most outages in these tests.
 const STAND_IN_TTL: Duration = Duration::from_secs(60);
@@ -62,6 +62,9 @@ fn outage_duration() -> Duration {
 
 /// A server that nodes use for member discovery.
 pub(crate) trait Registry: Server + Sized {
+    /// For how long after an outage the nodes may keep a dead member, beyond the usual time.
+    const RECOVERY_TIME_MAX: Duration = Duration::ZERO;
+
     fn start() -> Self;
 
     /// Returns the `[cluster]` settings that select this registry.
@@ -91,6 +94,8 @@ impl Registry for EtcdServer {
 }
 
 impl Registry for ConsulServer {
+    const RECOVERY_TIME_MAX: Duration = RESYNC_TIME_MAX;
+
     fn start() -> Self {
         Self::start()
     }

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     gossip::{CONVERGENCE_TIMEOUT, NAMES, wait_for_members, wait_for_members_within, wait_until_settled},
-    registries::{LEASE_TTL, RESYNC_TIME_MAX, Registry, by_each_registry, start, start_proxied},
+    registries::{LEASE_TTL, Registry, by_each_registry, start, start_proxied},
     support::gossip_relays::GossipRelays,
 };
 
@@ -49,7 +49,7 @@ fn groups(ledger: &Ledger) -> String {
     )
 }
 
-async fn history_is_linearizable_under_node_and_registry_faults(mut registry: impl Registry) {
+async fn history_is_linearizable_under_node_and_registry_faults<R: Registry>(mut registry: R) {
     let ledger = Ledger::start(seed()).await;
     let (cluster, groups) = (registry.discovery_settings(), groups(&ledger));
     let join = async |name| start(name, &cluster, &groups).await;
@@ -96,13 +96,13 @@ async fn history_is_linearizable_under_node_and_registry_faults(mut registry: im
                 // Pause for longer than a proof is valid.
                 sleep(LEASE_TTL.mul_f64(1.0 + rng.f64())).await;
                 registry.resume();
-                recovered_by = Instant::now() + RESYNC_TIME_MAX;
+                recovered_by = Instant::now() + R::RECOVERY_TIME_MAX;
             }
             _ => {
                 registry.kill();
                 sleep(LEASE_TTL.mul_f64(rng.f64())).await;
                 registry.restart();
-                recovered_by = Instant::now() + RESYNC_TIME_MAX;
+                recovered_by = Instant::now() + R::RECOVERY_TIME_MAX;
             }
         }
         wait_for_members(&Vec::from_iter(&nodes), &NAMES).await;
