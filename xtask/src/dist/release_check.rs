@@ -3,7 +3,7 @@
 //! Together they take hours, so each check that passes is recorded, and a later run at the same commit skips it.
 
 use std::{
-    env, fs,
+    fs,
     io::{self, Write},
     path::Path,
     process::{Command, ExitCode},
@@ -12,7 +12,7 @@ use std::{
 
 use crate::{
     TaskResult,
-    command::{run, stdout_of, without_package_env},
+    command::{cargo, run, stdout_of},
     steps::Steps,
     workspace,
 };
@@ -34,10 +34,8 @@ const CHECKS: [&str; 12] = [
 ];
 
 pub(crate) fn release_check() -> ExitCode {
-    let run_check = |check: &str| {
-        let mut command = without_package_env(Command::new(env::current_exe()?));
-        run(command.args(check.split(' ')).current_dir(workspace::root()))
-    };
+    // Through cargo, because a check may rebuild xtask, which deletes the running executable.
+    let run_check = |check: &str| run(cargo(["xtask"]).args(check.split(' ')));
     let steps = checked_commit().and_then(|commit| {
         let dir = workspace::root().join("target/release-check");
         fs::create_dir_all(&dir)?;
