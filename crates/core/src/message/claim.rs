@@ -125,6 +125,8 @@ pub struct ReleasedState {
     /// Slots for which the membership registry had confirmed the releasing node as the owner. Strongly consistent
     /// groups trust only these releases (C6).
     pub proven: SlotSet,
+    /// The time until the first of the proofs for those slots expires.
+    pub proof_left: Duration,
     /// Redirected slots whose holder may have served them concurrently with another node. The claimer must not trust
     /// that holder's entries, records or locks (H2).
     pub distrusted: SlotSet,

@@ -5,7 +5,8 @@
 //! it gives up the slot while holding a proof, or once any proof it could have had has expired.
 //!
 //! A node that gives up a slot usually has no proof of the new member list yet, so it uses its previous proof. That is
-//! safe, because the new owner waits until it is given the slot or that proof expires.
+//! safe, because the new owner waits until it is given the slot or that proof expires. The rest of the proof's time
+//! moves with the slot, so a node that must pass the slot on at once needs no proof of its own.
 //!
 //! If a proof expires before the next arrives, peers may replace this node during the *gap*. After a gap, the node
 //! therefore waits as if it had just gained its slots, and drops the entries that an origin can reload. It keeps the
@@ -169,7 +170,8 @@ impl Authority {
 
     /// Saves a proof for `slots` in case a view took them away while their proven release was in transit. `until` is
     /// the expiry of the proof that this node had at `asked_at`, when it still owned them. Without it, the next owner
-    /// would reject their entries and locks.
+    /// would reject their entries and locks once the previous owner's proof has expired, or if that node is an older
+    /// build, which does not say how long its proof lasts.
     ///
     /// This includes slots that are still held, because a view change on another thread may have saved its proofs just
     /// before the release arrived.
@@ -189,6 +191,11 @@ impl Authority {
         }
         self.save_proof_for_lost_slots(|slot| slots.contains(slot));
         slots.iter().filter(|slot| now < self.ownership.proven_until(*slot)).collect()
+    }
+
+    /// Returns how long the proofs of all `slots`, which this node has released, remain valid.
+    pub(crate) fn proof_left(&self, slots: &SlotSet, now: Moment) -> Duration {
+        slots.iter().map(|slot| self.ownership.proven_until(slot)).min().unwrap_or_default().since(now)
     }
 
     /// Returns the subset of `slots` whose entries in strong groups are provably current, even if a peer reports having
@@ -237,6 +244,11 @@ impl Authority {
             // Cannot fail, because the node owns the sender.
             drop(proofs.changed().await);
         }
+    }
+
+    /// Returns whether this node's membership provides proofs, and none has been accepted yet.
+    pub(crate) fn lacks_first_proof(&self) -> bool {
+        self.uses_proofs() && self.latest.load().is_none()
     }
 
     /// Returns whether this node's membership provides proofs.

@@ -46,8 +46,8 @@ pub(super) struct SlotEntry {
     pub(super) leased_until: Moment,
     /// When the previous owner released the slot, if the membership registry had confirmed it as the owner (C6).
     pub(super) proven_release_at: Option<Moment>,
-    /// For a slot that this node lost, the time until which it can prove that no other node served it. Zero if there is
-    /// no proof.
+    /// The time until which no other node can serve the slot without a release. It comes with a proven release, and is
+    /// renewed when this node loses the slot. Zero if there is no proof.
     pub(super) proven_until: Moment,
     /// This node grants no locks in the slot before this time, because clients may still hold locks from an earlier
     /// owner (C4). Zero if there is no wait.

@@ -110,14 +110,15 @@ impl SlotStates {
         })
     }
 
-    /// Records that the membership registry had confirmed the node that released `slots` as their owner.
-    pub(crate) fn mark_release_proven(&mut self, slots: &SlotSet, now: Moment) {
-        self.change_all(slots, |_, entry| entry.proven_release_at = Some(now));
+    /// Records that the membership registry had confirmed the node that released `slots` as their owner, with a
+    /// proof that expires at `until`.
+    pub(crate) fn mark_release_proven(&mut self, slots: &SlotSet, now: Moment, until: Moment) {
+        self.change_all(slots, |_, entry| (entry.proven_release_at, entry.proven_until) = (Some(now), until));
     }
 
     /// Records, just before this node loses `slots`, that no other node can be active for them before `until`.
     pub(crate) fn set_proven_until(&mut self, slots: &SlotSet, until: Moment) {
-        self.change_all(slots, |_, entry| entry.proven_until = until);
+        self.change_all(slots, |_, entry| entry.proven_until = entry.proven_until.max(until));
     }
 
     /// Stops retaining entries for slots whose handoff window has ended.

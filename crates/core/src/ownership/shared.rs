@@ -131,7 +131,7 @@ impl SlotOwnership {
         (entry.gained_at, entry.proven_release_at)
     }
 
-    /// Returns the time until which no other node can be active for a slot that this node lost.
+    /// Returns the time until which no other node can serve `slot` without a release.
     pub(crate) fn proven_until(&self, slot: Slot) -> Moment {
         self.slots().get(slot).proven_until
     }

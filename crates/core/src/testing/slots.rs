@@ -291,6 +291,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
     let in_doubt = |outcome| PastWrite { idempotency_key: "".into(), ..remembered(outcome) };
     let carried = ReleasedState {
         proven: Slot::all().collect(),
+        proof_left: Duration::from_millis(4_321),
         distrusted: sample_slots(),
         leased: sample_slots(),
         leases_left: Duration::from_millis(999),

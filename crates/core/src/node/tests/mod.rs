@@ -77,7 +77,8 @@ async fn claim_newly_acquired_slots(unblock: std::sync::mpsc::Sender<()>) {
         ..ReleasedState::default()
     };
     let answers = vec![(claim.slots.clone(), ClaimResponse::Released { was_active: true })];
-    let mut answered = Box::pin(b.0.driver.claimer().handle_claim_response(&a, claim.term, answers, &carried));
+    let mut answered =
+        Box::pin(b.0.driver.claimer().handle_claim_response(&a, claim.term, b.0.cluster.now(), answers, &carried));
     assert!((&mut answered).now_or_never().is_none(), "the slots are not served yet");
     let next = SlotsClaim { term: b.0.cluster.next_version(), ..claim.clone() };
     let (answers, _) = b.0.releaser.handle_claim(&a, &next);
@@ -102,10 +103,29 @@ async fn release_that_arrives_during_a_view_change_is_passed_on_with_a_proof() {
     authority.save_proof_for_lost_slots(|_| true);
     let answers = vec![(slots.clone(), ClaimResponse::Released { was_active: true })];
     let carried = ReleasedState { proven: slots.clone(), ..ReleasedState::default() };
-    b.0.driver.claimer().handle_claim_response(&a, term, answers, &carried).await;
+    b.0.driver.claimer().handle_claim_response(&a, term, now, answers, &carried).await;
     authority.save_proof_for_late_releases(&slots, now, now + Duration::from_secs(4));
     b.0.ownership.claims().lose_unowned_slots(&SlotSet::default(), |_| true, now, Duration::ZERO);
     assert_eq!(authority.prove_release(&slots, now).len(), slots.len());
+}
+
+/// The response takes a second, and this node has no proof of its own.
+#[tokio::test(start_paused = true)]
+async fn proof_of_a_release_is_passed_on_for_no_longer_than_it_is_valid() {
+    let b = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "b", &["a", "b"]);
+    let (authority, asked_at, seconds) = (&b.0.authority, b.0.cluster.now(), Duration::from_secs);
+    authority.enable();
+    let (a, claim) = b.0.ownership.claims().claims_to_send().pop().expect("a claim");
+    let answers = vec![(claim.slots.clone(), ClaimResponse::Released { was_active: true })];
+    let carried = ReleasedState { proven: claim.slots.clone(), proof_left: seconds(4), ..ReleasedState::default() };
+    sleep(seconds(1)).await;
+    b.0.driver.claimer().handle_claim_response(&a, claim.term, asked_at, answers, &carried).await;
+    b.0.ownership.claims().end_handoff(&claim.slots, claim.term, true);
+    let next = SlotsClaim { term: b.0.cluster.next_version(), ..claim };
+    let (_, passed_on) = b.0.releaser.handle_claim(&a, &next);
+    assert_eq!((passed_on.proven, passed_on.proof_left), (carried.proven, seconds(3)));
+    sleep(seconds(3)).await;
+    assert!(b.0.releaser.handle_claim(&a, &next).1.proven.is_empty());
 }
 
 /// A proof also changes the view, so a list that has waited for its turn may be older than the view by then.
@@ -194,7 +214,7 @@ async fn late_response_to_an_earlier_claim_leaves_the_guards_of_a_later_one() {
     let carried = ReleasedState { guards: vec![("g".into(), key.clone())], ..ReleasedState::default() };
     for term in [claim.term, Version::ZERO] {
         let answers = vec![(claim.slots.clone(), ClaimResponse::Released { was_active: true })];
-        b.0.driver.claimer().handle_claim_response(&a, term, answers, &carried).await;
+        b.0.driver.claimer().handle_claim_response(&a, term, b.0.cluster.now(), answers, &carried).await;
         assert!(b.group("g").expect("a group").write_state().has_inherited_guard(&key), "{term}");
     }
 }

@@ -494,7 +494,7 @@ mod tests {
         for (is_unreachable, is_polite) in [(false, true), (true, false)] {
             let mut a = ClaimTable::new(&name("a"));
             change_view(&mut a, "a", None, SLOT_COUNT, 1);
-            a.slots.mark_release_proven(&slots, Moment::default());
+            a.slots.mark_release_proven(&slots, Moment::default(), Moment::default());
             a.handle_claim(&b, &claim, Moment::default());
             let now = Moment::default() + CLAIM_WAIT;
             let dirty = a.claim_back(|other| is_unreachable && other == "b", version(6), now);
@@ -545,7 +545,7 @@ mod tests {
             now = now + HANDOFF_TIME;
             let slots: SlotSet = Slot::all().skip(round).step_by(50).collect();
             a.slots.change_all(&slots, |_, entry| entry.leased_until = now);
-            a.slots.mark_release_proven(&slots, now);
+            a.slots.mark_release_proven(&slots, now, now);
             let claim = claim_of(slots);
             assert_eq!(a.handle_claim(&name("b"), &claim, now).to_hand_off, claim.slots);
             let (forgotten, _) = a.slots.expire_retained(now + HANDOFF_TIME);

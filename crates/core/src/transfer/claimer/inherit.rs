@@ -17,7 +17,8 @@ impl Claimer {
         &self,
         slots: &SlotSet,
         heard: &SlotSet,
-        ReleasedState { proven, locks, .. }: &ReleasedState,
+        ReleasedState { proven, proof_left, locks, .. }: &ReleasedState,
+        asked_at: Moment,
         now: Moment,
     ) {
         if let Some(locks) = locks.as_ref().filter(|locks| self.locks.has_plausible_fences(locks)) {
@@ -26,7 +27,8 @@ impl Claimer {
             let is_trusted = |slot: &Slot| !self.authority.uses_proofs() || proven.contains(*slot);
             self.locks.import_locks(&heard.iter().filter(is_trusted).collect(), locks, now);
         }
-        self.ownership.slots().mark_release_proven(&proven.intersection(slots), now);
+        // The previous owner measured the time left after the claim was sent, so its proof expires no earlier.
+        self.ownership.slots().mark_release_proven(&proven.intersection(slots), now, asked_at + *proof_left);
     }
 
     /// Imports the leases and idempotency results of slots that this node is about to hold (C2).

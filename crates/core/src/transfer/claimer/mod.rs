@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use self::{holders::HolderSearch, recall::LeaseRecall};
 use super::{NodeState, Quorum, Restorer, reconciler::Reconciler};
 use crate::{
-    Excerpt, MemberState, Version,
+    Excerpt, MemberState, Moment, Version,
     cluster::{Cluster, ContactFailure},
     group::GroupRegistry,
     locks::LockOwner,
@@ -98,7 +98,7 @@ impl Claimer {
                     self.ownership.inherit_leases(&distrusted, now + self.groups.hot_lease());
                 }
                 let (dead_ends, answers) = self.split_off_dead_ends(answers);
-                let sent = self.handle_claim_response(&to, term, answers, &carried).await;
+                let sent = self.handle_claim_response(&to, term, asked_at, answers, &carried).await;
                 let proven = carried.proven.iter().filter(|slot| view.is_mine(*slot, &[])).collect();
                 self.authority.save_proof_for_late_releases(&proven, asked_at, proof_expiry);
                 if dead_ends.is_empty() {
@@ -114,7 +114,7 @@ impl Claimer {
                 let undecided = if self.cluster.needs_quorum() { undecided.union(&found) } else { undecided };
                 let decided = dead_ends.into_iter().map(|(slots, answer)| (slots.difference(&undecided), answer));
                 let decided = decided.filter(|(slots, _)| !slots.is_empty()).collect();
-                let sent = sent.max(self.handle_claim_response(&to, term, decided, &carried).await);
+                let sent = sent.max(self.handle_claim_response(&to, term, asked_at, decided, &carried).await);
                 if undecided.is_empty() { sent } else { ClaimAttempt::Unanswered }
             }
             Ok(_) => ClaimAttempt::Unanswered,
@@ -169,11 +169,12 @@ impl Claimer {
         (dead_ends, others)
     }
 
-    /// Applies the response from `from` to the claim with this `term`.
+    /// Applies the response from `from` to the claim with this `term`, which was sent at `asked_at`.
     pub(crate) async fn handle_claim_response(
         self: &Arc<Self>,
         from: &Arc<str>,
         term: Version,
+        asked_at: Moment,
         mut answers: ClaimAnswers,
         carried: &ReleasedState,
     ) -> ClaimAttempt {
@@ -233,7 +234,7 @@ impl Claimer {
             self.reconciler.block_until_reconciled(view.peer_names(), false, now);
         }
         if !activated.is_empty() {
-            self.import_locks_and_proofs(&activated, &served_by_responder, carried, now);
+            self.import_locks_and_proofs(&activated, &served_by_responder, carried, asked_at, now);
             self.ownership.inherit_leases(&unaccounted, now + self.groups.hot_lease());
             if (self.groups.any_lacks_origin() || self.groups.is_expecting_groups()) && is_enabled(Rule::H1Pin) {
                 self.ownership.claims().pin(&served_by_responder, term, now + HANDOFF_HOLD_MAX);

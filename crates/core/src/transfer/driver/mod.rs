@@ -30,7 +30,7 @@ use crate::{
     group::GroupRegistry,
     locks::LockOwner,
     message::SlotsClaim,
-    ownership::{PurgeExemptions, SlotOwnership},
+    ownership::{Authority, PurgeExemptions, SlotOwnership},
 };
 
 /// The driver's polling interval while claims are pending.
@@ -46,6 +46,10 @@ pub(crate) const CLAIM_BACK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The delay before asking a member again which slots it served (W5). It may stay unreachable for a long time.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a node's first claims wait for its first proof, which is usually only milliseconds behind the member list.
+/// The limit keeps eventual groups available if the registry fails just then.
+const FIRST_PROOF_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// How many scans of the stores may push entries at once, so that a slow claimer does not hold up the next ones.
 const PUSH_PASSES_MAX: usize = 4;
@@ -67,6 +71,7 @@ impl Drop for ClaimInFlight {
 pub(crate) struct ClaimDriver {
     cluster: Arc<Cluster>,
     ownership: Arc<SlotOwnership>,
+    authority: Arc<Authority>,
     locks: Arc<LockOwner>,
     groups: Arc<GroupRegistry>,
     reconciler: Arc<Reconciler>,
@@ -82,10 +87,11 @@ impl ClaimDriver {
         claimer: Arc<Claimer>,
         releaser: Arc<Releaser>,
     ) -> Self {
-        let NodeState { cluster, ownership, locks, groups, .. } = state.clone();
+        let NodeState { cluster, ownership, authority, locks, groups, .. } = state.clone();
         Self {
             cluster,
             ownership,
+            authority,
             locks,
             groups,
             reconciler,
@@ -118,7 +124,7 @@ impl ClaimDriver {
         background.spawn(self.releaser.receiver.clone().follow_start());
         background.spawn(self.locks.clone().watch_for_crashes());
         let (mut claims_back_at, mut giving_up, mut announcing) = (None, JoinSet::new(), JoinSet::new());
-        let mut recalling = JoinSet::new();
+        let (mut recalling, mut first_claims_at) = (JoinSet::new(), None);
         loop {
             let (now, may_claim) = (Instant::now(), self.may_claim());
             self.process_claim_timers();
@@ -175,7 +181,15 @@ impl ClaimDriver {
                 claims_back_at = Some(now + CLAIM_BACK_INTERVAL);
                 self.claimer.claim_back().await;
             }
-            let asks = if lacks_marks || !may_claim { Vec::new() } else { self.ownership.claims().claims_to_send() };
+            let mut asks =
+                if lacks_marks || !may_claim { Vec::new() } else { self.ownership.claims().claims_to_send() };
+            // A release that precedes this node's first proof does not count, and that proof drops its entries (C6).
+            if !asks.is_empty()
+                && self.authority.lacks_first_proof()
+                && now < *first_claims_at.get_or_insert(now) + FIRST_PROOF_WAIT_MAX
+            {
+                asks.clear();
+            }
             self.cluster.known_members().retain_claim_failures(|name| asks.iter().any(|(to, _)| **to == *name));
             for (target, claims) in retries.take_due(asks, now) {
                 let attempts = join_all(claims.into_iter().map(|claim| self.send_claim(target.0.clone(), claim)));

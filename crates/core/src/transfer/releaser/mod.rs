@@ -99,9 +99,11 @@ impl Releaser {
         let redirected = slots_where(|response| matches!(response, ClaimResponse::Redirect { .. }));
         // If this node no longer held a slot, another node may have served it since, so the proof does not apply.
         let held = slots_where(|response| *response == ClaimResponse::Released { was_active: true });
+        let proven = proven.intersection(&held);
         let released_state = ReleasedState {
             distrusted,
-            proven: proven.intersection(&held),
+            proof_left: self.authority.proof_left(&proven, now),
+            proven,
             ..self.export_state(&released, &redirected, now)
         };
         (answers, released_state)

@@ -297,19 +297,51 @@ async fn lone_node_keeps_its_values_across_a_gap_only_if_the_registry_has_not_ch
     }
 }
 
+/// The node in the middle is either a member with a proof, or a joiner that has had none yet.
 #[tokio::test(start_paused = true)]
 async fn value_survives_a_release_that_arrives_after_its_slot_has_moved_on() {
-    let (mut strong, key) = with_moving_value("v").await;
-    strong.prove_on_refresh();
-    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
-    strong.cluster.network.hold("n0");
-    for other in [(2, MemberState::Joining), (1, MemberState::Draining)] {
-        let list = members_with_states(&strong.cluster, &[(0, MemberState::Draining), other]);
-        strong.publish_members(list, &[0, 1, 2]).await;
+    for (middle, last, claim_delay) in [(1, 2, Duration::ZERO), (2, 1, Duration::from_secs(1))] {
+        let (mut strong, key) = with_moving_value("v").await;
+        strong.prove_for(Duration::ZERO, &[0, 1]).await;
+        strong.cluster.network.hold("n0");
+        let list = |other| members_with_states(&strong.cluster, &[(0, MemberState::Draining), other]);
+        let [first, second] = [(last, MemberState::Joining), (middle, MemberState::Draining)].map(list);
+        strong.publish_members(first, &[0, 1, 2]).await;
+        sleep(claim_delay).await;
+        strong.publish_members(second.clone(), &[0, middle]).await;
+        strong.cluster.network.release("n0");
+        run_ready_tasks().await;
+        strong.publish_members(second, &[0, 1, 2]).await;
+        strong.prove_for(LEASE_TTL * 2, &[0, last]).await;
+        assert_eq!(text(&strong.cluster.get(last, &key).await.unwrap()), "v", "through n{middle}");
     }
-    strong.cluster.network.release("n0");
-    strong.prove_for(LEASE_TTL * 2, &[0, 1, 2]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_whose_first_proof_is_late_keeps_values_and_locks() {
+    let (mut strong, key) = with_moving_value("v").await;
+    strong.cluster.nodes.iter().for_each(Node::vouch_for_locks);
+    let all = Cluster::without_origin(3);
+    let mut names = (0..).map(|number| LockName::new(format!("lock {number}")).unwrap());
+    let name = names.find(|name| all.nodes[0].lock_owner(name).as_deref() == Some("n2")).unwrap();
+    let request = LockRequest::new(name, Duration::from_secs(30), Duration::ZERO).unwrap();
+    let [holder, rival] = [1, 2].map(|token| ClusterLocks::new(strong.cluster.nodes[0].clone(), move || Ok(token)));
+    assert!(matches!(holder.acquire(request.clone()).await, Ok(Acquired::Granted(_))));
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    sleep(Duration::from_millis(200)).await;
+    strong.prove_on_refresh();
+    strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
     assert_eq!(text(&strong.cluster.get(2, &key).await.unwrap()), "v");
+    assert!(!matches!(rival.acquire(request).await.unwrap(), Acquired::Granted(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_without_a_proof_claims_its_slots_after_a_second() {
+    let mut strong = StrongCluster::without_origin().await;
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    assert!(!strong.cluster.nodes[2].has_all_its_slots());
+    sleep(Duration::from_secs(1)).await;
+    assert!(strong.cluster.nodes[2].has_all_its_slots());
 }
 
 /// The previous owner has lost its authority with the slot, so it may not return what it has loaded.

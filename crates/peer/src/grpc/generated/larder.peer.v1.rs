@@ -1005,6 +1005,9 @@ pub struct ReleasedState {
     /// stale (H2). May be empty.
     #[prost(bytes = "bytes", tag = "7")]
     pub distrusted: ::prost::bytes::Bytes,
+    /// Milliseconds for which the previous owner's proofs of all `proven` slots remain valid. Older versions send 0.
+    #[prost(uint64, tag = "8")]
+    pub proof_left_ms: u64,
 }
 /// The lock state that moves with released slots.
 #[derive(Clone, PartialEq, ::prost::Message)]

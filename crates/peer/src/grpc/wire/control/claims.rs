@@ -96,7 +96,7 @@ fn parse_claim_outcome(response: proto::ClaimResponse) -> Result<Option<(SlotSet
 }
 
 fn encode_carried(carried: &ReleasedState) -> Bytes {
-    let ReleasedState { proven, distrusted, leased, leases_left, guards, write_outcomes, locks } = carried;
+    let ReleasedState { proven, proof_left, distrusted, leased, leases_left, guards, write_outcomes, locks } = carried;
     let group_key = |group: &Arc<str>, key: &Key| proto::GroupKey { group: group.to_string(), key: key.to_bytes() };
     let write_outcomes =
         write_outcomes.iter().map(|PastWrite { group, key, idempotency_key, version, fingerprint, age }| {
@@ -110,6 +110,7 @@ fn encode_carried(carried: &ReleasedState) -> Bytes {
         });
     let carried = proto::ReleasedState {
         proven: encode_optional_slots(proven),
+        proof_left_ms: millis(*proof_left),
         distrusted: encode_optional_slots(distrusted),
         leased: encode_optional_slots(leased),
         leases_left_ms: millis(*leases_left),
@@ -122,7 +123,16 @@ fn encode_carried(carried: &ReleasedState) -> Bytes {
 
 fn parse_carried(carried: Bytes) -> Result<ReleasedState, Error> {
     let carried: proto::ReleasedState = parse_counted(carried, GUARDS_MAX + REMEMBERED_MAX)?;
-    let proto::ReleasedState { proven, distrusted, leased, leases_left_ms, guards, write_outcomes, locks } = carried;
+    let proto::ReleasedState {
+        proven,
+        proof_left_ms,
+        distrusted,
+        leased,
+        leases_left_ms,
+        guards,
+        write_outcomes,
+        locks,
+    } = carried;
     if guards.len() > GUARDS_MAX || write_outcomes.len() > REMEMBERED_MAX {
         return Err(invalid("released slots carry too many write guards or results"));
     }
@@ -138,6 +148,7 @@ fn parse_carried(carried: Bytes) -> Result<ReleasedState, Error> {
     });
     Ok(ReleasedState {
         proven: parse_optional_slots(&proven)?,
+        proof_left: Duration::from_millis(proof_left_ms),
         distrusted: parse_optional_slots(&distrusted)?,
         leased: parse_optional_slots(&leased)?,
         leases_left: Duration::from_millis(leases_left_ms),

@@ -93,6 +93,7 @@ fn released_state() -> ReleasedState {
         CarriedLock { name: lock_name(), token: token(), fence: 41, ttl: ms(500), left: ms(7), holder: "c".into() };
     ReleasedState {
         proven: slots(6),
+        proof_left: Duration::ZERO,
         distrusted: SlotSet::default(),
         leased: slots(7),
         leases_left: ms(999),
