@@ -39,6 +39,9 @@ const LATE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// table itself, through [`claims`](Self::claims) and [`slots`](Self::slots).
 pub(crate) struct SlotOwnership {
     claims: Mutex<ClaimTable>,
+    /// Held while a release is sent or received, before any other lock. A slot and its locks and proof move in separate
+    /// steps, and a claim between those would get the slot alone (C2).
+    pub(crate) transfer: Mutex<()>,
     pub(crate) phases: PublishedPhases,
     pub(crate) signals: Arc<ClaimSignals>,
     /// When the last hot copy granted by any previous owner expires, in nanoseconds. After that time, writes need not
@@ -58,6 +61,7 @@ impl SlotOwnership {
             phases: claims.phases.clone(),
             signals: claims.signals.clone(),
             claims: Mutex::new(claims),
+            transfer: Mutex::default(),
             last_lease_expiry: AtomicU64::new(0),
             handoffs: Mutex::default(),
             handoff_len_max: AtomicUsize::new(HANDOFF_LEN_MAX),

@@ -11,7 +11,8 @@ use super::Node;
 use crate::{
     GroupConfig, Key, Member, MemberState, Membership, NodeConfig, Version,
     cluster::ContactFailure,
-    message::{CarriedLocks, ClaimResponse, PastWrite, ReleasedState, SlotsClaim},
+    lock::{LockName, LockToken},
+    message::{CarriedLock, CarriedLocks, ClaimResponse, PastWrite, ReleasedState, SlotsClaim},
     ownership::HANDOFF_TIME,
     placement::{Slot, SlotSet},
     stats::Protocol,
@@ -126,6 +127,39 @@ async fn proof_of_a_release_is_passed_on_for_no_longer_than_it_is_valid() {
     assert_eq!((passed_on.proven, passed_on.proof_left), (carried.proven, seconds(3)));
     sleep(seconds(3)).await;
     assert!(b.0.releaser.handle_claim(&a, &next).1.proven.is_empty());
+}
+
+/// Another thread takes the slots away and claims them as soon as this node holds them.
+#[tokio::test(start_paused = true)]
+async fn claim_that_races_with_a_release_gets_its_locks_and_proof() {
+    let b = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "b", &["a", "b"]);
+    b.0.authority.enable();
+    let ((a, claim), now) = (b.0.ownership.claims().claims_to_send().pop().expect("a claim"), b.0.cluster.now());
+    let (node, claimer, next) =
+        (b.clone(), a.clone(), SlotsClaim { term: b.0.cluster.next_version(), ..claim.clone() });
+    let (started, has_started) = tokio::sync::oneshot::channel();
+    let racing = tokio::task::spawn_blocking(move || {
+        let slot = next.slots.iter().next().expect("a slot");
+        started.send(()).expect("the test waits");
+        while node.0.ownership.held_term(slot).is_none() {
+            std::hint::spin_loop();
+        }
+        node.0.ownership.claims().lose_unowned_slots(&SlotSet::default(), |_| true, now, Duration::ZERO);
+        node.0.ownership.claims().end_handoff(&next.slots, claim.term, true);
+        node.0.releaser.handle_claim(&claimer, &next).1
+    });
+    has_started.await.expect("it starts");
+    let answers = vec![(claim.slots.clone(), ClaimResponse::Released { was_active: true })];
+    // Many locks take long enough to import for the other thread to overtake this one.
+    let (token, ttl) = (LockToken::new("token").expect("a token"), Duration::from_secs(9));
+    let names = (0..4_096).map(|number| LockName::new(format!("lock {number}")).expect("a name"));
+    let held =
+        names.map(|name| CarriedLock { name, token: token.clone(), fence: 1, ttl, left: ttl, holder: a.clone() });
+    let (proven, locks) = (claim.slots.clone(), Some(CarriedLocks { held: held.collect(), ..CarriedLocks::default() }));
+    let carried = ReleasedState { proven, proof_left: Duration::from_secs(4), locks, ..ReleasedState::default() };
+    b.0.driver.claimer().handle_claim_response(&a, claim.term, now, answers, &carried).await;
+    let passed_on = racing.await.expect("it ends");
+    assert_eq!((passed_on.proven, passed_on.locks.expect("locks").quiet), (claim.slots, SlotSet::default()));
 }
 
 /// A proof also changes the view, so a list that has waited for its turn may be older than the view by then.

@@ -11,8 +11,7 @@ use crate::{
 };
 
 impl Claimer {
-    /// Takes over the previous owner's locks in `slots`, and records whether it had proof that it owned them. If a
-    /// third node claims the slots before this runs, it gets neither and must wait before it grants locks.
+    /// Takes over the previous owner's locks in `slots`, and records whether it had proof that it owned them.
     pub(super) fn import_locks_and_proofs(
         &self,
         slots: &SlotSet,

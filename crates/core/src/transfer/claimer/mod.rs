@@ -208,6 +208,7 @@ impl Claimer {
         let awaited = self.ownership.claims().awaiting_response(&answered, from, term);
         self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.write_state().inherit_guard(key));
         let needs_restore = self.restorer.is_needed();
+        let transfer = self.ownership.transfer.lock();
         let (progress, restoring) = {
             let mut claims = self.ownership.claims();
             let progress = claims.handle_response(from, term, answers, fresh, now);
@@ -239,6 +240,9 @@ impl Claimer {
             if (self.groups.any_lacks_origin() || self.groups.is_expecting_groups()) && is_enabled(Rule::H1Pin) {
                 self.ownership.claims().pin(&served_by_responder, term, now + HANDOFF_HOLD_MAX);
             }
+        }
+        drop(transfer);
+        if !activated.is_empty() {
             // Strong groups load nothing while a claim is pending, so they have nothing to drop.
             let is_reading =
                 |slot: &Slot| self.ownership.phase(*slot) == SlotPhase::ReadOnly && !superseded.contains(*slot);

@@ -52,6 +52,7 @@ impl Releaser {
         claimer: &Arc<str>,
         claim: &SlotsClaim,
     ) -> (Vec<(SlotSet, ClaimResponse)>, ReleasedState) {
+        let _transfer = self.ownership.transfer.lock();
         let (view, now) = (self.cluster.view(), self.cluster.now());
         if !view.lists(claimer) {
             // Either the static member lists differ, or this node has not seen the claimer join yet.
