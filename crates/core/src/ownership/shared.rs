@@ -39,8 +39,8 @@ const LATE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// table itself, through [`claims`](Self::claims) and [`slots`](Self::slots).
 pub(crate) struct SlotOwnership {
     claims: Mutex<ClaimTable>,
-    /// Held while a release is sent or received, before any other lock. A slot and its locks and proof move in separate
-    /// steps, and a claim between those would get the slot alone (C2).
+    /// Held while a release is built or applied, and locked before any other lock. A slot, its locks and its proof
+    /// move in separate steps, and a claim between those would get the slot alone (C2).
     pub(crate) transfer: Mutex<()>,
     pub(crate) phases: PublishedPhases,
     pub(crate) signals: Arc<ClaimSignals>,

@@ -47,9 +47,9 @@ pub(crate) const CLAIM_BACK_INTERVAL: Duration = Duration::from_millis(200);
 /// The delay before asking a member again which slots it served (W5). It may stay unreachable for a long time.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a node's first claims wait for its first proof, which is usually only milliseconds behind the member list.
-/// The limit keeps eventual groups available if the registry fails just then.
-const FIRST_PROOF_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long a joiner's claims wait for its first proof, which is usually only milliseconds behind the member list. This
+/// ends before reads stop waiting for the claims.
+const FIRST_PROOF_WAIT_MAX: Duration = Duration::from_millis(400);
 
 /// How many scans of the stores may push entries at once, so that a slow claimer does not hold up the next ones.
 const PUSH_PASSES_MAX: usize = 4;
@@ -124,7 +124,7 @@ impl ClaimDriver {
         background.spawn(self.releaser.receiver.clone().follow_start());
         background.spawn(self.locks.clone().watch_for_crashes());
         let (mut claims_back_at, mut giving_up, mut announcing) = (None, JoinSet::new(), JoinSet::new());
-        let (mut recalling, mut first_claims_at) = (JoinSet::new(), None);
+        let mut recalling = JoinSet::new();
         loop {
             let (now, may_claim) = (Instant::now(), self.may_claim());
             self.process_claim_timers();
@@ -181,15 +181,7 @@ impl ClaimDriver {
                 claims_back_at = Some(now + CLAIM_BACK_INTERVAL);
                 self.claimer.claim_back().await;
             }
-            let mut asks =
-                if lacks_marks || !may_claim { Vec::new() } else { self.ownership.claims().claims_to_send() };
-            // A release that precedes this node's first proof does not count, and that proof drops its entries (C6).
-            if !asks.is_empty()
-                && self.authority.lacks_first_proof()
-                && now < *first_claims_at.get_or_insert(now) + FIRST_PROOF_WAIT_MAX
-            {
-                asks.clear();
-            }
+            let asks = if lacks_marks || !may_claim { Vec::new() } else { self.claims_to_send() };
             self.cluster.known_members().retain_claim_failures(|name| asks.iter().any(|(to, _)| **to == *name));
             for (target, claims) in retries.take_due(asks, now) {
                 let attempts = join_all(claims.into_iter().map(|claim| self.send_claim(target.0.clone(), claim)));
@@ -232,6 +224,18 @@ impl ClaimDriver {
                 }
             }
         }
+    }
+
+    /// Returns the pending claims, except those that wait for this node's first proof. That proof drops the entries of
+    /// strong groups, and slots that arrived before it would have no authority for a lease (C6).
+    fn claims_to_send(&self) -> Vec<(Arc<str>, SlotsClaim)> {
+        let (now, table) = (self.cluster.now(), self.ownership.claims());
+        let mut claims = table.claims_to_send();
+        if self.authority.lacks_first_proof() {
+            let waiting = table.claimed_after_start(|gained_at| now < gained_at + FIRST_PROOF_WAIT_MAX);
+            claims.retain(|(_, claim)| claim.slots.intersection(&waiting).is_empty());
+        }
+        claims
     }
 
     /// Sends a claim, which counts as in flight from this call until the future is dropped.

@@ -300,7 +300,7 @@ async fn lone_node_keeps_its_values_across_a_gap_only_if_the_registry_has_not_ch
 /// The node in the middle is either a member with a proof, or a joiner that has had none yet.
 #[tokio::test(start_paused = true)]
 async fn value_survives_a_release_that_arrives_after_its_slot_has_moved_on() {
-    for (middle, last, claim_delay) in [(1, 2, Duration::ZERO), (2, 1, Duration::from_secs(1))] {
+    for (middle, last, claim_delay) in [(1, 2, Duration::ZERO), (2, 1, Duration::from_millis(400))] {
         let (mut strong, key) = with_moving_value("v").await;
         strong.prove_for(Duration::ZERO, &[0, 1]).await;
         strong.cluster.network.hold("n0");
@@ -336,11 +336,11 @@ async fn joiner_whose_first_proof_is_late_keeps_values_and_locks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn joiner_without_a_proof_claims_its_slots_after_a_second() {
+async fn joiner_without_a_proof_claims_its_slots_before_reads_give_up() {
     let mut strong = StrongCluster::without_origin().await;
     strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
     assert!(!strong.cluster.nodes[2].has_all_its_slots());
-    sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_millis(350)).await;
     assert!(strong.cluster.nodes[2].has_all_its_slots());
 }
 
