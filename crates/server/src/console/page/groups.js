@@ -6,6 +6,9 @@ import { byId, clock, count, duration, empty, h, latency, percent, show, size, t
 
 /** The spans of the time axis in minutes, each with the distance between its labels. A young cluster gets a short one. */
 const SPANS = [[2, 1], [5, 1], [15, 5]];
+
+/** The width that a label on the time axis needs, in pixels. */
+const LABEL_ROOM = 80;
 const TIERS = { main: "owner's", hot: "hot copy", stand_in: "stand-in's" };
 
 /** For each group, the gets, hits and origin loads of each step. */
@@ -69,7 +72,9 @@ function showHistory(id, { group, pointer }, { label, colour, format, tickFormat
     points.push([1 - (last - step) / span, value(steps.get(step) ?? [0, 0, 0]), step]);
   }
   const xTicks = [];
-  for (let ago = 0; ago <= minutes; ago += apart) xTicks.push([1 - ago / minutes, ago ? `−${ago} min` : "now"]);
+  // A narrow chart has room for the labels at its ends only.
+  const every = (box.clientWidth * apart) / minutes < LABEL_ROOM ? minutes : apart;
+  for (let ago = 0; ago <= minutes; ago += every) xTicks.push([1 - ago / minutes, ago ? `−${ago} min` : "now"]);
   // Both charts follow the pointer, so that their values can be compared.
   const at = pointer == null ? null : fractionAt(box, pointer);
   const distance = ([x]) => Math.abs(x - (at ?? 1));
