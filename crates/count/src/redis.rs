@@ -52,7 +52,12 @@ fn measure(count: usize, fill: (&[&str], &str), measured: (&[&str], &str)) -> us
     let (node, config) = (setup.group.node(), config_for(count));
     let _database = node.open_group("default", config, None).expect("the settings are valid");
     let server = RedisServer::new(node.clone(), RedisConfig::default());
+    // A slow edit yields to other tasks, so with a running clock the count would depend on the speed of the machine.
+    // While a blocking task runs, tokio does not advance a paused clock.
+    let (_keep_paused, ended) = std::sync::mpsc::channel::<()>();
+    setup.runtime.spawn_blocking(move || ended.recv());
     let mut client = setup.runtime.block_on(async {
+        tokio::time::pause();
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let client = TcpStream::connect(listener.local_addr().expect("an address")).await.expect("the port listens");
         tokio::spawn(async move { server.serve(listener, Default::default(), pending()).await });
