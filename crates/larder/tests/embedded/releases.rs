@@ -205,7 +205,7 @@ impl Service {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs an idle machine, minutes"]
 async fn rolling_to_the_next_release_and_back_fails_no_get_and_loses_no_field() {
     const GROUPS: [&str; 3] = ["users", "orders", "reviews"];
     let dir = tempfile::tempdir().unwrap();
