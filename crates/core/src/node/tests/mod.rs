@@ -138,10 +138,11 @@ async fn claim_that_races_with_a_release_gets_its_locks_and_proof() {
     let (node, claimer, next) =
         (b.clone(), a.clone(), SlotsClaim { term: b.0.cluster.next_version(), ..claim.clone() });
     let (started, has_started) = tokio::sync::oneshot::channel();
+    let (applying, applied) = tokio::sync::oneshot::channel::<()>();
     let racing = tokio::task::spawn_blocking(move || {
         let slot = next.slots.iter().next().expect("a slot");
         started.send(()).expect("the test waits");
-        while node.0.ownership.held_term(slot).is_none() {
+        while node.0.ownership.held_term(slot).is_none() && !applying.is_closed() {
             std::hint::spin_loop();
         }
         node.0.ownership.claims().lose_unowned_slots(&SlotSet::default(), |_| true, now, Duration::ZERO);
@@ -158,6 +159,7 @@ async fn claim_that_races_with_a_release_gets_its_locks_and_proof() {
     let (proven, locks) = (claim.slots.clone(), Some(CarriedLocks { held: held.collect(), ..CarriedLocks::default() }));
     let carried = ReleasedState { proven, proof_left: Duration::from_secs(4), locks, ..ReleasedState::default() };
     b.0.driver.claimer().handle_claim_response(&a, claim.term, now, answers, &carried).await;
+    drop(applied);
     let passed_on = racing.await.expect("it ends");
     assert_eq!((passed_on.proven, passed_on.locks.expect("locks").quiet), (claim.slots, SlotSet::default()));
 }
