@@ -25,6 +25,9 @@ use tokio::{
 /// Every blocking query returns after this time, because these tests do not depend on change hints.
 const QUERY_TIME: Duration = Duration::from_millis(500);
 
+/// How long a server that has just started goes on rejecting tokens after it has reported a leader.
+const TOKEN_LOAD_TIME: Duration = Duration::from_millis(200);
+
 /// The read permissions of the client's ACL token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReadPermissions {
@@ -43,6 +46,8 @@ pub(crate) struct FakeConsul {
 struct FakeConsulState {
     index: u64,
     has_leader: bool,
+    /// When the server begins to accept tokens, or `None` until it has reported a leader.
+    tokens_loaded_at: Option<Instant>,
     permissions: ReadPermissions,
     /// For each instance ID: the registration, its creation index, and when its check last passed.
     instances: BTreeMap<String, (Value, u64, Instant)>,
@@ -63,6 +68,7 @@ impl FakeConsul {
         let state = Arc::new(Mutex::new(FakeConsulState {
             index: 10,
             has_leader: true,
+            tokens_loaded_at: Some(Instant::now()),
             permissions: ReadPermissions::All,
             instances: BTreeMap::new(),
             critical_until: HashMap::new(),
@@ -83,6 +89,11 @@ impl FakeConsul {
     /// Simulates the loss or recovery of the Consul leader.
     pub(crate) fn set_has_leader(&self, has_leader: bool) {
         self.state.lock().has_leader = has_leader;
+    }
+
+    /// Rejects every token, as a server does that has just started, until shortly after it has reported a leader.
+    pub(crate) fn forget_tokens(&self) {
+        self.state.lock().tokens_loaded_at = None;
     }
 
     /// Reports a member as critical for `time`, as if its agent had not yet synced with the servers.
@@ -151,6 +162,16 @@ async fn handle_request(
 impl FakeConsulState {
     fn route(&mut self, path: &str, body: &Value) -> (StatusCode, Value) {
         let id = path.rsplit('/').next().unwrap_or_default().trim_start_matches("service:").to_owned();
+        if path == "/v1/status/leader" {
+            if !self.has_leader {
+                return (StatusCode::OK, r#""""#.into());
+            }
+            self.tokens_loaded_at.get_or_insert(Instant::now() + TOKEN_LOAD_TIME);
+            return (StatusCode::OK, r#""10.0.0.9:8300""#.into());
+        }
+        if self.tokens_loaded_at.is_none_or(|loaded_at| Instant::now() < loaded_at) {
+            return (StatusCode::FORBIDDEN, "ACL not found".into());
+        }
         if path.starts_with("/v1/agent/") {
             return self.handle_agent_request(path, &id, body);
         }

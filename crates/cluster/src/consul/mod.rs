@@ -48,6 +48,9 @@ const DEREGISTER_AFTER: Duration = Duration::from_secs(60);
 /// after 15 to 30 s, or later with more than 128 machines (`retryFailIntv` in Consul's `agent/ae/ae.go`).
 const AGENT_SYNC_TIME_MAX: Duration = Duration::from_secs(30);
 
+/// How long a Consul server may take to load its ACL tokens once it has a leader. It usually takes milliseconds.
+const TOKEN_LOAD_TIME_MAX: Duration = Duration::from_secs(1);
+
 /// The maximum length of a service name, which Consul uses as a DNS label.
 const SERVICE_LEN_MAX: usize = 63;
 
@@ -215,7 +218,13 @@ impl Registry for ConsulRegistry {
         me: &Member,
         can_replace: impl Fn(&Member) -> bool + Send + Sync,
     ) -> Result<RegisterOutcome, RegistryError> {
-        let (listed, _) = self.read_instances().await?;
+        let (listed, _) = match self.read_instances().await {
+            Err(RegistryError::Refused(cause)) if cause.contains("ACL not found") => {
+                self.wait_for_tokens().await?;
+                self.read_instances().await?
+            }
+            read => read?,
+        };
         let previous = instances::name_holder(&listed, &me.name).filter(|holder| holder.id != self.id);
         if let Some(previous) = previous
             && !can_replace(&previous.member)
@@ -297,6 +306,19 @@ impl ConsulRegistry {
             RegistryError::Unavailable(format!("Consul's list of instances can't be read: {}", Excerpt(error)))
         })?;
         Ok((listed, response.index))
+    }
+
+    /// Gives Consul time to load its tokens. Fails with a retryable error while it has no leader.
+    ///
+    /// A server that has just started may not know a valid token until there is a leader and it has applied the
+    /// leader's log. A node that starts together with Consul must not take that for a mistake in its configuration.
+    async fn wait_for_tokens(&self) -> Result<(), RegistryError> {
+        let leader = self.client.get("/v1/status/leader").await?.error_for_status()?;
+        if leader.body.trim_ascii() == br#""""# {
+            return Err(RegistryError::Unavailable("Consul can't check the token until it has a leader".to_owned()));
+        }
+        sleep(TOKEN_LOAD_TIME_MAX).await;
+        Ok(())
     }
 
     /// Returns the ACL permission that the token lacks for reading all members, if any.

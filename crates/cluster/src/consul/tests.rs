@@ -219,6 +219,21 @@ async fn live_node_stays_listed_while_consul_syncs_late() {
 }
 
 #[tokio::test]
+async fn node_waits_for_a_starting_consul_to_load_its_tokens() {
+    let log = LogCapture::start();
+    let fake = FakeConsul::start().await;
+    fake.set_has_leader(false);
+    fake.forget_tokens();
+    let membership = Arc::new(consul(config(&fake.url(), Some("valid")), member("a")));
+    let election = async {
+        within("the log message", log.wait_for("until it has a leader")).await;
+        fake.set_has_leader(true);
+    };
+    let (node, ()) = tokio::join!(TestNode::announce(membership, member("a")), election);
+    node.wait_for_new_proof().await;
+}
+
+#[tokio::test]
 async fn acl_filtering_keeps_members_and_logs_the_missing_permission() {
     let log = LogCapture::start();
     let consul = FakeConsul::start().await;
