@@ -10,6 +10,7 @@ use super::{
     document::{Document, Value},
     error::nearest,
     reference,
+    settings::add_implied_groups,
 };
 
 const PREFIX: &str = "LARDER_";
@@ -44,11 +45,33 @@ pub(super) fn apply(
     for text in flags.iter().map(|flag| &*flag.value).chain(variables.iter().filter_map(|(_, value)| value.to_str())) {
         collect_references(&Value::untyped(text.trim_end()), &mut referenced);
     }
-    let (keys, mut overrides, mut warnings) = (KeyFinder::new(file, flags, variables), Vec::new(), Vec::new());
+    let mut keys = KeyFinder::new(file, flags, variables);
+    let sets_key = |(name, value): &&Variable| {
+        !value.is_empty() && !referenced.contains(*name) && !is_service_link(name, &value.to_string_lossy())
+    };
+    let variables = Vec::from_iter(variables.iter().filter(sets_key).cloned());
+
+    // One variable may imply the group that another configures, as `LARDER_REDIS_LISTEN` implies `db1`. So a trial on a
+    // copy finds the groups first. Its errors and warnings are dropped, because those that remain come up again.
+    let (mut trial, mut dropped) = (file.clone(), ValidationErrors::default());
+    set_keys(&variables, &keys, &mut trial, &mut dropped);
+    flags.iter().for_each(|flag| trial.set(flag, &mut dropped));
+    add_implied_groups(&mut trial);
+    let groups = trial.get("groups").and_then(|groups| groups.value.as_table());
+    keys.existing_groups.extend(groups.into_iter().flat_map(|groups| groups.keys().cloned()));
+
+    set_keys(&variables, &keys, file, errors)
+}
+
+/// Sets the key of each variable in `file`, and returns the warnings about variables without a key.
+fn set_keys(
+    variables: &[Variable],
+    keys: &KeyFinder,
+    file: &mut Document,
+    errors: &mut ValidationErrors,
+) -> Vec<String> {
+    let (mut overrides, mut warnings) = (Vec::new(), Vec::new());
     for &(name, ref value) in variables {
-        if value.is_empty() || referenced.contains(name) || is_service_link(name, &value.to_string_lossy()) {
-            continue;
-        }
         let words = words_of(name);
         match (keys.find(&words).as_slice(), value.to_str()) {
             ([], _) => {
@@ -81,6 +104,8 @@ struct KeyFinder {
     named: Document,
     /// The words of the variables.
     given: Vec<String>,
+    /// The groups that the node will have, including those without a table.
+    existing_groups: BTreeSet<String>,
 }
 
 impl KeyFinder {
@@ -88,7 +113,8 @@ impl KeyFinder {
         let mut named = file.clone();
         // A flag's errors are reported when it is applied to the real document.
         flags.iter().for_each(|flag| named.set(flag, &mut ValidationErrors::default()));
-        Self { paths: reference::key_paths(), named, given: variables.iter().map(|(name, _)| words_of(name)).collect() }
+        let given = variables.iter().map(|(name, _)| words_of(name)).collect();
+        Self { paths: reference::key_paths(), named, given, existing_groups: BTreeSet::new() }
     }
 
     /// Returns the paths that `words` may mean. There are several only if they fit several configured groups.
@@ -110,6 +136,7 @@ impl KeyFinder {
     /// Beside configured groups, an unknown name is more likely a misspelling, unless it is given an origin.
     fn may_add(&self, group: &str) -> bool {
         self.named.get("groups").is_none()
+            || self.existing_groups.contains(group)
             || ["origin", "origin_kind"].iter().any(|key| self.given.contains(&format!("groups_{group}_{key}")))
     }
 

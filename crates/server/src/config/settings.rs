@@ -118,9 +118,7 @@ impl Settings {
         for flag in overrides {
             document.set(flag, &mut errors);
         }
-        document.add_group_if_none(DEFAULT_GROUP);
-        redis::add_databases(&mut document);
-        proxy::add_group(&mut document);
+        add_implied_groups(&mut document);
         let mut settings = Nested::<Self>::new().read("", &document.root, &mut errors);
         if let Some(settings) = &mut settings
             && !errors.has_syntax_errors()
@@ -261,6 +259,13 @@ impl Settings {
         };
         public.chain(short).chain(gap.map(str::to_owned)).collect()
     }
+}
+
+/// Adds the groups that need no table: `default`, the Redis databases and the proxy's pages.
+pub(super) fn add_implied_groups(document: &mut Document) {
+    document.add_group_if_none(DEFAULT_GROUP);
+    redis::add_databases(document);
+    proxy::add_group(document);
 }
 
 pub(super) fn child<'a>(entry: &'a Entry, name: &str) -> Option<&'a Entry> {

@@ -71,6 +71,38 @@ fn check_prints_variables_but_gives_a_referenced_one_no_second_meaning() {
 }
 
 #[test]
+fn variables_configure_the_groups_that_need_no_table() {
+    let (redis, upstream) = ("LARDER_REDIS_LISTEN=127.0.0.1:1", "LARDER_PROXY_UPSTREAM=http://127.0.0.1:2");
+    let proxy = "LARDER_PROXY_LISTEN=127.0.0.1:1";
+    let origin = "LARDER_GROUPS_DEFAULT_ORIGIN={ kind = 'directory', path = '.' }";
+    // The groups of each case, with a star on those that take their variable.
+    for (text, variables, flags, expected) in [
+        ("[groups.a]", &[redis][..], &[][..], "a db1* default*"),
+        ("[groups.a]", &[], &["--set=redis.listen=127.0.0.1:1"], "a db1* default*"),
+        ("redis.listen = '127.0.0.1:1'\n[groups.a]", &[], &[], "a db1* default*"),
+        ("[groups.a]", &[redis, origin], &[], "a db0* db1* default*"),
+        ("[groups.a]", &[redis, "LARDER_REDIS_GROUPS=db1"], &["--set=redis.groups=a,db0"], "a db0*"),
+        ("[groups.a]", &[proxy, upstream], &[], "a pages*"),
+        ("[groups.a]", &[proxy, upstream, "LARDER_PROXY_GROUP=a"], &[], "a"),
+        ("[groups]", &[], &[], "default*"),
+        ("[groups.a]", &[], &[], "a"),
+    ] {
+        let (_dir, path) = write_config(text);
+        let mut check = larder();
+        check.args(["check", "--print", "--config", &path]).args(flags);
+        check.envs(variables.iter().map(|variable| variable.split_once('=').unwrap()));
+        check.envs(["DEFAULT", "DB0", "DB1", "PAGES"].map(|name| (format!("LARDER_GROUPS_{name}_CAPACITY"), "99MiB")));
+        let (printed, warnings) = texts(check.output().unwrap(), 0);
+        let printed = printed.parse::<toml::Table>().unwrap();
+        let groups = printed["groups"].as_table().unwrap().iter().map(|(name, group)| {
+            if group["capacity"].as_str() == Some("99MiB") { format!("{name}*") } else { name.clone() }
+        });
+        assert_eq!(Vec::from_iter(groups).join(" "), expected, "{check:?}");
+        assert_eq!(warnings.matches("is ignored").count(), 4 - expected.matches('*').count(), "{warnings}");
+    }
+}
+
+#[test]
 fn warnings_fail_only_a_strict_check() {
     let token = "[groups.users]\n[[security.tokens]]\nname = 'web'\ntoken = 'env:WEB'\nmay = ['read']\ngroups = ";
     for (text, warning) in [
