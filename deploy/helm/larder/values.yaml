@@ -10,7 +10,8 @@ imagePullSecrets: []
 
 replicaCount: 3
 # cluster.min_members. With auto, a new release needs a majority of three or more replicas. A release that runs without
-# the setting stays so, and so does the output of `helm template`: give those a number.
+# the setting stays so, and so does the output of `helm template`: give those a number. With copies, they get the
+# majority as soon as their podManagementPolicy is Parallel.
 minMembers: auto
 # Lets an upgrade lower replicaCount to the running pods' minMembers or below. Requests fail during that rollout. Turn
 # it off again afterwards, because --reuse-values keeps it.
@@ -48,7 +49,8 @@ proxy:
     externalTrafficPolicy: ""
 
 # With 2, the values of the group `default` and of the two default Redis databases survive the crash of a pod. Use it for
-# sessions. For other groups without an origin, set `copies = 2` in `config`.
+# sessions. For other groups without an origin, set `copies = 2` in `config`. Copies need the quorum of minMembers to
+# survive a network partition.
 copies: 1
 
 # docs/reference/sizing.md derives the memory from the groups' capacities. Copies are a part of those, so to hold as

@@ -39,7 +39,7 @@ pub(crate) fn chart() -> TaskResult {
         })?;
     }
     let path = env::join_paths(env::split_paths(&env::var_os("PATH").unwrap_or_default()).chain([bin]))?;
-    ["deploy::chart::", "deploy::disruptions::"]
+    ["deploy::chart::", "deploy::chart_values::", "deploy::disruptions::"]
         .iter()
         .try_for_each(|tests| run(tests_in(tests, &[]).env("PATH", &path)))
 }

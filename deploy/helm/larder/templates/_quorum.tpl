@@ -21,7 +21,10 @@ because Helm needs that permission anyway.
 {{- $count := int .Values.minMembers }}
 {{- $policy := or $isNew (gt (max $count $runningCount) 1) | empty | ternary "OrderedReady" "Parallel" }}
 {{- $policy = coalesce .Values.podManagementPolicy $running.podManagementPolicy $policy }}
-{{- if and (not $count) (eq $policy "Parallel") (or $isNew $runningCount) }}{{ $count = $majority }}{{ end }}
+{{- /* Without a quorum, a partition loses values despite their copies. */}}
+{{- $hasOwnCount := contains "LARDER_CLUSTER_MIN_MEMBERS" (toJson .Values.extraEnv) }}
+{{- $wantsQuorum := or $isNew $runningCount (and (include "larder.hasCopies" .) (not $hasOwnCount)) }}
+{{- if and (not $count) (eq $policy "Parallel") $wantsQuorum }}{{ $count = $majority }}{{ end }}
 
 {{- if and $replicas (lt $replicas (int $running.replicas)) }}
   {{- /* The rollout of a lower minMembers may not have reached all pods yet. */}}

@@ -31,6 +31,8 @@ pub(super) struct ApiServer {
     _etcd: EtcdServer,
     /// Its directory holds all files of the server and of its clients.
     pub(super) authority: Authority,
+    /// The domain under which the pods resolve each other.
+    pub(super) cluster_domain: &'static str,
 }
 
 impl ApiServer {
@@ -59,7 +61,8 @@ impl ApiServer {
             .current_dir(dir)
             .stderr(File::create(dir.join("log")).unwrap())
             .spawn();
-        let mut server = Self { process: KillOnDrop(process.unwrap()), _etcd: etcd, authority };
+        let mut server =
+            Self { process: KillOnDrop(process.unwrap()), _etcd: etcd, authority, cluster_domain: "cluster.local" };
         poll_every(CHECK_INTERVAL, PATIENCE, "the start of the API server", async || {
             let log = fs::read_to_string(server.authority.dir().join("log")).unwrap();
             assert_eq!(server.process.0.try_wait().unwrap(), None, "{log}");

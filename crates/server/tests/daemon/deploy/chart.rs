@@ -84,9 +84,6 @@ async fn optional_values_reach_the_api_server() {
     assert!((0..10).all(|number| template.to_string().contains(&format!("set-{number}"))), "{template:#}");
     assert_eq!(template["spec"]["containers"][0]["image"], concat!("larder:", env!("CARGO_PKG_VERSION")));
     assert!(template.to_string().contains("0.0.0.0:6379"), "{template:#}");
-    for name in ["LARDER_GROUPS_DEFAULT_COPIES", "LARDER_GROUPS_DB1_COPIES", "LARDER_NODE_ZONE"] {
-        assert!(named(&template["spec"]["containers"][0]["env"], name).is_some(), "{name}");
-    }
     assert_eq!(server.get("service", NAME)["spec"]["ports"][2]["targetPort"], "redis");
     assert_selects(&server.get("poddisruptionbudget", NAME)["spec"]["selector"]["matchLabels"], template);
     let dashboard = server.read("configMap", &json!("cache-larder-dashboard"), &json!("larder.json"));
@@ -190,6 +187,8 @@ fn missing_and_misspelt_values_are_named() {
         ("image.repository=larder,insecure=true,proxy.enabled=true,proxy.upstream=http://web", "size [groups.pages]"),
         ("image.repository=larder,insecure=true,copies=3", "copies"),
         ("image.repository=larder,insecure=true,copies=2,config=[groups.own]", "on your own groups"),
+        ("image.repository=larder,insecure=true,copies=2,config=[groups.default-ttl]", "on your own groups"),
+        ("image.repository=larder,insecure=true,copies=2,config=[groups.own] # groups.default", "on your own groups"),
     ] {
         let chart = repository_path("deploy/helm/larder");
         let output = Command::new("helm").args(["template", "--set", values]).arg(chart).output().unwrap();
@@ -209,7 +208,7 @@ fn values(key: &str, value: Value) -> Value {
     values
 }
 
-fn create_tls_secret(server: &ApiServer, name: &str, hosts: &[&str]) {
+pub(super) fn create_tls_secret(server: &ApiServer, name: &str, hosts: &[&str]) {
     server.authority.issue(name, hosts, YEAR);
     let files = format!("tls.crt={name}.pem,tls.key={name}-key.pem,ca.crt=ca.pem");
     server.run(&format!("kubectl create secret generic {name} --from-file={files}"));

@@ -2,6 +2,7 @@
 
 mod api_server;
 mod chart;
+mod chart_values;
 mod disruptions;
 mod kubelet;
 pub(crate) mod notifications;

@@ -1,7 +1,7 @@
 //! Runs a StatefulSet's pods in place of a kubelet and the cluster's DNS.
 //!
 //! A pod gets the arguments, variables and volumes that the API server holds, with one change: its own loopback address
-//! replaces `0.0.0.0`, because all pods share this machine's network.
+//! replaces `0.0.0.0` and `[::]`, because all pods share this machine's network.
 
 use std::{
     fs::{self, Permissions},
@@ -53,8 +53,9 @@ impl Pod {
         for mount in list(&container["volumeMounts"]) {
             let (volume, at) = (text(&mount["name"]), text(&mount["mountPath"]));
             if let Some(files) = named(&template["spec"]["volumes"], volume).and_then(|it| it.get("projected")) {
-                project(server, &template, files, &dir.join(ip.to_string()));
-                sandbox.mount(dir.join(ip.to_string()), at);
+                let source = dir.join(format!("{ip}-{volume}"));
+                project(server, &template, files, &source);
+                sandbox.mount(source, at);
             } else {
                 assert_eq!(set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"], volume);
                 sandbox.mount_writable(&dir.join(&name), at);
@@ -67,14 +68,24 @@ impl Pod {
                 (Some(value), _) => sandbox.env.iter().fold(value.to_owned(), expand),
                 (_, Some("metadata.name")) => name.clone(),
                 (_, Some("status.podIP")) => ip.to_string(),
+                (_, Some(path)) if path.starts_with("metadata.labels") => {
+                    let label = path.split('\'').nth(1).unwrap();
+                    template["metadata"]["labels"][label].as_str().unwrap_or_default().to_owned()
+                }
                 _ => server.read("secret", &secret["name"], &secret["key"]),
             };
             sandbox.env.insert(text(&variable["name"]).into(), value);
         }
 
         // Stricter rules apply beyond loopback, so check the configuration before its addresses change.
-        run(&mut sandbox.command("larder check --config /etc/larder/larder.toml --set node.advertise=192.0.2.1"));
-        sandbox.env.values_mut().for_each(|value| *value = value.replace("0.0.0.0", &ip.to_string()));
+        let check = sandbox.command("larder check --config /etc/larder/larder.toml --set node.advertise=192.0.2.1");
+        let checked = output_of(check).await;
+        let messages = String::from_utf8_lossy(&checked.stderr);
+        // A node only warns of a variable that sets no key, so a mistake in the chart would go unnoticed.
+        assert!(checked.status.success() && !messages.contains("is ignored"), "{messages}");
+        for value in sandbox.env.values_mut() {
+            *value = value.replace("0.0.0.0", &ip.to_string()).replace("[::]", &format!("[::ffff:{ip}]"));
+        }
         let arguments = Vec::from_iter(list(&container["args"]).iter().map(text)).join(" ");
         let daemon = sandbox.start(&format!("larder {arguments}")).await;
         let pod = Self { name, ip, template, sandbox, daemon };
@@ -151,7 +162,7 @@ fn hosts<'a>(server: &ApiServer, set: &Value, pods: impl Iterator<Item = (&'a st
     let service = &server.get("service", name)["spec"];
     assert!(service["clusterIP"] == "None" && service["publishNotReadyAddresses"] == true, "{service}");
     assert_selects(&service["selector"], &set["spec"]["template"]);
-    let domain = format!("{name}.{}.svc.cluster.local", text(&set["metadata"]["namespace"]));
+    let domain = format!("{name}.{}.svc.{}", text(&set["metadata"]["namespace"]), server.cluster_domain);
     pods.map(|(pod, ip)| format!("{ip} {pod}.{domain} {domain}.\n")).collect()
 }
 
