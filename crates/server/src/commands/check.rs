@@ -65,7 +65,8 @@ pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
         }
     }
     warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
-    hints(config).chain(unwritable_data_dir(config)).for_each(|hint| print_error(&format!("hint: {hint}")));
+    let hints = hints(config).chain(missing_quorum(config)).chain(unwritable_data_dir(config));
+    hints.for_each(|hint| print_error(&format!("hint: {hint}")));
     if fails { Err(Failure::failed("--strict allows no warnings")) } else { Ok(()) }
 }
 
@@ -91,6 +92,24 @@ fn hints(config: &Settings) -> impl Iterator<Item = String> {
             )
         })
     })
+}
+
+/// Recommends a quorum if a group has copies. This is only a hint, because a small cluster can't afford a quorum.
+fn missing_quorum(config: &Settings) -> Option<String> {
+    let Settings { cluster, groups, .. } = config;
+    if cluster.min_members > 1 {
+        return None;
+    }
+    let (name, _) = groups.iter().find(|(_, group)| group.copies > 1)?;
+    let advice = match (cluster.discovery, cluster.members.len()) {
+        (Discovery::None, _) => {
+            "form a cluster of three or more nodes, and set cluster.min_members to a majority".into()
+        }
+        (Discovery::Static, ..3) => "list three members, and set cluster.min_members = 2".into(),
+        (Discovery::Static, listed) => format!("set cluster.min_members = {}", listed / 2 + 1),
+        _ => "set cluster.min_members to a majority of the nodes, such as 2 of 3".into(),
+    };
+    Some(format!("groups.{name}.copies: without a quorum, a network partition can still lose values: {advice}"))
 }
 
 /// Returns a warning for each group that allows larger values than the link between nodes carries.

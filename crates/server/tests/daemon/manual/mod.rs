@@ -95,6 +95,8 @@ fn configuration_examples_pass_larder_check() {
             let output = check.output().unwrap();
             let errors = String::from_utf8_lossy(&output.stderr);
             assert!(output.status.success(), "{}:\n{example}\n{errors}", page.display());
+            let lacks_quorum = example.contains("discovery") && errors.contains("without a quorum");
+            assert!(!lacks_quorum, "{}:\n{example}\n{errors}", page.display());
             checked += 1;
         }
     }
