@@ -33,6 +33,9 @@ use crate::{
 /// owner's writes have about as long, because it is removed that much later.
 const LATE_WRITE_TIME: Duration = Duration::from_secs(4);
 
+/// How long before it removes a dead owner a node may get one of its slots, from a node that has removed it sooner.
+const REMOVAL_SKEW_MAX: Duration = Duration::from_secs(2);
+
 /// The outcome of a load, before it is cached and delivered to the waiters.
 pub(in crate::group) enum LoadOutcome {
     /// A final result, with nothing to cache.
@@ -273,8 +276,8 @@ impl LoadCompleter {
 
     /// Limits a load that may have overtaken a dead owner's last write to the origin (W7).
     fn limit_for_late_writes(&self, slot: Slot, start: LoadStart) -> LoadStart {
-        let is_new_slot = || start.moment < self.admission.ownership.takeover_times(slot).0 + LATE_WRITE_TIME;
-        let crashed_at = self.cluster.departure_log.last_crash(LATE_WRITE_TIME, start.moment).filter(|_| is_new_slot());
+        let came_with_crash = |at: &Moment| *at < self.admission.ownership.takeover_times(slot).0 + REMOVAL_SKEW_MAX;
+        let crashed_at = self.cluster.departure_log.last_crash(LATE_WRITE_TIME, start.moment).filter(came_with_crash);
         let limit = crashed_at.map_or(Moment::NEVER, |at| at + LATE_WRITE_TIME);
         LoadStart { valid_until: start.valid_until.min(limit), ..start }
     }
